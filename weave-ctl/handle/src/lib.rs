@@ -67,16 +67,13 @@ pub fn channel() -> (NodeHandle, Inbox) {
         mail: Arc::new(Mutex::new(mailbox)),
         next_request: Arc::new(AtomicU64::new(1)),
     };
-    let waiting = HashMap::new();
-    (
-        handle,
-        Inbox {
-            queue,
-            waiting,
-            mail,
-            zone,
-        },
-    )
+    let inbox = Inbox {
+        queue,
+        waiting: HashMap::new(),
+        mail,
+        zone,
+    };
+    (handle, inbox)
 }
 
 impl Inbox {
@@ -171,10 +168,8 @@ impl NodeHandle {
     /// # Errors
     /// The error of the request, or [`RequestError::Stopping`] if the loop ends first.
     pub async fn ask<T: Replied>(&self, request: Request) -> Result<T, RequestError> {
-        let (id, (answer, reply)) = (
-            self.next_request.fetch_add(1, Ordering::Relaxed),
-            oneshot::channel(),
-        );
+        let id = self.next_request.fetch_add(1, Ordering::Relaxed);
+        let (answer, reply) = oneshot::channel();
         let _ = self.queue.send((Input::Request(id, request), Some(answer))).await;
         let mut guard = CancelOnDrop(self, Some(id));
         let reply = reply.await;

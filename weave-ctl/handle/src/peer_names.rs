@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::time::Duration;
 
+use nix::net::if_::if_nametoindex;
 use tokio::task::JoinSet;
 use weave_mesh::targets::ResolvedPeer;
 use weave_mesh::transport;
@@ -67,10 +68,8 @@ impl ParsedPeers {
 /// peer is resolved like a host name, because the interface may appear later.
 fn split_zone(host: &str) -> Option<(Ipv6Addr, &str)> {
     let (ip, interface) = host.split_once('%')?;
-    Some((
-        ip.parse().ok().filter(Ipv6Addr::is_unicast_link_local)?,
-        interface,
-    ))
+    let ip = ip.parse().ok().filter(Ipv6Addr::is_unicast_link_local)?;
+    Some((ip, interface))
 }
 
 fn parse_ip(host: &str) -> Option<IpAddr> {
@@ -96,9 +95,7 @@ pub async fn resolve(text: &str, our_port: u16, from: Option<IpAddr>) -> Result<
         why,
     };
     if let Some((ip, interface)) = split_zone(host) {
-        let zone = interface
-            .parse()
-            .or_else(|_| nix::net::if_::if_nametoindex(interface));
+        let zone = interface.parse().or_else(|_| if_nametoindex(interface));
         let zone = zone.map_err(|_| failed(format!("this host has no interface {interface}")))?;
         return Ok(ResolvedPeer {
             addr: SocketAddrV6::new(ip, port.unwrap_or(our_port), 0, zone).into(),
@@ -108,13 +105,10 @@ pub async fn resolve(text: &str, our_port: u16, from: Option<IpAddr>) -> Result<
     let found = tokio::time::timeout(FIRST_LOOKUP_TIMEOUT, lookup(host, from)).await;
     let found = found.map_err(|_| failed("the name servers do not answer".to_owned()))?;
     let found = found.map_err(|error| failed(error.to_string()))?;
-    let first = found
-        .first()
-        .ok_or_else(|| failed("no address found".to_owned()))?;
-    let ip = first_to_answer(&found, port.unwrap_or(our_port), from)
-        .await
-        .unwrap_or(*first);
-    Ok(resolved(text, ip, port, our_port))
+    let none = || failed("no address found".to_owned());
+    let first = *found.first().ok_or_else(none)?;
+    let fastest = first_to_answer(&found, port.unwrap_or(our_port), from).await;
+    Ok(resolved(text, fastest.unwrap_or(first), port, our_port))
 }
 
 /// Resolves a host name again and returns the new address if the name no longer leads to `known` (wire.md 12.6), or if
@@ -131,15 +125,11 @@ pub async fn resolve_again(
     }
     if split_zone(host).is_some() {
         // An interface that is created again has another index.
-        return resolve(text, our_port, from)
-            .await
-            .ok()
-            .filter(|peer| peer.addr != known);
+        let peer = resolve(text, our_port, from).await.ok();
+        return peer.filter(|peer| peer.addr != known);
     }
-    let found = tokio::time::timeout(LOOKUP_TIMEOUT, lookup(host, from))
-        .await
-        .ok()?
-        .ok()?;
+    let found = tokio::time::timeout(LOOKUP_TIMEOUT, lookup(host, from)).await;
+    let found = found.ok()?.ok()?;
     let ip = match first_to_answer(&found, known.port(), from).await {
         Some(ip) => ip,
         None if found.contains(&known.ip()) => return None,
@@ -155,11 +145,8 @@ async fn lookup(host: &str, from: Option<IpAddr>) -> std::io::Result<Vec<IpAddr>
         |ip: &IpAddr| !is_link_local(*ip) && from.is_none_or(|from| from.is_ipv4() == ip.is_ipv4());
     let found = tokio::net::lookup_host((host, 0)).await?;
     let mut addresses: Vec<IpAddr> = Vec::new();
-    for ip in found
-        .map(|address| address.ip().to_canonical())
-        .filter(is_dialable)
-    {
-        if !addresses.contains(&ip) {
+    for ip in found.map(|address| address.ip().to_canonical()) {
+        if is_dialable(&ip) && !addresses.contains(&ip) {
             addresses.push(ip);
         }
     }
@@ -200,22 +187,17 @@ fn split(text: &str) -> Result<(&str, Option<u16>), PeerError> {
             (host, rest.strip_prefix(':'))
         }
         None if parse_ip(text).is_some() || split_zone(text).is_some() => (text, None),
-        None if text.matches(':').count() > 1 => {
-            return Err(PeerError::TooManyColons(text.to_owned()));
-        }
-        None => text
-            .split_once(':')
-            .map_or((text, None), |(host, port)| (host, Some(port))),
+        None if text.matches(':').count() > 1 => return Err(PeerError::TooManyColons(text.to_owned())),
+        None => match text.split_once(':') {
+            Some((host, port)) => (host, Some(port)),
+            None => (text, None),
+        },
     };
     if host.is_empty() || host.contains(char::is_whitespace) {
         return Err(invalid());
     }
-    match port.map(str::parse::<u16>) {
-        None => Ok((host, None)),
-        Some(Ok(0)) => Ok((host, None)),
-        Some(Ok(port)) => Ok((host, Some(port))),
-        Some(Err(_)) => Err(invalid()),
-    }
+    let port = port.map(str::parse::<u16>).transpose().map_err(|_| invalid())?;
+    Ok((host, port.filter(|port| *port != 0)))
 }
 
 #[cfg(test)]

@@ -124,11 +124,10 @@ impl Agent<'_> {
             if let Some(ipam) = report.ipam.filter(|ipam| ipam.entries.is_empty()) {
                 let waits = self.settings.init.is_none() && ipam.paxos.is_some_and(|paxos| !paxos.elector);
                 let is_lost = waits && list.members(&self.nodes).all(|entry| entry.node == *node);
-                return Ok(if is_lost {
-                    Progress::RingIsLost
-                } else {
-                    Progress::Unfinished
-                });
+                return match is_lost {
+                    true => Ok(Progress::RingIsLost),
+                    false => Ok(Progress::Unfinished),
+                };
             }
             self.peer = Some(report.router.name);
         }
@@ -139,10 +138,8 @@ impl Agent<'_> {
         if list.register(&own) {
             list = self.api.save(&list).await?;
         }
-        if let Some(bridge) = self
-            .bridge
-            .as_deref()
-            .filter(|bridge| self.nodes.network(node) != Some(bridge))
+        if let Some(bridge) = self.bridge.as_deref()
+            && self.nodes.network(node) != Some(bridge)
         {
             self.api.set_network_available(node, bridge).await?;
         }

@@ -91,18 +91,14 @@ impl Api {
 
     /// Writes the peer list. Fails with [`CONFLICT`] if another node has changed the list since it was read.
     pub(crate) async fn save(&self, list: &PeerList) -> Result<PeerList> {
-        Ok(PeerList::new(Some(
-            self.put(&self.config_maps(), &list.config_map()).await?,
-        )))
+        let saved = self.put(&self.config_maps(), &list.config_map()).await?;
+        Ok(PeerList::new(Some(saved)))
     }
 
     /// Creates an object at `path`, or replaces the version that it was read as.
     pub(crate) async fn put(&self, path: &str, object: &Value) -> Result<Value> {
-        let (all, params, body) = (
-            Request::new(path),
-            PostParams::default(),
-            serde_json::to_vec(object)?,
-        );
+        let (all, params) = (Request::new(path), PostParams::default());
+        let body = serde_json::to_vec(object)?;
         let request = match metadata(object, "resourceVersion") {
             "" => all.create(&params, body),
             _ => all.replace(metadata(object, "name"), &params, body),
@@ -120,20 +116,12 @@ impl Api {
             conditions.any(|one| one["type"] == "Ready" && one["status"] == "True")
         };
         let pods = Request::new(format!("/api/v1/namespaces/{}/pods", self.0.default_namespace()));
-        let pods = with_timeout(
-            self.0
-                .request(pods.list(&ListParams::default().labels("name=weave-net"))?),
-        )
-        .await?;
-        let pods = pods["items"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter(|pod| is_ready(pod));
-        for node in pods
-            .filter_map(|pod| pod["spec"]["nodeName"].as_str())
-            .filter(|node| *node != own)
-        {
+        let request = pods.list(&ListParams::default().labels("name=weave-net"))?;
+        let pods = with_timeout(self.0.request(request)).await?;
+        let pods = pods["items"].as_array().into_iter().flatten();
+        let ready = pods.filter(|pod| is_ready(pod));
+        let nodes = ready.filter_map(|pod| pod["spec"]["nodeName"].as_str());
+        for node in nodes.filter(|node| *node != own) {
             if self.get(NODES, node).await?.as_ref().is_some_and(is_ready) {
                 return Ok(Some(node.to_owned()));
             }
@@ -162,9 +150,8 @@ impl Api {
             "type": "Warning", "reason": format!("Weave{reason}"), "message": text, "count": 1,
             "firstTimestamp": now, "lastTimestamp": now, "source": {"component": "weave", "host": node},
         });
-        self.put(&format!("/api/v1/namespaces/{namespace}/events"), &event)
-            .await
-            .map(drop)
+        let path = format!("/api/v1/namespaces/{namespace}/events");
+        self.put(&path, &event).await.map(drop)
     }
 
     /// Sets the condition `NetworkUnavailable` of a node to false, so that pods are scheduled there, and records the addresses

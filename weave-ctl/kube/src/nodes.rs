@@ -46,10 +46,8 @@ impl Nodes {
     pub(crate) fn peers_of(&self, own: &str) -> Vec<String> {
         let own = self.0.get(own).and_then(|node| node.address);
         let addresses = self.0.values().filter_map(|node| node.address);
-        addresses
-            .filter(|address| Some(*address) != own)
-            .map(|address| address.to_string())
-            .collect()
+        let others = addresses.filter(|address| Some(*address) != own);
+        others.map(|address| address.to_string()).collect()
     }
 }
 

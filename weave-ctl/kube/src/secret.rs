@@ -35,11 +35,9 @@ impl Shared {
 
     /// Returns a random password of 256 bits, which only authenticates.
     pub(crate) fn generate() -> Self {
-        let digits: String = rand::random::<[u8; 32]>()
-            .map(|byte| format!("{byte:02x}"))
-            .concat();
+        let digits = rand::random::<[u8; 32]>().map(|byte| format!("{byte:02x}"));
         Self {
-            password: Password::new(digits.into_bytes()),
+            password: Password::new(digits.concat().into_bytes()),
             encrypts: false,
         }
     }

@@ -95,13 +95,11 @@ async fn attempt(api: &Api, settings: &Settings, local: LocalState, password: &S
     let shared = match password.clone() {
         Source::Options => None,
         Source::Given(password) => {
-            api.share(|_| {
-                Some(Shared {
-                    password,
-                    encrypts: true,
-                })
-            })
-            .await?
+            let given = Shared {
+                password,
+                encrypts: true,
+            };
+            api.share(|_| Some(given)).await?
         }
         Source::Secret => {
             api.share(|found| (found.is_none() && is_new).then(Shared::generate))

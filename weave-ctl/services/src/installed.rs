@@ -78,9 +78,8 @@ impl Installed {
     /// [`Installed::apply`] restores them.
     pub(super) async fn forget_if_changed(&mut self) -> bool {
         let found = rules::list(self.nl.ns()).await;
-        self.listed
-            .take_if(|listed| found.as_ref() != Some(listed))
-            .is_some()
+        let changed = self.listed.take_if(|listed| found.as_ref() != Some(listed));
+        changed.is_some()
     }
 
     pub(super) async fn read_host(&mut self) -> Result<HostState, NetError> {
@@ -89,14 +88,10 @@ impl Installed {
             let link = self.links.iter().find(|link| link.index == index)?;
             Some((link.name.clone(), ip))
         };
-        let addresses = underlay::addresses(&self.nl)
-            .await?
-            .into_iter()
-            .filter_map(named)
-            .collect();
+        let addresses = underlay::addresses(&self.nl).await?;
         Ok(HostState {
             bridge: self.bridge.clone(),
-            addresses,
+            addresses: addresses.into_iter().filter_map(named).collect(),
             external: mesh_ports::external_devices(&self.nl, &self.links, &self.bridge).await,
             forwarding: service::forwarding(self.nl.ns()).await,
         })
@@ -117,25 +112,20 @@ impl Installed {
             for address in findings.addresses() {
                 routes.insert(address, self.route(service, host, address).await);
             }
-            plans.push(
-                Planner {
-                    service,
-                    host,
-                    findings,
-                    routes,
-                }
-                .plan(),
-            );
+            let planner = Planner {
+                service,
+                host,
+                findings,
+                routes,
+            };
+            plans.push(planner.plan());
         }
         Ok(plans)
     }
 
     async fn route(&mut self, service: &Service, host: &HostState, target: SocketAddr) -> Route {
-        if host
-            .frontends(&service.listen)
-            .iter()
-            .any(|(address, _)| *address == target)
-        {
+        let frontends = host.frontends(&service.listen);
+        if frontends.iter().any(|(address, _)| *address == target) {
             return Route::Unusable("the target is the service itself");
         }
         let path = underlay::path_to(&self.nl, target.ip()).await;
@@ -157,10 +147,8 @@ impl Installed {
     /// Routes the replies of a container on this host through the bridge. Returns the protocols for which that worked.
     async fn route_replies(&mut self, service: &Service, target: SocketAddr) -> Vec<Protocol> {
         let addresses = |link: &Link| Some(Identity::from_alias(link.alias.as_deref()?)?.addrs);
-        let port = self
-            .links
-            .iter()
-            .find(|link| addresses(link).is_some_and(|all| all.contains(&target.ip())));
+        let has_target = |link: &&Link| addresses(link).is_some_and(|all| all.contains(&target.ip()));
+        let port = self.links.iter().find(has_target);
         let mut routed = Vec::new();
         let Some(port) = port.filter(|_| service.kind != Kind::Import && !service.masquerade) else {
             return routed;
@@ -223,12 +211,9 @@ impl Installed {
                     None if self.relays.contains_key(frontend) => Err(std::io::ErrorKind::AddrInUse.into()),
                     None => Relay::start(*frontend, &self.policy).await,
                 };
-                let report = |error| {
-                    plan.status
-                        .errors
-                        .push(format!("cannot listen at {}/{}: {error}", frontend.0, frontend.1))
-                };
-                let Ok(relay) = relay.map_err(report) else {
+                let (address, protocol) = frontend;
+                let explain = |error| format!("cannot listen at {address}/{protocol}: {error}");
+                let Ok(relay) = relay.map_err(|error| plan.status.errors.push(explain(error))) else {
                     continue;
                 };
                 relay.targets.send_replace(choice.targets.clone());

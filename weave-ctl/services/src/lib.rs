@@ -139,22 +139,14 @@ impl Worker {
 
     /// Returns the running watcher of an unchanged service, or starts one.
     fn watch(&self, service: Service) -> Arc<WatchedService> {
-        let running = self
-            .services
-            .iter()
-            .find(|watched| watched.service == service)
-            .cloned();
+        let mut all = self.services.iter();
+        let running = all.find(|watched| watched.service == service).cloned();
         running.unwrap_or_else(|| Arc::new(WatchedService::start(service, self.resolver.clone())))
     }
 
     async fn change(&mut self, change: ServiceChange) -> Result<(), RequestError> {
-        let internal = |error: NetError| RequestError::Internal(error.to_string());
-        let host = self.installed.read_host().await.map_err(internal)?;
-        let mut list: Vec<Service> = self
-            .services
-            .iter()
-            .map(|watched| watched.service.clone())
-            .collect();
+        let host = self.installed.read_host().await.map_err(RequestError::internal)?;
+        let mut list = Vec::from_iter(self.services.iter().map(|watched| watched.service.clone()));
         requests::apply(&mut list, change, &host, self.host.config().port)?;
         let new: Vec<Arc<WatchedService>> = list.iter().map(|service| self.watch(service.clone())).collect();
         // The old targets serve the clients until the new ones are known.
@@ -162,7 +154,7 @@ impl Worker {
         let _ = tokio::time::timeout(LOOKUP_TIMEOUT, looked_up).await;
         let old = std::mem::replace(&mut self.services, new);
         self.grace = None;
-        let mut done = self.refresh().await.map_err(internal);
+        let mut done = self.refresh().await.map_err(RequestError::internal);
         if done.is_ok() {
             let saved = self.store.write(move |store| store.save_services(&list)).await;
             done = saved.map_err(|error| RequestError::NotSaved(error.to_string()));
@@ -179,32 +171,22 @@ impl Worker {
         if self.installed.forget_if_changed().await {
             self.grace = None;
             let repaired = self.refresh().await;
-            self.host.repairs().add(
-                "rules",
-                "the firewall rules of services had been changed",
-                repaired,
-            );
+            let fault = "the firewall rules of services had been changed";
+            self.host.repairs().add("rules", fault, repaired);
         }
     }
 
     /// Brings kernel, relays and status in line with the services and with what is known about their targets.
     async fn refresh(&mut self) -> Result<(), NetError> {
-        let services: Vec<_> = self
-            .services
-            .iter()
-            .map(|watched| (&watched.service, watched.findings()))
-            .collect();
-        let is_incomplete = services
-            .iter()
-            .any(|(_, findings)| findings.addresses().is_empty());
+        let services = Vec::from_iter(self.services.iter().map(|one| (&one.service, one.findings())));
+        let is_incomplete = services.iter().any(|(_, found)| found.addresses().is_empty());
         self.grace = self.grace.filter(|end| is_incomplete && Instant::now() < *end);
         let mut plans = self.installed.plan(&services).await?;
         let applied = self.installed.apply(&mut plans, self.grace.is_some()).await;
         let mut status: Vec<ServiceStatus> = plans.into_iter().map(|plan| plan.status).collect();
         for service in &mut status {
-            service
-                .errors
-                .extend(applied.as_ref().err().map(ToString::to_string));
+            let error = applied.as_ref().err();
+            service.errors.extend(error.map(ToString::to_string));
         }
         let before = self.status.send_replace(status.clone());
         let known: Vec<String> = before.iter().flat_map(ServiceStatus::problems).collect();

@@ -30,23 +30,19 @@ pub(super) struct HostState {
 impl HostState {
     /// Returns the frontends of a service: each address and protocol at which it listens now.
     pub(super) fn frontends(&self, listen: &Listen) -> BTreeSet<Frontend> {
-        let addresses = self
-            .addresses
-            .iter()
-            .filter(|(interface, ip)| match &listen.place {
-                ListenScope::Bridge => *interface == self.bridge,
-                ListenScope::Everywhere => *interface != self.bridge,
-                ListenScope::Interface(name) => interface == name,
-                ListenScope::Address(any) if any.is_unspecified() => {
-                    *interface != self.bridge && any.is_ipv4() == ip.is_ipv4()
-                }
-                ListenScope::Address(address) => address == ip,
-            });
-        let frontends = addresses.flat_map(|(_, ip)| {
-            listen
-                .protocols()
-                .map(|protocol| (SocketAddr::new(*ip, listen.port), protocol))
-        });
+        let listens = |(interface, ip): &&(String, IpAddr)| match &listen.place {
+            ListenScope::Bridge => *interface == self.bridge,
+            ListenScope::Everywhere => *interface != self.bridge,
+            ListenScope::Interface(name) => interface == name,
+            ListenScope::Address(any) if any.is_unspecified() => {
+                *interface != self.bridge && any.is_ipv4() == ip.is_ipv4()
+            }
+            ListenScope::Address(address) => address == ip,
+        };
+        let addresses = self.addresses.iter().filter(listens);
+        let addresses = addresses.map(|(_, ip)| SocketAddr::new(*ip, listen.port));
+        let frontends =
+            addresses.flat_map(|address| listen.protocols().map(move |protocol| (address, protocol)));
         frontends.collect()
     }
 
@@ -63,11 +59,8 @@ impl HostState {
         let ListenScope::Interface(named) = &service.listen.place else {
             return BTreeSet::new();
         };
-        self.external
-            .iter()
-            .filter(|name| *name != named && *name != "lo")
-            .cloned()
-            .collect()
+        let is_shut = |name: &&String| *name != named && *name != "lo";
+        self.external.iter().filter(is_shut).cloned().collect()
     }
 }
 
@@ -118,11 +111,8 @@ impl Planner<'_> {
         let (mut frontends, mut notes) = (BTreeMap::new(), BTreeSet::new());
         for frontend in host.frontends(&service.listen) {
             let targets = self.choose(frontend);
-            let in_kernel: Option<Vec<_>> = targets
-                .iter()
-                .map(|target| self.destination(frontend, *target))
-                .collect();
-            let mut in_kernel = in_kernel.unwrap_or_default();
+            let in_kernel = targets.iter().map(|target| self.destination(frontend, *target));
+            let mut in_kernel = in_kernel.collect::<Option<Vec<_>>>().unwrap_or_default();
             let family = usize::from(frontend.0.is_ipv6());
             if !in_kernel.is_empty() && !host.forwarding[family] {
                 in_kernel.clear();
@@ -158,16 +148,11 @@ impl Planner<'_> {
     /// Returns the targets of a frontend: preferably those that are up, and among them those of the same address family.
     /// If all are down, all are tried, so that the first one to return serves its clients before the next probe.
     fn choose(&self, (address, protocol): Frontend) -> Vec<SocketAddr> {
-        let usable = self
-            .routes
-            .iter()
-            .filter(|(_, route)| !matches!(route, Route::Unusable(_)));
-        let usable = usable.map(|(target, _)| *target);
+        let is_usable = |(_, route): &(_, &Route)| !matches!(route, Route::Unusable(_));
+        let usable = self.routes.iter().filter(is_usable).map(|(target, _)| *target);
         let rank = |target: SocketAddr| {
-            (
-                self.failure(target, protocol).is_some(),
-                target.is_ipv4() != address.is_ipv4(),
-            )
+            let is_down = self.failure(target, protocol).is_some();
+            (is_down, target.is_ipv4() != address.is_ipv4())
         };
         let best = usable.clone().map(rank).min();
         usable.filter(|target| Some(rank(*target)) == best).collect()
@@ -176,12 +161,7 @@ impl Planner<'_> {
     fn failure(&self, target: SocketAddr, protocol: Protocol) -> Option<String> {
         match self.routes.get(&target)? {
             Route::Unusable(why) => Some((*why).to_owned()),
-            _ => self
-                .findings
-                .health
-                .get(&target)?
-                .failure(protocol)
-                .map(|kind| kind.to_string()),
+            _ => Some(self.findings.health.get(&target)?.failure(protocol)?.to_string()),
         }
     }
 
@@ -210,23 +190,18 @@ impl Planner<'_> {
             let addresses = match self.findings.lookups.get(&position) {
                 Some(Ok(addresses)) => addresses,
                 other => {
-                    all.push(TargetStatus {
-                        down: other.and_then(|lookup| lookup.clone().err()),
-                        ..named
-                    });
+                    let down = other.and_then(|lookup| lookup.clone().err());
+                    all.push(TargetStatus { down, ..named });
                     continue;
                 }
             };
             let is_up = |ipv4| {
-                addresses
-                    .iter()
-                    .any(|address| address.is_ipv4() == ipv4 && self.down(*address).is_none())
+                let mut family = addresses.iter().filter(|address| address.is_ipv4() == ipv4);
+                family.any(|address| self.down(*address).is_none())
             };
             // Many servers listen on one address family only, which is no fault.
-            for address in addresses
-                .iter()
-                .filter(|address| is_up(address.is_ipv4()) || !is_up(address.is_ipv6()))
-            {
+            let is_shown = |address: &&SocketAddr| is_up(address.is_ipv4()) || !is_up(address.is_ipv6());
+            for address in addresses.iter().filter(is_shown) {
                 let kept = Destination {
                     address: *address,
                     keeps_client: true,
@@ -248,16 +223,12 @@ impl Planner<'_> {
 
     /// Returns why an address is down; `None` if it is up. If only one of the two protocols fails, the text names it.
     fn down(&self, address: SocketAddr) -> Option<String> {
-        let mut failures = self
-            .service
-            .listen
-            .protocols()
-            .map(|protocol| Some((protocol, self.failure(address, protocol)?)));
+        let protocols = self.service.listen.protocols();
+        let mut failures = protocols.map(|protocol| Some((protocol, self.failure(address, protocol)?)));
         let (protocol, why) = failures.clone().flatten().next()?;
-        Some(if failures.all(|failure| failure.is_some()) {
-            why
-        } else {
-            format!("{protocol}: {why}")
-        })
+        match failures.all(|failure| failure.is_some()) {
+            true => Some(why),
+            false => Some(format!("{protocol}: {why}")),
+        }
     }
 }

@@ -46,9 +46,8 @@ pub(super) async fn health(address: SocketAddr, only: Option<Protocol>) -> Healt
 async fn tcp(address: SocketAddr) -> io::Result<()> {
     let socket = tcp_socket(address)?;
     sockopt::set(&socket, libc::IPPROTO_TCP, libc::TCP_QUICKACK, 0)?;
-    timeout(TIME_LIMIT, socket.connect(address))
-        .await??
-        .set_zero_linger()
+    let stream = timeout(TIME_LIMIT, socket.connect(address)).await??;
+    stream.set_zero_linger()
 }
 
 /// Sends an empty datagram. Only an ICMP error is a failure, because UDP servers need not answer.
@@ -60,8 +59,6 @@ async fn udp(address: SocketAddr) -> io::Result<()> {
         SocketAddr::V6(_) => sockopt::set(&socket, libc::IPPROTO_IPV6, libc::IPV6_RECVERR, 1),
     }?;
     socket.send(&[]).await?;
-    timeout(TIME_LIMIT, socket.recv(&mut [0]))
-        .await
-        .unwrap_or(Ok(0))
-        .map(drop)
+    let received = timeout(TIME_LIMIT, socket.recv(&mut [0])).await;
+    received.unwrap_or(Ok(0)).map(drop)
 }

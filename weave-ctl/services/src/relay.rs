@@ -107,10 +107,8 @@ impl Balancer {
         let (protocol, number) = (self.protocol as u8, target.port());
         let port = Port { protocol, number };
         if !world.allows(client, target.ip(), port) {
-            tracing::debug!(
-                "network policy denies {client} -> {} {port} through a service",
-                target.ip()
-            );
+            let server = target.ip();
+            tracing::debug!("network policy denies {client} -> {server} {port} through a service");
             return None;
         }
         let (entry, evicted) = oneshot::channel();
@@ -144,11 +142,8 @@ struct Session {
 impl Session {
     /// Waits until the session has lost its place, or network policy forbids it.
     async fn revoked(&mut self) {
-        let is_forbidden = |world: &Option<Arc<World>>| {
-            world
-                .as_ref()
-                .is_none_or(|world| !world.allows(self.client, self.target.ip(), self.port))
-        };
+        let allows = |world: &World| world.allows(self.client, self.target.ip(), self.port);
+        let is_forbidden = |world: &Option<Arc<World>>| !world.as_deref().is_some_and(allows);
         tokio::select! {
             _ = &mut self.evicted => {}
             _ = self.policy.wait_for(is_forbidden) => {}
@@ -164,30 +159,24 @@ impl Drop for Session {
 
 /// Lets a socket's packets pass the rules for the bridge's addresses, and the ingress rules of this host's containers.
 fn trust(socket: &impl AsRawFd) -> io::Result<()> {
-    sockopt::set(
-        socket,
-        libc::SOL_SOCKET,
-        libc::SO_PRIORITY,
-        stamp::TRUSTED.cast_signed(),
-    )
+    let priority = stamp::TRUSTED.cast_signed();
+    sockopt::set(socket, libc::SOL_SOCKET, libc::SO_PRIORITY, priority)
 }
 
 /// Returns a TCP socket that may connect to a target.
 pub(super) fn tcp_socket(target: SocketAddr) -> io::Result<TcpSocket> {
-    let socket = if target.is_ipv4() {
-        TcpSocket::new_v4()
-    } else {
-        TcpSocket::new_v6()
-    }?;
+    let socket = match target {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
     trust(&socket).map(|()| socket)
 }
 
 /// Returns a UDP socket that exchanges datagrams with `target` only.
 pub(super) async fn connect_udp(target: SocketAddr) -> io::Result<UdpSocket> {
-    let any: IpAddr = if target.is_ipv4() {
-        Ipv4Addr::UNSPECIFIED.into()
-    } else {
-        Ipv6Addr::UNSPECIFIED.into()
+    let any: IpAddr = match target {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
     let socket = UdpSocket::bind((any, 0)).await?;
     trust(&socket)?;

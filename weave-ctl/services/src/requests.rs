@@ -70,11 +70,7 @@ fn find(list: &[Service], wanted: &Listen) -> Result<Listen, RequestError> {
             && [&listen.place, &ListenScope::Bridge].contains(&&wanted.place)
             && [listen.protocol, None].contains(&wanted.protocol)
     };
-    let found: Vec<&Listen> = list
-        .iter()
-        .map(|service| &service.listen)
-        .filter(is_match)
-        .collect();
+    let found = Vec::from_iter(list.iter().map(|service| &service.listen).filter(is_match));
     match found[..] {
         _ if found.contains(&wanted) => Ok(wanted.clone()),
         [only] => Ok(only.clone()),
@@ -115,11 +111,8 @@ fn check_free(list: &[Service], listen: &Listen, host: &HostState) -> Result<(),
             "this host has no address for {listen}; see 'ip address'"
         )));
     }
-    for other in list
-        .iter()
-        .map(|service| &service.listen)
-        .filter(|other| other.shares_port(listen))
-    {
+    let others = list.iter().map(|service| &service.listen);
+    for other in others.filter(|other| other.shares_port(listen)) {
         if other.place == listen.place || !host.frontends(other).is_disjoint(&frontends) {
             return Err(BadRequest(format!(
                 "the service {other} exists already; set all its targets with 'weave service bind {other} TARGET ...', or remove it"

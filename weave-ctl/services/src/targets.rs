@@ -17,7 +17,6 @@ use weave_host::HostHandle;
 use weave_net::service::{Kind, Service, Target};
 use weave_net::{NetError, container, ps};
 use weave_node::Request;
-use weave_types::address::IpNetwork;
 use weave_types::name::PeerName;
 
 use super::probe::{self, Health};
@@ -64,11 +63,8 @@ impl WatchedService {
     pub(super) fn start(service: Service, resolver: Arc<Resolver>) -> Self {
         let (findings, mut tasks) = (watch::Sender::<Findings>::default(), JoinSet::new());
         for (position, target) in service.targets.iter().cloned().enumerate() {
-            tasks.spawn(
-                resolver
-                    .clone()
-                    .follow(service.kind, target, position, findings.clone()),
-            );
+            let resolver = resolver.clone();
+            tasks.spawn(resolver.follow(service.kind, target, position, findings.clone()));
         }
         if service.check {
             tasks.spawn(resolver.check(service.clone(), findings.clone()));
@@ -87,9 +83,8 @@ impl WatchedService {
     /// Waits until all targets were looked up, and briefly for their probes.
     pub(super) async fn first_findings(&self) {
         let mut findings = self.findings.subscribe();
-        let _ = findings
-            .wait_for(|found| found.lookups.len() == self.service.targets.len())
-            .await;
+        let is_looked_up = |found: &Findings| found.lookups.len() == self.service.targets.len();
+        let _ = findings.wait_for(is_looked_up).await;
         let is_probed =
             |found: &Findings| !self.service.check || found.health.len() == found.addresses().len();
         let _ = timeout(FIRST_PROBES_TIMEOUT, findings.wait_for(is_probed)).await;
@@ -145,19 +140,15 @@ impl Resolver {
         let mut zone_changed = self.node.zone_changes();
         let (mut answers, mut fallback, mut due) = (Vec::new(), Err(String::new()), Instant::now());
         loop {
-            let found = self
-                .lookup_in_weave_dns(&target.host, std::mem::take(&mut answers))
-                .await;
+            let found = self.lookup_in_weave_dns(&target.host, answers).await;
             answers = found.clone().unwrap_or_default();
             if let Err(ambiguous) = found {
                 publish(Err(ambiguous.to_string()));
             } else if answers.is_empty() {
                 if due <= Instant::now() {
                     // Known addresses outlast a failure of Docker or of the name servers.
-                    fallback = self
-                        .lookup_outside_weave_dns(kind, &target.host)
-                        .await
-                        .unwrap_or_else(|why| fallback.or(Err(why)));
+                    let outside = self.lookup_outside_weave_dns(kind, &target.host).await;
+                    fallback = outside.unwrap_or_else(|why| fallback.or(Err(why)));
                     due = Instant::now() + INTERVAL;
                 }
                 publish(fallback.clone());
@@ -212,19 +203,15 @@ impl Resolver {
     ) -> Result<Result<Vec<IpAddr>, String>, String> {
         let container_ips = self.lookup_container(host).await;
         let name = host.trim_end_matches('.').to_ascii_lowercase();
-        let is_ours = self
-            .domain
-            .as_ref()
-            .is_some_and(|domain| name.ends_with(&format!(".{domain}")));
+        let is_ours = matches!(&self.domain, Some(domain) if name.ends_with(&format!(".{domain}")));
         // An export must not resolve to a machine in the host's search domain while its container is stopped.
         let is_external = !is_ours && !host.contains(':') && (kind == Kind::Import || host.contains('.'));
         let unknown = "no such name in WeaveDNS, and no such attached container on this host".to_owned();
         match container_ips {
             Ok(ips) if !ips.is_empty() => Ok(Ok(ips)),
             _ if is_external => {
-                let found = tokio::net::lookup_host((host, 0))
-                    .await
-                    .map_err(|e| e.to_string())?;
+                let found = tokio::net::lookup_host((host, 0)).await;
+                let found = found.map_err(|e| e.to_string())?;
                 Ok(Ok(found.map(|address| address.ip().to_canonical()).collect()))
             }
             _ => Ok(Err(unknown)),
@@ -232,18 +219,12 @@ impl Resolver {
     }
 
     async fn lookup_container(&self, name: &str) -> Result<Vec<IpAddr>, NetError> {
-        let found = match container::resolve(name) {
-            Some(found) => found?,
-            None => {
-                return Ok(self.endpoints.addresses_of(name));
-            }
+        let Some(found) = container::resolve(name).transpose()? else {
+            return Ok(self.endpoints.addresses_of(name));
         };
         let interfaces = ps::attached(self.host.netlink(), &self.host.config().bridge, &found.ns).await?;
-        let addresses: Vec<IpNetwork> = interfaces
-            .iter()
-            .flat_map(ps::AttachedInterface::addresses)
-            .collect();
-        Ok(addresses.iter().map(IpNetwork::ip).collect())
+        let addresses = interfaces.iter().flat_map(ps::AttachedInterface::addresses);
+        Ok(addresses.map(|address| address.ip()).collect())
     }
 
     /// Probes all addresses of a service at intervals, and new ones at once.
@@ -257,17 +238,13 @@ impl Resolver {
         loop {
             let addresses = changes.borrow_and_update().addresses();
             findings.send_if_modified(|all| {
-                all.health
-                    .extract_if(.., |address, _| !addresses.contains(address))
-                    .count()
-                    > 0
+                let gone = all
+                    .health
+                    .extract_if(.., |address, _| !addresses.contains(address));
+                gone.count() > 0
             });
-            probes.extend(
-                addresses
-                    .iter()
-                    .filter(|address| running.insert(**address))
-                    .map(|address| probe(*address, Duration::ZERO)),
-            );
+            let new = addresses.iter().filter(|address| running.insert(**address));
+            probes.extend(new.map(|address| probe(*address, Duration::ZERO)));
             let (address, health) = tokio::select! {
                 Some(result) = probes.next() => result,
                 _ = changes.changed() => continue,

@@ -77,11 +77,8 @@ impl Disk {
         all: impl FnOnce() -> Content,
         writes: &[Write],
     ) -> Result<(), StoreError> {
-        if self
-            .open
-            .as_ref()
-            .is_none_or(|open| open.file != file_id(&self.path))
-        {
+        let open = self.open.as_ref();
+        if open.is_none_or(|open| open.file != file_id(&self.path)) {
             self.reopen(all)?;
         }
         let Some(open) = &self.open else { return Ok(()) };

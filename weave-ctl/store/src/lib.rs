@@ -207,9 +207,7 @@ impl Store {
                 voter: old.voter,
             })
         });
-        let mut writes = changes
-            .as_ref()
-            .map_or_else(|| Ok(Vec::new()), |c| self.writes(c))?;
+        let mut writes = changes.map_or(Ok(Vec::new()), |changes| self.writes(&changes))?;
         writes.push((KEY_IPAM.to_owned(), None));
         writes.push((KEY_VERSION.to_owned(), Some(self.json(&VERSION)?)));
         self.commit(writes)
@@ -230,10 +228,8 @@ impl Store {
 
     /// Reads the state of the node that has this identity.
     pub fn saved(&self, identity: PeerIdentity) -> Result<Saved, StoreError> {
-        let all = self
-            .all("")
-            .into_iter()
-            .filter(|(key, _)| !key.starts_with(IPAM_PREFIX));
+        let all = self.all("").into_iter();
+        let all = all.filter(|(key, _)| !key.starts_with(IPAM_PREFIX));
         let values = all.map(|(key, raw)| self.parse(&key, &raw).map(|value| (key, value)));
         Ok(Saved {
             identity,
@@ -262,8 +258,7 @@ impl Store {
 
     /// Reads the state of the allocator.
     pub fn ipam(&self) -> Result<Option<Persisted>, StoreError> {
-        let head: Option<Head> = self.get(KEY_IPAM_HEAD)?;
-        let Some(head) = head else {
+        let Some(head) = self.get::<Head>(KEY_IPAM_HEAD)? else {
             return Ok(None);
         };
         let mut state = Persisted::new(head);
