@@ -74,20 +74,12 @@ type Names<'a> = BTreeMap<IpAddr, Vec<(&'a str, &'a str)>>;
 
 fn dns_names(report: &Report) -> Names<'_> {
     let mut names = Names::new();
-    for (dns, entry) in report
-        .dns
-        .iter()
-        .flat_map(|dns| dns.entries.iter().map(move |entry| (dns, entry)))
-    {
+    let Some(dns) = &report.dns else { return names };
+    for entry in &dns.entries {
         if let (Ok(address), 0) = (entry.address.parse(), entry.tombstone) {
-            let name = entry
-                .hostname
-                .strip_suffix(&dns.domain)
-                .unwrap_or(&entry.hostname);
-            names
-                .entry(address)
-                .or_default()
-                .push((name.trim_end_matches('.'), &entry.origin));
+            let name = entry.hostname.strip_suffix(&dns.domain);
+            let name = name.unwrap_or(&entry.hostname).trim_end_matches('.');
+            names.entry(address).or_default().push((name, &entry.origin));
         }
     }
     names
@@ -95,13 +87,9 @@ fn dns_names(report: &Report) -> Names<'_> {
 
 fn container(end: End, host: &str, mut addresses: Vec<IpAddr>, names: &Names<'_>) -> Container {
     addresses.sort_unstable();
-    let own = addresses
-        .iter()
-        .filter_map(|address| names.get(address))
-        .flatten();
-    let dns_names = BTreeSet::from_iter(own.map(|(name, _)| (*name).to_owned()))
-        .into_iter()
-        .collect();
+    let own = addresses.iter().filter_map(|address| names.get(address));
+    let own = BTreeSet::from_iter(own.flatten().map(|(name, _)| *name));
+    let dns_names = own.into_iter().map(str::to_owned).collect();
     Container {
         end,
         host: host.to_owned(),
@@ -156,22 +144,16 @@ pub(crate) fn others(report: &Report, own: &Host) -> Vec<Silent> {
     let owners = owners.map(|entry| (&entry.peer, (&entry.nickname, Silence::Unreachable)));
     let present = report.router.peers.iter().map(|peer| {
         let is_old = own.links.get(&peer.name).is_some_and(|link| link.is_weave_net);
-        (
-            &peer.name,
-            (
-                &peer.nick_name,
-                if is_old {
-                    Silence::WeaveNet
-                } else {
-                    Silence::NoAnswer
-                },
-            ),
-        )
+        let why = if is_old {
+            Silence::WeaveNet
+        } else {
+            Silence::NoAnswer
+        };
+        (&peer.name, (&peer.nick_name, why))
     });
-    let all = BTreeMap::from_iter(owners.chain(present))
-        .into_iter()
-        .filter(|(peer, _)| **peer != own.peer);
-    let silent = all.map(|(peer, (name, why))| Silent {
+    let mut all = BTreeMap::from_iter(owners.chain(present));
+    all.remove(&own.peer);
+    let silent = all.into_iter().map(|(peer, (name, why))| Silent {
         name: if name.is_empty() { peer } else { name }.clone(),
         peer: peer.clone(),
         why,
@@ -187,25 +169,14 @@ pub(crate) fn elsewhere(report: &Report, world: &World, silent: &[Silent]) -> Ve
             return None;
         };
         let offset = |token: &str| u32::from(address).checked_sub(token.parse::<Ipv4Addr>().ok()?.into());
-        Some(
-            entries
-                .find(|entry| offset(&entry.token).is_some_and(|at| u64::from(at) < entry.size))?
-                .peer
-                .as_str(),
-        )
+        let entry = entries.find(|entry| offset(&entry.token).is_some_and(|at| u64::from(at) < entry.size));
+        Some(entry?.peer.as_str())
     };
-    for address in BTreeSet::from_iter(
-        world
-            .holders
-            .keys()
-            .chain(names.keys())
-            .filter(|_| !silent.is_empty()),
-    ) {
+    let known = world.holders.keys().chain(names.keys());
+    for address in BTreeSet::from_iter(known.filter(|_| !silent.is_empty())) {
         let (name, origin) = names.get(address).and_then(|all| all.first().copied()).unzip();
-        let end = world
-            .workload(*address)
-            .map(End::of)
-            .or_else(|| Some(End::named(Kind::Container, &name?)));
+        let end = world.workload(*address).map(End::of);
+        let end = end.or_else(|| Some(End::named(Kind::Container, &name?)));
         let host = silent
             .iter()
             .find(|host| Some(host.peer.as_str()) == origin.or_else(|| owner(*address)));

@@ -7,7 +7,7 @@ use weave_policy::workload::Port;
 use crate::messages::{Edge, End, Kind};
 
 /// Time for which edges are kept, in seconds.
-pub(crate) const KEPT: u64 = 3600;
+pub const KEPT: u64 = 3600;
 /// Maximum number of edges of one client, and of all.
 const MAX_EDGES: (usize, usize) = (1024, 8192);
 /// Maximum number of names for which lost connections are counted.
@@ -16,6 +16,7 @@ const MAX_LOSERS: usize = 64;
 /// Client, server, port, verdict and the counting end.
 type Key = (End, End, Port, bool, bool);
 
+#[derive(Default)]
 struct Record {
     probes: u64,
     answered: bool,
@@ -49,31 +50,17 @@ impl History {
             }
             self.len += 1;
         }
-        let record = self
-            .clients
-            .entry(client)
-            .or_default()
-            .entry(key)
-            .or_insert_with(|| Record {
-                probes: 0,
-                answered: false,
-                minutes: VecDeque::new(),
-                seen: now,
-                rule: (None, None),
-            });
+        let record = self.clients.entry(client).or_default().entry(key).or_default();
         (record.seen, record.answered) = (now, record.answered || edge.answered);
-        record.probes = if is_lasting {
-            0
-        } else {
-            record.probes + edge.probes
+        record.probes = match is_lasting {
+            true => 0,
+            false => record.probes + edge.probes,
         };
         if edge.connections > 0 || edge.rule.is_some() {
             record.rule = (edge.rule, edge.near_miss);
         }
-        let (minute, connections) = (
-            (now / 60) as u32,
-            u32::try_from(edge.connections).unwrap_or(u32::MAX),
-        );
+        let minute = (now / 60) as u32;
+        let connections = u32::try_from(edge.connections).unwrap_or(u32::MAX);
         match record.minutes.back_mut().filter(|last| last.0 == minute) {
             Some(last) => *last = (minute, last.1.saturating_add(connections), last.2 + edge.bytes),
             None => record.minutes.push_back((minute, connections, edge.bytes)),
@@ -85,20 +72,13 @@ impl History {
         let Some(all) = self.clients.get_mut(client) else {
             return;
         };
-        let least = all
-            .iter()
-            .min_by_key(|(_, record)| (record.minutes.len(), record.seen));
-        if let Some((key, record)) = least
-            .map(|(key, _)| key.clone())
-            .and_then(|key| all.remove_entry(&key))
-        {
+        let least = all.iter().min_by_key(|(_, one)| (one.minutes.len(), one.seen));
+        let least = least.map(|(key, _)| key.clone());
+        if let Some((key, record)) = least.and_then(|key| all.remove_entry(&key)) {
             self.len -= 1;
             let name = client.as_ref().map_or_else(|| key.1.to_string(), End::to_string);
-            self.add_lost(
-                now,
-                name,
-                record.minutes.iter().map(|minute| u64::from(minute.1)).sum(),
-            );
+            let connections = record.minutes.iter().map(|minute| u64::from(minute.1));
+            self.add_lost(now, name, connections.sum());
         }
     }
 
@@ -114,9 +94,8 @@ impl History {
     pub(crate) fn expire(&mut self, now: u64) {
         for all in self.clients.values_mut() {
             all.retain(|_, record| {
-                record
-                    .minutes
-                    .retain(|minute| (u64::from(minute.0) + 1) * 60 + KEPT > now);
+                let is_kept = |minute: u32| (u64::from(minute) + 1) * 60 + KEPT > now;
+                record.minutes.retain(|(minute, ..)| is_kept(*minute));
                 !record.minutes.is_empty()
             });
         }
@@ -129,19 +108,11 @@ impl History {
     /// sentence for each container that had too many.
     pub(crate) fn since(&self, now: u64, seconds: u64) -> (Vec<Edge>, Vec<String>) {
         let start = now.saturating_sub(seconds);
-        let records = self
-            .clients
-            .values()
-            .flatten()
-            .filter(|(_, record)| record.seen >= start);
+        let records = self.clients.values().flatten();
+        let records = records.filter(|(_, record)| record.seen >= start);
         let edges = records.map(|(key, record)| {
             let (from, to, port, denied, at_client) = key.clone();
-            let minutes = || {
-                record
-                    .minutes
-                    .iter()
-                    .filter(|minute| u64::from(minute.0) >= start / 60)
-            };
+            let minutes = || record.minutes.iter().filter(|one| u64::from(one.0) >= start / 60);
             let (rule, near_miss) = record.rule.clone();
             Edge {
                 from,

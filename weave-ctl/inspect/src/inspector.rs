@@ -94,11 +94,11 @@ impl Inspector {
             Request::Survey(wanted) => serde_json::to_value(self.survey(*wanted).await?),
             Request::Probe(peer, _) => match peer.parse().map_err(RequestError::bad)? {
                 own if own == self.0.host.config().name => return self.answer(request, true).await,
-                peer => serde_json::to_value(
-                    self.ask(peer, &request, DEADLINE.1)
-                        .await
-                        .unwrap_or_else(|| Outcome::Failed(format!("it {}", Silence::NoAnswer))),
-                ),
+                peer => {
+                    let outcome = self.ask(peer, &request, DEADLINE.1).await;
+                    let silence = || Outcome::Failed(format!("it {}", Silence::NoAnswer));
+                    serde_json::to_value(outcome.unwrap_or_else(silence))
+                }
             },
         };
         let mut reply = reply.map_err(RequestError::internal)?;
@@ -108,43 +108,30 @@ impl Inspector {
 
     async fn survey(&self, wanted: Wanted) -> Result<Survey, RequestError> {
         let (report, world) = self.state().await?;
-        let mut silent = describe::others(&report, &describe::host(&report, &world));
-        let (request, deadline) = (
-            Request::Survey(wanted),
-            if wanted.doctor { DEADLINE.1 } else { DEADLINE.0 },
-        );
-        let asked = silent
-            .iter()
-            .filter(|host| host.why == Silence::NoAnswer)
-            .map(async |other| {
-                let host: Host = self.ask(other.peer.parse().ok()?, &request, deadline).await?;
-                Some(Host {
-                    peer: other.peer.clone(),
-                    name: other.name.clone(),
-                    ..host
-                })
-            });
-        let (own, others) = tokio::join!(self.describe(&report, &world, wanted, true), join_all(asked));
+        let own = describe::host(&report, &world);
+        let mut silent = describe::others(&report, &own);
+        let request = Request::Survey(wanted);
+        let deadline = if wanted.doctor { DEADLINE.1 } else { DEADLINE.0 };
+        let reachable = silent.iter().filter(|host| host.why == Silence::NoAnswer);
+        let asked = reachable.map(async |other| {
+            let host: Host = self.ask(other.peer.parse().ok()?, &request, deadline).await?;
+            let (peer, name) = (other.peer.clone(), other.name.clone());
+            Some(Host { peer, name, ..host })
+        });
+        let (own, others) = tokio::join!(self.complete(own, &report, wanted, true), join_all(asked));
         let mut hosts = Vec::from_iter(others.into_iter().flatten());
         hosts.sort_by(|a, b| (a.name.len(), &a.name).cmp(&(b.name.len(), &b.name)));
         hosts.insert(0, own?);
         silent.retain(|other| hosts.iter().all(|host| host.peer != other.peer));
         for other in &mut silent {
-            if hosts
-                .iter()
-                .any(|host| host.links.get(&other.peer).is_some_and(|link| link.is_weave_net))
-            {
+            let mut links = hosts.iter().filter_map(|host| host.links.get(&other.peer));
+            if links.any(|link| link.is_weave_net) {
                 other.why = Silence::WeaveNet;
             }
         }
         // Cloned machines have one nickname.
-        let names = Vec::from_iter(
-            hosts
-                .iter()
-                .map(|host| &host.name)
-                .chain(silent.iter().map(|host| &host.name))
-                .cloned(),
-        );
+        let names = hosts.iter().map(|host| host.name.clone());
+        let names = Vec::from_iter(names.chain(silent.iter().map(|host| host.name.clone())));
         let own = hosts.iter_mut().map(|host| (&mut host.name, &host.peer));
         for (name, peer) in own.chain(silent.iter_mut().map(|host| (&mut host.name, &host.peer))) {
             if names.iter().filter(|other| *other == name).count() > 1 {
@@ -152,9 +139,7 @@ impl Inspector {
             }
         }
         for Host { name, containers, .. } in &mut hosts {
-            containers
-                .iter_mut()
-                .for_each(|container| container.host.clone_from(name));
+            containers.iter_mut().for_each(|one| one.host.clone_from(name));
         }
         Ok(Survey {
             elsewhere: describe::elsewhere(&report, &world, &silent),
@@ -181,10 +166,8 @@ impl Inspector {
     }
 
     async fn send(&self, to: PeerName, message: &Message) {
-        self.0
-            .node
-            .tell(Input::Mail(to, serde_json::to_vec(message).unwrap_or_default()))
-            .await;
+        let bytes = serde_json::to_vec(message).unwrap_or_default();
+        self.0.node.tell(Input::Mail(to, bytes)).await;
     }
 
     async fn receive(&self) {
@@ -193,12 +176,8 @@ impl Inspector {
             while answering.try_join_next().is_some() {}
             match serde_json::from_slice(&bytes) {
                 Ok(Message::Answer(number, value)) => {
-                    let asker = self
-                        .0
-                        .waiting
-                        .lock()
-                        .unwrap_or_else(PoisonError::into_inner)
-                        .remove(&(from, number));
+                    let mut waiting = self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+                    let asker = waiting.remove(&(from, number));
                     let _ = asker.map(|asker| asker.send(value));
                 }
                 Ok(Message::Question(number, request)) if answering.len() < MAX_ANSWERING => {
@@ -218,15 +197,14 @@ impl Inspector {
         let answer = match request {
             Request::Survey(wanted) => {
                 let (report, world) = self.state().await?;
-                serde_json::to_value(shortened(
-                    self.describe(&report, &world, wanted, is_allowed).await?,
-                ))
+                let own = describe::host(&report, &world);
+                serde_json::to_value(shortened(self.complete(own, &report, wanted, is_allowed).await?))
             }
             Request::Probe(..) if !is_allowed => {
                 serde_json::to_value(Outcome::Failed(NOT_ALLOWED.to_owned()))
             }
             Request::Probe(_, probe) => {
-                let world = self.world().await?;
+                let world = world(&self.0.node).await?;
                 let outcome = probe::run(self.0.host.netlink(), &world, probe).await;
                 if let (Test::Send(to, port), Some(ifindex)) = (probe.test, world.port_of(probe.address)) {
                     let _ = self.0.recorder.send(Query::Probed(ifindex, to, port)).await;
@@ -237,27 +215,18 @@ impl Inspector {
         answer.map_err(RequestError::internal)
     }
 
-    async fn world(&self) -> Result<World, RequestError> {
-        Ok(self
-            .0
-            .node
-            .policy::<Box<PolicyView>>(PolicyRequest::View)
-            .await?
-            .world)
-    }
-
     async fn state(&self) -> Result<(Report, World), RequestError> {
-        Ok(((self.0.report)(Detail::All).await?, self.world().await?))
+        Ok(((self.0.report)(Detail::All).await?, world(&self.0.node).await?))
     }
 
-    async fn describe(
+    /// Adds the wanted parts to the description of this host.
+    async fn complete(
         &self,
+        mut host: Host,
         report: &Report,
-        world: &World,
         wanted: Wanted,
         is_allowed: bool,
     ) -> Result<Host, RequestError> {
-        let mut host = describe::host(report, world);
         if !is_allowed {
             host.gaps
                 .extend((wanted.doctor || wanted.flows.is_some()).then(|| NOT_ALLOWED.to_owned()));
@@ -272,48 +241,41 @@ impl Inspector {
         if wanted.flows.is_none() {
             return Ok(host);
         }
-        if !report
-            .fast_datapath
-            .as_ref()
-            .is_some_and(|fast| fast.program.loaded && fast.open_vswitch.is_none())
+        if !matches!(&report.fast_datapath, Some(fast) if fast.program.loaded && fast.open_vswitch.is_none())
         {
-            host.gaps.push(
-                "it counts nothing without the BPF programs of the fast path; other hosts count their ends"
-                    .to_owned(),
-            );
+            let why =
+                "it counts nothing without the BPF programs of the fast path; other hosts count their ends";
+            host.gaps.push(why.to_owned());
             return Ok(host);
         }
         let (answer, completed) = oneshot::channel();
-        let _ = self
-            .0
-            .recorder
-            .send(Query::Edges(wanted, Box::new(host), answer))
-            .await;
+        let query = Query::Edges(wanted, Box::new(host), answer);
+        let _ = self.0.recorder.send(query).await;
         completed.await.map_err(|_| RequestError::Stopping)
     }
 
     /// Runs `weave doctor`, which looks at the host from outside the daemon.
     async fn doctor(&self) -> anyhow::Result<Vec<Finding>> {
-        let (config, mut command) = (
-            self.0.host.config(),
-            tokio::process::Command::new("/proc/self/exe"),
-        );
+        let mut command = tokio::process::Command::new("/proc/self/exe");
         command.args(["--local", "doctor", "--json"]).kill_on_drop(true);
-        let paths = &config.paths;
+        let paths = &self.0.host.config().paths;
         command.envs([
             ("WEAVE_RUN_DIR", &paths.run_dir),
             ("WEAVE_DATA_DIR", &paths.data_dir),
             ("WEAVE_BPF_DIR", &paths.bpf_dir),
         ]);
-        let output = timeout(DEADLINE.1 - DEADLINE.0, command.output())
-            .await
-            .context("its 'weave doctor' hangs")??;
+        let output = timeout(DEADLINE.1 - DEADLINE.0, command.output()).await;
+        let output = output.context("its 'weave doctor' hangs")??;
         let mut printed: Value =
             serde_json::from_slice(&output.stdout).context("its 'weave doctor' has failed")?;
-        Ok(serde_json::from_value(
-            printed.get_mut("findings").map(Value::take).unwrap_or_default(),
-        )?)
+        let findings = printed.get_mut("findings").map(Value::take);
+        Ok(serde_json::from_value(findings.unwrap_or_default())?)
     }
+}
+
+/// Returns the containers and rules that network policy knows.
+pub(crate) async fn world(node: &NodeHandle) -> Result<World, RequestError> {
+    Ok(node.policy::<Box<PolicyView>>(PolicyRequest::View).await?.world)
 }
 
 /// Drops the least used edges until the description fits a message.
@@ -327,10 +289,8 @@ fn shortened(mut host: Host) -> Host {
         host.edges.truncate(host.edges.len() * 3 / 4);
     }
     let dropped = all - host.edges.len();
-    host.gaps.extend(
-        (dropped > 0)
-            .then(|| format!("its {dropped} least used edges do not fit the answer: ask on that host")),
-    );
+    let gap = format!("its {dropped} least used edges do not fit the answer: ask on that host");
+    host.gaps.extend((dropped > 0).then_some(gap));
     host
 }
 

@@ -14,4 +14,5 @@ mod probe;
 mod recorder;
 pub mod suggest;
 
+pub use history::KEPT;
 pub use inspector::{Inspector, Reporter};

@@ -19,10 +19,8 @@ impl Edge {
 
     fn add(&mut self, other: &Self) {
         self.connections = self.connections.saturating_add(other.connections);
-        (self.probes, self.answered) = (
-            self.probes.saturating_add(other.probes),
-            self.answered || other.answered,
-        );
+        self.probes = self.probes.saturating_add(other.probes);
+        self.answered |= other.answered;
         self.bytes = self.bytes.saturating_add(other.bytes);
         self.idle_seconds = self.idle_seconds.min(other.idle_seconds);
         if self.rule.is_none() {
@@ -34,12 +32,8 @@ impl Edge {
 /// Adds up the edges that are equal after `change`.
 pub fn summed(edges: impl IntoIterator<Item = Edge>, change: impl Fn(&End) -> End) -> BTreeMap<Key, Edge> {
     let mut sums = BTreeMap::<Key, Edge>::new();
-    for edge in edges {
-        let edge = Edge {
-            from: change(&edge.from),
-            to: change(&edge.to),
-            ..edge
-        };
+    for mut edge in edges {
+        (edge.from, edge.to) = (change(&edge.from), change(&edge.to));
         sums.entry(edge.key())
             .and_modify(|sum| sum.add(&edge))
             .or_insert(edge);
@@ -61,22 +55,20 @@ pub type Hop<'a> = (&'a Host, &'a str, Option<&'a Link>);
 impl Survey {
     /// Returns the containers of all hosts, also of silent ones.
     pub fn containers(&self) -> impl Iterator<Item = &Container> {
-        self.hosts
-            .iter()
-            .flat_map(|host| &host.containers)
-            .chain(&self.elsewhere)
+        let answered = self.hosts.iter().flat_map(|host| &host.containers);
+        answered.chain(&self.elsewhere)
+    }
+
+    /// Returns the container that has an address.
+    #[must_use]
+    pub fn holder(&self, address: IpAddr) -> Option<&Container> {
+        self.containers().find(|one| one.addresses.contains(&address))
     }
 
     /// Returns the nicknames of all hosts by peer name, those that have answered first.
     pub fn names(&self) -> impl Iterator<Item = (&str, &str)> {
-        let silent = self
-            .silent
-            .iter()
-            .map(|host| (host.peer.as_str(), host.name.as_str()));
-        self.hosts
-            .iter()
-            .map(|host| (host.peer.as_str(), host.name.as_str()))
-            .chain(silent)
+        let answered = self.hosts.iter().map(|host| (&*host.peer, &*host.name));
+        answered.chain(self.silent.iter().map(|host| (&*host.peer, &*host.name)))
     }
 
     /// Returns the nickname of a peer.
@@ -93,10 +85,8 @@ impl Survey {
     pub fn edges(&self) -> Vec<Edge> {
         let all = |at_client| {
             let edges = self.hosts.iter().flat_map(|host| &host.edges);
-            summed(
-                edges.filter(|edge| edge.at_client == at_client).cloned(),
-                End::clone,
-            )
+            let counted = edges.filter(|edge| edge.at_client == at_client);
+            summed(counted.cloned(), End::clone)
         };
         let (mut merged, sent) = (all(false), all(true));
         // Without a new connection the roles are a guess, which a server could provoke.
@@ -104,21 +94,15 @@ impl Survey {
             edge.connections > 0 || edge.from.kind != Kind::Container || sent.contains_key(key)
         });
         for (key, mut sent) in sent {
-            let is_forbidden = !sent.denied
-                && sent
-                    .rule
-                    .as_ref()
-                    .is_some_and(|rule| !rule.contains("audit only"));
-            let refused = merged
-                .get(&(key.0.clone(), key.1.clone(), key.2, true))
-                .filter(|_| !sent.denied);
-            let refused = refused.map(|edge| edge.connections);
+            let is_forbidden =
+                !sent.denied && matches!(&sent.rule, Some(rule) if !rule.contains("audit only"));
+            let refused = merged.get(&(key.0.clone(), key.1.clone(), key.2, true));
+            let refused = refused.filter(|_| !sent.denied).map(|edge| edge.connections);
             match merged.get_mut(&key) {
                 Some(received) if sent.denied => received.add(&sent),
                 Some(received) => {
-                    sent.connections = sent
-                        .connections
-                        .saturating_sub(received.connections.saturating_add(refused.unwrap_or(0)));
+                    let counted = received.connections.saturating_add(refused.unwrap_or(0));
+                    sent.connections = sent.connections.saturating_sub(counted);
                     // Hosts are read at different moments, so a difference may also be the latest denied attempts.
                     sent.connections *= u64::from(refused.is_none());
                     sent.bytes = sent.bytes.saturating_sub(received.bytes) * u64::from(refused.is_none());
@@ -131,14 +115,10 @@ impl Survey {
                 None if is_forbidden && !sent.answered => {
                     drop(merged.insert((key.0, key.1, key.2, true), Edge { denied: true, ..sent }))
                 }
-                None if is_forbidden => drop(merged.insert(
-                    key,
-                    Edge {
-                        rule: None,
-                        near_miss: None,
-                        ..sent
-                    },
-                )),
+                None if is_forbidden => {
+                    (sent.rule, sent.near_miss) = (None, None);
+                    merged.insert(key, sent);
+                }
                 None => drop(merged.insert(key, sent)),
             }
         }
@@ -147,18 +127,14 @@ impl Survey {
 
     /// Returns the edges with replicas folded, and with names for the addresses of other hosts and of Weave Net's containers.
     pub fn folded(&self, edges: impl IntoIterator<Item = Edge>) -> BTreeMap<Key, Edge> {
-        let hosts = self
-            .hosts
-            .iter()
-            .map(|host| (&host.addresses, End::named(Kind::Host, &host.name)));
-        let known = hosts.chain(
-            self.elsewhere
-                .iter()
-                .map(|container| (&container.addresses, container.end.folded())),
-        );
-        let known: BTreeMap<IpAddr, End> = known
-            .flat_map(|(all, end)| all.iter().map(move |address| (*address, end.clone())))
-            .collect();
+        let mut known = BTreeMap::<IpAddr, End>::new();
+        for host in &self.hosts {
+            let end = End::named(Kind::Host, &host.name);
+            known.extend(host.addresses.iter().map(|address| (*address, end.clone())));
+        }
+        for one in &self.elsewhere {
+            known.extend(one.addresses.iter().map(|address| (*address, one.end.folded())));
+        }
         summed(edges, |end| {
             match end.name.parse().ok().filter(|_| end.kind == Kind::Outside) {
                 Some(address) => known.get(&address).unwrap_or(end).clone(),
@@ -171,53 +147,39 @@ impl Survey {
     #[must_use]
     pub fn gaps(&self) -> Vec<String> {
         let mut hosts = BTreeMap::<String, Vec<&str>>::new();
-        let silent = self
-            .silent
-            .iter()
-            .map(|host| (format!("it {}", host.why), &host.name));
-        let own = self
-            .hosts
-            .iter()
-            .flat_map(|host| host.gaps.iter().map(|gap| (gap.clone(), &host.name)));
-        for (why, name) in silent.chain(own) {
-            hosts.entry(why).or_default().push(name);
+        for host in &self.silent {
+            let why = format!("it {}", host.why);
+            hosts.entry(why).or_default().push(&host.name);
         }
-        hosts
-            .into_iter()
-            .map(|(why, names)| format!("{}: {why}", names.join(", ")))
-            .collect()
+        for host in &self.hosts {
+            for gap in &host.gaps {
+                hosts.entry(gap.clone()).or_default().push(&host.name);
+            }
+        }
+        let sentence = |(why, names): (String, Vec<&str>)| format!("{}: {why}", names.join(", "));
+        hosts.into_iter().map(sentence).collect()
     }
 
     /// Returns the findings of all hosts, the worst first. Those that differ only in numbers with a unit, such as an age, are one.
     #[must_use]
     pub fn causes(&self) -> Vec<Cause> {
         let mut causes = BTreeMap::<_, Cause>::new();
-        for (host, finding) in self
-            .hosts
-            .iter()
-            .flat_map(|host| host.findings.iter().map(move |one| (host, one)))
-        {
+        let hosts = self.hosts.iter();
+        for (host, finding) in hosts.flat_map(|host| host.findings.iter().map(move |one| (host, one))) {
             let is_amount = |word: &&str| {
                 word.bytes().all(|c| c.is_ascii_digit()) || ["s", "min", "h", "hours", "days"].contains(word)
             };
-            let words = Vec::from_iter(
-                finding
-                    .what
-                    .split([' ', '(', ')', ','])
-                    .filter(|word| !is_amount(word)),
-            );
-            let rank = ["problem", "warning"]
-                .iter()
-                .position(|known| *known == finding.severity)
+            let words = finding.what.split([' ', '(', ')', ',']);
+            let words = Vec::from_iter(words.filter(|word| !is_amount(word)));
+            let mut severities = ["problem", "warning"].into_iter();
+            let rank = severities
+                .position(|known| known == finding.severity)
                 .unwrap_or(2);
-            let cause = causes.entry((rank, &finding.id, words));
-            cause
-                .or_insert_with(|| Cause {
-                    finding: finding.clone(),
-                    hosts: Vec::new(),
-                })
-                .hosts
-                .push(host.name.clone());
+            let cause = causes.entry((rank, &finding.id, words)).or_insert_with(|| Cause {
+                finding: finding.clone(),
+                hosts: Vec::new(),
+            });
+            cause.hosts.push(host.name.clone());
         }
         causes.into_values().collect()
     }

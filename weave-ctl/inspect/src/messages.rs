@@ -50,6 +50,17 @@ pub struct Wanted {
     pub doctor: bool,
 }
 
+impl Wanted {
+    /// Asks for the edges of this many seconds.
+    #[must_use]
+    pub fn flows(seconds: u64) -> Self {
+        Self {
+            flows: Some(seconds),
+            ..Self::default()
+        }
+    }
+}
+
 /// Answers of all hosts.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Survey {
@@ -186,31 +197,26 @@ pub enum Kind {
 
 impl End {
     pub(crate) fn of(workload: &Workload) -> Self {
-        let usable = workload
-            .labels
-            .iter()
-            .filter(|(_, value)| !["", "*"].contains(&value.as_str()));
-        let mut selector: Labels = usable.map(|(key, value)| (key.clone(), value.clone())).collect();
+        let mut selector = workload.labels.clone();
+        selector.retain(|_, value| !["", "*"].contains(&value.as_str()));
         let naming = SERVICE_LABELS.into_iter().find(|key| selector.contains_key(*key));
         selector.retain(|key, _| match naming {
             Some(naming) => key == naming || key == COMPONENT_LABEL,
             None => !CHANGING_LABELS.iter().any(|part| key.contains(part)),
         });
-        let name = workload
-            .name
-            .strip_prefix("netns:")
-            .unwrap_or(&workload.name)
-            .to_owned();
-        let service = match naming.and_then(|key| selector.get(key)) {
-            Some(service) => selector
-                .get(COMPONENT_LABEL)
-                .map_or_else(|| service.clone(), |part| format!("{service}-{part}")),
-            None => name.clone(),
+        let name = workload.name.strip_prefix("netns:").unwrap_or(&workload.name);
+        let service = match (
+            naming.and_then(|key| selector.get(key)),
+            selector.get(COMPONENT_LABEL),
+        ) {
+            (Some(service), Some(part)) => format!("{service}-{part}"),
+            (Some(service), None) => service.clone(),
+            (None, _) => name.to_owned(),
         };
         Self {
             kind: Kind::Container,
             namespace: workload.namespace.clone(),
-            name,
+            name: name.to_owned(),
             service,
             selector,
             address: None,
@@ -229,9 +235,8 @@ impl End {
     /// Returns whether a person may mean it by `NAME`, `SERVICE`, either after `NAMESPACE/`, or `NAMESPACE/` alone.
     #[must_use]
     pub fn is_called(&self, text: &str) -> bool {
-        let within = text
-            .strip_prefix(self.namespace.as_str())
-            .and_then(|rest| rest.strip_prefix('/'));
+        let within = text.strip_prefix(self.namespace.as_str());
+        let within = within.and_then(|rest| rest.strip_prefix('/'));
         let name = within.unwrap_or(text);
         let name = name.strip_prefix("netns:").unwrap_or(name);
         within == Some("") || name == self.name || name == self.service
@@ -290,6 +295,12 @@ pub struct Edge {
     pub rule: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub near_miss: Option<String>,
+}
+
+impl fmt::Display for Edge {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} -> {} {}", self.from, self.to, self.port)
+    }
 }
 
 /// Test in the network namespace of the container that has `address`.

@@ -19,14 +19,10 @@ const ANSWER: (Duration, u8) = (Duration::from_millis(700), 5);
 /// Maximum number of listening sockets in an answer.
 const MAX_LISTENERS: usize = 256;
 
-pub(crate) async fn run(
-    nl: &Netlink,
-    world: &World,
-    Probe { address, test }: Probe,
-) -> anyhow::Result<Outcome> {
-    let port = world
-        .port_of(address)
-        .and_then(|ifindex| Some((ifindex, world.ports.get(&ifindex)?.netns_id?)));
+pub(crate) async fn run(nl: &Netlink, world: &World, probe: Probe) -> anyhow::Result<Outcome> {
+    let Probe { address, test } = probe;
+    let ifindex = world.port_of(address);
+    let port = ifindex.and_then(|ifindex| Some((ifindex, world.ports.get(&ifindex)?.netns_id?)));
     let (ifindex, nsid) =
         port.with_context(|| format!("no container of this host has the address {address}"))?;
     let found = namespaces::by_nsid(nl).await.remove(&nsid);
@@ -132,22 +128,14 @@ fn echo(to: IpAddr, is_large: bool) -> io::Result<Outcome> {
 /// Returns the MTU towards the peer of a connected socket, in bytes.
 fn path_mtu(socket: &Socket, to: IpAddr) -> io::Result<u32> {
     use std::os::fd::AsRawFd as _;
-    let (level, name) = if to.is_ipv4() {
-        (libc::IPPROTO_IP, libc::IP_MTU)
-    } else {
-        (libc::IPPROTO_IPV6, libc::IPV6_MTU)
+    let (level, name) = match to {
+        IpAddr::V4(_) => (libc::IPPROTO_IP, libc::IP_MTU),
+        IpAddr::V6(_) => (libc::IPPROTO_IPV6, libc::IPV6_MTU),
     };
+    let fd = socket.as_raw_fd();
     let (mut mtu, mut length) = (0u32, size_of::<u32>() as libc::socklen_t);
     // SAFETY: the descriptor is open, and `mtu` is writable for `length` bytes.
-    match unsafe {
-        libc::getsockopt(
-            socket.as_raw_fd(),
-            level,
-            name,
-            (&raw mut mtu).cast(),
-            &raw mut length,
-        )
-    } {
+    match unsafe { libc::getsockopt(fd, level, name, (&raw mut mtu).cast(), &raw mut length) } {
         0 => Ok(mtu),
         _ => Err(io::Error::last_os_error()),
     }
@@ -156,39 +144,27 @@ fn path_mtu(socket: &Socket, to: IpAddr) -> io::Result<u32> {
 /// Returns the addresses of the sockets of this thread's namespace that wait for clients (proc_net(5)).
 fn listeners(protocol: u8) -> Vec<SocketAddr> {
     use std::io::BufRead as _;
-    let (name, state) = if protocol == TCP {
-        ("tcp", "0A")
-    } else {
-        ("udp", "07")
+    let (name, state) = match protocol {
+        TCP => ("tcp", "0A"),
+        _ => ("udp", "07"),
     };
     let files = ["", "6"].map(|family| std::fs::File::open(format!("/proc/thread-self/net/{name}{family}")));
-    let lines = files
-        .into_iter()
-        .flatten()
-        .flat_map(|file| io::BufReader::new(file).lines().map_while(Result::ok));
+    let files = files.into_iter().flatten();
+    let lines = files.flat_map(|file| io::BufReader::new(file).lines().map_while(Result::ok));
     let parse = |line: String| {
         let mut words = line.split_whitespace();
         let ((address, port), found) = (words.nth(1)?.split_once(':')?, words.nth(1)?);
         // The address is printed as words in host byte order.
-        let word = |at: usize| {
-            Some(
-                u32::from_str_radix(address.get(at..at + 8)?, 16)
-                    .ok()?
-                    .to_ne_bytes(),
-            )
+        let mut bytes = Vec::new();
+        for at in (0..address.len()).step_by(8) {
+            let word = u32::from_str_radix(address.get(at..at + 8)?, 16).ok()?;
+            bytes.extend(word.to_ne_bytes());
+        }
+        let ip = match <[u8; 4]>::try_from(&bytes[..]) {
+            Ok(ipv4) => IpAddr::from(ipv4),
+            Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?).to_canonical(),
         };
-        let bytes = (0..address.len())
-            .step_by(8)
-            .map(word)
-            .collect::<Option<Vec<_>>>()?
-            .concat();
-        let ip = <[u8; 4]>::try_from(&bytes[..])
-            .map(IpAddr::from)
-            .or_else(|_| <[u8; 16]>::try_from(&bytes[..]).map(IpAddr::from));
-        (found == state).then_some(SocketAddr::new(
-            ip.ok()?.to_canonical(),
-            u16::from_str_radix(port, 16).ok()?,
-        ))
+        (found == state).then_some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
     };
     lines.filter_map(parse).take(MAX_LISTENERS).collect()
 }

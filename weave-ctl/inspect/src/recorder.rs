@@ -13,7 +13,6 @@ use weave_common::edges::{EdgeCounts, EdgeKey};
 use weave_common::{host_ip, ip_addr};
 use weave_handle::NodeHandle;
 use weave_host::Config;
-use weave_node::policy::{PolicyRequest, PolicyView};
 use weave_overlay::edges::Edges;
 use weave_policy::workload::Port;
 use weave_policy::world::World;
@@ -133,10 +132,8 @@ impl<'a> Recorder<'a> {
             self.read(&mut edges, at < watched_until).await?;
             cost = at.elapsed();
             if let Some(Query::Edges(wanted, mut host, answer)) = query {
-                let (now, seconds) = (
-                    self.started.elapsed().as_secs(),
-                    wanted.flows.unwrap_or(0).min(KEPT),
-                );
+                let now = self.started.elapsed().as_secs();
+                let seconds = wanted.flows.unwrap_or(0).min(KEPT);
                 let (edges, lost) = self.history.since(now, seconds);
                 (host.edges, host.watched_seconds) = (edges, Some(seconds.min(now)));
                 host.gaps.extend(lost);
@@ -158,17 +155,12 @@ impl<'a> Recorder<'a> {
         if all.is_empty() && reading.lost.is_empty() {
             return Ok(());
         }
-        let world = self
-            .node
-            .policy::<Box<PolicyView>>(PolicyRequest::View)
-            .await?
-            .world;
-        let earlier = self
-            .earlier
-            .take()
-            .filter(|(then, _)| at < *then + 2 * INTERVAL)
-            .map(|(_, world)| world)
-            .unwrap_or_default();
+        let world = crate::inspector::world(self.node).await?;
+        let earlier = match self.earlier.take() {
+            Some((then, earlier)) if at < then + 2 * INTERVAL => earlier,
+            _ => World::default(),
+        };
+        let range = self.config.range.map(|range| range.range());
         block_in_place(|| {
             for one in all {
                 let Some(edge) = self.named([&world, &earlier], &one) else {
@@ -176,10 +168,9 @@ impl<'a> Recorder<'a> {
                 };
                 let is_new = |end: &End| match (end.kind, end.address) {
                     (Kind::Container, _) => end.namespace.is_empty(),
-                    (Kind::Outside, Some(IpAddr::V4(address))) => self
-                        .config
-                        .range
-                        .is_some_and(|range| range.range().contains(address.into())),
+                    (Kind::Outside, Some(IpAddr::V4(address))) => {
+                        range.is_some_and(|range| range.contains(address.into()))
+                    }
                     (Kind::Outside, Some(IpAddr::V6(address))) => address.is_unique_local(),
                     _ => false,
                 };
@@ -194,37 +185,23 @@ impl<'a> Recorder<'a> {
             }
         });
         for (ifindex, count) in reading.lost {
-            let name = world
+            let workload = world
                 .ports
                 .get(&ifindex)
-                .and_then(|port| port.workload.as_deref())
-                .map(End::of);
-            self.history.add_lost(
-                now,
-                name.map_or_else(|| "a container".to_owned(), |end| end.to_string()),
-                count,
-            );
+                .and_then(|port| port.workload.as_deref());
+            let name = workload.map_or_else(|| "a container".to_owned(), |one| End::of(one).to_string());
+            self.history.add_lost(now, name, count);
         }
         self.earlier = Some((at, world));
         Ok(())
     }
 
     /// Returns the edge of an entry; `None` if its target is a Kubernetes Service, whose pods count it themselves.
-    fn named(
-        &self,
-        worlds: [&World; 2],
-        Counted {
-            key,
-            counts,
-            is_probe,
-            ..
-        }: &Counted,
-    ) -> Option<Edge> {
+    fn named(&self, worlds: [&World; 2], counted: &Counted) -> Option<Edge> {
+        let Counted { key, counts, .. } = counted;
         let ([world, _], other) = (worlds, ip_addr(key.remote));
-        let (at_client, denied) = (
-            key.flags & EdgeKey::OUTBOUND != 0,
-            key.flags & EdgeKey::DENIED != 0,
-        );
+        let at_client = key.flags & EdgeKey::OUTBOUND != 0;
+        let denied = key.flags & EdgeKey::DENIED != 0;
         let port = Port {
             protocol: key.protocol,
             number: key.port,
@@ -233,16 +210,12 @@ impl<'a> Recorder<'a> {
             return None;
         }
         let ports = || worlds.iter().filter_map(|world| world.ports.get(&key.ifindex));
-        let own = ports()
-            .flat_map(|port| &port.addresses)
-            .find(|own| own.is_ipv4() == other.is_ipv4())
-            .copied();
-        let local = match ports().find_map(|port| port.workload.as_deref()) {
-            Some(workload) => End::of(workload),
-            None => End::named(
-                Kind::Container,
-                &own.map_or_else(|| "(ended)".to_owned(), |own| own.to_string()),
-            ),
+        let mut addresses = ports().flat_map(|port| &port.addresses).copied();
+        let own = addresses.find(|own| own.is_ipv4() == other.is_ipv4());
+        let local = match (ports().find_map(|port| port.workload.as_deref()), own) {
+            (Some(workload), _) => End::of(workload),
+            (None, Some(own)) => End::named(Kind::Container, &own),
+            (None, None) => End::named(Kind::Container, &"(ended)"),
         };
         let remote = match worlds.iter().find_map(|world| world.workload(other)) {
             Some(workload) => End::of(workload),
@@ -263,10 +236,9 @@ impl<'a> Recorder<'a> {
             false => objection(Direction::Ingress, [own, other]).filter(is_fitting),
         });
         let (rule, near_miss) = why.or_else(|| denied.then(|| (NO_RULE.to_owned(), None))).unzip();
-        let (from, to) = if at_client {
-            (local, remote)
-        } else {
-            (remote, local)
+        let (from, to) = match at_client {
+            true => (local, remote),
+            false => (remote, local),
         };
         Some(Edge {
             from,
@@ -275,7 +247,7 @@ impl<'a> Recorder<'a> {
             denied,
             at_client,
             connections: counts.connections,
-            probes: (*is_probe).into(),
+            probes: counted.is_probe.into(),
             answered: counts.accepted > 0 || counts.samples > 0 && counts.connections == 0,
             bytes: counts.bytes,
             idle_seconds: 0,

@@ -42,9 +42,8 @@ pub fn suggest<'a>(
     let (mut result, mut services) = (Suggestion::default(), BTreeMap::<_, (&str, [Rules; 2])>::new());
     for end in subjects {
         if end.selector.is_empty() {
-            result
-                .warnings
-                .insert(format!("{end} has no labels, so it gets no policy"));
+            let warning = format!("{end} has no labels, so it gets no policy");
+            result.warnings.insert(warning);
         } else {
             services
                 .entry((&end.namespace, &end.selector))
@@ -53,19 +52,15 @@ pub fn suggest<'a>(
     }
     for (end, number) in exported {
         if let Some((_, [ingress, _])) = services.get_mut(&(&end.namespace, &end.selector)) {
-            let seen = edges
-                .iter()
-                .filter(|edge| edge.to == **end && edge.port.number == *number)
-                .map(|edge| edge.port);
-            let ports = BTreeSet::from_iter(seen.chain([Port {
+            let seen = edges.iter().filter(|edge| edge.to == **end).map(|edge| edge.port);
+            let mut ports = BTreeSet::from_iter(seen.filter(|port| port.number == *number));
+            ports.insert(Port {
                 protocol: TCP,
                 number: *number,
-            }]));
+            });
             for all in ["0.0.0.0/0", "::/0"] {
-                ingress
-                    .entry(format!("ipBlock: {{cidr: \"{all}\"}}"))
-                    .or_default()
-                    .extend(&ports);
+                let block = format!("ipBlock: {{cidr: \"{all}\"}}");
+                ingress.entry(block).or_default().extend(&ports);
             }
             result.warnings.insert(format!(
                 "port {number} of {} is exported and its clients are unknown, so it is open to all",
@@ -75,10 +70,8 @@ pub fn suggest<'a>(
     }
     let mut covered = Vec::new();
     for edge in edges.iter().filter(|edge| !edge.denied) {
-        let (mut is_covered, what) = (
-            false,
-            format!("{} -> {} {}", edge.from.folded(), edge.to.folded(), edge.port),
-        );
+        let mut is_covered = false;
+        let what = format!("{} -> {} {}", edge.from.folded(), edge.to.folded(), edge.port);
         for (direction, own, other) in [(0, &edge.to, &edge.from), (1, &edge.from, &edge.to)] {
             let Some((_, rules)) = services.get_mut(&(&own.namespace, &own.selector)) else {
                 continue;
@@ -103,10 +96,8 @@ pub fn suggest<'a>(
                     Some(format!("{what} is not allowed: a rule cannot name it"))
                 }
                 _ => {
-                    rules[direction]
-                        .entry(peer(own, other))
-                        .or_default()
-                        .insert(edge.port);
+                    let ports = rules[direction].entry(peer(own, other)).or_default();
+                    ports.insert(edge.port);
                     is_covered = true;
                     match other.kind {
                         _ if edge.rule.is_some() => Some(format!(
@@ -151,20 +142,15 @@ pub fn suggest<'a>(
 }
 
 fn matching(labels: &Labels) -> String {
-    let pairs = Vec::from_iter(
-        labels
-            .iter()
-            .map(|(key, value)| format!("{}: {}", json!(key), json!(value))),
-    );
+    let pair = |(key, value)| format!("{}: {}", json!(key), json!(value));
+    let pairs = Vec::from_iter(labels.iter().map(pair));
     format!("{{matchLabels: {{{}}}}}", pairs.join(", "))
 }
 
 fn peer(own: &End, other: &End) -> String {
     if let Some(address) = other.address {
-        return format!(
-            "ipBlock: {{cidr: \"{address}/{}\"}}",
-            if address.is_ipv4() { 32 } else { 128 }
-        );
+        let length = if address.is_ipv4() { 32 } else { 128 };
+        return format!("ipBlock: {{cidr: \"{address}/{length}\"}}");
     }
     let pods = format!("podSelector: {}", matching(&other.selector));
     if other.namespace == own.namespace {
@@ -181,17 +167,12 @@ fn section(name: &str, field: &str, rules: &Rules) -> String {
         *peers.entry(ports).or_default() += &format!("    - {peer}\n");
     }
     let port = |port: &Port| {
-        format!(
-            "{{port: {}, protocol: {}}}",
-            port.number,
-            protocol_name(port.protocol).to_uppercase()
-        )
+        let protocol = protocol_name(port.protocol).to_uppercase();
+        format!("{{port: {}, protocol: {protocol}}}", port.number)
     };
     let rule = |(ports, peers): (&BTreeSet<Port>, String)| {
-        format!(
-            "  - {field}:\n{peers}    ports: [{}]\n",
-            Vec::from_iter(ports.iter().map(port)).join(", ")
-        )
+        let ports = Vec::from_iter(ports.iter().map(port)).join(", ");
+        format!("  - {field}:\n{peers}    ports: [{ports}]\n")
     };
     match rules.is_empty() {
         true => format!("  {name}: []\n"),
@@ -202,48 +183,30 @@ fn section(name: &str, field: &str, rules: &Rules) -> String {
 /// Reads the documents back, and asks the evaluator of network policy about each edge.
 fn check(result: &mut Suggestion, edges: &[&Edge]) -> Result<(), PolicyError> {
     let (mut world, mut addresses) = (World::default(), BTreeMap::<&End, IpAddr>::new());
-    world.documents = yaml::parse("the suggestion", &result.documents.join("---\n"))?
-        .into_iter()
-        .map(Arc::new)
-        .collect();
-    for end in edges
-        .iter()
-        .flat_map(|edge| [&edge.from, &edge.to])
-        .filter(|end| !end.selector.is_empty())
-    {
+    let documents = yaml::parse("the suggestion", &result.documents.join("---\n"))?;
+    world.documents = documents.into_iter().map(Arc::new).collect();
+    let ends = edges.iter().flat_map(|edge| [&edge.from, &edge.to]);
+    for end in ends.filter(|end| !end.selector.is_empty()) {
         // Addresses from the block for discarded packets (RFC 6666) stand for the containers.
-        let (instance, next) = (
-            addresses.len() as u64,
-            Ipv6Addr::from(1 << 120 | addresses.len() as u128),
-        );
+        let instance = addresses.len() as u64;
+        let next = Ipv6Addr::from(1 << 120 | u128::from(instance));
         let address = *addresses.entry(end).or_insert(next.into());
-        let workload = Workload {
+        let workload = Arc::new(Workload {
             namespace: end.namespace.clone(),
             labels: end.selector.clone(),
             ..Workload::default()
-        };
-        world.set_holder(
-            &[address],
-            Some(&Holder {
-                workload: Arc::new(workload),
-                instance,
-            }),
-        );
+        });
+        world.set_holder(&[address], Some(&Holder { workload, instance }));
     }
     let world = world.finish();
     for edge in edges {
         let address = |end: &End| {
-            addresses
-                .get(end)
-                .copied()
-                .or(end.address)
-                .unwrap_or(Ipv6Addr::UNSPECIFIED.into())
+            let known = addresses.get(end).copied().or(end.address);
+            known.unwrap_or(Ipv6Addr::UNSPECIFIED.into())
         };
         match world.allows(address(&edge.from), address(&edge.to), edge.port) {
             true => result.checked += 1,
-            false => result
-                .denied
-                .push(format!("{} -> {} {}", edge.from, edge.to, edge.port)),
+            false => result.denied.push(edge.to_string()),
         }
     }
     Ok(())
