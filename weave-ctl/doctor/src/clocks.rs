@@ -6,6 +6,8 @@ use super::{Finding, View, list};
 const WARNING_SKEW: u64 = 60;
 /// Difference beyond which Weave Net peers with WeaveDNS close connections (control.md 2.2), in seconds.
 const MAX_SKEW: u64 = 900;
+const WHY: &str =
+    "Weave Net 2 peers with WeaveDNS close connections to hosts whose clock is off by more than 900 s";
 
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let mut found = refused(view);
@@ -21,34 +23,23 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     // cluster of two the other host is reported.
     let middle = |at: usize| all.get(at).copied().unwrap_or_default();
     let (low, high) = (middle((all.len() - 1) / 2), middle(all.len() / 2));
-    let median = if low.unsigned_abs() <= high.unsigned_abs() {
-        low
-    } else {
-        high
-    };
-    let ours = (median.unsigned_abs(), "this host's clock".to_owned(), -median);
+    let median = std::cmp::min_by_key(low, high, |offset| offset.unsigned_abs());
     let theirs = ipam.clock_skew.iter().map(|skew| {
-        let off = skew.seconds.saturating_sub(median);
-        let name = match skew.nickname.as_str() {
-            "" => view.names.display(&skew.peer),
-            nick => nick.to_owned(),
-        };
-        (off.unsigned_abs(), format!("the clock of {name}"), off)
+        let name = view.names.or_display(&skew.nickname, &skew.peer);
+        (
+            format!("the clock of {name}"),
+            skew.seconds.saturating_sub(median),
+        )
     });
-    let off: Vec<(u64, String, i64)> = theirs
-        .chain([ours])
-        .filter(|(by, ..)| *by > WARNING_SKEW)
-        .collect();
-    let Some(worst) = off.iter().map(|(by, ..)| *by).max() else {
+    let mut off = Vec::from_iter(theirs.chain([("this host's clock".to_owned(), -median)]));
+    off.retain(|(_, by)| by.unsigned_abs() > WARNING_SKEW);
+    let Some(worst) = off.iter().map(|(_, by)| by.unsigned_abs()).max() else {
         return found;
     };
-    let text: Vec<String> = off
-        .iter()
-        .map(|(by, whose, signed)| {
-            let direction = if *signed > 0 { "ahead" } else { "behind" };
-            format!("{whose} is {by} s {direction}")
-        })
-        .collect();
+    let text = Vec::from_iter(off.iter().map(|(whose, by)| {
+        let direction = if *by > 0 { "ahead" } else { "behind" };
+        format!("{whose} is {} s {direction}", by.unsigned_abs())
+    }));
     let reference = match others {
         0 | 1 => " (compared with this host's clock)".to_owned(),
         _ => format!(" (compared with the median of {} clocks)", others + 1),
@@ -58,25 +49,20 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         true => Finding::problem("clock-skew", what),
         false => Finding::warning("clock-skew", what),
     };
-    found.push(
-        finding
-            .why("Weave Net 2 peers with WeaveDNS close connections to hosts whose clock is off by more than 900 s")
-            .run("timedatectl set-ntp true (or chronyc makestep), on the hosts named above"),
-    );
+    let step = "timedatectl set-ntp true (or chronyc makestep), on the hosts named above";
+    found.push(finding.why(WHY).run(step));
     found
 }
 
 /// Connections that Weave Net peers closed because of the clocks.
 fn refused(view: &View<'_>) -> Vec<Finding> {
-    let attempts = view.report.router.connections.iter();
-    let skewed = attempts.filter_map(|c| {
-        let error = &c.attempt.as_ref()?.error;
-        let finding = Finding::problem("clock-skew", format!("{}: {error}", c.address))
-            .why("Weave Net 2 peers with WeaveDNS close connections to hosts whose clock is off by more than 900 s")
-            .run("timedatectl set-ntp true (or chronyc makestep), on both hosts");
-        is_skew(error).then_some(finding)
-    });
-    skewed.collect()
+    let attempts = view.report.router.attempts();
+    let skewed = attempts.filter(|(_, attempt)| is_skew(&attempt.error));
+    Vec::from_iter(skewed.map(|(connection, attempt)| {
+        Finding::problem("clock-skew", format!("{}: {}", connection.address, attempt.error))
+            .why(WHY)
+            .run("timedatectl set-ntp true (or chronyc makestep), on both hosts")
+    }))
 }
 
 /// Returns whether the error is a Weave Net peer's complaint about clock skew.

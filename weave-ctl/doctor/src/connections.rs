@@ -50,42 +50,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                 None => {}
             }
         }
-        if let (State::Pending, Some(remote)) = (connection.state, &connection.remote)
-            && let Some(why) = &remote.failure
-        {
-            let peer = view.names.display(&remote.name);
-            found.push(
-                Finding::problem(
-                    "path-broken",
-                    format!(
-                        "no overlay works between this host and {peer} ({}): {why}",
-                        connection.address
-                    ),
-                )
-                .why("container traffic does not get through, unless only the peer's daemon hangs")
-                .run(allow_udp(router.port, [connection])),
-            );
-        } else if let (State::Pending, Some(remote)) = (connection.state, &connection.remote)
-            && remote.overlay_seconds >= MAX_PENDING
-        {
-            let reason = remote
-                .fallback
-                .as_deref()
-                .unwrap_or("no heartbeat has been answered");
-            found.push(
-                Finding::problem(
-                    "connection-pending",
-                    format!(
-                        "no overlay has worked between this host and {} ({}) for {}: {reason}",
-                        view.names.display(&remote.name),
-                        connection.address,
-                        seconds(remote.overlay_seconds)
-                    ),
-                )
-                .why("the hosts are connected over TCP, but container traffic does not get through")
-                .run(allow_udp(router.port, [connection])),
-            );
-        }
+        found.extend(without_overlay(view, connection));
     }
     if let Some(change) = &router.password_change {
         let finding = Finding::warning("password-change", "the password of the network is being changed");
@@ -102,19 +67,15 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                 .run(format!("weave forget {target}, if this peer is not needed any more")),
         );
     }
-    let lost = router.connections.iter().filter_map(|connection| {
-        let attempt = connection.attempt.as_ref()?;
+    let lost = router.attempts().filter_map(|(connection, attempt)| {
         let is_unreported =
             refused(view, connection, attempt).is_none() && view.target(&connection.address).is_none();
         is_unreported.then(|| format!("{}: {}", connection.address, attempt.error))
     });
     let lost: Vec<String> = lost.collect();
     if view.remotes().next().is_none() && !lost.is_empty() {
-        found.push(
-            Finding::warning(
-                "peers-lost",
-                format!("no peer answers at its last address: {}", list(&lost)),
-            )
+        let what = format!("no peer answers at its last address: {}", list(&lost));
+        found.push(Finding::warning("peers-lost", what)
             .why("this host has lost all its peers, and keeps trying to reach them")
             .run("check that weave runs on those hosts, and that this host can reach them over the network")
             .run(
@@ -147,21 +108,41 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     found
 }
 
+/// Finding about a connection on which no overlay works.
+fn without_overlay(view: &View<'_>, connection: &Connection) -> Option<Finding> {
+    let remote = connection
+        .remote
+        .as_ref()
+        .filter(|_| connection.state == State::Pending)?;
+    let ends = format!(
+        "this host and {} ({})",
+        view.names.display(&remote.name),
+        connection.address
+    );
+    let finding = match &remote.failure {
+        Some(why) => Finding::problem("path-broken", format!("no overlay works between {ends}: {why}"))
+            .why("container traffic does not get through, unless only the peer's daemon hangs"),
+        None if remote.overlay_seconds >= MAX_PENDING => {
+            let (time, reason) = (seconds(remote.overlay_seconds), remote.fallback.as_deref());
+            let reason = reason.unwrap_or("no heartbeat has been answered");
+            let what = format!("no overlay has worked between {ends} for {time}: {reason}");
+            Finding::problem("connection-pending", what)
+                .why("the hosts are connected over TCP, but container traffic does not get through")
+        }
+        None => return None,
+    };
+    Some(finding.run(allow_udp(view.report.router.port, [connection])))
+}
+
 /// Step that opens the UDP ports of these connections in the firewalls. `own`: this host's port.
 pub(super) fn allow_udp<'a>(own: u16, connections: impl IntoIterator<Item = &'a Connection>) -> String {
     // Both ends of the fast path use the port of the one that was dialled (wire.md 8.2).
     let dialled = connections.into_iter().filter(|one| one.outbound);
     let theirs = dialled.filter_map(|one| one.address.rsplit_once(':')?.1.parse().ok());
     let ports: BTreeSet<u16> = theirs.chain([own]).collect();
-    let pairs = Vec::from_iter(
-        ports
-            .iter()
-            .map(|port| format!("{port} and {}", port.wrapping_add(1))),
-    );
-    format!(
-        "allow UDP {} in the firewalls between the hosts, in both directions",
-        pairs.join(", and ")
-    )
+    let pair = |port: &u16| format!("{port} and {}", port.wrapping_add(1));
+    let pairs = Vec::from_iter(ports.iter().map(pair)).join(", and ");
+    format!("allow UDP {pairs} in the firewalls between the hosts, in both directions")
 }
 
 fn password_differs(text: String, why: &'static str) -> Finding {
@@ -179,23 +160,17 @@ fn refused(view: &View<'_>, connection: &Connection, attempt: &Attempt) -> Optio
         let Some(target) = view.target(address) else {
             return Some(None);
         };
-        Finding::note(
-            "target-is-ourselves",
-            format!("the target {target} is this host itself"),
-        )
-        .why("this is harmless; the daemon does not retry")
-        .run(format!("weave forget {target}"))
-        .fix(Fix::Forget { target })
+        let what = format!("the target {target} is this host itself");
+        Finding::note("target-is-ourselves", what)
+            .why("this is harmless; the daemon does not retry")
+            .run(format!("weave forget {target}"))
+            .fix(Fix::Forget { target })
     } else if error.contains("peer requested an unencrypted") {
-        password_differs(
-            text,
-            "this host was launched with a password, that peer without one",
-        )
+        let why = "this host was launched with a password, that peer without one";
+        password_differs(text, why)
     } else if error.contains("peer requested an encrypted") {
-        password_differs(
-            text,
-            "that peer was launched with a password, this host without one",
-        )
+        let why = "that peer was launched with a password, this host without one";
+        password_differs(text, why)
     } else if error.contains("WEAVE_PASSWORD") || error.contains("Unable to decrypt") {
         password_differs(text, "the hosts have different passwords")
     } else if error.contains("Connection limit reached") {

@@ -5,11 +5,23 @@ use weave_report::Report;
 use super::facts::{Answer, Data};
 use super::{Finding, Fix, HostFacts, list};
 
+/// Consequence of a missing daemon.
+const NO_DAEMON: &str =
+    "without a daemon no addresses are allocated, and changes in the cluster have no effect on this host";
+
 pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
     let mut found = match report {
         Some(report) => check_with_report(report, facts),
         None => check_without_report(facts),
     };
+    if report.is_some_and(|report| !report.ready) {
+        found.push(
+            Finding::warning("not-ready", "the daemon is still starting")
+                .why("commands may fail until it is ready")
+                .run("weave status, in a few seconds")
+                .temporary(),
+        );
+    }
     if let Data::Bad(why) = &facts.data {
         found.push(
             Finding::problem("data-damaged", why.clone())
@@ -22,60 +34,33 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
 
 fn check_with_report(report: &Report, facts: &HostFacts) -> Vec<Finding> {
     let mut found = Vec::new();
-    let version = &report.version;
-    match &report.process {
-        None => found.push(
-            Finding::warning(
-                "other-daemon",
-                format!(
-                    "the daemon at {} is Weave Net {version}, not weave-ctl",
-                    facts.address
-                ),
-            )
-            .why("its report has less information, so fewer checks are possible"),
-        ),
-        Some(process)
-            if facts
-                .lock_holder
-                .is_some_and(|pid| pid.unsigned_abs() != process.pid) =>
-        {
-            let holder = facts.lock_holder.unwrap_or_default();
-            found.push(
-                Finding::problem(
-                    "two-daemons",
-                    format!(
-                        "process {} answers at {}, but process {holder} holds the daemon's lock file",
-                        process.pid, facts.address
-                    ),
-                )
+    let (version, address) = (&report.version, &facts.address);
+    let Some(process) = &report.process else {
+        let what = format!("the daemon at {address} is Weave Net {version}, not weave-ctl");
+        let why = "its report has less information, so fewer checks are possible";
+        return vec![Finding::warning("other-daemon", what).why(why)];
+    };
+    let pid = process.pid;
+    match facts.lock_holder {
+        Some(holder) if holder.unsigned_abs() != pid => found.push(
+            Finding::problem("two-daemons", format!("process {pid} answers at {address}, but process {holder} holds the daemon's lock file"))
                 .why("commands reach the wrong daemon")
                 .run("set WEAVE_HTTP_ADDR, WEAVE_RUN_DIR and WEAVE_DATA_DIR to the values of the daemon that you want to check"),
-            );
-        }
-        Some(process) if facts.lock_holder.is_none() => found.push(
-            Finding::note(
-                "other-run-dir",
-                format!(
-                    "the daemon (process {}) was launched with a different WEAVE_RUN_DIR",
-                    process.pid
-                ),
-            )
-            .why("'weave stop' cannot find this daemon"),
         ),
         Some(_) => {}
+        None => {
+            let what = format!("the daemon (process {pid}) was launched with a different WEAVE_RUN_DIR");
+            found.push(Finding::note("other-run-dir", what).why("'weave stop' cannot find this daemon"));
+        }
     }
-    if let Some(failure) = report
-        .process
-        .as_ref()
-        .and_then(weave_report::Process::disk_failure)
-    {
+    if let Some(failure) = process.disk_failure() {
         found.push(
             Finding::problem("not-saved", failure)
                 .why("addresses cannot be allocated, released or exposed, and peers cannot be added; everything else works")
                 .run("fix the error above; the daemon then continues without a restart"),
         );
     }
-    if let Some(process) = report.process.as_ref().filter(|process| process.restarts > 0) {
+    if process.restarts > 0 {
         let what = format!("weave was started again {}", process.restarted());
         found.push(
             Finding::note("restarted", what)
@@ -83,20 +68,16 @@ fn check_with_report(report: &Report, facts: &HostFacts) -> Vec<Finding> {
                 .run("read the last lines of the previous daemon: weave logs"),
         );
     }
-    if report.process.is_some() && *version != facts.version {
+    if *version != facts.version {
+        let ours = &facts.version;
+        let what = format!("the daemon is version {version}, but this command is version {ours}");
         found.push(
-            Finding::warning(
-                "version-differs",
-                format!(
-                    "the daemon is version {version}, but this command is version {}",
-                    facts.version
-                ),
-            )
-            .why("the daemon was not restarted after an update")
-            .run("weave restart"),
+            Finding::warning("version-differs", what)
+                .why("the daemon was not restarted after an update")
+                .run("weave restart"),
         );
     }
-    for trouble in report.process.iter().flat_map(|process| &process.trouble) {
+    for trouble in &process.trouble {
         found.push(
             Finding::warning("host-trouble", trouble.clone())
                 .why("the daemon runs without this feature, and retries from time to time")
@@ -104,61 +85,11 @@ fn check_with_report(report: &Report, facts: &HostFacts) -> Vec<Finding> {
                 .run("fix the error above, or launch with other options"),
         );
     }
-    if !report.ready {
-        found.push(
-            Finding::warning("not-ready", "the daemon is still starting")
-                .why("commands may fail until it is ready")
-                .run("weave status, in a few seconds")
-                .temporary(),
-        );
-    }
     found
 }
 
 fn check_without_report(facts: &HostFacts) -> Vec<Finding> {
-    let address = &facts.address;
-    let mut found = Vec::new();
-    match (&facts.answer, facts.lock_holder) {
-        (Answer::Report, _) => {}
-        (Answer::NoConnection(_), None) if facts.restarting => found.push(
-            Finding::problem(
-                "restarting",
-                format!(
-                    "the daemon keeps crashing, and is restarting{}",
-                    last_error(facts)
-                ),
-            )
-            .why("without a daemon no addresses are allocated, and changes in the cluster have no effect on this host")
-            .run("weave logs")
-            .run("weave stop, to end the restarts"),
-        ),
-        (Answer::NoConnection(_), None) => found.push(not_running(facts)),
-        (Answer::NoConnection(why), Some(pid)) => found.push(
-            Finding::problem(
-                "daemon-not-answering",
-                format!("the daemon is running (process {pid}), but does not answer: {why}"),
-            )
-            .why("commands do not work; traffic between containers continues")
-            .run("set WEAVE_HTTP_ADDR, if the daemon was launched with a different --http-addr")
-            .run("otherwise: weave stop && weave launch --resume"),
-        ),
-        (Answer::Timeout, _) => found.push(
-            Finding::problem(
-                "daemon-not-answering",
-                format!("the daemon at {address} accepts connections, but does not respond"),
-            )
-            .why("the daemon is stuck: changes in the cluster have no effect on this host, but traffic continues")
-            .run("weave restart (save the log first, and report the problem)"),
-        ),
-        (Answer::Other(why), _) => found.push(
-            Finding::problem(
-                "not-weave",
-                format!("the program that answers at {address} is not a weave daemon: {why}"),
-            )
-            .why("commands reach another program, and a weave daemon cannot use this address")
-            .run("weave launch --http-addr 127.0.0.1:OTHER ..., and set WEAVE_HTTP_ADDR to that address for all commands"),
-        ),
-    }
+    let mut found = Vec::from_iter(no_report(facts));
     for user in &facts.port_users {
         let who = user.who.as_deref().unwrap_or("another process");
         found.push(
@@ -168,20 +99,51 @@ fn check_without_report(facts: &HostFacts) -> Vec<Finding> {
         );
     }
     if !facts.stale_pins.is_empty() {
-        let mut finding = Finding::note(
-            "leftovers",
-            format!(
-                "a previous daemon left these files behind: {}",
-                list(&facts.stale_pins)
-            ),
-        )
-        .why("they belong to interfaces that do not exist any more; the next launch removes them");
+        let files = list(&facts.stale_pins);
+        let what = format!("a previous daemon left these files behind: {files}");
+        let mut finding = Finding::note("leftovers", what)
+            .why("they belong to interfaces that do not exist any more; the next launch removes them");
         for path in &facts.stale_pins {
             finding = finding.fix(Fix::Remove { path: path.clone() });
         }
         found.push(finding);
     }
     found
+}
+
+/// Finding about the reason why there is no report.
+fn no_report(facts: &HostFacts) -> Option<Finding> {
+    let address = &facts.address;
+    Some(match (&facts.answer, facts.lock_holder) {
+        (Answer::Report, _) => return None,
+        (Answer::NoConnection(_), None) if facts.restarting => {
+            let what = "the daemon keeps crashing, and is restarting".to_owned() + &last_error(facts);
+            Finding::problem("restarting", what)
+                .why(NO_DAEMON)
+                .run("weave logs")
+                .run("weave stop, to end the restarts")
+        }
+        (Answer::NoConnection(_), None) => not_running(facts),
+        (Answer::NoConnection(why), Some(pid)) => {
+            let what = format!("the daemon is running (process {pid}), but does not answer: {why}");
+            Finding::problem("daemon-not-answering", what)
+                .why("commands do not work; traffic between containers continues")
+                .run("set WEAVE_HTTP_ADDR, if the daemon was launched with a different --http-addr")
+                .run("otherwise: weave stop && weave launch --resume")
+        }
+        (Answer::Timeout, _) => {
+            let what = format!("the daemon at {address} accepts connections, but does not respond");
+            Finding::problem("daemon-not-answering", what)
+                .why("the daemon is stuck: changes in the cluster have no effect on this host, but traffic continues")
+                .run("weave restart (save the log first, and report the problem)")
+        }
+        (Answer::Other(why), _) => {
+            let what = format!("the program that answers at {address} is not a weave daemon: {why}");
+            Finding::problem("not-weave", what)
+                .why("commands reach another program, and a weave daemon cannot use this address")
+                .run("weave launch --http-addr 127.0.0.1:OTHER ..., and set WEAVE_HTTP_ADDR to that address for all commands")
+        }
+    })
 }
 
 fn last_error(facts: &HostFacts) -> String {
@@ -195,19 +157,13 @@ fn not_running(facts: &HostFacts) -> Finding {
     if never_launched {
         what.push_str(", and none has run here before");
     } else if let Some(bridge) = &facts.bridge {
-        what.push_str(&format!(
-            "; the bridge {} has {} ports",
-            facts.bridge_name,
-            bridge.ports.len()
-        ));
+        let (name, ports) = (&facts.bridge_name, bridge.ports.len());
+        what.push_str(&format!("; the bridge {name} has {ports} ports"));
     }
     what.push_str(&last_error(facts));
-    let launch = if never_launched {
-        "weave launch PEER ..."
-    } else {
-        "weave launch --resume"
-    };
-    Finding::problem("daemon-not-running", what)
-        .why("without a daemon no addresses are allocated, and changes in the cluster have no effect on this host")
-        .run(launch)
+    let finding = Finding::problem("daemon-not-running", what).why(NO_DAEMON);
+    finding.run(match never_launched {
+        true => "weave launch PEER ...",
+        false => "weave launch --resume",
+    })
 }

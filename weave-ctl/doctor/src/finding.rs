@@ -95,10 +95,8 @@ impl Finding {
             && (self.run.is_empty() || self.run.iter().any(|step| earlier.run.contains(step)))
     }
 
-    pub(super) fn temporary(self) -> Self {
-        Self {
-            temporary: true,
-            ..self
-        }
+    pub(super) fn temporary(mut self) -> Self {
+        self.temporary = true;
+        self
     }
 }

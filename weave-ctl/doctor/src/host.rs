@@ -17,26 +17,19 @@ const FULL_DISK: u64 = 4 << 20;
 pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
     let mut found = Vec::new();
     if !facts.root {
-        found.push(
-            Finding::note(
-                "not-root",
-                "without root, the ports, BPF programs and the data file cannot be checked",
-            )
-            .run("sudo weave-ctl doctor"),
-        );
+        let what = "without root, the ports, BPF programs and the data file cannot be checked";
+        found.push(Finding::note("not-root", what).run("sudo weave-ctl doctor"));
     }
     kernel(report, facts, &mut found);
     bridge(report, facts, &mut found);
     found.extend(port_rules(&facts.port_rules));
     found.extend(facts.blocking_chains.iter().map(firewall_drops));
     if facts.no_portmap {
+        let what = "the folder of the CNI plugins has no plugin \"portmap\"";
         found.push(
-            Finding::problem(
-                "no-portmap",
-                "the folder of the CNI plugins has no plugin \"portmap\"",
-            )
-            .why("the network configuration of weave names it, so the runtime cannot start containers")
-            .run("install the standard CNI plugins (containernetworking-plugins) into that folder"),
+            Finding::problem("no-portmap", what)
+                .why("the network configuration of weave names it, so the runtime cannot start containers")
+                .run("install the standard CNI plugins (containernetworking-plugins) into that folder"),
         );
     }
     if !facts.skipped.is_empty() {
@@ -50,10 +43,8 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
         check_repairs(repairs, &mut found);
     }
     for lost in &facts.cut_off {
-        let what = format!(
-            "{} has no route to its subnet {}, or no address in it",
-            lost.container, lost.subnet
-        );
+        let (container, subnet) = (&lost.container, &lost.subnet);
+        let what = format!("{container} has no route to its subnet {subnet}, or no address in it");
         found.push(
             Finding::problem("container-detached", what)
                 .why("the container is cut off: its interface is down or gone, or has lost its address or its route")
@@ -75,12 +66,8 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
         );
     }
     if let Some(disk) = facts.disk.as_ref().filter(|disk| disk.free < LOW_DISK) {
-        let what = format!(
-            "{} MB of {} MB are free on the disk that holds {}",
-            disk.free >> 20,
-            disk.total >> 20,
-            disk.path
-        );
+        let (free, total, path) = (disk.free >> 20, disk.total >> 20, &disk.path);
+        let what = format!("{free} MB of {total} MB are free on the disk that holds {path}");
         let finding = match disk.free < FULL_DISK {
             true => Finding::problem("disk-full", what),
             false => Finding::warning("disk-full", what),
@@ -95,16 +82,11 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
         && process.open_files.saturating_mul(10) >= process.open_files_limit.saturating_mul(8)
         && process.open_files_limit > 0
     {
+        let (open, limit) = (process.open_files, process.open_files_limit);
         found.push(
-            Finding::warning(
-                "file-limit",
-                format!(
-                    "the daemon has {} of at most {} files open",
-                    process.open_files, process.open_files_limit
-                ),
-            )
-            .why("at the limit the daemon accepts no new connections, and commands fail")
-            .run("raise the limit (ulimit -n 65536, or LimitNOFILE= in the systemd unit), then stop and launch weave"),
+            Finding::warning("file-limit", format!("the daemon has {open} of at most {limit} files open"))
+                .why("at the limit the daemon accepts no new connections, and commands fail")
+                .run("raise the limit (ulimit -n 65536, or LimitNOFILE= in the systemd unit), then stop and launch weave"),
         );
     }
     found
@@ -141,10 +123,8 @@ fn port_rules(rules: &PortRules) -> Option<Finding> {
 
 /// Finding about a firewall that drops traffic of containers.
 fn firewall_drops(blocking: &BlockingChain) -> Finding {
-    let what = format!(
-        "the firewall's chain '{}' drops {}",
-        blocking.chain, blocking.traffic
-    );
+    let (chain, traffic) = (&blocking.chain, &blocking.traffic);
+    let what = format!("the firewall's chain '{chain}' drops {traffic}");
     let why =
         "weave does not change firewall tables of other programs, and cannot accept packets that they drop";
     let found = match blocking.routed {
@@ -153,12 +133,10 @@ fn firewall_drops(blocking: &BlockingChain) -> Finding {
         false => Finding::problem("firewall-drops", what).why(why),
     };
     let found = found.run(&blocking.remedy);
-    match blocking.remedy.starts_with("nft ") {
-        true => {
-            found.run("add the rule to the firewall's configuration file as well (often /etc/nftables.conf)")
-        }
-        false => found,
+    if !blocking.remedy.starts_with("nft ") {
+        return found;
     }
+    found.run("add the rule to the firewall's configuration file as well (often /etc/nftables.conf)")
 }
 
 /// Checks the requirements of a launch. A running daemon reports missing ones itself.
@@ -233,15 +211,13 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
     let relaunch = "weave restart";
     if let Some(report) = report.filter(|report| report.process.is_some()) {
         let Some(bridge) = &facts.bridge else {
+            let what = format!("the daemon is running, but there is no bridge {name}");
             found.push(
-                Finding::problem(
-                    "bridge-missing",
-                    format!("the daemon is running, but there is no bridge {name}"),
-                )
-                .why("containers of this host are disconnected from the network")
-                .run(relaunch)
-                .run("or set WEAVE_BRIDGE, if weave was launched with a different --weave-bridge")
-                .temporary(),
+                Finding::problem("bridge-missing", what)
+                    .why("containers of this host are disconnected from the network")
+                    .run(relaunch)
+                    .run("or set WEAVE_BRIDGE, if weave was launched with a different --weave-bridge")
+                    .temporary(),
             );
             return;
         };
@@ -257,72 +233,50 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
         let fast = report.fast_datapath.as_ref();
         let ovs = fast.and_then(|fast| fast.open_vswitch.as_ref());
         let fast = fast.is_some_and(|fast| fast.program.loaded);
-        let sleeve = report
-            .sleeve
-            .as_ref()
-            .is_some_and(|sleeve| sleeve.trouble.is_none());
+        let sleeve = matches!(&report.sleeve, Some(sleeve) if sleeve.trouble.is_none());
         let wanted = match ovs {
             Some(ovs) => vec![(true, ovs.datapath.as_str())],
             None => vec![(fast, vxlan.as_str()), (sleeve, TAP)],
         };
-        for (_, port) in wanted
-            .iter()
-            .filter(|(wanted, port)| *wanted && !bridge.ports.iter().any(|p| p == port))
-        {
+        let is_missing = |port: &str| !bridge.ports.iter().any(|own| own == port);
+        for (_, port) in wanted.iter().filter(|(wanted, port)| *wanted && is_missing(port)) {
+            let what = format!("the interface {port} is not attached to the bridge {name}");
             found.push(
-                Finding::problem(
-                    "port-missing",
-                    format!("the interface {port} is not attached to the bridge {name}"),
-                )
-                .why("traffic to other hosts does not leave this host")
-                .run(format!("ip link set {port} master {name}"))
-                .run(format!("if the interface {port} does not exist: {relaunch}"))
-                .temporary(),
+                Finding::problem("port-missing", what)
+                    .why("traffic to other hosts does not leave this host")
+                    .run(format!("ip link set {port} master {name}"))
+                    .run(format!("if the interface {port} does not exist: {relaunch}"))
+                    .temporary(),
             );
         }
     }
     if !facts.off_bridge.is_empty() {
-        let mut finding = Finding::problem(
-            "container-unplugged",
-            format!(
-                "interfaces of containers are not attached to the bridge {name}: {}",
-                list(&facts.off_bridge)
-            ),
-        )
-        .why("these containers are disconnected from the network");
+        let ports = list(&facts.off_bridge);
+        let what = format!("interfaces of containers are not attached to the bridge {name}: {ports}");
+        let mut finding = Finding::problem("container-unplugged", what)
+            .why("these containers are disconnected from the network");
         for port in &facts.off_bridge {
             finding = finding
                 .run(format!("ip link set {port} master {name}"))
                 .fix(Fix::Replug { port: port.clone() });
         }
         // A running daemon repairs this by itself.
-        found.push(match report {
-            Some(_) => finding.temporary(),
-            None => finding,
-        });
+        finding.temporary = report.is_some();
+        found.push(finding);
     }
-    let Some(bridge) = facts
-        .bridge
-        .as_ref()
-        .filter(|bridge| report.is_some() && !bridge.without_program.is_empty())
-    else {
+    let bridge = facts.bridge.as_ref().filter(|_| report.is_some());
+    let Some(bridge) = bridge.filter(|bridge| !bridge.without_program.is_empty()) else {
         return;
     };
-    let mut finding = Finding::warning(
-        "program-detached",
-        format!(
-            "weave's BPF program is no longer attached to {}",
-            list(&bridge.without_program)
-        ),
-    )
-    .why("traffic on these interfaces does not use the fast path; a VXLAN interface receives nothing at all");
+    let ports = list(&bridge.without_program);
+    let what = format!("weave's BPF program is no longer attached to {ports}");
+    let mut finding = Finding::warning("program-detached", what).why(
+        "traffic on these interfaces does not use the fast path; a VXLAN interface receives nothing at all",
+    );
     for port in &bridge.without_program {
+        let replug = format!("ip link set {port} nomaster && ip link set {port} master {name}");
         finding = match is_container(port) {
-            true => finding
-                .run(format!(
-                    "ip link set {port} nomaster && ip link set {port} master {name}"
-                ))
-                .fix(Fix::Replug { port: port.clone() }),
+            true => finding.run(replug).fix(Fix::Replug { port: port.clone() }),
             false => finding.run(relaunch),
         };
     }

@@ -9,9 +9,6 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let shut_out = network.shut_out.iter().map(|why| {
         Finding::problem("not-a-member", why.clone()).why("no other host exchanges traffic with this one")
     });
-    let warnings = network
-        .warnings
-        .iter()
-        .map(|what| Finding::warning("host-keys", what.clone()).run("weave hosts"));
-    shut_out.chain(warnings).collect()
+    let warning = |what| Finding::warning("host-keys", what).run("weave hosts");
+    shut_out.chain(network.warnings.iter().map(warning)).collect()
 }

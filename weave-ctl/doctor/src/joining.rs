@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use weave_report::{Connection, Report, State};
 
-use super::{Finding, HostFacts, Names, Severity, View, connections, hosts, list, ring};
+use super::{Finding, HostFacts, Severity, View, connections, hosts, list, ring};
 
 /// Findings of `doctor` that [`unreached`] replaces by shorter ones.
 const UNREACHED: [&str; 2] = ["target-unreachable", "peers-lost"];
@@ -27,28 +27,18 @@ pub struct Joining {
 #[must_use]
 pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
     let router = &report.router;
-    let view = View {
-        report,
-        facts,
-        names: Names::new(report),
-    };
+    let view = View::new(report, facts);
     let in_state = |state| router.connections.iter().filter(move |one| one.state == state);
     let (established, one_way): (Vec<_>, Vec<_>) =
         in_state(State::Established).partition(|one| is_mutual(report, one));
     let pending = [in_state(State::Pending).collect(), one_way].concat();
     let problems = problems(&view, &pending, !established.is_empty());
     let is_alone = router.connections.is_empty() && router.targets.is_empty();
+    let name = &router.nick_name;
     let mut lines = vec![match established.len() {
-        0 if is_alone => format!("weave runs on {}, the only host so far.", router.nick_name),
-        0 => format!(
-            "weave runs on {}, but has not joined a network. It keeps trying.",
-            router.nick_name
-        ),
-        _ => format!(
-            "Joined: {} is one of {} hosts.",
-            router.nick_name,
-            router.peers.len()
-        ),
+        0 if is_alone => format!("weave runs on {name}, the only host so far."),
+        0 => format!("weave runs on {name}, but has not joined a network. It keeps trying."),
+        _ => format!("Joined: {name} is one of {} hosts.", router.peers.len()),
     }];
     for ((path, reason), hosts) in paths(&established) {
         lines.push(format!("  Path:       {path} to {}", list(&hosts)));
@@ -61,10 +51,9 @@ pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
         lines.extend(why.map(|why| format!("              {why}")));
         lines.extend(problem.run.first().map(|step| format!("  To do:      {step}")));
     }
-    let password = if router.encryption {
-        ", with the same password"
-    } else {
-        ""
+    let password = match router.encryption {
+        true => ", with the same password",
+        false => "",
     };
     lines.push(match established.len() {
         _ if !problems.is_empty() => "Next: 'weave doctor' checks again, and lists all problems.".to_owned(),
@@ -96,10 +85,7 @@ fn problems(view: &View<'_>, pending: &[&Connection], has_joined: bool) -> Vec<F
     problems.retain(|finding| {
         finding.severity != Severity::Note && !finding.temporary && !UNREACHED.contains(&finding.id)
     });
-    for finding in problems
-        .iter_mut()
-        .filter(|finding| finding.id == "password-differs")
-    {
+    for finding in problems.iter_mut().filter(|one| one.id == "password-differs") {
         // The reason says the same as the error, in fewer words.
         let address = finding.what.split(": ").next().unwrap_or_default();
         finding.what = format!("{address} does not accept this host");
@@ -111,39 +97,23 @@ fn problems(view: &View<'_>, pending: &[&Connection], has_joined: bool) -> Vec<F
         |one: &&Connection| !(has_joined && router.encryption) || view.target(&one.address).is_some();
     problems.extend(router.connections.iter().filter(is_needed).filter_map(unreached));
     if !has_joined && problems.is_empty() {
-        let failed = router
-            .connections
-            .iter()
-            .filter_map(|one| Some((one, one.attempt.as_ref()?)));
-        let failed = failed.filter(|(_, attempt)| !attempt.error.contains("ourself"));
-        problems.extend(
-            failed.map(|(one, attempt)| {
-                Finding::problem("failed", format!("{}: {}", one.address, attempt.error))
-            }),
-        );
+        for (one, attempt) in router.attempts() {
+            let what = format!("{}: {}", one.address, attempt.error);
+            problems.extend((!attempt.error.contains("ourself")).then(|| Finding::problem("failed", what)));
+        }
     }
     problems.extend(pending.iter().map(|one| {
-        Finding::problem(
-            "pending",
-            format!(
-                "{} answers over TCP, but container traffic does not get through",
-                one.address
-            ),
-        )
-        .run(connections::allow_udp(router.port, [*one]))
+        let address = &one.address;
+        let what = format!("{address} answers over TCP, but container traffic does not get through");
+        Finding::problem("pending", what).run(connections::allow_udp(router.port, [*one]))
     }));
     problems
 }
 
 /// Returns whether the other host has announced that its packets arrive, too.
 fn is_mutual(report: &Report, connection: &Connection) -> bool {
-    let is_remote = |name: &String| {
-        connection
-            .remote
-            .as_ref()
-            .is_some_and(|remote| remote.name == *name)
-    };
-    let remote = report.router.peers.iter().filter(|peer| is_remote(&peer.name));
+    let name = connection.remote.as_ref().map(|remote| &remote.name);
+    let remote = report.router.peers.iter().filter(|peer| Some(&peer.name) == name);
     remote
         .flat_map(|peer| &peer.connections)
         .any(|back| back.name == report.router.name && back.established)
@@ -171,10 +141,8 @@ fn unreached(connection: &Connection) -> Option<Finding> {
 
 /// Returns whether a connection is on sleeve only because the fast path has not answered yet.
 fn may_become_faster(connection: &Connection) -> bool {
-    let reason = connection
-        .remote
-        .as_ref()
-        .and_then(|remote| remote.fallback.as_deref());
+    let remote = connection.remote.as_ref();
+    let reason = remote.and_then(|remote| remote.fallback.as_deref());
     connection.overlay() == Some("sleeve")
         && reason.is_none_or(|reason| reason.contains(" yet") || reason.contains("no keys"))
 }
@@ -183,31 +151,23 @@ fn may_become_faster(connection: &Connection) -> bool {
 fn paths<'a>(established: &[&'a Connection]) -> BTreeMap<(&'static str, Option<&'a str>), Vec<String>> {
     let mut paths: BTreeMap<_, Vec<String>> = BTreeMap::new();
     for remote in established.iter().filter_map(|one| one.remote.as_ref()) {
-        let path = if remote.overlay == "sleeve" {
-            "sleeve (in userspace, slower)"
-        } else {
-            "fast path (in the kernel)"
+        let path = match remote.overlay.as_str() {
+            "sleeve" => "sleeve (in userspace, slower)",
+            _ => "fast path (in the kernel)",
         };
-        paths
-            .entry((path, remote.fallback.as_deref()))
-            .or_default()
-            .push(remote.nick_name.clone());
+        let names = paths.entry((path, remote.fallback.as_deref())).or_default();
+        names.push(remote.nick_name.clone());
     }
     paths
 }
 
 fn encryption(report: &Report, established: &[&Connection]) -> String {
-    let plain = established
-        .iter()
-        .filter(|one| one.info.starts_with("unencrypted"));
-    let plain: Vec<String> = plain
-        .filter_map(|one| Some(one.remote.as_ref()?.nick_name.clone()))
-        .collect();
+    let is_plain = |one: &&&Connection| one.info.starts_with("unencrypted");
+    let remotes = established.iter().filter(is_plain).flat_map(|one| &one.remote);
+    let plain = Vec::from_iter(remotes.map(|remote| remote.nick_name.clone()));
+    let port = report.router.port;
     match report.router.encryption {
-        false => format!(
-            "none. Without a password, everyone who reaches TCP {} can join",
-            report.router.port
-        ),
+        false => format!("none. Without a password, everyone who reaches TCP {port} can join"),
         true if plain.is_empty() => "on".to_owned(),
         true => format!("on, except to hosts in trusted subnets: {}", list(&plain)),
     }

@@ -42,10 +42,14 @@ struct View<'a> {
 }
 
 impl<'a> View<'a> {
+    fn new(report: &'a Report, facts: &'a HostFacts) -> Self {
+        let names = Names::new(report);
+        Self { report, facts, names }
+    }
+
     /// Peers at the other end of this host's connections.
     fn remotes(&self) -> impl Iterator<Item = &'a Remote> + use<'a> {
-        let connections = self.report.router.connections.iter();
-        connections.filter_map(|connection| connection.remote.as_ref())
+        self.report.router.remotes().map(|(_, remote)| remote)
     }
 }
 
@@ -56,8 +60,7 @@ pub fn findings(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
     let mut found = daemon::check(report, facts);
     found.extend(host::check(report, facts));
     if let Some(report) = report {
-        let names = Names::new(report);
-        let view = View { report, facts, names };
+        let view = View::new(report, facts);
         for check in [
             hosts::check,
             ring::check,
@@ -78,11 +81,7 @@ pub fn findings(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
         ] {
             found.extend(check(&view));
             // All else follows from this, and its advice would be wrong.
-            if report
-                .network
-                .as_ref()
-                .is_some_and(|network| network.shut_out.is_some())
-            {
+            if matches!(&report.network, Some(network) if network.shut_out.is_some()) {
                 break;
             }
         }
@@ -116,22 +115,17 @@ pub fn lasting_findings(report: &Report, no_portmap: bool) -> impl Iterator<Item
         ..HostFacts::default()
     };
     // The status of Weave Net has no such lines.
-    let found = report
-        .process
-        .iter()
-        .flat_map(move |_| findings(Some(report), &facts));
+    let found = report.process.as_ref().map(|_| findings(Some(report), &facts));
+    let found = found.into_iter().flatten();
     found.filter(|finding| finding.severity != Severity::Note && !finding.temporary)
 }
 
 /// Joins the first five items and counts the rest: `a, b, c, d, e and 3 more`.
 fn list(items: &[String]) -> String {
     const SHOWN: usize = 5;
-    match items.len().checked_sub(SHOWN) {
-        None | Some(0) => items.join(", "),
-        Some(more) => {
-            let shown = items.get(..SHOWN).unwrap_or_default();
-            format!("{} and {more} more", shown.join(", "))
-        }
+    match items.split_at_checked(SHOWN) {
+        None | Some((_, [])) => items.join(", "),
+        Some((shown, more)) => format!("{} and {} more", shown.join(", "), more.len()),
     }
 }
 

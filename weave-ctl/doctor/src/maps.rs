@@ -1,5 +1,7 @@
 //! Check for other programs that change the maps of the BPF programs.
 
+use weave_report::MapRepairs;
+
 use super::{Finding, View, list, seconds};
 
 /// Number of repairs that causes a warning.
@@ -13,26 +15,16 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         .filter_map(|map| Some((map, map.seconds_ago.filter(|ago| *ago < RECENT)?)))
         .collect();
     let times: u64 = recent.iter().map(|(map, _)| map.times).sum();
-    let Some(last) = recent
-        .iter()
-        .map(|(_, ago)| *ago)
-        .min()
-        .filter(|_| times >= MIN_REPAIRS)
-    else {
+    let last = recent.iter().map(|(_, ago)| *ago).min();
+    let Some(last) = last.filter(|_| times >= MIN_REPAIRS).map(seconds) else {
         return Vec::new();
     };
-    let maps = recent
-        .iter()
-        .map(|(map, _)| format!("{} ({} entries)", map.name, map.entries));
-    let finding = Finding::warning(
-        "maps-changed",
-        format!(
-            "another program keeps changing weave's BPF maps: repaired {times} times, last {} ago: {}",
-            seconds(last),
-            list(&maps.collect::<Vec<_>>())
-        ),
-    )
-    .why("traffic may be lost until an entry is repaired, which takes up to a second")
+    let describe = |(map, _): &(&MapRepairs, _)| format!("{} ({} entries)", map.name, map.entries);
+    let maps = list(&Vec::from_iter(recent.iter().map(describe)));
+    let what = format!(
+        "another program keeps changing weave's BPF maps: repaired {times} times, last {last} ago: {maps}"
+    );
+    let finding = Finding::warning("maps-changed", what).why("traffic may be lost until an entry is repaired, which takes up to a second")
     .run(
         "find the program that writes to /sys/fs/bpf/weave: another weave daemon, a script that runs bpftool, a clean-up job",
     );

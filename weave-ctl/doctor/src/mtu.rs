@@ -15,15 +15,11 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let ours = fast.mtu.bytes;
     let mut different: BTreeMap<u32, Vec<String>> = BTreeMap::new();
     let mut path_too_small: BTreeMap<(u32, u32), Vec<String>> = BTreeMap::new();
-    for connection in &view.report.router.connections {
-        let Some(remote) = &connection.remote else {
-            continue;
-        };
+    for (connection, remote) in view.report.router.remotes() {
         // IPv6 addresses are in brackets.
-        let overhead = if connection.address.starts_with('[') {
-            weave_common::OVERHEAD_IPV6
-        } else {
-            weave_common::OVERHEAD
+        let overhead = match connection.address.starts_with('[') {
+            true => weave_common::OVERHEAD_IPV6,
+            false => weave_common::OVERHEAD,
         };
         let name = view.names.display(&remote.name);
         // Weave Net's default is not reported: hosts have it during a migration, and keep it for running containers.
@@ -32,10 +28,8 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             different.entry(mtu).or_default().push(name.clone());
         }
         // Sleeve, the overlay in userspace, splits frames to fit the path, so a small path MTU does no harm there.
-        if let Some(mtu) = remote
-            .path_mtu
-            .filter(|mtu| remote.overlay != "sleeve" && ours + overhead > *mtu)
-        {
+        let path_mtu = remote.path_mtu.filter(|_| remote.overlay != "sleeve");
+        if let Some(mtu) = path_mtu.filter(|mtu| ours + overhead > *mtu) {
             path_too_small.entry((mtu, overhead)).or_default().push(name);
         }
     }
@@ -54,16 +48,11 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         });
     }
     for (mtu, names) in different {
+        let what = format!("the overlay's MTU is {ours} here, and {mtu} on {}", list(&names));
         found.push(
-            Finding::note(
-                "mtu-differs",
-                format!(
-                    "the overlay's MTU is {ours} here, and {mtu} on {}",
-                    list(&names)
-                ),
-            )
-            .why("each pair of hosts uses the smaller MTU; larger packets are rejected as too big, and the sender retries with smaller ones")
-            .run(format!("to use the same MTU everywhere: weave options set --mtu {} on all hosts", ours.min(mtu))),
+            Finding::note("mtu-differs", what)
+                .why("each pair of hosts uses the smaller MTU; larger packets are rejected as too big, and the sender retries with smaller ones")
+                .run(format!("to use the same MTU everywhere: weave options set --mtu {} on all hosts", ours.min(mtu))),
         );
     }
     found

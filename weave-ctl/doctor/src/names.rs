@@ -42,13 +42,18 @@ impl Names {
         }
     }
 
+    /// Returns a nickname that came with a peer name, or without one the name to show.
+    pub(super) fn or_display(&self, nickname: &str, name: &str) -> String {
+        match nickname {
+            "" => self.display(name),
+            _ => nickname.to_owned(),
+        }
+    }
+
     /// Unambiguous name for commands such as `rmpeer`.
     pub(super) fn argument(&self, name: &str) -> String {
-        let plain = |nick: &&String| {
-            nick.chars()
-                .all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
-        };
-        match self.nick.get(name).filter(plain) {
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+        match self.nick.get(name).filter(|nick| nick.chars().all(is_plain)) {
             Some(nick) if !self.shared.contains_key(nick) => nick.clone(),
             _ => name.to_owned(),
         }
@@ -67,10 +72,8 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             "" => String::new(),
             address => format!(" at {address}"),
         };
-        let mut what = format!(
-            "{nick}{at} had the same peer name as this host {} ago",
-            seconds(collision.seconds_ago)
-        );
+        let ago = seconds(collision.seconds_ago);
+        let mut what = format!("{nick}{at} had the same peer name as this host {ago} ago");
         if !collision.outcome.is_empty() {
             what.push_str(&format!(": {}", collision.outcome));
         }
@@ -83,10 +86,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             false => name_collision(what),
         });
     }
-    for connection in &router.connections {
-        let Some(attempt) = &connection.attempt else {
-            continue;
-        };
+    for (connection, attempt) in router.attempts() {
         if !attempt.error.contains("peer names collision") || !router.collisions.is_empty() {
             continue;
         }
@@ -99,37 +99,28 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         found.push(finding);
     }
     for (nick, names) in &view.names.shared {
-        let names: Vec<String> = names.iter().cloned().collect();
+        let (count, names) = (names.len(), list(&Vec::from_iter(names.iter().cloned())));
+        let what = format!("the nickname {nick} belongs to {count} peers: {names}");
         found.push(
-            Finding::warning(
-                "duplicate-nickname",
-                format!(
-                    "the nickname {nick} belongs to {} peers: {}",
-                    names.len(),
-                    list(&names)
-                ),
-            )
-            .why("a command that is given this nickname may affect the wrong peer")
-            .run("give 'weave rmpeer' the internal name, as listed above, instead of the nickname")
-            .run("weave options set --nickname OTHER, on all of these hosts but one"),
+            Finding::warning("duplicate-nickname", what)
+                .why("a command that is given this nickname may affect the wrong peer")
+                .run("give 'weave rmpeer' the internal name, as listed above, instead of the nickname")
+                .run("weave options set --nickname OTHER, on all of these hosts but one"),
         );
     }
     let mut ids: BTreeMap<u16, Vec<String>> = BTreeMap::new();
     // Zero is skipped, because the report also uses it for peers without a short ID.
     for peer in router.peers.iter().filter(|peer| peer.short_id != 0) {
-        ids.entry(peer.short_id)
-            .or_default()
-            .push(view.names.display(&peer.name));
+        let name = view.names.display(&peer.name);
+        ids.entry(peer.short_id).or_default().push(name);
     }
     for (id, peers) in ids.into_iter().filter(|(_, peers)| peers.len() > 1) {
+        let what = format!("{} have the same short ID {id}", list(&peers));
         found.push(
-            Finding::warning(
-                "short-id-conflict",
-                format!("{} have the same short ID {id}", list(&peers)),
-            )
-            .why("traffic on the fast path may reach the wrong host")
-            .run("wait a few seconds until one of them chooses another ID; if the conflict persists, restart one of them")
-            .temporary(),
+            Finding::warning("short-id-conflict", what)
+                .why("traffic on the fast path may reach the wrong host")
+                .run("wait a few seconds until one of them chooses another ID; if the conflict persists, restart one of them")
+                .temporary(),
         );
     }
     found

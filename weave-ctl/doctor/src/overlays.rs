@@ -36,10 +36,8 @@ fn open_vswitch(fast: &FastDatapath) -> Vec<Finding> {
         );
     }
     if ovs.flows > ovs.max_flows / 4 * 3 {
-        let fill = format!(
-            "Open vSwitch has {} of at most {} flows",
-            ovs.flows, ovs.max_flows
-        );
+        let (flows, most) = (ovs.flows, ovs.max_flows);
+        let fill = format!("Open vSwitch has {flows} of at most {most} flows");
         found.push(
             Finding::warning("ovs-flows-full", fill)
                 .why("traffic without a flow goes through userspace, which is much slower")
@@ -68,13 +66,11 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         None => {}
     }
     if let Some(why) = report.sleeve.as_ref().and_then(|sleeve| sleeve.trouble.as_ref()) {
+        let what = format!("this host cannot use the fallback overlay, sleeve: {why}");
         found.push(
-            Finding::warning(
-                "no-sleeve",
-                format!("this host cannot use the fallback overlay, sleeve: {why}"),
-            )
-            .why("peers that the fast path cannot reach are disconnected")
-            .run("fix the error above, then: weave restart"),
+            Finding::warning("no-sleeve", what)
+                .why("peers that the fast path cannot reach are disconnected")
+                .run("fix the error above, then: weave restart"),
         );
     }
     let over_tcp = Vec::from_iter(
@@ -119,17 +115,12 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
 }
 
 fn on_sleeve(view: &View<'_>, reason: &str, remotes: &[&Remote]) -> Finding {
-    let names: Vec<String> = remotes
-        .iter()
-        .map(|remote| {
-            let time = seconds(remote.overlay_seconds);
-            format!("{} (for {time})", view.names.display(&remote.name))
-        })
-        .collect();
-    let what = format!(
-        "traffic to {} uses the slower overlay, sleeve: {reason}",
-        list(&names)
-    );
+    let describe = |remote: &&Remote| {
+        let time = seconds(remote.overlay_seconds);
+        format!("{} (for {time})", view.names.display(&remote.name))
+    };
+    let names = list(&Vec::from_iter(remotes.iter().map(describe)));
+    let what = format!("traffic to {names} uses the slower overlay, sleeve: {reason}");
     let expected = reason.contains("cannot encrypt") || reason.contains("does not offer fastdp");
     if expected {
         return Finding::note("on-sleeve", what)
@@ -137,24 +128,15 @@ fn on_sleeve(view: &View<'_>, reason: &str, remotes: &[&Remote]) -> Finding {
     }
     let finding = Finding::warning("stuck-on-sleeve", what)
         .why("traffic to these peers goes through userspace, which is much slower");
-    let recent = remotes
-        .iter()
-        .any(|remote| remote.overlay_seconds < MTU_PROBE_TIME);
+    let recent = remotes.iter().any(|one| one.overlay_seconds < MTU_PROBE_TIME);
     if reason.contains("being measured") || recent && reason.contains("the path carries") {
         return finding
             .run("weave doctor, in half a minute, when the MTU of the path has been measured")
             .temporary();
     }
     let router = &view.report.router;
-    let connections = router.connections.iter();
-    let udp = allow_udp(
-        router.port,
-        connections.filter(|one| {
-            one.remote
-                .as_ref()
-                .is_some_and(|remote| remotes.contains(&remote))
-        }),
-    );
+    let affected = router.remotes().filter(|(_, remote)| remotes.contains(remote));
+    let udp = allow_udp(router.port, affected.map(|(connection, _)| connection));
     let finding = match reason.contains("too narrow") || reason.contains("MTU") {
         true => finding.run("weave options set --mtu auto on all hosts, or raise the MTU of the path"),
         false if reason.contains("ESP") => finding

@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use weave_ipam::operations::EXPOSE;
-use weave_report::{Ipam, IpamConflict};
+use weave_report::{Ipam, IpamConflict, Paxos};
 
 use super::{Finding, Fix, View, list, seconds};
 
@@ -30,7 +30,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         conflicts(view, ipam, &mut found);
         lost_addresses(ipam, &mut found);
         unreachable_owners(view, ipam, &mut found);
-        consensus(ipam, &mut found);
+        found.extend(ipam.paxos.as_ref().map(consensus));
     }
     found
 }
@@ -43,19 +43,12 @@ fn is_about_range(conflict: &IpamConflict) -> bool {
 fn conflicts(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
     let adopt = ring_to_adopt(view, ipam);
     for conflict in &ipam.conflicts {
-        let nick = match conflict.nickname.as_str() {
-            "" => view.names.display(&conflict.peer),
-            nick => nick.to_owned(),
-        };
-        let finding = Finding::problem(
-            "ring-conflict",
-            format!(
-                "with {nick} for {}: {}",
-                seconds(conflict.since_seconds),
-                conflict.text
-            ),
-        )
-        .why("the two sides allocate addresses independently, so two containers may get the same address");
+        let nick = view.names.or_display(&conflict.nickname, &conflict.peer);
+        let time = seconds(conflict.since_seconds);
+        let what = format!("with {nick} for {time}: {}", conflict.text);
+        let finding = Finding::problem("ring-conflict", what).why(
+            "the two sides allocate addresses independently, so two containers may get the same address",
+        );
         found.push(match adopt {
             _ if is_about_range(conflict) => finding.run(conflict.remedy.clone()),
             Some(peer) if peer == conflict.peer => {
@@ -79,22 +72,14 @@ fn conflicts(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
         });
     }
     let reported: BTreeSet<&str> = ipam.conflicts.iter().map(|c| c.peer.as_str()).collect();
-    for connection in &view.report.router.connections {
-        let Some(attempt) = &connection.attempt else {
-            continue;
-        };
-        let known = connection
-            .remote
-            .as_ref()
-            .is_some_and(|remote| reported.contains(remote.name.as_str()));
+    for (connection, attempt) in view.report.router.attempts() {
+        let known = matches!(&connection.remote, Some(remote) if reported.contains(remote.name.as_str()));
         if is_conflict(&attempt.error) && !known {
+            let what = format!("with {}: {}", connection.address, attempt.error);
             found.push(
-                Finding::problem(
-                    "ring-conflict",
-                    format!("with {}: {}", connection.address, attempt.error),
-                )
-                .why("peers with different address rings cannot stay connected")
-                .run("one side must take over the ring of the other: see docs/repair.md"),
+                Finding::problem("ring-conflict", what)
+                    .why("peers with different address rings cannot stay connected")
+                    .run("one side must take over the ring of the other: see docs/repair.md"),
             );
         }
     }
@@ -134,10 +119,8 @@ fn ring_to_adopt<'a>(view: &View<'_>, ipam: &'a Ipam) -> Option<&'a str> {
     let rings = ipam.conflicts.iter().filter(|conflict| !is_about_range(conflict));
     let conflicting: BTreeSet<&str> = rings.map(|conflict| conflict.peer.as_str()).collect();
     let first = *conflicting.first()?;
-    let ours = 1 + view
-        .remotes()
-        .filter(|remote| !conflicting.contains(remote.name.as_str()))
-        .count();
+    let names = view.remotes().map(|remote| remote.name.as_str());
+    let ours = 1 + names.filter(|name| !conflicting.contains(name)).count();
     let this_side_yields = match conflicting.len().cmp(&ours) {
         Ordering::Less => false,
         Ordering::Greater => true,
@@ -156,44 +139,32 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
     if unreachable.is_empty() {
         return;
     }
-    let remove = |name: &str| format!("weave rmpeer {}", view.names.argument(name));
+    let remove = |name: &str| {
+        let name = view.names.argument(name);
+        format!("weave rmpeer {name}, on exactly one host, if it will not return")
+    };
     let total = ipam.range_num_ips.max(1);
     if unreachable.len() == owner_count(ipam) {
         let names: Vec<String> = unreachable.keys().map(|name| view.names.display(name)).collect();
-        let mut finding = Finding::problem(
-            "all-owners-unreachable",
-            format!(
-                "all addresses belong to peers that cannot be reached: {}",
-                list(&names)
-            ),
-        )
-        .why("no addresses can be allocated on this host")
-        .run("weave connect ADDRESS, if one of them is running");
+        let names = list(&names);
+        let what = format!("all addresses belong to peers that cannot be reached: {names}");
+        let mut finding = Finding::problem("all-owners-unreachable", what)
+            .why("no addresses can be allocated on this host")
+            .run("weave connect ADDRESS, if one of them is running");
         for name in unreachable.keys() {
-            finding = finding.run(format!(
-                "{}, on exactly one host, if it will not return",
-                remove(name)
-            ));
+            finding = finding.run(remove(name));
         }
         found.push(finding);
         return;
     }
     for (name, (size, since)) in unreachable {
         let since = since.map(|s| format!(" for {}", seconds(s))).unwrap_or_default();
-        found.push(
-            Finding::warning(
-                "owner-unreachable",
-                format!(
-                    "{} has been unreachable{since}, and owns {size} addresses ({:.1}% of the range)",
-                    view.names.display(name),
-                    size as f64 * 100.0 / total as f64
-                ),
-            )
-            .why("other hosts cannot use these addresses until the peer returns or is removed")
-            .run(format!(
-                "{}, on exactly one host, if it will not return",
-                remove(name)
-            ))
+        let (shown, percent) = (view.names.display(name), size as f64 * 100.0 / total as f64);
+        let what = format!(
+            "{shown} has been unreachable{since}, and owns {size} addresses ({percent:.1}% of the range)"
+        );
+        found.push(Finding::warning("owner-unreachable", what).why("other hosts cannot use these addresses until the peer returns or is removed")
+            .run(remove(name))
             .run("or launch all hosts with --reclaim-after DURATION, which removes such peers automatically"),
         );
     }
@@ -204,47 +175,23 @@ fn owner_count(ipam: &Ipam) -> usize {
     owners.len()
 }
 
-fn consensus(ipam: &Ipam, found: &mut Vec<Finding>) {
-    let Some(paxos) = &ipam.paxos else { return };
-    if !paxos.elector {
-        found.push(
-            Finding::warning(
-                "no-ring",
-                "the address range is not divided yet, and this host cannot divide it because it is an observer",
-            )
+fn consensus(paxos: &Paxos) -> Finding {
+    let (quorum, known) = (paxos.quorum, paxos.known_nodes);
+    let undivided = "the address range is not divided yet";
+    let finding = if !paxos.elector {
+        let what = format!("{undivided}, and this host cannot divide it because it is an observer");
+        Finding::warning("no-ring", what)
             .why("no addresses can be allocated on any host")
             .run("connect this host to one that was launched without --ipalloc-init observer")
-            .temporary(),
-        );
-        return;
-    }
-    if paxos.known_nodes < paxos.quorum {
-        found.push(
-            Finding::problem(
-                "no-quorum",
-                format!(
-                    "the address range is not divided yet: {} peers must agree, and {} are known",
-                    paxos.quorum, paxos.known_nodes
-                ),
-            )
+    } else if known < quorum {
+        let what = format!("{undivided}: {quorum} peers must agree, and {known} are known");
+        Finding::problem("no-quorum", what)
             .why("no addresses can be allocated until enough peers are connected")
             .run("launch or connect the missing peers (weave status connections shows why a connection fails)")
-            .run(
-                "or, if the cluster is smaller: weave stop, then launch with --ipalloc-init consensus=COUNT and the real number of hosts",
-            )
-            .temporary(),
-        );
-        return;
-    }
-    found.push(
-        Finding::note(
-            "voting",
-            format!(
-                "{} peers are negotiating how to divide the address range",
-                paxos.known_nodes
-            ),
-        )
-        .why("no addresses can be allocated until they agree")
-        .temporary(),
-    );
+            .run("or, if the cluster is smaller: weave stop, then launch with --ipalloc-init consensus=COUNT and the real number of hosts")
+    } else {
+        let what = format!("{known} peers are negotiating how to divide the address range");
+        Finding::note("voting", what).why("no addresses can be allocated until they agree")
+    };
+    finding.temporary()
 }

@@ -24,26 +24,19 @@ fn pending(ipam: &Ipam, found: &mut Vec<Finding>) {
         return;
     }
     let claims = ipam.pending_claims.iter().map(|claim| {
-        format!(
-            "{} for {}/{}",
-            claim.ident, claim.cidr.addr, claim.cidr.prefix_len
-        )
+        let cidr = &claim.cidr;
+        format!("{} for {}/{}", claim.ident, cidr.addr, cidr.prefix_len)
     });
     let who: Vec<String> = ipam.pending_allocates.iter().cloned().chain(claims).collect();
     let age = ipam.pending_seconds.map(|age| format!(" for {}", seconds(age)));
+    let age = age.unwrap_or_default();
+    let what = format!("{waiting} requests have been waiting{age}: {}", list(&who));
     found.push(
-        Finding::problem(
-            "allocation-pending",
-            format!(
-                "{waiting} requests have been waiting{}: {}",
-                age.unwrap_or_default(),
-                list(&who)
-            ),
-        )
-        .why("the containers start without an address, or not at all")
-        .run("fix the other findings first: unreachable owners, conflicts, or a full range")
-        .run("if a specific address is requested, its owner must be reachable: see 'weave status ipam'")
-        .temporary(),
+        Finding::problem("allocation-pending", what)
+            .why("the containers start without an address, or not at all")
+            .run("fix the other findings first: unreachable owners, conflicts, or a full range")
+            .run("if a specific address is requested, its owner must be reachable: see 'weave status ipam'")
+            .temporary(),
     );
 }
 

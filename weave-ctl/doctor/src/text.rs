@@ -8,27 +8,16 @@ use super::{Finding, Severity};
 #[derive(Debug, Clone, Copy)]
 pub struct Colour(pub bool);
 
-impl Colour {
-    fn start(self, severity: Severity) -> &'static str {
-        match severity {
-            _ if !self.0 => "",
-            Severity::Problem => "\x1b[1;31m",
-            Severity::Warning => "\x1b[1;33m",
-            Severity::Note => "\x1b[1m",
-        }
-    }
-
-    fn end(self) -> &'static str {
-        if self.0 { "\x1b[0m" } else { "" }
-    }
-}
+/// Severities with their headings, and the escape sequences that colour these.
+const HEADINGS: [(Severity, &str, &str); 3] = [
+    (Severity::Problem, "PROBLEMS", "\x1b[1;31m"),
+    (Severity::Warning, "WARNINGS", "\x1b[1;33m"),
+    (Severity::Note, "NOTES", "\x1b[1m"),
+];
 
 /// Number of findings of a severity.
 fn count(findings: &[Finding], severity: Severity) -> usize {
-    findings
-        .iter()
-        .filter(|finding| finding.severity == severity)
-        .count()
+    findings.iter().filter(|one| one.severity == severity).count()
 }
 
 /// Returns whether nothing needs to be repaired.
@@ -41,17 +30,15 @@ pub fn is_healthy(findings: &[Finding]) -> bool {
 #[must_use]
 pub fn for_people(findings: &[Finding], colour: Colour) -> String {
     let mut text = String::new();
-    for severity in [Severity::Problem, Severity::Warning, Severity::Note] {
+    for (severity, title, escape) in HEADINGS {
         let group: Vec<&Finding> = findings.iter().filter(|f| f.severity == severity).collect();
         if group.is_empty() {
             continue;
         }
-        let title = match severity {
-            Severity::Problem => "PROBLEMS",
-            Severity::Warning => "WARNINGS",
-            Severity::Note => "NOTES",
-        };
-        text.push_str(&format!("{}{title}{}\n", colour.start(severity), colour.end()));
+        text.push_str(&match colour {
+            Colour(true) => format!("{escape}{title}\x1b[0m\n"),
+            Colour(false) => format!("{title}\n"),
+        });
         for finding in group {
             text.push_str(&format!("  {}: {}\n", finding.id, finding.what));
             if !finding.why.is_empty() {
@@ -63,9 +50,7 @@ pub fn for_people(findings: &[Finding], colour: Colour) -> String {
         }
         text.push('\n');
     }
-    text.push_str(&summary(findings));
-    text.push('\n');
-    text
+    text + &summary(findings) + "\n"
 }
 
 fn summary(findings: &[Finding]) -> String {
@@ -76,21 +61,12 @@ fn summary(findings: &[Finding]) -> String {
         1 => format!("1 {what}"),
         _ => format!("{count} {what}s"),
     };
-    let fixable = findings
-        .iter()
-        .filter(|finding| !finding.safe_fix.is_empty())
-        .count();
-    let mut text = format!(
-        "{}, {}",
-        with_plural(count(findings, Severity::Problem), "problem"),
-        with_plural(count(findings, Severity::Warning), "warning")
-    );
-    if fixable > 0 {
-        text.push_str(&format!(
-            "; {fixable} can be repaired with 'weave-ctl doctor --fix'"
-        ));
+    let problems = with_plural(count(findings, Severity::Problem), "problem");
+    let warnings = with_plural(count(findings, Severity::Warning), "warning");
+    match findings.iter().filter(|one| !one.safe_fix.is_empty()).count() {
+        0 => format!("{problems}, {warnings}"),
+        fixable => format!("{problems}, {warnings}; {fixable} can be repaired with 'weave-ctl doctor --fix'"),
     }
-    text
 }
 
 /// Formats the findings as a JSON object for scripts. `fixed` lists the repairs of `--fix`. Existing keys never change;

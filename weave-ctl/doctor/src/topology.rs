@@ -17,12 +17,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
 /// Reports connections that only one side has, or that only one side has established.
 fn one_sided(view: &View<'_>, found: &mut Vec<Finding>) {
     let peers = &view.report.router.peers;
-    let link = |from: &Peer, to: &str| {
-        from.connections
-            .iter()
-            .find(|c| c.name == to)
-            .map(|c| c.established)
-    };
+    let link = |from: &Peer, to: &str| Some(from.connections.iter().find(|c| c.name == to)?.established);
     let mut unconfirmed = Vec::new();
     let mut half_established = Vec::new();
     let by_name: BTreeMap<&str, &Peer> = peers.iter().map(|peer| (peer.name.as_str(), peer)).collect();
@@ -40,28 +35,22 @@ fn one_sided(view: &View<'_>, found: &mut Vec<Finding>) {
         }
     }
     if !unconfirmed.is_empty() {
+        let what = format!("connections are known on one side only: {}", list(&unconfirmed));
         found.push(
-            Finding::warning(
-                "one-sided-connection",
-                format!("connections are known on one side only: {}", list(&unconfirmed)),
-            )
-            .why("such a connection carries no traffic; it has ended, or the other peer's report is late")
-            .run("if the finding persists: weave status connections, on both hosts")
-            .temporary(),
+            Finding::warning("one-sided-connection", what)
+                .why("such a connection carries no traffic; it has ended, or the other peer's report is late")
+                .run("if the finding persists: weave status connections, on both hosts")
+                .temporary(),
         );
     }
     if !half_established.is_empty() {
+        let links = list(&half_established);
+        let what = format!("connections are established on one side only: {links}");
         found.push(
-            Finding::warning(
-                "half-established",
-                format!(
-                    "connections are established on one side only: {}",
-                    list(&half_established)
-                ),
-            )
-            .why("packets arrive in one direction only, so the connection carries no traffic")
-            .run(super::connections::allow_udp(view.report.router.port, []))
-            .temporary(),
+            Finding::warning("half-established", what)
+                .why("packets arrive in one direction only, so the connection carries no traffic")
+                .run(super::connections::allow_udp(view.report.router.port, []))
+                .temporary(),
         );
     }
 }
@@ -74,17 +63,13 @@ fn limit(view: &View<'_>, found: &mut Vec<Finding>) {
     let count = connections
         .filter(|c| matches!(c.state, State::Established | State::Pending))
         .count() as u64;
-    if process.connection_limit > 0 && count >= process.connection_limit {
+    let limit = process.connection_limit;
+    if limit > 0 && count >= limit {
+        let what = format!("this host has {count} connections of at most {limit}");
         found.push(
-            Finding::warning(
-                "connection-limit",
-                format!(
-                    "this host has {count} connections of at most {}",
-                    process.connection_limit
-                ),
-            )
-            .why("no more peers can connect; traffic to other peers is relayed")
-            .run("weave options set --conn-limit COUNT (0 for no limit)"),
+            Finding::warning("connection-limit", what)
+                .why("no more peers can connect; traffic to other peers is relayed")
+                .run("weave options set --conn-limit COUNT (0 for no limit)"),
         );
     }
 }

@@ -20,13 +20,8 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         .collect()
 }
 
-fn dropped(
-    RisingDrops {
-        overlay,
-        reason,
-        packets,
-    }: &RisingDrops,
-) -> Option<Finding> {
+fn dropped(drops: &RisingDrops) -> Option<Finding> {
+    let (overlay, reason, packets) = (&drops.overlay, &drops.reason, drops.packets);
     let mut known = Counters::NAMES.iter().zip(Counters::DESCRIPTIONS);
     let meaning = known.find(|(name, _)| name.strip_prefix("drop_") == Some(reason));
     let meaning = meaning

@@ -22,25 +22,16 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         }
     }
     if !weave_net_peers.is_empty() {
-        found.push(
-            Finding::note(
-                "original-peers",
-                format!("these peers run Weave Net 2: {}", list(&weave_net_peers)),
-            )
-            .why("with such peers a broken path is noticed only after a minute, and the MTU towards them is 1376"),
-        );
+        let what = format!("these peers run Weave Net 2: {}", list(&weave_net_peers));
+        let why =
+            "with such peers a broken path is noticed only after a minute, and the MTU towards them is 1376";
+        found.push(Finding::note("original-peers", what).why(why));
     }
     for (version, names) in others {
-        found.push(
-            Finding::note(
-                "version-mix",
-                format!(
-                    "this host runs {ours}, but these peers run {version}: {}",
-                    list(&names)
-                ),
-            )
-            .why("this is fine while hosts are updated one by one; finish the update"),
-        );
+        let names = list(&names);
+        let what = format!("this host runs {ours}, but these peers run {version}: {names}");
+        let why = "this is fine while hosts are updated one by one; finish the update";
+        found.push(Finding::note("version-mix", what).why(why));
     }
     found
 }
