@@ -1,6 +1,5 @@
 //! State file with options of the daemon that commands need before they can connect to it.
 
-use std::fs;
 use std::io;
 use std::path::Path;
 
@@ -23,8 +22,7 @@ impl Launched {
     /// Reads the file. Returns `None` if no daemon has become ready since the last boot or `weave reset`.
     #[must_use]
     pub fn read(run_dir: &Path) -> Option<Self> {
-        let text = fs::read(run_dir.join(FILE_NAME)).ok()?;
-        serde_json::from_slice(&text).ok()
+        file::read_json(&run_dir.join(FILE_NAME))
     }
 
     /// Writes the file.
@@ -68,6 +66,6 @@ mod tests {
         Launched::begin(dir.path()).unwrap();
         let next = Launched::read(dir.path()).unwrap();
         assert_eq!((next.bridge.as_str(), next.http_addr), ("wv", None));
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 }

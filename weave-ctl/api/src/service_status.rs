@@ -11,14 +11,10 @@ pub(crate) fn host_addresses(out: &mut String, addresses: &[HostAddress]) {
     if !addresses.is_empty() {
         service(out, "host");
     }
-    for HostAddress {
-        address,
-        uses,
-        admits,
-    } in addresses
-    {
-        line(out, "Address", &format!("{address} ({})", uses.join(", ")));
-        line(out, "Admits", admits);
+    for one in addresses {
+        let uses = one.uses.join(", ");
+        line(out, "Address", &format!("{} ({uses})", one.address));
+        line(out, "Admits", &one.admits);
     }
 }
 
@@ -29,39 +25,25 @@ pub(crate) fn summary(out: &mut String, services: &[ServiceStatus]) {
     }
     service(out, "services");
     for service in services {
-        let mut names: Vec<&str> = service
-            .targets
-            .iter()
-            .map(|target| target.name.as_str())
-            .collect();
+        let mut names = Vec::from_iter(service.targets.iter().map(|target| target.name.as_str()));
         names.dedup();
-        line(
-            out,
-            "Port",
-            &format!("{} {} -> {}", service.kind, service.listen, names.join(", ")),
-        );
+        let text = format!("{} {} -> {}", service.kind, service.listen, names.join(", "));
+        line(out, "Port", &text);
     }
 }
 
 /// Renders `/status/services`: one line for each address of a target, followed by the service's errors and notes.
 pub(crate) fn page(services: &[ServiceStatus]) -> String {
-    let listen_width = services
-        .iter()
-        .map(|service| service.listen.len())
-        .max()
-        .unwrap_or(0);
+    let listen_widths = services.iter().map(|service| service.listen.len());
+    let listen_width = listen_widths.max().unwrap_or(0);
     let targets = services.iter().flat_map(|service| &service.targets);
     let target_width = targets.map(|target| target.title().len()).max().unwrap_or(0);
     let mut out = String::new();
     for service in services {
         let start = format!("{:6} {:listen_width$}", service.kind, service.listen);
         for target in &service.targets {
-            let _ = writeln!(
-                out,
-                "{start} -> {:target_width$}  {}",
-                target.title(),
-                state(target)
-            );
+            let (title, state) = (target.title(), state(target));
+            let _ = writeln!(out, "{start} -> {title:target_width$}  {state}");
         }
         for (label, texts) in [("error", &service.errors), ("note", &service.notes)] {
             out.extend(texts.iter().map(|text| format!("{start} {label}: {text}\n")));

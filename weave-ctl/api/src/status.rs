@@ -96,11 +96,8 @@ fn list(items: &[String]) -> String {
 
 /// Joins the non-zero counts as `N kind`.
 fn counts<'a>(counts: impl IntoIterator<Item = (usize, &'a str)>) -> Option<String> {
-    let shown: Vec<String> = counts
-        .into_iter()
-        .filter(|(n, _)| *n > 0)
-        .map(|(n, kind)| format!("{n} {kind}"))
-        .collect();
+    let shown = counts.into_iter().filter(|(n, _)| *n > 0);
+    let shown = Vec::from_iter(shown.map(|(n, kind)| format!("{n} {kind}")));
     (!shown.is_empty()).then(|| shown.join(", "))
 }
 
@@ -167,32 +164,21 @@ fn summary(report: &Report) -> String {
 fn router(out: &mut String, report: &Report) {
     let router = &report.router;
     let on = |on: bool| if on { "enabled" } else { "disabled" };
-    let versions = if router.protocol_min_version == router.protocol_max_version {
-        format!("{} {}", router.protocol, router.protocol_min_version)
-    } else {
-        format!(
-            "{} {}..{}",
-            router.protocol, router.protocol_min_version, router.protocol_max_version
-        )
-    };
+    let (min, max) = (router.protocol_min_version, router.protocol_max_version);
+    let mut versions = format!("{} {min}", router.protocol);
+    versions.extend((min != max).then(|| format!("..{max}")));
     let with_state = |state| router.connections.iter().filter(|c| c.state == state).count();
     let by_state = counts(State::ALL.map(|s| (with_state(s), s.as_str())));
-    let (established, pending): (Vec<_>, Vec<_>) = router
-        .peers
-        .iter()
-        .flat_map(|p| &p.connections)
-        .partition(|c| c.established);
+    let links = router.peers.iter().flat_map(|p| &p.connections);
+    let (established, pending): (Vec<_>, Vec<_>) = links.partition(|c| c.established);
     let peer_connections = counts([(established.len(), "established"), (pending.len(), "pending")]);
 
     service(out, "router");
     line(out, "Protocol", &versions);
     line(out, "Name", &format!("{}({})", router.name, router.nick_name));
     if let Some(renamed) = &router.renamed {
-        line(
-            out,
-            "Renamed",
-            renamed.strip_prefix("renamed ").unwrap_or(renamed),
-        );
+        let why = renamed.strip_prefix("renamed ").unwrap_or(renamed);
+        line(out, "Renamed", why);
     }
     if let Some(process) = report.process.as_ref().filter(|process| process.restarts > 0) {
         line(out, "Restarts", &process.restarted());
@@ -203,12 +189,8 @@ fn router(out: &mut String, report: &Report) {
     }
     line(out, "PeerDiscovery", on(router.peer_discovery));
     line(out, "Targets", &router.targets.len().to_string());
-    let by_state = by_state.map_or(String::new(), |c| format!(" ({c})"));
-    line(
-        out,
-        "Connections",
-        &format!("{}{by_state}", router.connections.len()),
-    );
+    let connections = with_reason(router.connections.len(), &by_state.unwrap_or_default());
+    line(out, "Connections", &connections);
     let peer_connections = peer_connections.map_or(String::new(), |c| format!(" (with {c} connections)"));
     line(out, "Peers", &format!("{}{peer_connections}", router.peers.len()));
     line(out, "TrustedSubnets", &list(&router.trusted_subnets));
@@ -217,9 +199,9 @@ fn router(out: &mut String, report: &Report) {
     }
 }
 
-fn with_reason(value: &str, reason: &str) -> String {
+fn with_reason(value: impl std::fmt::Display, reason: &str) -> String {
     if reason.is_empty() {
-        value.to_owned()
+        value.to_string()
     } else {
         format!("{value} ({reason})")
     }
@@ -229,47 +211,32 @@ fn with_reason(value: &str, reason: &str) -> String {
 fn total_line<'a>(out: &mut String, label: &str, counts: impl Iterator<Item = (&'a str, u64)>) {
     let (kinds, numbers): (Vec<_>, Vec<_>) = counts.map(|(kind, n)| (format!("{kind} {n}"), n)).unzip();
     let total: u64 = numbers.iter().sum();
-    line(out, label, &with_reason(&total.to_string(), &kinds.join(", ")));
+    line(out, label, &with_reason(total, &kinds.join(", ")));
 }
 
 fn policy_service(out: &mut String, policy: &weave_report::policy::Policy) {
     service(out, "policy");
     let failure = policy.trouble.as_ref().map(|why| format!("NOT ENFORCED: {why}"));
     line(out, "Status", failure.as_deref().unwrap_or("ready"));
-    line(
-        out,
-        "Documents",
-        &format!("{} ({} audit only)", policy.documents, policy.audited),
-    );
-    line(
-        out,
-        "Restricted",
-        &format!("{} of this host's containers", policy.usage.restricted),
-    );
+    let documents = format!("{} ({} audit only)", policy.documents, policy.audited);
+    line(out, "Documents", &documents);
+    let restricted = format!("{} of this host's containers", policy.usage.restricted);
+    line(out, "Restricted", &restricted);
 }
 
 fn sleeve_service(out: &mut String, sleeve: &Sleeve, connections: &[Connection]) {
     service(out, "sleeve");
     line(out, "Status", sleeve.trouble.as_deref().unwrap_or("ready"));
-    let carries = connections
-        .iter()
-        .filter(|c| c.overlay() == Some("sleeve"))
-        .count();
-    line(
-        out,
-        "Carries",
-        &format!("{carries} of {} connections", connections.len()),
-    );
+    let carried = connections.iter().filter(|c| c.overlay() == Some("sleeve"));
+    let carries = format!("{} of {} connections", carried.count(), connections.len());
+    line(out, "Carries", &carries);
     total_line(out, "Drops", drops(&sleeve.counters));
 }
 
 /// Host settings that other programs changed and the daemon restored.
 fn repairs_service(out: &mut String, repairs: &Repairs) {
-    let status = if repairs.trouble.is_empty() {
-        "ready"
-    } else {
-        "failing"
-    };
+    let is_ready = repairs.trouble.is_empty();
+    let status = if is_ready { "ready" } else { "failing" };
     service(out, "upkeep");
     line(out, "Status", &with_reason(status, &repairs.trouble.join("; ")));
     let counts = repairs.counts.iter().map(|(kind, n)| (kind.as_str(), *n));
@@ -281,44 +248,31 @@ fn repairs_service(out: &mut String, repairs: &Repairs) {
 }
 
 fn fast_datapath(out: &mut String, fastdp: &FastDatapath) {
-    let underlay: Vec<String> = fastdp
-        .underlay
-        .iter()
-        .map(|u| format!("{} (mtu {})", u.name, u.mtu))
-        .collect();
-
-    let program = if fastdp.program.loaded {
-        "loaded"
-    } else {
-        "not loaded"
-    };
-
+    let underlay = Vec::from_iter(
+        fastdp
+            .underlay
+            .iter()
+            .map(|u| format!("{} (mtu {})", u.name, u.mtu)),
+    );
+    let is_loaded = fastdp.program.loaded;
+    let program = if is_loaded { "loaded" } else { "not loaded" };
     service(out, "fastdp");
     if let Some(ovs) = &fastdp.open_vswitch {
         line(out, "Datapath", &with_reason("Open vSwitch", &ovs.datapath));
-        let packets = format!(
-            "packets: {} hit, {} missed, {} lost",
-            ovs.hit, ovs.missed, ovs.lost
-        );
-        line(
-            out,
-            "Flows",
-            &with_reason(&ovs.flows.to_string(), ovs.trouble.as_ref().unwrap_or(&packets)),
-        );
+        let (hit, missed, lost) = (ovs.hit, ovs.missed, ovs.lost);
+        let packets = format!("packets: {hit} hit, {missed} missed, {lost} lost");
+        let remark = ovs.trouble.as_ref().unwrap_or(&packets);
+        line(out, "Flows", &with_reason(ovs.flows, remark));
     }
     line(out, "Program", &with_reason(program, &fastdp.program.version));
-    if fastdp.program.loaded && fastdp.open_vswitch.is_none() {
+    if is_loaded && fastdp.open_vswitch.is_none() {
         line(out, "Attach", &fastdp.attach);
         line(out, "XDP", &with_reason(&fastdp.xdp.mode, &fastdp.xdp.reason));
     }
     if !fastdp.interfaces.is_empty() {
         line(out, "Interfaces", &fastdp.interfaces);
     }
-    line(
-        out,
-        "MTU",
-        &with_reason(&fastdp.mtu.bytes.to_string(), &fastdp.mtu.reason),
-    );
+    line(out, "MTU", &with_reason(fastdp.mtu.bytes, &fastdp.mtu.reason));
     if !fastdp.is_available() {
         return;
     }
@@ -335,28 +289,15 @@ fn repairs(fastdp: &FastDatapath) -> Option<String> {
     let repaired = || fastdp.repairs.iter().filter(|map| map.entries > 0);
     let last = repaired().filter_map(|map| map.seconds_ago).min()?;
     let total: u64 = repaired().map(|map| map.entries).sum();
-    let maps: Vec<String> = repaired()
-        .map(|map| format!("{} {}", map.name, map.entries))
-        .collect();
-    let ago = units::duration(last);
-    Some(format!(
-        "{total} entries of BPF maps ({}; last {ago} ago)",
-        maps.join(", ")
-    ))
+    let maps = Vec::from_iter(repaired().map(|map| format!("{} {}", map.name, map.entries)));
+    let (maps, ago) = (maps.join(", "), units::duration(last));
+    Some(format!("{total} entries of BPF maps ({maps}; last {ago} ago)"))
 }
 
 fn version_check(check: &VersionCheck) -> String {
     // 2006-01-02T15:04:05Z -> 2006/01/02 15:04:05
-    let next: String = check
-        .next_check_at
-        .chars()
-        .take(19)
-        .map(|c| match c {
-            '-' => '/',
-            'T' => ' ',
-            c => c,
-        })
-        .collect();
+    let next = format!("{:.19}", check.next_check_at);
+    let next = next.replace('-', "/").replace('T', " ");
     if !check.enabled {
         "version check update disabled".to_owned()
     } else if !check.success {
@@ -398,7 +339,7 @@ fn arrow(outbound: bool) -> &'static str {
 
 /// Returns the attributes in [`REASONS`] as `key="text"`.
 fn reasons(c: &Connection) -> impl Iterator<Item = String> + '_ {
-    let text = |key: &str| Some(format!("{key}=\"{}\"", c.attrs.as_ref()?.get(key)?.as_str()?));
+    let text = |key: &str| Some(format!("{key}=\"{}\"", c.attr(key)?));
     REASONS.into_iter().filter_map(text)
 }
 
@@ -436,24 +377,14 @@ fn connections_aligned(report: &Report) -> String {
             }
         }
         last.extend(reasons(c));
-        let row = format!(
-            "{} {:<addresses$} {:<11} {:<infos$} {}",
-            arrow(c.outbound),
-            c.address,
-            c.state.as_str(),
-            c.info,
-            last.join(", ")
-        );
-        out.push_str(row.trim_end());
-        out.push('\n');
+        let (arrow, address, state, info) = (arrow(c.outbound), &c.address, c.state, &c.info);
+        let last = last.join(", ");
+        let row = format!("{arrow} {address:<addresses$} {state:<11} {info:<infos$} {last}");
+        let _ = writeln!(out, "{}", row.trim_end());
     }
-    out.extend(
-        report
-            .router
-            .distant_peers
-            .iter()
-            .map(|peer| distant(peer, addresses)),
-    );
+    for peer in &report.router.distant_peers {
+        out += &distant(peer, addresses);
+    }
     out
 }
 
@@ -484,11 +415,8 @@ fn connections(report: &Report) -> String {
         let (arrow, state) = (arrow(c.outbound), c.state.as_str());
         // Weave Net joins its attributes without a separator. The reasons are weave's own, so they can have a space.
         let reason: String = reasons(c).map(|reason| format!(" {reason}")).collect();
-        let _ = writeln!(
-            out,
-            "{arrow} {:<21} {state:<11} {} {attrs}{reason}",
-            c.address, c.info
-        );
+        let (address, info) = (&c.address, &c.info);
+        let _ = writeln!(out, "{arrow} {address:<21} {state:<11} {info} {attrs}{reason}");
     }
     // Networks that Weave Net could be part of keep its output.
     let peers = report
@@ -511,12 +439,8 @@ fn peers(report: &Report, aligned: bool) -> String {
         for c in &peer.connections {
             let other = format!("{}({})", c.name, c.nick_name);
             let state = if c.established { "established" } else { "pending" };
-            let _ = writeln!(
-                out,
-                "   {} {:<addresses$} {other:<widest$} {state}",
-                arrow(c.outbound),
-                c.address
-            );
+            let (arrow, address) = (arrow(c.outbound), &c.address);
+            let _ = writeln!(out, "   {arrow} {address:<addresses$} {other:<widest$} {state}");
         }
     }
     out
@@ -606,19 +530,13 @@ fn ipam(ipam: &Ipam, ours: &str, aligned: bool) -> String {
         } else {
             "- unreachable!".to_owned()
         };
-        let _ = writeln!(
-            out,
-            "{owner:<widest$} {:>8} IPs ({percent:04.1}% of total) {note}",
-            share.addresses
-        );
+        let count = share.addresses;
+        out += &format!("{owner:<widest$} {count:>8} IPs ({percent:04.1}% of total) {note}\n");
     }
     for conflict in &ipam.conflicts {
         let owner = owner(&conflict.peer, &conflict.nickname);
-        let _ = writeln!(
-            out,
-            "{owner:<widest$} conflict: {} - {}",
-            conflict.text, conflict.remedy
-        );
+        let (text, remedy) = (&conflict.text, &conflict.remedy);
+        let _ = writeln!(out, "{owner:<widest$} conflict: {text} - {remedy}");
     }
     for lost in &ipam.lost {
         let owner = owner(&lost.peer, &lost.nickname);

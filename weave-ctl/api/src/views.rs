@@ -4,7 +4,7 @@ use serde_json::{Map, Value, json};
 use weave_report::fastdp::drops;
 use weave_report::{Connection, Dns, FastDatapath, Ipam, Report, Router, Sleeve, State};
 
-use super::status::{Page, ipam_status, shares};
+use super::status::{Page, Share, ipam_status, shares};
 
 impl Page {
     /// Returns the page as JSON, or `None` for a disabled component.
@@ -26,32 +26,35 @@ impl Page {
 }
 
 fn summary(report: &Report) -> Value {
-    let mut out = Map::new();
-    let mut add = |key: &str, value: Option<Value>| {
-        if let Some(value) = value {
-            out.insert(key.to_owned(), value);
-        }
-    };
-    add("Ready", Some(json!(report.ready)));
-    add("Version", Some(json!(report.version)));
-    add("VersionCheck", Some(json!(report.version_check)));
-    add("Router", Some(router(&report.router)));
     let troubles = weave_doctor::troubles(report);
-    add("Trouble", (!troubles.is_empty()).then(|| json!(troubles)));
-    add("IPAM", report.ipam.as_ref().map(ipam_summary));
-    add("DNS", report.dns.as_ref().map(dns_summary));
     let connections = &report.router.connections;
-    add("FastDatapath", report.fast_datapath.as_ref().map(fast_datapath));
-    add("Sleeve", report.sleeve.as_ref().map(|s| sleeve(s, connections)));
-    add(
-        "HostAddresses",
-        (!report.host_addresses.is_empty()).then(|| json!(report.host_addresses)),
-    );
-    add(
-        "Services",
-        (!report.services.is_empty()).then(|| json!(report.services)),
-    );
-    Value::Object(out)
+    let mut view = json!({
+        "Ready": report.ready,
+        "Version": report.version,
+        "VersionCheck": report.version_check,
+        "Router": router(&report.router),
+    });
+    add(&mut view, "Trouble", unless_empty(&troubles));
+    add(&mut view, "IPAM", report.ipam.as_ref().map(ipam_summary));
+    add(&mut view, "DNS", report.dns.as_ref().map(dns_summary));
+    let fast = report.fast_datapath.as_ref();
+    add(&mut view, "FastDatapath", fast.map(fast_datapath));
+    let slow = report.sleeve.as_ref();
+    add(&mut view, "Sleeve", slow.map(|s| sleeve(s, connections)));
+    add(&mut view, "HostAddresses", unless_empty(&report.host_addresses));
+    add(&mut view, "Services", unless_empty(&report.services));
+    view
+}
+
+/// Adds a key to an object, if there is a value.
+fn add(view: &mut Value, key: &str, value: Option<impl serde::Serialize>) {
+    if let Some(value) = value {
+        view[key] = json!(value);
+    }
+}
+
+fn unless_empty<T>(list: &[T]) -> Option<&[T]> {
+    (!list.is_empty()).then_some(list)
 }
 
 fn router(router: &Router) -> Value {
@@ -79,15 +82,9 @@ fn router(router: &Router) -> Value {
         },
         "TrustedSubnets": router.trusted_subnets,
     });
-    if let (Some(renamed), Some(value)) = (&router.renamed, value.as_object_mut()) {
-        value.insert("Renamed".to_owned(), json!(renamed));
-    }
-    if let (false, Some(value)) = (router.peers_behind.is_empty(), value.as_object_mut()) {
-        value.insert("PeersBehind".to_owned(), json!(router.peers_behind));
-    }
-    if let (Some(change), Some(value)) = (&router.password_change, value.as_object_mut()) {
-        value.insert("PasswordChange".to_owned(), json!(change));
-    }
+    add(&mut value, "Renamed", router.renamed.as_ref());
+    add(&mut value, "PeersBehind", unless_empty(&router.peers_behind));
+    add(&mut value, "PasswordChange", router.password_change.as_ref());
     value
 }
 
@@ -123,9 +120,7 @@ fn fast_datapath(fastdp: &FastDatapath) -> Value {
     if !fastdp.interfaces.is_empty() {
         view["Interfaces"] = json!(fastdp.interfaces);
     }
-    if let Some(ovs) = &fastdp.open_vswitch {
-        view["OpenVswitch"] = json!(ovs);
-    }
+    add(&mut view, "OpenVswitch", fastdp.open_vswitch.as_ref());
     view
 }
 
@@ -138,19 +133,17 @@ fn sleeve(sleeve: &Sleeve, connections: &[Connection]) -> Value {
 }
 
 fn ipam(ipam: &Ipam, ours: &str) -> Value {
-    let owners: Vec<Value> = shares(ipam, ours)
-        .iter()
-        .map(|share| {
-            json!({
-                "Peer": share.peer,
-                "Nickname": share.nickname,
-                "IsKnownPeer": share.known,
-                "Addresses": share.addresses,
-                "Percent": share.percent(ipam),
-                "ActiveIPs": (share.peer == ours).then_some(ipam.active_ips),
-            })
+    let owner = |share: &Share<'_>| {
+        json!({
+            "Peer": share.peer,
+            "Nickname": share.nickname,
+            "IsKnownPeer": share.known,
+            "Addresses": share.addresses,
+            "Percent": share.percent(ipam),
+            "ActiveIPs": (share.peer == ours).then_some(ipam.active_ips),
         })
-        .collect();
+    };
+    let owners = Vec::from_iter(shares(ipam, ours).iter().map(owner));
     json!({ "Owners": owners, "Conflicts": ipam.conflicts, "Lost": ipam.lost })
 }
 

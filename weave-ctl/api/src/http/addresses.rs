@@ -4,7 +4,6 @@ use std::net::Ipv4Addr;
 
 use axum::Router;
 use axum::extract::{Path, State};
-use axum::http::StatusCode;
 use axum::response::Response;
 use axum::routing::{delete, get, post};
 use serde::Serialize;
@@ -18,7 +17,12 @@ use weave_types::usable;
 use super::Control;
 use super::params::Params;
 use super::reply;
-use super::routes::{RouteResult, bad_request, internal, parse_ip};
+use super::routes::{RouteResult, bad_request, parse_ip};
+
+/// Owners with their addresses.
+type Owners = Vec<(String, Vec<Cidr>)>;
+/// Owner, address and prefix length in a path.
+type WithCidr = Path<(String, String, String)>;
 
 pub(super) fn routes() -> Router<Control> {
     Router::new()
@@ -38,7 +42,7 @@ async fn allocate(State(control): State<Control>, Path(id): Path<String>, params
 
 async fn allocate_in(
     State(control): State<Control>,
-    Path((id, ip, len)): Path<(String, String, String)>,
+    Path((id, ip, len)): WithCidr,
     params: Params,
 ) -> RouteResult {
     allocate_from(&control, &id, Some(subnet(&ip, &len)?), &params).await
@@ -47,31 +51,21 @@ async fn allocate_in(
 async fn allocate_from(control: &Control, id: &str, subnet: Option<Cidr>, params: &Params) -> RouteResult {
     subnet.map_or(Ok(()), usable::pool).map_err(bad_request)?;
     let is_container = params.is_true("check-alive");
-    let cidr = control
-        .while_running(
-            id,
-            is_container,
-            control.node.allocate(id, subnet, is_container, false),
-        )
-        .await?;
+    let allocated = control.node.allocate(id, subnet, is_container, false);
+    let cidr = control.while_running(id, is_container, allocated).await?;
     Ok(reply::text(cidr.to_string()))
 }
 
-async fn claim(
-    State(control): State<Control>,
-    Path((id, ip, len)): Path<(String, String, String)>,
-    params: Params,
-) -> RouteResult {
+async fn claim(State(control): State<Control>, Path((id, ip, len)): WithCidr, params: Params) -> RouteResult {
     let cidr: Cidr = format!("{ip}/{len}").parse().map_err(bad_request)?;
     usable::interface_address(cidr.into()).map_err(bad_request)?;
     let options = ClaimOptions {
         is_container: params.is_true("check-alive"),
         no_error_on_unknown: params.is_true("noErrorOnUnknown"),
     };
-    control
-        .while_running(&id, options.is_container, control.node.claim(&id, cidr, options))
-        .await
-        .map_err(|e| prefixed("Unable to claim: ", e))?;
+    let claimed = control.node.claim(&id, cidr, options);
+    let claimed = control.while_running(&id, options.is_container, claimed).await;
+    claimed.map_err(|e| prefixed("Unable to claim: ", e))?;
     Ok(reply::no_content())
 }
 
@@ -89,29 +83,21 @@ async fn lookup_all(control: &Control, id: &str, subnet: Option<Cidr>) -> RouteR
 
 /// Returns the owners that a client means by `id`, with their addresses. Weave Net records those of CNI under the
 /// container's ID, so that ID stands for its interfaces, unless it is an owner itself.
-async fn owners_called(control: &Control, id: &str) -> Result<Vec<(String, Vec<Cidr>)>, RequestError> {
-    let own: Vec<Cidr> = control
-        .node
-        .insist(|| Request::AddressesOf(id.to_owned()))
-        .await?;
-    let mut owners: Vec<(String, Vec<Cidr>)> = match own.is_empty() {
-        true => control.node.insist(|| Request::Owners).await?,
+async fn owners_called(control: &Control, id: &str) -> Result<Owners, RequestError> {
+    let node = &control.node;
+    let own: Vec<Cidr> = node.insist(|| Request::AddressesOf(id.to_owned())).await?;
+    let mut owners: Owners = match own.is_empty() {
+        true => node.insist(|| Request::Owners).await?,
         false => Vec::new(),
     };
-    owners.retain(|(owner, _)| {
-        InterfaceId::from_owner(owner).is_some_and(|interface| interface.container == id)
-    });
-    Ok(if owners.is_empty() {
-        vec![(id.to_owned(), own)]
-    } else {
-        owners
-    })
+    owners.retain(|(owner, _)| InterfaceId::from_owner(owner).is_some_and(|one| one.container == id));
+    if owners.is_empty() {
+        owners.push((id.to_owned(), own));
+    }
+    Ok(owners)
 }
 
-async fn lookup_in(
-    State(control): State<Control>,
-    Path((id, ip, len)): Path<(String, String, String)>,
-) -> RouteResult {
+async fn lookup_in(State(control): State<Control>, Path((id, ip, len)): WithCidr) -> RouteResult {
     lookup_all(&control, &id, Some(subnet(&ip, &len)?)).await
 }
 
@@ -125,33 +111,21 @@ async fn owned(State(control): State<Control>) -> RouteResult {
     struct Body {
         owned: Option<Vec<Owner>>,
     }
-    let owners: Vec<Owner> = control
-        .node
-        .insist::<Vec<(String, Vec<Cidr>)>>(|| Request::Owners)
-        .await?
-        .into_iter()
-        .map(|(containerid, addrs)| Owner { containerid, addrs })
-        .collect();
-    let body = Body {
-        owned: (!owners.is_empty()).then_some(owners),
-    };
-    Ok(match serde_json::to_string(&body) {
-        Ok(json) => reply::body(StatusCode::OK, reply::JSON, format!("{json}\n")),
-        Err(e) => internal(e),
-    })
+    let owners: Owners = control.node.insist(|| Request::Owners).await?;
+    let owner = |(containerid, addrs)| Owner { containerid, addrs };
+    let owned = (!owners.is_empty()).then(|| owners.into_iter().map(owner).collect());
+    let json = serde_json::to_string(&Body { owned }).map_err(RequestError::internal)?;
+    Ok(reply::json(json + "\n"))
 }
 
 async fn free(State(control): State<Control>, Path((id, ip)): Path<(String, String)>) -> RouteResult {
     let addr = parse_ip::<Ipv4Addr>(&ip)?.into();
     let owners = owners_called(&control, &id).await?;
-    let owner = owners
-        .iter()
-        .find(|(_, cidrs)| cidrs.iter().any(|cidr| cidr.addr == addr));
-    control
-        .node
-        .release(owner.map_or(&id, |(owner, _)| owner), Some(addr))
-        .await
-        .map_err(|e| prefixed("Unable to free: ", e))?;
+    let has_it = |cidrs: &[Cidr]| cidrs.iter().any(|cidr| cidr.addr == addr);
+    let owner = owners.iter().find(|(_, cidrs)| has_it(cidrs));
+    let owner = owner.map_or(&id, |(owner, _)| owner);
+    let released = control.node.release(owner, Some(addr)).await;
+    released.map_err(|e| prefixed("Unable to free: ", e))?;
     Ok(reply::no_content())
 }
 
@@ -169,24 +143,17 @@ async fn prime(State(control): State<Control>) -> RouteResult {
 
 /// Returns one line per address in use on this host: `kept`, `lost` or `waiting`, the owner and the address.
 async fn adopt(State(control): State<Control>, params: Params) -> RouteResult {
-    let adopted = control
-        .node
-        .insist(|| Request::Adopt(params.first("peer").map(str::to_owned)))
-        .await?;
-    let Adopted { kept, lost, waiting } = adopted;
-    let lists = [("kept", kept), ("lost", lost), ("waiting", waiting)];
-    let lines = lists.into_iter().flat_map(|(what, list)| {
-        list.into_iter()
-            .map(move |(id, cidr)| format!("{what} {id} {cidr}\n"))
-    });
-    Ok(reply::text(lines.collect::<String>()))
+    let request = || Request::Adopt(params.first("peer").map(str::to_owned));
+    let Adopted { kept, lost, waiting } = control.node.insist(request).await?;
+    let mut lines = String::new();
+    for (what, list) in [("kept", kept), ("lost", lost), ("waiting", waiting)] {
+        lines.extend(list.into_iter().map(|(id, cidr)| format!("{what} {id} {cidr}\n")));
+    }
+    Ok(reply::text(lines))
 }
 
 async fn default_subnet(State(control): State<Control>) -> Response {
-    match control.default_subnet {
-        Some(subnet) => reply::text(subnet.to_string()),
-        None => reply::not_found().await,
-    }
+    reply::optional(control.default_subnet)
 }
 
 fn subnet(ip: &str, len: &str) -> Result<Cidr, RequestError> {

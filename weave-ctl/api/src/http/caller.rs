@@ -85,10 +85,9 @@ fn query_kernel(from: SocketAddr, to: SocketAddr) -> Option<u32> {
 
 fn request(from: SocketAddr, to: SocketAddr) -> Vec<u8> {
     let (from, to) = (canonical(from), canonical(to));
-    let family = if from.is_ipv4() {
-        libc::AF_INET
-    } else {
-        libc::AF_INET6
+    let family = match from {
+        SocketAddr::V4(_) => libc::AF_INET,
+        SocketAddr::V6(_) => libc::AF_INET6,
     };
     let mut request = vec![family as u8, libc::IPPROTO_TCP as u8, 0, 0];
     // Any state.
@@ -121,10 +120,8 @@ fn parse_response(response: &[u8], port: u16) -> Option<u32> {
 
 /// Finds the owner in the tables in /proc, which takes longer the more connections there are.
 fn find_in_proc(from: SocketAddr, to: SocketAddr) -> Option<u32> {
-    let tables = ["/proc/self/net/tcp", "/proc/self/net/tcp6"];
-    tables
-        .iter()
-        .find_map(|table| in_table(&fs::read_to_string(table).ok()?, from, to))
+    let mut tables = ["/proc/self/net/tcp", "/proc/self/net/tcp6"].into_iter();
+    tables.find_map(|table| in_table(&fs::read_to_string(table).ok()?, from, to))
 }
 
 fn in_table(table: &str, from: SocketAddr, to: SocketAddr) -> Option<u32> {

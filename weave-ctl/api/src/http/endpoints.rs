@@ -36,13 +36,11 @@ pub fn routes(endpoints: Endpoints, cni: Cni) -> Router {
 
 /// Refuses all users but root, because the daemon opens the namespaces and files that a request names.
 async fn only_root(Extension(caller): Extension<Caller>, request: Request, next: Next) -> Response {
-    match caller {
-        Caller::Root => next.run(request).await,
-        _ => reply::error(
-            StatusCode::FORBIDDEN,
-            "only root may run the CNI plugin, or attach containers",
-        ),
+    if caller != Caller::Root {
+        let text = "only root may run the CNI plugin, or attach containers";
+        return reply::error(StatusCode::FORBIDDEN, text);
     }
+    next.run(request).await
 }
 
 fn answer(result: Result<impl serde::Serialize, Error>) -> Response {
@@ -63,7 +61,7 @@ async fn run_plugin(
     call: Bytes,
 ) -> Response {
     match cni.run(&call, process.map(|process| process.0)).await {
-        Ok(result) => reply::body(StatusCode::OK, reply::JSON, result),
+        Ok(result) => reply::json(result),
         Err(refusal) => reply::body(StatusCode::BAD_REQUEST, reply::JSON, refusal.json),
     }
 }

@@ -23,23 +23,20 @@ async fn expose(
     params: Params,
 ) -> RouteResult {
     let cidrs = addresses(&ip, &len, &params)?;
-    cidrs
-        .iter()
-        .copied()
-        .try_for_each(usable::interface_address)
-        .map_err(bad_request)?;
+    for cidr in &cidrs {
+        usable::interface_address(*cidr).map_err(bad_request)?;
+    }
     // Validate the option before anything is exposed.
     let skip_nat = match params.first("skipNAT") {
         None | Some("") => false,
-        Some(text) => boolean(text).ok_or_else(|| {
+        Some(text) => weave_types::boolean(text).ok_or_else(|| {
             RequestError::BadRequest(format!(
                 "unable to parse skipNAT option: strconv.ParseBool: parsing {text:?}: invalid syntax"
             ))
         })?,
     };
-    let exposed = host
-        .expose(&cidrs, purpose(&params)?.unwrap_or(Use::Expose), !skip_nat)
-        .await;
+    let purpose = purpose(&params)?.unwrap_or(Use::Expose);
+    let exposed = host.expose(&cidrs, purpose, !skip_nat).await;
     exposed.map_err(|error| match error {
         RequestError::Internal(why) => RequestError::Internal(format!("unable to expose: {why}")),
         other => other,
@@ -61,31 +58,15 @@ async fn hide(
 fn purpose(params: &Params) -> Result<Option<Use>, RequestError> {
     let parse = |text| {
         let found = Use::ALL.into_iter().find(|purpose| purpose.name() == text);
-        found.ok_or_else(|| {
-            RequestError::BadRequest(format!("unknown use {text:?}: give service, gateway or expose"))
-        })
+        found.ok_or_else(|| bad_request(format!("unknown use {text:?}: give service, gateway or expose")))
     };
     params.first("use").map(parse).transpose()
 }
 
 /// Reads the address in the path, and those of the parameter `with`, which are changed together with it or not at all.
 fn addresses(ip: &str, len: &str, params: &Params) -> Result<Vec<IpNetwork>, RequestError> {
-    let all = std::iter::once(format!("{ip}/{len}")).chain(
-        params
-            .first("with")
-            .unwrap_or_default()
-            .split_whitespace()
-            .map(str::to_owned),
-    );
-    let parsed: Result<_, _> = all.map(|text| address::parse(&text)).collect();
+    let first = format!("{ip}/{len}");
+    let others = params.first("with").unwrap_or_default().split_whitespace();
+    let parsed: Result<_, _> = [&*first].into_iter().chain(others).map(address::parse).collect();
     parsed.map_err(|e| RequestError::BadRequest(format!("unable to parse ip addr: {e}")))
-}
-
-/// Parses a boolean like Go's `strconv.ParseBool`.
-fn boolean(text: &str) -> Option<bool> {
-    match text {
-        "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
-        "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
-        _ => None,
-    }
 }

@@ -56,18 +56,15 @@ impl Guard {
 
     /// True for a connection from a container, and for a connection from another host to a loopback address.
     pub(crate) fn is_refused(&self, stream: &TcpStream, remote: SocketAddr) -> bool {
-        let ours = stream.local_addr().map(|ours| ours.ip().to_canonical());
+        let ours = stream.local_addr().ok().map(|ours| ours.ip().to_canonical());
         // Equal addresses at both ends mean that the host connects to itself; the kernel accepts such packets from
         // nowhere else. The incoming interface would mislead here: the kernel reports the one with that address, not
         // `lo`.
-        if ours
-            .as_ref()
-            .is_ok_and(|ours| *ours == remote.ip().to_canonical())
-        {
+        if ours == Some(remote.ip().to_canonical()) {
             return false;
         }
         // With `route_localnet`, the kernel accepts connections to loopback addresses from other hosts.
-        if ours.is_ok_and(|ours| ours.is_loopback()) {
+        if ours.is_some_and(|ours| ours.is_loopback()) {
             return !is_own(remote.ip().to_canonical());
         }
         let ingress = incoming_interface(stream, remote).and_then(|index| if_indextoname(index).ok());
@@ -106,20 +103,13 @@ fn incoming_interface(stream: &TcpStream, remote: SocketAddr) -> Option<u32> {
             libc::IPV6_2292PKTOPTIONS,
         ),
     };
-    let (fd, on) = (stream.as_raw_fd(), 1_i32);
+    weave_types::sockopt::set(stream, level, enable, 1).ok()?;
+    let fd = stream.as_raw_fd();
     let mut control = [0_u8; 256];
     let mut length = control.len() as libc::socklen_t;
-    // SAFETY: the descriptor is open; `on` is readable, `control` and `length` are writable for the sizes given.
-    let found = unsafe {
-        libc::setsockopt(
-            fd,
-            level,
-            enable,
-            (&raw const on).cast(),
-            size_of::<i32>() as libc::socklen_t,
-        ) == 0
-            && libc::getsockopt(fd, level, read, control.as_mut_ptr().cast(), &raw mut length) == 0
-    };
+    // SAFETY: the descriptor is open; `control` and `length` are writable for the sizes given.
+    let found =
+        unsafe { libc::getsockopt(fd, level, read, control.as_mut_ptr().cast(), &raw mut length) == 0 };
     let control = control.get(..length as usize).filter(|_| found)?;
     parse_interface(control)
 }
@@ -204,10 +194,8 @@ fn is_local_name(headers: &HeaderMap) -> bool {
         _ => host,
     };
     let name = name.trim_end_matches('.');
-    let bare = name
-        .strip_prefix('[')
-        .and_then(|n| n.strip_suffix(']'))
-        .unwrap_or(name);
+    let bare = name.strip_prefix('[').and_then(|n| n.strip_suffix(']'));
+    let bare = bare.unwrap_or(name);
     bare.parse::<IpAddr>().is_ok() || !name.contains('.') || name.ends_with(".localhost")
 }
 

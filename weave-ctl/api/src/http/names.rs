@@ -10,12 +10,12 @@ use axum::routing::{delete, get, put};
 use serde::Serialize;
 use weave_dns::entry::{self, Id};
 use weave_dns::names::Filter;
-use weave_node::Request;
+use weave_node::{Request, RequestError};
 
 use super::Control;
 use super::params::{Params, wants_json};
 use super::reply;
-use super::routes::{RouteResult, internal, parse_ip};
+use super::routes::{RouteResult, parse_ip};
 
 /// Entry of `GET /name` (control.md 2.1).
 #[derive(Serialize)]
@@ -58,22 +58,18 @@ async fn add(
     Path((id, ip)): Path<(String, String)>,
     params: Params,
 ) -> RouteResult {
-    let (addr, name) = (
-        parse_ip(&ip)?,
-        params.first("fqdn").unwrap_or_default().to_owned(),
-    );
+    let addr = parse_ip(&ip)?;
+    let name = params.first("fqdn").unwrap_or_default().to_owned();
     weave_types::usable::destination(addr).map_err(super::routes::bad_request)?;
     control.node.add_name((&id, None), addr, &name, false).await?;
     // The end of the container may have been reported before the registration.
     if params.is_true("check-alive") && (control.has_ended)(&id).await {
-        control
-            .node
-            .remove_names(Filter {
-                container: Some(id),
-                addr: Some(addr),
-                name: Some(name),
-            })
-            .await?;
+        let filter = Filter {
+            container: Some(id),
+            addr: Some(addr),
+            name: Some(name),
+        };
+        control.node.remove_names(filter).await?;
     }
     Ok(reply::no_content())
 }
@@ -121,29 +117,18 @@ async fn list(State(control): State<Control>, headers: HeaderMap) -> RouteResult
     let names: Vec<_> = control.node.ask(Request::Names).await?;
     let entries: Vec<Entry<'_>> = names.iter().map(Entry::new).collect();
     let entries = (!entries.is_empty()).then_some(entries);
-    Ok(match serde_json::to_string(&entries) {
-        Ok(json) => reply::text(format!("{json}\n")),
-        Err(e) => internal(e),
-    })
+    let json = serde_json::to_string(&entries).map_err(RequestError::internal)?;
+    Ok(reply::text(json + "\n"))
 }
 
 async fn domain(State(control): State<Control>) -> Response {
-    match control.domain {
-        Some(domain) => reply::text(domain),
-        None => reply::not_found().await,
-    }
+    reply::optional(control.domain)
 }
 
 async fn address(State(control): State<Control>) -> Response {
-    match control.dns_address.map(|address| address()) {
-        Some(address) => reply::text(address.ip().to_string()),
-        None => reply::not_found().await,
-    }
+    reply::optional(control.dns_address.map(|address| *address().ip()))
 }
 
 async fn address_and_port(State(control): State<Control>) -> Response {
-    match control.dns_address.map(|address| address()) {
-        Some(address) => reply::text(address.to_string()),
-        None => reply::not_found().await,
-    }
+    reply::optional(control.dns_address.map(|address| address()))
 }

@@ -25,11 +25,8 @@ pub(crate) struct Params(Vec<(String, String)>);
 impl Params {
     /// Returns all values of a parameter.
     pub(crate) fn all(self, name: &str) -> Vec<String> {
-        self.0
-            .into_iter()
-            .filter(|(n, _)| n == name)
-            .map(|(_, v)| v)
-            .collect()
+        let named = self.0.into_iter().filter(|(n, _)| n == name);
+        named.map(|(_, v)| v).collect()
     }
 
     /// Returns the first value of a parameter.
@@ -50,10 +47,9 @@ impl<S: Send + Sync> FromRequest<S> for Params {
         let Query(query): Query<Vec<(String, String)>> =
             Query::try_from_uri(request.uri()).map_err(reply::bad_request)?;
         let with_body = [Method::POST, Method::PUT, Method::PATCH].contains(request.method());
-        let is_form = request
-            .headers()
-            .get(CONTENT_TYPE)
-            .is_some_and(|kind| kind.as_bytes().starts_with(b"application/x-www-form-urlencoded"));
+        let kind = request.headers().get(CONTENT_TYPE);
+        let is_form =
+            kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/x-www-form-urlencoded"));
         if !(with_body && is_form) {
             return Ok(Self(query));
         }

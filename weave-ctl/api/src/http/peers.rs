@@ -29,20 +29,15 @@ pub(super) fn routes() -> Router<Control> {
 }
 
 async fn connect(State(control): State<Control>, params: Params) -> RouteResult {
-    let replace = params.is_true("replace");
-    control
-        .node
-        .connect(&params.all("peer"), replace, control.port)
-        .await?;
+    let (replace, peers) = (params.is_true("replace"), params.all("peer"));
+    control.node.connect(&peers, replace, control.port).await?;
     Ok(reply::text(""))
 }
 
 async fn forget(State(control): State<Control>, params: Params) -> RouteResult {
     let peers = params.all("peer");
-    control
-        .node
-        .insist::<()>(|| Request::Forget(peers.clone()))
-        .await?;
+    let request = || Request::Forget(peers.clone());
+    control.node.insist::<()>(request).await?;
     Ok(reply::text(""))
 }
 
@@ -60,28 +55,21 @@ async fn depart(State(control): State<Control>) -> RouteResult {
 async fn hosts(State(control): State<Control>, body: Bytes) -> RouteResult {
     // The parser's message could quote the recovery key.
     let request = serde_json::from_slice(&body).map_err(|_| RequestError::bad("invalid request"))?;
-    Ok(reply::text(
-        control.node.ask::<String>(Request::Trust(request)).await?,
-    ))
+    ask_for_text(&control, Request::Trust(request)).await
+}
+
+async fn ask_for_text(control: &Control, request: Request) -> RouteResult {
+    Ok(reply::text(control.node.ask::<String>(request).await?))
 }
 
 /// The request body is the new password, byte for byte.
 async fn change_password(State(control): State<Control>, body: Bytes) -> RouteResult {
-    let new = Password::new(body.to_vec());
-    Ok(reply::text(
-        control.node.ask::<String>(Request::ChangePassword(new)).await?,
-    ))
+    ask_for_text(&control, Request::ChangePassword(Password::new(body.to_vec()))).await
 }
 
 async fn finish_password(State(control): State<Control>, params: Params) -> RouteResult {
-    Ok(reply::text(
-        control
-            .node
-            .ask::<String>(Request::FinishPassword {
-                force: params.is_true("force"),
-            })
-            .await?,
-    ))
+    let force = params.is_true("force");
+    ask_for_text(&control, Request::FinishPassword { force }).await
 }
 
 async fn remove_peer(
@@ -89,10 +77,7 @@ async fn remove_peer(
     Path(peer): Path<String>,
     params: Params,
 ) -> RouteResult {
-    Ok(
-        match control.node.remove_peer(&peer, params.is_true("force")).await? {
-            Some(count) => reply::text(format!("{count} IPs taken over from {peer}\n")),
-            None => reply::text(""),
-        },
-    )
+    let count = control.node.remove_peer(&peer, params.is_true("force")).await?;
+    let line = count.map(|count| format!("{count} IPs taken over from {peer}\n"));
+    Ok(reply::text(line.unwrap_or_default()))
 }

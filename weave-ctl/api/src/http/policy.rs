@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{DefaultBodyLimit, State};
-use axum::http::StatusCode;
 use axum::routing::post;
 use tokio::task::block_in_place;
 use weave_handle::NodeHandle;
@@ -49,22 +48,13 @@ async fn run(State(policy): State<Policy>, body: Bytes) -> RouteResult {
         Request::Check { from, to, port } => {
             let warnings = policy.node.policy(PolicyRequest::Enforced).await?;
             let (world, forwarded) = (policy.view().await?.world, policy.services.forwarded());
-            Reply {
-                warnings,
-                ..policy
-                    .host
-                    .policy()
-                    .check(&world, (&from, &to, port), &forwarded)
-                    .await?
-            }
+            let enforcer = policy.host.policy();
+            let reply = enforcer.check(&world, (&from, &to, port), &forwarded).await?;
+            Reply { warnings, ..reply }
         }
         Request::Watch { cursor } => policy.host.policy().denials_since(cursor).await,
     };
-    Ok(reply::body(
-        StatusCode::OK,
-        reply::JSON,
-        serde_json::to_string(&answer).unwrap_or_default(),
-    ))
+    Ok(reply::json(serde_json::to_string(&answer).unwrap_or_default()))
 }
 
 impl Policy {
@@ -74,21 +64,13 @@ impl Policy {
     }
 
     async fn apply(&self, files: &[File], audit: bool) -> Result<Reply, RequestError> {
-        let documents = parse(files)?.into_values();
-        let documents = Vec::from_iter(documents.map(|document| {
-            if audit {
-                document.into_audit_mode()
-            } else {
-                document
-            }
-        }));
+        let mut documents = Vec::from_iter(parse(files)?.into_values());
+        if audit {
+            documents = documents.into_iter().map(Document::into_audit_mode).collect();
+        }
         let before = self.view().await?.world;
-        let text = block_in_place(|| {
-            documents
-                .iter()
-                .map(|document| explain::describe_applied(&before, document))
-                .collect()
-        });
+        let describe = |document| explain::describe_applied(&before, document);
+        let text = block_in_place(|| documents.iter().map(describe).collect());
         self.change(text, PolicyRequest::Apply(documents)).await
     }
 
@@ -112,12 +94,11 @@ impl Policy {
     /// Changes documents, and waits until the change is enforced and saved.
     async fn change(&self, text: String, change: PolicyRequest) -> Result<Reply, RequestError> {
         let mut warnings: Vec<String> = self.node.policy(change).await?;
-        let saved = self.node.ask::<()>(weave_node::Request::Flush).await;
-        warnings.extend(
-            saved
-                .err()
-                .map(|why| format!("this host may forget the change when weave restarts: {why}")),
-        );
+        if let Err(why) = self.node.ask::<()>(weave_node::Request::Flush).await {
+            warnings.push(format!(
+                "this host may forget the change when weave restarts: {why}"
+            ));
+        }
         Ok(Reply {
             warnings,
             ..(text + &self.view().await?.overridden).into()
@@ -125,33 +106,20 @@ impl Policy {
     }
 
     async fn list(&self) -> Result<Reply, RequestError> {
-        let PolicyView {
-            world,
-            sources,
-            overridden,
-            ..
-        } = self.view().await?;
-        let report = self
-            .host
-            .complete(self.node.report(Detail::Metrics).await?)
-            .await?
-            .policy
-            .unwrap_or_default();
+        let view = self.view().await?;
+        let report = self.node.report(Detail::Metrics).await?;
+        let report = self.host.complete(report).await?.policy.unwrap_or_default();
         let mut denied: BTreeMap<&str, u64> = BTreeMap::new();
         for rule in &report.usage.denied {
             *denied.entry(&rule.document).or_default() += rule.packets;
         }
         let facts = |document: &Document| {
-            let source = sources
-                .get(&document.id)
-                .cloned()
-                .or_else(|| document.is_policy().then(|| "Kubernetes".to_owned()))?;
-            Some((
-                source,
-                denied.get(document.id.to_string().as_str()).copied().unwrap_or(0),
-            ))
+            let source = view.sources.get(&document.id).cloned();
+            let source = source.or_else(|| document.is_policy().then(|| "Kubernetes".to_owned()))?;
+            let packets = denied.get(document.id.to_string().as_str());
+            Some((source, packets.copied().unwrap_or(0)))
         };
-        let text = block_in_place(|| explain::list(&world, facts)) + &overridden;
+        let text = block_in_place(|| explain::list(&view.world, facts)) + &view.overridden;
         let trouble = report
             .trouble
             .map(|why| format!("this host cannot enforce network policy: {why}"));

@@ -53,25 +53,14 @@ impl ConnectionQuota {
             *counts.entry(connection.caller).or_insert(0_usize) += 1;
         }
         let candidates = self.connections.iter().filter(|(_, connection)| idle(connection));
-        let victim = candidates
-            .rev()
-            .max_by_key(|(_, connection)| counts.get(&connection.caller));
-        match victim.map(|(number, _)| *number) {
-            Some(number) => {
-                if let Some(connection) = self.connections.remove(&number) {
-                    connection.task.abort();
-                }
-                true
-            }
-            None => caller == Caller::Root,
-        }
+        let size = |(_, connection): &(_, &Connection)| counts.get(&connection.caller);
+        let victim = candidates.rev().max_by_key(size).map(|(number, _)| *number);
+        let closed = victim.and_then(|number| self.connections.remove(&number));
+        closed.inspect(|connection| connection.task.abort()).is_some() || caller == Caller::Root
     }
 
     fn count(&self, which: impl Fn(&Connection) -> bool) -> usize {
-        self.connections
-            .values()
-            .filter(|connection| which(connection))
-            .count()
+        self.connections.values().filter(|one| which(one)).count()
     }
 
     /// Adds a connection. `busy` is true while a request is pending.

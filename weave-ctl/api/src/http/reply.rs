@@ -13,22 +13,23 @@ pub(crate) const JSON: HeaderValue = HeaderValue::from_static("application/json"
 
 /// Creates a response with a body. An empty body has no content type.
 pub(crate) fn body(status: StatusCode, kind: HeaderValue, text: String) -> Response {
-    let mut response = (status, text).into_response();
-    let headers = response.headers_mut();
-    if headers.remove(CONTENT_TYPE).is_some() && !is_empty(&response) {
-        response.headers_mut().insert(CONTENT_TYPE, kind);
-    }
-    response
-}
-
-fn is_empty(response: &Response) -> bool {
-    use axum::body::HttpBody as _;
-    response.body().is_end_stream()
+    let kind = (!text.is_empty()).then_some([(CONTENT_TYPE, kind)]);
+    (status, kind, axum::body::Body::from(text)).into_response()
 }
 
 /// Creates a response with status 200 and a text.
 pub(crate) fn text(text: impl Into<String>) -> Response {
     body(StatusCode::OK, TEXT, text.into())
+}
+
+/// Creates a response with status 200 and JSON.
+pub(crate) fn json(text: String) -> Response {
+    body(StatusCode::OK, JSON, text)
+}
+
+/// Creates a response with a text, or with status 404 if there is none.
+pub(crate) fn optional(value: Option<impl ToString>) -> Response {
+    value.map_or_else(not_found, |value| text(value.to_string()))
 }
 
 /// Creates a response with status 204.
@@ -50,7 +51,7 @@ pub(crate) fn bad_request(text: impl std::fmt::Display) -> Response {
 }
 
 /// Creates a response with status 404.
-pub(crate) async fn not_found() -> Response {
+pub(crate) fn not_found() -> Response {
     error(StatusCode::NOT_FOUND, "404 page not found")
 }
 

@@ -75,13 +75,7 @@ pub fn host_routes(
     services: &Services,
     inspector: Inspector,
 ) -> Router {
-    let inspect = async move |Json(request)| {
-        inspector
-            .run(request)
-            .await
-            .map(Json)
-            .map_err(reply::Failure::from)
-    };
+    let inspect = async move |Json(request)| Ok::<_, reply::Failure>(Json(inspector.run(request).await?));
     let policy = policy::Policy {
         node: node.clone(),
         host: host.clone(),
@@ -97,15 +91,11 @@ pub fn host_routes(
 /// Returns the routes of the control listener: those of the node, those that only read, and `others`.
 pub fn control_router(control: Control, source: Status, others: Router) -> Router {
     let addresses = control.default_subnet.map(|_| addresses::routes());
-    let optional = addresses
-        .into_iter()
-        .chain(control.domain.as_ref().map(|_| names::routes()));
+    let names = control.domain.as_ref().map(|_| names::routes());
+    let optional = addresses.into_iter().chain(names);
+    let of_node = optional.fold(peers::routes(), Router::merge).with_state(control);
     let reading = status::routes().route("/proxyaddrs", get(status::proxy_addresses));
-    finish(
-        others
-            .merge(optional.fold(peers::routes(), Router::merge).with_state(control))
-            .merge(reading.with_state(source)),
-    )
+    finish(others.merge(of_node).merge(reading.with_state(source)))
 }
 
 /// Returns `/report`, `/status*` and `/metrics`, for the status listener.
@@ -115,17 +105,14 @@ pub fn status_router(source: Status) -> Router {
 
 /// Returns `/metrics`, for the metrics listener.
 pub fn metrics_router(source: Status) -> Router {
-    finish(
-        Router::new()
-            .route("/metrics", get(status::metrics))
-            .with_state(source),
-    )
+    let routes = Router::new().route("/metrics", get(status::metrics));
+    finish(routes.with_state(source))
 }
 
 fn finish(router: Router) -> Router {
     router
         .route_layer(from_fn(refuse_head))
-        .fallback(reply::not_found)
+        .fallback(async || reply::not_found())
         .layer(DefaultBodyLimit::max(BODY_LIMIT))
 }
 
@@ -145,8 +132,4 @@ pub(super) fn parse_ip<T: FromStr>(ip: &str) -> Result<T, RequestError> {
 
 pub(super) fn bad_request(error: impl std::fmt::Display) -> RequestError {
     RequestError::BadRequest(error.to_string())
-}
-
-pub(super) fn internal(error: impl std::fmt::Display) -> Response {
-    reply::error(StatusCode::INTERNAL_SERVER_ERROR, error)
 }

@@ -16,9 +16,8 @@ pub(super) fn routes() -> Router<Services> {
 }
 
 async fn add(State(services): State<Services>, Path(port): Path<String>, params: Params) -> RouteResult {
-    let kind = Kind::ALL
-        .into_iter()
-        .find(|kind| params.first("kind") == Some(kind.name()));
+    let mut kinds = Kind::ALL.into_iter();
+    let kind = kinds.find(|kind| params.first("kind") == Some(kind.name()));
     let service = Service {
         kind: kind.ok_or_else(|| BadRequest("kind must be export, import or route".to_owned()))?,
         listen: port.parse().map_err(bad_request)?,
@@ -37,16 +36,12 @@ async fn bind(State(services): State<Services>, Path(port): Path<String>, params
 }
 
 async fn remove(State(services): State<Services>, Path(port): Path<String>) -> RouteResult {
-    services
-        .change(ServiceChange::Remove(port.parse().map_err(bad_request)?))
-        .await?;
+    let change = ServiceChange::Remove(port.parse().map_err(bad_request)?);
+    services.change(change).await?;
     Ok(reply::no_content())
 }
 
 fn targets(params: Params) -> Result<Vec<Target>, RequestError> {
-    params
-        .all("target")
-        .iter()
-        .map(|text| text.parse().map_err(bad_request))
-        .collect()
+    let parse = |text: &String| text.parse().map_err(bad_request);
+    params.all("target").iter().map(parse).collect()
 }

@@ -14,7 +14,7 @@ use weave_report::Report;
 
 use super::params::{Params, wants_json};
 use super::reply;
-use super::routes::{RouteResult, bad_request, internal};
+use super::routes::{RouteResult, bad_request};
 use crate::metrics;
 use crate::status::Page;
 use crate::template::{self, TemplateError};
@@ -36,15 +36,16 @@ pub type Readiness = Result<(), String>;
 /// Answers the readiness probe: whether this host can attach a container now.
 async fn ready(State(source): State<Status>) -> RouteResult {
     let report = (source.report)(Detail::Metrics).await?;
+    let cannot_allocate = report
+        .ipam
+        .is_some_and(|ipam| ipam.withheld || ipam.entries.is_empty());
     let reasons = [
         (!source.is_ready.load(Ordering::Acquire)).then(|| "weave is starting".to_owned()),
         source.joined.borrow().clone().err(),
         report.process.and_then(|process| process.disk_failure()),
         report.policy.and_then(|policy| policy.trouble),
-        (report
-            .ipam
-            .filter(|ipam| ipam.withheld || ipam.entries.is_empty()))
-        .map(|_| "this host cannot allocate addresses yet: see 'weave status ipam'".to_owned()),
+        cannot_allocate
+            .then(|| "this host cannot allocate addresses yet: see 'weave status ipam'".to_owned()),
     ];
     Ok(match reasons.into_iter().flatten().next() {
         Some(why) => reply::body(StatusCode::SERVICE_UNAVAILABLE, reply::TEXT, why + "\n"),
@@ -77,20 +78,17 @@ async fn status(source: Status, page: Page, json: bool, aligned: bool) -> RouteR
     let Some(text) = text else {
         return Ok(template_failed());
     };
-    let code = if source.is_ready.load(Ordering::Acquire) {
-        StatusCode::OK
-    } else {
-        StatusCode::SERVICE_UNAVAILABLE
+    let code = match source.is_ready.load(Ordering::Acquire) {
+        true => StatusCode::OK,
+        false => StatusCode::SERVICE_UNAVAILABLE,
     };
     Ok(reply::body(code, kind, text))
 }
 
 async fn report(State(source): State<Status>, headers: HeaderMap, params: Params) -> RouteResult {
     if wants_json(&headers) {
-        return Ok(match (source.report)(Detail::All).await?.to_json() {
-            Ok(json) => reply::body(StatusCode::OK, reply::JSON, json),
-            Err(e) => internal(e),
-        });
+        let json = (source.report)(Detail::All).await?.to_json();
+        return Ok(reply::json(json.map_err(RequestError::internal)?));
     }
     let [format] = &params.all("format")[..] else {
         return Err(bad_request("error: must supply one format parameter").into());
@@ -113,29 +111,17 @@ async fn report(State(source): State<Status>, headers: HeaderMap, params: Params
 
 pub(super) async fn metrics(State(source): State<Status>) -> RouteResult {
     let kind = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
-    Ok(reply::body(
-        StatusCode::OK,
-        kind,
-        metrics::render(&(source.report)(Detail::Metrics).await?),
-    ))
+    let report = (source.report)(Detail::Metrics).await?;
+    Ok(reply::body(StatusCode::OK, kind, metrics::render(&report)))
 }
 
 pub(super) async fn proxy_addresses(State(source): State<Status>) -> RouteResult {
-    Ok(match (source.report)(Detail::Metrics).await?.proxy {
-        Some(proxy) => reply::text(
-            proxy
-                .addresses
-                .iter()
-                .map(|a| format!("{a}\n"))
-                .collect::<String>(),
-        ),
-        None => reply::not_found().await,
-    })
+    let proxy = (source.report)(Detail::Metrics).await?.proxy;
+    let lines = proxy.map(|proxy| String::from_iter(proxy.addresses.iter().map(|a| format!("{a}\n"))));
+    Ok(reply::optional(lines))
 }
 
 fn template_failed() -> Response {
-    reply::error(
-        StatusCode::INTERNAL_SERVER_ERROR,
-        "error during template execution",
-    )
+    let text = "error during template execution";
+    reply::error(StatusCode::INTERNAL_SERVER_ERROR, text)
 }

@@ -9,7 +9,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use page::Page;
-use weave_report::{Connection, FastDatapath, Gossip, Ipam, Remote, Report, State};
+use weave_report::{FastDatapath, Gossip, Ipam, Report, State};
 
 const COUNTER: &str = "counter";
 const GAUGE: &str = "gauge";
@@ -54,10 +54,8 @@ pub(crate) fn render(report: &Report) -> String {
     }
     if !report.services.is_empty() {
         let help = "Errors of a service of 'weave service', and addresses of its targets that are down.";
-        let counts = report
-            .services
-            .iter()
-            .map(|service| (service.listen.as_str(), service.problems().count() as u64));
+        let services = report.services.iter();
+        let counts = services.map(|service| (service.listen.as_str(), service.problems().count() as u64));
         page.labelled(("weave_service_problems", help, GAUGE), "port", counts);
     }
     if let Some(gossip_report) = &report.gossip {
@@ -71,20 +69,18 @@ pub(crate) fn render(report: &Report) -> String {
 
 fn router(page: &mut Page, report: &Report) {
     let router = &report.router;
-    page.single(
+    let help = "Number of peer-to-peer connections terminated.";
+    page.counter(
         "weave_connection_terminations_total",
-        "Number of peer-to-peer connections terminated.",
-        COUNTER,
+        help,
         router.termination_count,
     );
     // Count unencrypted and encrypted connections by state and overlay.
     let mut counts: BTreeMap<(State, &str), [u64; 2]> = BTreeMap::new();
     for connection in &router.connections {
-        let attr = |name: &str| connection.attrs.as_ref().and_then(|a| a.get(name));
-        let overlay = attr("name").and_then(|v| v.as_str()).unwrap_or("unknown");
-        let encrypted = attr("encrypted")
-            .and_then(serde_json::Value::as_bool)
-            .unwrap_or(false);
+        let overlay = connection.overlay().unwrap_or("unknown");
+        let encrypted = connection.attrs.as_ref().and_then(|attrs| attrs.get("encrypted"));
+        let encrypted = encrypted.is_some_and(|value| *value == true);
         counts.entry((connection.state, overlay)).or_default()[usize::from(encrypted)] += 1;
     }
     if counts.is_empty() {
@@ -103,12 +99,6 @@ fn router(page: &mut Page, report: &Report) {
     }
 }
 
-/// Returns the connections whose neighbour is known.
-fn remotes(report: &Report) -> impl Iterator<Item = (&Connection, &Remote)> + Clone {
-    let connections = report.router.connections.iter();
-    connections.filter_map(|c| Some((c, c.remote.as_ref()?)))
-}
-
 /// Traffic and round-trip time per neighbour.
 fn neighbours(page: &mut Page, report: &Report) {
     type Pick = fn(&weave_report::Traffic) -> [u64; 2];
@@ -125,7 +115,7 @@ fn neighbours(page: &mut Page, report: &Report) {
         ),
     ];
     for (name, help, pick) in families {
-        let samples = remotes(report).flat_map(|(_, remote)| {
+        let samples = report.router.remotes().flat_map(|(_, remote)| {
             remote.traffic.iter().flat_map(move |(overlay, traffic)| {
                 let [received, sent] = pick(traffic);
                 [("in", received), ("out", sent)].map(|(direction, n)| {
@@ -141,7 +131,7 @@ fn neighbours(page: &mut Page, report: &Report) {
         });
         page.samples((name, help, COUNTER), samples);
     }
-    let round_trips = remotes(report).filter_map(|(_, remote)| {
+    let round_trips = report.router.remotes().filter_map(|(_, remote)| {
         let micros = remote.round_trip_micros?;
         let labels = vec![
             ("nickname", remote.nick_name.as_str()),
@@ -156,29 +146,15 @@ fn neighbours(page: &mut Page, report: &Report) {
 
 /// Connections that do not use the fast path, each with its reason.
 fn fallbacks(page: &mut Page, report: &Report) {
-    let text = |c: &'_ Connection, name: &str| -> Option<String> {
-        Some(c.attrs.as_ref()?.get(name)?.as_str()?.to_owned())
-    };
-    let found: Vec<_> = report
-        .router
-        .connections
-        .iter()
-        .filter_map(|c| {
-            Some((
-                c,
-                text(c, "name").filter(|name| name != "fastdp")?,
-                text(c, "reason")?,
-            ))
-        })
-        .collect();
-    let samples = found.iter().map(|(c, overlay, reason)| {
+    let samples = report.router.connections.iter().filter_map(|c| {
+        let (overlay, reason) = (c.overlay().filter(|name| *name != "fastdp")?, c.attr("reason")?);
         let mut labels = vec![("address", c.address.as_str())];
         if let Some(remote) = &c.remote {
             labels.push(("nickname", &remote.nick_name));
             labels.push(("peer", &remote.name));
         }
-        labels.extend([("reason", reason.as_str()), ("type", overlay.as_str())]);
-        (labels, 1)
+        labels.extend([("reason", reason), ("type", overlay)]);
+        Some((labels, 1))
     });
     let help = "Connections that do not use the fast path, by reason.";
     page.samples(("weave_connection_fallback", help, GAUGE), samples);
@@ -194,7 +170,7 @@ fn fast_datapath(page: &mut Page, fastdp: &FastDatapath) {
         let lookups = [("hit", ovs.hit), ("missed", ovs.missed), ("lost", ovs.lost)].into_iter();
         page.labelled(("weave_ovs_lookups_total", help, COUNTER), "result", lookups);
         let help = "Flows that another program deleted or added, and that were repaired.";
-        page.single("weave_ovs_flow_repairs_total", help, COUNTER, ovs.repairs);
+        page.counter("weave_ovs_flow_repairs_total", help, ovs.repairs);
     }
     let maps = || fastdp.maps.iter();
     let help = "Number of entries of the BPF maps.";
@@ -225,11 +201,8 @@ fn gossip(page: &mut Page, gossip: &Gossip) {
         let received = gossip.channels.iter();
         let received = received.map(|(name, channel)| (name.as_str(), pick(&channel.received)));
         let name = format!("weave_gossip_received_{unit}_total");
-        page.labelled(
-            (&name, &format!("{what} received."), COUNTER),
-            "channel",
-            received,
-        );
+        let help = format!("{what} received.");
+        page.labelled((&name, &help, COUNTER), "channel", received);
     }
     let skipped = gossip.channels.iter();
     let skipped = skipped.map(|(name, channel)| (name.as_str(), channel.skipped));
@@ -246,39 +219,21 @@ fn ipam(page: &mut Page, ipam: &Ipam) {
     let addresses: u64 = unreachable().map(|e| e.size).sum();
     #[allow(clippy::cast_precision_loss)] // a percentage
     let percent = addresses as f64 * 100.0 / ipam.range_num_ips.max(1) as f64;
-    page.gauge(
-        "weave_ipam_duplicate_addresses",
-        "Number of addresses in use here and on another host.",
-        ipam.lost.len(),
-    );
-    page.gauge(
-        "weave_ipam_pending_allocates",
-        "Number of pending allocates.",
-        ipam.pending_allocates.len(),
-    );
-    page.gauge(
-        "weave_ipam_pending_claims",
-        "Number of pending claims.",
-        ipam.pending_claims.len(),
-    );
-    page.gauge(
-        "weave_ipam_unreachable_count",
-        "Number of unreachable peers.",
-        peers.len(),
-    );
-    page.gauge(
-        "weave_ipam_unreachable_percentage",
-        "Percentage of IP addresses owned  by unreachable peers.",
-        percent,
-    );
+    let help = "Number of addresses in use here and on another host.";
+    page.gauge("weave_ipam_duplicate_addresses", help, ipam.lost.len());
+    let help = "Number of pending allocates.";
+    page.gauge("weave_ipam_pending_allocates", help, ipam.pending_allocates.len());
+    let help = "Number of pending claims.";
+    page.gauge("weave_ipam_pending_claims", help, ipam.pending_claims.len());
+    let help = "Number of unreachable peers.";
+    page.gauge("weave_ipam_unreachable_count", help, peers.len());
+    let help = "Percentage of IP addresses owned  by unreachable peers.";
+    page.gauge("weave_ipam_unreachable_percentage", help, percent);
     page.family("weave_ips", "Number of IP addresses.", "gauge");
     page.sample("weave_ips", &[("state", "local-used")], ipam.active_ips);
     owners(page, ipam);
-    page.gauge(
-        "weave_max_ips",
-        "Size of IP address space used by allocator.",
-        ipam.range_num_ips,
-    );
+    let help = "Size of IP address space used by allocator.";
+    page.gauge("weave_max_ips", help, ipam.range_num_ips);
 }
 
 /// Number of addresses in the ring by owner.

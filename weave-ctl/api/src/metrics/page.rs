@@ -45,10 +45,7 @@ impl Page {
         label: &'a str,
         samples: impl IntoIterator<Item = (&'a str, u64)>,
     ) {
-        let samples: Vec<_> = samples
-            .into_iter()
-            .map(|(key, n)| (vec![(label, key)], n))
-            .collect();
+        let samples = samples.into_iter().map(|(key, n)| (vec![(label, key)], n));
         self.samples((name, help, kind), samples);
     }
 
@@ -65,6 +62,11 @@ impl Page {
         for (labels, value) in samples {
             self.sample(name, &labels, value);
         }
+    }
+
+    /// Adds a family with one counter.
+    pub(crate) fn counter(&mut self, name: &str, help: &str, value: impl Display) {
+        self.single(name, help, "counter", value);
     }
 
     /// Adds a family with one gauge.

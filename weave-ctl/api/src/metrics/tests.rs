@@ -5,6 +5,8 @@
 use weave_report::{Channel, FastDatapath, MapFill, MapRepairs, Process, Repairs, Sleeve, Traffic, Volume};
 use weave_testkit::golden;
 
+use weave_report::Remote;
+
 use super::*;
 
 /// Removes the values of `process_*`, which belong to the test process, writes all numbers in the same form, and sorts
