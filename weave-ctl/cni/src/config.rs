@@ -42,14 +42,7 @@ impl Config {
     pub fn valid_attachments(&self) -> Option<&[ValidAttachment]> {
         self.valid_attachments.as_deref().or(self.attachments.as_deref())
     }
-}
 
-/// Reads a list of attachments. `null` counts as an empty list, because Go writes empty lists that way.
-fn list<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<ValidAttachment>>, D::Error> {
-    Ok(Some(Option::deserialize(from)?.unwrap_or_default()))
-}
-
-impl Config {
     /// Returns a configuration that has only these labels.
     pub(crate) fn with_labels(labels: impl Iterator<Item = (String, String)>) -> Self {
         let labels = labels.map(|(key, value)| Label { key, value });
@@ -68,14 +61,16 @@ impl Config {
     pub fn labels(&self) -> BTreeMap<String, String> {
         let labels = self
             .args
-            .iter()
-            .flat_map(|args| &args.cni)
-            .flat_map(|cni| &cni.labels)
-            .flatten();
-        labels
-            .map(|label| (label.key.clone(), label.value.clone()))
-            .collect()
+            .as_ref()
+            .and_then(|args| args.cni.as_ref()?.labels.clone());
+        let pair = |label: Label| (label.key, label.value);
+        labels.into_iter().flatten().map(pair).collect()
     }
+}
+
+/// Reads a list of attachments. `null` counts as an empty list, because Go writes empty lists that way.
+fn list<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<ValidAttachment>>, D::Error> {
+    Ok(Some(Option::deserialize(from)?.unwrap_or_default()))
 }
 
 /// Settings of address allocation.
@@ -128,11 +123,8 @@ impl Config {
     /// that is not set is 0.
     #[must_use]
     pub fn bandwidth(&self) -> [(u64, u64); 2] {
-        let given = self
-            .runtime_config
-            .as_ref()
-            .and_then(|runtime| runtime.bandwidth)
-            .unwrap_or_default();
+        let runtime = self.runtime_config.as_ref();
+        let given = runtime.and_then(|runtime| runtime.bandwidth).unwrap_or_default();
         // Kubernetes has no setting for bursts. Its runtimes pass a huge placeholder, with which hundreds of megabytes
         // would escape the limit.
         let is_chosen = |bits: &u64| *bits < i32::MAX as u64;

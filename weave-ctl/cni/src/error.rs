@@ -37,16 +37,18 @@ pub struct CniError {
     pub details: String,
 }
 
-impl CniError {
-    /// Creates an error without details.
-    pub fn new(code: Code, msg: impl Into<String>) -> Self {
-        Self {
-            code,
-            msg: msg.into(),
+impl Code {
+    /// Returns an error with this code, and without details.
+    pub fn error(self, msg: impl ToString) -> CniError {
+        CniError {
+            code: self,
+            msg: msg.to_string(),
             details: String::new(),
         }
     }
+}
 
+impl CniError {
     /// Formats the error for a runtime.
     #[must_use]
     pub fn to_json(&self, version: Version) -> String {
@@ -64,23 +66,14 @@ impl CniError {
 
 impl From<weave_endpoints::Error> for CniError {
     fn from(error: weave_endpoints::Error) -> Self {
-        let code = if error.is_temporary() {
-            Code::TryAgain
-        } else {
-            Code::Other
-        };
-        Self::new(
-            code,
-            match error {
-                weave_endpoints::Error::NoAddress { reason, .. } => {
-                    format!("no address is available yet: {reason}")
-                }
-                weave_endpoints::Error::Address { source, .. } => {
-                    format!("unable to allocate IP address: {source}")
-                }
-                other => other.to_string(),
-            },
-        )
+        use weave_endpoints::Error::{Address, NoAddress};
+        let is_temporary = error.is_temporary();
+        let code = if is_temporary { Code::TryAgain } else { Code::Other };
+        code.error(match error {
+            NoAddress { reason, .. } => format!("no address is available yet: {reason}"),
+            Address { source, .. } => format!("unable to allocate IP address: {source}"),
+            other => other.to_string(),
+        })
     }
 }
 
@@ -92,6 +85,6 @@ impl From<RequestError> for CniError {
 
 impl From<NetError> for CniError {
     fn from(error: NetError) -> Self {
-        Self::new(Code::Other, error.to_string())
+        Code::Other.error(error)
     }
 }

@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 use tokio::sync::Mutex;
 use weave_endpoints::{Endpoints, Namespace, Record, Runtime};
 use weave_net::{Netns, parse_mac, ps, routes};
+use weave_types::address::ipv4;
 
 use crate::call::Call;
 use crate::error::{CniError, Code};
@@ -46,10 +47,6 @@ pub struct Refusal {
     code: Code,
 }
 
-fn other_error(text: String) -> CniError {
-    CniError::new(Code::Other, text)
-}
-
 impl Cni {
     /// Creates the plugin. `saved` is the directory in which the plugin's program saves requests.
     #[must_use]
@@ -76,11 +73,8 @@ impl Cni {
     /// again. A request stays saved if a later attempt may succeed.
     pub async fn detach_pending(self) {
         let folder = self.saved.lock().await;
-        let files = std::fs::read_dir(&*folder)
-            .into_iter()
-            .flatten()
-            .flatten()
-            .map(|entry| entry.path());
+        let entries = std::fs::read_dir(&*folder).into_iter().flatten().flatten();
+        let files = entries.map(|entry| entry.path());
         let files =
             Vec::from_iter(files.filter(|file| file.extension().is_some_and(|end| end == SAVED_EXTENSION)));
         let cni = &self;
@@ -113,23 +107,15 @@ impl Cni {
             json: netavark::error(&error),
             code: error.code,
         };
-        let malformed = || {
-            for_cni(
-                CniError::new(Code::Decode, "the plugin's request is malformed"),
-                Version::default(),
-            )
-        };
-        let call = Call::parse(body).ok_or_else(malformed)?;
-        match netavark::parse(&call, weave_types::VERSION)
-            .transpose()
-            .map_err(for_netavark)?
-        {
+        let malformed = || Code::Decode.error("the plugin's request is malformed");
+        let call = Call::parse(body).ok_or_else(|| for_cni(malformed(), Version::default()))?;
+        let of_netavark = netavark::parse(&call, weave_types::VERSION);
+        match of_netavark.transpose().map_err(for_netavark)? {
             Some(NetavarkCall::Answer(text)) => return Ok(text),
             Some(NetavarkCall::Request(request)) => {
                 let result = self.dispatch(&request, root).await.map_err(for_netavark)?;
-                return Ok(result
-                    .map(|result| netavark::status_block(&result, self.nameserver(&result)))
-                    .unwrap_or_default());
+                let status = result.map(|result| netavark::status_block(&result, self.nameserver(&result)));
+                return Ok(status.unwrap_or_default());
             }
             None => {}
         }
@@ -141,13 +127,9 @@ impl Cni {
             }
             parsed => parsed.map_err(|(error, version)| for_cni(error, version))?,
         };
-        let result = self
-            .dispatch(&request, root)
-            .await
-            .map_err(|error| for_cni(error, request.version))?;
-        Ok(result
-            .map(|result| result.to_json(request.version))
-            .unwrap_or_default())
+        let result = self.dispatch(&request, root).await;
+        let result = result.map_err(|error| for_cni(error, request.version))?;
+        Ok(result.map_or_else(String::new, |result| result.to_json(request.version)))
     }
 
     async fn dispatch(&self, request: &Request, root: &Path) -> Result<Option<AddResult>, CniError> {
@@ -163,19 +145,18 @@ impl Cni {
 
     fn open_namespace(&self, root: &Path, path: &str) -> Result<Netns, CniError> {
         let ns = Netns::open_below(root, path);
-        let ns = ns.map_err(|error| other_error(format!("error accessing namespace {path:?}: {error}")))?;
+        let ns =
+            ns.map_err(|error| Code::Other.error(format!("error accessing namespace {path:?}: {error}")))?;
         if ns.id() == self.endpoints.netlink().ns().id() {
             let text = "can not specify host network namespace as network namespace to which container should be added";
-            return Err(CniError::new(Code::Other, text));
+            return Err(Code::Other.error(text));
         }
         Ok(ns)
     }
 
     /// Detaches a container and releases its addresses. Succeeds if there is nothing to do.
     async fn del(&self, request: &Request, root: &Path) -> Result<(), CniError> {
-        let InterfaceId {
-            container, ifname, ..
-        } = &request.attachment;
+        let (container, ifname) = (&request.attachment.container, &request.attachment.ifname);
         let slot = self.endpoints.lock(&request.attachment.to_string()).await;
         let is_known = slot.record().is_some();
         slot.detach(None).await?;
@@ -189,21 +170,15 @@ impl Cni {
             Err(_) => None,
         };
         let is_meant = |record: &Record| {
-            let is_inside = record
-                .container
-                .namespace
-                .as_ref()
-                .zip(namespace.as_ref())
-                .is_some_and(|(own, given)| own.is(given));
+            let both = record.container.namespace.as_ref().zip(namespace.as_ref());
+            let is_inside = both.is_some_and(|(own, given)| own.is(given));
             record.runtime == Runtime::Unknown
                 && record.interface.name == *ifname
                 && (is_inside || record.owner == *container)
         };
         let adopted = self.endpoints.records(is_meant).await.pop();
-        let slot = self
-            .endpoints
-            .lock(adopted.as_ref().map_or(container, Record::key))
-            .await;
+        let key = adopted.as_ref().map_or(container.as_str(), Record::key);
+        let slot = self.endpoints.lock(key).await;
         if adopted.is_some() || slot.record().is_none() {
             slot.detach(None).await?;
         }
@@ -214,29 +189,20 @@ impl Cni {
     async fn check(&self, request: &Request, root: &Path) -> Result<(), CniError> {
         if request.version < Version::V0_4_0 {
             let text = format!("unknown CNI_COMMAND in version {}: CHECK", request.version);
-            return Err(CniError::new(Code::Environment, text));
+            return Err(Code::Environment.error(text));
         }
-        let (
-            InterfaceId {
-                container, ifname, ..
-            },
-            owner,
-        ) = (&request.attachment, request.attachment.to_string());
+        let (container, ifname) = (&request.attachment.container, &request.attachment.ifname);
+        let owner = request.attachment.to_string();
         let result = request.config.prev_result.as_ref();
-        let expected = Expected::from_result(
-            result.ok_or(CniError::new(Code::Config, "CHECK needs prevResult"))?,
-            ifname,
-        );
-        let (slot, owned) = (
-            self.endpoints.lock(&owner).await,
-            self.endpoints.control().lookup(&owner).await?,
-        );
-        if let Some(released) =
-            weave_types::address::ipv4(&expected.addresses).find(|cidr| !owned.contains(cidr))
-        {
-            return Err(other_error(format!(
+        let result = result.ok_or(Code::Config.error("CHECK needs prevResult"))?;
+        let expected = Expected::from_result(result, ifname);
+        let slot = self.endpoints.lock(&owner).await;
+        let owned = self.endpoints.control().lookup(&owner).await?;
+        let differs = |text: String| Err(Code::Other.error(text));
+        if let Some(released) = ipv4(&expected.addresses).find(|cidr| !owned.contains(cidr)) {
+            return differs(format!(
                 "{released} does not belong to container {container} any more"
-            )));
+            ));
         }
         if request.only_address {
             return Ok(());
@@ -246,34 +212,21 @@ impl Cni {
             None => None,
         };
         let Some(found) = found.filter(|found| found.ifname == *ifname) else {
-            return Err(other_error(format!(
-                "container {container} has lost its interface {ifname}"
-            )));
+            return differs(format!("container {container} has lost its interface {ifname}"));
         };
+        let subject = format!("{ifname} of container {container}");
         if expected.mac.is_some_and(|mac| parse_mac(&mac) != Some(found.mac)) {
-            return Err(other_error(format!(
-                "{ifname} of container {container} has another MAC address"
-            )));
+            return differs(format!("{subject} has another MAC address"));
         }
-        if let Some(lost) = expected
-            .addresses
-            .iter()
-            .find(|address| !found.addresses().contains(address))
-        {
-            return Err(other_error(format!(
-                "{ifname} of container {container} has lost its address {lost}"
-            )));
+        let addresses = found.addresses();
+        if let Some(lost) = expected.addresses.iter().find(|one| !addresses.contains(one)) {
+            return differs(format!("{subject} has lost its address {lost}"));
         }
         let present = routes::list(&self.open_namespace(root, &request.netns)?, None).await?;
+        let present = Vec::from_iter(present.iter().map(|route| route.destination));
         let mut routes = expected.routes.iter();
-        match routes.find(|route| {
-            present
-                .iter()
-                .all(|own| own.destination != (route.network(), route.prefix()))
-        }) {
-            Some(lost) => Err(other_error(format!(
-                "container {container} has lost its route to {lost}"
-            ))),
+        match routes.find(|route| !present.contains(&(route.network(), route.prefix()))) {
+            Some(lost) => differs(format!("container {container} has lost its route to {lost}")),
             None => Ok(()),
         }
     }
@@ -296,30 +249,22 @@ impl Cni {
         };
         let left_over =
             owners.filter(|id| id.is_left_over(&request.attachment.network, valid.unwrap_or_default()));
-        join_all(Vec::from_iter(left_over.map(release)))
-            .await
-            .into_iter()
-            .collect()
+        let released = join_all(Vec::from_iter(left_over.map(release))).await;
+        released.into_iter().collect()
     }
 
     /// Checks that containers can be attached.
     async fn can_attach(&self) -> Result<(), CniError> {
+        let node = &self.endpoints.control().node;
+        let primed = node.insist::<()>(|| weave_node::Request::Prime);
         let why = match self.endpoints.settings().default_subnet {
             None => "address allocation is disabled".to_owned(),
-            Some(_) => match tokio::time::timeout(
-                STATUS_TIMEOUT,
-                self.endpoints
-                    .control()
-                    .node
-                    .insist::<()>(|| weave_node::Request::Prime),
-            )
-            .await
-            {
+            Some(_) => match tokio::time::timeout(STATUS_TIMEOUT, primed).await {
                 Ok(Ok(())) => return Ok(()),
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => "the address range is not divided yet; see 'weave status ipam'".to_owned(),
             },
         };
-        Err(CniError::new(Code::NotAvailable, why))
+        Err(Code::NotAvailable.error(why))
     }
 }

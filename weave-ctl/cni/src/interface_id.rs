@@ -41,11 +41,9 @@ impl InterfaceId {
     /// Returns the name of the host end as in Weave Net, with the beginning of the container's ID (wire.md 9.2).
     #[must_use]
     pub(crate) fn port(&self) -> String {
-        let valid = self
-            .container
-            .chars()
-            .filter(|c| c.is_ascii_alphanumeric() || "-_.".contains(*c));
-        format!("{HOST_END}{:.7}", String::from_iter(valid))
+        let is_valid = |c: &char| c.is_ascii_alphanumeric() || "-_.".contains(*c);
+        let valid = String::from_iter(self.container.chars().filter(is_valid));
+        format!("{HOST_END}{valid:.7}")
     }
 
     /// Returns the name of the host end for the case that [`Self::port`] is taken.
@@ -59,15 +57,13 @@ impl InterfaceId {
     fn port_id(&self) -> String {
         let digest = Sha256::digest(self.to_string());
         let mut number = digest.iter().take(8).fold(0, |n, byte| n << 8 | u64::from(*byte));
-        let mut digit = |first: u64| {
+        let digit = |first: u64| {
             let count = DIGITS.len() as u64 - first;
             let index = usize::try_from(number % count + first).unwrap_or_default();
             number /= count;
             DIGITS.get(index).copied().map_or('a', char::from)
         };
-        (0..7)
-            .map(|position| digit(if position == 0 { 10 } else { 0 }))
-            .collect()
+        String::from_iter([10, 0, 0, 0, 0, 0, 0].map(digit))
     }
 
     /// Returns whether the attachment belongs to `network` and is missing from `valid`, the attachments that the

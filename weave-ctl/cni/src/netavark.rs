@@ -11,7 +11,7 @@ use super::config::{Config, Ipam};
 use super::error::{CniError, Code};
 use super::interface_id::InterfaceId;
 use super::request::{ChosenAddress, Command, Request};
-use super::result::{AddResult, to_pretty_json};
+use super::result::{AddResult, Address, to_pretty_json};
 use super::version::Version;
 
 /// Version of the interface between netavark and its plugins.
@@ -74,31 +74,26 @@ pub fn parse(call: &Call<'_>, version: &str) -> Option<Result<NetavarkCall, CniE
         "create" => create(call.input).map(NetavarkCall::Answer),
         "setup" => request(call, Command::Add).map(|r| NetavarkCall::Request(Box::new(r))),
         "teardown" => request(call, Command::Del).map(|r| NetavarkCall::Request(Box::new(r))),
-        other => Err(CniError::new(
-            Code::Environment,
-            format!("unknown command: {other}"),
-        )),
+        other => Err(Code::Environment.error(format!("unknown command: {other}"))),
     };
     Some(parsed)
 }
 
 fn decode_error(error: &serde_json::Error) -> CniError {
-    CniError::new(Code::Decode, format!("invalid request from netavark: {error}"))
+    Code::Decode.error(format!("invalid request from netavark: {error}"))
 }
 
 /// Checks the configuration of a new network, and returns it with podman's own address allocation and DNS turned off.
 /// Podman stores the result.
 fn create(input: &[u8]) -> Result<String, CniError> {
     let mut network: Map<String, Value> = serde_json::from_slice(input).map_err(|e| decode_error(&e))?;
-    let subnets = network
-        .get("subnets")
-        .and_then(Value::as_array)
-        .map_or(&[][..], Vec::as_slice);
+    let subnets = network.get("subnets").and_then(Value::as_array);
+    let subnets = subnets.map_or(&[][..], Vec::as_slice);
     let is_ipv6 = |subnet: &Value| subnet["subnet"].as_str().is_some_and(|text| text.contains(':'));
     if subnets.len() > 1 || subnets.iter().any(is_ipv6) {
         let text =
             "a network of weave has one subnet at most, of IPv4; containers get IPv6 addresses with it";
-        return Err(CniError::new(Code::Config, text));
+        return Err(Code::Config.error(text));
     }
     // Otherwise podman chooses the addresses, and the same ones on every host.
     network.insert("ipam_options".to_owned(), json!({"driver": "none"}));
@@ -114,7 +109,7 @@ fn request(call: &Call<'_>, command: Command) -> Result<Request, CniError> {
     if command == Command::Add && !is_internal && input.port_mappings.is_some_and(|ports| !ports.is_empty()) {
         let text = "ports of containers in networks of weave cannot be published; create the network with \
                     --internal, and connect the container to a network of podman as well";
-        return Err(CniError::new(Code::Unsupported, text));
+        return Err(Code::Unsupported.error(text));
     }
     let subnet = input.network.subnets.into_iter().flatten().next();
     let ipam = Ipam {
@@ -153,12 +148,7 @@ fn request(call: &Call<'_>, command: Command) -> Result<Request, CniError> {
 pub fn status_block(result: &AddResult, dns: Option<(IpAddr, &str)>) -> String {
     let mut interfaces = Map::new();
     if let Some(interface) = &result.interface {
-        let subnet = |found: &super::result::Address| {
-            json!({
-                "ipnet": found.address.to_string(),
-                "gateway": found.gateway.map(|gateway| gateway.to_string()),
-            })
-        };
+        let subnet = |found: &Address| json!({"ipnet": found.address.to_string(), "gateway": found.gateway});
         let subnets: Vec<Value> = result.addresses.iter().map(subnet).collect();
         let status = json!({"mac_address": interface.mac, "subnets": subnets});
         interfaces.insert(interface.name.clone(), status);

@@ -67,7 +67,7 @@ impl Request {
         let command = command(call).map_err(|error| (error, Version::default()))?;
         let config = read_config(command, call.input).map_err(|error| {
             let text = format!("failed to load netconf: {error}");
-            (CniError::new(Code::Decode, text), Version::default())
+            (Code::Decode.error(text), Version::default())
         })?;
         let text = config.cni_version.clone().unwrap_or_default();
         let Some(version) = Version::parse(&text) else {
@@ -85,7 +85,7 @@ impl Request {
         let network = config.name.clone().unwrap_or_default();
         if network.contains([':', '/']) {
             let text = format!("invalid network name {network:?}: ':' and '/' are not allowed");
-            return Err(CniError::new(Code::Config, text));
+            return Err(Code::Config.error(text));
         }
         let attachment = InterfaceId {
             network,
@@ -94,12 +94,11 @@ impl Request {
         };
         if attachment.container.contains([':', '/']) || attachment.ifname.contains([':', '/']) {
             let text = "CNI_CONTAINERID and CNI_IFNAME must not contain ':' or '/'";
-            return Err(CniError::new(Code::Environment, text));
+            return Err(Code::Environment.error(text));
         }
-        let args = if command == Command::Del {
-            ""
-        } else {
-            call.variable("CNI_ARGS")
+        let args = match command {
+            Command::Del => "",
+            _ => call.variable("CNI_ARGS"),
         };
         Ok(Self {
             command,
@@ -136,25 +135,19 @@ fn command(call: &Call<'_>) -> Result<Command, CniError> {
         "CHECK" => (Command::Check, &["CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"]),
         "GC" => (Command::Gc, &[]),
         "STATUS" => (Command::Status, &[]),
-        other => {
-            let text = format!("unknown CNI_COMMAND: {other}");
-            return Err(CniError::new(Code::Environment, text));
-        }
+        other => return Err(Code::Environment.error(format!("unknown CNI_COMMAND: {other}"))),
     };
-    let missing: Vec<&str> = needed
-        .iter()
-        .copied()
-        .filter(|name| call.variable(name).is_empty())
-        .collect();
+    let mut missing = needed.to_vec();
+    missing.retain(|name| call.variable(name).is_empty());
     if missing.is_empty() {
         return Ok(command);
     }
     let text = format!("required env variables missing: {}", missing.join(", "));
-    Err(CniError::new(Code::Environment, text))
+    Err(Code::Environment.error(text))
 }
 
 fn incompatible_version_error(version: &str) -> CniError {
-    let supported = Version::ALL.map(|version| format!("{:?}", version.text()));
+    let supported = Version::ALL.map(|(_, text)| format!("{text:?}"));
     CniError {
         code: Code::IncompatibleVersion,
         msg: "incompatible CNI versions".to_owned(),
@@ -163,7 +156,7 @@ fn incompatible_version_error(version: &str) -> CniError {
 }
 
 fn check_options(config: &Config) -> Result<(), CniError> {
-    let unsupported = |text| Err(CniError::new(Code::Unsupported, text));
+    let unsupported = |text| Err(Code::Unsupported.error(text));
     if config.is_gateway == Some(true) {
         return unsupported("Gateway functionality not supported");
     }
@@ -173,16 +166,14 @@ fn check_options(config: &Config) -> Result<(), CniError> {
     let ipam = config.ipam.as_ref().and_then(|ipam| ipam.kind.as_deref());
     match ipam {
         None | Some("" | "weave-ipam") => Ok(()),
-        Some(other) => unsupported_ipam(other),
+        Some(kind) => {
+            let text = format!(
+                "ipam.type {kind:?} is not supported: weave allocates the addresses itself; remove the option, and set \
+                 ipam.subnet for another subnet"
+            );
+            Err(Code::Unsupported.error(text))
+        }
     }
-}
-
-fn unsupported_ipam(kind: &str) -> Result<(), CniError> {
-    let text = format!(
-        "ipam.type {kind:?} is not supported: weave allocates the addresses itself; remove the option, and set \
-         ipam.subnet for another subnet"
-    );
-    Err(CniError::new(Code::Unsupported, text))
 }
 
 /// Returns the value of a variable in `CNI_ARGS`, which has the form `NAME=VALUE;NAME=VALUE`.
@@ -197,10 +188,8 @@ fn chosen_addresses(config: &Config, args: &str) -> Result<Vec<ChosenAddress>, C
     let capability = runtime.and_then(|runtime| runtime.ips.clone());
     let from_args = || argument(args, "IP").map(split);
     let from_config = || config.args.as_ref()?.cni.as_ref()?.ips.clone();
-    let texts = capability
-        .filter(|ips| !ips.is_empty())
-        .or_else(from_args)
-        .or_else(from_config);
+    let capability = capability.filter(|ips| !ips.is_empty());
+    let texts = capability.or_else(from_args).or_else(from_config);
     parse_addresses(&texts.unwrap_or_default())
 }
 
@@ -214,18 +203,15 @@ fn parse_addresses(texts: &[String]) -> Result<Vec<ChosenAddress>, CniError> {
 }
 
 fn chosen_address(text: &str) -> Result<ChosenAddress, CniError> {
-    let (ip, prefix) = match text.split_once('/') {
-        Some((ip, prefix)) => (ip, Some(prefix)),
-        None => (text, None),
-    };
+    let (ip, prefix) = text.split_once('/').unzip();
     let parsed = || {
-        let ip: IpAddr = ip.parse().ok()?;
+        let ip: IpAddr = ip.unwrap_or(text).parse().ok()?;
         let prefix: Option<u8> = prefix.map(str::parse).transpose().ok()?;
         let longest = if ip.is_ipv4() { 32 } else { 128 };
         let is_valid = prefix.is_none_or(|prefix| prefix <= longest);
         is_valid.then_some(ChosenAddress { ip, prefix })
     };
-    parsed().ok_or_else(|| CniError::new(Code::Config, format!("invalid IP address {text:?}")))
+    parsed().ok_or_else(|| Code::Config.error(format!("invalid IP address {text:?}")))
 }
 
 fn chosen_mac(config: &Config, args: &str) -> Option<String> {

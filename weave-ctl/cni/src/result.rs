@@ -47,37 +47,33 @@ impl AddResult {
     /// Formats the result for a runtime.
     #[must_use]
     pub fn to_json(&self, version: Version) -> String {
-        let mut object = Map::new();
-        object.insert("cniVersion".to_owned(), version.text().into());
+        let dns = self.previous["dns"].as_object().filter(|_| self.dns.is_empty());
+        let mut object = json!({"cniVersion": version.text(), "dns": dns.unwrap_or(&self.dns)});
         if version < Version::V0_3_0 {
             self.add_by_family(&mut object);
         } else {
             self.add_lists(&mut object, version);
         }
-        let dns = self.previous["dns"].as_object().filter(|_| self.dns.is_empty());
-        object.insert("dns".to_owned(), dns.unwrap_or(&self.dns).clone().into());
-        to_pretty_json(&Value::Object(object))
+        to_pretty_json(&object)
     }
 
     /// Adds `ip4` and `ip6`, the form before version 0.3.0.
-    fn add_by_family(&self, object: &mut Map<String, Value>) {
+    fn add_by_family(&self, object: &mut Value) {
         for (key, is_ipv4) in [("ip4", true), ("ip6", false)] {
             let mut addresses = self.addresses.iter();
             let Some(found) = addresses.find(|found| found.address.is_ipv4() == is_ipv4) else {
                 continue;
             };
-            let mut family = address(found);
-            family.insert("ip".to_owned(), found.address.to_string().into());
+            object[key] = address("ip", found);
             let routes = self.routes.iter().filter(|route| route.dst.is_ipv4() == is_ipv4);
             let routes: Vec<Value> = routes.map(route).collect();
             if !routes.is_empty() {
-                family.insert("routes".to_owned(), routes.into());
+                object[key]["routes"] = routes.into();
             }
-            object.insert(key.to_owned(), family.into());
         }
     }
 
-    fn add_lists(&self, object: &mut Map<String, Value>, version: Version) {
+    fn add_lists(&self, object: &mut Value, version: Version) {
         // Weave Net reported no interfaces, and some runtimes expect none in a result of version 0.3.0.
         let interface = self.interface.as_ref().filter(|_| version > Version::V0_3_0);
         let [mut interfaces, mut ips, mut routes] =
@@ -89,23 +85,21 @@ impl AddResult {
             ]);
         }
         let ip = |found: &Address| {
-            let mut ip = address(found);
-            ip.insert("address".to_owned(), found.address.to_string().into());
+            let mut ip = address("address", found);
             if version < Version::V1_0_0 {
-                let family = if found.address.is_ipv4() { "4" } else { "6" };
-                ip.insert("version".to_owned(), family.into());
+                ip["version"] = if found.address.is_ipv4() { "4" } else { "6" }.into();
             }
             if interface.is_some() {
                 // Position of the container's interface in `interfaces`.
-                ip.insert("interface".to_owned(), (interfaces.len() - 1).into());
+                ip["interface"] = (interfaces.len() - 1).into();
             }
-            Value::Object(ip)
+            ip
         };
         ips.extend(self.addresses.iter().map(ip));
         routes.extend(self.routes.iter().map(route));
         for (key, list) in [("interfaces", interfaces), ("ips", ips), ("routes", routes)] {
             if !list.is_empty() {
-                object.insert(key.to_owned(), list.into());
+                object[key] = list.into();
             }
         }
     }
@@ -116,11 +110,12 @@ fn list(result: &Value, key: &str) -> Vec<Value> {
     result[key].as_array().cloned().unwrap_or_default()
 }
 
-fn address(found: &Address) -> Map<String, Value> {
-    let gateway = found
-        .gateway
-        .map(|gateway| ("gateway".to_owned(), gateway.to_string().into()));
-    gateway.into_iter().collect()
+/// Returns an object with the address under `key`, and its gateway.
+fn address(key: &str, found: &Address) -> Value {
+    match found.gateway {
+        Some(gateway) => json!({key: found.address.to_string(), "gateway": gateway}),
+        None => json!({key: found.address.to_string()}),
+    }
 }
 
 fn route(route: &Route) -> Value {
@@ -155,29 +150,24 @@ impl Expected {
     #[must_use]
     pub fn from_result(result: &Value, ifname: &str) -> Self {
         let interfaces = list(result, "interfaces");
-        let is_own = |interface: &Value| {
-            let sandbox = interface.get("sandbox").and_then(Value::as_str);
-            interface.get("name").and_then(Value::as_str) == Some(ifname)
-                && sandbox.is_some_and(|s| !s.is_empty())
+        let is_inside = |interface: &Value| interface["sandbox"].as_str().is_some_and(|s| !s.is_empty());
+        let own = interfaces
+            .iter()
+            .position(|one| one["name"] == ifname && is_inside(one));
+        let mut ips = list(result, "ips");
+        ips.retain(|ip| {
+            ip["interface"]
+                .as_u64()
+                .is_none_or(|index| usize::try_from(index).ok() == own)
+        });
+        let networks = |all: Vec<Value>, key: &str| {
+            let parse = |one: &Value| one[key].as_str()?.parse().ok();
+            all.iter().filter_map(parse).collect()
         };
-        let own = interfaces.iter().position(is_own);
-        let is_on_other_interface = |ip: &Value| {
-            let interface = ip.get("interface").and_then(Value::as_u64);
-            interface.is_some_and(|index| usize::try_from(index).ok() != own)
-        };
-        let ips = list(result, "ips")
-            .into_iter()
-            .filter(|ip| !is_on_other_interface(ip));
-        let mac = own.and_then(|own| interfaces.get(own)?.get("mac")?.as_str().map(str::to_owned));
         Self {
-            addresses: ips
-                .filter_map(|ip| ip.get("address")?.as_str()?.parse().ok())
-                .collect(),
-            routes: list(result, "routes")
-                .iter()
-                .filter_map(|route| route["dst"].as_str()?.parse().ok())
-                .collect(),
-            mac,
+            addresses: networks(ips, "address"),
+            routes: networks(list(result, "routes"), "dst"),
+            mac: own.and_then(|own| interfaces.get(own)?["mac"].as_str().map(str::to_owned)),
         }
     }
 }

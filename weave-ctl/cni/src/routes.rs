@@ -19,14 +19,12 @@ pub fn needs_gateway(ipam: Option<&Ipam>) -> bool {
 pub fn plan(ipam: Option<&Ipam>, address: IpNetwork, gateway: Option<IpAddr>) -> Vec<Route> {
     let gateway = gateway.filter(|gateway| gateway.is_ipv4() == address.is_ipv4());
     if let Some(listed) = ipam.and_then(|ipam| ipam.routes.as_ref()) {
-        let family = listed
-            .iter()
-            .filter(|route| route.dst.is_ipv4() == address.is_ipv4());
-        let complete = |route: &Route| Route {
-            dst: route.dst,
-            gw: route.gw.or(gateway),
-        };
-        return family.map(complete).collect();
+        let mut routes = listed.clone();
+        routes.retain(|route| route.dst.is_ipv4() == address.is_ipv4());
+        routes
+            .iter_mut()
+            .for_each(|route| route.gw = route.gw.or(gateway));
+        return routes;
     }
     let Some(gateway) = gateway else { return Vec::new() };
     let direct = (!address.contains(gateway)).then(|| Route {

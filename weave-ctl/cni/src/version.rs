@@ -16,15 +16,15 @@ pub enum Version {
 }
 
 impl Version {
-    /// All versions, oldest first.
-    pub const ALL: [Self; 7] = [
-        Self::V0_1_0,
-        Self::V0_2_0,
-        Self::V0_3_0,
-        Self::V0_3_1,
-        Self::V0_4_0,
-        Self::V1_0_0,
-        Self::V1_1_0,
+    /// All versions with their texts in configurations, in the order of their declaration.
+    pub const ALL: [(Self, &str); 7] = [
+        (Self::V0_1_0, "0.1.0"),
+        (Self::V0_2_0, "0.2.0"),
+        (Self::V0_3_0, "0.3.0"),
+        (Self::V0_3_1, "0.3.1"),
+        (Self::V0_4_0, "0.4.0"),
+        (Self::V1_0_0, "1.0.0"),
+        (Self::V1_1_0, "1.1.0"),
     ];
 
     /// Parses a configured version. A configuration without one has the first version.
@@ -33,21 +33,14 @@ impl Version {
         if text.is_empty() {
             return Some(Self::V0_1_0);
         }
-        Self::ALL.into_iter().find(|version| version.text() == text)
+        let found = Self::ALL.into_iter().find(|(_, known)| *known == text);
+        found.map(|(version, _)| version)
     }
 
     /// Returns the version as in configurations.
     #[must_use]
     pub fn text(self) -> &'static str {
-        match self {
-            Self::V0_1_0 => "0.1.0",
-            Self::V0_2_0 => "0.2.0",
-            Self::V0_3_0 => "0.3.0",
-            Self::V0_3_1 => "0.3.1",
-            Self::V0_4_0 => "0.4.0",
-            Self::V1_0_0 => "1.0.0",
-            Self::V1_1_0 => "1.1.0",
-        }
+        Self::ALL[self as usize].1
     }
 }
 

@@ -17,7 +17,8 @@ use weave_net::time_limit;
 use super::engine::Engine;
 use super::http::{ConnectionTask, TransportError, exchange, handshake, read_body};
 
-const DEFAULT_HOST: &str = "unix:///var/run/docker.sock";
+/// Docker's default socket.
+pub const DEFAULT_HOST: &str = "unix:///var/run/docker.sock";
 /// API version of engines that do not report theirs in `/_ping` (before Docker 1.13).
 const OLDEST_VERSION: &str = "1.25";
 /// Maximum size of a response body, in bytes.
@@ -70,7 +71,7 @@ pub(crate) async fn in_time<T, E: From<TransportError>>(
 pub(crate) async fn get<T: DeserializeOwned>(host: &str, path: &str) -> Result<T, DockerError> {
     let exchange = async {
         let (response, _connection) = request(host, Method::GET, path, None, None).await?;
-        Ok(parse(&read_body(response.into_body(), MAX_RESPONSE).await?)?)
+        Ok(parse(response).await?)
     };
     in_time(exchange).await
 }
@@ -116,23 +117,16 @@ pub async fn copy_into(
     const BLOCK: usize = 512;
     // Header of a tar archive: name, mode, owner, group, size, time, checksum, type. Blanks stand for the checksum while
     // it is computed.
-    let start = format!(
-        "{name:\0<100}{:07o}\0{:07o}\0{:07o}\0{:011o}\0{:011o}\0",
-        0o600,
-        0,
-        0,
-        content.len(),
-        0
-    );
+    let (mode, zero, size) = (0o600, 0, content.len());
+    let start = format!("{name:\0<100}{mode:07o}\0{zero:07o}\0{zero:07o}\0{size:011o}\0{zero:011o}\0");
     let sum: u32 = start.bytes().chain(*b"        0").map(u32::from).sum();
     let mut archive = format!("{start}{sum:06o}\0 0").into_bytes();
     archive.resize(BLOCK, 0);
     archive.extend(content);
     archive.resize(archive.len().next_multiple_of(BLOCK) + 2 * BLOCK, 0);
     let path = format!("/containers/{container}/archive?path={folder}");
-    in_time(request(host, Method::PUT, &path, None, Some(archive)))
-        .await
-        .map(drop)
+    in_time(request(host, Method::PUT, &path, None, Some(archive))).await?;
+    Ok(())
 }
 
 /// Returns a successful response with its body unread. A tar `archive` replaces the JSON `body`.
@@ -152,9 +146,8 @@ async fn request(
     let path = format!("/v{}{path}", read_version(ping).await?);
     let mut request = json_request(method, &path, body)?;
     if let Some(archive) = archive {
-        request
-            .headers_mut()
-            .insert(CONTENT_TYPE, HeaderValue::from_static("application/x-tar"));
+        let kind = HeaderValue::from_static("application/x-tar");
+        request.headers_mut().insert(CONTENT_TYPE, kind);
         *request.body_mut() = archive.into();
     }
     let response = exchange(&mut sender, request).await?;
@@ -204,6 +197,7 @@ pub(crate) async fn check_status(response: Response<Incoming>) -> Result<Respons
 }
 
 /// Parses the JSON body of a response.
-pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, TransportError> {
-    Ok(serde_json::from_slice(body)?)
+pub(crate) async fn parse<T: DeserializeOwned>(response: Response<Incoming>) -> Result<T, TransportError> {
+    let body = read_body(response.into_body(), MAX_RESPONSE).await?;
+    Ok(serde_json::from_slice(&body)?)
 }

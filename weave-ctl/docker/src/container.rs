@@ -19,11 +19,8 @@ impl DockerContainer {
     /// Fails if the container does not run, or runs on another host.
     pub fn open(&self, text: &str) -> Result<Container, NetError> {
         let pid = self.pid.filter(|_| self.running);
-        container::from_engine(
-            text,
-            self.id.clone(),
-            pid.ok_or_else(|| NetError::NotRunning(text.to_owned()))?,
-        )
+        let pid = pid.ok_or_else(|| NetError::NotRunning(text.to_owned()))?;
+        container::from_engine(text, self.id.clone(), pid)
     }
 
     /// Returns whether the container belongs to the Compose service `name`. A label of the image does not count, as an
@@ -34,41 +31,37 @@ impl DockerContainer {
             && !self.inherited_labels().contains(COMPOSE_SERVICE)
     }
 
+    /// Gives the description of this container its labels.
+    pub(crate) fn label(&self, container: &mut weave_endpoints::Container) -> Result<(), Error> {
+        container.set_labels(self.labels.clone(), &self.inherited_labels())
+    }
+
     /// Describes the container to WeaveDNS. `is_ours` tells the endpoints on networks of weave's drivers.
     pub(crate) fn as_client(&self, is_ours: impl Fn(&NetworkEndpoint) -> bool) -> containers::Container {
         let mut described = Record::default();
         // A container with invalid labels is not attached, and has no project.
-        let _ = described
-            .container
-            .set_labels(self.labels.clone(), &self.inherited_labels());
+        let _ = self.label(&mut described.container);
         let addresses = |one: &NetworkEndpoint| {
             let texts = [&one.address, &one.ipv6_address].into_iter().flatten();
             Vec::from_iter(texts.filter_map(|text| text.parse().ok()))
         };
         // Docker resolves no names on its default bridge.
-        let others = self
-            .endpoints
-            .iter()
-            .filter(|one| !is_ours(one) && one.network != "bridge");
-        let membership = |one: &NetworkEndpoint| containers::Membership {
-            network: one.network.clone(),
-            names: [&one.aliases, &one.dns_names]
-                .into_iter()
-                .flatten()
-                .flatten()
-                .chain([&self.name])
-                .cloned()
-                .collect(),
-            addresses: addresses(one),
+        let others = self.endpoints.iter().filter(|one| !is_ours(one));
+        let others = others.filter(|one| one.network != "bridge");
+        let membership = |one: &NetworkEndpoint| {
+            let names = one.aliases.iter().chain(&one.dns_names).flatten();
+            containers::Membership {
+                network: one.network.clone(),
+                names: names.chain([&self.name]).cloned().collect(),
+                addresses: addresses(one),
+            }
         };
         let links = others.clone().flat_map(|one| one.links.iter().flatten());
+        let links = links.filter_map(|link| link.rsplit([':', '/']).next());
         containers::Container {
             scope: described.scope(),
             addresses: self.endpoints.iter().flat_map(addresses).collect(),
-            links: links
-                .filter_map(|link| link.rsplit([':', '/']).next())
-                .map(str::to_owned)
-                .collect(),
+            links: links.map(str::to_owned).collect(),
             networks: others.map(membership).collect(),
         }
     }
@@ -80,24 +73,17 @@ impl DockerContainer {
     /// Fails if the labels are invalid, or the container has ended.
     pub async fn record(&self, opened: &Container) -> Result<Record, Error> {
         let mut record = Record::of_namespace(opened).await?;
-        let (container, inherited) = (&mut record.container, self.inherited_labels());
+        let container = &mut record.container;
         container.name.clone_from(&self.name);
-        container.aliases = Vec::from_iter(
-            self.labels
-                .get(COMPOSE_SERVICE)
-                .filter(|name| self.is_service(name))
-                .cloned(),
-        );
-        container.set_labels(self.labels.clone(), &inherited)?;
+        let service = self.labels.get(COMPOSE_SERVICE);
+        container.aliases = Vec::from_iter(service.filter(|name| self.is_service(name)).cloned());
+        self.label(container)?;
+        let hostname = self.hostname.as_deref().and_then(|name| name.split('.').next());
         container.dns_names.extend(self.fqdn());
         container.files = Files {
             hosts: self.hosts_file.clone(),
             resolv_conf: self.resolv_conf.clone(),
-            hostname: self
-                .hostname
-                .iter()
-                .filter_map(|name| name.split('.').next())
-                .collect(),
+            hostname: hostname.unwrap_or_default().to_owned(),
             fqdn: self.fqdn(),
             extra_hosts: self.extra_hosts.clone(),
             nameservers: self.dns.clone(),

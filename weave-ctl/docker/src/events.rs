@@ -23,7 +23,7 @@ const EVENTS: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22ne
 const BUILT_IN: [&str; 3] = ["bridge", "host", "null"];
 /// Maximum size of an event, in bytes. Events carry the container's labels.
 const MAX_EVENT: usize = 4 << 20;
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
+pub(crate) const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(20);
 
 /// Change of one or more containers.
@@ -54,16 +54,8 @@ struct Actor {
 }
 
 /// Follows the engine at `host` (`unix://…` or `tcp://…`) and never returns. `handle` may wait; events then queue in
-/// the socket. `retry_now` ends the pause before the next connection attempt.
+/// the socket. `retry_now` ends the pause before the next connection attempt, which grows from `first_pause`.
 pub async fn watch<F: Future<Output = ()>>(
-    host: &str,
-    retry_now: &Notify,
-    handle: impl FnMut(ContainerEvent) -> F,
-) {
-    watch_with(host, retry_now, FIRST_PAUSE, handle).await;
-}
-
-async fn watch_with<F: Future<Output = ()>>(
     host: &str,
     retry_now: &Notify,
     first_pause: Duration,
@@ -105,11 +97,8 @@ async fn follow_once<F: Future<Output = ()>>(
         Err(error) => return (false, error.to_string()),
     };
     tracing::info!("watching {} running containers of Docker at {host}", ids.len());
-    handle(ContainerEvent::ContainerLife(ContainerLife::Running {
-        ids,
-        first,
-    }))
-    .await;
+    let running = ContainerLife::Running { ids, first };
+    handle(ContainerEvent::ContainerLife(running)).await;
     let mut buffer = Vec::new();
     loop {
         let data = match body.frame().await {
@@ -150,9 +139,8 @@ fn take_events(buffer: &mut Vec<u8>) -> Result<Vec<ContainerEvent>, serde_json::
 
 fn convert(event: EngineEvent) -> Option<ContainerEvent> {
     let Actor { id, mut attributes } = event.actor;
-    let is_built_in = attributes
-        .get("type")
-        .is_some_and(|driver| BUILT_IN.contains(&driver.as_str()));
+    let driver = attributes.get("type");
+    let is_built_in = driver.is_some_and(|driver| BUILT_IN.contains(&driver.as_str()));
     Some(match (event.r#type.as_str(), event.action.as_str()) {
         ("container", "start") => ContainerEvent::ContainerLife(ContainerLife::Started(id)),
         ("container", "die") => ContainerEvent::ContainerLife(ContainerLife::Died(id)),
@@ -214,7 +202,7 @@ mod tests {
         let host = format!("unix://{}", socket.display());
         let (sender, mut receiver) = mpsc::channel(16);
         let watching = tokio::spawn(async move {
-            watch_with(&host, &Notify::new(), Duration::from_millis(1), |event| {
+            watch(&host, &Notify::new(), Duration::from_millis(1), |event| {
                 let sender = sender.clone();
                 async move { sender.send(event).await.unwrap() }
             })

@@ -68,6 +68,16 @@ pub async fn exchange(
     sender.send_request(request).await.map_err(failed)
 }
 
+/// Percent-encodes all bytes of a text but letters, digits and those in `kept`.
+#[must_use]
+pub fn percent_encode(text: &str, kept: &[u8]) -> String {
+    let encode = |byte: u8| match byte.is_ascii_alphanumeric() || kept.contains(&byte) {
+        true => char::from(byte).to_string(),
+        false => format!("%{byte:02X}"),
+    };
+    text.bytes().map(encode).collect()
+}
+
 /// Reads a whole body of at most `limit` bytes.
 pub async fn read_body(body: Incoming, limit: usize) -> Result<Bytes, TransportError> {
     match Limited::new(body, limit).collect().await {

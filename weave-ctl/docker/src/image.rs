@@ -58,12 +58,8 @@ impl DockerContainer {
 
     /// Returns the value of a label that is certainly not from the image.
     fn own_label(&self, key: &str) -> Option<&String> {
-        let of_image = self
-            .image
-            .as_ref()?
-            .labels
-            .as_ref()
-            .and_then(|labels| labels.get(key));
+        let labels = self.image.as_ref()?.labels.as_ref();
+        let of_image = labels.and_then(|labels| labels.get(key));
         self.labels.get(key).filter(|value| Some(*value) != of_image)
     }
 

@@ -100,9 +100,7 @@ impl DockerContainer {
     /// True if the container's entrypoint starts with the wait program.
     #[must_use]
     pub fn uses_wait_program(&self) -> bool {
-        self.entrypoint
-            .first()
-            .is_some_and(|program| program == WAIT_PROGRAM)
+        self.entrypoint.first().map(String::as_str) == Some(WAIT_PROGRAM)
     }
 
     /// True if `text` is the container's name, or its short or full ID. Docker itself accepts any prefix of an ID, so a
@@ -183,13 +181,14 @@ struct Config {
     domainname: String,
     env: Option<Vec<String>>,
     labels: Option<BTreeMap<String, String>>,
-    entrypoint: Option<Entrypoint>,
+    /// Old images have a single string.
+    entrypoint: Option<StringOrList>,
 }
 
-/// Old images have a single string.
+/// String or list of strings.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Entrypoint {
+pub(crate) enum StringOrList {
     One(String),
     Several(Vec<String>),
 }
@@ -242,8 +241,8 @@ impl From<InspectResponse> for DockerContainer {
             network_mode: wire.host_config.network_mode.unwrap_or_default(),
             env: wire.config.env.unwrap_or_default(),
             entrypoint: match wire.config.entrypoint {
-                Some(Entrypoint::Several(args)) => args,
-                Some(Entrypoint::One(program_path)) => vec![program_path],
+                Some(StringOrList::Several(args)) => args,
+                Some(StringOrList::One(program_path)) => vec![program_path],
                 None => Vec::new(),
             },
             has_wait_mount: mounted || wire.volumes.is_some_and(|v| v.contains_key(WAIT_MOUNT)),

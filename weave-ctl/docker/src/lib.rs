@@ -19,6 +19,6 @@ mod tracker;
 pub mod wait_folders;
 mod watcher;
 
-pub use client::{DockerError, copy_into, has_container};
+pub use client::{DEFAULT_HOST, DockerError, copy_into, has_container};
 pub use inspect::DockerContainer;
 pub use lookup::{get_from_default_host, has_ended};

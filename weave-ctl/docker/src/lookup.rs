@@ -50,10 +50,8 @@ pub async fn get_from_default_host<T: serde::de::DeserializeOwned>(path: &str) -
 /// True if the engine at `host` says that the container does not exist or does not run; false if the engine does not
 /// answer.
 pub async fn has_ended(host: &str, id: &str) -> bool {
-    matches!(
-        container_state(host, id).await,
-        ContainerState::Stopped | ContainerState::Missing
-    )
+    let state = container_state(host, id).await;
+    matches!(state, ContainerState::Stopped | ContainerState::Missing)
 }
 
 /// Returns the state of a container at the engine `host`.
@@ -87,9 +85,9 @@ pub(crate) async fn with_image(
         match client::get::<ImageResponse>(host, &format!("/images/{}/json", container.image_id)).await {
             Ok(image) => container.image = Some(image.config.unwrap_or_default()),
             Err(DockerError::NotFound(why) | DockerError::Refused(why)) => {
+                let name = &container.name;
                 tracing::warn!(
-                    "the labels of container {} grant nothing, because its image cannot be inspected: {why}",
-                    container.name
+                    "the labels of container {name} grant nothing, because its image cannot be inspected: {why}"
                 );
             }
             Err(failure) => return Err(failure),
@@ -144,28 +142,21 @@ pub(crate) async fn list(host: &str, all: bool) -> Result<Vec<String>, DockerErr
 /// Returns ID, name and labels of the containers that do not run. The engine lists even those that it has locked.
 pub(crate) async fn list_stopped(host: &str) -> Result<Vec<DockerContainer>, DockerError> {
     let all: Vec<ContainerSummary> = client::get(host, "/containers/json?all=true").await?;
-    let stopped = all
-        .into_iter()
-        .filter(|one| !matches!(one.state.as_deref(), Some("running" | "paused")));
+    let is_stopped = |one: &ContainerSummary| !matches!(one.state.as_deref(), Some("running" | "paused"));
     let describe = |one: ContainerSummary| {
         // The names of links have a second slash.
-        let mut names = one
-            .names
-            .iter()
-            .flatten()
-            .map(|name| name.trim_start_matches('/'));
+        let names = one.names.unwrap_or_default();
+        let mut names = names.iter().map(|name| name.trim_start_matches('/'));
+        let name = names.find(|name| !name.contains('/'));
         DockerContainer {
-            name: names
-                .find(|name| !name.contains('/'))
-                .unwrap_or_default()
-                .to_owned(),
+            name: name.unwrap_or_default().to_owned(),
             id: one.id,
             labels: one.labels.unwrap_or_default(),
             image_id: one.image_id.unwrap_or_default(),
             ..DockerContainer::default()
         }
     };
-    Ok(stopped.map(describe).collect())
+    Ok(all.into_iter().filter(is_stopped).map(describe).collect())
 }
 
 #[cfg(test)]

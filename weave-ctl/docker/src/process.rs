@@ -19,21 +19,12 @@ pub async fn kill_if<F: Future<Output = bool>>(pid: u32, is_target: impl FnOnce(
     if !is_target().await {
         return Ok(());
     }
-    let none: *const libc::siginfo_t = std::ptr::null();
+    let (fd, none) = (process.as_raw_fd(), std::ptr::null::<libc::siginfo_t>());
     // SAFETY: the descriptor is open; the null pointer asks for the usual information.
-    let sent = unsafe {
-        libc::syscall(
-            libc::SYS_pidfd_send_signal,
-            process.as_raw_fd(),
-            libc::SIGKILL,
-            none,
-            0,
-        )
-    };
-    if sent == 0 {
-        return Ok(());
+    match unsafe { libc::syscall(libc::SYS_pidfd_send_signal, fd, libc::SIGKILL, none, 0) } {
+        0 => Ok(()),
+        _ => ignore_missing(io::Error::last_os_error()),
     }
-    ignore_missing(io::Error::last_os_error())
 }
 
 fn ignore_missing(error: io::Error) -> io::Result<()> {

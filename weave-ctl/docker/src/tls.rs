@@ -9,8 +9,8 @@ use tokio::net::TcpStream;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use tokio_rustls::rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
-use tokio_rustls::rustls::sign::CertifiedKey;
+use tokio_rustls::rustls::server::WebPkiClientVerifier;
+use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion, version};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use weave_types::stream::Stream;
@@ -43,16 +43,6 @@ pub struct TlsOptions {
 #[error("Could not configure tls for proxy: {0}")]
 pub struct TlsError(String);
 
-/// Resolver that presents the same certificate to every client.
-#[derive(Debug)]
-struct SingleCertificate(Arc<CertifiedKey>);
-
-impl ResolvesServerCert for SingleCertificate {
-    fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.0.clone())
-    }
-}
-
 /// Creates the TLS acceptor of the proxy's listeners.
 ///
 /// # Errors
@@ -73,25 +63,21 @@ pub fn acceptor(options: &TlsOptions) -> Result<TlsAcceptor, TlsError> {
     let (chain, key) = load_key_pair(&options.cert, &options.key)?;
     let certified =
         CertifiedKey::from_der(chain, key, &provider).map_err(|e| key_mismatch(&options.key, &e))?;
-    let mut config = builder.with_cert_resolver(Arc::new(SingleCertificate(Arc::new(certified))));
+    let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(certified)));
     config.alpn_protocols = vec![PROTOCOL.to_vec()];
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
 fn load_ca(path: &Path) -> Result<RootCertStore, TlsError> {
     let unreadable = |error: &dyn std::fmt::Display| {
-        TlsError(format!(
-            "Couldn't read CA certificate: open {}: {error}",
-            path.display()
-        ))
+        let path = path.display();
+        TlsError(format!("Couldn't read CA certificate: open {path}: {error}"))
     };
     let pem = fs::read(path).map_err(|e| unreadable(&e))?;
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(&pem) {
-        let added = certificate
-            .map_err(|e| e.to_string())
-            .and_then(|certificate| roots.add(certificate).map_err(|e| e.to_string()));
-        added.map_err(|e| unreadable(&e))?;
+        let certificate = certificate.map_err(|e| unreadable(&e))?;
+        roots.add(certificate).map_err(|e| unreadable(&e))?;
     }
     if roots.is_empty() {
         return Err(unreadable(&"no certificate in it"));
@@ -116,10 +102,8 @@ fn load_key_pair(cert: &Path, key: &Path) -> Result<KeyPair, TlsError> {
 
 /// Error for a private key of an unknown kind or of another certificate.
 fn key_mismatch(key: &Path, error: &dyn std::fmt::Display) -> TlsError {
-    file_error(
-        key,
-        &format_args!("this key does not fit the certificate: {error}"),
-    )
+    let why = format!("this key does not fit the certificate: {error}");
+    file_error(key, &why)
 }
 
 fn file_error(path: &Path, error: &dyn std::fmt::Display) -> TlsError {

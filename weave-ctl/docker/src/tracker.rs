@@ -73,9 +73,8 @@ impl Tracker {
 
     /// Waits until the entry of a container, or the default entry, meets a condition, and returns it.
     async fn wait(&self, id: &str, is_met: impl Fn(&Entry) -> bool) -> Entry {
-        let (mut entries, get) = (self.entries.subscribe(), |all: &BTreeMap<_, Entry>| {
-            all.get(id).cloned().unwrap_or_default()
-        });
+        let get = |all: &BTreeMap<_, Entry>| all.get(id).cloned().unwrap_or_default();
+        let mut entries = self.entries.subscribe();
         let found = entries.wait_for(|all| is_met(&get(all))).await;
         found.map(|all| get(&all)).unwrap_or_default()
     }
@@ -108,14 +107,12 @@ impl Tracker {
                     entry.is_busy = true;
                     entry.clone()
                 });
-                let (number, is_start, has_clients) =
-                    (entry.asked, entry.started > entry.done, entry.clients > 0);
                 return Turn {
                     tracker: self.clone(),
                     id,
-                    number,
-                    is_start,
-                    has_clients,
+                    number: entry.asked,
+                    is_start: entry.started > entry.done,
+                    has_clients: entry.clients > 0,
                 };
             }
             // The sender lives as long as `self`.
@@ -148,9 +145,8 @@ impl Tracker {
 impl Turn {
     /// Completes when another turn has been asked for.
     pub(crate) async fn outdated(&self) {
-        self.tracker
-            .wait(&self.id, |entry| entry.asked > self.number)
-            .await;
+        let is_outdated = |entry: &Entry| entry.asked > self.number;
+        self.tracker.wait(&self.id, is_outdated).await;
     }
 
     /// Ends the turn. `failure` is the reason why the container could not be attached.
@@ -174,13 +170,8 @@ impl PendingStart {
     /// The reason why the container could not be attached.
     pub(crate) async fn wait_for_attachment(self) -> Result<(), Failure> {
         let (tracker, id) = (&self.tracker, &self.id);
-        if tokio::time::timeout(
-            EVENT_TIMEOUT,
-            tracker.wait(id, |entry| entry.started > self.before),
-        )
-        .await
-        .is_err()
-        {
+        let event = tracker.wait(id, |entry| entry.started > self.before);
+        if tokio::time::timeout(EVENT_TIMEOUT, event).await.is_err() {
             tracing::info!("Attaching container {id} without a start event from Docker");
             tracker.ask(id, true);
         }

@@ -73,11 +73,9 @@ impl WaitFolders {
         }
         // A container in a user namespace has to traverse the parent folders as "others", who may not list them.
         for folder in [data_dir.to_owned(), data_dir.join(FOLDER)] {
-            let mode = fs::metadata(&folder)
-                .map_err(|e| with_path(&folder, &e))?
-                .permissions()
-                .mode();
-            set_mode(&folder, mode | 0o011).map_err(|e| with_path(&folder, &e))?;
+            let opened =
+                fs::metadata(&folder).and_then(|meta| set_mode(&folder, meta.permissions().mode() | 0o011));
+            opened.map_err(|e| with_path(&folder, &e))?;
         }
         Ok(folders)
     }

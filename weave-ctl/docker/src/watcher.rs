@@ -8,11 +8,10 @@ use std::time::Duration;
 use hyper::Method;
 use tokio::sync::{Mutex, Semaphore};
 use weave_dns::containers::{self, Asker};
-use weave_endpoints::{Endpoints, Error, Options, Record, Request, Runtime, Slot, Wanted, qualify};
+use weave_endpoints::{Endpoints, Error, Record, Request, Runtime, Slot, Wanted, qualify};
 use weave_net::container::Container;
 use weave_net::{NetError, plugin_pair};
-use weave_node::ContainerLife;
-use weave_node::RequestError;
+use weave_node::{ContainerLife, RequestError};
 
 use crate::events::{self, ContainerEvent};
 use crate::inspect::{DockerContainer, NetworkEndpoint};
@@ -21,6 +20,7 @@ use crate::options::ProxyOptions;
 use crate::plugin::container_dns::ContainerDns;
 use crate::plugin::network;
 use crate::proxy::rules::{WeaveCidr, WeaveCidrError};
+use crate::service::Settings;
 use crate::tracker::{Tracker, Turn};
 use crate::{client, process};
 
@@ -63,19 +63,13 @@ enum Trouble {
 }
 
 impl Watcher {
-    pub(crate) fn new(
-        endpoints: Endpoints,
-        docker: String,
-        proxy: ProxyOptions,
-        container_dns: ContainerDns,
-        driver: String,
-    ) -> Self {
+    pub(crate) fn new(endpoints: Endpoints, settings: &Settings, dns: ContainerDns, driver: String) -> Self {
         Self {
             endpoints,
-            docker,
-            proxy,
+            docker: settings.api.clone(),
+            proxy: settings.proxy.clone(),
             tracker: Tracker::default(),
-            container_dns,
+            container_dns: dns,
             driver: Mutex::new(driver),
             permits: Semaphore::new(MAX_CONCURRENT),
             failed: Mutex::default(),
@@ -96,16 +90,15 @@ impl Watcher {
                 tokio::time::sleep(delay).await;
                 let failed = std::mem::take(&mut *self.failed.lock().await);
                 failed.iter().for_each(|id| self.tracker.ask(id, false));
-                delay = if failed.is_empty() {
-                    FIRST_DELAY
-                } else {
-                    (delay * 3 / 2).min(MAX_DELAY)
+                delay = match failed.is_empty() {
+                    true => FIRST_DELAY,
+                    false => (delay * 3 / 2).min(MAX_DELAY),
                 };
             }
         };
-        let events = events::watch(&self.docker, &self.tracker.events_needed, |event| {
-            self.clone().on_event(event)
-        });
+        let on_event = |event| self.clone().on_event(event);
+        let needed = &self.tracker.events_needed;
+        let events = events::watch(&self.docker, needed, events::FIRST_PAUSE, on_event);
         // A silent stream of events does not show that Docker hangs, but the time limit of a request does.
         let pings = async {
             loop {
@@ -169,11 +162,8 @@ impl Watcher {
     /// Creates the Docker network `weave` if the engine answers. That is tried again at each connection to it.
     pub(crate) async fn ensure_network(&self) {
         let driver = self.driver.lock().await;
-        if let Some(subnet) = self
-            .endpoints
-            .settings()
-            .default_subnet
-            .filter(|_| !driver.is_empty())
+        if !driver.is_empty()
+            && let Some(subnet) = self.endpoints.settings().default_subnet
             && network::check(&self.docker).await.is_ok()
             && let Err(error) = network::ensure(&self.docker, &driver, subnet).await
         {
@@ -195,8 +185,9 @@ impl Watcher {
         let Some(trouble) = trouble else {
             return turn.finish(None);
         };
+        let is_cancelled = matches!(&trouble, Trouble::Interface(error) if error.is_cancelled());
         let is_interrupted =
-            matches!(&trouble, Trouble::Interface(error) if error.is_stopping() || error.is_cancelled());
+            is_cancelled || matches!(&trouble, Trouble::Interface(error) if error.is_stopping());
         match (lookup::container_state(&self.docker, id).await, waiting) {
             // The container has ended, which explains the failure.
             (ContainerState::Stopped | ContainerState::Missing, _) => return turn.finish(None),
@@ -206,10 +197,7 @@ impl Watcher {
                 self.kill(id, pid, turn.has_clients).await;
             }
             // The end of its previous run was reported late, and has cancelled the request.
-            (ContainerState::Running(_), _) if matches!(&trouble, Trouble::Interface(error) if error.is_cancelled()) =>
-            {
-                return;
-            }
+            (ContainerState::Running(_), _) if is_cancelled => return,
             _ => {
                 tracing::warn!("cannot attach container {id}, trying again later: {trouble}");
                 let text = format!("cannot attach container {id:.12}: {trouble}");
@@ -229,9 +217,8 @@ impl Watcher {
             // `kill_if` opens the process before it asks Docker, so it never kills another process that reuses the PID.
             let is_same =
                 || async { lookup::container_state(&self.docker, id).await == ContainerState::Running(pid) };
-            process::kill_if(pid, is_same)
-                .await
-                .map_err(|e| NetError::kernel("kill the container's first process", e))
+            let killed = process::kill_if(pid, is_same).await;
+            killed.map_err(|e| NetError::kernel("kill the container's first process", e))
         };
         if let Err(error) = killed {
             tracing::warn!("cannot kill container {id}: {error}");
@@ -246,14 +233,11 @@ impl Watcher {
         drop(permit);
         // An earlier turn may have added addresses and names after the container's end was reported.
         let life = match &found {
-            Some(found) if found.running => vec![ContainerLife::Started(id.clone())],
-            Some(_) => vec![ContainerLife::Died(id.clone())],
-            None => vec![
-                ContainerLife::Died(id.clone()),
-                ContainerLife::Destroyed(id.clone()),
-            ],
+            Some(found) if found.running => ContainerLife::Started(id.clone()),
+            _ => ContainerLife::Died(id.clone()),
         };
-        for life in life {
+        let destroyed = found.is_none().then(|| ContainerLife::Destroyed(id.clone()));
+        for life in [life].into_iter().chain(destroyed) {
             control.tell(life).await.map_err(Error::from)?;
         }
         let Some(found) = found.filter(|found| found.running) else {
@@ -261,14 +245,10 @@ impl Watcher {
             return Ok(());
         };
         let ports = Vec::from_iter(found.endpoints.iter().map(|one| plugin_pair::port(&one.id)));
-        let ours = self
-            .endpoints
-            .records(|record| ports.contains(&record.port))
-            .await;
-        let is_ours = |one: &NetworkEndpoint| {
-            ours.iter()
-                .any(|record| record.port == plugin_pair::port(&one.id))
-        };
+        let has_port = |record: &Record| ports.contains(&record.port);
+        let ours = self.endpoints.records(has_port).await;
+        let ours = Vec::from_iter(ours.into_iter().map(|record| record.port));
+        let is_ours = |one: &NetworkEndpoint| ours.contains(&plugin_pair::port(&one.id));
         self.set_client(id, Some(found.as_client(is_ours)));
         let opened = match found.open(id) {
             Err(error @ (NetError::Died(_) | NetError::NotRunning(_) | NetError::OtherHost { .. })) => {
@@ -277,14 +257,11 @@ impl Watcher {
             }
             opened => opened.map_err(Error::from)?,
         };
-        let requested = found
-            .waits_for_weave()
-            .then(|| found.requested_addresses(self.proxy.default_ipalloc));
-        let requested = requested.and_then(|requested| {
-            requested
-                .inspect_err(|why| tracing::info!("Not attaching container {id} because {why}"))
-                .ok()
-        });
+        let requested = || found.requested_addresses(self.proxy.default_ipalloc);
+        let requested = found.waits_for_weave().then(requested).transpose();
+        let requested =
+            requested.inspect_err(|why| tracing::info!("Not attaching container {id} because {why}"));
+        let requested = requested.unwrap_or_default();
         *waiting = found.pid.filter(|_| requested.is_some());
         let own = self.update_own(turn, &found, &opened, requested).await;
         for endpoint in &found.endpoints {
@@ -308,9 +285,9 @@ impl Watcher {
     ) -> Result<(), Trouble> {
         let slot = self.endpoints.lock(&found.id).await;
         let has_port = slot.port().await.map_err(Error::from)?.is_some();
-        let earlier = slot
-            .record()
-            .filter(|earlier| earlier.runtime == Runtime::Docker || has_port && requested.is_none());
+        let is_kept =
+            |earlier: &Record| earlier.runtime == Runtime::Docker || has_port && requested.is_none();
+        let earlier = slot.record().filter(is_kept);
         if requested.is_none() && earlier.is_none() {
             return Ok(());
         }
@@ -323,11 +300,7 @@ impl Watcher {
             record.container.limits = found.bandwidth().map_err(Error::from)?;
         }
         record.container.sources = found.sources().map_err(Error::from)?;
-        let words = requested
-            .as_ref()
-            .map(WeaveCidr::requests)
-            .transpose()?
-            .unwrap_or_default();
+        let words = requested.as_ref().map_or(Ok(Vec::new()), WeaveCidr::requests)?;
         let for_word = |position: usize, error: Error| match words.get(position) {
             Some((word, _)) if !error.is_stopping() && !error.is_cancelled() => {
                 Trouble::Word(WeaveCidrError {
@@ -341,10 +314,8 @@ impl Watcher {
             if let Wanted::Exact(address) = wanted
                 && found.inherits_addresses()
             {
-                self.endpoints
-                    .check_unused(&found.id, address.ip())
-                    .await
-                    .map_err(|error| for_word(position, error))?;
+                let checked = self.endpoints.check_unused(&found.id, address.ip()).await;
+                checked.map_err(|error| for_word(position, error))?;
             }
         }
         if requested.is_some() {
@@ -371,26 +342,18 @@ impl Watcher {
         opened: &Container,
         endpoint: &NetworkEndpoint,
     ) -> Result<(), Error> {
-        let mut record = Record {
-            runtime: Runtime::Plugin,
-            options: Options {
-                dns: true,
-                ..Options::default()
-            },
-            ..found.record(opened).await?
-        };
+        let (mut record, name) = (found.record(opened).await?, &found.name);
+        record.runtime = Runtime::Plugin;
+        record.options.dns = true;
         // Docker has started the container, so an invalid limit cannot refuse it any more.
-        let limits = found.bandwidth().inspect_err(|error| {
-            tracing::warn!("cannot limit the bandwidth of container {}: {error}", found.name)
-        });
-        record.container.limits = limits.unwrap_or_default();
-        let sources = found.sources().inspect_err(|error| {
-            tracing::warn!(
-                "container {} may send only from its own addresses: {error}",
-                found.name
-            )
-        });
-        record.container.sources = sources.unwrap_or_default();
+        match found.bandwidth() {
+            Ok(limits) => record.container.limits = limits,
+            Err(error) => tracing::warn!("cannot limit the bandwidth of container {name}: {error}"),
+        }
+        match found.sources() {
+            Ok(sources) => record.container.sources = sources,
+            Err(error) => tracing::warn!("container {name} may send only from its own addresses: {error}"),
+        }
         let given = endpoint.given.as_ref().and_then(|given| given.ipv4.as_ref());
         record.container.has_fixed_address = given.is_some_and(|address| !address.is_empty());
         if let Some(domain) = &self.endpoints.settings().domain {
@@ -414,12 +377,8 @@ fn names(container: &DockerContainer, endpoint: &NetworkEndpoint, domain: &str) 
     let hostname = container.hostname.iter().filter(|_| container.fqdn().is_none());
     // Docker makes the short ID the host name and an alias; users did not ask for that name.
     let is_chosen = |name: &&String| !name.is_empty() && container.id.get(..12) != Some(name);
-    let all = endpoint
-        .aliases
-        .iter()
-        .flatten()
-        .chain(hostname)
-        .chain([&container.name]);
+    let aliases = endpoint.aliases.iter().flatten();
+    let all = aliases.chain(hostname).chain([&container.name]);
     all.filter(is_chosen).map(|name| qualify(name, domain)).collect()
 }
 

@@ -6,15 +6,16 @@ use std::collections::HashMap;
 
 use futures_util::future::join_all;
 use weave_net::bridge::is_port;
-use weave_net::identity::Identity;
 use weave_net::link::Link;
 use weave_net::marks::Mark;
 use weave_net::routes::{self, Route};
 use weave_net::{NetError, Netns, container, namespaces, plugin_pair, ps};
+use weave_node::policy::PolicyRequest;
+use weave_policy::records::Endpoint;
 use weave_types::address::{Cidr, IpNetwork, ipv4};
 use weave_types::sources::Sources;
 
-use crate::record::is_runtime_id;
+use crate::record::{identity, is_runtime_id};
 use crate::{Assigned, Endpoints, Error, Record, Runtime, State};
 
 impl Endpoints {
@@ -37,13 +38,8 @@ impl Endpoints {
             let record = match record_of(port) {
                 Some(record) => Some(record.clone()),
                 None => {
-                    state
-                        .identify(
-                            port,
-                            port.peer_nsid.and_then(|nsid| containers.get(&nsid)),
-                            &owners,
-                        )
-                        .await?
+                    let container = port.peer_nsid.and_then(|nsid| containers.get(&nsid));
+                    state.identify(port, container, &owners).await?
                 }
             };
             self.adopt_record(record.ok_or(NetError::NotAttached)?, port)
@@ -58,30 +54,20 @@ impl Endpoints {
         let is_removed = |record: &&Record| {
             record.runtime == Runtime::Plugin && !ports.iter().any(|port| record.has(port))
         };
-        let slots = known
-            .iter()
-            .filter(is_removed)
-            .filter_map(|record| self.try_lock(record.key()));
+        let removed = known.iter().filter(is_removed);
+        let slots = removed.filter_map(|record| self.try_lock(record.key()));
         join_all(Vec::from_iter(slots.map(|slot| slot.detach(None)))).await;
         Ok(())
     }
 
     async fn adopt_record(&self, mut record: Record, port: &Link) -> Result<(), Error> {
-        let (settings, in_force) = (
-            self.settings(),
-            self.control()
-                .node
-                .policy::<Option<weave_policy::records::Endpoint>>(weave_node::policy::PolicyRequest::Labels(
-                    port.index,
-                ))
-                .await?,
-        );
+        let (settings, node) = (self.settings(), &self.control().node);
+        let in_force: Option<Endpoint> = node.policy(PolicyRequest::Labels(port.index)).await?;
         let container = &mut record.container;
         if in_force.is_none() && settings.is_kubernetes && record.runtime == Runtime::Cni {
             // A pod that was attached while policies were ignored has been taken for a container without labels.
-            container
-                .labels
-                .take_if(|labels| labels.pod.is_none() && labels.workload.labels.is_empty());
+            let is_bare = |labels: &mut Endpoint| labels.pod.is_none() && labels.workload.labels.is_empty();
+            container.labels.take_if(is_bare);
         }
         let awaits_docker = match record.runtime {
             Runtime::Unknown => settings.follows_docker && is_runtime_id(&container.id),
@@ -89,10 +75,10 @@ impl Endpoints {
         };
         match (&container.labels, &in_force) {
             (None, Some(labels)) => {
-                container.name = labels
-                    .pod
-                    .as_ref()
-                    .map_or(labels.workload.name.clone(), |_| labels.workload.to_string());
+                container.name = match labels.pod {
+                    Some(_) => labels.workload.to_string(),
+                    None => labels.workload.name.clone(),
+                };
                 container.labels = Some(labels.clone());
             }
             (None, None)
@@ -116,9 +102,8 @@ impl Endpoints {
     /// Handles the list of all of Docker's containers, running or not: forgets those that were removed, and ends the
     /// wait of other runtimes' containers for Docker's labels.
     pub async fn docker_has(&self, ids: &[String]) {
-        self.0
-            .forget_choices(|id| ids.iter().all(|known| known != id))
-            .await;
+        let is_removed = |id: &str| ids.iter().all(|known| known != id);
+        self.0.forget_choices(is_removed).await;
         let is_absent = |record: &Record| {
             !record.runtime.owns_interface() && is_runtime_id(&record.owner) && !ids.contains(&record.owner)
         };
@@ -134,10 +119,8 @@ impl Endpoints {
                 {
                     record.container.set_no_labels();
                     if let Err(error) = slot.attach(record.into()).await {
-                        tracing::warn!(
-                            "cannot tell network policy about {}: {error}",
-                            found.container.name
-                        );
+                        let name = found.container.name;
+                        tracing::warn!("cannot tell network policy about {name}: {error}");
                     }
                 }
                 _ => {}
@@ -162,20 +145,16 @@ impl State {
             .await?;
         record.container.limits = Some(port.bandwidth);
         record.options.dns = true;
-        let identity = port.alias.as_deref().and_then(Identity::from_alias);
-        record.chosen.sources = identity
-            .map(|identity| identity.sources)
-            .filter(|sources| *sources != Sources::None);
+        let sources = identity(port).map(|identity| identity.sources);
+        record.chosen.sources = sources.filter(|sources| *sources != Sources::None);
         if port.name.starts_with(plugin_pair::HOST_END) {
             record.runtime = Runtime::Plugin;
             return Ok(Some(record));
         }
         record.runtime = Runtime::Unknown;
         let own = Vec::from_iter(ipv4(&record.networks()).map(|cidr| cidr.addr));
-        if let Some((owner, owned)) = owners
-            .iter()
-            .find(|(_, owned)| owned.iter().any(|cidr| own.contains(&cidr.addr)))
-        {
+        let has_any = |owned: &[Cidr]| owned.iter().any(|cidr| own.contains(&cidr.addr));
+        if let Some((owner, owned)) = owners.iter().find(|(_, owned)| has_any(owned)) {
             record.owner.clone_from(owner);
             for address in &mut record.addresses {
                 address.allocated = owned.iter().any(|cidr| cidr.ip() == address.cidr.ip());
@@ -185,15 +164,10 @@ impl State {
             (record.runtime, record.container.id) = (Runtime::Cni, id.to_owned());
         }
         // The version before has saved the options of `weave attach`.
-        if let Some(saved) = self
-            .select(|saved| saved.key() == record.owner && saved.runtime == Runtime::Docker)
-            .pop()
-        {
+        let is_saved = |saved: &Record| saved.key() == record.owner && saved.runtime == Runtime::Docker;
+        if let Some(saved) = self.select(is_saved).pop() {
             for address in &mut record.addresses {
-                address.allocated &= !saved
-                    .addresses
-                    .iter()
-                    .any(|one| one.cidr == address.cidr && !one.allocated);
+                address.allocated &= !saved.addresses.contains(&Assigned::given(address.cidr));
             }
             (record.runtime, record.options) = (saved.runtime, saved.options);
         }
@@ -208,24 +182,15 @@ impl State {
         ns: Option<&Netns>,
     ) -> Result<(), NetError> {
         let (inside, interface) = (ps::behind(&self.nl, port).await?, &mut record.interface);
-        let identity = port.alias.as_deref().and_then(Identity::from_alias);
         record.port.clone_from(&port.name);
-        interface.mac = identity
-            .map(|identity| identity.mac)
-            .or(inside.as_ref().map(|inside| inside.mac));
+        let mac = identity(port).map(|identity| identity.mac);
+        interface.mac = mac.or(inside.as_ref().map(|inside| inside.mac));
         interface.hairpin = port.port.is_none_or(|port| port.hairpin);
         let Some(inside) = inside else { return Ok(()) };
         let implied = self.complete(&Vec::from_iter(inside.cidrs.iter().copied().map(IpNetwork::from)));
-        let given = inside
-            .addresses()
-            .into_iter()
-            .filter(|cidr| cidr.is_ipv4() || !implied.contains(cidr));
-        record.addresses = given
-            .map(|cidr| Assigned {
-                cidr,
-                allocated: false,
-            })
-            .collect();
+        let is_given = |cidr: &IpNetwork| cidr.is_ipv4() || !implied.contains(cidr);
+        let given = inside.addresses().into_iter().filter(is_given);
+        record.addresses = given.map(Assigned::given).collect();
         interface.name = inside.ifname;
         if inside.mtu < self.nl.link(&self.settings.bridge).await?.mtu {
             interface.mtu = inside.mtu;

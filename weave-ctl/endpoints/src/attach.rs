@@ -99,11 +99,8 @@ impl Attached {
     /// Writes the warnings to the log, for a request that no user waits for. Returns the record.
     pub fn log(self) -> Record {
         for note in &self.notes {
-            tracing::warn!(
-                "{}: {}",
-                self.record.container.name,
-                note.trim_start_matches("WARNING: ")
-            );
+            let name = &self.record.container.name;
+            tracing::warn!("{name}: {}", note.trim_start_matches("WARNING: "));
         }
         self.record
     }
@@ -181,10 +178,8 @@ impl Attaching {
             // What the user has chosen for a Docker container holds for its next run.
             let chosen = before.as_ref().filter(|before| before.runtime == Runtime::Docker);
             record.addresses = chosen.map(|chosen| chosen.addresses.clone()).unwrap_or_default();
-            record.options.bandwidth = record
-                .options
-                .bandwidth
-                .or(chosen.and_then(|chosen| chosen.options.bandwidth));
+            let bandwidth = chosen.and_then(|chosen| chosen.options.bandwidth);
+            record.options.bandwidth = record.options.bandwidth.or(bandwidth);
             if record.container.labels.is_none() && record.runtime != Runtime::Plugin {
                 record.container.set_no_labels();
             }
@@ -215,6 +210,11 @@ impl Attaching {
         })
     }
 
+    /// Returns the earlier record, if its interface is changed instead of made anew.
+    fn changed(&self) -> Option<&Record> {
+        self.before.as_ref().filter(|_| self.port.is_some())
+    }
+
     /// Makes the changes. `cancelled` completes when nobody waits for the result any more.
     async fn act(&self, request: Request, cancelled: impl Future<Output = ()>) -> Result<Attached, Error> {
         let (state, mut record) = (&self.slot.state, request.record);
@@ -239,11 +239,8 @@ impl Attaching {
         let mut notes = plugged?;
         let unsaved = std::mem::take(&mut *locked(&self.unsaved));
         try_join_all(unsaved).await?;
-        notes.extend(
-            saved
-                .err()
-                .map(|why| format!("WARNING: this host may forget the container when weave restarts: {why}")),
-        );
+        let unsaved = |why| format!("WARNING: this host may forget the container when weave restarts: {why}");
+        notes.extend(saved.err().map(unsaved));
         state.succeed(&record).await;
         notes.extend(self.register(&record, request.is_explicit).await);
         let shared = state.not_isolated(&addresses).into_iter();
@@ -287,10 +284,7 @@ impl Attaching {
             }
         }
         // Docker tells its plugin the container only after the address.
-        let is_described_now = self
-            .before
-            .as_ref()
-            .is_some_and(|before| before.container.id.is_empty());
+        let is_described_now = matches!(&self.before, Some(before) if before.container.id.is_empty());
         if record.runtime == Runtime::Plugin && is_described_now && !record.container.has_fixed_address {
             self.inherit_second(record).await?;
         }
@@ -302,12 +296,9 @@ impl Attaching {
 
     /// Returns the address in a subnet of the container that this one replaces.
     async fn inherited(&self, record: &Record, subnet: Cidr) -> Result<Vec<Address>, Error> {
+        let endpoints = Endpoints(self.slot.state.clone());
         match &record.container.labels {
-            Some(labels) => {
-                Endpoints(self.slot.state.clone())
-                    .inherited_addresses(&labels.workload, subnet)
-                    .await
-            }
+            Some(labels) => endpoints.inherited_addresses(&labels.workload, subnet).await,
             None => Ok(Vec::new()),
         }
     }
@@ -339,12 +330,7 @@ impl Attaching {
             wanted.check()?;
         }
         let subnet = match wanted {
-            Wanted::Exact(cidr) => {
-                return self.claim(record, cidr).await.map(|()| Assigned {
-                    cidr,
-                    allocated: false,
-                });
-            }
+            Wanted::Exact(cidr) => return self.claim(record, cidr).await.map(|()| Assigned::given(cidr)),
             Wanted::Any(subnet) => {
                 let default = state.settings.default_subnet.ok_or(Error::NoAllocation)?;
                 subnet.unwrap_or(default)
@@ -358,18 +344,13 @@ impl Attaching {
         let cidr = match earlier {
             Some(cidr) if self.claim(record, cidr).await.is_ok() => cidr,
             _ => {
-                let preferred = if is_owner {
-                    None
-                } else {
-                    self.inherited(record, subnet).await?.first().copied()
+                let preferred = match is_owner {
+                    true => None,
+                    false => self.inherited(record, subnet).await?.first().copied(),
                 };
-                let allocated = state
-                    .control
-                    .allocate_preferring(
-                        &record.owner,
-                        (subnet, preferred),
-                        record.runtime.follows_docker(),
-                    )
+                let (control, is_container) = (&state.control, record.runtime.follows_docker());
+                let allocated = control
+                    .allocate(&record.owner, subnet, preferred, is_container)
                     .await?;
                 locked(&self.unsaved).push(allocated.saved);
                 allocated.cidr.into()
@@ -383,9 +364,7 @@ impl Attaching {
 
     /// Claims an IPv4 address. An IPv6 address is only checked not to be one that another container's address implies.
     async fn claim(&self, record: &Record, address: IpNetwork) -> Result<(), Error> {
-        let State {
-            settings, control, ..
-        } = &*self.slot.state;
+        let (settings, control) = (&self.slot.state.settings, &self.slot.state.control);
         if record.runtime == Runtime::Plugin || settings.default_subnet.is_none() {
             return Ok(());
         }
@@ -402,13 +381,8 @@ impl Attaching {
     async fn plug_in(&self, record: &Record, is_explicit: bool) -> Result<Vec<String>, Error> {
         let State { nl, settings, .. } = &*self.slot.state;
         let state = &self.slot.state;
-        let mut notes = Vec::from_iter(
-            self.before
-                .as_ref()
-                .filter(|_| self.port.is_some())
-                .and_then(|before| lost_labels(before, record)),
-        );
-        let earlier = self.before.as_ref().filter(|_| self.port.is_some());
+        let earlier = self.changed();
+        let mut notes = Vec::from_iter(earlier.and_then(|before| lost_labels(before, record)));
         let has_other_sources = earlier.map_or(&Sources::None, Record::sources) != record.sources();
         match (&self.ns, &self.port) {
             (Some(ns), Some(port)) if record.runtime == Runtime::Plugin => {
@@ -428,11 +402,8 @@ impl Attaching {
                     if record.options.rewrite_hosts {
                         // A container that waits for its interface reads the file as soon as that is up.
                         let addresses = state.complete(&request.addrs);
-                        match record
-                            .container
-                            .files
-                            .rewrite_hosts(&addresses, &record.options.add_hosts)
-                        {
+                        let files = &record.container.files;
+                        match files.rewrite_hosts(&addresses, &record.options.add_hosts) {
                             Err(error) if !is_explicit => notes.push(format!("WARNING: {error}")),
                             rewritten => rewritten?,
                         }
@@ -459,28 +430,18 @@ impl Attaching {
     async fn register(&self, record: &Record, is_explicit: bool) -> Vec<String> {
         let control = &self.slot.state.control;
         let before = self
-            .before
-            .as_ref()
-            .filter(|before| self.port.is_some() && before.container.namespace.is_some());
-        let (old, new) = (
-            before.map(Record::dns_entries).unwrap_or_default(),
-            record.dns_entries(),
-        );
+            .changed()
+            .filter(|before| before.container.namespace.is_some());
+        let old = before.map(Record::dns_entries).unwrap_or_default();
+        let new = record.dns_entries();
         let removals = old
             .difference(&new)
             .map(|(ip, name)| control.remove_names(&record.owner, Some(*ip), Some(name)).boxed());
-        let scope = record.scope();
-        let additions = new.iter().map(|(ip, name)| {
-            control
-                .node
-                .add_name(
-                    (&record.owner, Some(&scope)),
-                    *ip,
-                    name,
-                    before.is_some() && !is_explicit,
-                )
-                .boxed()
-        });
+        let (scope, unless_removed) = (record.scope(), before.is_some() && !is_explicit);
+        let owner = (record.owner.as_str(), Some(&scope));
+        let additions = new
+            .iter()
+            .map(|(ip, name)| control.node.add_name(owner, *ip, name, unless_removed).boxed());
         let changes = Vec::from_iter(removals.chain(additions));
         let errors = join_all(changes).await.into_iter().filter_map(Result::err);
         errors
@@ -491,12 +452,9 @@ impl Attaching {
     /// Puts interface, record and addresses back as they were.
     async fn undo(&self) -> Result<(), Error> {
         let (slot, control) = (&self.slot, &self.slot.state.control);
-        if let Some(failed) = slot
-            .record()
-            .filter(|record| Some(record) != self.before.as_ref() || self.port.is_none())
-        {
-            slot.unplug(&failed, self.before.as_ref().filter(|_| self.port.is_some()))
-                .await?;
+        let is_changed = |record: &Record| Some(record) != self.changed();
+        if let Some(failed) = slot.record().filter(is_changed) {
+            slot.unplug(&failed, self.changed()).await?;
         }
         // The disk gets the change later if it fails now.
         let _ = slot.store(self.before.clone()).await;
@@ -504,12 +462,8 @@ impl Attaching {
         for addr in second {
             control.release_anonymous(addr).await?;
         }
-        for new in control
-            .lookup(&slot.key)
-            .await?
-            .into_iter()
-            .filter(|cidr| !self.owned.contains(cidr))
-        {
+        let owned = control.lookup(&slot.key).await?;
+        for new in owned.into_iter().filter(|cidr| !self.owned.contains(cidr)) {
             control.release(&slot.key, Some(new.addr)).await?;
         }
         Ok(())
@@ -522,11 +476,8 @@ fn lost_labels(before: &Record, after: &Record) -> Option<String> {
     let (old, new) = old.zip(new)?;
     let lost = old.iter().filter(|(key, _)| !new.contains_key(*key));
     let lost = Vec::from_iter(lost.map(|(key, value)| format!("{key}={value}"))).join(", ");
-    (!lost.is_empty()).then(|| {
-        format!(
-            "WARNING: the container no longer has {lost}: --namespace and --label replace all earlier ones"
-        )
-    })
+    let why = "--namespace and --label replace all earlier ones";
+    (!lost.is_empty()).then(|| format!("WARNING: the container no longer has {lost}: {why}"))
 }
 
 impl State {
@@ -557,9 +508,8 @@ impl State {
         let labelling = match record.container.labels.clone() {
             Some(labels) => {
                 // If the records are lost, the container must not pass for one without labels, which no policy selects.
-                Mark::Labelled
-                    .set(&self.nl, &port, !labels.workload.labels.is_empty())
-                    .await?;
+                let has_labels = !labels.workload.labels.is_empty();
+                Mark::Labelled.set(&self.nl, &port, has_labels).await?;
                 Labelling::Known(Endpoint { addresses, ..labels })
             }
             None if port.marks.contains(&Mark::Labelled) => {
@@ -570,10 +520,7 @@ impl State {
             None => Labelling::Unknown(NOT_DESCRIBED),
         };
         warnings.extend(self.control.admit(port, labelling).await?);
-        Ok(warnings
-            .iter()
-            .map(|warning| format!("WARNING: {warning}"))
-            .collect())
+        Ok(warnings.iter().map(|text| format!("WARNING: {text}")).collect())
     }
 }
 
@@ -584,37 +531,23 @@ impl Endpoints {
     /// # Errors
     /// Names the user of the address: this host, one of its containers, or, as far as it is known, one of another host.
     pub async fn check_unused(&self, id: &str, address: IpAddr) -> Result<(), Error> {
+        let State { nl, control, .. } = &*self.0;
         let has_address = |record: &Record| {
-            self.0
-                .complete(&record.networks())
-                .iter()
-                .any(|own| own.ip() == address)
+            let all = self.0.complete(&record.networks());
+            record.container.id != id && all.iter().any(|own| own.ip() == address)
         };
-        let others = self
-            .records(|record| record.container.id != id && has_address(record))
-            .await;
-        let links = if others.is_empty() {
-            Vec::new()
-        } else {
-            self.0.nl.links().await?
+        let others = self.records(has_address).await;
+        let links = match others.is_empty() {
+            true => Vec::new(),
+            false => nl.links().await?,
         };
-        let is_local = others
-            .iter()
-            .any(|other| links.iter().any(|port| other.has(port)));
-        if is_local
-            || self
-                .control()
-                .node
-                .policy(PolicyRequest::IsUsedRemotely(address))
-                .await?
-        {
+        let is_attached = |other: &Record| links.iter().any(|port| other.has(port));
+        let remotely = PolicyRequest::IsUsedRemotely(address);
+        if others.iter().any(is_attached) || control.node.policy(remotely).await? {
             return Err(Error::InUse("another container"));
         }
-        match underlay::addresses(&self.0.nl)
-            .await?
-            .iter()
-            .any(|(_, own)| *own == address)
-        {
+        let of_host = underlay::addresses(nl).await?;
+        match of_host.iter().any(|(_, own)| *own == address) {
             true => Err(Error::InUse("this host")),
             false => Ok(()),
         }

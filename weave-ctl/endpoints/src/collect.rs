@@ -66,27 +66,17 @@ impl Endpoints {
     /// Finds new paths for namespaces: a runtime with its own mounts starts their processes after the attachment, and the
     /// process of `pid:N` may end before the others.
     async fn find_hidden(&self) {
-        let mut hidden = self
-            .0
-            .select(|record| matches!(record.runtime, Runtime::Cni | Runtime::Namespace));
-        hidden.retain(|record| {
-            record
-                .container
-                .namespace
-                .as_ref()
-                .is_some_and(|own| !own.may_exist())
-        });
+        let may_hide = |record: &Record| matches!(record.runtime, Runtime::Cni | Runtime::Namespace);
+        let mut hidden = self.0.select(may_hide);
+        hidden.retain(|record| record.container.is_lost());
         if hidden.is_empty() {
             return;
         }
         let all = namespaces::all().await;
         for slot in hidden.iter().filter_map(|record| self.try_lock(record.key())) {
             if let Some(mut record) = slot.record()
-                && record
-                    .container
-                    .namespace
-                    .as_mut()
-                    .is_some_and(|own| own.find_among(&all))
+                && let Some(own) = &mut record.container.namespace
+                && own.find_among(&all)
             {
                 // The disk gets the change later if it fails now.
                 let _ = slot.store(Some(record)).await;
@@ -141,11 +131,8 @@ impl Endpoints {
                     container::resolve(name).and_then(Result::err).map(|_| GRACE)
                 }
                 name if name.starts_with("netns-") => {
-                    let exists = listed
-                        .get_or_init(namespaces::all)
-                        .await
-                        .iter()
-                        .any(|found| container::anonymous_id(&found.ns) == name);
+                    let all = listed.get_or_init(namespaces::all).await;
+                    let exists = all.iter().any(|found| container::anonymous_id(&found.ns) == name);
                     (!exists).then_some(GRACE)
                 }
                 _ => None,
@@ -172,10 +159,8 @@ impl Slot {
     }
 
     async fn restore(self, record: Record) {
-        let (host, fault) = (
-            self.state.control.host.clone(),
-            format!("{} had lost its interface", record.container.name),
-        );
+        let host = self.state.control.host.clone();
+        let fault = format!("{} had lost its interface", record.container.name);
         let request = Request {
             patience: Some(GRACE),
             ..record.into()
@@ -197,10 +182,8 @@ impl Slot {
             record
         });
         if stopped.is_none() {
-            tracing::info!(
-                "{} ended without being detached; released its addresses and names",
-                self.key
-            );
+            let key = &self.key;
+            tracing::info!("{key} ended without being detached; released its addresses and names");
         }
         let _ = self.store(stopped).await;
     }

@@ -10,7 +10,7 @@ use weave_types::address::IpNetwork;
 use weave_types::sources;
 
 use crate::record::is_runtime_id;
-use crate::{Endpoints, Error, Options, Record, Request, Runtime, Wanted};
+use crate::{Endpoints, Error, Record, Request, Runtime, Wanted};
 
 /// Warning about labels and limits of a container whose runtime makes a new interface for each run.
 const TEMPORARY: &str = "WARNING: --label and --rate last only until the container restarts, because its runtime attaches it \
@@ -85,26 +85,16 @@ impl Endpoints {
         let mut found = self.records(|record| record.container.is_called(name)).await;
         // A container's own name counts for more than another one's alias, and a running container for more than one
         // that has ended.
-        let preferences: [&dyn Fn(&Record) -> bool; 2] =
-            [&|record| record.container.name == *name, &|record| {
-                record
-                    .container
-                    .namespace
-                    .as_ref()
-                    .is_some_and(crate::Namespace::may_exist)
-            }];
-        for is_preferred in preferences {
+        let is_named: &dyn Fn(&Record) -> bool = &|record| record.container.name == *name;
+        for is_preferred in [is_named, &|record| record.container.may_run()] {
             if found.iter().any(is_preferred) {
                 found.retain(is_preferred);
             }
         }
-        let containers = BTreeSet::from_iter(found.iter().map(|record| &record.container.name));
+        let containers = BTreeSet::from_iter(found.iter().map(|record| record.container.name.clone()));
         match containers.len() {
             0 | 1 => Ok(found),
-            _ => Err(Error::Ambiguous(
-                name.clone(),
-                containers.into_iter().cloned().collect(),
-            )),
+            _ => Err(Error::Ambiguous(name.clone(), Vec::from_iter(containers))),
         }
     }
 
@@ -121,9 +111,8 @@ impl Endpoints {
         let is_inside = |record: &Record| {
             record.container.shares_namespace(&running.container) || ports.iter().any(|port| record.has(port))
         };
-        Ok(self
-            .records(|record| is_inside(record) || record.key() == running.owner)
-            .await)
+        let is_meant = |record: &Record| is_inside(record) || record.key() == running.owner;
+        Ok(self.records(is_meant).await)
     }
 
     /// Executes `weave attach`. Limits and labels apply to all interfaces of the container. One that its runtime has
@@ -131,14 +120,8 @@ impl Endpoints {
     ///
     /// # Errors
     /// If the request is invalid, or a step fails. Nothing is changed then.
-    pub async fn attach(
-        &self,
-        Attach {
-            mut record,
-            mut wanted,
-            labels,
-        }: Attach,
-    ) -> Result<Changed, Error> {
+    pub async fn attach(&self, request: Attach) -> Result<Changed, Error> {
+        let (mut record, mut wanted, labels) = (request.record, request.wanted, request.labels);
         let mut present = self.find_running(&record).await?;
         present.retain(|other| {
             other.container.shares_namespace(&record.container) || other.key() != record.owner
@@ -148,11 +131,7 @@ impl Endpoints {
             return Err(Error::NoHostsFile(name));
         }
         let has_runtime_labels = |one: &Record| {
-            let is_pod = one
-                .container
-                .labels
-                .as_ref()
-                .is_some_and(|labels| labels.pod.is_some());
+            let is_pod = matches!(&one.container.labels, Some(labels) if labels.pod.is_some());
             is_pod || one.runtime.follows_docker() || one.runtime == Runtime::Plugin
         };
         if labels.is_some() && present.iter().chain([&record]).any(has_runtime_labels) {
@@ -167,19 +146,17 @@ impl Endpoints {
             record.chosen.sources.get_or_insert(sources.parse()?);
         }
         // A container that is attached to other subnets must not join the default one by a change of its settings.
-        let is_change =
-            (labels.is_some() || record.options.bandwidth.is_some() || record.chosen.sources.is_some())
-                && present.iter().any(|own| !own.port.is_empty());
-        let is_temporary = (labels.is_some() || record.options.bandwidth.is_some())
-            && present.iter().any(|other| other.runtime.owns_interface());
+        let has_settings = labels.is_some() || record.options.bandwidth.is_some();
+        let is_change = (has_settings || record.chosen.sources.is_some())
+            && present.iter().any(|own| !own.port.is_empty());
+        let is_of_runtime = present.iter().any(|other| other.runtime.owns_interface());
+        let is_temporary = has_settings && is_of_runtime;
         let mut requests = Vec::new();
-        if !wanted.is_empty() || !present.iter().any(|other| other.runtime.owns_interface()) {
+        if !wanted.is_empty() || !is_of_runtime {
             wanted.extend((wanted.is_empty() && !is_change).then_some(Wanted::Any(None)));
             // The container may have been attached under another name, such as `pid:N`.
-            let own = match present
-                .extract_if(.., |other| !other.runtime.owns_interface())
-                .next()
-            {
+            let is_own = |other: &mut Record| !other.runtime.owns_interface();
+            let own = match present.extract_if(.., is_own).next() {
                 Some(own) if own.owner != record.owner => Record {
                     options: record.options.clone(),
                     ..own
@@ -192,20 +169,15 @@ impl Endpoints {
             if other.container.namespace.is_none() && record.runtime == Runtime::Docker {
                 (other.owner, other.container) = (record.owner.clone(), record.container.clone());
             }
-            other.options = Options {
-                bandwidth: record.options.bandwidth,
-                ..other.options
-            };
+            other.options.bandwidth = record.options.bandwidth;
             requests.push(other.into());
         }
         for request in &mut requests {
             request.is_explicit = true;
             request.record.chosen.sources.clone_from(&record.chosen.sources);
             if let Some(labels) = &labels {
-                request
-                    .record
-                    .container
-                    .set_labels(labels.clone(), &BTreeSet::new())?;
+                let container = &mut request.record.container;
+                container.set_labels(labels.clone(), &BTreeSet::new())?;
             }
         }
         let mut changed = self.attach_all(requests).await?;
@@ -247,32 +219,14 @@ impl Endpoints {
     ///
     /// # Errors
     /// If a name is invalid, there are too many, or the disk fails.
-    pub async fn name(
-        &self,
-        Name {
-            target,
-            addresses,
-            name,
-            is_removal,
-        }: Name,
-    ) -> Result<bool, Error> {
-        let records = self.find(&target).await?;
+    pub async fn name(&self, request: Name) -> Result<bool, Error> {
+        let (addresses, name, is_removal) = (request.addresses, request.name, request.is_removal);
+        let records = self.find(&request.target).await?;
         let own = Vec::from_iter(records.iter().flat_map(Record::networks));
         // An address of the container may be another one in its next run.
-        let place = |ip: &IpAddr| {
-            Some(
-                own.iter()
-                    .copied()
-                    .find(|own| own.ip() == *ip)
-                    .unwrap_or((*ip).into()),
-            )
-        };
-        let places = Vec::from_iter(
-            addresses
-                .iter()
-                .map(place)
-                .chain(addresses.is_empty().then_some(None)),
-        );
+        let subnet = |ip: IpAddr| own.iter().copied().find(|own| own.ip() == ip);
+        let mut places = Vec::from_iter(addresses.iter().map(|ip| subnet(*ip).or(Some((*ip).into()))));
+        places.extend(addresses.is_empty().then_some(None));
         for found in &records {
             let slot = self.lock(found.key()).await;
             let Some(mut record) = slot.record() else { continue };
@@ -283,31 +237,24 @@ impl Endpoints {
                 }
                 Some(name) if !is_removal => {
                     // Docker's plugin learns the container of an interface only after its start.
-                    for ip in places
-                        .iter()
-                        .flat_map(|place| record.addresses_at(*place))
-                        .filter(|_| !record.owner.is_empty())
-                    {
-                        self.control()
-                            .node
-                            .add_name((&record.owner, Some(&record.scope())), ip, name, false)
+                    let (node, scope) = (&self.control().node, record.scope());
+                    let ips = places.iter().flat_map(|place| record.addresses_at(*place));
+                    for ip in ips.filter(|_| !record.owner.is_empty()) {
+                        node.add_name((&record.owner, Some(&scope)), ip, name, false)
                             .await?;
                     }
                     names.extend(places.iter().map(|place| (name.clone(), *place)));
                 }
                 _ => names.retain(|(added, place)| {
-                    let is_there = addresses.is_empty()
-                        || record
-                            .addresses_at(*place)
-                            .iter()
-                            .any(|ip| addresses.contains(ip));
+                    let there = record.addresses_at(*place);
+                    let is_there = addresses.is_empty() || there.iter().any(|ip| addresses.contains(ip));
                     !(is_there && name.as_ref().is_none_or(|name| name.eq_ignore_ascii_case(added)))
                 }),
             }
             record.chosen.names = names;
             slot.store(Some(record)).await?;
         }
-        if is_removal && let Target::Named(container) = &target {
+        if is_removal && let Target::Named(container) = &request.target {
             return Ok(self.0.remove_past_names(container, name.as_deref()).await || !records.is_empty());
         }
         Ok(!records.is_empty())
@@ -343,14 +290,10 @@ impl Endpoints {
             control.check_disk().map_err(Error::CannotSave)?;
         }
         if !matches!(target, Target::Running(_)) {
-            let addresses = own.map_or_else(
-                || owned.into_iter().map(IpNetwork::from).collect(),
-                Record::networks,
-            );
-            return Ok(Changed {
-                addresses,
-                notes: slot.detach(None).await?,
-            });
+            let owned = || owned.into_iter().map(IpNetwork::from).collect();
+            let addresses = own.map_or_else(owned, Record::networks);
+            let notes = slot.detach(None).await?;
+            return Ok(Changed { addresses, notes });
         }
         wanted.extend(wanted.is_empty().then_some(Wanted::Any(None)));
         let mut addresses = Vec::new();
@@ -368,15 +311,10 @@ impl Endpoints {
                 }
                 Wanted::Exact(address) => addresses.push(address),
                 Wanted::Any(subnet) => {
-                    let range = subnet
-                        .unwrap_or(self.settings().default_subnet.ok_or(Error::NoAllocation)?)
-                        .range();
-                    addresses.extend(
-                        owned
-                            .iter()
-                            .filter(|cidr| range.contains(cidr.addr))
-                            .map(|cidr| IpNetwork::from(*cidr)),
-                    );
+                    let default = self.settings().default_subnet.ok_or(Error::NoAllocation)?;
+                    let range = subnet.unwrap_or(default).range();
+                    let inside = owned.iter().filter(|cidr| range.contains(cidr.addr));
+                    addresses.extend(inside.copied().map(IpNetwork::from));
                 }
             }
         }

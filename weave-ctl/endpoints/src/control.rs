@@ -48,34 +48,20 @@ impl ControlPlane {
     /// Claims an address, and waits until that is saved. `is_container`: it is released when Docker reports the end of
     /// its owner.
     pub async fn claim(&self, owner: &str, cidr: Cidr, is_container: bool) -> Result<(), RequestError> {
-        self.node
-            .claim(
-                owner,
-                cidr,
-                ClaimOptions {
-                    is_container,
-                    no_error_on_unknown: false,
-                },
-            )
-            .await
+        let options = ClaimOptions {
+            is_container,
+            no_error_on_unknown: false,
+        };
+        self.node.claim(owner, cidr, options).await
     }
 
-    /// Allocates an address, unless the owner has one in the subnet. `is_container`: see [`Self::claim`].
+    /// Allocates an address, unless the owner has one in the subnet. Takes the preferred address if that is free.
+    /// `is_container`: see [`Self::claim`].
     pub async fn allocate(
         &self,
         owner: &str,
         subnet: Cidr,
-        is_container: bool,
-    ) -> Result<Allocated, RequestError> {
-        self.allocate_preferring(owner, (subnet, None), is_container)
-            .await
-    }
-
-    /// Same as [`Self::allocate`], but takes the preferred address if that is free.
-    pub async fn allocate_preferring(
-        &self,
-        owner: &str,
-        (subnet, preferred): (Cidr, Option<Address>),
+        preferred: Option<Address>,
         is_container: bool,
     ) -> Result<Allocated, RequestError> {
         let node = self.node.clone();
@@ -88,13 +74,11 @@ impl ControlPlane {
         };
         let cidr = node.insist(request).await?;
         let owner = owner.to_owned();
-        let saved = Box::pin(async move {
-            node.insist(|| Request::Confirm {
-                owner: owner.clone(),
-                cidr,
-            })
-            .await
-        });
+        let confirm = move || Request::Confirm {
+            owner: owner.clone(),
+            cidr,
+        };
+        let saved = Box::pin(async move { node.insist(confirm).await });
         Ok(Allocated { cidr, saved })
     }
 
@@ -114,12 +98,11 @@ impl ControlPlane {
 
     /// Releases one address of an owner, or all. Succeeds if there is none.
     pub async fn release(&self, owner: &str, addr: Option<Address>) -> Result<(), RequestError> {
-        self.node
-            .insist(|| Request::ReleaseOwned {
-                owner: owner.to_owned(),
-                addr,
-            })
-            .await
+        let request = || Request::ReleaseOwned {
+            owner: owner.to_owned(),
+            addr,
+        };
+        self.node.insist(request).await
     }
 
     /// Releases an address that was allocated or claimed for [`ANONYMOUS`].
@@ -134,13 +117,12 @@ impl ControlPlane {
 
     /// Tells WeaveDNS the scope of the queries from an interface.
     pub(crate) fn set_client(&self, key: &str, record: Option<&Record>) {
-        let client = record
-            .filter(|record| !record.port.is_empty())
-            .map(|record| containers::Container {
-                scope: record.scope(),
-                addresses: record.addresses.iter().map(|own| own.cidr.ip()).collect(),
-                ..containers::Container::default()
-            });
+        let attached = record.filter(|record| !record.port.is_empty());
+        let client = attached.map(|record| containers::Container {
+            scope: record.scope(),
+            addresses: record.addresses.iter().map(|own| own.cidr.ip()).collect(),
+            ..containers::Container::default()
+        });
         self.node.zone().write().containers.set(key, client);
     }
 
@@ -151,13 +133,12 @@ impl ControlPlane {
         addr: Option<IpAddr>,
         name: Option<&str>,
     ) -> Result<(), RequestError> {
-        self.node
-            .remove_names(Filter {
-                container: Some(owner.to_owned()),
-                addr,
-                name: name.map(str::to_owned),
-            })
-            .await
+        let filter = Filter {
+            container: Some(owner.to_owned()),
+            addr,
+            name: name.map(str::to_owned),
+        };
+        self.node.remove_names(filter).await
     }
 
     /// Waits until source validation by the port's alias and network policy apply to a port, and other hosts know its
@@ -178,19 +159,14 @@ impl ControlPlane {
 
     /// Saves a record, or removes it.
     pub(crate) async fn save(&self, key: &str, value: Option<Value>) -> Result<(), RequestError> {
-        self.node
-            .ask(Request::Save {
-                key: weave_store::attached_key(key),
-                value,
-            })
-            .await
+        let key = weave_store::attached_key(key);
+        self.node.ask(Request::Save { key, value }).await
     }
 
     /// Fails with the reason while nothing can be saved.
     pub fn check_disk(&self) -> Result<(), RequestError> {
-        self.store
-            .write_failure()
-            .map_or(Ok(()), |why| Err(RequestError::NotSaved(why)))
+        let failure = self.store.write_failure();
+        failure.map_or(Ok(()), |why| Err(RequestError::NotSaved(why)))
     }
 
     /// Returns the address of WeaveDNS; 0.0.0.0 stands for those of the bridge.

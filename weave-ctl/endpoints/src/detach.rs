@@ -25,19 +25,16 @@ impl Slot {
             return self.release(None, gone).await.map(|()| Vec::new());
         };
         let mut after = before.clone();
-        let stays = |own: IpNetwork| {
-            gone.as_ref()
-                .is_some_and(|gone| gone.iter().all(|one| one.ip() != own.ip()))
-        };
+        let stays =
+            |own: IpNetwork| matches!(&gone, Some(gone) if gone.iter().all(|one| one.ip() != own.ip()));
         after.addresses.retain(|own| stays(own.cidr));
         let after = Some(after).filter(|after| !after.addresses.is_empty());
         self.unplug(&before, after.as_ref()).await?;
         if after.is_none() && before.runtime.owns_interface() {
             self.state.remember(&before).await;
         }
-        let note = after
-            .is_none()
-            .then(|| before.container.files.remove_nameserver());
+        let files = &before.container.files;
+        let note = after.is_none().then(|| files.remove_nameserver());
         // A record that cannot be saved now is saved later, but an address stays allocated.
         let (_, released) = tokio::join!(self.store(after), self.release(Some(&before), gone));
         released.map(|()| note.into_iter().flatten().collect())
@@ -59,17 +56,13 @@ impl Slot {
             }
             return Ok(());
         };
-        let (mut gone, kept) = (
-            state.complete(&before.networks()),
-            state.complete(&after.networks()),
-        );
+        let mut gone = state.complete(&before.networks());
+        let kept = state.complete(&after.networks());
         gone.retain(|address| !kept.contains(address));
         if !gone.is_empty() || before.sources() != after.sources() {
-            let identity = Identity::new(
-                after.interface.mac.unwrap_or_default(),
-                kept.iter().map(IpNetwork::ip),
-            )
-            .allowing(after.sources().clone());
+            let mac = after.interface.mac.unwrap_or_default();
+            let identity = Identity::new(mac, kept.iter().map(IpNetwork::ip));
+            let identity = identity.allowing(after.sources().clone());
             detach::remove_addresses(&state.nl, &port, ns.as_ref(), &identity, &gone).await?;
         }
         match state.enforce(after).await {
@@ -86,15 +79,11 @@ impl Slot {
         record: Option<&Record>,
         gone: Option<Vec<IpNetwork>>,
     ) -> Result<(), Error> {
-        let (control, owner) = (
-            &self.state.control,
-            record.map_or(&self.key, |record| &record.owner),
-        );
+        let control = &self.state.control;
+        let owner = record.map_or(&self.key, |record| &record.owner);
         // Docker releases the addresses of its plugin itself, and the container may have further interfaces.
-        let of_plugin = record
-            .filter(|record| record.runtime == Runtime::Plugin)
-            .map(Record::networks);
-        let (addresses, named): (Vec<_>, Vec<_>) = match (of_plugin, gone) {
+        let of_plugin = record.filter(|record| record.runtime == Runtime::Plugin);
+        let (addresses, named): (Vec<_>, Vec<_>) = match (of_plugin.map(Record::networks), gone) {
             (Some(own), _) => (Vec::new(), own.iter().map(|one| Some(one.ip())).collect()),
             (None, Some(gone)) => (
                 ipv4(&gone).map(|one| Some(one.addr)).collect(),

@@ -90,10 +90,8 @@ impl State {
     /// nameservers. Does nothing, silently, without such a file, or if WeaveDNS has no address for containers.
     pub(crate) async fn add_nameserver(&self, record: &Record, ns: &Netns) -> Option<String> {
         let (name, files) = (&record.container.name, &record.container.files);
-        let (path, server) = (
-            on_host(files.resolv_conf.as_ref()?),
-            self.nameserver(&record.networks())?,
-        );
+        let path = on_host(files.resolv_conf.as_ref()?);
+        let server = self.nameserver(&record.networks())?;
         if !files.nameservers.is_empty() {
             return (!files.nameservers.contains(&server.to_string())).then(|| {
                 format!(

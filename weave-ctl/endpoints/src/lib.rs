@@ -101,10 +101,8 @@ impl Endpoints {
     pub fn new(settings: Settings, control: ControlPlane, mut saved: BTreeMap<String, Value>) -> Self {
         let past = saved.extract_if(.., |key, _| key.starts_with(past::PREFIX));
         let past = past.filter_map(|(key, value)| {
-            Some((
-                key.strip_prefix(past::PREFIX)?.to_owned(),
-                serde_json::from_value(value).ok()?,
-            ))
+            let entry = serde_json::from_value(value).ok()?;
+            Some((key.strip_prefix(past::PREFIX)?.to_owned(), entry))
         });
         let past = Mutex::new(past.collect());
         let records = saved.into_iter().filter_map(|(key, value)| {
@@ -163,10 +161,7 @@ impl Endpoints {
     /// Returns the addresses of the attached containers that are called `name`.
     #[must_use]
     pub fn addresses_of(&self, name: &str) -> Vec<IpAddr> {
-        let is_called = |record: &Record| {
-            let namespace = record.container.namespace.as_ref();
-            record.container.is_called(name) && namespace.is_some_and(Namespace::may_exist)
-        };
+        let is_called = |record: &Record| record.container.is_called(name) && record.container.may_run();
         let records = self.0.select(is_called).into_iter();
         let addresses = records.flat_map(|record| self.0.complete(&record.networks()));
         addresses.map(|address| address.ip()).collect()
@@ -195,12 +190,8 @@ impl Endpoints {
 
     async fn adopted(&self) {
         // The sender lives as long as `self`.
-        let _ = self
-            .0
-            .is_adopted
-            .subscribe()
-            .wait_for(|is_adopted| *is_adopted)
-            .await;
+        let mut is_adopted = self.0.is_adopted.subscribe();
+        let _ = is_adopted.wait_for(|is_adopted| *is_adopted).await;
     }
 
     /// Locks a key without waiting; `None` if it is locked already.
@@ -228,11 +219,8 @@ impl Endpoints {
 
 impl State {
     fn select(&self, is_wanted: impl Fn(&Record) -> bool) -> Vec<Record> {
-        locked(&self.records)
-            .values()
-            .filter(|record| is_wanted(record))
-            .cloned()
-            .collect()
+        let all = locked(&self.records);
+        all.values().filter(|record| is_wanted(record)).cloned().collect()
     }
 
     fn not_isolated(&self, addresses: &[IpNetwork]) -> BTreeSet<String> {
@@ -266,21 +254,14 @@ impl Slot {
         if let Some(port) = nl.find_link(&record.port).await? {
             return Ok(Some(port).filter(|port| record.has(port)));
         }
-        let Some(renamed) = nl
-            .links()
-            .await?
-            .into_iter()
-            .find(|link| record.had_as_port(link))
-        else {
+        let links = nl.links().await?;
+        let Some(renamed) = links.into_iter().find(|link| record.had_as_port(link)) else {
             return Ok(None);
         };
         nl.rename(&renamed, &record.port).await?;
         let fault = format!("{} had been renamed to {}", record.port, renamed.name);
-        self.state
-            .control
-            .host
-            .repairs()
-            .add("container", &fault, Ok::<_, NetError>(()));
+        let repairs = self.state.control.host.repairs();
+        repairs.add("container", &fault, Ok::<_, NetError>(()));
         nl.find_link(&record.port).await
     }
 

@@ -56,15 +56,14 @@ impl Past {
             && !(record.runtime == Runtime::Cni && container.id.starts_with(&container.name));
         let is_chosen_by_weave =
             |allocated| allocated || record.runtime == Runtime::Plugin && !container.has_fixed_address;
-        let addresses = record
-            .named_addresses()
-            .filter(|one| is_named && is_chosen_by_weave(one.allocated));
+        let named = record.named_addresses();
+        let addresses = named.filter(|one| is_named && is_chosen_by_weave(one.allocated));
         // Of the inherited addresses only the oldest is passed on, so that they do not pile up.
-        let addresses = addresses
-            .map(|one| one.cidr)
-            .chain(record.inherited.last().copied());
+        let oldest = record.inherited.last().copied();
+        let addresses = addresses.map(|one| one.cidr).chain(oldest);
         // The records of the other runtimes stay as long as their containers.
         let keeps_choices = record.runtime.owns_interface() && is_runtime_id(&container.id);
+        let chosen = keeps_choices.then_some(&record.chosen);
         Some(Self {
             id: container.id.clone(),
             name: name_of(&labels.workload),
@@ -72,11 +71,7 @@ impl Past {
             port: record.port.clone(),
             is_of_docker: record.runtime == Runtime::Plugin,
             addresses: ipv4(&Vec::from_iter(addresses)).collect(),
-            chosen: if keeps_choices {
-                record.chosen.clone()
-            } else {
-                Choices::default()
-            },
+            chosen: chosen.cloned().unwrap_or_default(),
             ended: now(),
         })
     }
@@ -113,11 +108,8 @@ impl State {
     async fn spare(&self, entry: &Past) {
         for cidr in &entry.addresses {
             // Without address allocation there is nothing to spare.
-            let _: Result<(), _> = self
-                .control
-                .node
-                .ask(Request::Spare(cidr.addr, entry.time_left()))
-                .await;
+            let request = Request::Spare(cidr.addr, entry.time_left());
+            let _: Result<(), _> = self.control.node.ask(request).await;
         }
     }
 
@@ -136,18 +128,13 @@ impl State {
         };
         let evicted = {
             let mut all = locked(&self.past);
-            if all
-                .get(record.key())
-                .is_some_and(|known| known.port == entry.port)
-            {
+            if matches!(all.get(record.key()), Some(known) if known.port == entry.port) {
                 return;
             }
             all.insert(record.key().to_owned(), entry.clone());
-            let least = || all.iter().min_by_key(|(_, one)| (one.has_choices(), one.ended));
-            let evicted = (all.len() > MAX_ENTRIES)
-                .then(least)
-                .flatten()
-                .map(|(key, _)| key.clone());
+            let candidates = all.iter().filter(|_| all.len() > MAX_ENTRIES);
+            let least = candidates.min_by_key(|(_, one)| (one.has_choices(), one.ended));
+            let evicted = least.map(|(key, _)| key.clone());
             evicted.inspect(|key| drop(all.remove(key)))
         };
         self.spare(&entry).await;
@@ -204,40 +191,28 @@ impl State {
             own.max_by_key(|entry| entry.ended)
                 .map(|entry| entry.chosen.clone())
         };
-        let found = || {
-            self.select(is_sibling)
-                .pop()
-                .map(|other| other.chosen)
-                .or_else(earlier)
-        };
+        let of_sibling = || self.select(is_sibling).pop().map(|other| other.chosen);
+        let found = || of_sibling().or_else(earlier);
         is_runtime_id(id).then(found).flatten().unwrap_or_default()
     }
 
     /// Removes from the entries what an attached interface has taken over, or has no use for.
     pub(crate) async fn succeed(&self, record: &Record) {
-        let Some(name) = record
-            .container
-            .labels
-            .as_ref()
-            .map(|labels| name_of(&labels.workload))
-        else {
+        let Some(labels) = &record.container.labels else {
             return;
         };
+        let name = name_of(&labels.workload);
         let subnets = Vec::from_iter(ipv4(&record.networks()).map(Cidr::range));
         let take_over = |entry: &mut Past| {
-            entry
-                .addresses
-                .retain(|old| subnets.iter().all(|subnet| !subnet.contains(old.addr)));
+            let is_elsewhere = |old: &Cidr| subnets.iter().all(|subnet| !subnet.contains(old.addr));
+            entry.addresses.retain(is_elsewhere);
             entry.port.clear();
             if entry.id == record.container.id {
                 entry.chosen = Choices::default();
             }
         };
-        self.change_past(
-            |entry| entry.name == name || entry.id == record.container.id,
-            take_over,
-        )
-        .await;
+        let is_meant = |entry: &Past| entry.name == name || entry.id == record.container.id;
+        self.change_past(is_meant, take_over).await;
     }
 }
 
@@ -264,12 +239,9 @@ impl Endpoints {
     ) -> Result<Vec<Address>, Error> {
         let (state, name) = (&self.0, name_of(workload));
         let has_ended = |other: &Record| {
-            let container = &other.container;
-            container
-                .labels
-                .as_ref()
-                .is_some_and(|own| (&own.workload.name, &own.workload.namespace) == (&name.0, &name.1))
-                && container.namespace.as_ref().is_some_and(|own| !own.may_exist())
+            let own = other.container.labels.as_ref().map(|own| &own.workload);
+            own.is_some_and(|own| (&own.name, &own.namespace) == (&name.0, &name.1))
+                && other.container.is_lost()
         };
         for ended in state.select(has_ended) {
             state.remember(&ended).await;

@@ -129,6 +129,16 @@ pub struct Assigned {
     pub allocated: bool,
 }
 
+impl Assigned {
+    /// Address that weave has not chosen.
+    pub(crate) fn given(cidr: IpNetwork) -> Self {
+        Self {
+            cidr,
+            allocated: false,
+        }
+    }
+}
+
 /// Options of `weave attach`, or of the Docker API proxy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -152,12 +162,18 @@ impl Container {
     #[must_use]
     pub fn is_called(&self, name: &str) -> bool {
         let is_id = name.len() >= SHORT_ID && is_runtime_id(&self.id) && self.id.starts_with(name);
-        !name.is_empty()
-            && (is_id
-                || [&self.id, &self.name]
-                    .into_iter()
-                    .chain(&self.aliases)
-                    .any(|own| own == name))
+        let mut names = [&self.id, &self.name].into_iter().chain(&self.aliases);
+        !name.is_empty() && (is_id || names.any(|own| own == name))
+    }
+
+    /// Returns whether the network namespace is known, and may still exist; see [`Namespace::may_exist`].
+    pub(crate) fn may_run(&self) -> bool {
+        self.namespace.as_ref().is_some_and(Namespace::may_exist)
+    }
+
+    /// Returns whether the network namespace is known, but no longer at its path.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.namespace.is_some() && !self.may_run()
     }
 
     /// Returns whether both are known to be in the same network namespace.
@@ -179,15 +195,19 @@ impl Container {
 
     /// Records that the container is known to have no labels.
     pub(crate) fn set_no_labels(&mut self) {
-        self.labels = Workload::of_container(&self.name, Labels::new())
-            .ok()
-            .map(Endpoint::of_container);
+        let workload = Workload::of_container(&self.name, Labels::new());
+        self.labels = workload.ok().map(Endpoint::of_container);
     }
 }
 
 /// Returns whether the text is the full ID of a container of Docker, podman or containerd.
 pub(crate) fn is_runtime_id(id: &str) -> bool {
     id.len() == 64 && id.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Returns what the alias of a port says about its container.
+pub(crate) fn identity(port: &Link) -> Option<Identity> {
+    Identity::from_alias(port.alias.as_deref()?)
 }
 
 impl Record {
@@ -237,10 +257,8 @@ impl Record {
     /// Returns the bandwidth limits in force.
     #[must_use]
     pub fn limits(&self) -> Limits {
-        self.options
-            .bandwidth
-            .or(self.container.limits)
-            .unwrap_or_default()
+        let limits = self.options.bandwidth.or(self.container.limits);
+        limits.unwrap_or_default()
     }
 
     /// Returns the additional source addresses in force.
@@ -253,21 +271,17 @@ impl Record {
     #[must_use]
     pub fn scope(&self) -> Scope {
         let labels = self.container.labels.as_ref();
-        labels
-            .map(|labels| Scope::of(&labels.workload.namespace))
-            .unwrap_or_default()
+        labels.map_or_else(Scope::default, |labels| Scope::of(&labels.workload.namespace))
     }
 
     /// Returns whether a link is the port of this record, and not a later one with its name.
     pub(crate) fn has(&self, port: &Link) -> bool {
-        let identity = port.alias.as_deref().and_then(Identity::from_alias);
-        port.name == self.port && identity.is_none_or(|identity| Some(identity.mac) == self.interface.mac)
+        port.name == self.port && identity(port).is_none_or(|found| Some(found.mac) == self.interface.mac)
     }
 
     /// Returns whether a link is the port of this record under a name that weave has not given.
     pub(crate) fn had_as_port(&self, link: &Link) -> bool {
-        let identity = link.alias.as_deref().and_then(Identity::from_alias);
-        !is_port(&link.name) && identity.is_some_and(|identity| Some(identity.mac) == self.interface.mac)
+        !is_port(&link.name) && identity(link).is_some_and(|found| Some(found.mac) == self.interface.mac)
     }
 
     /// Adds an address, unless the record has it.
@@ -289,27 +303,20 @@ impl Record {
         let own = self.named_addresses().map(|own| own.cidr.ip());
         match place {
             Some(single) if single == IpNetwork::from(single.ip()) => vec![single.ip()],
-            place => own
-                .filter(|own| place.is_none_or(|subnet| subnet.contains(*own)))
-                .collect(),
+            Some(subnet) => own.filter(|own| subnet.contains(*own)).collect(),
+            None => own.collect(),
         }
     }
 
     /// Returns the entries for WeaveDNS.
     pub(crate) fn dns_entries(&self) -> BTreeSet<(IpAddr, &str)> {
-        let own = self
-            .container
-            .dns_names
-            .iter()
-            .filter(|_| self.options.dns)
-            .map(|name| (name, None));
-        let all = own.chain(self.chosen.names.iter().map(|(name, place)| (name, *place)));
-        all.flat_map(|(name, place)| {
-            self.addresses_at(place)
-                .into_iter()
-                .map(move |ip| (ip, name.as_str()))
-        })
-        .collect()
+        let own = self.container.dns_names.iter().filter(|_| self.options.dns);
+        let added = self.chosen.names.iter().map(|(name, place)| (name, *place));
+        let mut entries = BTreeSet::new();
+        for (name, place) in own.map(|name| (name, None)).chain(added) {
+            entries.extend(self.addresses_at(place).into_iter().map(|ip| (ip, name.as_str())));
+        }
+        entries
     }
 }
 

@@ -15,7 +15,7 @@ use weave_types::address::{Cidr, IpNetwork, ipv4};
 use weave_types::sources;
 use weave_types::usable;
 
-use super::{Cni, other_error};
+use super::Cni;
 use crate::config::{Ipam, Route};
 use crate::error::{CniError, Code};
 use crate::request::{ANNOTATION, ChosenAddress, Request};
@@ -31,7 +31,7 @@ const IPV6_PREFIX: u8 = 64;
 const DNS_PORT: u16 = 53;
 
 fn invalid(text: String) -> CniError {
-    CniError::new(Code::Config, text)
+    Code::Config.error(text)
 }
 
 /// Checks the addresses of a request before the bridge gets one for it.
@@ -40,9 +40,8 @@ fn check_values(ipam: Option<&Ipam>, subnet: Option<Cidr>, chosen: &[IpNetwork])
     chosen.iter().copied().try_for_each(usable::interface_address)?;
     let routes = ipam.iter().flat_map(|ipam| ipam.routes.iter().flatten());
     // To the kernel, the unspecified address means a route without a gateway.
-    let mut gateways = routes
-        .filter_map(|route| route.gw)
-        .chain(ipam.and_then(|ipam| ipam.gateway));
+    let gateway = ipam.and_then(|ipam| ipam.gateway);
+    let mut gateways = routes.filter_map(|route| route.gw).chain(gateway);
     gateways.try_for_each(usable::host_or_all)
 }
 
@@ -50,51 +49,38 @@ impl Cni {
     /// Allocates addresses for a container and attaches it.
     pub(super) async fn add(&self, request: &Request, root: &Path) -> Result<AddResult, CniError> {
         let (settings, ipam) = (self.endpoints.settings(), request.config.ipam.as_ref());
-        let disabled = || {
-            CniError::new(
-                Code::Other,
-                "address allocation is disabled (launch --ipalloc-range=\"\")",
-            )
-        };
+        let disabled = || Code::Other.error("address allocation is disabled (launch --ipalloc-range=\"\")");
         let default = settings.default_subnet.ok_or_else(disabled)?;
-        let subnet = ipam
-            .and_then(|ipam| ipam.subnet.as_deref())
-            .filter(|text| !text.is_empty());
-        let subnet = subnet
-            .map_or(Ok(default), Cidr::parse_subnet)
-            .map_err(|error| invalid(format!("ipam.subnet: {error}")))?;
+        let subnet = match ipam.and_then(|ipam| ipam.subnet.as_deref()) {
+            None | Some("") => default,
+            Some(text) => {
+                Cidr::parse_subnet(text).map_err(|error| invalid(format!("ipam.subnet: {error}")))?
+            }
+        };
         let chosen = self.chosen_addresses(request, subnet)?;
         check_values(ipam, Some(subnet).filter(|own| *own != default), &chosen)
             .map_err(|why| invalid(why.to_string()))?;
-        let range = settings
-            .ipv6
-            .filter(|_| ipv6::is_mtu_sufficient(request.config.mtu.unwrap_or(0)));
+        let mtu = request.config.mtu.unwrap_or(0);
+        let range = settings.ipv6.filter(|_| ipv6::is_mtu_sufficient(mtu));
         let slot = self.endpoints.lock(&request.attachment.to_string()).await;
         let mut gateways = Vec::from_iter(ipam.and_then(|ipam| ipam.gateway));
         if request.only_address {
             let addresses = self.take_addresses(slot, request, chosen, subnet).await?;
-            return Ok(result(
-                request,
-                &ipv6::complete(range, &addresses),
-                &gateways,
-                None,
-            ));
+            let addresses = ipv6::complete(range, &addresses);
+            return Ok(result(request, &addresses, &gateways, None));
         }
         if slot.port().await?.is_some() {
             let (container, ifname) = (&request.attachment.container, &request.attachment.ifname);
-            return Err(other_error(format!(
-                "container {container} already has the interface {ifname}"
-            )));
+            let text = format!("container {container} already has the interface {ifname}");
+            return Err(Code::Other.error(text));
         }
         let ns = self.open_namespace(root, &request.netns)?;
         let mut record = self.describe(request, &ns).await?;
         // The name may belong to another interface of the container, or to a container with a similar ID. The lock keeps
         // concurrent calls from choosing it too.
         let name_lock = self.endpoints.try_lock(&record.port);
-        let holders = self
-            .endpoints
-            .records(|other| other.port == record.port && other.owner != record.owner)
-            .await;
+        let has_name = |other: &Record| other.port == record.port && other.owner != record.owner;
+        let holders = self.endpoints.records(has_name).await;
         if name_lock.is_none()
             || !holders.is_empty()
             || self.endpoints.netlink().find_link(&record.port).await?.is_some()
@@ -133,12 +119,8 @@ impl Cni {
             mac: mac_text(record.interface.mac.unwrap_or_default()),
             netns: request.netns.clone(),
         };
-        Ok(result(
-            request,
-            &ipv6::complete(range, &record.networks()),
-            &gateways,
-            Some(interface),
-        ))
+        let addresses = ipv6::complete(range, &record.networks());
+        Ok(result(request, &addresses, &gateways, Some(interface)))
     }
 
     /// Returns the addresses that the runtime or the pod has chosen. Network policy on all hosts takes an address for its pod,
@@ -156,13 +138,9 @@ impl Cni {
             return Ok(Vec::new());
         }
         let chosen: Vec<IpNetwork> = complete(&annotated?)?;
-        let is_inside =
-            |one: &&IpNetwork| matches!(one.ip(), IpAddr::V4(ip) if subnet.range().contains(ip.into()));
-        match chosen.iter().find(|one| !is_inside(one)) {
-            Some(outside) => Err(invalid(format!(
-                "{ANNOTATION}: {} is outside {subnet}",
-                outside.ip()
-            ))),
+        let is_inside = |ip: &IpAddr| matches!(*ip, IpAddr::V4(ip) if subnet.range().contains(ip.into()));
+        match chosen.iter().map(IpNetwork::ip).find(|ip| !is_inside(ip)) {
+            Some(outside) => Err(invalid(format!("{ANNOTATION}: {outside} is outside {subnet}"))),
             None => Ok(chosen),
         }
     }
@@ -175,24 +153,16 @@ impl Cni {
         let [ingress, egress] = config
             .bandwidth()
             .map(|(rate, burst)| Limit::new(rate, burst).map_err(|why| invalid(format!("bandwidth: {why}"))));
-        let mac = request
-            .mac
-            .as_deref()
-            .map(|text| parse_mac(text).ok_or_else(|| invalid(format!("invalid MAC address {text:?}"))));
+        let parse = |text| parse_mac(text).ok_or_else(|| invalid(format!("invalid MAC address {text:?}")));
+        // podman adds the short ID to the aliases; users did not ask for that name.
+        let is_chosen = |alias: &&String| alias.len() != 12 || !id.starts_with(*alias);
         let mut container = Container {
             id: id.clone(),
-            name: if name.is_empty() {
-                format!("{id:.12}")
-            } else {
-                name.clone()
+            name: match name.as_str() {
+                "" => format!("{id:.12}"),
+                name => name.to_owned(),
             },
-            // podman adds the short ID to the aliases; users did not ask for that name.
-            aliases: request
-                .aliases
-                .iter()
-                .filter(|alias| alias.len() != 12 || !id.starts_with(*alias))
-                .cloned()
-                .collect(),
+            aliases: request.aliases.iter().filter(is_chosen).cloned().collect(),
             namespace: Some(Namespace::of(ns, &request.netns).await?),
             limits: Some(Limits {
                 ingress: ingress?,
@@ -201,31 +171,25 @@ impl Cni {
             ..Container::default()
         };
         if settings.is_kubernetes && !namespace.is_empty() && !name.is_empty() {
-            check_name(namespace)
-                .and(check_name(name))
-                .map_err(Error::Labels)?;
+            check_name(namespace).map_err(Error::Labels)?;
+            check_name(name).map_err(Error::Labels)?;
             container.labels = Some(Endpoint::of_pod(namespace, name, uid));
         } else {
             container.set_labels(config.labels(), &BTreeSet::new())?;
         }
         let is_podman = uid.is_empty() && (namespace.is_empty() || namespace == name);
         // The author of a pod can pass labels to the plugin.
-        if let Some(sources) = config
-            .labels()
-            .get(sources::LABEL)
-            .filter(|_| is_podman && !settings.is_kubernetes)
+        if is_podman
+            && !settings.is_kubernetes
+            && let Some(sources) = config.labels().get(sources::LABEL)
         {
             container.sources = sources.parse().map_err(Error::from)?;
         }
         if !name.is_empty() && !is_podman {
             container.name = format!("{namespace}/{name}");
         } else if let Some(domain) = settings.domain.as_ref().filter(|_| !name.is_empty()) {
-            container.dns_names = container
-                .aliases
-                .iter()
-                .chain([name])
-                .map(|name| qualify(name, domain))
-                .collect();
+            let names = container.aliases.iter().chain([name]);
+            container.dns_names = names.map(|name| qualify(name, domain)).collect();
         }
         Ok(Record {
             owner: request.attachment.to_string(),
@@ -234,7 +198,7 @@ impl Cni {
             container,
             interface: attach::Interface {
                 name: request.attachment.ifname.clone(),
-                mac: mac.transpose()?,
+                mac: request.mac.as_deref().map(parse).transpose()?,
                 mtu: config.mtu.unwrap_or(0),
                 hairpin: config.hairpin_mode.unwrap_or(true),
                 // Containers without a subnet of their own share the default subnet and need no filter.
@@ -260,7 +224,7 @@ impl Cni {
         let (control, owner) = (self.endpoints.control(), request.attachment.to_string());
         let take = async {
             if chosen.is_empty() {
-                let allocated = control.allocate(&owner, subnet, false).await?;
+                let allocated = control.allocate(&owner, subnet, None, false).await?;
                 return allocated.saved.await.map(|()| vec![allocated.cidr.into()]);
             }
             for cidr in Vec::from_iter(ipv4(&chosen)) {
@@ -289,13 +253,9 @@ impl Cni {
     /// Adds the prefix length to a chosen address. An IPv6 address that is derived from an IPv4 address is replaced by
     /// that IPv4 address.
     fn with_prefix(&self, chosen: ChosenAddress, subnet: Cidr) -> Result<IpNetwork, CniError> {
+        let range = self.endpoints.settings().ipv6;
         let (ip, prefix) = match chosen.ip {
-            IpAddr::V6(ip) => match self
-                .endpoints
-                .settings()
-                .ipv6
-                .and_then(|range| range.implied_by(ip))
-            {
+            IpAddr::V6(ip) => match range.and_then(|range| range.implied_by(ip)) {
                 Some(addr) => (Ipv4Addr::from(addr).into(), subnet.prefix_len),
                 None => (ip.into(), chosen.prefix.unwrap_or(IPV6_PREFIX)),
             },
@@ -313,48 +273,34 @@ impl Cni {
         let cidr = match inside.or(ipv4(&control.host.addresses(Use::Gateway)).next()) {
             Some(found) => found,
             None => {
-                let allocated = self
-                    .endpoints
-                    .within(PATIENCE, control.allocate(expose::OWNER, subnet, false))
-                    .await?;
+                let allocated = control.allocate(expose::OWNER, subnet, None, false);
+                let allocated = self.endpoints.within(PATIENCE, allocated).await?;
                 allocated.saved.await.map(|()| allocated.cidr)?
             }
         };
         control.host.expose(&[cidr.into()], Use::Gateway, true).await?;
-        Ok(ipv6::complete(self.endpoints.settings().ipv6, &[cidr.into()])
-            .iter()
-            .map(IpNetwork::ip)
-            .collect())
+        let all = ipv6::complete(self.endpoints.settings().ipv6, &[cidr.into()]);
+        Ok(all.iter().map(IpNetwork::ip).collect())
     }
 
     /// Returns the address at which a new container reaches WeaveDNS, and the domain. Unless the user has chosen an
     /// address, WeaveDNS answers at the gateway.
     pub(super) fn nameserver(&self, result: &AddResult) -> Option<(IpAddr, &str)> {
         let settings = self.endpoints.settings();
-        let server = self
-            .endpoints
-            .control()
-            .dns_address()
-            .filter(|server| server.port() == DNS_PORT)?;
+        let server = self.endpoints.control().dns_address();
+        let server = server.filter(|server| server.port() == DNS_PORT)?;
         let address = match settings.is_dns_address_chosen && !server.ip().is_unspecified() {
             true => Some(IpAddr::V4(*server.ip())).filter(|address| !address.is_loopback()),
             false => result.addresses.first()?.gateway,
         };
-        address.zip(
-            settings
-                .domain
-                .as_deref()
-                .map(|domain| domain.trim_end_matches('.')),
-        )
+        Some((address?, settings.domain.as_deref()?.trim_end_matches('.')))
     }
 }
 
 /// Returns the gateway of the same family as an address.
 fn gateway_of(gateways: &[IpAddr], address: IpNetwork) -> Option<IpAddr> {
-    gateways
-        .iter()
-        .copied()
-        .find(|gateway| gateway.is_ipv4() == address.is_ipv4())
+    let mut all = gateways.iter().copied();
+    all.find(|gateway| gateway.is_ipv4() == address.is_ipv4())
 }
 
 /// Returns the routes of both families.
@@ -380,14 +326,11 @@ fn result(
         address: *address,
         gateway: gateway_of(gateways, *address),
     };
+    let previous = config.prev_result.clone().filter(|_| !request.only_address);
     AddResult {
         addresses: addresses.iter().map(with_gateway).collect(),
         routes: plan_routes(ipam, if shows_routes { addresses } else { &[] }, gateways),
-        previous: config
-            .prev_result
-            .clone()
-            .filter(|_| !request.only_address)
-            .unwrap_or_default(),
+        previous: previous.unwrap_or_default(),
         interface,
         dns: config.dns.clone().unwrap_or_default(),
     }

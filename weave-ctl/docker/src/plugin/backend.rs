@@ -61,19 +61,13 @@ impl Backend for Endpoints {
     }
 
     async fn claim(&self, cidr: Cidr) -> Result<(), Refusal> {
-        Ok(self
-            .within(
-                PATIENCE,
-                self.control().claim(ANONYMOUS, cidr, false).map_err(Error::Claim),
-            )
-            .await?)
+        let claimed = self.control().claim(ANONYMOUS, cidr, false);
+        Ok(self.within(PATIENCE, claimed.map_err(Error::Claim)).await?)
     }
 
     async fn allocate(&self, range: Cidr, docker: &str) -> Result<Cidr, Refusal> {
         let preferred = successor::address(self, docker, range).await;
-        let allocated = self
-            .control()
-            .allocate_preferring(ANONYMOUS, (range, preferred), false);
+        let allocated = self.control().allocate(ANONYMOUS, range, preferred, false);
         let saved = allocated.and_then(|allocated| allocated.saved.map_ok(move |()| allocated.cidr));
         Ok(self.within(PATIENCE, saved).await?)
     }

@@ -94,10 +94,9 @@ impl ContainerDns {
                 }
                 // The service has a mount namespace of its own, which Docker's mounts reach only if the host shares them.
                 if let Ok(ns) = Netns::open_below(Path::new(HOST_ROOT), &sandbox) {
-                    let asker = if this.follows_docker {
-                        Asker::Unknown
-                    } else {
-                        Asker::container("")
+                    let asker = match this.follows_docker {
+                        true => Asker::Unknown,
+                        false => Asker::container(""),
                     };
                     return this.serve(&endpoint, ns, asker);
                 }
@@ -141,11 +140,8 @@ impl ContainerDns {
     fn server_started(&self, id: NetnsId, started: io::Result<RedirectedServer>) {
         let mut state = self.state();
         // A container that left and joined again has started two servers.
-        let Some(container) = state
-            .containers
-            .get_mut(&id)
-            .filter(|container| container.server.is_none())
-        else {
+        let container = state.containers.get_mut(&id);
+        let Some(container) = container.filter(|container| container.server.is_none()) else {
             return;
         };
         let error = match started {

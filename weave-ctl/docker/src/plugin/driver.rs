@@ -106,9 +106,9 @@ impl<B: Backend> Plugin<B> {
         subnets.iter().copied().try_for_each(usable::subnet)?;
         let shared =
             ipv4(&subnets).find_map(|subnet| usable::not_isolated(subnet, self.backend.default_subnet()?));
-        shared
-            .iter()
-            .for_each(|text| tracing::warn!("new Docker network: {text}"));
+        if let Some(text) = &shared {
+            tracing::warn!("new Docker network: {text}");
+        }
         crate::notices::set(&request.network_id, shared.map(Notice::NotIsolated));
         self.networks.add(&request.network_id, multicast);
         Ok(())
@@ -123,10 +123,8 @@ impl<B: Backend> Plugin<B> {
         };
         let given_addrs = [&interface.address, &interface.address_ipv6];
         let addrs: Vec<IpNetwork> = given_addrs.into_iter().filter_map(|text| network(text)).collect();
-        let range = self
-            .backend
-            .ipv6_range()
-            .filter(|_| interface.address_ipv6.is_empty());
+        let range = self.backend.ipv6_range();
+        let range = range.filter(|_| interface.address_ipv6.is_empty());
         let implied = ipv4(&addrs).find_map(|cidr| range?.implied(cidr));
         let implied = implied.map(|address| address.to_string()).unwrap_or_default();
         let port = plugin_pair::port(&request.endpoint_id);

@@ -48,10 +48,10 @@ impl Pool {
             }
             (true, _) if !request.sub_pool.is_empty() => Err(Refusal::Ipv6Range),
             (true, "") => default6.map(Self::V6).ok_or(Refusal::NoIpv6Subnet),
-            (true, pool) => Ok(Self::V6(Ipv6Range::new(
-                default6.map_or(default, |all| all.range()),
-                pool,
-            )?)),
+            (true, pool) => {
+                let range = default6.map_or(default, |all| all.range());
+                Ok(Self::V6(Ipv6Range::new(range, pool)?))
+            }
         }
     }
 
@@ -86,14 +86,10 @@ impl Pool {
 
     /// Returns the address of the pool for which an address of the allocator stands.
     fn to_docker(self, addr: Address) -> Option<IpNetwork> {
+        let within = |subnet| Cidr { addr, ..subnet };
         match self {
-            Self::V4(subnet, _) => Some(Cidr { addr, ..subnet }.into()),
-            Self::V6(range) => range
-                .implied(Cidr {
-                    addr,
-                    ..range.range()
-                })
-                .map(IpNetwork::V6),
+            Self::V4(subnet, _) => Some(within(subnet).into()),
+            Self::V6(range) => range.implied(within(range.range())).map(IpNetwork::V6),
         }
     }
 
@@ -105,9 +101,9 @@ impl Pool {
         wanted: &str,
         docker: &str,
     ) -> Result<IpNetwork, Refusal> {
-        let (subnet, range) = match self {
-            Self::V4(subnet, range) => (subnet, range),
-            Self::V6(range) => (range.range(), range.range()),
+        let (subnet, range, docker) = match self {
+            Self::V4(subnet, range) => (subnet, range, docker),
+            Self::V6(range) => (range.range(), range.range(), ""),
         };
         let addr = match parse_address(wanted)? {
             Some(ip) => {
@@ -115,12 +111,7 @@ impl Pool {
                 let addr = self.to_allocator(ip).ok_or(Refusal::Beyond(ip, last.ip()))?;
                 backend.claim(Cidr { addr, ..subnet }).await.map(|()| addr)?
             }
-            None => {
-                backend
-                    .allocate(range, if let Self::V4(..) = self { docker } else { "" })
-                    .await?
-                    .addr
-            }
+            None => backend.allocate(range, docker).await?.addr,
         };
         self.to_docker(addr)
             .ok_or_else(|| Refusal::Pool(self.to_string()))
@@ -138,14 +129,9 @@ impl Pool {
 
 /// Parses an address, to which Docker may append a prefix length.
 fn parse_address(text: &str) -> Result<Option<IpAddr>, Refusal> {
-    let parsed = text
-        .split('/')
-        .next()
-        .filter(|bare| !bare.is_empty())
-        .map(str::parse);
-    parsed
-        .transpose()
-        .map_err(|_| Refusal::Address("IP", text.to_owned()))
+    let invalid = |_| Refusal::Address("IP", text.to_owned());
+    let bare = text.split('/').next().filter(|bare| !bare.is_empty());
+    bare.map(str::parse).transpose().map_err(invalid)
 }
 
 #[cfg(test)]

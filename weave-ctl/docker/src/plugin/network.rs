@@ -53,11 +53,9 @@ pub(crate) async fn multicast(host: &str, id: &str, weave_drivers: &[String]) ->
 pub(crate) async fn ensure(host: &str, driver: &str, subnet: Cidr) -> Result<(), DockerError> {
     match client::get::<Network>(host, &format!("/networks/{NAME}")).await {
         Ok(found) if found.driver == driver => return Ok(()),
-        Ok(found) => {
-            return Err(DockerError::Refused(format!(
-                "there is one already, with the driver {}",
-                found.driver
-            )));
+        Ok(Network { driver, .. }) => {
+            let why = format!("there is one already, with the driver {driver}");
+            return Err(DockerError::Refused(why));
         }
         Err(DockerError::NotFound(_)) => {}
         Err(failure) => return Err(failure),

@@ -25,10 +25,8 @@ impl Networks {
     /// Reads the file, which is written after each change. An unreadable file counts as empty: Docker is asked then.
     #[must_use]
     pub fn load(file: PathBuf) -> Self {
-        let networks = std::fs::read(&file).ok();
-        let networks = networks.and_then(|text| serde_json::from_slice(&text).ok());
         Self {
-            networks: watch::Sender::new(networks.unwrap_or_default()),
+            networks: watch::Sender::new(weave_types::file::read_json(&file).unwrap_or_default()),
             file: Some(file),
         }
     }
@@ -112,11 +110,7 @@ pub(crate) fn multicast_of_options<'a>(
 
 /// Parses a boolean like Go's `strconv.ParseBool`. An empty value counts as true.
 fn boolean(text: &str) -> Option<bool> {
-    match text {
-        "" | "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
-        "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
-        _ => None,
-    }
+    weave_types::boolean(text).or(text.is_empty().then_some(true))
 }
 
 #[cfg(test)]

@@ -25,8 +25,7 @@ impl PluginRecord {
     /// Reads the file. Returns `None` if it is missing or damaged.
     #[must_use]
     pub fn read(run_dir: &Path) -> Option<Self> {
-        let text = fs::read(run_dir.join(FILE_NAME)).ok()?;
-        serde_json::from_slice(&text).ok()
+        file::read_json(&run_dir.join(FILE_NAME))
     }
 
     /// Writes the file.
@@ -45,9 +44,8 @@ pub fn is_in_use(path: &Path) -> bool {
     let Some(path) = path.to_str() else { return false };
     let sockets = fs::read_to_string("/proc/net/unix").unwrap_or_default();
     // The path is the eighth field; unnamed sockets have none.
-    sockets
-        .lines()
-        .any(|line| line.split_whitespace().nth(7) == Some(path))
+    let mut lines = sockets.lines();
+    lines.any(|line| line.split_whitespace().nth(7) == Some(path))
 }
 
 #[cfg(test)]

@@ -71,9 +71,9 @@ pub(super) struct Interface {
 pub fn router(plugin: Arc<Plugin<impl Backend>>, driver: Driver) -> Router {
     Router::new().fallback(async move |method: Method, uri: Uri, body: Bytes| {
         let path = if method == Method::POST { uri.path() } else { "" };
+        let name = &driver.name;
         tracing::debug!(
-            "request for driver {}: {path} {}",
-            driver.name,
+            "request for driver {name}: {path} {}",
             String::from_utf8_lossy(&body)
         );
         match call(&plugin, &driver, path, &body).await {
@@ -81,14 +81,9 @@ pub fn router(plugin: Arc<Plugin<impl Backend>>, driver: Driver) -> Router {
             Ok(None) => (StatusCode::NOT_FOUND, "404 page not found\n").into_response(),
             Err(error @ Refusal::Json(_)) => (StatusCode::BAD_REQUEST, format!("{error}\n")).into_response(),
             Err(refusal) => {
-                tracing::warn!(
-                    "refused a request from Docker: {}",
-                    refusal.to_string().trim_end()
-                );
-                respond(
-                    StatusCode::INTERNAL_SERVER_ERROR,
-                    &json!({"Err": refusal.to_string()}),
-                )
+                let why = refusal.to_string();
+                tracing::warn!("refused a request from Docker: {}", why.trim_end());
+                respond(StatusCode::INTERNAL_SERVER_ERROR, &json!({"Err": why}))
             }
         }
     })
@@ -144,19 +139,16 @@ async fn call<B: Backend>(
             "ReleasePool" => json!({}),
             "RequestAddress" => {
                 let Request { pool_id, address, .. } = request()?;
-                let taken = Pool::from_id(&pool_id, default()?)?
-                    .take(backend, &address, &plugin.docker)
-                    .await?;
+                let pool = Pool::from_id(&pool_id, default()?)?;
+                let taken = pool.take(backend, &address, &plugin.docker).await?;
                 json!({"Error": "", "Address": taken.to_string(), "Data": null})
             }
             // Docker returns, without a pool, the IPv6 address that `CreateEndpoint` has offered. That was never allocated.
             "ReleaseAddress" if request()?.pool_id.is_empty() => json!({}),
             "ReleaseAddress" => {
                 let Request { pool_id, address, .. } = request()?;
-                Pool::from_id(&pool_id, default()?)?
-                    .release(backend, &address)
-                    .await
-                    .map(done)?
+                let pool = Pool::from_id(&pool_id, default()?)?;
+                pool.release(backend, &address).await.map(done)?
             }
             _ => return Ok(None),
         },

@@ -32,15 +32,10 @@ pub(super) async fn address(endpoints: &Endpoints, docker: &str, range: Cidr) ->
         name: found.name.clone(),
         ..Default::default()
     };
-    container
-        .set_labels(found.labels.clone(), &found.inherited_labels())
-        .ok()?;
-    endpoints
-        .inherited_addresses(&container.labels?.workload, range)
-        .await
-        .ok()?
-        .first()
-        .copied()
+    found.label(&mut container).ok()?;
+    let workload = container.labels?.workload;
+    let inherited = endpoints.inherited_addresses(&workload, range).await;
+    inherited.ok()?.first().copied()
 }
 
 /// Returns the only container that is being started, if it has one of these names.

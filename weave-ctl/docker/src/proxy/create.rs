@@ -61,10 +61,8 @@ pub(crate) fn skip_reason(request: &Object, default_ipalloc: bool) -> Result<Opt
 /// `WEAVE_CIDR`, or one of Compose, which gives each project a network. Attaching it would publish a private service.
 pub(crate) fn passed_over(request: &Object, default_ipalloc: bool) -> Option<String> {
     let (mode, env) = (network_mode(request).ok()?, request.texts("Env").ok()?);
-    let is_compose = request
-        .labels("Labels")
-        .ok()?
-        .contains_key("com.docker.compose.project");
+    let labels = request.labels("Labels").ok()?;
+    let is_compose = labels.contains_key("com.docker.compose.project");
     let is_expected = requested_addresses("", &env, default_ipalloc && is_compose).is_ok();
     let is_network =
         requested_addresses(&mode, &[], true).is_err() && mode != "host" && !mode.starts_with("container:");

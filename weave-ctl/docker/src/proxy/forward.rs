@@ -1,5 +1,6 @@
 //! Forwards one request to Docker and the response to the client.
 
+use std::future::pending;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
@@ -9,8 +10,8 @@ use hyper::header::{CONNECTION, HOST, HeaderValue, UPGRADE};
 use hyper::{HeaderMap, Request, Response, Uri};
 use tokio::sync::{Notify, mpsc};
 
-use super::body::{AnyBody, RequestBody, ResponseBody, error_response};
-use super::hijack::{Hijack, never};
+use super::body::{AnyBody, Passed, error_response, request_body};
+use super::hijack::Hijack;
 use super::intercept::{AfterResponse, can_fill_in_address, with_warning};
 use super::shared::SharedStream;
 use super::upstream::is_stream;
@@ -31,13 +32,10 @@ impl Proxy {
         client: Client,
         request: Request<Incoming>,
     ) -> Response<AnyBody> {
-        match self.exchange(client, request).await {
-            Ok(response) => response,
-            Err(failure) => {
-                tracing::debug!("answered by the proxy: {failure}");
-                error_response(&failure)
-            }
-        }
+        self.exchange(client, request).await.unwrap_or_else(|failure| {
+            tracing::debug!("answered by the proxy: {failure}");
+            error_response(&failure)
+        })
     }
 
     async fn exchange(
@@ -51,11 +49,11 @@ impl Proxy {
         let (ready, after) = self.intercept(request).await?;
         let mut upstream = self.docker.open::<AnyBody>().await?;
         let sent = Arc::new(Notify::new());
-        let request = ready.map(|body| RequestBody::wrap(upstream.stream.clone(), body, sent.clone()));
+        let request = ready.map(|body| request_body(upstream.stream.clone(), body, sent.clone()));
         let (client_stream, docker_stream) = (client.stream.clone(), upstream.stream.clone());
         let mut forward_eof: BoxFuture<'static, ()> = Box::pin(async move {
             if stream {
-                never::<()>().await;
+                pending::<()>().await;
             }
             sent.notified().await;
             client_stream.wait_for_end().await;
@@ -77,7 +75,7 @@ impl Proxy {
         if is_stream(&response) {
             let hijack = Hijack::new(response, upstream.stream, upstream.task).await?;
             let _ = client.hijacks.send(hijack).await;
-            return never().await;
+            return pending().await;
         }
         match after {
             AfterResponse::WaitForAttachment(expected) if response.status().is_success() => {
@@ -90,7 +88,7 @@ impl Proxy {
             AfterResponse::FillInAddress(inspected) if can_fill_in_address(&response) => {
                 let disconnected = async {
                     if ended {
-                        never::<()>().await;
+                        pending::<()>().await;
                     }
                     forward_eof.await;
                 };
@@ -103,10 +101,10 @@ impl Proxy {
         }
         let task = upstream.task;
         Ok(response.map(|body| {
-            let relayed = ResponseBody {
+            let relayed = Passed {
                 body,
-                forward_eof: (!ended).then_some(forward_eof),
-                _task: task,
+                alongside: (!ended).then_some(forward_eof),
+                _kept: task,
             };
             relayed.boxed_unsync()
         }))
@@ -123,12 +121,11 @@ fn may_become_stream(request: &Request<Incoming>) -> bool {
 
 /// Adapts a request to what Docker's server accepts.
 fn adapt_for_docker(mut request: Request<AnyBody>) -> Request<AnyBody> {
-    if let Some(path) = request.uri().path_and_query() {
-        // Clients may send an absolute URI, as for other proxies.
-        let uri: Result<Uri, _> = path.as_str().parse();
-        if let Ok(uri) = uri {
-            *request.uri_mut() = uri;
-        }
+    // Clients may send an absolute URI, as for other proxies.
+    if let Some(path) = request.uri().path_and_query()
+        && let Ok(uri) = path.as_str().parse::<Uri>()
+    {
+        *request.uri_mut() = uri;
     }
     fix_host(request.headers_mut());
     request
@@ -136,10 +133,8 @@ fn adapt_for_docker(mut request: Request<AnyBody>) -> Request<AnyBody> {
 
 /// Old clients send the path of the socket as host, which Docker's server refuses.
 fn fix_host(headers: &mut HeaderMap) {
-    if headers
-        .get(HOST)
-        .is_some_and(|host| host.as_bytes().starts_with(b"/"))
-    {
+    let host = headers.get(HOST);
+    if host.is_some_and(|host| host.as_bytes().starts_with(b"/")) {
         headers.insert(HOST, HeaderValue::from_static(""));
         headers.append(CONNECTION, HeaderValue::from_static("close"));
     }

@@ -1,15 +1,14 @@
 //! Hijacked connections: after the HTTP heads they carry streams in both directions, as for attach and exec.
 
-use std::fmt::Write as _;
+use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use std::{future::poll_fn, io};
 
 use hyper::body::{Body as _, Buf as _, Bytes, Incoming};
 use hyper::ext::ReasonPhrase;
 use hyper::{Response, StatusCode, Version};
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWriteExt as _, ReadBuf};
 use weave_types::stream::Stream;
 
 use super::Failure;
@@ -37,16 +36,12 @@ impl Hijack {
         let head = head(&response);
         let upstream: Box<dyn Stream> = if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             let upgraded = hyper::upgrade::on(&mut response).await;
-            Box::new(TokioIo::new(
-                upgraded.map_err(|e| Failure::Request(e.to_string()))?,
-            ))
+            let upgraded = upgraded.map_err(|e| Failure::Request(e.to_string()))?;
+            Box::new(TokioIo::new(upgraded))
         } else {
             // Without an upgrade, hyper reads the body until the connection ends, but does not write any more.
-            Box::new(Raw {
-                body: response.into_body(),
-                rest: Bytes::new(),
-                stream,
-            })
+            let (body, rest) = (response.into_body(), Bytes::new());
+            Box::new(tokio::io::join(BodyReader { body, rest }, stream))
         };
         Ok(Self {
             head,
@@ -69,26 +64,13 @@ impl Hijack {
 
 /// Encodes the head of a response. Header names get the letter case that Go, and so Docker, writes.
 fn head(response: &Response<Incoming>) -> Vec<u8> {
-    let version = if response.version() == Version::HTTP_10 {
-        "1.0"
-    } else {
-        "1.1"
-    };
-    let reason = response.extensions().get::<ReasonPhrase>();
-    let reason = reason.map_or_else(
-        || {
-            response
-                .status()
-                .canonical_reason()
-                .unwrap_or_default()
-                .as_bytes()
-        },
-        |reason| reason.as_bytes(),
-    );
-    let mut line = String::new();
-    let _infallible = write!(line, "HTTP/{version} {} ", response.status().as_str());
-    let mut head = line.into_bytes();
-    head.extend_from_slice(reason);
+    let (status, is_old) = (response.status(), response.version() == Version::HTTP_10);
+    let version = if is_old { "1.0" } else { "1.1" };
+    let mut head = format!("HTTP/{version} {} ", status.as_str()).into_bytes();
+    head.extend_from_slice(match response.extensions().get::<ReasonPhrase>() {
+        Some(reason) => reason.as_bytes(),
+        None => status.canonical_reason().unwrap_or_default().as_bytes(),
+    });
     head.extend_from_slice(b"\r\n");
     for (name, value) in response.headers() {
         let mut first = true;
@@ -104,14 +86,13 @@ fn head(response: &Response<Incoming>) -> Vec<u8> {
     head
 }
 
-/// Stream without an upgrade: hyper reads the response body, and the request side is written directly.
-struct Raw {
+/// Reading side of a stream without an upgrade, which hyper takes for the response body.
+struct BodyReader {
     body: Incoming,
     rest: Bytes,
-    stream: SharedStream,
 }
 
-impl AsyncRead for Raw {
+impl AsyncRead for BodyReader {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -128,23 +109,4 @@ impl AsyncRead for Raw {
         buf.put_slice(self.rest.split_to(count).chunk());
         Poll::Ready(Ok(()))
     }
-}
-
-impl AsyncWrite for Raw {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, buf)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
-    }
-}
-
-/// Never returns.
-pub(super) async fn never<T>() -> T {
-    poll_fn(|_| Poll::Pending).await
 }

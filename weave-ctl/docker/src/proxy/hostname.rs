@@ -35,9 +35,7 @@ impl HostnameRules {
     fn derive(&self, name: &str, labels: &BTreeMap<String, String>) -> String {
         let label = labels.get(&self.label).filter(|value| !value.is_empty());
         let name = label.map_or(name, String::as_str);
-        self.pattern
-            .replace_all(name, self.replacement.as_str())
-            .into_owned()
+        self.pattern.replace_all(name, &self.replacement).into_owned()
     }
 }
 
@@ -56,12 +54,8 @@ pub(super) fn set_hostname(
     let derived = rules.derive(name.trim_start_matches('/'), &labels);
     let given = container.text("Hostname")?;
     if !given.is_empty() {
-        let domain = container.text("Domainname")?;
-        return Ok(search_domain(
-            &format!("{given}.{domain}"),
-            !derived.is_empty(),
-            dns,
-        ));
+        let full = format!("{given}.{}", container.text("Domainname")?);
+        return Ok(search_domain(&full, !derived.is_empty(), dns));
     }
     let domain = dns.domain.trim_end_matches('.');
     if derived.is_empty() {

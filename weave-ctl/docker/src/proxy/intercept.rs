@@ -4,7 +4,6 @@
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
 use hyper::header::CONTENT_LENGTH;
-use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode};
 use weave_report::Notice;
 
@@ -105,11 +104,8 @@ impl Proxy {
 
     async fn exec_create(&self, request: Request<Incoming>, id: &str) -> Result<UpstreamRequest, Failure> {
         let container = self.docker.container(id).await?;
-        if !container.has_wait_mount
-            || container
-                .requested_addresses(self.settings.default_ipalloc)
-                .is_err()
-        {
+        let requested = container.requested_addresses(self.settings.default_ipalloc);
+        if !container.has_wait_mount || requested.is_err() {
             return Ok(unchanged(request));
         }
         rewrite_body(request, async |body| exec::rewrite(body)).await
@@ -130,18 +126,14 @@ impl Proxy {
             true => {
                 let mut settings = self.settings().await;
                 settings.dns = settings.dns.filter(|_| container.wants_dns());
-                rewrite_body(request, async |body| {
-                    start::rewrite(body, container.hostname.as_deref().unwrap_or_default(), &settings)
-                })
-                .await?
+                let hostname = container.hostname.as_deref().unwrap_or_default();
+                rewrite_body(request, async |body| start::rewrite(body, hostname, &settings)).await?
             }
             false => unchanged(request),
         };
         // Register before the start, so that its event is not missed.
-        Ok((
-            ready,
-            AfterResponse::WaitForAttachment(self.tracker.expect_start(&container.id)),
-        ))
+        let start = self.tracker.expect_start(&container.id);
+        Ok((ready, AfterResponse::WaitForAttachment(start)))
     }
 
     /// Fills the address on the weave network into a response. Without an address, the response stays as it is.
@@ -154,13 +146,11 @@ impl Proxy {
     ) -> Result<Response<AnyBody>, Failure> {
         let (mut head, body) = response.into_parts();
         let body = read_body(body, MAX_RESPONSE).await?;
-        let changed = match self.fill_in_address(inspected, &body, disconnected).await {
-            Ok(changed) => changed,
-            Err(error) => {
-                tracing::warn!("cannot fill the weave address into a response from Docker: {error}");
-                None
-            }
-        };
+        let filled = self.fill_in_address(inspected, &body, disconnected).await;
+        let changed = filled.unwrap_or_else(|error| {
+            tracing::warn!("cannot fill the weave address into a response from Docker: {error}");
+            None
+        });
         let body = changed.map_or(body, Into::into);
         set_length(&mut head.headers, body.len());
         Ok(Response::from_parts(head, full_body(body)))
@@ -175,12 +165,9 @@ impl Proxy {
         let Some(response) = Object::parse(body)? else {
             return Ok(None);
         };
-        let Some((id, pid)) = inspected.process(&response)? else {
+        let Some((id, pid @ 1..)) = inspected.process(&response)? else {
             return Ok(None);
         };
-        if pid == 0 {
-            return Ok(None);
-        }
         tokio::select! {
             () = self.tracker.wait_until_idle(&id) => {}
             () = disconnected => {}
@@ -189,9 +176,7 @@ impl Proxy {
             return Ok(None);
         };
         let changed = inspected.rewrite(response, &address)?;
-        Ok(changed
-            .map(|response| serde_json::to_vec(&response))
-            .transpose()?)
+        Ok(changed.as_ref().map(serde_json::to_vec).transpose()?)
     }
 }
 
@@ -229,15 +214,12 @@ async fn rewrite_body(
     change: impl AsyncFnOnce(Object) -> Result<Option<Object>, Failure>,
 ) -> Result<UpstreamRequest, Failure> {
     let (mut head, body) = request.into_parts();
-    let body = read_body(body, REQUEST_LIMIT).await?;
-    let read = |head: Parts, body| Ok(Request::from_parts(head, full_body(body)));
-    let Ok(Some(object)) = Object::parse(&body) else {
-        return read(head, body);
-    };
-    let Some(changed) = change(object).await? else {
-        return read(head, body);
-    };
-    let body = serde_json::to_vec(&changed)?;
-    set_length(&mut head.headers, body.len());
-    read(head, body.into())
+    let mut body = read_body(body, REQUEST_LIMIT).await?;
+    if let Ok(Some(object)) = Object::parse(&body)
+        && let Some(changed) = change(object).await?
+    {
+        body = serde_json::to_vec(&changed)?.into();
+        set_length(&mut head.headers, body.len());
+    }
+    Ok(Request::from_parts(head, full_body(body)))
 }

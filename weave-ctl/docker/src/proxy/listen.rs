@@ -29,6 +29,14 @@ pub struct ListenError {
     source: io::Error,
 }
 
+impl ListenError {
+    /// Returns the conversion of the errors at an address.
+    fn at(address: impl ToString) -> impl FnOnce(io::Error) -> Self {
+        let address = address.to_string();
+        |source| Self { address, source }
+    }
+}
+
 /// Socket passed by a service manager.
 #[derive(Debug)]
 pub struct InheritedSocket {
@@ -86,15 +94,12 @@ enum CreatedFile {
 impl Drop for CreatedFile {
     fn drop(&mut self) {
         // Another process may have replaced the file.
-        let (path, ours) = match self {
-            Self::Socket { path, inode } => {
-                let ours = fs::symlink_metadata(&*path).is_ok_and(|meta| meta.ino() == *inode);
-                (path, ours)
-            }
-            Self::Link { path, to } => {
-                let ours = fs::read_link(&*path).is_ok_and(|target| target == *to);
-                (path, ours)
-            }
+        let (path, ours) = match &*self {
+            Self::Socket { path, inode } => (
+                path,
+                fs::symlink_metadata(path).is_ok_and(|meta| meta.ino() == *inode),
+            ),
+            Self::Link { path, to } => (path, fs::read_link(path).is_ok_and(|target| target == *to)),
         };
         if ours {
             let _ = fs::remove_file(path);
@@ -125,25 +130,17 @@ impl ProxyListeners {
     /// The first address that fails.
     pub async fn bind(
         addresses: &[(String, ListenAddress)],
-        inherited: Vec<InheritedSocket>,
+        mut inherited: Vec<InheritedSocket>,
         run_dir: &Path,
         docker: &Engine,
     ) -> Result<Self, ListenError> {
         let mut listening = Self::default();
-        let mut inherited = inherited;
         let mut unix = Vec::new();
         for (text, address) in addresses {
-            let failed = |source| ListenError {
-                address: text.clone(),
-                source,
-            };
+            let failed = ListenError::at(text);
             match address {
                 ListenAddress::Tcp(address) => listening.tcp(address).await.map_err(failed)?,
-                ListenAddress::Inherited(name) => {
-                    listening
-                        .inherit(name.as_deref(), &mut inherited)
-                        .map_err(failed)?;
-                }
+                ListenAddress::Inherited(name) => listening.inherit(name, &mut inherited).map_err(failed)?,
                 ListenAddress::Unix(path) => unix.push((text, path)),
             }
         }
@@ -152,29 +149,19 @@ impl ProxyListeners {
         }
         let access = access_like(docker);
         let socket = run_dir.join(SOCKET);
-        listening.unix(&socket, access).map_err(|source| ListenError {
-            address: socket.display().to_string(),
-            source,
-        })?;
+        let bound = listening.unix(&socket, access);
+        bound.map_err(ListenError::at(socket.display()))?;
         for (text, path) in unix {
             if !same_file(path, &socket) {
                 let link = link(path, &socket, access, docker);
-                listening.created.push(link.map_err(|source| ListenError {
-                    address: text.clone(),
-                    source,
-                })?);
+                listening.created.push(link.map_err(ListenError::at(text))?);
                 listening.addresses.push(format!("unix://{}", path.display()));
             }
         }
         let default_path = Path::new(DEFAULT_RUN_DIR).join(SOCKET);
-        let advertised = if same_file(&default_path, &socket) {
-            default_path
-        } else {
-            socket
-        };
-        listening
-            .addresses
-            .push(format!("unix://{}", advertised.display()));
+        let is_default = same_file(&default_path, &socket);
+        let shown = if is_default { default_path } else { socket };
+        listening.addresses.push(format!("unix://{}", shown.display()));
         Ok(listening)
     }
 
@@ -185,32 +172,29 @@ impl ProxyListeners {
         Ok(())
     }
 
-    fn inherit(&mut self, wanted: Option<&str>, sockets: &mut Vec<InheritedSocket>) -> io::Result<()> {
-        let is_wanted = |socket: &InheritedSocket| {
-            wanted.is_none_or(|wanted| wanted == socket.name || wanted == socket.number.to_string())
+    fn inherit(&mut self, wanted: &Option<String>, sockets: &mut Vec<InheritedSocket>) -> io::Result<()> {
+        let is_wanted = |socket: &mut InheritedSocket| {
+            wanted
+                .as_ref()
+                .is_none_or(|wanted| *wanted == socket.name || *wanted == socket.number.to_string())
         };
-        let (taken, left): (Vec<_>, Vec<_>) = sockets.drain(..).partition(is_wanted);
-        *sockets = left;
+        let taken = Vec::from_iter(sockets.extract_if(.., is_wanted));
         if taken.is_empty() {
-            return Err(io::Error::new(
-                io::ErrorKind::NotFound,
-                "no such socket was passed to us",
-            ));
+            let why = "no such socket was passed to us";
+            return Err(io::Error::new(io::ErrorKind::NotFound, why));
         }
         for InheritedSocket { fd, .. } in taken {
             let socket = Socket::from(fd);
             socket.set_nonblocking(true)?;
             let address = socket.local_addr()?;
-            if let Some(address) = address.as_socket() {
+            self.listeners.push(if let Some(address) = address.as_socket() {
                 self.addresses.push(format!("tcp://{address}"));
-                self.listeners
-                    .push(Listener::Tcp(TcpListener::from_std(socket.into())?));
+                Listener::Tcp(TcpListener::from_std(socket.into())?)
             } else {
                 let path = address.as_pathname().unwrap_or(Path::new(""));
                 self.addresses.push(format!("unix://{}", path.display()));
-                self.listeners
-                    .push(Listener::Unix(UnixListener::from_std(socket.into())?));
-            }
+                Listener::Unix(UnixListener::from_std(socket.into())?)
+            });
         }
         Ok(())
     }
@@ -218,11 +202,8 @@ impl ProxyListeners {
     fn unix(&mut self, path: &Path, access: Access) -> io::Result<()> {
         remove_stale(path)?;
         let listener = unix_socket::listen(path, access)?;
-        let inode = fs::symlink_metadata(path)?.ino();
-        self.created.push(CreatedFile::Socket {
-            path: path.to_owned(),
-            inode,
-        });
+        let (path, inode) = (path.to_owned(), fs::symlink_metadata(path)?.ino());
+        self.created.push(CreatedFile::Socket { path, inode });
         self.listeners
             .push(Listener::Unix(UnixListener::from_std(listener)?));
         Ok(())
@@ -258,10 +239,8 @@ fn remove_stale(path: &Path) -> io::Result<()> {
 
 fn link(path: &Path, socket: &Path, access: Access, docker: &Engine) -> io::Result<CreatedFile> {
     if matches!(docker, Engine::Unix(docker) if same_file(docker, path)) {
-        return Err(io::Error::new(
-            io::ErrorKind::AddrInUse,
-            "Docker itself listens there",
-        ));
+        let why = "Docker itself listens there";
+        return Err(io::Error::new(io::ErrorKind::AddrInUse, why));
     }
     remove_stale(path)?;
     std::os::unix::fs::symlink(socket, path)?;

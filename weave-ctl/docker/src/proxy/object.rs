@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use serde::de::{DeserializeOwned, Error as _, MapAccess, Visitor};
-use serde::ser::SerializeMap as _;
+use serde::de::{DeserializeOwned, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
+
+use crate::inspect::StringOrList;
 
 /// JSON object. As in Docker, keys match in any letter case, and the last of equal keys counts.
 #[derive(Debug, Clone, Default)]
@@ -19,14 +20,6 @@ pub(crate) struct WrongType {
     field: String,
     expected: &'static str,
     got: &'static str,
-}
-
-/// String or list of strings.
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum StringOrList {
-    One(String),
-    Some(Vec<String>),
 }
 
 impl Object {
@@ -83,15 +76,14 @@ impl Object {
     }
 
     fn read<T: DeserializeOwned>(&self, key: &str, expected: &'static str) -> Result<Option<T>, WrongType> {
-        self.raw(key)
-            .map(|value| {
-                serde_json::from_str(value.get()).map_err(|_| WrongType {
-                    field: key.to_owned(),
-                    expected,
-                    got: kind(value),
-                })
-            })
-            .transpose()
+        let Some(value) = self.raw(key) else {
+            return Ok(None);
+        };
+        serde_json::from_str(value.get()).map_err(|_| WrongType {
+            field: key.to_owned(),
+            expected,
+            got: kind(value),
+        })
     }
 
     /// Returns a string; empty if missing.
@@ -110,7 +102,7 @@ impl Object {
         Ok(match found {
             None => Vec::new(),
             Some(StringOrList::One(text)) => Some(text).filter(|text| !text.is_empty()).into_iter().collect(),
-            Some(StringOrList::Some(texts)) => texts,
+            Some(StringOrList::Several(texts)) => texts,
         })
     }
 
@@ -154,23 +146,15 @@ impl<'de> Deserialize<'de> for Object {
                 }
                 Ok(Object(entries))
             }
-
-            fn visit_unit<E: serde::de::Error>(self) -> Result<Object, E> {
-                Err(E::custom("null"))
-            }
         }
 
-        deserializer.deserialize_map(Entries).map_err(D::Error::custom)
+        deserializer.deserialize_map(Entries)
     }
 }
 
 impl Serialize for Object {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut map = serializer.serialize_map(Some(self.0.len()))?;
-        for (key, value) in &self.0 {
-            map.serialize_entry(key, value)?;
-        }
-        map.end()
+        serializer.collect_map(self.0.iter().map(|(key, value)| (key, value)))
     }
 }
 

@@ -18,9 +18,7 @@ impl<'a> Route<'a> {
     /// Classifies a request by its path, with or without an API version.
     pub(super) fn from_path(path: &'a str) -> Self {
         let mut parts = path.strip_prefix('/').unwrap_or_default().split('/').peekable();
-        if parts.peek().is_some_and(|part| is_version(part)) {
-            parts.next();
-        }
+        parts.next_if(|part| is_version(part));
         let parts: [Option<&str>; 4] = std::array::from_fn(|_| parts.next());
         match parts {
             [Some("containers"), Some("create"), None, _] => Self::Create,
@@ -41,29 +39,8 @@ fn is_version(part: &str) -> bool {
 
 /// Returns the decoded value of a query parameter.
 pub(super) fn parameter(query: &str, name: &str) -> Option<String> {
-    let pair = |pair: &str| {
-        let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-        (percent_decode(key) == name).then(|| percent_decode(value))
-    };
-    query.split('&').find_map(pair)
-}
-
-fn percent_decode(text: &str) -> String {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.bytes();
-    while let Some(byte) = rest.next() {
-        let mut escaped = rest.clone();
-        let hex = |b: Option<u8>| b.and_then(|b| char::from(b).to_digit(16));
-        match (byte, hex(escaped.next()), hex(escaped.next())) {
-            (b'%', Some(high), Some(low)) => {
-                bytes.extend(u8::try_from(high * 16 + low));
-                rest = escaped;
-            }
-            (b'+', ..) => bytes.push(b' '),
-            _ => bytes.push(byte),
-        }
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
+    let mut pairs = form_urlencoded::parse(query.as_bytes());
+    pairs.find_map(|(key, value)| (key == name).then(|| value.into_owned()))
 }
 
 #[cfg(test)]

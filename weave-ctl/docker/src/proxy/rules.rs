@@ -45,16 +45,15 @@ impl WeaveCidr {
     /// # Errors
     /// The first invalid word.
     pub fn requests(&self) -> Result<Vec<(&str, Wanted)>, WeaveCidrError> {
-        self.0
-            .iter()
-            .map(|word| match parse_word(word) {
-                Ok(request) => Ok((word.as_str(), request)),
-                Err(error) => Err(WeaveCidrError {
-                    word: word.clone(),
-                    reason: error.to_string(),
-                }),
-            })
-            .collect()
+        let mut requests = Vec::new();
+        for word in &self.0 {
+            let invalid = |error: CidrError| WeaveCidrError {
+                word: word.clone(),
+                reason: error.to_string(),
+            };
+            requests.push((word.as_str(), parse_word(word).map_err(invalid)?));
+        }
+        Ok(requests)
     }
 }
 
@@ -95,9 +94,7 @@ fn parse_word(word: &str) -> Result<Wanted, CidrError> {
     match word.strip_prefix("net:") {
         _ if word == DEFAULT => Ok(Wanted::Any(None)),
         Some(subnet) => Ok(Wanted::Any(Some(subnet.parse::<Cidr>()?.network()))),
-        None => Ok(Wanted::Exact(address::parse(
-            word.strip_prefix("ip:").unwrap_or(word),
-        )?)),
+        None => address::parse(word.strip_prefix("ip:").unwrap_or(word)).map(Wanted::Exact),
     }
 }
 

@@ -21,20 +21,14 @@ pub(crate) fn rewrite(
         None => (body.clone(), true),
     };
     let mode = host_config.text("NetworkMode")?;
-    if matches!(
-        requested_addresses(&mode, &[], true),
-        Err(NotAttached::Network(_))
-    ) {
+    if let Err(NotAttached::Network(_)) = requested_addresses(&mode, &[], true) {
         // Containers on other networks are not attached, so they get the variant of the wait helper that does not wait.
         mount_wait_folder(&mut host_config, &settings.folders.noop)?;
     } else {
         mount_wait_folder(&mut host_config, settings.folder())?;
         if let Some(dns) = &settings.dns {
-            add_nameserver(
-                &mut host_config,
-                dns,
-                &search_domain(hostname, !hostname.is_empty(), dns),
-            )?;
+            let search = search_domain(hostname, !hostname.is_empty(), dns);
+            add_nameserver(&mut host_config, dns, &search)?;
         }
     }
     if whole {

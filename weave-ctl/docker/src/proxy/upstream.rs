@@ -9,9 +9,9 @@ use serde::de::DeserializeOwned;
 use super::Failure;
 use super::create::Image;
 use super::shared::SharedStream;
-use crate::client::{self, DockerError, MAX_RESPONSE, check_status};
+use crate::client::{self, DockerError, check_status};
 use crate::engine::Engine;
-use crate::http::{ConnectionTask, exchange, handshake, read_body};
+use crate::http::{ConnectionTask, exchange, handshake};
 use crate::image::ImageResponse;
 use crate::inspect::DockerContainer;
 
@@ -29,11 +29,8 @@ impl Engine {
     where
         B: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
     {
-        let stream = self
-            .connect()
-            .await
-            .map_err(|e| Failure::Connect(e.to_string()))?;
-        let stream = SharedStream::new(stream);
+        let connected = self.connect().await;
+        let stream = SharedStream::new(connected.map_err(|e| Failure::Connect(e.to_string()))?);
         let mut http = Builder::new();
         http.preserve_header_case(true).title_case_headers(true);
         let (sender, task) = handshake(&http, stream.clone()).await?;
@@ -46,9 +43,7 @@ impl Engine {
         let answer = async {
             let mut upstream = self.open().await?;
             match check_status(exchange(&mut upstream.sender, request).await?).await {
-                Ok(response) => Ok(client::parse(
-                    &read_body(response.into_body(), MAX_RESPONSE).await?,
-                )?),
+                Ok(response) => Ok(client::parse(response).await?),
                 Err(DockerError::NotFound(_)) => Err(missing),
                 Err(DockerError::Refused(message)) => Err(Failure::Other(message)),
                 Err(DockerError::Unreachable(error)) => Err(error.into()),
@@ -66,14 +61,9 @@ impl Engine {
     /// Returns whether a network is known to have another driver than those of weave.
     pub(super) async fn is_foreign_network(&self, name: &str) -> bool {
         let path = format!("/networks/{}", escape(name));
-        let found = self
-            .get::<serde_json::Value>(&path, Failure::Other(String::new()))
-            .await;
-        found.is_ok_and(|network| {
-            network
-                .get("Driver")
-                .is_some_and(|driver| !driver.to_string().contains("weave"))
-        })
+        let found: Result<serde_json::Value, _> = self.get(&path, Failure::Other(String::new())).await;
+        let is_foreign = |driver: &serde_json::Value| !driver.to_string().contains("weave");
+        found.is_ok_and(|network| network.get("Driver").is_some_and(is_foreign))
     }
 
     /// Inspects an image.
@@ -86,23 +76,12 @@ impl Engine {
 
 /// Escapes text for a URL path. Existing escapes stay.
 fn escape(text: &str) -> String {
-    let plain = |b: &u8| b.is_ascii_alphanumeric() || b"-._~/:@%+".contains(b);
-    text.bytes()
-        .map(|b| {
-            if plain(&b) {
-                char::from(b).to_string()
-            } else {
-                format!("%{b:02X}")
-            }
-        })
-        .collect()
+    crate::http::percent_encode(text, b"-._~/:@%+")
 }
 
 /// True if the content type of a message is `wanted`.
 pub(super) fn has_content_type(headers: &hyper::HeaderMap, wanted: &str) -> bool {
-    headers
-        .get(CONTENT_TYPE)
-        .is_some_and(|kind| kind.as_bytes() == wanted.as_bytes())
+    headers.get(CONTENT_TYPE).is_some_and(|kind| kind == wanted)
 }
 
 /// True if Docker's response turns the connection into a stream.

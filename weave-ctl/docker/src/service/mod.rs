@@ -93,13 +93,10 @@ impl Prepared {
     /// If a service that the user has asked for cannot run.
     pub async fn new(settings: Settings) -> anyhow::Result<Self> {
         let passed = inherited::passed().context("cannot read the sockets passed by the service manager")?;
-        let paths = settings
-            .plugin
-            .iter()
-            .flat_map(|plugin| plugin.socket.iter().chain(&plugin.mesh_socket));
-        let (inherited, rest) = passed
-            .into_iter()
-            .partition(|socket| paths.clone().any(|path| socket.is_at(path)));
+        let plugins = settings.plugin.iter();
+        let paths = plugins.flat_map(|plugin| plugin.socket.iter().chain(&plugin.mesh_socket));
+        let is_of_plugin = |socket: &InheritedSocket| paths.clone().any(|path| socket.is_at(path));
+        let (inherited, rest) = passed.into_iter().partition(is_of_plugin);
         plugin::check(&settings).await?;
         Ok(Self {
             proxy: proxy::prepare(&settings, rest).await?,
@@ -147,29 +144,17 @@ impl Prepared {
     ) -> anyhow::Result<Running> {
         let (settings, stop) = (&self.settings, watch::Sender::default());
         // As a managed plugin, the daemon leaves the network `weave` and DNS to Docker.
-        let legacy = settings
-            .plugin
-            .as_ref()
-            .filter(|plugin| plugin.v2_multicast.is_none());
+        let plugin = settings.plugin.as_ref();
+        let legacy = plugin.filter(|plugin| plugin.v2_multicast.is_none());
         let container_dns = ContainerDns::new(dns.filter(|_| legacy.is_some()), !settings.api.is_empty());
         let watcher = (!settings.api.is_empty()).then(|| {
             let driver = driver_name(legacy.and_then(|plugin| plugin.mesh_socket.as_deref()));
-            Arc::new(Watcher::new(
-                endpoints.clone(),
-                settings.api.clone(),
-                settings.proxy.clone(),
-                container_dns.clone(),
-                driver,
-            ))
+            let (endpoints, dns) = (endpoints.clone(), container_dns.clone());
+            Arc::new(Watcher::new(endpoints, settings, dns, driver))
         });
         let proxy = self.proxy.zip(watcher.as_ref()).map(|(proxy, watcher)| {
-            proxy.start(
-                settings,
-                endpoints.clone(),
-                watcher.tracker.clone(),
-                self.status.proxy.clone(),
-                stopped(&stop),
-            )
+            let (tracker, addresses) = (watcher.tracker.clone(), self.status.proxy.clone());
+            proxy.start(settings, endpoints.clone(), tracker, addresses, stopped(&stop))
         });
         let proxy = proxy.transpose()?;
         let mut running = Running {
@@ -179,21 +164,12 @@ impl Prepared {
             plugin: None,
             stop,
         };
-        if let Some(options) = &settings.plugin {
-            self.status
-                .plugin
-                .send_replace(Some(plugin::report(options, endpoints.settings())));
-            running.plugin = Some(
-                plugin::start(
-                    settings,
-                    options,
-                    self.sockets,
-                    endpoints,
-                    container_dns,
-                    &running.stop,
-                )
-                .await?,
-            );
+        if let Some(options) = plugin {
+            let report = plugin::report(options, endpoints.settings());
+            self.status.plugin.send_replace(Some(report));
+            let stop = &running.stop;
+            let started = plugin::start(settings, options, self.sockets, endpoints, container_dns, stop);
+            running.plugin = Some(started.await?);
         }
         if let Some(watcher) = watcher.filter(|_| legacy.is_some()) {
             plugin::wait_for_network(watcher).await;
@@ -211,9 +187,8 @@ impl Status {
 
     /// Fills in the sections of the proxy and of the plugins.
     pub fn fill(&self, report: &mut Report) {
-        report.proxy = self
-            .proxy_addresses()
-            .map(|addresses| weave_report::Proxy { addresses });
+        let addresses = self.proxy_addresses();
+        report.proxy = addresses.map(|addresses| weave_report::Proxy { addresses });
         report.plugin.clone_from(&self.plugin.borrow());
         report.notices.extend(crate::notices::all());
     }

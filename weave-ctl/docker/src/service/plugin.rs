@@ -64,10 +64,7 @@ pub(super) struct Sockets(Vec<Socket>);
 
 impl Drop for Sockets {
     fn drop(&mut self) {
-        self.0
-            .iter()
-            .filter_map(|socket| socket.file.as_ref())
-            .for_each(remove);
+        self.0.iter().flat_map(|socket| &socket.file).for_each(remove);
     }
 }
 
@@ -107,11 +104,9 @@ pub(super) async fn check(settings: &Settings) -> anyhow::Result<()> {
 
 /// Opens the sockets of the drivers.
 pub(super) fn bind(options: &PluginOptions, passed: &mut Vec<InheritedSocket>) -> anyhow::Result<Sockets> {
-    let is_v2 = options.v2_multicast.is_some();
-    let scope = if is_v2 {
-        Scope::Global
-    } else {
-        Scope::GlobalIfClusterStore
+    let scope = match options.v2_multicast {
+        Some(_) => Scope::Global,
+        None => Scope::GlobalIfClusterStore,
     };
     let mut sockets = Sockets::default();
     for (path, scope, ipam) in [
@@ -160,10 +155,8 @@ pub(super) async fn start(
     container_dns: ContainerDns,
     stop: &watch::Sender<bool>,
 ) -> anyhow::Result<Running> {
-    let (paths, mesh) = (
-        settings.paths.clone(),
-        driver_name(options.mesh_socket.as_deref()),
-    );
+    let paths = settings.paths.clone();
+    let mesh = driver_name(options.mesh_socket.as_deref());
     for addr in take_released(&paths.data_dir) {
         if let Err(error) = endpoints.release(addr).await {
             tracing::info!(
@@ -186,11 +179,8 @@ pub(super) async fn start(
         copies.push((socket.listener.try_clone()?, socket.driver.clone()));
         files.extend(socket.file);
         let router = server::router(plugin.clone(), socket.driver);
-        servers.push(tokio::spawn(serve(
-            Listener::inherited(socket.listener)?,
-            router,
-            stopped(stop),
-        )));
+        let listener = Listener::inherited(socket.listener)?;
+        servers.push(tokio::spawn(serve(listener, router, stopped(stop))));
     }
     let record = PluginRecord {
         docker: settings.api.clone(),
@@ -207,20 +197,14 @@ pub(super) async fn start(
     let standby = tokio::spawn(async move {
         is_needed.then_some(())?;
         served.networks.wait_for_one().await;
-        let sockets = copies
-            .iter()
-            .map(|(fd, driver)| (fd.as_raw_fd(), driver.clone()))
-            .collect();
-        let data_dir = paths.data_dir;
-        let started = standby::start(
-            standby::Argument {
-                sockets,
-                systemd_owns_sockets,
-                subnet,
-                data_dir,
-            },
-            &paths.run_dir,
-        );
+        let sockets = copies.iter().map(|(fd, driver)| (fd.as_raw_fd(), driver.clone()));
+        let argument = standby::Argument {
+            sockets: sockets.collect(),
+            systemd_owns_sockets,
+            subnet,
+            data_dir: paths.data_dir,
+        };
+        let started = standby::start(argument, &paths.run_dir);
         let warn = |error: &_| {
             tracing::warn!(
                 "cannot start the standby process; Docker's plugin calls fail while weave is not running: {error}"

@@ -65,10 +65,9 @@ pub(super) async fn prepare(
             return Ok(None);
         }
     };
-    let limit = if is_awaited() && !is_requested {
-        SHORT_DOCKER_TIMEOUT
-    } else {
-        DOCKER_TIMEOUT
+    let limit = match is_awaited() && !is_requested {
+        true => SHORT_DOCKER_TIMEOUT,
+        false => DOCKER_TIMEOUT,
     };
     let listening = match check_docker(api, limit).await {
         Ok(()) if is_requested => Some(listen(settings, &engine, &inherited).await?),
@@ -98,10 +97,8 @@ async fn listen(
     engine: &Engine,
     inherited: &[InheritedSocket],
 ) -> anyhow::Result<ProxyListeners> {
-    let inherited = inherited
-        .iter()
-        .map(InheritedSocket::try_clone)
-        .collect::<io::Result<_>>()?;
+    let inherited = inherited.iter().map(InheritedSocket::try_clone);
+    let inherited = inherited.collect::<io::Result<_>>()?;
     let listening =
         ProxyListeners::bind(&settings.proxy.places, inherited, &settings.paths.run_dir, engine).await?;
     for address in &listening.addresses {
@@ -140,11 +137,7 @@ impl Prepared {
             nameserver: Box::new(move || Box::pin(nameserver(for_names.clone(), docker_bridge.clone()))),
             find_address: Box::new(move |pid| Box::pin(find_address(endpoints.clone(), pid))),
         });
-        addresses.send_replace(
-            self.listening
-                .as_ref()
-                .map(|listening| listening.addresses.clone()),
-        );
+        addresses.send_replace(self.listening.as_ref().map(|all| all.addresses.clone()));
         Ok(tokio::spawn(async move {
             let mut stop = std::pin::pin!(stop);
             let listening = match self.listening {
@@ -192,28 +185,18 @@ async fn nameserver(endpoints: Endpoints, docker_bridge: String) -> Option<IpAdd
     if !server.is_unspecified() {
         return Some(server.into()).filter(|_| !server.is_loopback());
     }
-    let name = if settings.is_dns_address_chosen {
-        &docker_bridge
-    } else {
-        &settings.bridge
+    let name = match settings.is_dns_address_chosen {
+        true => &docker_bridge,
+        false => &settings.bridge,
     };
-    Some(
-        bridge::exposed(endpoints.netlink(), name)
-            .await
-            .ok()?
-            .1
-            .first()?
-            .ip(),
-    )
+    let (_, addresses) = bridge::exposed(endpoints.netlink(), name).await.ok()?;
+    Some(addresses.first()?.ip())
 }
 
 async fn find_address(endpoints: Endpoints, pid: u32) -> Option<ContainerAddress> {
     let ns = Netns::of_pid(pid).ok()?;
-    let interface = ps::attached(endpoints.netlink(), &endpoints.settings().bridge, &ns)
-        .await
-        .ok()?
-        .into_iter()
-        .next()?;
+    let attached = ps::attached(endpoints.netlink(), &endpoints.settings().bridge, &ns).await;
+    let interface = attached.ok()?.into_iter().next()?;
     let cidr = interface.cidrs.first()?;
     Some(ContainerAddress {
         mac: mac_text(interface.mac),
