@@ -36,10 +36,7 @@ fn parse(text: &str) -> Result<Wanted, Failure> {
 fn is_address(text: &str) -> bool {
     let digits =
         |t: &str, max_len: usize| (1..=max_len).contains(&t.len()) && t.bytes().all(|b| b.is_ascii_digit());
-    let cidr = text
-        .strip_prefix("ip:")
-        .or_else(|| text.strip_prefix("net:"))
-        .unwrap_or(text);
+    let cidr = without_kind(text);
     text == "net:default"
         || cidr.split_once('/').is_some_and(|(addr, len)| {
             let ipv4 = addr.split('.').count() == 4 && addr.split('.').all(|group| digits(group, 3));
@@ -47,20 +44,23 @@ fn is_address(text: &str) -> bool {
         })
 }
 
+/// Returns an address argument without `ip:` or `net:`.
+fn without_kind(text: &str) -> &str {
+    let rest = text.strip_prefix("ip:").or_else(|| text.strip_prefix("net:"));
+    rest.unwrap_or(text)
+}
+
 /// Error for superfluous arguments. If one of them is an address without a prefix length, the error says so.
 pub fn unexpected_arguments(rest: &[String], default_reason: &str) -> Failure {
     let with_prefix_length = |text: &String| {
-        let ip = text.strip_prefix("ip:").or_else(|| text.strip_prefix("net:"));
-        let length = match ip.unwrap_or(text).parse().ok()? {
+        let length = match without_kind(text).parse().ok()? {
             IpAddr::V4(_) => 12,
             IpAddr::V6(_) => 64,
         };
         Some(format!("{text}/{length}"))
     };
-    Failure::usage(&match rest
-        .iter()
-        .find_map(|text| Some((text, with_prefix_length(text)?)))
-    {
+    let bare = |text| Some((text, with_prefix_length(text)?));
+    Failure::usage(&match rest.iter().find_map(bare) {
         Some((text, example)) => format!("'{text}' has no prefix length: write {example}, for example\n\n"),
         None => format!("{default_reason}\n\n"),
     })

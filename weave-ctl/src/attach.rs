@@ -7,7 +7,7 @@ use weave_net::hosts_file::StaticHost;
 use weave_net::{NetError, Netlink};
 use weave_types::sources::Sources;
 
-use super::{Context, Failure, Outcome, address, container, need_root, note, out, owner};
+use super::{Env, Failure, Outcome, address, container, need_root, note, out, owner};
 
 /// Attach a running container, and print its addresses
 #[derive(Debug, clap::Args)]
@@ -80,57 +80,46 @@ fn split(args: &[String]) -> Result<(Vec<Wanted>, &str), Failure> {
     }
 }
 
-pub(super) async fn attach(args: AttachArgs, context: &Context) -> Outcome {
+pub(super) async fn attach(args: AttachArgs, env: &Env) -> Outcome {
     need_root()?;
     let (wanted, text) = split(&args.args)?;
     // The namespace stays open until the daemon has answered.
-    let (running, nl) = (container::find(text, context).await??, Netlink::current().await?);
+    let (running, nl) = (container::find(text, env).await??, Netlink::current().await?);
     if running.opened.ns.id() == nl.ns().id() {
         return Err(NetError::HostNamespace.into());
     }
     let mut record = running.record().await?;
-    let chosen = args
-        .rate
-        .map(|rate| Limits::parse(&rate, args.burst.as_deref()))
-        .transpose();
+    let limits = args.rate.map(|rate| Limits::parse(&rate, args.burst.as_deref()));
+    let line = |host: &StaticHost| format!("{}:{}", host.name, host.address);
     record.options = Options {
         multicast_route: !args.no_multicast_route,
         dns: !args.without_dns,
         nameserver: args.with_dns,
         rewrite_hosts: args.rewrite_hosts,
-        add_hosts: args
-            .add_host
-            .iter()
-            .map(|host| format!("{}:{}", host.name, host.address))
-            .collect(),
-        bandwidth: chosen.map_err(|why| Failure::new(1, why.to_string()))?,
+        add_hosts: args.add_host.iter().map(line).collect(),
+        bandwidth: limits.transpose().map_err(Failure::error)?,
     };
-    if let (None, Some(docker)) = (record.options.bandwidth, &running.docker) {
-        record.container.limits = docker.bandwidth().map_err(Error::from)?;
-    }
     if let Some(docker) = &running.docker {
+        if record.options.bandwidth.is_none() {
+            record.container.limits = docker.bandwidth().map_err(Error::from)?;
+        }
         record.container.sources = docker.sources().map_err(Error::from)?;
     }
     record.chosen.sources = args.allow_source;
-    record.interface.mtu = mtu(context)?;
+    record.interface.mtu = mtu(env)?;
     if !args.rewrite_hosts && !args.add_host.is_empty() {
         note("WARNING: --add-host has no effect without --rewrite-hosts");
     }
-    owner::warn_of_overlaps(&wanted, &nl, &context.env.bridge).await;
-    let (client, request) = (
-        context.env.client(),
-        Attach {
-            record,
-            wanted,
-            labels: args.labels.given(),
-        },
-    );
+    owner::warn_of_overlaps(&wanted, &nl, &env.bridge).await;
+    let client = env.client();
+    let request = Attach {
+        record,
+        wanted,
+        labels: args.labels.given(),
+    };
+    let attached = container::request(&client, "attach", &request);
     let limit = Some(args.timeout).filter(|limit| !limit.is_zero());
-    print(
-        &client
-            .waiting_for_addresses(limit, container::request(&client, "attach", &request))
-            .await?,
-    );
+    print(&client.waiting_for_addresses(limit, attached).await?);
     Ok(())
 }
 
@@ -140,25 +129,21 @@ fn print(changed: &Changed) {
 }
 
 /// MTU from `WEAVE_MTU`; 0 stands for the bridge's MTU.
-fn mtu(context: &Context) -> Result<u32, Failure> {
-    match context.env.mtu.as_deref() {
+fn mtu(env: &Env) -> Result<u32, Failure> {
+    match env.mtu.as_deref() {
         None | Some("auto") => Ok(0),
         Some(text) => text
             .parse()
-            .map_err(|_| Failure::new(1, format!("invalid value \"{text}\" for WEAVE_MTU"))),
+            .map_err(|_| failure!("invalid value \"{text}\" for WEAVE_MTU")),
     }
 }
 
-pub(super) async fn detach(args: DetachArgs, context: &Context) -> Outcome {
+pub(super) async fn detach(args: DetachArgs, env: &Env) -> Outcome {
     need_root()?;
     let (wanted, text) = split(&args.args)?;
-    let found = container::find(text, context).await?;
-    let target = match &found {
-        Ok(running) => running.target().await?,
-        Err(_) => container::named(text),
-    };
-    let changed: Changed =
-        container::request(&context.env.client(), "detach", &Detach { target, wanted }).await?;
+    let found = container::find(text, env).await?;
+    let target = container::target(&found, text).await?;
+    let changed: Changed = container::request(&env.client(), "detach", &Detach { target, wanted }).await?;
     match found.err().filter(|_| changed.addresses.is_empty()) {
         Some(NetError::NoNamespace { .. } | NetError::NoProcess(_)) => {
             note(&format!("container {text} does not exist, and owns no addresses"))

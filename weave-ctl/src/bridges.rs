@@ -6,7 +6,7 @@ use std::io::IsTerminal as _;
 
 use weave_net::{NetError, Netlink, bridge, interconnect};
 
-use super::{Context, Failure, Ignored, Outcome, need_root, note, out};
+use super::{Env, Failure, Ignored, Outcome, need_root, note, out};
 
 /// Do nothing: 'weave launch' needs no preparation
 #[derive(Debug, clap::Args)]
@@ -72,40 +72,35 @@ pub(super) fn setup() -> Outcome {
 }
 
 /// Prints the first address of a bridge, by default of the weave bridge.
-pub(super) async fn bridge_ip(name: Option<&str>, context: &Context) -> Outcome {
-    let name = name.unwrap_or(&context.env.bridge);
+pub(super) async fn bridge_ip(name: Option<&str>, env: &Env) -> Outcome {
+    let name = name.unwrap_or(&env.bridge);
     let nl = Netlink::current().await?;
     let link = nl.link(name).await?;
     let addresses = nl.addresses(link.index).await?;
     let Some(first) = addresses.first() else {
-        let hint = match name == context.env.bridge {
-            true => ": run 'weave expose' to give it one",
-            false => "",
-        };
-        return Err(Failure::error(format!(
-            "bridge \"{name}\" has no IP address{hint}"
-        )));
+        if name == env.bridge {
+            bail!("bridge \"{name}\" has no IP address: run 'weave expose' to give it one");
+        }
+        bail!("bridge \"{name}\" has no IP address");
     };
     out(&std::net::Ipv4Addr::from(first.addr).to_string());
     Ok(())
 }
 
-pub(super) async fn bridge_type(context: &Context) -> Outcome {
+pub(super) async fn bridge_type(env: &Env) -> Outcome {
     let nl = Netlink::current().await?;
-    let kind = bridge::kind(&nl, &context.env.bridge).await?;
+    let kind = bridge::kind(&nl, &env.bridge).await?;
     out(&format!("{}\n", kind.ok_or_else(|| Failure::silent(1))?));
     Ok(())
 }
 
-pub(super) async fn attach_bridge(args: AttachBridgeArgs, context: &Context) -> Outcome {
+pub(super) async fn attach_bridge(args: AttachBridgeArgs, env: &Env) -> Outcome {
     need_root()?;
-    let env = &context.env;
     let other = args.bridge.as_ref().unwrap_or(&env.docker_bridge);
     let nl = Netlink::current().await?;
     match interconnect::connect(&nl, &env.bridge, other).await {
         Err(NetError::NoBridge(_)) => {
-            let text = "Weave bridge not found. Please run 'weave launch' and try again";
-            Err(Failure::error(text))
+            bail!("Weave bridge not found. Please run 'weave launch' and try again")
         }
         joined => Ok(joined?),
     }

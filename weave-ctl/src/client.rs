@@ -1,6 +1,7 @@
 //! HTTP client for the daemon's control interface, over TCP or a Unix socket (cli.md 1.2).
 
 use std::io;
+use std::io::ErrorKind::{ConnectionRefused, NotFound};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -9,6 +10,7 @@ use hyper::Request;
 use hyper::body::Bytes;
 use hyper::client::conn::http1;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderValue};
+use serde::de::DeserializeOwned;
 use tokio::net::{TcpStream, UnixStream};
 use weave_daemon::lock::Lock;
 use weave_docker::http;
@@ -30,7 +32,8 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
 const START_POLL: Duration = Duration::from_millis(50);
 /// Maximum length of a response, in bytes.
 const BODY_LIMIT: usize = 64 * 1024 * 1024;
-/// Content type of a form.
+/// Content types.
+const JSON: &str = "application/json";
 const FORM: &str = "application/x-www-form-urlencoded";
 /// Message for people if there is no daemon.
 pub const NOT_RUNNING: &str = "weave is not running on this host. Start it with 'weave launch', or as last time with 'weave launch --resume'.";
@@ -46,8 +49,16 @@ pub struct Client {
     address: String,
     run_dir: PathBuf,
     waits_for_start: bool,
-    follows_daemon: bool,
+    /// Whether the client follows a starting daemon that listens at another address.
+    pub(super) follows_daemon: bool,
 }
+
+/// Body of a request, with its content type.
+type Body = (Bytes, &'static str);
+/// Value of the header `Accept`.
+type Accept = Option<&'static str>;
+/// Outcome of a request.
+type Response = Result<Reply, RequestError>;
 
 /// HTTP response of any status.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -98,31 +109,15 @@ impl Client {
         }
     }
 
-    /// Makes the client follow a starting daemon that listens at another address, if `follows_daemon` is true.
-    #[must_use]
-    pub(super) fn following(self, follows_daemon: bool) -> Self {
-        Self {
-            follows_daemon,
-            ..self
-        }
-    }
-
     /// Makes requests fail immediately instead of waiting for a daemon that is still starting.
     #[must_use]
-    pub fn without_waiting(self) -> Self {
-        Self {
-            waits_for_start: false,
-            ..self
-        }
+    pub fn without_waiting(mut self) -> Self {
+        self.waits_for_start = false;
+        self
     }
 
     /// Sends a request; `form` becomes the body.
-    pub async fn request(
-        &self,
-        method: &str,
-        path: &str,
-        form: &[(&str, &str)],
-    ) -> Result<Reply, RequestError> {
+    pub async fn request(&self, method: &str, path: &str, form: &[(&str, &str)]) -> Response {
         self.request_accepting(method, path, form, None).await
     }
 
@@ -133,22 +128,15 @@ impl Client {
         method: &str,
         path: &str,
         form: &[(&str, &str)],
-        accept: Option<&'static str>,
-    ) -> Result<Reply, RequestError> {
+        accept: Accept,
+    ) -> Response {
         let body = (!form.is_empty()).then(|| (Bytes::from(form_body(form)), FORM));
         self.request_with_retry(method, path, body, accept).await
     }
 
     /// Sends a POST request with a JSON body, and waits for a starting daemon like [`Self::request_accepting`].
-    pub async fn request_json(
-        &self,
-        path: &str,
-        body: &impl serde::Serialize,
-    ) -> Result<Reply, RequestError> {
-        let body = (
-            serde_json::to_vec(body).unwrap_or_default().into(),
-            "application/json",
-        );
+    pub async fn request_json(&self, path: &str, body: &impl serde::Serialize) -> Response {
+        let body = (serde_json::to_vec(body).unwrap_or_default().into(), JSON);
         self.request_with_retry("POST", path, Some(body), None).await
     }
 
@@ -156,9 +144,9 @@ impl Client {
         &self,
         method: &str,
         path: &str,
-        body: Option<(Bytes, &'static str)>,
-        accept: Option<&'static str>,
-    ) -> Result<Reply, RequestError> {
+        body: Option<Body>,
+        accept: Accept,
+    ) -> Response {
         let started = Instant::now();
         let mut message = wording(None, Some("Waiting for the weave daemon to start..."));
         loop {
@@ -174,9 +162,8 @@ impl Client {
                 Some(_) => return answer,
                 None => {}
             }
-            message
-                .take_if(|_| started.elapsed() > MESSAGE_AFTER)
-                .map(super::note);
+            let is_slow = started.elapsed() > MESSAGE_AFTER;
+            message.take_if(|_| is_slow).map(super::note);
             tokio::time::sleep(START_POLL).await;
             let restart_pending =
                 || started.elapsed() < RESTART_TIMEOUT && restart::is_pending(&self.run_dir);
@@ -206,13 +193,7 @@ impl Client {
         self.outcome(self.request_once("POST", path, Some(body), None).await)
     }
 
-    async fn request_once(
-        &self,
-        method: &str,
-        path: &str,
-        body: Option<(Bytes, &'static str)>,
-        accept: Option<&'static str>,
-    ) -> Result<Reply, RequestError> {
+    async fn request_once(&self, method: &str, path: &str, body: Option<Body>, accept: Accept) -> Response {
         let fail = |reason: String| RequestError::Answer {
             address: self.address.clone(),
             reason,
@@ -241,9 +222,8 @@ impl Client {
             let body = String::from_utf8_lossy(&body).into_owned();
             Ok(Reply { status, body })
         };
-        exchange
-            .await
-            .map_err(|e: http::TransportError| fail(e.to_string()))
+        let reply: Result<_, http::TransportError> = exchange.await;
+        reply.map_err(|e| fail(e.to_string()))
     }
 
     async fn connect(&self) -> io::Result<Box<dyn Stream>> {
@@ -254,18 +234,22 @@ impl Client {
                 Box::new(TcpStream::connect(&self.address).await?)
             })
         };
-        match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
-            Ok(stream) => stream,
-            Err(_) => Err(io::Error::new(
-                io::ErrorKind::TimedOut,
-                "no connection within 3 seconds",
-            )),
-        }
+        let late = |_| io::Error::new(io::ErrorKind::TimedOut, "no connection within 3 seconds");
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await;
+        connected.map_err(late)?
     }
 
     /// Sends a request and returns the body of a 2xx response; anything else becomes a [`Failure`] (cli.md 1.2).
     pub async fn call(&self, method: &str, path: &str, form: &[(&str, &str)]) -> Result<String, Failure> {
         self.outcome(self.request(method, path, form).await)
+    }
+
+    /// Like [`Self::call`], but returns `None` if the requested component of the daemon is disabled.
+    pub async fn call_optional(&self, method: &str, path: &str) -> Result<Option<String>, Failure> {
+        match self.call(method, path, &[]).await {
+            Err(failure) if failure.code == DISABLED => Ok(None),
+            body => body.map(Some),
+        }
     }
 
     /// Runs a request that may have to wait for addresses. Says why it waits, and ends with that reason after `limit`.
@@ -287,10 +271,7 @@ impl Client {
                     _ => "the daemon does not answer; see 'weave logs'".to_owned(),
                 };
                 if is_late {
-                    return Failure::new(
-                        1,
-                        format!("No address after {} s: {reason}", started.elapsed().as_secs()),
-                    );
+                    return failure!("No address after {} s: {reason}", started.elapsed().as_secs());
                 }
                 if reason != said {
                     super::note(&format!("Waiting for an address: {reason}"));
@@ -305,62 +286,61 @@ impl Client {
     }
 
     /// Requests the daemon's report as JSON.
-    pub async fn request_report(&self) -> Result<Reply, RequestError> {
-        self.request_accepting("GET", "/report", &[], Some("application/json"))
-            .await
+    pub async fn request_report(&self) -> Response {
+        self.request_accepting("GET", "/report", &[], Some(JSON)).await
     }
 
     /// Returns the daemon's report.
     pub async fn report(&self) -> Result<weave_report::Report, Failure> {
         let text = self.outcome(self.request_report().await)?;
-        serde_json::from_str(&text)
-            .map_err(|e| Failure::new(1, format!("cannot read the daemon's report: {e}")))
+        serde_json::from_str(&text).map_err(|e| failure!("cannot read the daemon's report: {e}"))
     }
 
     /// Maps a response to the result of the command by the table of cli.md 1.2.
-    pub fn outcome(&self, response: Result<Reply, RequestError>) -> Result<String, Failure> {
+    pub fn outcome(&self, response: Response) -> Result<String, Failure> {
         match response {
-            Ok(Reply {
-                status: 200..=299,
-                body,
-            }) => Ok(body),
+            Ok(reply) if reply.status / 100 == 2 => Ok(reply.body),
             Ok(Reply { status: 404, .. }) => Err(Failure::silent(DISABLED)),
-            Ok(Reply { body, .. }) => Err(Failure::new(1, body)),
-            Err(e) if Lock::holder(&self.run_dir).is_none() && restart::is_pending(&self.run_dir) => {
-                let text = wording(
-                    format!("weave container is restarting.\n({e}; 'weave doctor' shows the reason)"),
-                    "weave has crashed and is about to start again. 'weave logs' shows why.".to_owned(),
-                );
-                Err(Failure::new(e.code(), text))
-            }
-            Err(e) if Lock::holder(&self.run_dir).is_none() => {
-                let text = wording(
-                    format!("weave container is not present. Have you launched it?\n({e})"),
-                    NOT_RUNNING.to_owned(),
-                );
-                Err(Failure::new(e.code(), text))
-            }
-            Err(e) => {
-                let hint = self.other_address().map(|listens| match listens.as_str() {
-                    "" => "\nThe weave daemon accepts no commands, because it was launched with an empty --http-addr."
-                        .to_owned(),
-                    _ => format!("\nThe weave daemon listens at {listens}: set WEAVE_HTTP_ADDR={listens}"),
-                });
-                Err(Failure::new(e.code(), format!("{e}{}", hint.unwrap_or_default())))
-            }
+            Ok(Reply { body, .. }) => Err(Failure::error(body)),
+            Err(error) => Err(Failure::new(error.code(), self.explain(&error))),
+        }
+    }
+
+    /// Parses a response in JSON. `older` is the message if the daemon does not know the request.
+    pub fn parse_reply<T: DeserializeOwned>(&self, response: Response, older: &str) -> Result<T, Failure> {
+        let body = match self.outcome(response) {
+            Err(failure) if failure.code == DISABLED => return Err(Failure::new(DISABLED, older)),
+            body => body?,
+        };
+        serde_json::from_str(&body).map_err(|error| failure!("invalid reply from the daemon: {error}"))
+    }
+
+    /// Returns the message about a request that has got no response.
+    fn explain(&self, e: &RequestError) -> String {
+        match Lock::holder(&self.run_dir) {
+            None if restart::is_pending(&self.run_dir) => wording(
+                format!("weave container is restarting.\n({e}; 'weave doctor' shows the reason)"),
+                "weave has crashed and is about to start again. 'weave logs' shows why.".to_owned(),
+            ),
+            None => wording(
+                format!("weave container is not present. Have you launched it?\n({e})"),
+                NOT_RUNNING.to_owned(),
+            ),
+            Some(_) => match self.other_address().as_deref() {
+                None => e.to_string(),
+                Some("") => format!(
+                    "{e}\nThe weave daemon accepts no commands, because it was launched with an empty --http-addr."
+                ),
+                Some(at) => format!("{e}\nThe weave daemon listens at {at}: set WEAVE_HTTP_ADDR={at}"),
+            },
         }
     }
 }
 
 /// Returns whether the answer could come from a daemon that does not listen yet or is restarting.
-fn is_starting(answer: &Result<Reply, RequestError>) -> bool {
+fn is_starting(answer: &Response) -> bool {
     match answer {
-        Err(RequestError::Connect { source, .. }) => {
-            matches!(
-                source.kind(),
-                io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound
-            )
-        }
+        Err(RequestError::Connect { source, .. }) => matches!(source.kind(), ConnectionRefused | NotFound),
         Ok(reply) => {
             reply.status == 503 && reply.body.trim_end() == weave_node::RequestError::Stopping.to_string()
         }
@@ -371,22 +351,10 @@ fn is_starting(answer: &Result<Reply, RequestError>) -> bool {
 /// Percent-encodes text for use as one segment of a URL path, or as a query or form value.
 #[must_use]
 pub fn segment(text: &str) -> String {
-    let mut out = String::new();
-    for byte in text.bytes() {
-        match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' | b':' => {
-                out.push(byte.into())
-            }
-            _ => out.push_str(&format!("%{byte:02X}")),
-        }
-    }
-    out
+    http::percent_encode(text, b"-_.~:")
 }
 
 fn form_body(form: &[(&str, &str)]) -> String {
-    let pairs: Vec<String> = form
-        .iter()
-        .map(|(name, value)| format!("{}={}", segment(name), segment(value)))
-        .collect();
-    pairs.join("&")
+    let pair = |(name, value): &(&str, &str)| format!("{}={}", segment(name), segment(value));
+    Vec::from_iter(form.iter().map(pair)).join("&")
 }

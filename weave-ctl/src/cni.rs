@@ -67,10 +67,8 @@ fn install(folders: &Folders) -> io::Result<()> {
     remove(&folders.conf_dir.join(OLD_CONFIG))?;
     let config = folders.conf_dir.join(CONFIG);
     if config.exists() {
-        note(&format!(
-            "{} already exists and was left unchanged",
-            config.display()
-        ));
+        let config = config.display();
+        note(&format!("{config} already exists and was left unchanged"));
     } else {
         // The configuration comes last: as soon as it exists, runtimes run the plugin.
         let hairpin = std::env::var("HAIRPIN_MODE").map_or(true, |mode| mode != "false");
@@ -135,8 +133,6 @@ fn replace(file: &Path, content: &[u8], mode: u32) -> io::Result<()> {
 }
 
 fn failed(action: &str, file: &Path, error: &io::Error) -> io::Error {
-    io::Error::new(
-        error.kind(),
-        format!("cannot {action} {}: {error}", file.display()),
-    )
+    let text = format!("cannot {action} {}: {error}", file.display());
+    io::Error::new(error.kind(), text)
 }

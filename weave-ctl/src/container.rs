@@ -10,7 +10,7 @@ use weave_net::container::{self, Container};
 
 use super::client::Client;
 use super::relocate::podman;
-use super::{Context, Failure};
+use super::{Env, Failure};
 
 /// Running container.
 pub(super) struct Running {
@@ -31,9 +31,8 @@ impl Running {
 
     /// Returns the container as the daemon's requests name it. Its labels do not matter, and so need not be valid.
     pub async fn target(&self) -> Result<Target, NetError> {
-        Ok(Target::Running(Box::new(
-            Record::of_namespace(&self.opened).await?,
-        )))
+        let record = Record::of_namespace(&self.opened).await?;
+        Ok(Target::Running(Box::new(record)))
     }
 }
 
@@ -45,28 +44,42 @@ pub(super) async fn request<T: DeserializeOwned>(
 ) -> Result<T, Failure> {
     let response = client.request_json(&format!("/endpoints/{verb}"), body).await;
     if response.as_ref().is_ok_and(|reply| reply.status == 404) {
-        return Err(Failure::new(
-            1,
-            "the daemon is older than this command: run 'weave restart'",
-        ));
+        bail!("the daemon is older than this command: run 'weave restart'");
     }
     let answer = serde_json::from_str(&client.outcome(response)?);
-    answer.map_err(|error| Failure::new(1, format!("cannot read the daemon's answer: {error}")))
+    answer.map_err(|error| failure!("cannot read the daemon's answer: {error}"))
+}
+
+/// Returns the records of a container's interfaces.
+pub(super) async fn records_of(client: &Client, target: &Target) -> Result<Vec<Record>, Failure> {
+    request(client, "find", target).await
+}
+
+/// Returns the records of all interfaces; none if the daemon does not answer in time.
+pub(super) async fn all_records(client: &Client, limit: std::time::Duration) -> Vec<Record> {
+    let all = tokio::time::timeout(limit, records_of(client, &Target::All)).await;
+    all.ok().and_then(Result::ok).unwrap_or_default()
 }
 
 /// Returns a container that does not run as the daemon's requests name it.
-pub(super) fn named(text: &str) -> Target {
-    Target::Named(
-        text.strip_prefix("netns:")
-            .map_or_else(|| text.to_owned(), container::netns_id_text),
-    )
+fn named(text: &str) -> Target {
+    let namespace = text.strip_prefix("netns:").map(container::netns_id_text);
+    Target::Named(namespace.unwrap_or_else(|| text.to_owned()))
+}
+
+/// Returns the result of [`find`] as the daemon's requests name it.
+pub(super) async fn target(found: &Result<Running, NetError>, text: &str) -> Result<Target, NetError> {
+    match found {
+        Ok(running) => running.target().await,
+        Err(_) => Ok(named(text)),
+    }
 }
 
 /// Finds a running container. The inner error is the reason why there is none.
 ///
 /// # Errors
 /// If the name stands for several containers.
-pub(super) async fn find(text: &str, context: &Context) -> Result<Result<Running, NetError>, Failure> {
+pub(super) async fn find(text: &str, env: &Env) -> Result<Result<Running, NetError>, Failure> {
     if let Some(opened) = container::resolve(text) {
         return Ok(opened.map(|opened| Running { opened, docker: None }));
     }
@@ -88,14 +101,13 @@ pub(super) async fn find(text: &str, context: &Context) -> Result<Result<Running
         };
         Some(Running { opened, docker: None })
     };
-    let client = context.env.client();
+    let client = env.client();
     let records = match client.request_json("/endpoints/find", &named(text)).await {
-        Ok(reply) if reply.status == 400 => return Err(Failure::new(1, reply.body)),
-        reply => reply
-            .ok()
-            .and_then(|reply| serde_json::from_str::<Vec<Record>>(&reply.body).ok()),
+        Ok(reply) if reply.status == 400 => return Err(Failure::error(reply.body)),
+        Ok(reply) => serde_json::from_str::<Vec<Record>>(&reply.body).unwrap_or_default(),
+        Err(_) => Vec::new(),
     };
-    for known in records.into_iter().flatten().map(|record| record.container) {
+    for known in records.into_iter().map(|record| record.container) {
         if let Ok(found) = weave_docker::container::resolve(&known.id).await
             && found.id == known.id
         {
@@ -108,24 +120,18 @@ pub(super) async fn find(text: &str, context: &Context) -> Result<Result<Running
             return Ok(Ok(running));
         }
     }
-    let of_podman = podman::process_of(text)
-        .await
-        .and_then(|pid| by_path(format!("pid:{pid}")));
+    let process = podman::process_of(text).await;
+    let of_podman = process.and_then(|pid| by_path(format!("pid:{pid}")));
     Ok(of_podman.map_or_else(|| guess.and_then(of_docker), Ok))
 }
 
 /// Returns the records of a running container; none if it does not run, or without a daemon.
-pub(super) async fn records(text: &str, context: &Context) -> Result<Vec<Record>, Failure> {
-    match find(text, context).await? {
-        Ok(running)
-            if running
-                .docker
-                .as_ref()
-                .is_none_or(|docker| docker.has_name_or_id(text) || docker.is_service(text)) =>
-        {
-            Ok(request(&context.env.client(), "find", &running.target().await?)
-                .await
-                .unwrap_or_default())
+pub(super) async fn records(text: &str, env: &Env) -> Result<Vec<Record>, Failure> {
+    let is_meant = |docker: &DockerContainer| docker.has_name_or_id(text) || docker.is_service(text);
+    match find(text, env).await? {
+        Ok(running) if running.docker.as_ref().is_none_or(is_meant) => {
+            let records = records_of(&env.client(), &running.target().await?).await;
+            Ok(records.unwrap_or_default())
         }
         _ => Ok(Vec::new()),
     }

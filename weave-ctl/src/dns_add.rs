@@ -3,13 +3,12 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use weave_endpoints::Record;
-use weave_endpoints::command::{Name, Target};
+use weave_endpoints::command::Name;
 use weave_net::NetError;
 use weave_net::container::netns_id_text;
 
 use super::names::{self, Names};
-use super::{Context, Failure, Outcome, container, need_root};
+use super::{Env, Failure, Outcome, container, need_root};
 
 /// Owner of names that belong to no container.
 const EXTERN: &str = "weave:extern";
@@ -74,10 +73,7 @@ impl RawArgs {
             [container] => Some(container.as_str()),
             _ => return Err(Failure::usage("more than one container\n\n")),
         };
-        let parse = |text: &String| {
-            text.parse()
-                .map_err(|_| Failure::new(1, format!("invalid IP Address: {text}")))
-        };
+        let parse = |text: &String| text.parse().map_err(|_| failure!("invalid IP Address: {text}"));
         Ok(NameArgs {
             addresses: addresses.iter().map(parse).collect::<Result<_, _>>()?,
             container,
@@ -95,13 +91,10 @@ fn is_address(text: &str) -> bool {
 /// Error about a container that cannot be used, with the texts of cli.md 1.2.
 fn container_error(text: &str, error: NetError) -> Failure {
     match error {
-        NetError::Inspect { .. } => Failure::new(
-            1,
-            super::terminal::wording(
-                format!("{text} container is not present. Have you launched it?"),
-                format!("Docker has no container {text} on this host."),
-            ),
-        ),
+        NetError::Inspect { .. } => Failure::error(super::terminal::wording(
+            format!("{text} container is not present. Have you launched it?"),
+            format!("Docker has no container {text} on this host."),
+        )),
         NetError::NotRunning(_) | NetError::Died(_) => {
             Failure::new(2, format!("{text} container is not running."))
         }
@@ -109,113 +102,74 @@ fn container_error(text: &str, error: NetError) -> Failure {
     }
 }
 
-impl NameArgs<'_> {
-    /// Changes the names in the records of a container, which hold for its next runs. Returns whether it has any.
-    async fn record(
-        &self,
-        target: Target,
-        name: Option<String>,
-        is_removal: bool,
-        context: &Context,
-    ) -> Result<bool, Failure> {
-        let addresses = self.addresses.clone();
-        container::request(
-            &context.env.client(),
-            "name",
-            &Name {
-                target,
-                addresses,
-                name,
-                is_removal,
-            },
-        )
-        .await
-    }
-}
-
-pub(super) async fn dns_add(args: DnsAddArgs, context: &Context) -> Outcome {
+pub(super) async fn dns_add(args: DnsAddArgs, env: &Env) -> Outcome {
     let args = args.raw.parse()?;
     // No name is added unless all can be.
-    args.addresses
-        .iter()
-        .copied()
-        .try_for_each(weave_types::usable::destination)
-        .map_err(Failure::error)?;
+    for address in &args.addresses {
+        weave_types::usable::destination(*address).map_err(Failure::error)?;
+    }
     need_root()?;
+    let (client, text) = (env.client(), args.container.unwrap_or_default());
     let running = match args.container {
-        Some(text) => Some(
-            container::find(text, context)
-                .await?
-                .map_err(|error| container_error(text, error))?,
-        ),
-        None => None,
+        Some(text) => Some(container::find(text, env).await?).transpose(),
+        None => Ok(None),
     };
-    let (text, docker) = (
-        args.container.unwrap_or_default(),
-        running.as_ref().and_then(|one| one.docker.as_ref()),
-    );
-    let name = args.name.map(str::to_owned).or_else(|| docker?.fqdn());
-    let name = name.ok_or_else(|| {
-        Failure::new(
-            1,
-            format!("{text} has no host name with a domain: give a name with -h"),
-        )
-    })?;
-    let Some(name) = names::qualify(&name, context).await? else {
+    let running = running.map_err(|error| container_error(text, error))?;
+    let docker = running.as_ref().and_then(|one| one.docker.as_ref());
+    let Some(name) = args.name.map(str::to_owned).or_else(|| docker?.fqdn()) else {
+        bail!("{text} has no host name with a domain: give a name with -h");
+    };
+    let Some(name) = names::qualify(&name, env).await? else {
         return Ok(());
     };
     if let Some(running) = &running {
         let target = running.target().await?;
-        let records: Vec<Record> = container::request(&context.env.client(), "find", &target).await?;
+        let records = container::records_of(&client, &target).await?;
         if records.iter().any(|record| !record.port.is_empty()) {
-            return args.record(target, Some(name), false, context).await.map(drop);
+            let request = Name {
+                target,
+                addresses: args.addresses,
+                name: Some(name),
+                is_removal: false,
+            };
+            let _is_known: bool = container::request(&client, "name", &request).await?;
+            return Ok(());
         } else if args.addresses.is_empty() {
-            return Err(Failure::new(
-                1,
-                format!("{text} is not attached: run 'weave attach {text}' first, or give addresses"),
-            ));
+            bail!("{text} is not attached: run 'weave attach {text}' first, or give addresses");
         }
     }
-    let names = Names::new(
-        context,
-        running.as_ref().map_or(EXTERN, |one| &one.opened.id),
-        docker.is_some(),
-    );
+    let owner = running.as_ref().map_or(EXTERN, |one| &one.opened.id);
+    let names = Names::new(env, owner, docker.is_some());
     for address in &args.addresses {
         names.add(*address, &name).await?;
     }
     Ok(())
 }
 
-pub(super) async fn dns_remove(args: DnsRemoveArgs, context: &Context) -> Outcome {
+pub(super) async fn dns_remove(args: DnsRemoveArgs, env: &Env) -> Outcome {
     let args = args.raw.parse()?;
     need_root()?;
     // A name that cannot be registered may stem from an earlier version.
-    let name = match args.name {
-        Some(name) => Some(
-            names::qualify(name, context)
-                .await
-                .ok()
-                .flatten()
-                .unwrap_or(name.to_owned()),
-        ),
-        None => None,
-    };
+    let mut name = args.name.map(str::to_owned);
+    if let Some(given) = args.name
+        && let Ok(Some(full)) = names::qualify(given, env).await
+    {
+        name = Some(full);
+    }
     let mut owners = BTreeSet::from_iter(args.container.is_none().then(|| EXTERN.to_owned()));
     if let Some(text) = args.container {
-        let found = container::find(text, context).await?;
-        let target = match &found {
-            Ok(running) => running.target().await?,
-            Err(_) => container::named(text),
+        let found = container::find(text, env).await?;
+        let (client, target) = (env.client(), container::target(&found, text).await?);
+        let records = container::records_of(&client, &target).await?;
+        let request = Name {
+            target,
+            addresses: args.addresses.clone(),
+            name: name.clone(),
+            is_removal: true,
         };
-        let records: Vec<Record> = container::request(&context.env.client(), "find", &target).await?;
-        let is_known = args.record(target, name.clone(), true, context).await?;
-        owners.extend(
-            records
-                .into_iter()
-                .map(|record| record.owner)
-                .filter(|owner| !owner.is_empty()),
-        );
+        let is_known: bool = container::request(&client, "name", &request).await?;
+        let recorded = records.into_iter().map(|record| record.owner);
+        owners.extend(recorded.filter(|owner| !owner.is_empty()));
         match found {
             Ok(running) => owners.extend([running.opened.id]),
             Err(_) if text.starts_with("netns:") => {
@@ -225,17 +179,11 @@ pub(super) async fn dns_remove(args: DnsRemoveArgs, context: &Context) -> Outcom
             Err(_) => {}
         }
     }
-    for owner in &owners {
-        for address in args
-            .addresses
-            .iter()
-            .copied()
-            .map(Some)
-            .chain(args.addresses.is_empty().then_some(None))
-        {
-            Names::for_owner(context, owner)
-                .remove(address, name.as_deref())
-                .await?;
+    let addresses = args.addresses.iter().copied().map(Some);
+    let addresses = addresses.chain(args.addresses.is_empty().then_some(None));
+    for names in owners.iter().map(|owner| Names::for_owner(env, owner)) {
+        for address in addresses.clone() {
+            names.remove(address, name.as_deref()).await?;
         }
     }
     Ok(())

@@ -8,7 +8,7 @@ use weave_report::Report;
 use weave_types::hostname::{Hostname, strip_domain};
 
 use super::client::DISABLED;
-use super::{Context, Failure, Ignored, Outcome, note, out};
+use super::{Env, Failure, Ignored, Outcome, note, out};
 
 /// Port of WeaveDNS if only an address is given.
 const PORT: u16 = 53;
@@ -35,32 +35,30 @@ pub(crate) struct DnsArgsArgs {
     ignored: Ignored,
 }
 
-pub(super) async fn dns_lookup(args: DnsLookupArgs, context: &Context) -> Outcome {
-    let server = match &context.env.dns_address {
+pub(super) async fn dns_lookup(args: DnsLookupArgs, env: &Env) -> Outcome {
+    let server = match &env.dns_address {
         Some(given) => given.clone(),
-        None => context.env.client().call("GET", "/dns-address-port", &[]).await?,
+        None => env.client().call("GET", "/dns-address-port", &[]).await?,
     };
-    let mut server = endpoint(server.trim())
-        .ok_or_else(|| Failure::error(format!("\"{server}\" is not the address of a DNS server")))?;
+    let mut server =
+        endpoint(server.trim()).ok_or_else(|| failure!("\"{server}\" is not the address of a DNS server"))?;
     if server.ip().is_unspecified() {
         // The bridge's address is preferred, because another DNS server may listen at the loopback address.
-        let exposed = reachable("0.0.0.0", context).await.and_then(|ip| ip.parse().ok());
+        let exposed = reachable("0.0.0.0", env).await.and_then(|ip| ip.parse().ok());
         server.set_ip(exposed.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)));
     }
     let name: Hostname = args.name.parse().map_err(Failure::error)?;
     let addresses = client::lookup(server, &name).await;
-    let addresses =
-        addresses.map_err(|e| Failure::error(format!("no answer from WeaveDNS at {server}: {e}")))?;
+    let addresses = addresses.map_err(|e| failure!("no answer from WeaveDNS at {server}: {e}"))?;
     out(&addresses.iter().map(|a| format!("{a}\n")).collect::<String>());
     if addresses.is_empty()
-        && let Ok(Report { dns: Some(dns), .. }) = context.env.client().report().await
+        && let Ok(Report { dns: Some(dns), .. }) = env.client().report().await
     {
         let short = strip_domain(&args.name, &dns.domain).unwrap_or(args.name.trim_end_matches('.'));
         if let Some(full) = weave_doctor::ambiguous_names(&dns).get(&short.to_ascii_lowercase()) {
+            let (count, full) = (full.len(), full.join(", "));
             note(&format!(
-                "{} projects have the name {short}; ask for one of: {}",
-                full.len(),
-                full.join(", ")
+                "{count} projects have the name {short}; ask for one of: {full}"
             ));
         }
     }
@@ -73,22 +71,20 @@ fn endpoint(text: &str) -> Option<SocketAddr> {
     text.parse().ok().or_else(address)
 }
 
-pub(super) async fn dns_args(context: &Context) -> Outcome {
-    let client = context.env.client();
+pub(super) async fn dns_args(env: &Env) -> Outcome {
+    let client = env.client();
     let given_or_get = async |given: &Option<String>, path| match given {
         Some(given) => Ok(given.clone()),
         None => client.call("GET", path, &[]).await,
     };
     let both = async {
-        let domain = given_or_get(&context.env.dns_domain, "/domain").await?;
-        Ok((
-            given_or_get(&context.env.dns_address, "/dns-address").await?,
-            domain,
-        ))
+        let domain = given_or_get(&env.dns_domain, "/domain").await?;
+        let address = given_or_get(&env.dns_address, "/dns-address").await?;
+        Ok((address, domain))
     };
     match both.await {
         Ok((address, domain)) => {
-            match reachable(address.trim(), context).await {
+            match reachable(address.trim(), env).await {
                 Some(address) => out(&format!("--dns={address} --dns-search={}", domain.trim())),
                 None => note(
                     "Containers cannot reach WeaveDNS, because this host has no address on the weave network: run 'weave expose'",
@@ -104,12 +100,12 @@ pub(super) async fn dns_args(context: &Context) -> Outcome {
 
 /// Address of WeaveDNS for containers. If WeaveDNS listens at all addresses, this is the first address of the bridge,
 /// or `None` if the bridge has none.
-async fn reachable(address: &str, context: &Context) -> Option<String> {
+async fn reachable(address: &str, env: &Env) -> Option<String> {
     if !address.parse().is_ok_and(|a: IpAddr| a.is_unspecified()) {
         return Some(address.to_owned());
     }
     let nl = Netlink::current().await.ok()?;
-    let (_, exposed) = bridge::exposed(&nl, &context.env.bridge).await.ok()?;
+    let (_, exposed) = bridge::exposed(&nl, &env.bridge).await.ok()?;
     exposed.first().map(|cidr| Ipv4Addr::from(cidr.addr).to_string())
 }
 

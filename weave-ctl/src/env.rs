@@ -28,7 +28,7 @@ const WITHOUT_EFFECT: [(&str, &str); 2] = [
     ("AWSVPC", "there is no AWSVPC mode"),
 ];
 
-/// Settings from environment variables, with their defaults applied.
+/// Settings that every command needs: those from environment variables, with their defaults applied, and `--local`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Env {
     /// `WEAVE_HTTP_ADDR`: control API.
@@ -64,6 +64,9 @@ pub struct Env {
     pub paths: Paths,
     /// Warnings about variables that have no effect.
     pub notes: Vec<String>,
+    /// Whether `--local` was given: the command runs even if Docker's client is set up for another machine, and
+    /// `version` omits its first line.
+    pub local: bool,
 }
 
 /// Settings of the Docker client.
@@ -93,10 +96,8 @@ impl DockerEnv {
         let set = |name: &str| lookup(name).filter(|v| !v.is_empty());
         let words = set("DOCKER_CLIENT_ARGS").unwrap_or_default();
         let host_from_args = option(&words, "-H", "--host");
-        let client = host_from_args
-            .clone()
-            .or_else(|| set("DOCKER_CLIENT_HOST"))
-            .or_else(|| set("DOCKER_HOST"));
+        let from_variables = || set("DOCKER_CLIENT_HOST").or_else(|| set("DOCKER_HOST"));
+        let client = host_from_args.clone().or_else(from_variables);
         let home = || PathBuf::from(set("HOME").unwrap_or_else(|| "/".to_owned())).join(".docker");
         Self {
             host_from_args,
@@ -126,11 +127,14 @@ impl DockerEnv {
             let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
             Some(host.to_owned()).filter(|host| !host.is_empty())
         };
-        let given = self.given_proxy_host.clone();
-        given
-            .or_else(docker_host)
-            .unwrap_or_else(|| "127.0.0.1".to_owned())
+        let host = self.given_proxy_host.clone().or_else(docker_host);
+        host.unwrap_or_else(|| "127.0.0.1".to_owned())
     }
+}
+
+/// Value of an environment variable of this process; an empty one counts as not set.
+pub(super) fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 /// Value of an option in the arguments for a Docker client: `-H X`, `-H=X`, `-HX`, `--host X` or `--host=X`.
@@ -194,6 +198,7 @@ impl Env {
                 .filter(|(name, _)| set(name).is_some())
                 .map(|(name, why)| format!("WARNING: {name} has no effect: {why}."))
                 .collect(),
+            local: false,
         }
     }
 
@@ -218,11 +223,9 @@ impl Env {
         let use_socket = !self.http_addr_is_custom
             && !nix::unistd::geteuid().is_root()
             && access(&socket, AccessFlags::W_OK).is_ok();
-        let address = if use_socket {
-            socket.to_string_lossy().into_owned()
-        } else {
-            self.http_addr.clone()
-        };
-        Client::new(&address, &self.paths.run_dir).following(!self.http_addr_is_custom)
+        let address = use_socket.then(|| socket.to_string_lossy());
+        let mut client = Client::new(address.as_deref().unwrap_or(&self.http_addr), &self.paths.run_dir);
+        client.follows_daemon = !self.http_addr_is_custom;
+        client
     }
 }

@@ -9,7 +9,7 @@ use weave_types::address::{IpNetwork, ipv4};
 use super::address;
 use super::names::Names;
 use super::owner::Owner;
-use super::{Context, Outcome, need_root, note, out};
+use super::{Env, Failure, Outcome, need_root, note, out};
 
 /// Give this host an address, so that it can reach containers
 #[derive(Debug, clap::Args)]
@@ -50,7 +50,7 @@ pub(crate) struct HideArgs {
 }
 
 /// Parses the arguments, all of which must be addresses.
-fn addresses(args: &[String]) -> Result<Vec<Wanted>, super::Failure> {
+fn addresses(args: &[String]) -> Result<Vec<Wanted>, Failure> {
     match address::leading(args)? {
         (addresses, []) => Ok(addresses),
         (_, rest @ [left, ..]) => Err(address::unexpected_arguments(
@@ -60,16 +60,16 @@ fn addresses(args: &[String]) -> Result<Vec<Wanted>, super::Failure> {
     }
 }
 
-fn owner(context: &Context) -> Owner {
-    Owner::new(context.env.client(), OWNER)
+fn owner(env: &Env) -> Owner {
+    Owner::new(env.client(), OWNER)
 }
 
-pub(super) async fn expose(args: ExposeArgs, context: &Context) -> Outcome {
+pub(super) async fn expose(args: ExposeArgs, env: &Env) -> Outcome {
     let wanted = addresses(&args.addresses)?;
     need_root()?;
     let options = args.without_masquerade.then_some(("skipNAT", "true"));
     let options = options.or(args.for_services.then_some(("use", Use::Service.name())));
-    let addrs = add(&wanted, options.as_slice(), args.name.as_deref(), context).await?;
+    let addrs = add(&wanted, options.as_slice(), args.name.as_deref(), env).await?;
     out(&address::line(&addrs));
     Ok(())
 }
@@ -80,18 +80,17 @@ pub(super) async fn add(
     wanted: &[Wanted],
     options: &[(&str, &str)],
     name: Option<&str>,
-    context: &Context,
-) -> Result<Vec<IpNetwork>, super::Failure> {
+    env: &Env,
+) -> Result<Vec<IpNetwork>, Failure> {
     if wanted.is_empty() {
         return Ok(Vec::new());
     }
-    wanted
-        .iter()
-        .try_for_each(|one| one.check())
-        .map_err(super::Failure::error)?;
-    let (client, names) = (context.env.client(), Names::for_owner(context, OWNER));
+    for one in wanted {
+        one.check().map_err(Failure::error)?;
+    }
+    let (client, names) = (env.client(), Names::for_owner(env, OWNER));
     if let Some(name) = name {
-        super::names::qualify(name, context).await?;
+        super::names::qualify(name, env).await?;
     }
     let exposed = client.report().await?.host_addresses;
     let expose = async |addrs: Vec<IpNetwork>| {
@@ -103,33 +102,29 @@ pub(super) async fn add(
         };
         let done = done.await;
         // An address that was exposed before may have had the name.
-        let new = addrs
-            .iter()
-            .filter(|cidr| exposed.iter().all(|one| one.address != cidr.to_string()));
+        let is_new = |cidr: &&IpNetwork| exposed.iter().all(|one| one.address != cidr.to_string());
+        let new = addrs.iter().filter(is_new);
         for cidr in new.filter(|_| done.is_err() && name.is_some()) {
             super::names::warn(names.remove(Some(cidr.ip()), name).await);
         }
         done.map(|_| addrs)
     };
-    owner(context).take(wanted, &context.env.bridge, expose).await
+    owner(env).take(wanted, &env.bridge, expose).await
 }
 
 /// Returns the path of a request that changes all of these addresses, or none.
 fn path(addrs: &[IpNetwork]) -> String {
     let mut texts = addrs.iter().map(ToString::to_string);
-    format!(
-        "/expose/{}?with={}",
-        texts.next().unwrap_or_default(),
-        Vec::from_iter(texts).join("+")
-    )
+    let first = texts.next().unwrap_or_default();
+    format!("/expose/{first}?with={}", Vec::from_iter(texts).join("+"))
 }
 
-pub(super) async fn hide(args: HideArgs, context: &Context) -> Outcome {
+pub(super) async fn hide(args: HideArgs, env: &Env) -> Outcome {
     let wanted = addresses(&args.addresses)?;
     need_root()?;
-    let owner = owner(context);
+    let owner = owner(env);
     // The report only improves messages.
-    let before = context.env.client().report().await.unwrap_or_default();
+    let before = env.client().report().await.unwrap_or_default();
     let mut addrs: Vec<IpNetwork> = Vec::new();
     for address in wanted {
         match address {
@@ -139,26 +134,18 @@ pub(super) async fn hide(args: HideArgs, context: &Context) -> Outcome {
             }
             Wanted::Exact(cidr) => {
                 // What an earlier version has accepted can be removed.
-                let start = format!("{}/", cidr.ip());
-                if !before
-                    .host_addresses
-                    .iter()
-                    .any(|one| one.address.starts_with(&start))
-                {
-                    address.check().map_err(super::Failure::error)?;
+                if !before.host_addresses.iter().any(|one| one.is(cidr.ip())) {
+                    address.check().map_err(Failure::error)?;
                 }
                 addrs.push(cidr);
             }
         }
     }
-    let kept = remove(&addrs, None, context).await?;
+    let kept = remove(&addrs, None, env).await?;
     for one in before.host_addresses {
-        let address = one.address;
-        let is_among = |list: &[IpNetwork]| {
-            list.iter()
-                .any(|cidr| address.starts_with(&format!("{}/", cidr.ip())))
-        };
-        let has = |purpose: Use| one.uses.iter().any(|name| name == purpose.name());
+        let address = &one.address;
+        let is_among = |list: &[IpNetwork]| list.iter().any(|cidr| one.is(cidr.ip()));
+        let has = |purpose: Use| one.has_use(purpose.name());
         if is_among(&kept) {
             note(&format!(
                 "{address} stays for this host's services or containers: see 'weave status'."
@@ -184,27 +171,19 @@ pub(super) async fn hide(args: HideArgs, context: &Context) -> Outcome {
 pub(super) async fn remove(
     addrs: &[IpNetwork],
     purpose: Option<Use>,
-    context: &Context,
-) -> Result<Vec<IpNetwork>, super::Failure> {
+    env: &Env,
+) -> Result<Vec<IpNetwork>, Failure> {
     let nl = Netlink::current().await?;
-    let bridge = nl
-        .find_link(&context.env.bridge)
-        .await?
-        .ok_or(NetError::NotAttached)?;
+    let bridge = nl.find_link(&env.bridge).await?;
+    let bridge = bridge.ok_or(NetError::NotAttached)?;
     let mut exposed = exposed_addresses::addresses(&nl, &bridge).await?;
-    let (client, names) = (context.env.client(), Names::for_owner(context, OWNER));
-    let query = purpose
-        .map(|purpose| format!("&use={}", purpose.name()))
-        .unwrap_or_default();
+    let (client, names) = (env.client(), Names::for_owner(env, OWNER));
+    let query = purpose.map_or_else(String::new, |purpose| format!("&use={}", purpose.name()));
     // An address is removed with its prefix length on the bridge, whatever the argument says.
     exposed.retain(|found| addrs.iter().any(|cidr| cidr.ip() == found.ip()));
     let known = client.report().await.unwrap_or_default().host_addresses;
-    let is_gateway = |cidr: &IpNetwork| {
-        let mut same = known
-            .iter()
-            .filter(|one| one.address.starts_with(&format!("{}/", cidr.ip())));
-        same.any(|one| one.uses.iter().any(|name| name == Use::Gateway.name()))
-    };
+    let gateways = known.iter().filter(|one| one.has_use(Use::Gateway.name()));
+    let is_gateway = |cidr: &IpNetwork| gateways.clone().any(|one| one.is(cidr.ip()));
     if !exposed.is_empty() {
         client.call("DELETE", &(path(&exposed) + &query), &[]).await?;
     }
@@ -217,7 +196,7 @@ pub(super) async fn remove(
         super::names::warn(names.remove(Some(cidr.ip()), None).await);
         // Containers go on sending to their gateway, so no other container may get its address.
         for cidr in ipv4(&[*cidr]).filter(|_| !is_gateway(cidr)) {
-            owner(context).free(cidr).await?;
+            owner(env).free(cidr).await?;
         }
     }
     Ok(kept)

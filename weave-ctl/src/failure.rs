@@ -5,6 +5,20 @@ use std::io::IsTerminal as _;
 use super::terminal::wording;
 use super::usage;
 
+/// Formats a [`Failure`] with the usual exit status, like `anyhow!`.
+macro_rules! failure {
+    ($($text:tt)+) => {
+        $crate::Failure::error(format!($($text)+))
+    };
+}
+
+/// Returns early with a [`failure!`].
+macro_rules! bail {
+    ($($text:tt)+) => {
+        return Err(failure!($($text)+))
+    };
+}
+
 /// Exit status and error message of a failed command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
@@ -28,6 +42,12 @@ impl Failure {
     /// Failure with the usual exit status, 1.
     pub fn error(text: impl std::fmt::Display) -> Self {
         Self::new(1, text.to_string())
+    }
+
+    /// Changes the exit status.
+    #[must_use]
+    pub fn with_code(self, code: u8) -> Self {
+        Self { code, ..self }
     }
 
     /// Failure that prints nothing.
@@ -68,17 +88,11 @@ impl From<weave_endpoints::Error> for Failure {
 
 impl From<weave_net::NetError> for Failure {
     fn from(error: weave_net::NetError) -> Self {
-        let text = error.to_string();
-        Self::new(
-            1,
-            match error {
-                weave_net::NetError::NotAttached => wording(
-                    text,
-                    "There is no such interface of weave on this host; 'weave ps' lists them.".to_owned(),
-                ),
-                _ => text,
-            },
-        )
+        let for_people = "There is no such interface of weave on this host; 'weave ps' lists them.";
+        match error {
+            weave_net::NetError::NotAttached => Self::error(wording(&*error.to_string(), for_people)),
+            _ => Self::error(error),
+        }
     }
 }
 

@@ -14,7 +14,7 @@ use weave_types::paths::absolute;
 
 use super::launch::daemon_responds;
 use super::reset::{remove, withdraw};
-use super::{Context, Failure, Outcome, note, stop};
+use super::{Env, Failure, Outcome, note, stop};
 
 /// Container in which Weave Net's script keeps the state file; its volume has the same name.
 const DATA_CONTAINER: &str = "weavedb";
@@ -29,34 +29,24 @@ pub(super) enum Destination {
 
 impl Destination {
     /// Finds the place. This comes before the daemon is stopped, so that a failure leaves the host in the network.
-    pub(super) async fn find(context: &Context, db_prefix: Option<&str>) -> Result<Self, Failure> {
-        let env = &context.env;
+    pub(super) async fn find(env: &Env, db_prefix: Option<&str>) -> Result<Self, Failure> {
         if Lock::holder(&env.paths.run_dir).is_none()
             && daemon_responds(&env.client().without_waiting()).await
         {
-            return Err(Failure::error(
-                "Weave Net is already running; stop it first with its 'weave stop'",
-            ));
+            bail!("Weave Net is already running; stop it first with its 'weave stop'");
         }
         if let Some(prefix) = db_prefix {
             // With another prefix than its own, Weave Net would read its old file, and crash.
             let file = absolute(Path::new(&format!("{prefix}data.db")));
-            let missing = format!(
-                "there is no {}: give the --db-prefix with which Weave Net ran",
-                file.display()
-            );
-            return if file.is_file() {
-                Ok(Self::File(file))
-            } else {
-                Err(Failure::error(missing))
-            };
+            if !file.is_file() {
+                let file = file.display();
+                bail!("there is no {file}: give the --db-prefix with which Weave Net ran");
+            }
+            return Ok(Self::File(file));
         }
-        let docker = stop::plugin_record(context).docker;
-        let has_docker = Netlink::current()
-            .await?
-            .find_link(&env.docker_bridge)
-            .await?
-            .is_some();
+        let docker = stop::plugin_record(env).docker;
+        let nl = Netlink::current().await?;
+        let has_docker = nl.find_link(&env.docker_bridge).await?.is_some();
         let problem = match has_container(&docker, DATA_CONTAINER).await {
             Ok(true) => return Ok(Self::Container(docker)),
             Err(DockerError::Unreachable(_)) if !has_docker => return Ok(Self::DataDirectory),
@@ -66,11 +56,11 @@ impl Destination {
             ),
             Err(why) => format!("Docker does not answer ({why}). Start it"),
         };
-        Err(Failure::error(format!(
+        Err(failure!(
             "cannot give Weave Net the current addresses, so nothing was changed: {problem}, and try again. If Weave Net \
              will not be launched by its script, give its --db-prefix: {} for Docker's managed plugin",
             env.paths.data_dir.join("weave").display()
-        )))
+        ))
     }
 
     /// Copies the state file here, unless that has been done. Returns the name of the place.
@@ -81,10 +71,10 @@ impl Destination {
             Self::DataDirectory => export.path.display().to_string(),
         };
         let failed = |why: &dyn std::fmt::Display| {
-            Failure::error(format!(
+            failure!(
                 "cannot copy {} to {place}: {why}. Do not launch Weave Net before this command has succeeded",
                 export.path.display()
-            ))
+            )
         };
         if export.copied_to != place {
             let content = std::fs::read(&export.path).map_err(|why| failed(&why))?;
@@ -105,38 +95,31 @@ impl Destination {
 
 /// Writes the state for Weave Net. Then removes BPF programs, firewall rules and the standby process that answers Docker
 /// in the daemon's absence, but not the bridge and the interfaces of containers. The daemon must have exited.
-pub(super) async fn prepare(context: &Context, destination: &Destination) -> Outcome {
-    let (env, run_dir) = (&context.env, &context.env.paths.run_dir);
+pub(super) async fn prepare(env: &Env, destination: &Destination) -> Outcome {
+    let run_dir = &env.paths.run_dir;
     standby::end(run_dir);
     // The lock prevents a concurrent launch.
     let _lock = Lock::acquire(run_dir).map_err(Failure::error)?;
     let nl = Netlink::current().await?;
     let export = Export::write(&env.paths, &nl).await;
-    let export = export.map_err(|why| Failure::error(format!("{why:#}")))?;
+    let export = export.map_err(|why| failure!("{why:#}"))?;
     if let Some(export) = &export {
-        note(&format!(
-            "The state for Weave Net is in {}.",
-            destination.deliver(export).await?
-        ));
+        let place = destination.deliver(export).await?;
+        note(&format!("The state for Weave Net is in {place}."));
     }
     remove(&env.paths.bpf_dir).map_err(Failure::error)?;
     withdraw(&nl, &env.bridge).await?;
-    note(
-        match migration::to_weave_net(&nl, &env.bridge, env.no_fastdp).await {
-            Ok(WeaveNetMode::FastDatapath) => {
-                "Ready for 'weave launch' of Weave Net 2, with its fast datapath."
-            }
-            Ok(WeaveNetMode::SleeveOnly) => {
-                "Ready for 'weave launch' of Weave Net 2, with WEAVE_NO_FASTDP=1."
-            }
-            Err(NetError::NoDevice(_)) if export.is_some() => "Ready for 'weave launch' of Weave Net 2.",
-            Err(NetError::NoDevice(_)) => {
-                "weave has no state on this host. After 'weave-ctl reset', that of Weave Net is outdated: remove it before \
+    let converted = migration::to_weave_net(&nl, &env.bridge, env.no_fastdp).await;
+    note(match converted {
+        Ok(WeaveNetMode::FastDatapath) => "Ready for 'weave launch' of Weave Net 2, with its fast datapath.",
+        Ok(WeaveNetMode::SleeveOnly) => "Ready for 'weave launch' of Weave Net 2, with WEAVE_NO_FASTDP=1.",
+        Err(NetError::NoDevice(_)) if export.is_some() => "Ready for 'weave launch' of Weave Net 2.",
+        Err(NetError::NoDevice(_)) => {
+            "weave has no state on this host. After 'weave-ctl reset', that of Weave Net is outdated: remove it before \
              its launch, with 'docker rm -v weavedb'."
-            }
-            Err(error) => return Err(error.into()),
-        },
-    );
+        }
+        Err(error) => return Err(error.into()),
+    });
     if !pair::netkit_namespaces(&nl).await?.is_empty() {
         note(
             "Weave Net 2 carries the traffic of containers with netkit interfaces, but cannot list or detach them. Restart them soon.",

@@ -5,7 +5,7 @@ use std::{fs, io};
 
 use clap::CommandFactory as _;
 
-use super::{Command, Failure, Outcome, out, query};
+use super::{Command, Outcome, out, query};
 
 /// Names of the command.
 const NAMES: [&str; 2] = ["weave", "weave-ctl"];
@@ -41,13 +41,14 @@ pub(super) fn completion(args: &CompletionArgs) -> Outcome {
 }
 
 fn script(shell: Shell) -> String {
+    let generator = match shell {
+        Shell::Bash => clap_complete::Shell::Bash,
+        Shell::Zsh => clap_complete::Shell::Zsh,
+        Shell::Fish => clap_complete::Shell::Fish,
+    };
     let generated = |name: &str| {
-        let (mut command, mut text) = (complete(), Vec::new());
-        match shell {
-            Shell::Bash => clap_complete::generate(clap_complete::Shell::Bash, &mut command, name, &mut text),
-            Shell::Zsh => clap_complete::generate(clap_complete::Shell::Zsh, &mut command, name, &mut text),
-            Shell::Fish => clap_complete::generate(clap_complete::Shell::Fish, &mut command, name, &mut text),
-        }
+        let mut text = Vec::new();
+        clap_complete::generate(generator, &mut complete(), name, &mut text);
         String::from_utf8_lossy(&text).into_owned()
     };
     let [short, long] = NAMES;
@@ -56,19 +57,14 @@ fn script(shell: Shell) -> String {
         Shell::Zsh => generated(short).replacen("#compdef weave", &format!("#compdef {short} {long}"), 1),
         Shell::Bash => NAMES.map(generated).concat(),
         // The generator for fish omits the values of positional arguments.
-        Shell::Fish => NAMES
-            .map(|name| {
-                let (function, pages) = (
-                    name.replace('-', "_"),
-                    query::status_pages().collect::<Vec<_>>().join(" "),
-                );
-                let on = format!("__fish_{function}_using_subcommand status");
-                format!(
-                    "{}complete -c {name} -n \"{on}\" -f -a \"{pages}\"\n",
-                    generated(name)
-                )
-            })
-            .concat(),
+        Shell::Fish => {
+            let pages = Vec::from_iter(query::status_pages()).join(" ");
+            let with_pages = |name: &str| {
+                let on = format!("__fish_{}_using_subcommand status", name.replace('-', "_"));
+                generated(name) + &format!("complete -c {name} -n \"{on}\" -f -a \"{pages}\"\n")
+            };
+            NAMES.map(with_pages).concat()
+        }
     }
 }
 
@@ -85,7 +81,7 @@ pub(super) fn man(args: &ManArgs) -> Outcome {
     let written = clap_mangen::generate_to(Command::command(), &args.folder);
     written.and_then(|()| examples(&args.folder)).map_err(|error| {
         let folder = args.folder.display();
-        Failure::error(format!("cannot write manual pages to {folder}: {error}"))
+        failure!("cannot write manual pages to {folder}: {error}")
     })
 }
 

@@ -4,6 +4,7 @@ use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use weave_handle::peer_names::ParsedPeers;
 use weave_mesh::roster::token::{MAX_ADDRESSES, TOKEN_PREFIX, Token, is_address};
 use weave_mesh::roster::{Hex, PublicKey, SecretKey};
 use weave_net::link::container_bridges;
@@ -16,7 +17,7 @@ use weave_types::{table, units};
 use crate::client::Client;
 use crate::launch::{duration, read_password, saved};
 use crate::terminal::wording;
-use crate::{Context, Failure, Outcome, note, out};
+use crate::{Env, Failure, Outcome, note, out};
 
 /// Beginning of a recovery key.
 const RECOVERY_PREFIX: &str = "WEAVE-RECOVERY-";
@@ -112,13 +113,18 @@ pub(crate) async fn send(client: &Client, request: &TrustRequest) -> Result<Stri
     client.outcome(client.request_json("/hosts", request).await)
 }
 
+/// Sends a request, and prints the daemon's answer.
+async fn execute(request: TrustRequest, env: &Env) -> Outcome {
+    send(&env.client(), &request).await.map(|text| out(&text))
+}
+
 async fn network(client: &Client) -> Result<(Network, u16), Failure> {
     let report = client.report().await?;
-    let network = report.network.ok_or_else(|| {
-        Failure::error(
-            "This network has no host keys: see 'weave init --help'. 'weave status peers' lists its hosts.",
-        )
-    })?;
+    let Some(network) = report.network else {
+        bail!(
+            "This network has no host keys: see 'weave init --help'. 'weave status peers' lists its hosts."
+        );
+    };
     Ok((network, report.router.port))
 }
 
@@ -140,128 +146,88 @@ pub(crate) fn read_secret(file: Option<&Path>, what: &str) -> Result<zeroize::Ze
 
 fn read_recovery_key(file: Option<&Path>) -> Result<SecretKey, Failure> {
     let text = read_secret(file, "recovery key")?;
-    let seed = text
-        .split_whitespace()
-        .find_map(|word| word.strip_prefix(RECOVERY_PREFIX)?.parse::<Hex<32>>().ok());
-    seed.map(SecretKey::from).ok_or_else(|| {
-        Failure::error(format!(
-            "This is not a complete recovery key: one is {RECOVERY_PREFIX} and 64 digits."
-        ))
-    })
+    let mut words = text.split_whitespace();
+    match words.find_map(|word| word.strip_prefix(RECOVERY_PREFIX)?.parse::<Hex<32>>().ok()) {
+        Some(seed) => Ok(seed.into()),
+        None => bail!("This is not a complete recovery key: one is {RECOVERY_PREFIX} and 64 digits."),
+    }
 }
 
 /// Returns the addresses at which other machines may reach this one, IPv4 first.
-async fn own_addresses(
-    context: &Context,
-    options: &saved::Values,
-    port: u16,
-) -> Result<Vec<String>, Failure> {
+async fn own_addresses(env: &Env, options: &saved::Values, port: u16) -> Result<Vec<String>, Failure> {
     let nl = Netlink::current().await?;
     let links = nl.links().await?;
-    let internal =
-        Vec::from_iter(container_bridges(&links, &context.env.docker_bridge).map(|bridge| bridge.index));
-    let weave = links
-        .iter()
-        .find(|link| link.name == context.env.bridge)
-        .map(|link| link.index);
-    let only = options
-        .get("--host")
-        .and_then(|values| values.last()?.parse::<std::net::IpAddr>().ok());
+    let weave = links.iter().find(|link| link.name == env.bridge);
+    let bridges = container_bridges(&links, &env.docker_bridge).chain(weave);
+    let internal = Vec::from_iter(bridges.map(|bridge| bridge.index));
+    let only = options.get("--host").and_then(|values| values.last());
+    let only = only.and_then(|text| text.parse::<std::net::IpAddr>().ok());
     let mut all = Vec::from_iter(underlay::addresses(&nl).await?);
     all.retain(|(index, ip)| match only.filter(|only| !only.is_unspecified()) {
         Some(only) => only == *ip,
-        None => {
-            !internal.contains(index) && weave != Some(*index) && !ip.is_loopback() && !is_link_local(*ip)
-        }
+        None => !internal.contains(index) && !ip.is_loopback() && !is_link_local(*ip),
     });
     all.sort_by_key(|(_, ip)| ip.is_ipv6());
     let text = |(_, ip): (u32, std::net::IpAddr)| std::net::SocketAddr::new(ip, port).to_string();
     Ok(all.into_iter().take(MAX_ADDRESSES).map(text).collect())
 }
 
-pub(super) async fn invite(args: InviteArgs, context: &Context) -> Outcome {
-    let client = context.env.client();
-    let withdrawn = args.withdraw.map(|text| {
-        match text
-            .split_whitespace()
-            .find(|word| word.starts_with(TOKEN_PREFIX))
-        {
-            Some(token) => token
-                .parse()
-                .map(|token: Token| token.secret.fingerprint().to_string())
-                .map_err(Failure::error),
-            None => Ok(text),
-        }
-    });
-    if let Some(request) = withdrawn
-        .transpose()?
-        .map(TrustRequest::Withdraw)
-        .or(args.list.then_some(TrustRequest::Invitations))
-    {
-        return send(&client, &request).await.map(|text| out(&text));
+pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
+    let client = env.client();
+    if let Some(text) = args.withdraw {
+        let mut words = text.split_whitespace();
+        let id = match words.find(|word| word.starts_with(TOKEN_PREFIX)) {
+            Some(token) => {
+                let token: Token = token.parse().map_err(Failure::error)?;
+                token.secret.fingerprint().to_string()
+            }
+            None => text,
+        };
+        return execute(TrustRequest::Withdraw(id), env).await;
+    } else if args.list {
+        return execute(TrustRequest::Invitations, env).await;
     }
     let (network, port) = network(&client).await?;
-    let options = saved::read(&context.env.paths).ok().flatten().unwrap_or_default();
+    let options = saved::read(&env.paths).ok().flatten().unwrap_or_default();
     let addresses = match args.address.is_empty() {
-        true => own_addresses(context, &options, port).await?,
+        true => own_addresses(env, &options, port).await?,
         false => args.address,
     };
-    if !(1..=MAX_ADDRESSES).contains(&addresses.len())
-        || !addresses.iter().all(|one| {
-            is_address(one)
-                && weave_handle::peer_names::ParsedPeers::new(std::slice::from_ref(one), port)
-                    .errors
-                    .is_empty()
-        })
-    {
-        return Err(Failure::error(format!(
-            "Give 1 to {MAX_ADDRESSES} addresses of this host with --address, each as HOST or HOST:PORT."
-        )));
+    let are_valid =
+        addresses.iter().all(|one| is_address(one)) && ParsedPeers::new(&addresses, port).errors.is_empty();
+    if !(1..=MAX_ADDRESSES).contains(&addresses.len()) || !are_valid {
+        bail!("Give 1 to {MAX_ADDRESSES} addresses of this host with --address, each as HOST or HOST:PORT.");
     }
-    let seconds = u32::try_from(args.expires.as_secs())
-        .ok()
-        .filter(|seconds| *seconds > 0);
-    let seconds =
-        seconds.ok_or_else(|| Failure::error("--expires must be between 1s and a hundred years."))?;
+    let Ok(seconds @ 1..) = u32::try_from(args.expires.as_secs()) else {
+        bail!("--expires must be between 1s and a hundred years.");
+    };
+    let issuer = network.key.parse::<PublicKey>().map_err(Failure::error);
     let token = Token {
         network: network.fingerprint.parse().map_err(Failure::error)?,
-        issuer: network
-            .key
-            .parse::<PublicKey>()
-            .map_err(Failure::error)?
-            .fingerprint(),
+        issuer: issuer?.fingerprint(),
         secret: Hex(rand::random()),
         addresses,
     };
     let (id, uses, is_admin) = (token.secret.fingerprint(), args.uses, args.admin);
-    send(
-        &client,
-        &TrustRequest::Invite {
-            id,
-            uses,
-            seconds,
-            is_admin,
-        },
-    )
-    .await?;
-    let shared = SHARED_OPTIONS
-        .iter()
-        .filter_map(|name| Some((name, options.get(*name)?.last()?)));
-    let shared = shared
-        .filter(|(_, value)| *value != saved::NO_PREFIX)
-        .map(|(name, value)| format!("{name}={value} "));
-    out(&match args.token_only {
-        true => format!("{}{}\n", String::from_iter(shared), token.encode()),
-        false => format!("weave join {}{}\n", String::from_iter(shared), token.encode()),
-    });
-    let (hosts, role) = (
-        if uses == 1 {
-            "one host".to_owned()
-        } else {
-            format!("{uses} hosts")
-        },
-        if is_admin { ", as admin" } else { "" },
-    );
+    let request = TrustRequest::Invite {
+        id,
+        uses,
+        seconds,
+        is_admin,
+    };
+    send(&client, &request).await?;
+    let option = |name: &&str| {
+        let value = options.get(*name)?.last()?;
+        (value != saved::NO_PREFIX).then(|| format!("{name}={value} "))
+    };
+    let shared = String::from_iter(SHARED_OPTIONS.iter().filter_map(option));
+    let command = if args.token_only { "" } else { "weave join " };
+    out(&format!("{command}{shared}{}\n", token.encode()));
+    let hosts = match uses {
+        1 => "one host".to_owned(),
+        _ => format!("{uses} hosts"),
+    };
+    let role = if is_admin { ", as admin" } else { "" };
     let valid = format!(
         "Valid for {hosts}{role}, for {}. Keep it secret; 'weave invite --withdraw {id:.8}' ends it.",
         units::duration(seconds.into())
@@ -270,29 +236,21 @@ pub(super) async fn invite(args: InviteArgs, context: &Context) -> Outcome {
     Ok(())
 }
 
-pub(super) async fn hosts(args: HostsArgs, context: &Context) -> Outcome {
-    let (network, port) = network(&context.env.client()).await?;
+pub(super) async fn hosts(args: HostsArgs, env: &Env) -> Outcome {
+    let (network, port) = network(&env.client()).await?;
     let row = |host: &Host| {
-        let addresses = host
-            .addresses
-            .iter()
-            .map(|one| one.strip_suffix(&format!(":{port}")).unwrap_or(one));
+        let own_port = format!(":{port}");
+        let addresses = host.addresses.iter();
+        let addresses = addresses.map(|one| one.strip_suffix(&own_port).unwrap_or(one));
+        let addresses = Vec::from_iter(addresses).join(" ");
         let (addresses, seen) = match host.last_seen_seconds {
             _ if host.key == network.key => ("this host".to_owned(), "now".to_owned()),
             None => ("-".to_owned(), "-".to_owned()),
-            Some(0) => (Vec::from_iter(addresses).join(" "), "now".to_owned()),
-            Some(seconds) => (
-                Vec::from_iter(addresses).join(" "),
-                format!("{} ago", units::duration(seconds)),
-            ),
+            Some(0) => (addresses, "now".to_owned()),
+            Some(seconds) => (addresses, format!("{} ago", units::duration(seconds))),
         };
-        [
-            host.nick_name.clone(),
-            host.key.get(..16).unwrap_or("-").to_owned(),
-            host.role.clone(),
-            addresses,
-            seen,
-        ]
+        let key = host.key.get(..16).unwrap_or("-").to_owned();
+        [host.nick_name.clone(), key, host.role.clone(), addresses, seen]
     };
     out(&match args.json {
         true => serde_json::to_string_pretty(&network).unwrap_or_default() + "\n",
@@ -301,39 +259,23 @@ pub(super) async fn hosts(args: HostsArgs, context: &Context) -> Outcome {
             network.hosts.iter().map(row),
         ),
     });
-    network
-        .warnings
-        .iter()
-        .for_each(|warning| note(&format!("WARNING: {warning}")));
-    network
-        .shut_out
-        .map_or(Ok(()), |why| Err(Failure::error(format!("ERROR: {why}"))))
+    for warning in &network.warnings {
+        note(&format!("WARNING: {warning}"));
+    }
+    network.shut_out.map_or(Ok(()), |why| bail!("ERROR: {why}"))
 }
 
-pub(super) async fn revoke(
-    RevokeArgs {
-        recovery_key_file,
-        host,
-    }: RevokeArgs,
-    context: &Context,
-) -> Outcome {
-    let recovery = recovery_key_file
-        .map(|file| read_recovery_key(Some(&file)))
-        .transpose()?;
-    send(&context.env.client(), &TrustRequest::Revoke { host, recovery })
-        .await
-        .map(|text| out(&text))
+pub(super) async fn revoke(args: RevokeArgs, env: &Env) -> Outcome {
+    let recovery = args.recovery_key_file.map(|file| read_recovery_key(Some(&file)));
+    let (host, recovery) = (args.host, recovery.transpose()?);
+    execute(TrustRequest::Revoke { host, recovery }, env).await
 }
 
-pub(super) async fn lock(LockArgs { force }: LockArgs, context: &Context) -> Outcome {
-    send(&context.env.client(), &TrustRequest::Lock { force })
-        .await
-        .map(|text| out(&text))
+pub(super) async fn lock(LockArgs { force }: LockArgs, env: &Env) -> Outcome {
+    execute(TrustRequest::Lock { force }, env).await
 }
 
-pub(super) async fn recover(args: RecoverArgs, context: &Context) -> Outcome {
+pub(super) async fn recover(args: RecoverArgs, env: &Env) -> Outcome {
     let key = read_recovery_key(args.recovery_key_file.as_deref())?;
-    send(&context.env.client(), &TrustRequest::Recover(key))
-        .await
-        .map(|text| out(&text))
+    execute(TrustRequest::Recover(key), env).await
 }

@@ -16,7 +16,7 @@ use weave_net::bridge::is_port;
 use weave_types::paths::absolute;
 
 use super::launch::DEFAULT_RANGE;
-use super::{Context, Env, Failure, Outcome, block_on, need_root, note, plugin_v2, reset};
+use super::{Env, Failure, Outcome, block_on, need_root, note, plugin_v2, reset};
 
 /// Kernel settings that kube-proxy's Services need, below `/proc/sys/net`. Each is set to 1 if it exists.
 const SYSCTLS: [&str; 4] = [
@@ -45,10 +45,10 @@ pub(crate) struct KubeArgs {
     options: Vec<String>,
 }
 
-pub(super) fn kube(args: KubeArgs, context: &Context) -> Outcome {
+pub(super) fn kube(args: KubeArgs, env: &Env) -> Outcome {
     need_root()?;
     let settings = Settings::from_env().map_err(failed)?;
-    let mut env = Env::from_process();
+    let (bridge, mut env) = (&env.bridge, Env::from_process());
     let mut words = vec!["launch".to_owned()];
     if let Some(dir) = &settings.data_dir {
         env.paths.data_dir = absolute(Path::new(dir));
@@ -63,7 +63,7 @@ pub(super) fn kube(args: KubeArgs, context: &Context) -> Outcome {
         none if none.is_empty() => Source::Secret,
         given => Source::Given(given),
     };
-    let start = block_on(prepare(&settings, &env, &context.env.bridge, &source))?;
+    let start = block_on(prepare(&settings, &env, bridge, &source))?;
     let protection = protect(&settings, &source, start.shared, &mut env);
     words.extend([settings.flags, start.flags, protection, args.options, start.peers].concat());
     super::run(&words, env)
@@ -71,10 +71,8 @@ pub(super) fn kube(args: KubeArgs, context: &Context) -> Outcome {
 
 /// Sets the password, and returns the options that say what it protects.
 fn protect(settings: &Settings, source: &Source, shared: Option<Shared>, env: &mut Env) -> Vec<String> {
-    let (mut options, marker) = (
-        vec!["--follow-secret".to_owned()],
-        env.paths.data_dir.join(UNENCRYPTED),
-    );
+    let mut options = vec!["--follow-secret".to_owned()];
+    let marker = env.paths.data_dir.join(UNENCRYPTED);
     let has_saved = env.paths.data_dir.join(saved_password::CURRENT).exists();
     let encrypts = match (source, &shared) {
         (Source::Options, _) => return Vec::new(),
@@ -98,9 +96,7 @@ fn protect(settings: &Settings, source: &Source, shared: Option<Shared>, env: &m
 
 async fn prepare(settings: &Settings, env: &Env, bridge: &str, source: &Source) -> Result<Start, Failure> {
     let api = Api::new().await.map_err(failed)?;
-    let range = std::env::var("IPALLOC_RANGE")
-        .ok()
-        .filter(|range| !range.is_empty());
+    let range = crate::env::variable("IPALLOC_RANGE");
     plugin_v2::check_range(range.as_deref().unwrap_or(DEFAULT_RANGE)).await?;
     prepare_kernel()?;
     let links = Netlink::current().await?.links().await?;
@@ -128,48 +124,33 @@ fn prepare_kernel() -> Outcome {
         let _checked_below = modprobe.arg("br_netfilter").status();
     }
     if !net.join("bridge").exists() {
-        return Err(failed(
-            "Services need the kernel module br_netfilter: run 'modprobe br_netfilter' on this node",
-        ));
+        bail!("Services need the kernel module br_netfilter: run 'modprobe br_netfilter' on this node");
     }
     let mut settings = Vec::from(SYSCTLS.map(|name| (net.join(name), "1")));
     if std::env::var("IPALLOC_RANGE6").is_ok_and(|range| !["", "none"].contains(&range.trim())) {
         // A router ignores advertisements unless it is told otherwise, so the node would lose its default route.
         let is = |file: PathBuf, value| std::fs::read_to_string(file).is_ok_and(|text| text.trim() == value);
-        let interfaces = std::fs::read_dir(net.join("ipv6/conf"))
-            .into_iter()
-            .flatten()
-            .flatten();
-        let listeners = interfaces.map(|entry| entry.path()).filter(|dir| {
-            let is_interface = !dir.ends_with("all") && !dir.ends_with("default");
-            is_interface && is(dir.join("accept_ra"), "1") && is(dir.join("forwarding"), "0")
-        });
-        let is_port = |dir: &PathBuf| {
-            dir.file_name()
-                .and_then(|name| name.to_str())
-                .is_some_and(is_port)
-        };
-        settings.extend(
-            listeners
-                .filter(|dir| !is_port(dir))
-                .map(|dir| (dir.join("accept_ra"), "2")),
-        );
+        let interfaces = std::fs::read_dir(net.join("ipv6/conf"));
+        for entry in interfaces.into_iter().flatten().flatten() {
+            let (name, dir) = (entry.file_name(), entry.path());
+            let is_other = name != "all" && name != "default" && !name.to_str().is_some_and(is_port);
+            if is_other && is(dir.join("accept_ra"), "1") && is(dir.join("forwarding"), "0") {
+                settings.push((dir.join("accept_ra"), "2"));
+            }
+        }
         settings.push((net.join("ipv6/conf/all/forwarding"), "1"));
     }
     for (file, wanted) in settings {
-        if std::fs::read_to_string(&file).is_ok_and(|value| value.trim() != wanted) {
-            let refused = |error| {
-                format!(
-                    "cannot set {}: {error}; the container must be privileged",
-                    file.display()
-                )
-            };
-            std::fs::write(&file, wanted).map_err(refused).map_err(failed)?;
+        if std::fs::read_to_string(&file).is_ok_and(|value| value.trim() != wanted)
+            && let Err(error) = std::fs::write(&file, wanted)
+        {
+            let file = file.display();
+            bail!("cannot set {file}: {error}; the container must be privileged");
         }
     }
     Ok(())
 }
 
 fn failed(error: impl std::fmt::Display) -> Failure {
-    Failure::error(format!("{error:#}"))
+    failure!("{error:#}")
 }

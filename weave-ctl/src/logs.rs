@@ -9,7 +9,7 @@ use std::process::Command;
 use weave_daemon::lock::Lock;
 
 use super::restart::systemd;
-use super::{Context, Failure, Outcome};
+use super::{Env, Outcome};
 
 /// Print the daemon's log
 #[derive(Debug, clap::Args)]
@@ -23,8 +23,8 @@ pub(crate) struct LogsArgs {
     lines: Option<u32>,
 }
 
-pub(super) fn logs(args: &LogsArgs, context: &Context) -> Outcome {
-    let (paths, file) = (&context.env.paths, context.env.paths.log());
+pub(super) fn logs(args: &LogsArgs, env: &Env) -> Outcome {
+    let (paths, file) = (&env.paths, env.paths.log());
     if !file.exists() {
         // Other users can neither see the service nor read its journal.
         super::need_root()?;
@@ -34,29 +34,23 @@ pub(super) fn logs(args: &LogsArgs, context: &Context) -> Outcome {
     let lines = |all: &str| args.lines.map_or(all.to_owned(), |count| count.to_string());
     let mut reader = if is_service {
         let mut journal = systemd::journal();
-        journal
-            .arg(format!("--lines={}", lines("all")))
-            .args(args.follow.then_some("--follow"));
+        journal.arg(format!("--lines={}", lines("all")));
+        journal.args(args.follow.then_some("--follow"));
         journal
     } else if file.exists() {
         let mut tail = Command::new("tail");
-        tail.args(["-n", &lines("+1")])
-            .args(args.follow.then_some("-F"))
-            .arg(file);
+        tail.args(["-n", &lines("+1")]);
+        tail.args(args.follow.then_some("-F")).arg(file);
         tail
+    } else if daemon.is_some() {
+        bail!(
+            "the daemon runs in the foreground, and logs to its standard error: see 'docker logs' or 'kubectl logs'"
+        );
     } else {
-        return Err(Failure::error(match daemon {
-            Some(_) => {
-                "the daemon runs in the foreground, and logs to its standard error: see 'docker logs' or 'kubectl logs'"
-            }
-            None => "there is no log, because weave has not run since this host has booted or was reset",
-        }));
+        bail!("there is no log, because weave has not run since this host has booted or was reset");
     };
     let error = reader.exec();
-    Err(Failure::error(format!(
-        "cannot run {}: {error}",
-        reader.get_program().display()
-    )))
+    Err(failure!("cannot run {}: {error}", reader.get_program().display()))
 }
 
 /// Returns the last 64 KiB of a log.

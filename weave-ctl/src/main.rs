@@ -2,6 +2,9 @@
 //! This file parses the command line and dispatches it; each group of commands has its own module.
 #![cfg_attr(not(feature = "kubernetes"), allow(dead_code, unused_imports))]
 
+#[macro_use]
+mod failure;
+
 mod address;
 mod attach;
 mod bridges;
@@ -13,7 +16,6 @@ mod dns_lookup;
 mod doctor;
 mod env;
 mod expose;
-mod failure;
 mod for_weave_net;
 mod generated;
 mod hosts;
@@ -157,21 +159,11 @@ pub(crate) struct Ignored {
     help: Option<bool>,
 }
 
-/// Settings that every command needs.
-pub(crate) struct Context {
-    pub env: Env,
-    /// Whether `--local` was given: the command runs even if Docker's client is set up for another machine, and
-    /// `version` omits its first line.
-    pub local: bool,
-}
-
 fn main() -> ExitCode {
     #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
     use_built_in_name_services();
-    let args: Vec<String> = std::env::args_os()
-        .skip(1)
-        .map(|a| a.to_string_lossy().into_owned())
-        .collect();
+    let args = std::env::args_os().skip(1);
+    let args: Vec<String> = args.map(|arg| arg.to_string_lossy().into_owned()).collect();
     match run(&args, Env::from_process()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
@@ -203,16 +195,13 @@ fn use_built_in_name_services() {
     }
 }
 
-fn run(args: &[String], env: Env) -> Outcome {
-    let (local, args) = match args {
-        [first, rest @ ..] if first == "--local" => (true, rest),
-        args => (false, args),
-    };
-    let mut context = Context { env, local };
+fn run(args: &[String], mut env: Env) -> Outcome {
+    env.local = args.first().is_some_and(|first| first == "--local");
+    let args = if env.local { &args[1..] } else { args };
     let name = args.first().map(String::as_str);
-    let is_running = || weave_daemon::lock::Lock::holder(&context.env.paths.run_dir).is_some();
+    let is_running = || weave_daemon::lock::Lock::holder(&env.paths.run_dir).is_some();
     if !matches!(name, Some("launch" | "join")) && (name != Some("init") || is_running()) {
-        context.env.follow_daemon();
+        env.follow_daemon();
     }
     match name {
         None => return Err(Failure::usage("")),
@@ -220,12 +209,11 @@ fn run(args: &[String], env: Env) -> Outcome {
             return parse(&[&args[1..], &["--help".to_owned()]].concat()).map(drop);
         }
         Some("help" | "--help" | "-h") => return Err(Failure::new(0, usage::text())),
-        Some("--version") => return query::version(&query::VersionArgs::default(), &context),
+        Some("--version") => return query::version(&query::VersionArgs::default(), &env),
         Some(standby::COMMAND) => {
-            return standby::run(args, restart::systemd::socket_is_active)
-                .map_err(|e| Failure::new(1, e.to_string()));
+            return standby::run(args, restart::systemd::socket_is_active).map_err(Failure::error);
         }
-        Some(restart::supervisor::COMMAND) => return restart::supervisor::run(args, &context.env.paths),
+        Some(restart::supervisor::COMMAND) => return restart::supervisor::run(args, &env.paths),
         Some(plugin_v2::COMMAND) => return plugin_v2::launch(),
         Some(name) if REMOVED.contains(&name) => return Err(removed(name)),
         Some(_) => {}
@@ -237,10 +225,10 @@ fn run(args: &[String], env: Env) -> Outcome {
         args => args,
     };
     let command = parse(args)?;
-    if !command.skips_remote_docker_check(&context.env) {
-        remote_docker::check(&context, name.unwrap_or_default())?;
+    if !command.skips_remote_docker_check(&env) {
+        remote_docker::check(&env, name.unwrap_or_default())?;
     }
-    dispatch(command, &context, args)
+    dispatch(command, &env, args)
 }
 
 fn removed(name: &str) -> Failure {
@@ -248,26 +236,17 @@ fn removed(name: &str) -> Failure {
         "The 'weave {name}' command has been removed as of Weave Net version 2.0\n\
          Please see release notes for further information"
     );
-    let instead = if name.starts_with("stop") {
-        "stop"
-    } else {
-        "launch"
-    };
-    Failure::new(
-        1,
-        terminal::wording(
-            text,
-            format!("There is no 'weave {name}'. Did you mean 'weave {instead}'?"),
-        ),
-    )
+    let is_stop = name.starts_with("stop");
+    let instead = if is_stop { "stop" } else { "launch" };
+    let for_people = format!("There is no 'weave {name}'. Did you mean 'weave {instead}'?");
+    Failure::error(terminal::wording(text, for_people))
 }
 
 fn parse(args: &[String]) -> Result<Command, Failure> {
     let name = args.first().map_or("", String::as_str);
-    let args = if name == "launch" {
-        launch::normalised(args)
-    } else {
-        args.to_vec()
+    let args = match name {
+        "launch" => launch::normalised(args),
+        _ => args.to_vec(),
     };
     let mut command = Command::command().mut_subcommand("launch", launch::with_other_flags);
     if command.find_subcommand(name).is_none() {
@@ -278,11 +257,10 @@ fn parse(args: &[String]) -> Result<Command, Failure> {
         .try_get_matches_from_mut(std::iter::once("weave".to_owned()).chain(args))
         .and_then(|matches| {
             let mut parsed = Command::from_arg_matches(&matches)?;
-            if let (Command::Launch(launch), Some(matches), Some(definition)) = (
-                &mut parsed,
-                matches.subcommand_matches("launch"),
-                command.find_subcommand("launch"),
-            ) {
+            if let Command::Launch(launch) = &mut parsed
+                && let Some(matches) = matches.subcommand_matches("launch")
+                && let Some(definition) = command.find_subcommand("launch")
+            {
                 launch.other = launch::find(matches);
                 launch.given = launch::saved::given(definition, matches);
             }
@@ -297,12 +275,8 @@ fn parse(args: &[String]) -> Result<Command, Failure> {
         _ => {
             // The parser's own usage text is cut off; `Failure::usage` appends this program's.
             let rendered = e.render().to_string();
-            let reason: Vec<&str> = rendered
-                .lines()
-                .take_while(|l| !l.is_empty())
-                .map(str::trim)
-                .collect();
-            let reason = reason.join(" ");
+            let lines = rendered.lines().take_while(|line| !line.is_empty());
+            let reason = Vec::from_iter(lines.map(str::trim)).join(" ");
             let (reason, hint) = (reason.trim_start_matches("error: "), suggestion(Some(&e)));
             Failure::usage(&format!("{reason}\n{hint}\n"))
         }
@@ -325,60 +299,60 @@ fn suggestion(error: Option<&clap::Error>) -> String {
     similar.map_or(String::new(), |similar| format!("Did you mean '{similar}'?\n"))
 }
 
-fn dispatch(command: Command, context: &Context, args: &[String]) -> Outcome {
+fn dispatch(command: Command, env: &Env, args: &[String]) -> Outcome {
     match command {
-        Command::Launch(options) => launch::launch(*options, context, args, None),
-        Command::Init(args) => launch::init(args, context),
-        Command::Join(args) => launch::join(args, context),
-        Command::Invite(args) => block_on(hosts::invite(args, context)),
-        Command::Hosts(args) => block_on(hosts::hosts(args, context)),
-        Command::Revoke(args) => block_on(hosts::revoke(args, context)),
-        Command::Lock(args) => block_on(hosts::lock(args, context)),
-        Command::Recover(args) => block_on(hosts::recover(args, context)),
-        Command::Version(args) => query::version(&args, context),
+        Command::Launch(options) => launch::launch(*options, env, args, None),
+        Command::Init(args) => launch::init(args, env),
+        Command::Join(args) => launch::join(args, env),
+        Command::Invite(args) => block_on(hosts::invite(args, env)),
+        Command::Hosts(args) => block_on(hosts::hosts(args, env)),
+        Command::Revoke(args) => block_on(hosts::revoke(args, env)),
+        Command::Lock(args) => block_on(hosts::lock(args, env)),
+        Command::Recover(args) => block_on(hosts::recover(args, env)),
+        Command::Version(args) => query::version(&args, env),
         Command::Cni(args) => cni::cni(&args),
         #[cfg(feature = "kubernetes")]
-        Command::Kube(args) => kube::kube(args, context),
+        Command::Kube(args) => kube::kube(args, env),
         Command::Completion(args) => generated::completion(&args),
         Command::Man(args) => generated::man(&args),
-        Command::Logs(args) => logs::logs(&args, context),
-        Command::Options(args) => options::options(args, context),
-        Command::Restart(args) => restart::restart(&args, context),
-        Command::Stop(args) => block_on(stop::stop(&args, context)),
-        Command::Reset(options) => block_on(reset::reset(&options, context)),
-        Command::Status(options) => block_on(query::status(&options, context)),
-        Command::Report(options) => block_on(query::report(&options, context)),
-        Command::Env(args) => block_on(proxy_env::env(args, context)),
-        Command::Config(_) => block_on(proxy_env::config(context)),
-        Command::Connect(options) => block_on(targets::connect(options, context)),
-        Command::Forget(options) => block_on(targets::forget(options, context)),
-        Command::Password(args) => block_on(password::password(args, context)),
-        Command::Policy(args) => block_on(policy::policy(args, context)),
-        Command::Prime(_) => block_on(targets::prime(context)),
-        Command::Rmpeer(options) => block_on(targets::rmpeer(options, context)),
-        Command::Attach(options) => block_on(attach::attach(options, context)),
-        Command::Detach(options) => block_on(attach::detach(options, context)),
-        Command::DnsAdd(options) => block_on(dns_add::dns_add(options, context)),
-        Command::DnsRemove(options) => block_on(dns_add::dns_remove(options, context)),
-        Command::DnsLookup(options) => block_on(dns_lookup::dns_lookup(options, context)),
-        Command::DnsArgs(_) => block_on(dns_lookup::dns_args(context)),
-        Command::Expose(options) => block_on(expose::expose(options, context)),
-        Command::Hide(options) => block_on(expose::hide(options, context)),
-        Command::Service(args) => block_on(service::service(args, context)),
-        Command::Move(args) => block_on(relocate::relocate(args, context)),
-        Command::Run(options) => run::run(&options, context),
-        Command::Ps(options) => block_on(ps::ps(options, context)),
+        Command::Logs(args) => logs::logs(&args, env),
+        Command::Options(args) => options::options(args, env),
+        Command::Restart(args) => restart::restart(&args, env),
+        Command::Stop(args) => block_on(stop::stop(&args, env)),
+        Command::Reset(options) => block_on(reset::reset(&options, env)),
+        Command::Status(options) => block_on(query::status(&options, env)),
+        Command::Report(options) => block_on(query::report(&options, env)),
+        Command::Env(args) => block_on(proxy_env::env(args, env)),
+        Command::Config(_) => block_on(proxy_env::config(env)),
+        Command::Connect(options) => block_on(targets::connect(options, env)),
+        Command::Forget(options) => block_on(targets::forget(options, env)),
+        Command::Password(args) => block_on(password::password(args, env)),
+        Command::Policy(args) => block_on(policy::policy(args, env)),
+        Command::Prime(_) => block_on(targets::prime(env)),
+        Command::Rmpeer(options) => block_on(targets::rmpeer(options, env)),
+        Command::Attach(options) => block_on(attach::attach(options, env)),
+        Command::Detach(options) => block_on(attach::detach(options, env)),
+        Command::DnsAdd(options) => block_on(dns_add::dns_add(options, env)),
+        Command::DnsRemove(options) => block_on(dns_add::dns_remove(options, env)),
+        Command::DnsLookup(options) => block_on(dns_lookup::dns_lookup(options, env)),
+        Command::DnsArgs(_) => block_on(dns_lookup::dns_args(env)),
+        Command::Expose(options) => block_on(expose::expose(options, env)),
+        Command::Hide(options) => block_on(expose::hide(options, env)),
+        Command::Service(args) => block_on(service::service(args, env)),
+        Command::Move(args) => block_on(relocate::relocate(args, env)),
+        Command::Run(options) => run::run(&options, env),
+        Command::Ps(options) => block_on(ps::ps(options, env)),
         Command::Setup(_) => bridges::setup(),
-        Command::DockerBridgeIp(_) => block_on(bridges::bridge_ip(Some(&context.env.docker_bridge), context)),
-        Command::BridgeIp(args) => block_on(bridges::bridge_ip(args.bridge.as_deref(), context)),
-        Command::BridgeType(_) => block_on(bridges::bridge_type(context)),
-        Command::AttachBridge(args) => block_on(bridges::attach_bridge(args, context)),
-        Command::Ls(args) => block_on(inspect::ls(args, context)),
-        Command::Ping(args) => block_on(inspect::ping(args, context)),
-        Command::Flows(args) => block_on(inspect::flows(args, context)),
-        Command::Top(args) => block_on(inspect::top(args, context)),
-        Command::Map(args) => block_on(inspect::map(args, context)),
-        Command::Doctor(options) => block_on(doctor::doctor(&options, context)),
+        Command::DockerBridgeIp(_) => block_on(bridges::bridge_ip(Some(&env.docker_bridge), env)),
+        Command::BridgeIp(args) => block_on(bridges::bridge_ip(args.bridge.as_deref(), env)),
+        Command::BridgeType(_) => block_on(bridges::bridge_type(env)),
+        Command::AttachBridge(args) => block_on(bridges::attach_bridge(args, env)),
+        Command::Ls(args) => block_on(inspect::ls(args, env)),
+        Command::Ping(args) => block_on(inspect::ping(args, env)),
+        Command::Flows(args) => block_on(inspect::flows(args, env)),
+        Command::Top(args) => block_on(inspect::top(args, env)),
+        Command::Map(args) => block_on(inspect::map(args, env)),
+        Command::Doctor(options) => block_on(doctor::doctor(&options, env)),
     }
 }
 
@@ -387,7 +361,7 @@ pub(crate) fn block_on<T>(future: impl Future<Output = Result<T, Failure>>) -> R
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|e| Failure::new(1, format!("cannot start the runtime: {e}")))?
+        .map_err(|e| failure!("cannot start the runtime: {e}"))?
         .block_on(future)
 }
 
@@ -414,11 +388,8 @@ pub(crate) fn need_root() -> Outcome {
     if nix::unistd::geteuid().is_root() {
         return Ok(());
     }
-    Err(Failure::new(
-        1,
-        terminal::wording(
-            "weave must be run as 'root' when run locally",
-            "This command needs root: run it with sudo.",
-        ),
-    ))
+    Err(Failure::error(terminal::wording(
+        "weave must be run as 'root' when run locally",
+        "This command needs root: run it with sudo.",
+    )))
 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use weave_types::hostname::{Hostname, InvalidHostname, strip_domain};
 
 use super::client::{Client, DISABLED, segment};
-use super::{Context, Failure, Outcome, note};
+use super::{Env, Failure, Outcome, note};
 
 /// Exit status of a request that no daemon has accepted (cli.md 1.2).
 const NO_DAEMON: u8 = 7;
@@ -19,14 +19,14 @@ pub(super) struct Names {
 
 impl Names {
     /// Names of the owner with this ID. The daemon does not ask Docker whether that owner is alive.
-    pub fn for_owner(context: &Context, id: &str) -> Self {
-        Self::new(context, id, false)
+    pub fn for_owner(env: &Env, id: &str) -> Self {
+        Self::new(env, id, false)
     }
 
     /// Names of the owner with this ID. With `in_docker`, the daemon refuses new names once Docker says that it has ended.
-    pub fn new(context: &Context, id: &str, in_docker: bool) -> Self {
+    pub fn new(env: &Env, id: &str, in_docker: bool) -> Self {
         Self {
-            client: context.env.client(),
+            client: env.client(),
             path: format!("/name/{}", segment(id)),
             in_docker,
         }
@@ -59,22 +59,18 @@ impl Names {
 ///
 /// # Errors
 /// If the name is invalid, or outside the domain, where WeaveDNS would never answer for it.
-pub(super) async fn qualify(name: &str, context: &Context) -> Result<Option<String>, Failure> {
-    let invalid = |error: InvalidHostname| Failure::new(1, error.to_string());
+pub(super) async fn qualify(name: &str, env: &Env) -> Result<Option<String>, Failure> {
+    let invalid = |error: InvalidHostname| Failure::error(error.to_string());
     name.parse::<Hostname>().map_err(invalid)?;
-    let domain = match context.env.client().call("GET", "/domain", &[]).await {
-        Err(Failure { code: DISABLED, .. }) => return Ok(None),
-        domain => domain?,
+    let Some(domain) = env.client().call_optional("GET", "/domain").await? else {
+        return Ok(None);
     };
     let (name, domain) = (name.trim_end_matches('.'), domain.trim().trim_matches('.'));
     let full = match strip_domain(name, domain).is_some() || name.eq_ignore_ascii_case(domain) {
         true => format!("{name}."),
         false if !name.contains('.') => format!("{name}.{domain}."),
         false => {
-            return Err(Failure::new(
-                1,
-                format!("{name} is outside the domain of WeaveDNS: give a name like {name}.{domain}"),
-            ));
+            bail!("{name} is outside the domain of WeaveDNS: give a name like {name}.{domain}");
         }
     };
     full.parse::<Hostname>().map_err(invalid)?;

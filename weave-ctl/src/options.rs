@@ -3,7 +3,7 @@
 use super::launch::saved::{self, IPV6_PREFIX, NO_PREFIX, NOT_SAVED, Values};
 use super::restart::{self, Running};
 use super::terminal::Terminal;
-use super::{Command, Context, Failure, Outcome, launch, need_root, note, out};
+use super::{Command, Env, Failure, Outcome, launch, need_root, note, out};
 
 /// Show and change the options with which this host was launched
 #[derive(Debug, clap::Args)]
@@ -33,10 +33,10 @@ enum Change {
     },
 }
 
-pub(super) fn options(args: OptionsArgs, context: &Context) -> Outcome {
+pub(super) fn options(args: OptionsArgs, env: &Env) -> Outcome {
     need_root()?;
-    let paths = &context.env.paths;
-    let lock = args.change.as_ref().map(|_| restart::lock(context)).transpose()?;
+    let paths = &env.paths;
+    let lock = args.change.as_ref().map(|_| restart::lock(env)).transpose()?;
     let old = saved::read(paths)?
         .ok_or_else(|| Failure::error("no options are saved, because this host has not been launched"))?;
     let Some((change, lock)) = args.change.zip(lock) else {
@@ -44,33 +44,28 @@ pub(super) fn options(args: OptionsArgs, context: &Context) -> Outcome {
         return Ok(());
     };
     let new = changed(old.clone(), change)?;
-    let checked = launch::checked(parse(words(&new).collect())?, &context.env)?;
+    let checked = launch::checked(parse(words(&new).collect())?, env)?;
     let mut unusable = weave_daemon::unusable_values(&checked).into_iter();
     if let Some((_, why)) = unusable.find(|(flag, _)| new.get(*flag) != old.get(*flag)) {
         return Err(Failure::error(why));
     }
-    let running = Running::find(context)?;
+    let running = Running::find(env)?;
     if matches!(running, Running::Service) {
-        return Err(Failure::error(
-            "the options of this host are in /etc/default/weave: edit that file, and run 'weave restart'",
-        ));
+        bail!("the options of this host are in /etc/default/weave: edit that file, and run 'weave restart'");
     }
     let apply = |values| {
-        saved::write(paths, values)
-            .map_err(|error| Failure::error(format!("cannot save the options: {error}")))?;
-        running.replace(context, &lock)
+        saved::write(paths, values).map_err(|error| failure!("cannot save the options: {error}"))?;
+        running.replace(env, &lock)
     };
     if let Err(failure) = apply(&new) {
         failure.print();
         note("Going back to the previous options...");
         apply(&old)?;
-        return Err(Failure::error("weave runs with its previous options."));
+        bail!("weave runs with its previous options.");
     }
     if Terminal::from_process().is_terminal {
-        out(&format!(
-            "weave has restarted with {}\n",
-            words(&new).collect::<Vec<_>>().join(" ")
-        ));
+        let words = Vec::from_iter(words(&new)).join(" ");
+        out(&format!("weave has restarted with {words}\n"));
     }
     Ok(())
 }
@@ -84,30 +79,22 @@ fn changed(mut values: Values, change: Change) -> Result<Values, Failure> {
                 .try_for_each(check_changeable)?;
             let args = parse(options)?;
             if args.has_peers() {
-                return Err(Failure::error(
-                    "write options as --name=value. For peers, use 'weave connect' and 'weave forget'",
-                ));
+                bail!("write options as --name=value. For peers, use 'weave connect' and 'weave forget'");
             }
             args.other.notes.iter().for_each(|line| note(line));
-            args.other
-                .refused
-                .map_or(Ok(()), |why| Err(Failure::error(why)))?;
+            args.other.refused.map_or(Ok(()), |why| bail!("{why}"))?;
             values.extend(args.given);
         }
         Change::Unset { names } => {
-            for name in names {
-                let name = if name.starts_with('-') {
-                    name
-                } else {
-                    format!("--{name}")
-                };
+            for mut name in names {
+                if !name.starts_with('-') {
+                    name.insert_str(0, "--");
+                }
                 check_changeable(&name)?;
                 if ["--ipv6", IPV6_PREFIX].contains(&name.as_str()) {
                     values.insert(IPV6_PREFIX.to_owned(), vec![NO_PREFIX.to_owned()]);
                 } else if values.remove(&name).is_none() {
-                    return Err(Failure::error(format!(
-                        "{name} is not set; 'weave options' lists the options that are"
-                    )));
+                    bail!("{name} is not set; 'weave options' lists the options that are");
                 }
             }
         }
@@ -125,7 +112,7 @@ fn check_changeable(name: &str) -> Outcome {
         _ if NOT_SAVED.contains(&name) => "it concerns one launch only",
         _ => return Ok(()),
     };
-    Err(Failure::error(format!("{name} cannot be changed here: {why}")))
+    Err(failure!("{name} cannot be changed here: {why}"))
 }
 
 fn parse(options: Vec<String>) -> Result<launch::LaunchArgs, Failure> {

@@ -5,7 +5,7 @@ use weave_endpoints::Wanted;
 use weave_net::{Netlink, ipv6, overlap};
 use weave_types::address::{Cidr, IpNetwork, ipv4};
 
-use super::client::{Client, DISABLED, segment};
+use super::client::{Client, segment};
 use super::{Failure, Outcome, note};
 
 /// Response of `GET /ip`: the owners of addresses on this host.
@@ -74,9 +74,8 @@ impl Owner {
                 addresses.push(match *wanted {
                     Wanted::Any(subnet) => self.allocate(subnet).await?.into(),
                     Wanted::Exact(address) => {
-                        range
-                            .map_or(Ok(()), |range| range.check_given(address))
-                            .map_err(weave_endpoints::Error::from)?;
+                        let checked = range.map_or(Ok(()), |range| range.check_given(address));
+                        checked.map_err(Failure::error)?;
                         // The allocator manages only IPv4 addresses.
                         for cidr in ipv4(&[address]) {
                             self.claim(cidr).await?;
@@ -89,13 +88,8 @@ impl Owner {
         };
         let done = async { then(self.client.waiting_for_addresses(None, take).await?).await }.await;
         if done.is_err() {
-            for new in self
-                .all()
-                .await
-                .unwrap_or_default()
-                .into_iter()
-                .filter(|cidr| !before.contains(cidr))
-            {
+            let after = self.all().await.unwrap_or_default();
+            for new in after.into_iter().filter(|cidr| !before.contains(cidr)) {
                 // The first error is reported.
                 let _ = self.free(new).await;
             }
@@ -107,55 +101,44 @@ impl Owner {
         subnet.map_or_else(|| self.path.clone(), |subnet| format!("{}/{subnet}", self.path))
     }
 
-    async fn allocate(&self, subnet: Option<Cidr>) -> Result<Cidr, Failure> {
+    /// Sends a request about a subnet, which needs the allocator.
+    async fn call(&self, method: &str, subnet: Option<Cidr>) -> Result<String, Failure> {
         let body = self
             .client
-            .call("POST", &self.subnet_path(subnet), &[])
-            .await
-            .map_err(|failure| {
-                if failure.code == DISABLED {
-                    no_ipam()
-                } else {
-                    failure
-                }
-            })?;
+            .call_optional(method, &self.subnet_path(subnet))
+            .await?;
+        Ok(body.ok_or(weave_endpoints::Error::NoAllocation)?)
+    }
+
+    async fn allocate(&self, subnet: Option<Cidr>) -> Result<Cidr, Failure> {
+        let body = self.call("POST", subnet).await?;
         body.parse()
-            .map_err(|_| Failure::new(1, format!("no address was allocated: {body}")))
+            .map_err(|_| failure!("no address was allocated: {body}"))
     }
 
     /// Claims a given address. Without IPAM the address is used unchecked.
     async fn claim(&self, cidr: Cidr) -> Outcome {
-        match self
-            .client
-            .request("PUT", &self.subnet_path(Some(cidr)), &[])
-            .await
-        {
+        let path = self.subnet_path(Some(cidr));
+        match self.client.request("PUT", &path, &[]).await {
             Ok(reply) if reply.status == 404 => Ok(()),
             // Success has status 204. Status 200 comes with the text "cancelled".
-            Ok(reply) if reply.status == 200 => Err(Failure::new(1, reply.body)),
+            Ok(reply) if reply.status == 200 => Err(Failure::error(reply.body)),
             response => self.client.outcome(response).map(drop),
         }
     }
 
     /// Addresses of the owner in the subnet, or in the default subnet.
     pub async fn lookup(&self, subnet: Option<Cidr>) -> Result<Vec<Cidr>, Failure> {
-        let body = match self.client.call("GET", &self.subnet_path(subnet), &[]).await {
-            Err(failure) if failure.code == DISABLED => return Err(no_ipam()),
-            response => response?,
-        };
+        let body = self.call("GET", subnet).await?;
         let cidrs: Result<Vec<Cidr>, _> = body.split_whitespace().map(str::parse).collect();
-        cidrs.map_err(|e| Failure::new(1, e.to_string()))
+        cidrs.map_err(Failure::error)
     }
 
     /// Addresses of the owner in all subnets; none without an allocator.
     async fn all(&self) -> Result<Vec<Cidr>, Failure> {
-        let body = match self.client.call("GET", "/ip", &[]).await {
-            Err(failure) if failure.code == DISABLED => return Ok(Vec::new()),
-            response => response?,
-        };
-        Ok(serde_json::from_str::<Owners>(&body)
-            .unwrap_or_default()
-            .addresses_of(&self.id))
+        let body = self.client.call_optional("GET", "/ip").await?;
+        let owners = body.and_then(|body| serde_json::from_str::<Owners>(&body).ok());
+        Ok(owners.unwrap_or_default().addresses_of(&self.id))
     }
 
     /// Releases an address. It is not an error if the address is not allocated.
@@ -165,14 +148,10 @@ impl Owner {
     pub async fn free(&self, cidr: Cidr) -> Outcome {
         let path = format!("{}/{}", self.path, std::net::Ipv4Addr::from(cidr.addr));
         match self.client.request("DELETE", &path, &[]).await {
-            Ok(reply) if reply.status == 503 => Err(Failure::new(1, reply.body)),
+            Ok(reply) if reply.status == 503 => Err(Failure::error(reply.body)),
             _ => Ok(()),
         }
     }
-}
-
-fn no_ipam() -> Failure {
-    Failure::new(1, "IP address allocation must be enabled to use 'net:'")
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use weave_report::password::PasswordChange;
 use zeroize::Zeroizing;
 
 use super::launch::{check_password, read_password};
-use super::{Context, Failure, Outcome, note, out};
+use super::{Env, Failure, Outcome, note, out};
 
 /// Change the password of a running network
 #[derive(Debug, clap::Args)]
@@ -45,8 +45,8 @@ enum Step {
     },
 }
 
-pub(super) async fn password(args: PasswordArgs, context: &Context) -> Outcome {
-    let client = context.env.client();
+pub(super) async fn password(args: PasswordArgs, env: &Env) -> Outcome {
+    let client = env.client();
     match args.step {
         Step::Change { password_file } => {
             let new = match password_file {
@@ -69,12 +69,8 @@ pub(super) async fn password(args: PasswordArgs, context: &Context) -> Outcome {
             }
         }
         Step::Finish { force } => {
-            let path = if force {
-                "/password?force=true"
-            } else {
-                "/password"
-            };
-            out(&client.call("DELETE", path, &[]).await?);
+            let query = if force { "?force=true" } else { "" };
+            out(&client.call("DELETE", &format!("/password{query}"), &[]).await?);
         }
     }
     Ok(())
@@ -82,10 +78,10 @@ pub(super) async fn password(args: PasswordArgs, context: &Context) -> Outcome {
 
 /// Asks for the new password twice, because typing errors are invisible.
 fn ask_twice() -> Result<Password, Failure> {
-    let failed = |error: io::Error| Failure::error(format!("cannot read the password: {error}"));
+    let failed = |error: io::Error| failure!("cannot read the password: {error}");
     let new = ask("New password: ").map_err(failed)?;
     if ask("Retype new password: ").map_err(failed)? != new {
-        return Err(Failure::error("the two passwords differ: nothing was changed"));
+        bail!("the two passwords differ: nothing was changed");
     }
     Ok(new)
 }

@@ -56,22 +56,21 @@ impl Info {
 
 pub(crate) fn launch() -> Outcome {
     need_root()?;
-    let lookup = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+    let lookup = crate::env::variable;
     let root = PathBuf::from(lookup("HOST_ROOT").unwrap_or_else(|| "/host".to_owned()));
     let range = lookup("IPALLOC_RANGE").unwrap_or_else(|| DEFAULT_RANGE.to_owned());
     mount_proc_sys(&root);
     let is_restart = Path::new(SENTINEL).exists();
     let info = block_on(async {
         check_range(&range).await?;
-        Ok(if is_restart {
-            Some(Info::default())
-        } else {
-            info().await
-        })
+        match is_restart {
+            true => Ok(Some(Info::default())),
+            false => Ok(info().await),
+        }
     })?;
     let has_info = info.is_some();
     let args = arguments(&root, &range, is_restart, &info.unwrap_or_default(), lookup);
-    let failed = |error: std::io::Error| Failure::error(format!("cannot start the daemon: {error}"));
+    let failed = |error: std::io::Error| failure!("cannot start the daemon: {error}");
     let program = std::env::current_exe().map_err(failed)?;
     let mut daemon = Command::new(program);
     if has_info {
@@ -85,10 +84,8 @@ fn mount_proc_sys(root: &Path) {
     let (from, none) = (root.join("proc/sys"), None::<&str>);
     let mounted = nix::mount::mount(Some(&from), "/proc/sys", none, nix::mount::MsFlags::MS_BIND, none);
     if let Err(error) = mounted {
-        note(&format!(
-            "WARNING: cannot mount {} over /proc/sys: {error}",
-            from.display()
-        ));
+        let from = from.display();
+        note(&format!("WARNING: cannot mount {from} over /proc/sys: {error}"));
     }
 }
 

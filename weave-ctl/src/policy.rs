@@ -1,21 +1,21 @@
 //! `weave policy`, and the labels of `weave attach` (control.md 6).
 
-use std::io::{self, IsTerminal as _, Read};
+use std::fs;
+use std::io::{self, Read};
 use std::time::Duration;
 
 use weave_policy::request::{File, Reply, Request};
 use weave_policy::workload::{self, Labels, NAMESPACE_LABEL, Port};
 use weave_policy::yaml::MAX_FILE;
 
-use super::client::{Client, DISABLED};
-use super::{Context, Failure, Outcome, container, inspect, note, out, try_out};
+use super::client::Client;
+use super::terminal::with_progress;
+use super::{Env, Failure, Outcome, container, inspect, note, out, try_out};
 
 /// Exit status of `check` for a denied connection.
 const DENIED: u8 = 2;
 /// Interval at which `watch` asks for denials.
 const WATCH_INTERVAL: Duration = Duration::from_millis(200);
-/// Delay before a progress message is printed to the terminal.
-const PROGRESS_AFTER: Duration = Duration::from_secs(1);
 
 /// Allow and deny connections between containers, and explain why
 #[derive(Debug, clap::Args)]
@@ -98,7 +98,8 @@ fn destination(text: &str) -> Result<(String, Port), Box<dyn std::error::Error +
     Ok((to.to_owned(), port.parse()?))
 }
 
-pub(super) async fn policy(args: PolicyArgs, context: &Context) -> Outcome {
+pub(super) async fn policy(args: PolicyArgs, env: &Env) -> Outcome {
+    let client = env.client();
     let request = match args.action {
         Action::Apply { files, audit } => Request::Apply {
             files: read(files)?,
@@ -117,26 +118,18 @@ pub(super) async fn policy(args: PolicyArgs, context: &Context) -> Outcome {
         }
         Action::List => Request::List,
         Action::Show { container } => Request::Show {
-            container: known_name(container, context).await,
+            container: known_name(container, env).await,
         },
         Action::Check { from, to: (to, port) } => Request::Check {
-            from: known_name(from, context).await,
-            to: known_name(to, context).await,
+            from: known_name(from, env).await,
+            to: known_name(to, env).await,
             port,
         },
-        Action::Suggest(args) => return inspect::suggest(args, context).await,
-        Action::Watch => return watch(context).await,
+        Action::Suggest(args) => return inspect::suggest(args, env).await,
+        Action::Watch => return watch(&client).await,
     };
-    let mut response = std::pin::pin!(call(context, &request));
-    let reply = match tokio::time::timeout(PROGRESS_AFTER, &mut response).await {
-        Ok(reply) => reply?,
-        Err(_) => {
-            if io::stderr().is_terminal() {
-                note("Waiting until the hosts enforce the policy ...");
-            }
-            response.await?
-        }
-    };
+    let message = Some("Waiting until the hosts enforce the policy ...");
+    let reply = with_progress(message, ask(&client, &request)).await?;
     out(&reply.text);
     if reply.denied {
         Err(Failure::silent(DENIED))
@@ -147,8 +140,8 @@ pub(super) async fn policy(args: PolicyArgs, context: &Context) -> Outcome {
 
 /// Replaces an ID, `pid:N`, the path of a namespace or a Compose service by the name under which policy knows the
 /// container.
-async fn known_name(text: String, context: &Context) -> String {
-    let records = container::records(&text, context).await.unwrap_or_default();
+async fn known_name(text: String, env: &Env) -> String {
+    let records = container::records(&text, env).await.unwrap_or_default();
     // Its own name is left to the daemon, which also knows the containers of other hosts.
     let labels = records
         .iter()
@@ -162,35 +155,31 @@ fn read(names: Vec<String>) -> Result<Vec<File>, Failure> {
     let file = |name: String| {
         let (text, name) = match name.as_str() {
             "-" => (text(&mut io::stdin()), "standard input".to_owned()),
-            path => (
-                std::fs::File::open(path).and_then(|mut file| text(&mut file)),
-                name,
-            ),
+            path => (fs::File::open(path).and_then(|mut file| text(&mut file)), name),
         };
         match text {
             Ok(text) if text.len() <= MAX_FILE => Ok(File { name, text }),
-            Ok(_) => Err(Failure::new(
-                1,
-                format!("{name} is larger than {} MiB: divide it", MAX_FILE >> 20),
+            Ok(_) => Err(failure!(
+                "{name} is larger than {} MiB: divide it",
+                MAX_FILE >> 20
             )),
-            Err(error) if error.kind() == io::ErrorKind::IsADirectory => Err(Failure::new(
-                1,
-                format!("{name} is a directory: list its files, as in -f {name}/*.yaml"),
+            Err(error) if error.kind() == io::ErrorKind::IsADirectory => Err(failure!(
+                "{name} is a directory: list its files, as in -f {name}/*.yaml"
             )),
-            Err(error) => Err(Failure::new(1, format!("cannot read {name}: {error}"))),
+            Err(error) => Err(failure!("cannot read {name}: {error}")),
         }
     };
     names.into_iter().map(file).collect()
 }
 
-async fn watch(context: &Context) -> Outcome {
-    let mut cursor = call(context, &Request::Watch { cursor: None }).await?.cursor;
+async fn watch(client: &Client) -> Outcome {
+    let mut cursor = ask(client, &Request::Watch { cursor: None }).await?.cursor;
     note(
         "Watching the denials on this host (ingress is denied on the receiver's host); press Ctrl-C to stop.",
     );
     loop {
         tokio::time::sleep(WATCH_INTERVAL).await;
-        let reply = call(context, &Request::Watch { cursor: Some(cursor) }).await?;
+        let reply = ask(client, &Request::Watch { cursor: Some(cursor) }).await?;
         cursor = reply.cursor;
         if try_out(&reply.text).is_err() {
             return Ok(());
@@ -198,31 +187,13 @@ async fn watch(context: &Context) -> Outcome {
     }
 }
 
-async fn call(context: &Context, request: &Request) -> Result<Reply, Failure> {
-    ask(&context.env.client(), request).await
-}
-
+/// Sends a request, and prints the warnings of its reply.
 pub(super) async fn ask(client: &Client, request: &Request) -> Result<Reply, Failure> {
-    let body = client
-        .outcome(client.request_json("/policy", request).await)
-        .map_err(|failure| match failure.code {
-            DISABLED => Failure::new(
-                DISABLED,
-                "the running daemon does not support network policy: stop it, and launch this version",
-            ),
-            _ => failure,
-        })?;
-    parse_reply(&body)
-}
-
-/// Parses a reply, and prints its warnings.
-fn parse_reply(body: &str) -> Result<Reply, Failure> {
-    let reply: Reply = serde_json::from_str(body)
-        .map_err(|error| Failure::new(1, format!("invalid reply from the daemon: {error}")))?;
-    reply
-        .warnings
-        .iter()
-        .for_each(|warning| note(&format!("WARNING: {warning}")));
+    let older = "the running daemon does not support network policy: stop it, and launch this version";
+    let reply: Reply = client.parse_reply(client.request_json("/policy", request).await, older)?;
+    for warning in &reply.warnings {
+        note(&format!("WARNING: {warning}"));
+    }
     Ok(reply)
 }
 
@@ -240,11 +211,9 @@ pub(crate) struct LabelArgs {
 impl LabelArgs {
     /// Returns the labels; `None` if no option is given, so that the container keeps its labels.
     pub(super) fn given(&self) -> Option<Labels> {
-        let namespace = self
-            .namespace
-            .iter()
-            .map(|name| (NAMESPACE_LABEL.to_owned(), name.clone()));
-        Some(Labels::from_iter(self.label.iter().cloned().chain(namespace)))
-            .filter(|labels| !labels.is_empty())
+        let mut labels = Labels::from_iter(self.label.iter().cloned());
+        let namespace = self.namespace.clone();
+        labels.extend(namespace.map(|name| (NAMESPACE_LABEL.to_owned(), name)));
+        (!labels.is_empty()).then_some(labels)
     }
 }

@@ -1,8 +1,7 @@
 //! `weave env` and `weave config`: settings that make Docker's client use the proxy (cli.md 4.5).
 
-use super::client::DISABLED;
 use super::env::DockerEnv;
-use super::{Context, Failure, Outcome, note, out};
+use super::{Env, Failure, Outcome, note, out};
 
 /// Attach new Docker containers automatically: eval "$(weave env)"
 #[derive(Debug, clap::Args)]
@@ -20,49 +19,36 @@ pub(crate) struct EnvArgs {
 #[command(after_help = "Example:\n  docker $(weave config) run -d --name web nginx")]
 pub(crate) struct ConfigArgs {}
 
-pub(super) async fn env(args: EnvArgs, context: &Context) -> Outcome {
-    let docker = &context.env.docker;
+pub(super) async fn env(args: EnvArgs, env: &Env) -> Outcome {
+    let docker = &env.docker;
     if args.restore {
-        return match &docker.original {
-            Some(original) => {
-                out(&format!("DOCKER_HOST={original}\n"));
-                Ok(())
-            }
-            None => Err(Failure::error(
-                "Nothing to restore. This is most likely because there was no preceding invocation of 'eval $(weave \
-                 env)' in this shell.",
-            )),
+        let Some(original) = &docker.original else {
+            bail!(
+                "Nothing to restore. This is most likely because there was no preceding invocation of 'eval $(weave env)' in this shell."
+            );
         };
+        out(&format!("DOCKER_HOST={original}\n"));
+        return Ok(());
     }
-    match address(context).await {
+    match address(env).await {
         Ok(Some(address)) => {
             note_compose_file();
             out(&exports(&address, docker.client.as_deref().unwrap_or_default()));
-            Ok(())
         }
-        Ok(None) => Ok(()),
+        Ok(None) => {}
         // The output is executed by a shell, so an error must not be printed on standard output.
-        Err(failure) => {
-            note(failure.text.trim_end());
-            Ok(())
-        }
+        Err(failure) => note(failure.text.trim_end()),
     }
+    Ok(())
 }
 
 /// Says what to do if the current folder has a Compose project that the proxy will not attach. The proxy warns as well,
 /// but Compose 1 does not print that.
 fn note_compose_file() {
     let is_unattached = |text: String| !text.contains("weave") && !text.contains("network_mode");
-    let files = [
-        "compose.yaml",
-        "compose.yml",
-        "docker-compose.yaml",
-        "docker-compose.yml",
-    ];
-    if let Some(file) = files
-        .iter()
-        .find(|file| std::fs::read_to_string(file).is_ok_and(is_unattached))
-    {
+    let files = ["compose", "docker-compose"].map(|name| [format!("{name}.yaml"), format!("{name}.yml")]);
+    let mut files = files.as_flattened().iter();
+    if let Some(file) = files.find(|file| std::fs::read_to_string(file).is_ok_and(is_unattached)) {
         note(&format!(
             "NOTE: this does not attach the services of {file}. For that, take them down, and add to the file (docs/compose.md):\n  \
              networks: {{default: {{external: true, name: weave}}}}"
@@ -70,15 +56,10 @@ fn note_compose_file() {
     }
 }
 
-pub(super) async fn config(context: &Context) -> Outcome {
-    match address(context).await {
-        Ok(Some(address)) => {
-            out(&format!("-H={address}\n"));
-            Ok(())
-        }
-        Ok(None) => Err(Failure::silent(1)),
-        Err(failure) => Err(Failure { code: 1, ..failure }),
-    }
+pub(super) async fn config(env: &Env) -> Outcome {
+    let address = address(env).await.map_err(|failure| failure.with_code(1))?;
+    out(&format!("-H={}\n", address.ok_or(Failure::silent(1))?));
+    Ok(())
 }
 
 /// Shell commands for `weave env`. The previous `DOCKER_HOST` is saved, unless that is the proxy already.
@@ -90,19 +71,16 @@ fn exports(address: &str, current: &str) -> String {
 }
 
 /// First address of the proxy; `None` if the proxy is not running.
-async fn address(context: &Context) -> Result<Option<String>, Failure> {
-    let all = addresses(context).await?;
+async fn address(env: &Env) -> Result<Option<String>, Failure> {
+    let all = addresses(env).await?;
     Ok(all.and_then(|all| all.into_iter().next()))
 }
 
 /// All addresses of the proxy as clients can use them; `None` if the proxy is not running.
-pub(super) async fn addresses(context: &Context) -> Result<Option<Vec<String>>, Failure> {
-    let docker = &context.env.docker;
-    match context.env.client().call("GET", "/proxyaddrs", &[]).await {
-        Ok(lines) => Ok(Some(lines.lines().map(|line| reachable(line, docker)).collect())),
-        Err(Failure { code: DISABLED, .. }) => Ok(None),
-        Err(failure) => Err(failure),
-    }
+pub(super) async fn addresses(env: &Env) -> Result<Option<Vec<String>>, Failure> {
+    let docker = &env.docker;
+    let text = env.client().call_optional("GET", "/proxyaddrs").await?;
+    Ok(text.map(|text| text.lines().map(|line| reachable(line, docker)).collect()))
 }
 
 /// Replaces the wildcard address by `PROXY_HOST`, or else by the host at which clients reach Docker.

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use weave_endpoints::command::Target;
 use weave_endpoints::{Record, Runtime};
 use weave_net::bandwidth::Limits;
 use weave_net::expose::OWNER as EXPOSE;
@@ -13,8 +12,9 @@ use weave_net::{Mac, NetError, Netlink, expose, mac_text, ps as attached};
 use weave_types::address::IpNetwork;
 
 use super::client::NOT_RUNNING;
+use super::container::Running;
 use super::terminal::{Terminal, wording};
-use super::{Context, Failure, Outcome, container, need_root, note, out};
+use super::{Env, Failure, Outcome, container, need_root, note, out};
 
 /// Argument that stands for all containers.
 const ALL: &str = "weave:allids";
@@ -30,16 +30,11 @@ pub(crate) struct PsArgs {
     container: Vec<String>,
 }
 
-pub(super) async fn ps(args: PsArgs, context: &Context) -> Outcome {
+pub(super) async fn ps(args: PsArgs, env: &Env) -> Outcome {
     need_root()?;
     let nl = Netlink::current().await?;
-    let name = &context.env.bridge;
-    let no_bridge = || {
-        Failure::new(
-            1,
-            wording(NetError::NotAttached.to_string(), NOT_RUNNING.to_owned()),
-        )
-    };
+    let name = &env.bridge;
+    let no_bridge = || Failure::error(wording(NetError::NotAttached.to_string(), NOT_RUNNING.to_owned()));
     let bridge = nl.find_link(name).await?.ok_or_else(no_bridge)?;
     let exposed = expose::addresses(&nl, &bridge).await?;
     let links = nl.links().await?;
@@ -51,7 +46,7 @@ pub(super) async fn ps(args: PsArgs, context: &Context) -> Outcome {
             limits: limits(&links, mac),
         })
     };
-    let (mut rows, records) = (Vec::new(), records(context).await);
+    let (mut rows, records) = (Vec::new(), records(env).await);
     let mut wanted = args.container;
     if wanted.is_empty() {
         wanted = [EXPOSE, ALL].map(str::to_owned).to_vec();
@@ -69,41 +64,33 @@ pub(super) async fn ps(args: PsArgs, context: &Context) -> Outcome {
                 let is_named = |record: &&Record| {
                     record.runtime == Runtime::Cni && !record.container.id.starts_with(&record.container.name)
                 };
-                let named = records
-                    .get(&found.mac)
-                    .filter(is_named)
-                    .filter(|_| found.display.contains(':'));
-                rows.push(row(
-                    named.map_or(&found.display, |record| &record.container.name),
-                    found.mac,
-                    found.addresses(),
-                ));
+                let record = records.get(&found.mac).filter(|_| found.display.contains(':'));
+                let name = record.filter(is_named).map(|record| &record.container.name);
+                rows.push(row(name.unwrap_or(&found.display), found.mac, found.addresses()));
             }
             continue;
         }
-        let found = match container::find(text, context).await? {
-            Ok(found) => Some((
-                attached::attached(&nl, name, &found.opened.ns).await?,
-                found.opened.display,
-            )),
-            Err(_) => None,
-        };
-        match found {
-            Some((interfaces, shown)) if !interfaces.is_empty() => {
-                rows.extend(interfaces.iter().map(|i| row(&shown, i.mac, i.addresses())));
-            }
-            _ if is_terminal => note(&format!("{text} is not attached.")),
+        let mut own = Vec::new();
+        if let Ok(Running { opened, .. }) = container::find(text, env).await? {
+            let interfaces = attached::attached(&nl, name, &opened.ns).await?;
+            own.extend(
+                interfaces
+                    .iter()
+                    .map(|one| row(&opened.display, one.mac, one.addresses())),
+            );
+        }
+        match own.is_empty() {
+            false => rows.extend(own),
+            true if is_terminal => note(&format!("{text} is not attached.")),
             // A container that is not attached gets an empty line (cli.md 4.14).
-            _ => rows.push(None),
+            true => rows.push(None),
         }
     }
-    match is_terminal {
-        true => out(&table(rows.into_iter().flatten(), &records)),
-        false => out(&rows
-            .iter()
-            .map(|row| row.as_ref().map_or("\n".to_owned(), Row::line))
-            .collect::<String>()),
-    }
+    let line = |row: &Option<Row>| row.as_ref().map_or("\n".to_owned(), Row::line);
+    out(&match is_terminal {
+        true => table(rows.into_iter().flatten(), &records),
+        false => rows.iter().map(line).collect(),
+    });
     Ok(())
 }
 
@@ -119,9 +106,7 @@ impl Row {
     /// Returns the line for scripts.
     fn line(&self) -> String {
         let cidrs: String = self.addresses.iter().map(|c| format!(" {c}")).collect();
-        let limits = self
-            .limits
-            .map_or_else(String::new, |limits| format!(" {limits}"));
+        let limits: String = self.limits.iter().map(|limits| format!(" {limits}")).collect();
         format!("{} {}{cidrs}{limits}\n", self.id, mac_text(self.mac))
     }
 }
@@ -129,51 +114,36 @@ impl Row {
 /// Formats the rows for people. The host is left out unless it has an address.
 fn table(rows: impl Iterator<Item = Row>, records: &BTreeMap<Mac, Record>) -> String {
     let cells = |row: Row| {
-        let name = if row.id == EXPOSE {
-            "(this host)"
-        } else {
-            let named = records
-                .get(&row.mac)
-                .map(|record| &record.container)
-                .filter(|known| !known.id.starts_with(&known.name));
-            named.map_or(&row.id, |known| &known.name)
+        let name = match records.get(&row.mac).map(|record| &record.container) {
+            _ if row.id == EXPOSE => "(this host)",
+            Some(known) if !known.id.starts_with(&known.name) => &known.name,
+            _ => &row.id,
         };
         let addresses: Vec<String> = row.addresses.iter().map(ToString::to_string).collect();
         let limits = row.limits.map_or("-".to_owned(), |limits| limits.to_string());
         [name.to_owned(), addresses.join(" "), mac_text(row.mac), limits]
     };
-    let mut rows: Vec<_> = rows
-        .filter(|row| row.id != EXPOSE || !row.addresses.is_empty())
-        .map(cells)
-        .collect();
+    let shown = rows.filter(|row| row.id != EXPOSE || !row.addresses.is_empty());
+    let mut rows = Vec::from_iter(shown.map(cells));
     rows.sort();
     weave_types::table::render(["CONTAINER", "ADDRESSES", "MAC", "LIMIT"], rows)
 }
 
 /// Returns the records of the interfaces by their MAC addresses; nothing if the daemon does not answer at once.
-async fn records(context: &Context) -> BTreeMap<Mac, Record> {
-    let client = context.env.client().without_waiting();
-    let all = tokio::time::timeout(
-        NAMES_TIMEOUT,
-        container::request::<Vec<Record>>(&client, "find", &Target::All),
-    )
-    .await;
-    all.into_iter()
-        .flatten()
-        .flatten()
-        .filter_map(|record| Some((record.interface.mac?, record)))
-        .collect()
+async fn records(env: &Env) -> BTreeMap<Mac, Record> {
+    let client = env.client().without_waiting();
+    let all = container::all_records(&client, NAMES_TIMEOUT).await;
+    let by_mac = |record: Record| Some((record.interface.mac?, record));
+    all.into_iter().filter_map(by_mac).collect()
 }
 
 /// Returns the bandwidth limits of the container interface with this Ethernet address, if it has any.
 fn limits(links: &[Link], mac: Mac) -> Option<Limits> {
-    links
-        .iter()
-        .filter(|port| port.bandwidth.is_set())
-        .find_map(|port| {
-            let identity = Identity::from_alias(port.alias.as_deref()?)?;
-            (identity.mac == mac).then_some(port.bandwidth)
-        })
+    let mut limited = links.iter().filter(|port| port.bandwidth.is_set());
+    limited.find_map(|port| {
+        let identity = Identity::from_alias(port.alias.as_deref()?)?;
+        (identity.mac == mac).then_some(port.bandwidth)
+    })
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use weave_api::status::Page;
 
 use super::client::{Client, Reply, segment};
 use super::terminal::{self, Terminal};
-use super::{Context, Failure, Outcome, out};
+use super::{Env, Failure, Outcome, out};
 
 /// Show the state of this host's daemon
 #[derive(Debug, clap::Args)]
@@ -58,21 +58,16 @@ pub(crate) struct VersionArgs {
     verbose: bool,
 }
 
-pub(super) async fn status(args: &StatusArgs, context: &Context) -> Outcome {
-    let (client, terminal) = (context.env.client(), Terminal::from_process());
+pub(super) async fn status(args: &StatusArgs, env: &Env) -> Outcome {
+    let (client, terminal) = (env.client(), Terminal::from_process());
     if let Some(every) = args.watch {
         return terminal::watch(terminal, every, async || page(args, &client, terminal).await).await;
     }
-    match page(args, &client, terminal).await {
-        Ok(text) => {
-            out(&text);
-            Ok(())
-        }
-        Err(failure) => {
-            out(&args.frame().repeat(if terminal.is_terminal { 0 } else { 2 }));
-            Err(failure)
-        }
+    let text = page(args, &client, terminal).await;
+    if text.is_err() && !terminal.is_terminal {
+        out(&args.frame().repeat(2));
     }
+    text.map(|text| out(&text))
 }
 
 impl StatusArgs {
@@ -97,21 +92,14 @@ async fn page(args: &StatusArgs, client: &Client, terminal: Terminal) -> Result<
     let response = client.request_accepting("GET", &path, &[], accept).await;
     if let Ok(Reply { status: 404, .. }) = response {
         let page = args.page.join(" ");
-        let unknown = format!(
-            "Invalid 'weave status' sub-command: {page}\n{}",
-            similar_page(&page)
-        );
+        let hint = similar_page(&page);
+        let unknown = format!("Invalid 'weave status' sub-command: {page}\n{hint}");
         return Err(Failure::usage(&unknown));
     }
-    let text = client
-        .outcome(response)
-        .map_err(|failure| Failure { code: 1, ..failure })?;
+    let text = client.outcome(response).map_err(|failure| failure.with_code(1))?;
     Ok(match args.output {
         Format::Json => text,
-        Format::Text => {
-            let frame = args.frame();
-            format!("{frame}{}{frame}", terminal.painted(text))
-        }
+        Format::Text => format!("{frame}{}{frame}", terminal.painted(text), frame = args.frame()),
     })
 }
 
@@ -127,8 +115,8 @@ fn similar_page(page: &str) -> String {
     super::suggestion(pages.try_get_matches_from(["status", page]).err().as_ref())
 }
 
-pub(super) async fn report(args: &ReportArgs, context: &Context) -> Outcome {
-    out(&rendered_report(args.format.as_deref(), &context.env.client()).await?);
+pub(super) async fn report(args: &ReportArgs, env: &Env) -> Outcome {
+    out(&rendered_report(args.format.as_deref(), &env.client()).await?);
     Ok(())
 }
 
@@ -139,13 +127,13 @@ async fn rendered_report(format: Option<&str>, client: &Client) -> Result<String
     weave_api::template::render(format, &json).map_err(Failure::error)
 }
 
-pub(super) fn version(args: &VersionArgs, context: &Context) -> Outcome {
+pub(super) fn version(args: &VersionArgs, env: &Env) -> Outcome {
     let ours = env!("CARGO_PKG_VERSION");
     let is_terminal = Terminal::from_process().is_terminal;
-    if !context.local && !is_terminal {
+    if !env.local && !is_terminal {
         out(&format!("weave script {ours}\n"));
     }
-    let response = super::block_on(rendered_report(Some("{{.Version}}"), &context.env.client()));
+    let response = super::block_on(rendered_report(Some("{{.Version}}"), &env.client()));
     out(&match response.as_deref() {
         daemon if !is_terminal => format!("weave {}\n", daemon.unwrap_or(ours)),
         Ok(daemon) if daemon != ours => {
@@ -165,19 +153,14 @@ pub(super) fn version(args: &VersionArgs, context: &Context) -> Outcome {
 /// Returns the lines of `version --verbose`.
 fn build_facts() -> String {
     let either = |condition, yes, no| if condition { yes } else { no };
-    let compiler = weave_embedded::BPF_COMPILER
-        .bytes()
-        .unwrap_or_else(|_| "none".into());
+    let compiler = weave_embedded::BPF_COMPILER.bytes();
+    let is_static = cfg!(target_feature = "crt-static");
     format!(
         "Build:        {}, {}, {}, {} Kubernetes\nBPF compiler: {}\n",
         either(cfg!(debug_assertions), "development", "release"),
         std::env::consts::ARCH,
-        either(
-            cfg!(target_feature = "crt-static"),
-            "static",
-            "dynamically linked"
-        ),
+        either(is_static, "static", "dynamically linked"),
         either(cfg!(feature = "kubernetes"), "with", "without"),
-        String::from_utf8_lossy(&compiler),
+        String::from_utf8_lossy(compiler.as_deref().unwrap_or(b"none")),
     )
 }

@@ -5,25 +5,26 @@
 //! refuses instead of changing the wrong machine.
 
 use std::fs;
-use std::net::{IpAddr, ToSocketAddrs as _, UdpSocket};
+use std::net::{ToSocketAddrs as _, UdpSocket};
 use std::path::Path;
 
 use serde_json::Value;
+use weave_types::file::read_json;
 
 use super::env::DockerEnv;
-use super::{Context, Env, Failure, Outcome};
+use super::{Env, Outcome};
 
 /// Refuses a command that is meant for another machine. `--local` selects this one.
-pub(super) fn check(context: &Context, command: &str) -> Outcome {
-    let Some((endpoint, setting)) = endpoint(&context.env).filter(|_| !context.local) else {
+pub(super) fn check(env: &Env, command: &str) -> Outcome {
+    let Some((endpoint, setting)) = endpoint(env).filter(|_| !env.local) else {
         return Ok(());
     };
     match host(&endpoint).filter(|host| is_other_machine(host)) {
         None => Ok(()),
-        Some(host) => Err(Failure::error(format!(
+        Some(host) => Err(failure!(
             "{setting}{endpoint} is another machine, but weave commands work only on the local host.\n\
                  For that machine: ssh {host} weave {command} ...\nFor this one:      weave --local {command} ..."
-        ))),
+        )),
     }
 }
 
@@ -31,10 +32,8 @@ pub(super) fn check(context: &Context, command: &str) -> Outcome {
 fn endpoint(env: &Env) -> Option<(String, String)> {
     let docker = &env.docker;
     let from_context = |name: &String| {
-        Some((
-            context(&docker.config_dir, name)?,
-            format!("Docker's context {name}: "),
-        ))
+        let endpoint = context_endpoint(&docker.config_dir, name)?;
+        Some((endpoint, format!("Docker's context {name}: ")))
     };
     if let Some(name) = &docker.context_from_args {
         return from_context(name);
@@ -48,25 +47,18 @@ fn endpoint(env: &Env) -> Option<(String, String)> {
     from_context(&docker.context.clone().or_else(|| current_context(docker))?)
 }
 
-fn json(path: &Path) -> Option<Value> {
-    serde_json::from_slice(&fs::read(path).ok()?).ok()
-}
-
 /// Context selected by `docker context use`.
 fn current_context(docker: &DockerEnv) -> Option<String> {
-    let config = json(&docker.config_dir.join("config.json"))?;
+    let config: Value = read_json(&docker.config_dir.join("config.json"))?;
     config.get("currentContext")?.as_str().map(str::to_owned)
 }
 
 /// Endpoint of a Docker context, from the configuration of the `docker` command; `None` for the default endpoint.
-fn context(config_dir: &Path, name: &str) -> Option<String> {
+fn context_endpoint(config_dir: &Path, name: &str) -> Option<String> {
     let all = fs::read_dir(config_dir.join("contexts/meta")).ok()?.flatten();
-    let mut all = all.filter_map(|folder| json(&folder.path().join("meta.json")));
+    let mut all = all.filter_map(|folder| read_json::<Value>(&folder.path().join("meta.json")));
     let found = all.find(|context| context.get("Name").and_then(Value::as_str) == Some(name))?;
-    found
-        .pointer("/Endpoints/docker/Host")?
-        .as_str()
-        .map(str::to_owned)
+    found["Endpoints"]["docker"]["Host"].as_str().map(str::to_owned)
 }
 
 /// Host of an endpoint that is reached over the network.
@@ -88,12 +80,8 @@ fn host(endpoint: &str) -> Option<&str> {
 /// Returns whether the host is another machine. A name that cannot be resolved counts as another machine, so that a
 /// command for that name never changes the local host.
 fn is_other_machine(host: &str) -> bool {
-    let found: Vec<IpAddr> = (host, 0).to_socket_addrs().map_or_else(
-        |_| Vec::new(),
-        |found| found.map(|address| address.ip()).collect(),
-    );
-    let is_ours = |ip: &IpAddr| UdpSocket::bind((*ip, 0)).is_ok();
-    !found.iter().any(is_ours)
+    let mut found = (host, 0).to_socket_addrs().into_iter().flatten();
+    !found.any(|address| UdpSocket::bind((address.ip(), 0)).is_ok())
 }
 
 #[cfg(test)]
@@ -105,8 +93,9 @@ mod tests {
     #[test]
     fn commands_for_other_machines_are_refused() {
         let refused = |docker: &str, local| {
-            let env = env(&[("DOCKER_HOST", docker)]);
-            check(&Context { env, local }, "status").is_err()
+            let mut env = env(&[("DOCKER_HOST", docker)]);
+            env.local = local;
+            check(&env, "status").is_err()
         };
         for here in [
             "",
@@ -137,7 +126,7 @@ mod tests {
                 ("DOCKER_HOST", "tcp://127.0.0.1:2375"),
                 ("DOCKER_CLIENT_ARGS", args),
             ]);
-            check(&Context { env, local: false }, "status").err()
+            check(&env, "status").err()
         };
         for option in ["-H ", "-H=", "-H", "--host=", "--host "] {
             let text = failure(&format!("--debug {option}tcp://192.0.2.7:2375"))
@@ -156,7 +145,7 @@ mod tests {
             ("DOCKER_HOST", "tcp://192.0.2.7:2375"),
             ("DOCKER_CLIENT_ARGS", "-H unix:///var/run/docker.sock"),
         ]);
-        assert_eq!(check(&Context { env, local: false }, "status"), Ok(()));
+        assert_eq!(check(&env, "status"), Ok(()));
     }
 
     #[test]
@@ -177,7 +166,7 @@ mod tests {
         let refused = |vars: &[(&str, &str)]| {
             let folder = [("DOCKER_CONFIG", folder.path().to_str().unwrap())];
             let env = env(&[&folder[..], vars].concat());
-            check(&Context { env, local: false }, "status").is_err()
+            check(&env, "status").is_err()
         };
         assert!(!refused(&[]) && !refused(&[("DOCKER_CONTEXT", "default")]));
         assert!(refused(&[("DOCKER_CONTEXT", "far")]) && !refused(&[("DOCKER_CONTEXT", "near")]));

@@ -14,7 +14,7 @@ use weave_overlay::fastdp::datapath::vxlan_name;
 
 use super::client::Client;
 use super::launch::saved;
-use super::{Context, Failure, Outcome, Paths, need_root, note, stop};
+use super::{Env, Failure, Outcome, Paths, need_root, note, stop};
 
 /// Maximum wait until another host confirms that it has the addresses, and the interval between two checks.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,9 +34,9 @@ pub(crate) struct ResetArgs {
     force: bool,
 }
 
-pub(super) async fn reset(args: &ResetArgs, context: &Context) -> Outcome {
+pub(super) async fn reset(args: &ResetArgs, env: &Env) -> Outcome {
     need_root()?;
-    let paths = &context.env.paths;
+    let paths = &env.paths;
     let running = Lock::holder(&paths.run_dir).is_some();
     if !running && !args.force && has_data(paths) {
         let text = "ERROR: weave is not running; unable to remove from cluster.\n\
@@ -45,12 +45,9 @@ pub(super) async fn reset(args: &ResetArgs, context: &Context) -> Outcome {
             Run 'weave launch --resume' first; or 'weave reset --force', and then 'weave rmpeer' on another host.";
         return Err(Failure::error(super::terminal::wording(text, for_people)));
     }
-    let client = context.env.client().without_waiting();
-    let report = tokio::time::timeout(
-        if running { STOP_TIMEOUT } else { Duration::ZERO },
-        client.report(),
-    )
-    .await;
+    let client = env.client().without_waiting();
+    let limit = if running { STOP_TIMEOUT } else { Duration::ZERO };
+    let report = tokio::time::timeout(limit, client.report()).await;
     let network = report.ok().and_then(|report| report.ok()?.network);
     // The addresses of a clone belong to its original.
     let is_shut_out = network.as_ref().is_some_and(|network| network.shut_out.is_some());
@@ -62,7 +59,7 @@ pub(super) async fn reset(args: &ResetArgs, context: &Context) -> Outcome {
     }
     if running
         && !is_shut_out
-        && let Some(why) = hand_over(&context.env.client()).await
+        && let Some(why) = hand_over(&env.client()).await
     {
         note(&format!(
             "WARNING: this host's addresses cannot be handed over ({why}): run 'weave rmpeer' for this host on another one"
@@ -70,12 +67,12 @@ pub(super) async fn reset(args: &ResetArgs, context: &Context) -> Outcome {
     }
     // Docker removes the network only if its plugin answers.
     if running || standby::is_running(&paths.run_dir) {
-        stop::remove_network(context).await;
+        stop::remove_network(env).await;
     }
     stop::stop_daemon(paths, STOP_TIMEOUT).await?;
     standby::end(&paths.run_dir);
     let recorded = PluginRecord::read(&paths.run_dir).map_or_else(Vec::new, |record| record.sockets);
-    for socket in recorded.into_iter().chain(stop::plugin_sockets(context)) {
+    for socket in recorded.into_iter().chain(stop::plugin_sockets(env)) {
         // Sockets on which systemd listens belong to systemd.
         if !is_in_use(&socket) {
             warn_on_error(remove(&socket));
@@ -83,7 +80,7 @@ pub(super) async fn reset(args: &ResetArgs, context: &Context) -> Outcome {
     }
     // The lock prevents a launch during the removal.
     let lock = Lock::acquire(&paths.run_dir).map_err(Failure::error)?;
-    remove_all(paths, &context.env.bridge).await;
+    remove_all(paths, &env.bridge).await;
     warn_on_error(saved::forget(paths));
     drop(lock);
     Ok(())
@@ -191,14 +188,9 @@ pub(super) fn has_data(paths: &Paths) -> bool {
 /// password are left out, because a Kubernetes node that discards its data must keep them.
 fn our_files(dir: &Path) -> Vec<std::path::PathBuf> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    entries
-        .map(|e| e.path())
-        .filter(|p| {
-            p.file_name()
-                .is_some_and(|n| n.as_encoded_bytes().starts_with(b"weave"))
-        })
-        .filter(|p| !p.is_dir() && !saved::is_saved_file(p))
-        .collect()
+    let ours = entries.filter(|entry| entry.file_name().as_encoded_bytes().starts_with(b"weave"));
+    let paths = ours.map(|entry| entry.path());
+    Vec::from_iter(paths.filter(|path| !path.is_dir() && !saved::is_saved_file(path)))
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
 use super::proxy_env::addresses;
-use super::{Context, Failure, address, block_on};
+use super::{Env, Failure, address, block_on};
 
 /// Exit status of `docker run` if no container could be run.
 const DOCKER_FAILED: u8 = 125;
@@ -47,9 +47,9 @@ pub(crate) struct RunArgs {
     args: Vec<String>,
 }
 
-pub(super) fn run(args: &RunArgs, context: &Context) -> Result<(), Failure> {
+pub(super) fn run(args: &RunArgs, env: &Env) -> Result<(), Failure> {
     let command = docker_run(&args.args, args.without_dns)?;
-    let endpoint = block_on(proxy(context))?;
+    let endpoint = block_on(proxy(env))?;
     let error = Command::new("docker")
         .args(command)
         .env("DOCKER_HOST", endpoint)
@@ -98,8 +98,8 @@ fn docker_run(args: &[String], mut without_dns: bool) -> Result<Vec<String>, Fai
 }
 
 /// Address of the daemon's proxy, preferably a Unix socket.
-async fn proxy(context: &Context) -> Result<String, Failure> {
-    let addresses = addresses(context).await?.unwrap_or_default();
+async fn proxy(env: &Env) -> Result<String, Failure> {
+    let addresses = addresses(env).await?.unwrap_or_default();
     let socket = addresses.iter().find(|address| address.starts_with("unix://"));
     let found = socket.or(addresses.first());
     found.cloned().ok_or_else(|| {

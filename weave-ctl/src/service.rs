@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use weave_endpoints::Wanted;
+use weave_endpoints::{Record, Wanted};
 use weave_net::expose::OWNER;
 use weave_net::gateway::Use;
 use weave_net::service::{Kind, Listen, Target};
@@ -12,7 +12,7 @@ use weave_types::address::{Cidr, IpNetwork, ipv4};
 
 use super::client::segment;
 use super::names::Names;
-use super::{Context, Failure, Outcome, expose, need_root, note, out};
+use super::{Env, Failure, Outcome, expose, need_root, note, out};
 
 /// Forward ports between containers and other networks
 #[derive(Debug, clap::Args)]
@@ -74,41 +74,40 @@ struct NewService {
     masquerade: bool,
 }
 
-pub(super) async fn service(args: ServiceArgs, context: &Context) -> Outcome {
-    let client = context.env.client();
+pub(super) async fn service(args: ServiceArgs, env: &Env) -> Outcome {
+    let client = env.client();
     match args.action {
-        Action::Export(new) => add(Kind::Export, &new, context).await,
-        Action::Import(new) => add(Kind::Import, &new, context).await,
-        Action::Route(new) => add(Kind::Route, &new, context).await,
-        Action::Bind(mapping) => change("POST", &mapping, Vec::new(), context).await.map(drop),
-        Action::List => client
-            .call("GET", "/status/services", &[])
-            .await
-            .map(|page| out(&page)),
+        Action::Export(new) => add(Kind::Export, &new, env).await,
+        Action::Import(new) => add(Kind::Import, &new, env).await,
+        Action::Route(new) => add(Kind::Route, &new, env).await,
+        Action::Bind(mapping) => change("POST", &mapping, Vec::new(), env).await.map(drop),
+        Action::List => {
+            let page = client.call("GET", "/status/services", &[]).await;
+            page.map(|page| out(&page))
+        }
         Action::Remove { port } => {
             client.call("DELETE", &path(&parse(&port)?), &[]).await?;
-            release_addresses(None, context).await
+            release_addresses(None, env).await
         }
     }
 }
 
 /// Gives up the addresses that this host has for services: all if no service is left, and otherwise those that it did
 /// not have for them in the report `before`.
-async fn release_addresses(before: Option<&Report>, context: &Context) -> Outcome {
+async fn release_addresses(before: Option<&Report>, env: &Env) -> Outcome {
     let for_services = |report: &Report| {
         let addresses = report.host_addresses.iter();
-        let addresses = addresses.filter(|one| one.uses.iter().any(|name| name == Use::Service.name()));
+        let addresses = addresses.filter(|one| one.has_use(Use::Service.name()));
         Vec::from_iter(addresses.filter_map(|one| one.address.parse::<IpNetwork>().ok()))
     };
-    let now = context.env.client().report().await?;
+    let now = env.client().report().await?;
     let mut unused = for_services(&now);
     if !now.services.is_empty() {
         let needed = for_services(before.unwrap_or(&now));
         unused.retain(|address| !needed.contains(address));
     }
-    expose::remove(&unused, Some(Use::Service), context)
-        .await
-        .map(drop)
+    expose::remove(&unused, Some(Use::Service), env).await?;
+    Ok(())
 }
 
 fn parse<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -> Result<T, Failure> {
@@ -119,17 +118,15 @@ fn path(listen: &Listen) -> String {
     format!("/service/{}", segment(&listen.to_string()))
 }
 
-async fn add(kind: Kind, new: &NewService, context: &Context) -> Outcome {
+async fn add(kind: Kind, new: &NewService, env: &Env) -> Outcome {
     let mut form = vec![("kind", kind.name())];
     form.extend(new.no_check.then_some(("no-check", "true")));
     form.extend(new.masquerade.then_some(("masquerade", "true")));
-    let report = change("PUT", &new.mapping, form, context).await?;
+    let report = change("PUT", &new.mapping, form, env).await?;
     if kind == Kind::Import {
         let Listen { port, .. } = parse(&new.mapping.port)?;
-        out(&format!(
-            "{}:{port}\n",
-            register_host_name(&report, context).await?
-        ));
+        let name = register_host_name(&report, env).await?;
+        out(&format!("{name}:{port}\n"));
     }
     Ok(())
 }
@@ -140,40 +137,31 @@ async fn change<'a>(
     method: &str,
     mapping: &'a Mapping,
     mut form: Vec<(&str, &'a str)>,
-    context: &Context,
+    env: &Env,
 ) -> Result<Report, Failure> {
     let listen: Listen = parse(&mapping.port)?;
-    let targets: Vec<Target> = mapping
-        .targets
-        .iter()
-        .map(|text| parse(text))
-        .collect::<Result<_, _>>()?;
+    let targets = mapping.targets.iter().map(|text| parse(text));
+    let targets: Vec<Target> = targets.collect::<Result<_, _>>()?;
     need_root()?;
-    let client = context.env.client();
+    let client = env.client();
     // This fails with the usual message if the daemon is not running.
     let before = client.report().await?;
     let options = [("use", Use::Service.name())];
     let sent = async {
         // The addresses that the host has for other reasons must outlast these reasons.
         for one in &before.host_addresses {
-            client
-                .call("POST", &format!("/expose/{}", one.address), &options)
-                .await?;
+            let path = format!("/expose/{}", one.address);
+            client.call("POST", &path, &options).await?;
         }
-        let added = expose::add(
-            &missing_subnets(&targets, context).await?,
-            &options,
-            None,
-            context,
-        )
-        .await?;
+        let missing = missing_subnets(&targets, env).await?;
+        let added = expose::add(&missing, &options, None, env).await?;
         form.extend(mapping.targets.iter().map(|target| ("target", target.as_str())));
         client.call(method, &path(&listen), &form).await.map(|_| added)
     };
     let sent: Result<_, Failure> = sent.await;
     if sent.is_err() {
         // The first error is reported.
-        let _ = release_addresses(Some(&before), context).await;
+        let _ = release_addresses(Some(&before), env).await;
     }
     for address in sent? {
         note(&format!(
@@ -193,23 +181,17 @@ async fn change<'a>(
 
 /// Returns the subnets in which this host still needs an address: one for each local target with which it shares no
 /// subnet, or the default subnet if the host would otherwise have no address.
-async fn missing_subnets(targets: &[Target], context: &Context) -> Result<Vec<Wanted>, Failure> {
-    let (nl, name) = (Netlink::current().await?, &context.env.bridge);
+async fn missing_subnets(targets: &[Target], env: &Env) -> Result<Vec<Wanted>, Failure> {
+    let (nl, name) = (Netlink::current().await?, &env.bridge);
     let (_, exposed) = bridge::exposed(&nl, name).await?;
     let mut present: Vec<Cidr> = exposed.iter().map(|cidr| cidr.network()).collect();
     let mut missing = Vec::new();
     for target in targets {
-        let records = crate::container::records(&target.host, context).await?;
-        let subnets = Vec::from_iter(
-            records
-                .iter()
-                .flat_map(|record| Vec::from_iter(ipv4(&record.networks())))
-                .map(Cidr::network),
-        );
-        if let Some(first) = subnets
-            .first()
-            .filter(|_| !subnets.iter().any(|subnet| present.contains(subnet)))
-        {
+        let records = crate::container::records(&target.host, env).await?;
+        let addresses = Vec::from_iter(records.iter().flat_map(Record::networks));
+        let subnets = Vec::from_iter(ipv4(&addresses).map(Cidr::network));
+        let is_reached = subnets.iter().any(|subnet| present.contains(subnet));
+        if let Some(first) = subnets.first().filter(|_| !is_reached) {
             present.push(*first);
             missing.push(Wanted::Any(Some(*first)));
         }
@@ -219,20 +201,17 @@ async fn missing_subnets(targets: &[Target], context: &Context) -> Result<Vec<Wa
 }
 
 /// Registers this host's nickname in WeaveDNS and returns the full name; without WeaveDNS, the host's address.
-async fn register_host_name(report: &Report, context: &Context) -> Result<String, Failure> {
-    let (_, exposed) = bridge::exposed(&Netlink::current().await?, &context.env.bridge).await?;
+async fn register_host_name(report: &Report, env: &Env) -> Result<String, Failure> {
+    let (_, exposed) = bridge::exposed(&Netlink::current().await?, &env.bridge).await?;
     let mut addresses = exposed.iter().map(|cidr| Ipv4Addr::from(cidr.addr));
     let Some(dns) = &report.dns else {
-        return Ok(addresses
-            .next()
-            .map(|address| address.to_string())
-            .unwrap_or_default());
+        return Ok(addresses.next().map_or_else(String::new, |ip| ip.to_string()));
     };
     let label = report.router.nick_name.split('.').next().unwrap_or_default();
     let label = label.replace(|c: char| !c.is_ascii_alphanumeric() && c != '_', "-");
     let name = format!("{label}.{}", dns.domain.trim_end_matches('.'));
     for address in addresses {
-        crate::names::warn(Names::for_owner(context, OWNER).add(address.into(), &name).await);
+        crate::names::warn(Names::for_owner(env, OWNER).add(address.into(), &name).await);
     }
     Ok(name)
 }

@@ -8,9 +8,9 @@ use nix::unistd::Pid;
 use tokio::time::Instant;
 use weave_daemon::exiting::is_exiting;
 use weave_daemon::lock::Lock;
-use weave_docker::DockerError;
-use weave_docker::plugin::network;
+use weave_docker::plugin::network::{self, NAME};
 use weave_docker::plugin::record::PluginRecord;
+use weave_docker::{DEFAULT_HOST, DockerError};
 use weave_doctor::{HostFacts, joining};
 
 use super::for_weave_net::{self, Destination};
@@ -18,14 +18,12 @@ use super::launch::plugin::{MESH_SOCKET, SOCKET};
 use super::proxy_env::addresses as proxy_addresses;
 use super::restart::{self, supervisor, systemd};
 use super::terminal::wording;
-use super::{Context, Failure, Outcome, Paths, need_root, note, out};
+use super::{Env, Failure, Outcome, Paths, need_root, note, out};
 
 /// Signal that ends the daemon for good. After SIGTERM it would be restarted.
 const STOP: Signal = Signal::SIGINT;
 /// Signal that ends the daemon but keeps traffic flowing.
 const KEEP_TRAFFIC: Signal = Signal::SIGUSR1;
-/// Docker's default socket.
-const DOCKER: &str = "unix:///var/run/docker.sock";
 /// Driver of Docker's network `weave`.
 const MESH_DRIVER: &str = "weavemesh";
 /// Timeout for the daemon's graceful shutdown.
@@ -57,27 +55,27 @@ pub(crate) struct StopArgs {
     db_prefix: Option<String>,
 }
 
-pub(super) async fn stop(args: &StopArgs, context: &Context) -> Outcome {
+pub(super) async fn stop(args: &StopArgs, env: &Env) -> Outcome {
     need_root()?;
     let destination = match args.for_weave_net {
-        true => Some(Destination::find(context, args.db_prefix.as_deref()).await?),
+        true => Some(Destination::find(env, args.db_prefix.as_deref()).await?),
         false => None,
     };
-    if !args.keep_traffic && Lock::holder(&context.env.paths.run_dir).is_some() {
-        remove_network(context).await;
-        warn_of_proxy(context).await;
+    if !args.keep_traffic && Lock::holder(&env.paths.run_dir).is_some() {
+        remove_network(env).await;
+        warn_of_proxy(env).await;
     }
     let ended = match args.keep_traffic {
         // A new launch follows shortly, so the service keeps its options.
         true => {
-            warn_of_sleeve(context).await;
-            end_daemon(&context.env.paths.run_dir, KEEP_TRAFFIC, STOP_TIMEOUT).await?
+            warn_of_sleeve(env).await;
+            end_daemon(&env.paths.run_dir, KEEP_TRAFFIC, STOP_TIMEOUT).await?
         }
         false => {
-            let ended = stop_daemon(&context.env.paths, STOP_TIMEOUT).await?;
+            let ended = stop_daemon(&env.paths, STOP_TIMEOUT).await?;
             // Without a run directory, no daemon has run since the boot.
-            if super::reset::has_data(&context.env.paths) {
-                let _ = std::fs::write(context.env.paths.run_dir.join(weave_daemon::STOP_FILE), "");
+            if super::reset::has_data(&env.paths) {
+                let _ = std::fs::write(env.paths.run_dir.join(weave_daemon::STOP_FILE), "");
             }
             ended
         }
@@ -89,39 +87,33 @@ pub(super) async fn stop(args: &StopArgs, context: &Context) -> Outcome {
         ));
     }
     match destination {
-        Some(destination) => for_weave_net::prepare(context, &destination).await,
+        Some(destination) => for_weave_net::prepare(env, &destination).await,
         None => Ok(()),
     }
 }
 
 /// Prepares a launch that follows at once. Ends the daemon like `stop --keep-traffic`, unless systemd will.
-pub(super) async fn before_restart(context: &Context, is_ended_by_systemd: bool) -> Outcome {
-    warn_of_sleeve(context).await;
+pub(super) async fn before_restart(env: &Env, is_ended_by_systemd: bool) -> Outcome {
+    warn_of_sleeve(env).await;
     if !is_ended_by_systemd {
-        end_daemon(&context.env.paths.run_dir, KEEP_TRAFFIC, STOP_TIMEOUT).await?;
+        end_daemon(&env.paths.run_dir, KEEP_TRAFFIC, STOP_TIMEOUT).await?;
     }
     Ok(())
 }
 
 /// Warns about the connections whose traffic needs the daemon. A daemon that has just started is first given time to
 /// return to the fast path, as all its connections begin on sleeve.
-async fn warn_of_sleeve(context: &Context) {
-    let client = context.env.client().without_waiting();
+async fn warn_of_sleeve(env: &Env) {
+    let client = env.client().without_waiting();
     while let Ok(Ok(report)) = tokio::time::timeout(REPORT_TIMEOUT, client.report()).await {
-        let uptime = report
-            .process
-            .as_ref()
-            .map_or(u64::MAX, |process| process.uptime_seconds);
+        let process = report.process.as_ref();
+        let uptime = process.map_or(u64::MAX, |process| process.uptime_seconds);
         let is_settled = || joining::describe(&report, &HostFacts::default()).is_settled;
         if uptime < SETTLING.start || SETTLING.contains(&uptime) && !is_settled() {
             tokio::time::sleep(5 * POLL_INTERVAL).await;
             continue;
         }
-        let remotes = report
-            .router
-            .connections
-            .iter()
-            .filter_map(|one| one.remote.as_ref());
+        let remotes = report.router.remotes().map(|(_, remote)| remote);
         let on_sleeve = remotes.filter(|remote| remote.overlay == "sleeve");
         let hosts: Vec<&str> = on_sleeve.map(|remote| remote.nick_name.as_str()).collect();
         if !hosts.is_empty() {
@@ -135,20 +127,15 @@ async fn warn_of_sleeve(context: &Context) {
 }
 
 /// Sockets at which Docker finds the network plugins.
-pub(super) fn plugin_sockets(context: &Context) -> [PathBuf; 2] {
-    [SOCKET, MESH_SOCKET].map(|name| context.env.plugin_dir.join(name))
+pub(super) fn plugin_sockets(env: &Env) -> [PathBuf; 2] {
+    [SOCKET, MESH_SOCKET].map(|name| env.plugin_dir.join(name))
 }
 
 /// Warns if `DOCKER_HOST` of this shell, set by `eval "$(weave env)"`, points at the proxy that is about to end.
-async fn warn_of_proxy(context: &Context) {
-    let docker = &context.env.docker;
-    let Ok(Some(addresses)) = proxy_addresses(context).await else {
-        return;
-    };
-    if docker
-        .client
-        .as_ref()
-        .is_some_and(|client| addresses.contains(client))
+async fn warn_of_proxy(env: &Env) {
+    if let Ok(Some(addresses)) = proxy_addresses(env).await
+        && let Some(client) = &env.docker.client
+        && addresses.contains(client)
     {
         out(
             "WARNING: It appears that your environment is configured to use the Weave Docker API proxy. Stopping it \
@@ -159,21 +146,17 @@ async fn warn_of_proxy(context: &Context) {
 }
 
 /// Returns Docker's address and the driver of the last daemon, or the defaults.
-pub(super) fn plugin_record(context: &Context) -> PluginRecord {
-    PluginRecord::read(&context.env.paths.run_dir).unwrap_or_else(|| PluginRecord {
-        docker: context
-            .env
-            .docker_host
-            .clone()
-            .unwrap_or_else(|| DOCKER.to_owned()),
+pub(super) fn plugin_record(env: &Env) -> PluginRecord {
+    PluginRecord::read(&env.paths.run_dir).unwrap_or_else(|| PluginRecord {
+        docker: env.docker_host.as_deref().unwrap_or(DEFAULT_HOST).to_owned(),
         driver: MESH_DRIVER.to_owned(),
         sockets: Vec::new(),
     })
 }
 
 /// Removes Docker's network `weave`, and warns of containers that are still attached.
-pub(super) async fn remove_network(context: &Context) {
-    let record = plugin_record(context);
+pub(super) async fn remove_network(env: &Env) {
+    let record = plugin_record(env);
     if record.docker.is_empty() || record.driver.is_empty() {
         return;
     }
@@ -184,14 +167,12 @@ pub(super) async fn remove_network(context: &Context) {
         Ok(attached) => attached,
         Err(why) => {
             return note(&format!(
-                "WARNING: cannot remove Docker's network \"{}\": {why}",
-                network::NAME
+                "WARNING: cannot remove Docker's network \"{NAME}\": {why}"
             ));
         }
     };
     note(&format!(
-        "WARNING: the following containers are still attached to network \"{}\":",
-        network::NAME
+        "WARNING: the following containers are still attached to network \"{NAME}\":"
     ));
     for id in attached {
         note(&format!("  {}", id.chars().take(12).collect::<String>()));
@@ -246,9 +227,7 @@ async fn end_process(run_dir: &Path, first_signal: Signal, timeout: Duration) ->
         match kill(Pid::from_raw(pid), signal) {
             Ok(()) | Err(nix::errno::Errno::ESRCH) => {}
             Err(e) => {
-                return Err(Failure::error(format!(
-                    "cannot stop the daemon (process {pid}): {e}"
-                )));
+                bail!("cannot stop the daemon (process {pid}): {e}");
             }
         }
         let until = Instant::now() + limit;
@@ -259,9 +238,9 @@ async fn end_process(run_dir: &Path, first_signal: Signal, timeout: Duration) ->
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
-    Err(Failure::error(format!(
+    Err(failure!(
         "the daemon (process {pid}) is still running after SIGKILL"
-    )))
+    ))
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 use weave_report::{PeerConnection, Report, Router};
 
 use super::client::{Client, segment};
-use super::{Context, Outcome, note, out};
+use super::{Env, Outcome, note, out};
 
 /// Maximum time that a command waits until names are resolved, and the interval of checks.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -69,12 +69,12 @@ fn form(peers: &[String]) -> Vec<(&str, &str)> {
     peers.iter().map(|p| ("peer", p.as_str())).collect()
 }
 
-pub(super) async fn connect(args: ConnectArgs, context: &Context) -> Outcome {
+pub(super) async fn connect(args: ConnectArgs, env: &Env) -> Outcome {
     let mut form = form(&args.peer);
     if args.replace {
         form.push(("replace", "true"));
     }
-    let client = context.env.client();
+    let client = env.client();
     client.call("POST", "/connect", &form).await?;
     match warn_unresolved(&client, &args.peer).await {
         true => Ok(()),
@@ -113,33 +113,27 @@ pub(super) async fn warn_unresolved(client: &Client, peers: &[String]) -> bool {
     }
 }
 
-pub(super) async fn forget(args: ForgetArgs, context: &Context) -> Outcome {
-    context
-        .env
-        .client()
-        .call("POST", "/forget", &form(&args.peer))
-        .await
-        .map(drop)
+pub(super) async fn forget(args: ForgetArgs, env: &Env) -> Outcome {
+    let form = form(&args.peer);
+    env.client().call("POST", "/forget", &form).await.map(drop)
 }
 
-pub(super) async fn prime(context: &Context) -> Outcome {
-    let client = context.env.client();
+pub(super) async fn prime(env: &Env) -> Outcome {
+    let client = env.client();
     let primed = client.waiting_for_addresses(None, client.call("GET", "/ring", &[]));
     primed.await.map(drop)
 }
 
-pub(super) async fn rmpeer(args: RmpeerArgs, context: &Context) -> Outcome {
-    let client = context.env.client();
+pub(super) async fn rmpeer(args: RmpeerArgs, env: &Env) -> Outcome {
+    let client = env.client();
     let mut outcome = Ok(());
     for peer in &args.peer {
         if !args.force {
             wait_until_peer_is_down(&client, peer).await;
         }
         let force = if args.force { "?force=true" } else { "" };
-        match client
-            .call("DELETE", &format!("/peer/{}{force}", segment(peer)), &[])
-            .await
-        {
+        let path = format!("/peer/{}{force}", segment(peer));
+        match client.call("DELETE", &path, &[]).await {
             Ok(text) => out(&text),
             Err(failure) => {
                 failure.print();

@@ -7,6 +7,9 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::{Failure, Outcome};
 
+/// Delay before a command says what it waits for.
+const PROGRESS_AFTER: Duration = Duration::from_secs(1);
+
 const GREEN: &str = "32";
 const YELLOW: &str = "33";
 const RED: &str = "31";
@@ -64,6 +67,16 @@ pub fn wording<T>(for_scripts: T, for_people: T) -> T {
     }
 }
 
+/// Waits for a request. If that takes long, prints `message` for a person at a terminal.
+pub async fn with_progress<T>(message: Option<&str>, request: impl Future<Output = T>) -> T {
+    let mut request = std::pin::pin!(request);
+    if let Ok(result) = tokio::time::timeout(PROGRESS_AFTER, &mut request).await {
+        return result;
+    }
+    message.filter(|_| io::stderr().is_terminal()).map(super::note);
+    request.await
+}
+
 fn paint(line: &str) -> String {
     let mut line = line.to_owned();
     for (word, colour) in WORDS {
@@ -91,7 +104,7 @@ pub async fn watch(
     mut page: impl AsyncFnMut() -> Result<String, Failure>,
 ) -> Outcome {
     let interrupt = signal(SignalKind::interrupt());
-    let mut interrupt = interrupt.map_err(|e| Failure::error(format!("cannot wait for Ctrl-C: {e}")))?;
+    let mut interrupt = interrupt.map_err(|e| failure!("cannot wait for Ctrl-C: {e}"))?;
     let mut first = true;
     loop {
         let result = tokio::select! {

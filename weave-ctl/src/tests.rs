@@ -48,12 +48,8 @@ impl Control {
         client::Client::new(&self.address, self.run_dir.path())
     }
 
-    fn context(&self) -> Context {
-        let vars = [("WEAVE_HTTP_ADDR", self.address.as_str())];
-        Context {
-            env: env(&vars),
-            local: false,
-        }
+    fn env(&self) -> Env {
+        env(&[("WEAVE_HTTP_ADDR", self.address.as_str())])
     }
 }
 
@@ -312,14 +308,14 @@ async fn requests_over_a_unix_socket() {
 }
 
 async fn run_in(control: &Control, args: &str) -> Outcome {
-    let context = control.context();
+    let env = control.env();
     match parse(&words(args)).unwrap() {
-        Command::Connect(args) => targets::connect(args, &context).await,
-        Command::Forget(args) => targets::forget(args, &context).await,
-        Command::Rmpeer(args) => targets::rmpeer(args, &context).await,
-        Command::Prime(_) => targets::prime(&context).await,
-        Command::Status(args) => query::status(&args, &context).await,
-        Command::Report(args) => query::report(&args, &context).await,
+        Command::Connect(args) => targets::connect(args, &env).await,
+        Command::Forget(args) => targets::forget(args, &env).await,
+        Command::Rmpeer(args) => targets::rmpeer(args, &env).await,
+        Command::Prime(_) => targets::prime(&env).await,
+        Command::Status(args) => query::status(&args, &env).await,
+        Command::Report(args) => query::report(&args, &env).await,
         other => panic!("{other:?}"),
     }
 }

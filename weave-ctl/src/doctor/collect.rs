@@ -13,10 +13,7 @@ use weave_daemon::store::{self, Store, StoreError};
 use weave_dns::server::PORT;
 use weave_doctor::HostFacts;
 use weave_doctor::facts::{Answer, Bridge, CutOff, Data, Disk, PortRules, PortUser};
-use weave_endpoints::Record;
-use weave_endpoints::command::Target;
-use weave_net::bridge::HOST_END;
-use weave_net::bridge::TAP;
+use weave_net::bridge::{HOST_END, TAP};
 use weave_net::firewall::{Traffic, blocking_chains, mesh_ports};
 use weave_net::link::Link;
 use weave_net::{Netlink, overlap, routes, time_limit, underlay};
@@ -24,8 +21,9 @@ use weave_overlay::fastdp::attach::{self, Hook};
 use weave_report::{Connection, Report};
 use weave_types::sources::Sources;
 
+use super::listeners::{self, LISTEN, UNCONNECTED};
 use crate::client::{Client, RequestError};
-use crate::{Context, Paths, container, restart};
+use crate::{Env, Paths, container, restart};
 
 /// Time limit for the daemon's report, and for the firewall's rules.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,8 +39,7 @@ pub(super) struct Observations {
     pub facts: HostFacts,
 }
 
-pub(super) async fn collect(context: &Context) -> Observations {
-    let env = &context.env;
+pub(super) async fn collect(env: &Env) -> Observations {
     let (report, answer) = fetch_report(&env.client()).await;
     let lock_holder = Lock::holder(&env.paths.run_dir);
     let root = nix::unistd::geteuid().is_root();
@@ -59,10 +56,7 @@ pub(super) async fn collect(context: &Context) -> Observations {
         no_bpffs: (!in_bpffs(&env.paths.bpf_dir)).then(|| env.paths.bpf_dir.display().to_string()),
         no_tun: !Path::new("/dev/net/tun").exists(),
         no_portmap: weave_cni::folders::missing_portmap(),
-        no_object: weave_embedded::BPF_OBJECT
-            .bytes()
-            .err()
-            .map(|error| error.to_string()),
+        no_object: weave_embedded::BPF_OBJECT.bytes().err().map(|e| e.to_string()),
         bridge_name: env.bridge.clone(),
         disk: disk(report.as_ref(), &env.paths),
         resolved: resolve(report.as_ref()).await,
@@ -79,10 +73,7 @@ pub(super) async fn collect(context: &Context) -> Observations {
             // New containers have the program as a filter, which the daemon replaces at a rate of one a second.
             for link in &links {
                 if bridge.without_program.contains(&link.name)
-                    && nl
-                        .has_filter(link.index, false, attach::PRIORITY)
-                        .await
-                        .unwrap_or(false)
+                    && let Ok(true) = nl.has_filter(link.index, false, attach::PRIORITY).await
                 {
                     bridge.without_program.retain(|name| *name != link.name);
                 }
@@ -93,17 +84,16 @@ pub(super) async fn collect(context: &Context) -> Observations {
         }
         // A report without `process` comes from Weave Net, which does not create these firewall rules.
         if root && report.as_ref().is_some_and(|report| report.process.is_some()) {
-            let checked = firewall(&mut facts, context, &nl, &links, report.as_ref());
+            let checked = firewall(&mut facts, env, &nl, &links, report.as_ref());
             if let Err(late) = time_limit::within(TIMEOUT, "nft", checked).await {
                 facts.port_rules = PortRules::Unchecked(late.to_string());
             }
         }
         if no_daemon {
-            let stale = attach::stale_pins(&env.paths.bpf_dir, |index| {
-                links.iter().any(|link| link.index == index)
-            });
+            let exists = |index| links.iter().any(|link| link.index == index);
+            let stale = attach::stale_pins(&env.paths.bpf_dir, exists);
             facts.stale_pins = stale.map(|pin| pin.display().to_string()).collect();
-            facts.port_users = port_users(context);
+            facts.port_users = port_users(env);
         }
         if let Some(ipam) = report.as_ref().and_then(|report| report.ipam.as_ref()) {
             let overlap_of = async |range: Option<&str>| {
@@ -117,35 +107,27 @@ pub(super) async fn collect(context: &Context) -> Observations {
     Observations { report, facts }
 }
 
-async fn firewall(
-    facts: &mut HostFacts,
-    context: &Context,
-    nl: &Netlink,
-    links: &[Link],
-    report: Option<&Report>,
-) {
+async fn firewall(facts: &mut HostFacts, env: &Env, nl: &Netlink, links: &[Link], report: Option<&Report>) {
     facts.port_rules = match mesh_ports::list(nl.ns(), true).await {
         Some(shown) => PortRules::Dropped(mesh_ports::dropped_packets(&shown)),
         None => PortRules::Absent,
     };
     let dns = report.and_then(|report| report.dns.as_ref());
     let mut traffic = Traffic {
-        bridge: context.env.bridge.clone(),
+        bridge: env.bridge.clone(),
         dns: dns.map(|dns| port_of(&dns.address).unwrap_or(PORT)),
         ..Traffic::default()
     };
-    traffic.set_dns_bridges(links, &context.env.docker_bridge);
+    traffic.set_dns_bridges(links, &env.docker_bridge);
     facts.blocking_chains = blocking_chains::find(nl, &traffic).await;
     let is_direct = |report: &&Report| report.router.connections.iter().any(Connection::is_direct);
     let Some(report) = report.filter(is_direct) else {
         return;
     };
     let chains = blocking_chains::watching(nl, report.router.port.wrapping_add(1)).await;
-    facts.skipped.extend(
-        chains
-            .iter()
-            .map(|chain| format!("the firewall's chain '{chain}'")),
-    );
+    for chain in chains {
+        facts.skipped.push(format!("the firewall's chain '{chain}'"));
+    }
     for underlay in report.fast_datapath.iter().flat_map(|fast| &fast.underlay) {
         let Some(link) = links.iter().find(|link| link.name == underlay.name) else {
             continue;
@@ -154,9 +136,8 @@ async fn firewall(
         let filters = nl.filter_priorities(link.index, false).await.unwrap_or_default();
         let own = filters.iter().copied().find(|at| *at == attach::PRIORITY);
         if filters.iter().any(|at| Some(*at) > own) {
-            facts
-                .skipped
-                .push(format!("the ingress filters of tc on {}", link.name));
+            let name = &link.name;
+            facts.skipped.push(format!("the ingress filters of tc on {name}"));
         }
     }
 }
@@ -191,13 +172,8 @@ fn last_error(log: &Path) -> Option<String> {
     let text = crate::logs::tail(log).ok()?;
     let is_error =
         |line: &&str| line.starts_with("FATA") || line.starts_with("ERRO") || line.contains("panicked at");
-    Some(
-        text.lines()
-            .rfind(is_error)?
-            .chars()
-            .take(MAX_LINE_LENGTH)
-            .collect(),
-    )
+    let line = text.lines().rfind(is_error)?;
+    Some(line.chars().take(MAX_LINE_LENGTH).collect())
 }
 
 fn kernel() -> Option<(u32, u32)> {
@@ -218,11 +194,8 @@ fn in_bpffs(dir: &Path) -> bool {
 
 fn disk(report: Option<&Report>, paths: &Paths) -> Option<Disk> {
     let process = report.and_then(|report| report.process.as_ref());
-    let dir = process.map_or_else(
-        || paths.data_dir.clone(),
-        |process| process.data_dir.clone().into(),
-    );
-    let fs = nix::sys::statvfs::statvfs(nearest_existing(&dir)).ok()?;
+    let dir = process.map_or(paths.data_dir.as_path(), |process| Path::new(&process.data_dir));
+    let fs = nix::sys::statvfs::statvfs(nearest_existing(dir)).ok()?;
     let unit = fs.fragment_size();
     Some(Disk {
         path: dir.display().to_string(),
@@ -248,23 +221,14 @@ fn data(dir: &Path) -> Data {
 /// Empty if no attempt has failed.
 pub(crate) async fn resolve(report: Option<&Report>) -> BTreeMap<String, Vec<IpAddr>> {
     let mut resolved = BTreeMap::new();
-    let Some(router) = report.map(|report| &report.router) else {
+    let routers = report.map(|report| &report.router);
+    let Some(router) = routers.filter(|router| router.attempts().next().is_some()) else {
         return resolved;
     };
-    if router
-        .connections
-        .iter()
-        .all(|connection| connection.attempt.is_none())
-    {
-        return resolved;
-    }
+    let is_ip = |text: &str| text.parse::<IpAddr>().is_ok();
     for target in &router.targets {
         let host = target.rsplit_once(':').map_or(target.as_str(), |(host, _)| host);
-        if target.parse::<SocketAddr>().is_ok()
-            || [target.as_str(), host]
-                .iter()
-                .any(|text| text.parse::<IpAddr>().is_ok())
-        {
+        if target.parse::<SocketAddr>().is_ok() || is_ip(target) || is_ip(host) {
             continue;
         }
         let asked = tokio::net::lookup_host((host, router.port));
@@ -277,11 +241,9 @@ pub(crate) async fn resolve(report: Option<&Report>) -> BTreeMap<String, Vec<IpA
 
 fn interfaces(facts: &mut HostFacts, report: Option<&Report>, links: &[Link]) {
     let bridge = links.iter().find(|link| link.name == facts.bridge_name);
-    facts.off_bridge = links
-        .iter()
-        .filter(|link| link.name.starts_with(HOST_END) && link.master.is_none())
-        .map(|link| link.name.clone())
-        .collect();
+    let host_ends = links.iter().filter(|link| link.name.starts_with(HOST_END));
+    let loose = host_ends.filter(|link| link.master.is_none());
+    facts.off_bridge = loose.map(|link| link.name.clone()).collect();
     let Some(bridge) = bridge else { return };
     let ports = links.iter().filter(|link| link.master == Some(bridge.index));
     let ports: Vec<String> = ports.map(|link| link.name.clone()).collect();
@@ -307,10 +269,8 @@ fn interfaces(facts: &mut HostFacts, report: Option<&Report>, links: &[Link]) {
 /// the interface or the address, and when the interface goes down. It stays if a container moves its address to a
 /// bridge of its own, which is no fault.
 async fn cut_off(client: &Client) -> Vec<CutOff> {
-    let records = container::request::<Vec<Record>>(client, "find", &Target::All);
-    let records = tokio::time::timeout(TIMEOUT, records).await.ok();
     let mut found = Vec::new();
-    for record in records.and_then(Result::ok).unwrap_or_default() {
+    for record in container::all_records(client, TIMEOUT).await {
         if let Some(namespace) = &record.container.namespace
             && let Some(ns) = namespace.open().await
             && let Ok(routes) = routes::list(&ns, None).await
@@ -345,30 +305,18 @@ fn lacks_program(name: &str, underlay: bool) -> bool {
         _ => &[],
     };
     // A program whose state is unknown does not count as missing.
-    hooks
-        .iter()
-        .any(|hook| attach::is_attached(*hook, name) == Some(false))
+    let is_missing = |hook: &Hook| attach::is_attached(*hook, name) == Some(false);
+    hooks.iter().any(is_missing)
 }
 
 /// Processes that use ports which the daemon needs.
-fn port_users(context: &Context) -> Vec<PortUser> {
-    let env = &context.env;
-    let mesh: u16 = env
-        .port
-        .as_ref()
-        .and_then(|port| port.parse().ok())
-        .unwrap_or(6783);
+fn port_users(env: &Env) -> Vec<PortUser> {
+    let mesh = env.port.as_ref().and_then(|port| port.parse().ok());
+    let mesh = mesh.unwrap_or(6783);
     let tcp = [Some(mesh), port_of(&env.http_addr), port_of(&env.status_addr)];
-    let held = super::listeners::tcp(tcp.iter().flatten().copied());
-    let udp = super::listeners::udp([mesh]);
-    held.into_iter()
-        .map(|(port, who)| (format!("TCP port {port}"), who))
-        .chain(
-            udp.into_iter()
-                .map(|(port, who)| (format!("UDP port {port}"), who)),
-        )
-        .map(|(port, who)| PortUser { port, who })
-        .collect()
+    let mut users = listeners::users("TCP", LISTEN, tcp.into_iter().flatten());
+    users.extend(listeners::users("UDP", UNCONNECTED, [mesh]));
+    users
 }
 
 #[cfg(test)]

@@ -6,28 +6,26 @@ use weave_doctor::Fix;
 use weave_net::bridge::HOST_END;
 use weave_net::{NetError, Netlink, bridge};
 
-use crate::Context;
-use crate::Failure;
-use crate::client::Reply;
+use crate::{Env, Failure};
 
 /// Applies a repair. Returns what was done, or why it failed.
-pub(super) async fn apply(fix: &Fix, context: &Context) -> String {
+pub(super) async fn apply(fix: &Fix, env: &Env) -> String {
     let (what, done) = match fix {
         Fix::Adopt { peer } => (
             format!("take over the address ring of {peer}"),
-            post(context, "/ipam/adopt", peer).await,
+            post(env, "/ipam/adopt", peer).await,
         ),
         Fix::Forget { target } => (
             format!("forget the target {target}"),
-            post(context, "/forget", target).await,
+            post(env, "/forget", target).await,
         ),
         Fix::Reconnect { target } => (
             format!("retry the target {target}"),
-            post(context, "/connect", target).await,
+            post(env, "/connect", target).await,
         ),
         Fix::Replug { port } => (
             format!("put {port} into the bridge again"),
-            replug(port, &context.env.bridge).await.map_err(Failure::from),
+            replug(port, &env.bridge).await.map_err(Failure::from),
         ),
         Fix::Remove { path } => (
             format!("remove {path}"),
@@ -43,12 +41,10 @@ pub(super) async fn apply(fix: &Fix, context: &Context) -> String {
     }
 }
 
-async fn post(context: &Context, path: &str, peer: &str) -> Result<String, Failure> {
-    let client = context.env.client();
+async fn post(env: &Env, path: &str, peer: &str) -> Result<String, Failure> {
+    let client = env.client();
     match client.request("POST", path, &[("peer", peer)]).await {
-        Ok(Reply {
-            status: 404 | 405, ..
-        }) => Err(Failure::error("this daemon does not support the repair")),
+        Ok(reply) if matches!(reply.status, 404 | 405) => bail!("this daemon does not support the repair"),
         response => Ok(client.outcome(response)?.trim().replace('\n', "; ")),
     }
 }

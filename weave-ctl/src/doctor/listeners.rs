@@ -1,36 +1,28 @@
 //! Processes that listen on a port, from `/proc`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
+use weave_doctor::facts::PortUser;
+
 /// State of a listening TCP socket, and of an unconnected UDP socket, in `/proc/net`.
-const LISTEN: &str = "0A";
-const UNCONNECTED: &str = "07";
+pub(super) const LISTEN: &str = "0A";
+pub(super) const UNCONNECTED: &str = "07";
 
-/// TCP ports out of `ports` that have a listener, with its process if that can be determined.
-pub(super) fn tcp(ports: impl IntoIterator<Item = u16>) -> BTreeMap<u16, Option<String>> {
-    listeners(ports, &["/proc/net/tcp", "/proc/net/tcp6"], LISTEN)
-}
-
-/// UDP ports out of `ports` that have a listener, with its process if that can be determined.
-pub(super) fn udp(ports: impl IntoIterator<Item = u16>) -> BTreeMap<u16, Option<String>> {
-    listeners(ports, &["/proc/net/udp", "/proc/net/udp6"], UNCONNECTED)
-}
-
-fn listeners(
-    ports: impl IntoIterator<Item = u16>,
-    tables: &[&str],
-    state: &str,
-) -> BTreeMap<u16, Option<String>> {
-    let text: String = tables
-        .iter()
-        .filter_map(|table| fs::read_to_string(table).ok())
-        .collect();
-    let found: BTreeMap<u16, u64> = text.lines().filter_map(|line| socket(line, state)).collect();
-    let wanted = ports.into_iter();
-    wanted
-        .filter_map(|port| Some((port, owner(*found.get(&port)?))))
-        .collect()
+/// Ports out of `ports` that have a socket of `protocol` (`TCP` or `UDP`) in this state, each with its process if that can
+/// be determined.
+pub(super) fn users(protocol: &str, state: &str, ports: impl IntoIterator<Item = u16>) -> Vec<PortUser> {
+    let path = format!("/proc/net/{}", protocol.to_lowercase());
+    let tables = ["", "6"].map(|family| fs::read_to_string(format!("{path}{family}")).unwrap_or_default());
+    let lines = tables.iter().flat_map(|table| table.lines());
+    let found: BTreeMap<u16, u64> = lines.filter_map(|line| socket(line, state)).collect();
+    let user = |port| {
+        Some(PortUser {
+            port: format!("{protocol} port {port}"),
+            who: owner(*found.get(&port)?),
+        })
+    };
+    BTreeSet::from_iter(ports).into_iter().filter_map(user).collect()
 }
 
 /// Local port and inode of a line in `/proc/net`, if the socket has this state.
@@ -50,11 +42,8 @@ fn owner(inode: u64) -> Option<String> {
         let Some(pid) = name.to_str().and_then(|name| name.parse::<u32>().ok()) else {
             continue;
         };
-        let files = fs::read_dir(process.path().join("fd"))
-            .into_iter()
-            .flatten()
-            .flatten();
-        for file in files {
+        let files = fs::read_dir(process.path().join("fd"));
+        for file in files.into_iter().flatten().flatten() {
             if fs::read_link(file.path()).is_ok_and(|link| link.as_os_str() == wanted.as_str()) {
                 let comm = fs::read_to_string(process.path().join("comm")).unwrap_or_default();
                 return Some(format!("process {pid} ({})", comm.trim()));
@@ -78,12 +67,14 @@ mod tests {
             socket.local_addr().unwrap().port(),
         );
         let us = format!("process {} (", std::process::id());
-        for (found, port) in [(tcp([tcp_port]), tcp_port), (udp([udp_port]), udp_port)] {
-            let who = found.get(&port).cloned().flatten().unwrap();
+        for (protocol, state, port) in [("TCP", LISTEN, tcp_port), ("UDP", UNCONNECTED, udp_port)] {
+            let found = users(protocol, state, [port]).remove(0);
+            assert_eq!(found.port, format!("{protocol} port {port}"));
+            let who = found.who.unwrap();
             assert!(who.starts_with(&us), "{who}");
         }
         drop(listener);
-        assert_eq!(tcp([tcp_port]), BTreeMap::new());
+        assert_eq!(users("TCP", LISTEN, [tcp_port]), []);
     }
 
     #[test]

@@ -11,7 +11,7 @@ use weave_doctor::facts::Answer;
 use weave_doctor::text::{self, Colour};
 use weave_doctor::{Finding, Fix};
 
-use super::{Context, Failure, Outcome, out};
+use super::{Env, Failure, Outcome, out};
 use collect::Observations;
 
 /// Delay before findings that may be temporary are checked again.
@@ -44,29 +44,26 @@ pub(crate) struct DoctorArgs {
     json: bool,
 }
 
-pub(super) async fn doctor(args: &DoctorArgs, context: &Context) -> Outcome {
+pub(super) async fn doctor(args: &DoctorArgs, env: &Env) -> Outcome {
     if args.all {
-        return super::inspect::doctor_all(args.json, context).await;
+        return super::inspect::doctor_all(args.json, env).await;
     }
     if args.fix {
-        super::need_root().map_err(|failure| Failure {
-            code: UNKNOWN,
-            ..failure
-        })?;
+        super::need_root().map_err(|failure| failure.with_code(UNKNOWN))?;
     }
-    let (mut observations, mut findings) = checked_twice(context).await;
+    let (mut observations, mut findings) = checked_twice(env).await;
     let mut steps = Vec::new();
     if args.fix {
         let fixes: Vec<Fix> = findings.iter().flat_map(|f| f.safe_fix.clone()).collect();
         for fix in &fixes {
-            let step = fix::apply(fix, context).await;
+            let step = fix::apply(fix, env).await;
             if !args.json {
                 out(&format!("{step}\n"));
             }
             steps.push(step);
         }
         if !fixes.is_empty() {
-            (observations, findings) = after_repairs(context).await;
+            (observations, findings) = after_repairs(env).await;
         }
     }
     let text = match args.json {
@@ -85,32 +82,32 @@ pub(super) async fn doctor(args: &DoctorArgs, context: &Context) -> Outcome {
     }
 }
 
-async fn check(context: &Context) -> (Observations, Vec<Finding>) {
-    let observations = collect::collect(context).await;
+async fn check(env: &Env) -> (Observations, Vec<Finding>) {
+    let observations = collect::collect(env).await;
     let findings = weave_doctor::findings(observations.report.as_ref(), &observations.facts);
     (observations, findings)
 }
 
 /// Runs the checks. Findings that may be temporary are reported only if a second run finds them again.
-async fn checked_twice(context: &Context) -> (Observations, Vec<Finding>) {
-    let (observations, findings) = check(context).await;
+async fn checked_twice(env: &Env) -> (Observations, Vec<Finding>) {
+    let (observations, findings) = check(env).await;
     if findings.iter().all(|finding| !finding.temporary) {
         return (observations, findings);
     }
     tokio::time::sleep(RECHECK_DELAY).await;
-    let (observations, mut again) = check(context).await;
+    let (observations, mut again) = check(env).await;
     again.retain(|finding| !finding.temporary || findings.iter().any(|first| finding.confirms(first)));
     (observations, again)
 }
 
 /// Runs the checks until repairs have taken effect.
-async fn after_repairs(context: &Context) -> (Observations, Vec<Finding>) {
+async fn after_repairs(env: &Env) -> (Observations, Vec<Finding>) {
     for _ in 0..MAX_CHECKS {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let (_, findings) = check(context).await;
+        let (_, findings) = check(env).await;
         if findings.iter().all(|finding| finding.safe_fix.is_empty()) {
             break;
         }
     }
-    checked_twice(context).await
+    checked_twice(env).await
 }

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use serde_json::json;
+use weave_inspect::merge::Cause;
 use weave_inspect::messages::{Silence, Survey, Wanted};
 
 use super::{WIDTH, print_json, survey, wrapped};
-use crate::{Context, Failure, Outcome, out};
+use crate::{Env, Failure, Outcome, out};
 
 /// Signs of the matrix, by the name of the path.
 const SIGNS: [(&str, char); 6] = [
@@ -21,19 +22,16 @@ const SIGNS: [(&str, char); 6] = [
 const NAME: usize = 24;
 
 /// Exits with 1 if any host has a problem or a warning, and else with 2 if one has not said all.
-pub(crate) async fn doctor_all(json: bool, context: &Context) -> Outcome {
+pub(crate) async fn doctor_all(json: bool, env: &Env) -> Outcome {
     let wanted = Wanted {
         doctor: true,
         ..Wanted::default()
     };
-    let survey = survey(&context.env.client(), wanted)
-        .await
-        .map_err(|failure| Failure { code: 2, ..failure })?;
+    let survey = survey(&env.client(), wanted).await;
+    let survey = survey.map_err(|failure| failure.with_code(2))?;
     let (causes, gaps) = (survey.causes(), survey.gaps());
-    let broken = causes
-        .iter()
-        .filter(|cause| cause.finding.severity != "note")
-        .count();
+    let is_broken = |cause: &&Cause| cause.finding.severity != "note";
+    let broken = causes.iter().filter(is_broken).count();
     let is_complete = survey.silent.iter().all(|host| host.why == Silence::WeaveNet)
         && survey.hosts.iter().all(|host| host.gaps.is_empty());
     if json {
@@ -56,13 +54,12 @@ pub(crate) async fn doctor_all(json: bool, context: &Context) -> Outcome {
         text.extend((!gaps.is_empty()).then_some("\nNOT FULLY CHECKED\n"));
         text.extend(gaps.iter().map(|gap| wrapped("  ", gap)));
         let (answered, all) = (survey.hosts.len(), survey.names().count());
-        out(&match broken {
-            0 if is_complete => format!("{text}\nnothing to repair; {answered} of {all} hosts answered\n"),
-            0 => format!(
-                "{text}\nnothing found, but not everything could be checked; {answered} of {all} hosts answered\n"
-            ),
-            _ => format!("{text}\n{broken} to repair; {answered} of {all} hosts answered\n"),
-        });
+        let result = match broken {
+            0 if is_complete => "nothing to repair",
+            0 => "nothing found, but not everything could be checked",
+            _ => &format!("{broken} to repair"),
+        };
+        out(&format!("{text}\n{result}; {answered} of {all} hosts answered\n"));
     }
     match (broken, is_complete) {
         (0, true) => Ok(()),
@@ -74,11 +71,8 @@ pub(crate) async fn doctor_all(json: bool, context: &Context) -> Outcome {
 /// Returns a row for each host that has answered, and a column for each host. Many hosts need several blocks.
 fn matrix(survey: &Survey) -> String {
     let all = Vec::from_iter((1..).zip(survey.names()));
-    let longest = all
-        .iter()
-        .map(|(_, (_, name))| name.chars().count())
-        .fold(0, usize::max)
-        .min(NAME);
+    let lengths = survey.names().map(|(_, name)| name.chars().count());
+    let longest = lengths.fold(0, usize::max).min(NAME);
     let cell = all.len().to_string().len() + 1;
     let mut text = "PATHS, from the host of a row to that of a column\n".to_owned();
     for block in all.chunks((WIDTH - NAME - 8) / cell) {
@@ -88,10 +82,9 @@ fn matrix(survey: &Survey) -> String {
             text += &format!("\n {number:>cell$} {name:<longest$.longest$} ");
             let host = survey.hosts.iter().find(|host| host.peer == *peer);
             let sign = |to| {
-                SIGNS
-                    .iter()
-                    .find(|(path, _)| host.is_some_and(|host| survey.path(host, to) == *path))
-                    .map_or('?', |(_, sign)| *sign)
+                let path = host.map(|host| survey.path(host, to));
+                let known = SIGNS.iter().find(|(name, _)| Some(*name) == path);
+                known.map_or('?', |(_, sign)| *sign)
             };
             text.extend(block.iter().map(|(_, (to, _))| format!("{:>cell$}", sign(to))));
         }

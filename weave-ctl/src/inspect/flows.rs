@@ -5,15 +5,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde_json::json;
+use weave_inspect::KEPT;
 use weave_inspect::messages::{Edge, End, Survey, Wanted};
 use weave_types::{table, units};
 
 use super::picture::{INTERVAL, Watcher};
 use super::{WIDTH, print_json, survey, warn, wrapped};
-use crate::{Context, Failure, Outcome, launch, note, out, try_out};
-
-/// Time for which hosts keep their edges, in seconds.
-const KEPT: u64 = 3600;
+use crate::{Env, Failure, Outcome, launch, note, out, try_out};
 
 /// Show who talks to whom on all hosts, and what is denied
 #[derive(Debug, clap::Args)]
@@ -46,71 +44,44 @@ fn since(text: &str) -> Result<Duration, &'static str> {
 impl FlowsArgs {
     fn selects(&self, survey: &Survey, edge: &Edge) -> bool {
         let is_called = |name: &str| {
-            let holder = name
-                .parse()
-                .ok()
-                .and_then(|address| survey.containers().find(|one| one.addresses.contains(&address)));
-            [&edge.from, &edge.to].into_iter().any(|end| {
-                end.is_among(name)
-                    || holder
-                        .is_some_and(|one| (&one.end.namespace, &one.end.name) == (&end.namespace, &end.name))
-            })
+            let holder = name.parse().ok().and_then(|address| survey.holder(address));
+            let holder = holder.map(|one| (&one.end.namespace, &one.end.name));
+            let is_meant = |end: &End| end.is_among(name) || holder == Some((&end.namespace, &end.name));
+            is_meant(&edge.from) || is_meant(&edge.to)
         };
         (edge.denied || !self.denied) && self.name.as_deref().is_none_or(is_called)
     }
 }
 
-pub(crate) async fn flows(args: FlowsArgs, context: &Context) -> Outcome {
+pub(crate) async fn flows(args: FlowsArgs, env: &Env) -> Outcome {
     if args.follow {
-        return follow(&args, context).await;
+        return follow(&args, env).await;
     }
-    let wanted = Wanted {
-        flows: Some(args.since.as_secs()),
-        ..Wanted::default()
-    };
-    let survey = survey(&context.env.client(), wanted).await?;
-    let edges = Vec::from_iter(
-        survey
-            .edges()
-            .into_iter()
-            .filter(|edge| args.selects(&survey, edge)),
-    );
+    let survey = survey(&env.client(), Wanted::flows(args.since.as_secs())).await?;
+    let mut edges = survey.edges();
+    edges.retain(|edge| args.selects(&survey, edge));
     if args.json {
         return print_json(&json!({"edges": edges, "silent": survey.silent, "gaps": survey.gaps()}));
     }
     let edges = Vec::from_iter(survey.folded(edges).into_values());
     let rows = edges.iter().map(|edge| {
-        let bytes = if edge.bytes == 0 {
-            "-".to_owned()
-        } else {
-            units::bytes(edge.bytes)
-        };
-        let (from, to, last) = (
+        let bytes = (edge.bytes > 0).then(|| units::bytes(edge.bytes));
+        [
             edge.from.to_string(),
             edge.to.to_string(),
-            units::duration(edge.idle_seconds),
-        );
-        [
-            from,
-            to,
             edge.port.to_string(),
             verdict(edge).to_owned(),
             edge.connections.to_string(),
-            bytes,
-            format!("{last} ago"),
+            bytes.unwrap_or_else(|| "-".to_owned()),
+            format!("{} ago", units::duration(edge.idle_seconds)),
         ]
     });
-    let text = table::render_within(
-        WIDTH,
-        ["FROM", "TO", "PORT", "VERDICT", "CONNECTIONS", "BYTES", "LAST"],
-        rows,
-    );
+    let headings = ["FROM", "TO", "PORT", "VERDICT", "CONNECTIONS", "BYTES", "LAST"];
+    let text = table::render_within(WIDTH, headings, rows);
     let reasons = std::iter::once(String::new()).chain(edges.iter().map(reason));
-    out(&String::from_iter(
-        text.lines()
-            .zip(reasons)
-            .map(|(row, reason)| format!("{row}\n{reason}")),
-    ));
+    for (row, reason) in text.lines().zip(reasons) {
+        out(&format!("{row}\n{reason}"));
+    }
     let is_unknown = |name: &&String| {
         edges.is_empty()
             && !survey.containers().any(|one| one.end.is_among(name))
@@ -118,9 +89,8 @@ pub(crate) async fn flows(args: FlowsArgs, context: &Context) -> Outcome {
     };
     warn(survey.gaps());
     match args.name.as_ref().filter(is_unknown) {
-        Some(name) => Err(Failure::new(
-            1,
-            format!("No container, service or NAMESPACE/ is called {name}: 'weave ls' lists them."),
+        Some(name) => Err(failure!(
+            "No container, service or NAMESPACE/ is called {name}: 'weave ls' lists them."
         )),
         None => Ok(()),
     }
@@ -137,28 +107,15 @@ pub(super) fn verdict(edge: &Edge) -> &'static str {
 
 fn reason(edge: &Edge) -> String {
     let near_miss = edge.near_miss.iter().map(|text| wrapped("    near miss: ", text));
-    edge.rule
-        .iter()
-        .map(|rule| wrapped("    ", rule))
-        .chain(near_miss)
-        .collect()
+    let rule = edge.rule.iter().map(|rule| wrapped("    ", rule));
+    rule.chain(near_miss).collect()
 }
 
-async fn follow(args: &FlowsArgs, context: &Context) -> Outcome {
-    let (mut watcher, mut said, mut explained) = (
-        Watcher::new(context.env.client()),
-        BTreeSet::new(),
-        BTreeSet::new(),
-    );
-    warn(
-        watcher
-            .next()
-            .await?
-            .survey
-            .gaps()
-            .into_iter()
-            .filter(|gap| said.insert(gap.clone())),
-    );
+async fn follow(args: &FlowsArgs, env: &Env) -> Outcome {
+    let mut watcher = Watcher::new(env.client());
+    let (mut said, mut explained) = (BTreeSet::new(), BTreeSet::new());
+    let gaps = watcher.next().await?.survey.gaps().into_iter();
+    warn(gaps.filter(|gap| said.insert(gap.clone())));
     note("Watching all hosts; press Ctrl-C to stop.");
     loop {
         tokio::time::sleep(INTERVAL).await;
@@ -170,37 +127,17 @@ async fn follow(args: &FlowsArgs, context: &Context) -> Outcome {
             }
         };
         let survey = &picture.survey;
-        warn(
-            survey
-                .gaps()
-                .into_iter()
-                .filter(|gap| said.len() < 1000 && said.insert(gap.clone())),
-        );
-        let new = picture
-            .new
-            .iter()
-            .filter(|edge| args.selects(survey, edge))
-            .cloned();
+        let gaps = survey.gaps().into_iter();
+        warn(gaps.filter(|gap| said.len() < 1000 && said.insert(gap.clone())));
+        let new = picture.new.into_iter().filter(|edge| args.selects(survey, edge));
         let time = weave_types::calendar::log_time(std::time::SystemTime::now());
         let line = |edge: Edge| {
-            let (lead, plural) = (
-                format!("{} {:<8} ", time.get(11..19).unwrap_or(&time), verdict(&edge)),
-                if edge.connections == 1 { "" } else { "s" },
-            );
-            let counts = format!(
-                "{} new connection{plural}, {}",
-                edge.connections,
-                units::bytes(edge.bytes)
-            );
-            let why = if edge.rule.is_some() && explained.insert(edge.key()) {
-                reason(&edge)
-            } else {
-                String::new()
-            };
-            wrapped(
-                &lead,
-                &format!("{} -> {} {}: {counts}", edge.from, edge.to, edge.port),
-            ) + &why
+            let lead = format!("{} {:<8} ", time.get(11..19).unwrap_or(&time), verdict(&edge));
+            let (count, bytes) = (edge.connections, units::bytes(edge.bytes));
+            let plural = if count == 1 { "" } else { "s" };
+            let text = format!("{edge}: {count} new connection{plural}, {bytes}");
+            let is_first = edge.rule.is_some() && explained.insert(edge.key());
+            wrapped(&lead, &text) + &if is_first { reason(&edge) } else { String::new() }
         };
         let text: String = match args.json {
             true => new.map(|edge| format!("{}\n", json!(edge))).collect(),
@@ -226,91 +163,42 @@ pub(crate) struct SuggestArgs {
     json: bool,
 }
 
-pub(crate) async fn suggest(args: SuggestArgs, context: &Context) -> Outcome {
-    let survey = survey(
-        &context.env.client(),
-        Wanted {
-            flows: Some(KEPT),
-            ..Wanted::default()
-        },
-    )
-    .await?;
+pub(crate) async fn suggest(args: SuggestArgs, env: &Env) -> Outcome {
+    let survey = survey(&env.client(), Wanted::flows(KEPT)).await?;
     let namespace = args.namespace.as_deref().map(|name| name.trim_end_matches('/'));
     let is_wanted = |end: &&End| namespace.is_none_or(|name| end.namespace == name);
     let edges = survey.edges();
     // Jobs that have ended will run again.
-    let ended = edges
-        .iter()
-        .flat_map(|edge| [&edge.from, &edge.to])
-        .filter(|end| !end.selector.is_empty());
-    let subjects = Vec::from_iter(
-        survey
-            .containers()
-            .map(|one| &one.end)
-            .chain(ended)
-            .filter(is_wanted),
-    );
+    let ends = edges.iter().flat_map(|edge| [&edge.from, &edge.to]);
+    let ended = ends.filter(|end| !end.selector.is_empty());
+    let running = survey.containers().map(|one| &one.end);
+    let subjects = Vec::from_iter(running.chain(ended).filter(is_wanted));
     if subjects.is_empty() {
-        let place = namespace
-            .map(|name| format!(" in the namespace {name}"))
-            .unwrap_or_default();
-        return Err(Failure::new(
-            1,
-            format!("There is no container{place}: see 'weave ls'."),
-        ));
+        let place = namespace.map_or_else(String::new, |name| format!(" in the namespace {name}"));
+        bail!("There is no container{place}: see 'weave ls'.");
     }
     // A host that does not count would have its containers' own connections denied.
-    let counts = |name: &String| {
-        survey
-            .hosts
-            .iter()
-            .any(|host| host.name == *name && host.watched_seconds.is_some())
-    };
-    let unseen = BTreeSet::from_iter(
-        survey
-            .containers()
-            .filter(|one| !counts(&one.host))
-            .map(|one| one.end.folded()),
-    );
-    let (skipped, subjects): (Vec<&End>, Vec<_>) = subjects
-        .into_iter()
-        .partition(|end| unseen.contains(&end.folded()));
-    let holder = |address: &SocketAddr| {
-        Some((
-            &survey
-                .containers()
-                .find(|one| one.addresses.contains(&address.ip()))?
-                .end,
-            address.port(),
-        ))
-    };
-    let exported = Vec::from_iter(
-        survey
-            .hosts
-            .iter()
-            .flat_map(|host| &host.exported)
-            .filter_map(holder),
-    );
+    let counting = survey.hosts.iter().filter(|host| host.watched_seconds.is_some());
+    let counting = Vec::from_iter(counting.map(|host| &host.name));
+    let unseen = survey.containers().filter(|one| !counting.contains(&&one.host));
+    let unseen = BTreeSet::from_iter(unseen.map(|one| one.end.folded()));
+    let is_unseen = |end: &&End| unseen.contains(&end.folded());
+    let (skipped, subjects): (Vec<_>, Vec<_>) = subjects.into_iter().partition(is_unseen);
+    let server = |address: &SocketAddr| Some((&survey.holder(address.ip())?.end, address.port()));
+    let exported = survey.hosts.iter().flat_map(|host| &host.exported);
+    let exported = Vec::from_iter(exported.filter_map(server));
     let mut found =
         weave_inspect::suggest::suggest(subjects.into_iter(), &edges, &exported).map_err(Failure::error)?;
-    found.warnings.extend(skipped.iter().map(|end| {
-        format!(
-            "{} gets no policy, because its host has told no flows",
-            end.folded()
-        )
-    }));
-    found.warnings.extend(
-        survey
-            .gaps()
-            .into_iter()
-            .map(|gap| format!("connections may be missing: {gap}")),
-    );
-    let watched = survey
-        .hosts
-        .iter()
-        .filter_map(|host| host.watched_seconds)
-        .min()
-        .unwrap_or(0);
+    for end in skipped.into_iter().map(End::folded) {
+        let warning = format!("{end} gets no policy, because its host has told no flows");
+        found.warnings.insert(warning);
+    }
+    for gap in survey.gaps() {
+        let warning = format!("connections may be missing: {gap}");
+        found.warnings.insert(warning);
+    }
+    let watched = survey.hosts.iter().filter_map(|host| host.watched_seconds);
+    let watched = watched.min().unwrap_or(0);
     if args.json {
         print_json(&json!({"watched_seconds": watched, "suggestion": found}))?;
     } else {
@@ -329,18 +217,15 @@ pub(crate) async fn suggest(args: SuggestArgs, context: &Context) -> Outcome {
         ];
         lines.extend(found.warnings.iter().map(|warning| format!("WARNING: {warning}")));
         let comment = String::from_iter(lines.iter().map(|line| wrapped("  ", line)));
-        out(
-            &(String::from_iter(comment.lines().map(|line| format!("#{}\n", &line[1..])))
-                + &found.documents.join("---\n")),
-        );
+        let comment = String::from_iter(comment.lines().map(|line| format!("#{}\n", &line[1..])));
+        out(&(comment + &found.documents.join("---\n")));
         if !std::io::IsTerminal::is_terminal(&std::io::stdout()) {
             warn(found.warnings);
         }
     }
     match found.denied.first() {
-        Some(edge) => Err(Failure::new(
-            1,
-            format!("These policies would deny {edge}, which was seen. Correct them before you apply them."),
+        Some(edge) => Err(failure!(
+            "These policies would deny {edge}, which was seen. Correct them before you apply them."
         )),
         None => Ok(()),
     }

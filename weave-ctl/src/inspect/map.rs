@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use axum::Router;
-use axum::http::{StatusCode, header};
+use axum::http::StatusCode;
+use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::response::Html;
 use axum::routing::get;
 use tokio::net::TcpListener;
@@ -14,7 +15,7 @@ use tokio::sync::Mutex;
 
 use super::picture::{INTERVAL, Watcher};
 use super::{print_json, warn};
-use crate::{Context, Failure, Outcome, note, out};
+use crate::{Env, Failure, Outcome, note, out};
 
 /// Show the network as a map in the browser
 #[derive(Debug, clap::Args)]
@@ -36,21 +37,16 @@ pub(crate) struct MapArgs {
 
 /// Returns the page. `snapshot` is its data in JSON, or `null` if it asks the server.
 fn page(snapshot: &str) -> String {
-    let [page, style, script] = [
-        include_str!("map/page.html"),
-        include_str!("map/style.css"),
-        include_str!("map/map.js"),
-    ];
     let nonce = format!("{:032x}", rand::random::<u128>());
-    let page = page
+    let page = include_str!("map/page.html")
         .replace("NONCE", &nonce)
-        .replace("/* STYLE */", style)
-        .replace("/* SCRIPT */", script);
+        .replace("/* STYLE */", include_str!("map/style.css"))
+        .replace("/* SCRIPT */", include_str!("map/map.js"));
     page.replacen("SNAPSHOT", &weave_report::escape_html(snapshot), 1)
 }
 
-pub(crate) async fn map(args: MapArgs, context: &Context) -> Outcome {
-    let mut watcher = Watcher::new(context.env.client());
+pub(crate) async fn map(args: MapArgs, env: &Env) -> Outcome {
+    let mut watcher = Watcher::new(env.client());
     if args.json {
         return print_json(&watcher.settled().await?.to_json());
     }
@@ -59,26 +55,16 @@ pub(crate) async fn map(args: MapArgs, context: &Context) -> Outcome {
         let picture = watcher.settled().await?;
         warn(picture.survey.gaps());
         let written = std::fs::write(&file, page(&picture.to_json().to_string()));
-        return written.map_err(|error| Failure::new(1, format!("cannot write {}: {error}", file.display())));
+        return written.map_err(|error| failure!("cannot write {}: {error}", file.display()));
     }
     let first = watcher.next().await?;
     warn(first.survey.gaps());
-    let cannot_listen = |error| {
-        Failure::new(
-            1,
-            format!(
-                "cannot listen on port {}: {error}; choose another --port",
-                args.port
-            ),
-        )
-    };
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port))
-        .await
-        .map_err(cannot_listen)?;
-    let (port, token) = (
-        listener.local_addr().map_err(cannot_listen)?.port(),
-        format!("{:032x}", rand::random::<u128>()),
-    );
+    let port = args.port;
+    let cannot_listen = |error| failure!("cannot listen on port {port}: {error}; choose another --port");
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
+    let listener = listener.map_err(cannot_listen)?;
+    let port = listener.local_addr().map_err(cannot_listen)?.port();
+    let token = format!("{:032x}", rand::random::<u128>());
     let host = first.survey.hosts.first().map_or("HOST", |host| &host.name);
     out(&format!(
         "The map is at http://127.0.0.1:{port}/{token}/\n\
@@ -90,29 +76,18 @@ pub(crate) async fn map(args: MapArgs, context: &Context) -> Outcome {
     let data = async move || {
         let (watcher, at, json) = &mut *latest.lock().await;
         if at.elapsed() > INTERVAL / 2 {
-            let picture = watcher
-                .next()
-                .await
-                .map_err(|failure| (StatusCode::SERVICE_UNAVAILABLE, failure.text))?;
+            let picture = watcher.next().await;
+            let picture = picture.map_err(|failure| (StatusCode::SERVICE_UNAVAILABLE, failure.text))?;
             (*at, *json) = (Instant::now(), picture.to_json().to_string());
         }
-        Ok::<_, (StatusCode, String)>((
-            [
-                (header::CONTENT_TYPE, "application/json"),
-                (header::CACHE_CONTROL, "no-store"),
-            ],
-            json.clone(),
-        ))
+        let headers = [(CONTENT_TYPE, "application/json"), (CACHE_CONTROL, "no-store")];
+        Ok::<_, (StatusCode, String)>((headers, json.clone()))
     };
+    let hint = "Use the address that 'weave map' has printed.\n";
     let router = Router::new()
         .route(&format!("/{token}/"), get(async || Html(page("null"))))
         .route(&format!("/{token}/data"), get(data))
-        .fallback(async || {
-            (
-                StatusCode::NOT_FOUND,
-                "Use the address that 'weave map' has printed.\n",
-            )
-        });
+        .fallback(async move || (StatusCode::NOT_FOUND, hint));
     tokio::select! {
         result = axum::serve(listener, router) => result.map_err(Failure::error),
         _ = tokio::signal::ctrl_c() => Ok(()),

@@ -7,7 +7,6 @@ mod picture;
 mod ping;
 mod top;
 
-use std::io::IsTerminal as _;
 use std::time::Duration;
 
 pub(super) use doctor::doctor_all;
@@ -20,15 +19,13 @@ pub(super) use top::{TopArgs, top};
 use weave_inspect::messages::{Container, Request, Survey, Wanted};
 use weave_types::table;
 
-use super::client::{Client, DISABLED};
-use super::{Context, Failure, Outcome, note, out};
+use super::client::Client;
+use super::{Env, Failure, Outcome, note, out};
 
 /// Maximum length of a line, in characters.
 const WIDTH: usize = 100;
 /// Time limit for the daemon, which waits up to 20 s for other hosts.
 const TIMEOUT: Duration = Duration::from_secs(35);
-/// Delay before a command says what it waits for.
-const PROGRESS_AFTER: Duration = Duration::from_secs(1);
 
 /// List the containers of all hosts
 #[derive(Debug, clap::Args)]
@@ -44,13 +41,10 @@ pub(crate) struct LsArgs {
     json: bool,
 }
 
-pub(super) async fn ls(args: LsArgs, context: &Context) -> Outcome {
-    let survey = survey(&context.env.client(), Wanted::default()).await?;
-    let is_wanted = |one: &&Container| {
-        args.name
-            .as_ref()
-            .is_none_or(|name| one.end.is_among(name) || one.host == *name)
-    };
+pub(super) async fn ls(args: LsArgs, env: &Env) -> Outcome {
+    let survey = survey(&env.client(), Wanted::default()).await?;
+    let name = args.name.as_ref();
+    let is_wanted = |one: &&Container| name.is_none_or(|name| one.end.is_among(name) || one.host == *name);
     let mut containers = Vec::from_iter(survey.containers().filter(is_wanted));
     containers.sort_by_key(|one| (&one.end.namespace, &one.end.name, &one.host));
     if args.json {
@@ -60,20 +54,15 @@ pub(super) async fn ls(args: LsArgs, context: &Context) -> Outcome {
         let first = [&one.end.name, &one.end.namespace, &one.host].map(String::clone);
         // Further addresses get lines of their own.
         let cells = std::iter::once(first).chain(std::iter::repeat(Default::default()));
-        cells
-            .zip(&one.addresses)
-            .map(|([name, namespace, host], address)| [name, namespace, host, address.to_string()])
+        let lines = cells.zip(&one.addresses);
+        lines.map(|([name, namespace, host], address)| [name, namespace, host, address.to_string()])
     });
-    out(&table::render_within(
-        WIDTH,
-        ["NAME", "NAMESPACE", "HOST", "ADDRESSES"],
-        rows,
-    ));
+    let headings = ["NAME", "NAMESPACE", "HOST", "ADDRESSES"];
+    out(&table::render_within(WIDTH, headings, rows));
     warn(survey.gaps());
     match args.name.filter(|_| containers.is_empty()) {
-        Some(name) => Err(Failure::new(
-            1,
-            format!("No container, service, namespace or host with containers is called {name}."),
+        Some(name) => Err(failure!(
+            "No container, service, namespace or host with containers is called {name}."
         )),
         None => Ok(()),
     }
@@ -82,34 +71,17 @@ pub(super) async fn ls(args: LsArgs, context: &Context) -> Outcome {
 async fn call<T: DeserializeOwned>(client: &Client, request: &Request) -> Result<T, Failure> {
     let reply = tokio::time::timeout(TIMEOUT, client.request_json("/inspect", request)).await;
     let reply =
-        reply.map_err(|_| Failure::new(1, "The daemon on this host does not answer: run 'weave doctor'."))?;
+        reply.map_err(|_| Failure::error("The daemon on this host does not answer: run 'weave doctor'."))?;
     if reply.as_ref().is_ok_and(|reply| reply.status == 403) {
-        return Err(Failure::new(
-            1,
-            "This command needs root, or membership of the group 'weave'.",
-        ));
+        bail!("This command needs root, or membership of the group 'weave'.");
     }
-    let body = client.outcome(reply).map_err(|failure| match failure.code {
-        DISABLED => Failure::new(
-            DISABLED,
-            "The running daemon is older than this command: run 'weave restart'.",
-        ),
-        _ => failure,
-    })?;
-    serde_json::from_str(&body)
-        .map_err(|error| Failure::new(1, format!("invalid reply from the daemon: {error}")))
+    let older = "The running daemon is older than this command: run 'weave restart'.";
+    client.parse_reply(reply, older)
 }
 
 async fn survey(client: &Client, wanted: Wanted) -> Result<Survey, Failure> {
-    let request = Request::Survey(wanted);
-    let mut reply = std::pin::pin!(call(client, &request));
-    if let Ok(reply) = tokio::time::timeout(PROGRESS_AFTER, &mut reply).await {
-        return reply;
-    }
-    if !wanted.watch && std::io::stderr().is_terminal() {
-        note("Waiting for the other hosts ...");
-    }
-    reply.await
+    let message = (!wanted.watch).then_some("Waiting for the other hosts ...");
+    super::terminal::with_progress(message, call(client, &Request::Survey(wanted))).await
 }
 
 fn print_json(value: &serde_json::Value) -> Outcome {

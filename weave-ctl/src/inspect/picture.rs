@@ -36,24 +36,17 @@ impl Watcher {
     }
 
     pub(super) async fn next(&mut self) -> Result<Picture, Failure> {
-        let survey = super::survey(
-            &self.client,
-            Wanted {
-                flows: Some(u64::MAX),
-                watch: true,
-                doctor: false,
-            },
-        )
-        .await?;
+        let wanted = Wanted {
+            watch: true,
+            ..Wanted::flows(u64::MAX)
+        };
+        let survey = super::survey(&self.client, wanted).await?;
         let (now, edges) = (Instant::now(), summed(survey.edges(), End::clone));
-        let (then, earlier) = self
-            .earlier
-            .replace((now, edges.clone()))
-            .unwrap_or_else(|| (now, edges.clone()));
+        let earlier = self.earlier.replace((now, edges.clone()));
+        let (then, earlier) = earlier.unwrap_or_else(|| (now, edges.clone()));
+        let counts = |edge: Option<&Edge>| edge.map_or([0; 2], |edge| [edge.connections, edge.bytes]);
         let growth = edges.iter().map(|(key, edge)| {
-            let (connections, bytes) = earlier
-                .get(key)
-                .map_or((0, 0), |old| (old.connections, old.bytes));
+            let [connections, bytes] = counts(earlier.get(key));
             Edge {
                 connections: edge.connections.saturating_sub(connections),
                 bytes: edge.bytes.saturating_sub(bytes),
@@ -67,20 +60,9 @@ impl Watcher {
         };
         let new = Vec::from_iter(growth.filter(is_new));
         let rates = survey.folded(new.clone());
-        let with_rate = |(key, edge)| {
-            (
-                edge,
-                rates
-                    .get(&key)
-                    .map_or([0; 2], |new| [new.connections, new.bytes])
-                    .map(|count| count as f64 / seconds),
-            )
-        };
-        let services = survey
-            .folded(edges.into_values())
-            .into_iter()
-            .map(with_rate)
-            .collect();
+        let with_rate = |(key, edge)| (edge, counts(rates.get(&key)).map(|count| count as f64 / seconds));
+        let services = survey.folded(edges.into_values());
+        let services = services.into_iter().map(with_rate).collect();
         Ok(Picture {
             survey,
             new,

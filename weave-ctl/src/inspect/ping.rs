@@ -14,7 +14,7 @@ use weave_types::units;
 
 use super::{call, print_json, survey, wrapped};
 use crate::client::Client;
-use crate::{Context, Failure, Outcome, out};
+use crate::{Env, Failure, Outcome, out};
 
 /// Exit status if the connection does not work.
 const FAILS: u8 = 2;
@@ -43,9 +43,8 @@ pub(crate) struct PingArgs {
 }
 
 fn destination(text: &str) -> Result<(String, Port), Box<dyn std::error::Error + Send + Sync>> {
-    let split = text
-        .rsplit_once(':')
-        .filter(|(to, _)| !matches!(*to, "netns" | "pid") && text.parse::<IpAddr>().is_err());
+    let split = text.rsplit_once(':');
+    let split = split.filter(|(to, _)| !matches!(*to, "netns" | "pid") && text.parse::<IpAddr>().is_err());
     let (to, port) = split.map_or(Ok((text, ECHO)), |(to, port)| port.parse().map(|port| (to, port)))?;
     match [ECHO.protocol, 6, UDP].contains(&port.protocol) {
         true => Ok((to.trim_matches(['[', ']']).to_owned(), port)),
@@ -62,21 +61,16 @@ struct Fault {
     run: Vec<String>,
 }
 
-fn fault<T>(cause: &'static str, what: String, run: &str) -> Result<T, Fault> {
-    Err(Fault {
-        cause,
-        what,
-        run: Vec::from_iter((!run.is_empty()).then(|| run.to_owned())),
-    })
+impl Fault {
+    fn new(cause: &'static str, what: String, run: impl IntoIterator<Item: ToString>) -> Self {
+        let run = run.into_iter().map(|step| step.to_string()).collect();
+        Self { cause, what, run }
+    }
 }
 
 impl From<Failure> for Fault {
     fn from(failure: Failure) -> Self {
-        Self {
-            cause: "not-tried",
-            what: failure.text,
-            run: Vec::new(),
-        }
+        Self::new("not-tried", failure.text, None::<&str>)
     }
 }
 
@@ -88,8 +82,8 @@ struct Ping<'a> {
     steps: Vec<(&'static str, String)>,
 }
 
-pub(crate) async fn ping(args: PingArgs, context: &Context) -> Outcome {
-    let client = context.env.client();
+pub(crate) async fn ping(args: PingArgs, env: &Env) -> Outcome {
+    let client = env.client();
     let survey = survey(&client, Wanted::default()).await?;
     let mut ping = Ping {
         client,
@@ -100,25 +94,22 @@ pub(crate) async fn ping(args: PingArgs, context: &Context) -> Outcome {
     let result = ping.follow(&args.from, &args.to.0, args.to.1).await;
     match &result {
         _ if args.json => {
-            let steps = Vec::from_iter(
-                ping.steps
-                    .iter()
-                    .map(|(step, text)| json!({"step": step, "text": text})),
-            );
+            let step = |(step, text): &(_, _)| json!({"step": step, "text": text});
+            let steps = Vec::from_iter(ping.steps.iter().map(step));
+            let (summary, fault) = (result.as_ref().ok(), result.as_ref().err());
             print_json(
-                &json!({"works": result.is_ok(), "steps": steps, "summary": result.as_ref().ok(), "fault": result.as_ref().err()}),
+                &json!({"works": result.is_ok(), "steps": steps, "summary": summary, "fault": fault}),
             )?;
         }
         Ok(summary) => out(&wrapped("OK      ", summary)),
-        Err(fault) => out(&(wrapped("FAILED  ", &fault.what)
-            + &String::from_iter(fault.run.iter().map(|step| wrapped("to do   ", step))))),
+        Err(fault) => {
+            out(&wrapped("FAILED  ", &fault.what));
+            fault.run.iter().for_each(|step| out(&wrapped("to do   ", step)));
+        }
     }
-    result.map(drop).map_err(|fault| {
-        Failure::silent(if ["not-tried", "ambiguous-name"].contains(&fault.cause) {
-            1
-        } else {
-            FAILS
-        })
+    result.map(drop).map_err(|fault| match fault.cause {
+        "not-tried" | "ambiguous-name" => Failure::silent(1),
+        _ => Failure::silent(FAILS),
     })
 }
 
@@ -133,25 +124,17 @@ impl<'a> Ping<'a> {
     async fn follow(&mut self, from: &str, to: &str, port: Port) -> Result<String, Fault> {
         let (client, remark) = self.find(from, None)?;
         self.step("from", describe(client) + &remark);
-        let first = self
-            .host_of(client)?
-            .ok_or_else(|| Failure::new(1, format!("{} {}", client.host, Silence::WeaveNet)))?;
+        let first = self.host_of(client)?;
+        let first = first.ok_or_else(|| failure!("{} {}", client.host, Silence::WeaveNet))?;
         let given = to.parse::<IpAddr>().ok();
         let server = match given {
-            Some(address) => self
-                .survey
-                .containers()
-                .find(|one| one.addresses.contains(&address))
-                .map(|one| (one, String::new())),
+            Some(address) => self.survey.holder(address).map(|one| (one, String::new())),
             None => Some(self.find(to, Some(&client.end.namespace))?),
         };
-        self.step(
-            "to",
-            server.as_ref().map_or_else(
-                || format!("{to}, which is no known container"),
-                |(one, remark)| describe(one) + remark,
-            ),
-        );
+        match &server {
+            Some((one, remark)) => self.step("to", describe(one) + remark),
+            None => self.step("to", format!("{to}, which is no known container")),
+        }
         let server = server.map(|(one, _)| one);
         // The kernel of a host forwards without its daemon, so only lost packets show that it is down.
         let last = server.map(|one| self.host_of(one)).transpose();
@@ -174,114 +157,68 @@ impl<'a> Ping<'a> {
         if let Some(down) = down.filter(|_| !matches!(sent, Probed::Answered { .. } | Probed::Refused)) {
             return Err(down);
         }
-        let listeners = match last.filter(|_| has_ports(port.protocol)) {
-            Some(host) => self
-                .probe(host, target, Test::Listeners(port.protocol))
-                .await
-                .ok(),
-            None => None,
-        };
-        let listeners = if let Some(Probed::Listeners(all)) = listeners {
-            Some(all)
-        } else {
-            None
-        };
+        let mut listeners = None;
+        if let Some(host) = last.filter(|_| has_ports(port.protocol))
+            && let Ok(Probed::Listeners(all)) = self.probe(host, target, Test::Listeners(port.protocol)).await
+        {
+            listeners = Some(all);
+        }
         let serves =
             |one: &SocketAddr| one.port() == port.number && (one.ip().is_unspecified() || one.ip() == target);
         let listens = listeners.as_ref().map(|all| all.iter().any(serves));
-        let may_echo = self
-            .check(source, target, ECHO)
-            .await
-            .is_ok_and(|reply| !reply.denied);
+        let may_echo = matches!(self.check(source, target, ECHO).await, Ok(reply) if !reply.denied);
+        let echo = async || self.probe(first, source, Test::Send(target, ECHO)).await;
+        let lost = async |what| Err(self.silence(what, [Some(first), last]).await);
         let summary = match sent {
-            Probed::Answered { micros, .. } => format!(
-                "{name} answers on {port} in {}",
-                units::latency(Duration::from_micros(micros))
-            ),
+            Probed::Answered { micros, .. } => format!("{name} answers on {port} in {}", latency(micros)),
             Probed::Refused if listens == Some(true) => {
-                return fault(
-                    "refused",
-                    format!("{name} listens on {port}, but refuses the connection"),
-                    "check the firewall inside that container, and whether the server listens for this version of IP",
-                );
+                let what = format!("{name} listens on {port}, but refuses the connection");
+                let run = "check the firewall inside that container, and whether the server listens for this version of IP";
+                return Err(Fault::new("refused", what, [run]));
             }
             Probed::Refused => return Err(nothing_listens(&name, port, listeners)),
             Probed::Silence { .. } if port.protocol == UDP && listens == Some(false) => {
                 return Err(nothing_listens(&name, port, listeners));
             }
             Probed::Silence { .. } if port.protocol == UDP && listens == Some(true) => {
-                if may_echo
-                    && matches!(
-                        self.probe(first, source, Test::Send(target, ECHO)).await?,
-                        Probed::Silence { .. } | Probed::Unreachable(_)
-                    )
-                {
-                    return Err(self
-                        .silence(
-                            format!("{name} listens on {port}, but answers neither that nor ICMP"),
-                            [Some(first), last],
-                        )
-                        .await);
+                if may_echo && matches!(echo().await?, Probed::Silence { .. } | Probed::Unreachable(_)) {
+                    let what = format!("{name} listens on {port}, but answers neither that nor ICMP");
+                    return lost(what).await;
                 }
                 format!(
                     "{name} listens on {port}, and weave lets it pass; whether the datagram has arrived is unknown, as it got no answer"
                 )
             }
-            Probed::Unreachable(why) => {
-                return Err(self
-                    .silence(format!("{name} cannot be reached: {why}"), [Some(first), last])
-                    .await);
-            }
-            _ => {
-                return Err(self
-                    .silence(format!("{name} does not answer on {port}"), [Some(first), last])
-                    .await);
-            }
+            Probed::Unreachable(why) => return lost(format!("{name} cannot be reached: {why}")).await,
+            _ => return lost(format!("{name} does not answer on {port}")).await,
         };
-        if !may_echo {
-            self.step(
-                "size",
-                "large packets were not tried, because policy denies ICMP".to_owned(),
-            );
-        } else if server.is_some() {
-            match self.probe(first, source, Test::SendLarge(target)).await? {
-                Probed::Answered { bytes, .. } => {
-                    self.step("size", format!("packets of {bytes} bytes arrive"))
-                }
-                Probed::Silence { bytes }
-                    if matches!(
-                        self.probe(first, source, Test::Send(target, ECHO)).await?,
-                        Probed::Answered { .. }
-                    ) =>
-                {
+        let size = match server {
+            _ if !may_echo => "large packets were not tried, because policy denies ICMP".to_owned(),
+            None => return Ok(summary),
+            Some(_) => match self.probe(first, source, Test::SendLarge(target)).await? {
+                Probed::Answered { bytes, .. } => format!("packets of {bytes} bytes arrive"),
+                Probed::Silence { bytes } if matches!(echo().await?, Probed::Answered { .. }) => {
                     let what = format!(
                         "small packets arrive, but those of {bytes} bytes are lost: the path between the hosts is narrower than weave knows"
                     );
-                    return fault(
-                        "narrow-path",
-                        what,
-                        "try again in half a minute, when weave has measured the path; if it stays, lower the MTU with 'weave options set --mtu'",
-                    );
+                    let run = "try again in half a minute, when weave has measured the path; if it stays, lower the MTU with 'weave options set --mtu'";
+                    return Err(Fault::new("narrow-path", what, [run]));
                 }
-                _ => self.step("size", "not tried, because it does not answer ICMP".to_owned()),
-            }
-        }
+                _ => "not tried, because it does not answer ICMP".to_owned(),
+            },
+        };
+        self.step("size", size);
         Ok(summary)
     }
 
     /// Finds a container, preferably in the asker's namespace. The text says if there are others.
     fn find(&self, text: &str, namespace: Option<&str>) -> Result<(&'a Container, String), Fault> {
-        let (survey, short) = (
-            self.survey,
-            text.trim_end_matches('.').trim_end_matches(".weave.local"),
-        );
+        let survey = self.survey;
+        let short = text.trim_end_matches('.').trim_end_matches(".weave.local");
         let has_name = |one: &&Container| {
-            let is_scoped = short
-                .strip_suffix(one.end.namespace.as_str())
-                .and_then(|name| name.strip_suffix('.'))
-                .is_some_and(|name| one.end.is_called(name));
+            let unscoped = short.strip_suffix(&format!(".{}", one.end.namespace));
             one.end.is_called(short)
-                || is_scoped
+                || unscoped.is_some_and(|name| one.end.is_called(name))
                 || one.dns_names.iter().any(|name| name == short)
                 || text.parse().is_ok_and(|address| one.addresses.contains(&address))
         };
@@ -291,51 +228,31 @@ impl<'a> Ping<'a> {
             found.retain(is_near);
         }
         let Some(first) = found.first() else {
-            let mut fault = Fault {
-                cause: "unknown-name",
-                what: format!("no container is called {text}"),
-                run: vec!["'weave ls' lists all containers".to_owned()],
-            };
+            let what = format!("no container is called {text}");
+            let mut fault = Fault::new("unknown-name", what, ["'weave ls' lists all containers"]);
             if let Some(refusal) = self.refusal() {
                 (fault.cause, fault.run) = (refusal.cause, refusal.run);
                 fault.what += &format!(", but a host is missing from the network: {}", refusal.what);
             }
-            fault
-                .run
-                .extend(survey.gaps().into_iter().map(|gap| format!("it may be on {gap}")));
+            let gaps = survey.gaps().into_iter();
+            fault.run.extend(gaps.map(|gap| format!("it may be on {gap}")));
             return Err(fault);
         };
         if let Some(other) = found.iter().find(|one| one.end.namespace != first.end.namespace) {
             let full = |end: &End| format!("{}/{}", end.namespace, end.service);
-            return fault(
-                "ambiguous-name",
-                format!("{text} is in several namespaces"),
-                &format!("write {} or {}", full(&first.end), full(&other.end)),
-            );
+            let what = format!("{text} is in several namespaces");
+            let run = format!("write {} or {}", full(&first.end), full(&other.end));
+            return Err(Fault::new("ambiguous-name", what, [run]));
         }
-        Ok((
-            first,
-            if found.len() > 1 {
-                format!("; the first of {} with this name", found.len())
-            } else {
-                String::new()
-            },
-        ))
+        let remark = (found.len() > 1).then(|| format!("; the first of {} with this name", found.len()));
+        Ok((first, remark.unwrap_or_default()))
     }
 
     /// Returns the finding of any host that another has a different password.
     fn refusal(&self) -> Option<Fault> {
-        let finding = self
-            .survey
-            .hosts
-            .iter()
-            .flat_map(|host| &host.findings)
-            .find(|one| one.id == "password-differs")?;
-        Some(Fault {
-            cause: "wrong-password",
-            what: finding.what.clone(),
-            run: finding.run.clone(),
-        })
+        let mut findings = self.survey.hosts.iter().flat_map(|host| &host.findings);
+        let finding = findings.find(|one| one.id == "password-differs")?;
+        Some(Fault::new("wrong-password", finding.what.clone(), &finding.run))
     }
 
     /// Returns the host of a container; `None` if that runs Weave Net.
@@ -344,38 +261,30 @@ impl<'a> Ping<'a> {
         let silent = self.survey.silent.iter().find(|host| host.name == container.host);
         match (self.survey.hosts.iter().find(has), silent) {
             (None, Some(host)) if host.why != Silence::WeaveNet => {
-                let what = format!("the host {} {}", host.name, host.why);
-                match self.refusal().filter(|_| host.why == Silence::Unreachable) {
-                    Some(refusal) => Err(Fault {
-                        what: format!("{what}; {}", refusal.what),
-                        ..refusal
-                    }),
-                    None => fault(
-                        "host-down",
-                        what,
-                        &format!(
-                            "check that {} is up and that TCP 6783 is open; then run 'weave doctor' there",
-                            host.name
-                        ),
-                    ),
-                }
+                let name = &host.name;
+                let what = format!("the host {name} {}", host.why);
+                let run = format!(
+                    "check that {name} is up and that TCP 6783 is open; then run 'weave doctor' there"
+                );
+                Err(
+                    match self.refusal().filter(|_| host.why == Silence::Unreachable) {
+                        Some(other) => Fault::new(other.cause, format!("{what}; {}", other.what), other.run),
+                        None => Fault::new("host-down", what, [run]),
+                    },
+                )
             }
             (host, _) => Ok(host),
         }
     }
 
     async fn probe(&self, host: &Host, address: IpAddr, test: Test) -> Result<Probed, Fault> {
-        match call(
-            &self.client,
-            &Request::Probe(host.peer.clone(), Probe { address, test }),
-        )
-        .await?
-        {
-            Probed::Failed(why) => fault(
+        let request = Request::Probe(host.peer.clone(), Probe { address, test });
+        match call(&self.client, &request).await? {
+            Probed::Failed(why) => Err(Fault::new(
                 "not-tried",
                 format!("{} has sent no packet: {why}", host.name),
-                &format!("run this command on {}", host.name),
-            ),
+                [format!("run this command on {}", host.name)],
+            )),
             outcome => Ok(outcome),
         }
     }
@@ -387,72 +296,45 @@ impl<'a> Ping<'a> {
         targets: &[IpAddr],
         server: Option<&Container>,
     ) -> Result<(IpAddr, IpAddr), Fault> {
-        let pairs = targets
-            .iter()
-            .flat_map(|target| client.addresses.iter().map(move |own| (*own, *target)));
+        let with_sources = |&target: &IpAddr| client.addresses.iter().map(move |own| (*own, target));
+        let pairs = targets.iter().flat_map(with_sources);
         let (mut routed, mut elsewhere) = (None, String::new());
         for (own, target) in pairs.filter(|(own, target)| own.is_ipv4() == target.is_ipv4()) {
             match self.probe(host, own, Test::Route(target)).await? {
                 Probed::Route {
-                    is_weave: true,
-                    gateway: None,
-                    ..
-                } => return Ok((own, target)),
-                Probed::Route {
-                    is_weave: true,
-                    gateway: Some(gateway),
-                    ..
-                } => routed = routed.or(Some((own, target, gateway))),
+                    is_weave, gateway, ..
+                } if is_weave => match gateway {
+                    None => return Ok((own, target)),
+                    Some(gateway) => routed = routed.or(Some((own, target, gateway))),
+                },
                 Probed::Route { device, .. } => elsewhere = format!(", and would send by {device}"),
                 _ => {}
             }
         }
-        match (routed, server) {
-            (Some((own, target, gateway)), None) => {
+        if let Some((own, target, gateway)) = routed {
+            let echo = Test::Send(target, ECHO);
+            if server.is_none() || matches!(self.probe(host, own, echo).await, Ok(Probed::Answered { .. })) {
                 self.step("route", format!("through the gateway {gateway}"));
-                Ok((own, target))
+                return Ok((own, target));
             }
-            (Some((own, target, gateway)), Some(_))
-                if self
-                    .probe(host, own, Test::Send(target, ECHO))
-                    .await
-                    .is_ok_and(|sent| matches!(sent, Probed::Answered { .. })) =>
-            {
-                self.step("route", format!("through the gateway {gateway}"));
-                Ok((own, target))
-            }
-            (_, Some(server)) => {
-                let what = format!(
-                    "{} is in another subnet than {}{elsewhere}",
-                    client.end, server.end
-                );
-                fault(
-                    "other-subnet",
-                    what,
-                    "attach both to one subnet: weave attach net:SUBNET CONTAINER",
-                )
-            }
-            (None, None) => fault(
-                "no-route",
-                format!(
-                    "{} has no route to that address on the weave network{elsewhere}",
-                    client.end
-                ),
-                "",
-            ),
         }
+        let client = &client.end;
+        Err(match server {
+            Some(server) => Fault::new(
+                "other-subnet",
+                format!("{client} is in another subnet than {}{elsewhere}", server.end),
+                ["attach both to one subnet: weave attach net:SUBNET CONTAINER"],
+            ),
+            None => {
+                let what = format!("{client} has no route to that address on the weave network{elsewhere}");
+                Fault::new("no-route", what, None::<&str>)
+            }
+        })
     }
 
     async fn check(&self, source: IpAddr, target: IpAddr, port: Port) -> Result<policy::Reply, Failure> {
-        crate::policy::ask(
-            &self.client,
-            &policy::Request::Check {
-                from: source.to_string(),
-                to: target.to_string(),
-                port,
-            },
-        )
-        .await
+        let (from, to) = (source.to_string(), target.to_string());
+        crate::policy::ask(&self.client, &policy::Request::Check { from, to, port }).await
     }
 
     async fn policy(
@@ -463,41 +345,25 @@ impl<'a> Ping<'a> {
         is_container: bool,
     ) -> Result<(), Fault> {
         let reply = self.check(source, target, port).await?;
-        let lines = Vec::from_iter(
-            reply
-                .text
-                .lines()
-                .skip(1)
-                .map(|line| line.trim().replace(" (on another host)", "")),
-        );
-        let blocking = lines
-            .iter()
-            .position(|line| line.contains(": blocked by") || line.starts_with("but the kernel"))
-            .filter(|_| reply.denied);
-        for line in lines
-            .iter()
-            .take(blocking.unwrap_or(lines.len()))
-            .filter(|line| is_container || !line.contains("not a known container"))
-        {
-            self.step("policy", line.clone());
+        let lines = reply.text.lines().skip(1);
+        let lines = Vec::from_iter(lines.map(|line| line.trim().replace(" (on another host)", "")));
+        let blocks = |line: &String| line.contains(": blocked by") || line.starts_with("but the kernel");
+        let blocking = lines.iter().position(blocks).filter(|_| reply.denied);
+        let (passed, failed) = lines.split_at(blocking.unwrap_or(lines.len()));
+        for line in passed {
+            if is_container || !line.contains("not a known container") {
+                self.step("policy", line.clone());
+            }
         }
-        let Some([what, rest @ ..]) = blocking.and_then(|at| lines.get(at..)) else {
-            return Ok(());
+        let [what, rest @ ..] = failed else { return Ok(()) };
+        let cause = match what.starts_with("egress") {
+            true => "egress-denied",
+            false => "ingress-denied",
         };
-        let cause = if what.starts_with("egress") {
-            "egress-denied"
-        } else {
-            "ingress-denied"
-        };
-        let near_miss = rest.first().filter(|line| line.starts_with("near miss")).cloned();
-        let run = near_miss
-            .into_iter()
-            .chain(["add a rule; 'weave policy show CONTAINER' lists those in force".to_owned()]);
-        Err(Fault {
-            cause,
-            what: what.clone(),
-            run: run.collect(),
-        })
+        let near_miss = rest.first().filter(|line| line.starts_with("near miss"));
+        let run = "add a rule; 'weave policy show CONTAINER' lists those in force";
+        let run = near_miss.map(String::as_str).into_iter().chain([run]);
+        Err(Fault::new(cause, what.clone(), run))
     }
 
     fn hops(&mut self, first: &'a Host, last: &'a str) -> Result<(), Fault> {
@@ -520,65 +386,36 @@ impl<'a> Ping<'a> {
             let ends = format!("{} -> {}", host.name, survey.name_of(next));
             let reason = link.and_then(|link| link.reason.as_deref());
             let Some(link) = link.filter(|link| link.path != "down") else {
-                let what = format!(
-                    "{ends}: no packets of containers pass: {}",
-                    reason.unwrap_or("UDP does not arrive")
-                );
-                return fault(
-                    "udp-blocked",
-                    what,
-                    "allow UDP 6783 and 6784 between these hosts, in both directions; 'weave doctor --all' shows all paths",
-                );
+                let reason = reason.unwrap_or("UDP does not arrive");
+                let what = format!("{ends}: no packets of containers pass: {reason}");
+                let run = "allow UDP 6783 and 6784 between these hosts, in both directions; 'weave doctor --all' shows all paths";
+                return Err(Fault::new("udp-blocked", what, [run]));
             };
-            let facts = [
-                Some(
-                    if link.path == "sleeve" {
-                        "sleeve"
-                    } else {
-                        "fast path"
-                    }
-                    .to_owned()
-                        + &reason.map(|why| format!(" ({why})")).unwrap_or_default(),
-                ),
-                Some(
-                    if link.encrypted {
-                        "encrypted"
-                    } else {
-                        "not encrypted"
-                    }
-                    .to_owned(),
-                ),
-                link.mtu.map(|mtu| {
-                    format!("MTU {mtu}")
-                        + &link
-                            .narrow
-                            .as_ref()
-                            .map(|why| format!(" (narrow: {why})"))
-                            .unwrap_or_default()
-                }),
-                link.round_trip_micros
-                    .map(|micros| units::latency(Duration::from_micros(micros))),
-            ];
-            self.step(
-                "hop",
-                format!(
-                    "{ends}: {}",
-                    Vec::from_iter(facts.into_iter().flatten()).join(", ")
-                ),
-            );
+            let mut text = match link.path.as_str() {
+                "sleeve" => format!("{ends}: sleeve"),
+                _ => format!("{ends}: fast path"),
+            };
+            text.extend(reason.map(|why| format!(" ({why})")));
+            text += if link.encrypted {
+                ", encrypted"
+            } else {
+                ", not encrypted"
+            };
+            if let Some(mtu) = link.mtu {
+                text += &format!(", MTU {mtu}");
+                text.extend(link.narrow.iter().map(|why| format!(" (narrow: {why})")));
+            }
+            text.extend(link.round_trip_micros.map(|time| format!(", {}", latency(time))));
+            self.step("hop", text);
         }
         Ok(())
     }
 
     /// Explains lost packets by what the two hosts know now that they have seen them.
-    async fn silence(&mut self, what: String, ends: [Option<&Host>; 2]) -> Fault {
+    async fn silence(&self, what: String, ends: [Option<&Host>; 2]) -> Fault {
         let again = survey(&self.client, Wanted::default()).await.unwrap_or_default();
-        let hosts = Vec::from_iter(
-            again
-                .hosts
-                .iter()
-                .filter(|host| ends.iter().flatten().any(|end| end.peer == host.peer)),
-        );
+        let is_end = |host: &&Host| ends.iter().flatten().any(|end| end.peer == host.peer);
+        let hosts = Vec::from_iter(again.hosts.iter().filter(is_end));
         if let [one, other] = hosts[..] {
             let mut later = Ping {
                 client: self.client.clone(),
@@ -586,39 +423,30 @@ impl<'a> Ping<'a> {
                 is_json: true,
                 steps: Vec::new(),
             };
-            if let Err(fault) = later
-                .hops(one, &other.peer)
-                .and_then(|()| later.hops(other, &one.peer))
-            {
+            let forward = later.hops(one, &other.peer);
+            if let Err(fault) = forward.and_then(|()| later.hops(other, &one.peer)) {
                 return fault;
             }
         }
-        let mut findings = hosts
-            .iter()
-            .flat_map(|host| host.findings.iter().map(move |one| (host, one)));
-        match findings.find(|(_, one)| one.id == "source-refused") {
-            Some((host, one)) => Fault {
-                cause: "forged-source",
-                what: format!("{what}; on {}, {}", host.name, one.what),
-                run: one.run.clone(),
-            },
-            None => Fault {
-                cause: "no-answer",
-                what,
-                run: vec![
-                    "check that the target exists and has no firewall of its own, then run 'weave doctor --all'".to_owned(),
-                ],
-            },
+        for host in hosts {
+            if let Some(one) = host.findings.iter().find(|one| one.id == "source-refused") {
+                let what = format!("{what}; on {}, {}", host.name, one.what);
+                return Fault::new("forged-source", what, &one.run);
+            }
         }
+        let run =
+            "check that the target exists and has no firewall of its own, then run 'weave doctor --all'";
+        Fault::new("no-answer", what, [run])
     }
 }
 
+fn latency(micros: u64) -> String {
+    units::latency(Duration::from_micros(micros))
+}
+
 fn describe(container: &Container) -> String {
-    let address = container
-        .addresses
-        .first()
-        .map(IpAddr::to_string)
-        .unwrap_or_default();
+    let address = container.addresses.first();
+    let address = address.map_or_else(String::new, IpAddr::to_string);
     format!("{} on {}, {address}", container.end, container.host)
 }
 
@@ -626,23 +454,13 @@ fn nothing_listens(name: &str, port: Port, listeners: Option<Vec<SocketAddr>>) -
     let mut all = listeners.unwrap_or_default();
     let other = all.iter().find(|one| one.port() == port.number).copied();
     all.retain(|one| !one.ip().is_loopback());
-    let ports = Vec::from_iter(
-        std::collections::BTreeSet::from_iter(all.iter().map(SocketAddr::port))
-            .iter()
-            .take(10)
-            .map(u16::to_string),
-    );
+    let ports = std::collections::BTreeSet::from_iter(all.iter().map(SocketAddr::port));
+    let ports = Vec::from_iter(ports.iter().take(10).map(u16::to_string)).join(", ");
     let run = match other {
         Some(address) => format!("the server listens only on {address}: make it listen on all addresses"),
         None if ports.is_empty() => "start the server".to_owned(),
-        None => format!(
-            "start the server, or use a port on which it listens: {}",
-            ports.join(", ")
-        ),
+        None => format!("start the server, or use a port on which it listens: {ports}"),
     };
-    Fault {
-        cause: "nothing-listens",
-        what: format!("{name} is reached, but nothing listens on {port}"),
-        run: vec![run],
-    }
+    let what = format!("{name} is reached, but nothing listens on {port}");
+    Fault::new("nothing-listens", what, [run])
 }

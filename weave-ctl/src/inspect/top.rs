@@ -12,13 +12,13 @@ use ratatui::style::{Style, Stylize as _};
 use ratatui::text::Line;
 use ratatui::widgets::{Block, Borders, Paragraph, Row, Table, TableState, Wrap};
 use tokio::signal::unix::{SignalKind, signal};
-use weave_inspect::messages::{Edge, Host, Survey};
+use weave_inspect::messages::{Edge, Host, Silent, Survey};
 use weave_types::units;
 
 use super::flows::verdict;
 use super::picture::{INTERVAL, Picture, Watcher};
 use super::print_json;
-use crate::{Context, Failure, Outcome};
+use crate::{Env, Failure, Outcome};
 
 /// Interval at which the keyboard is read.
 const KEYS: Duration = Duration::from_millis(40);
@@ -45,16 +45,13 @@ struct Screen {
     trouble: Option<String>,
 }
 
-pub(crate) async fn top(args: TopArgs, context: &Context) -> Outcome {
-    let mut watcher = Watcher::new(context.env.client());
+pub(crate) async fn top(args: TopArgs, env: &Env) -> Outcome {
+    let mut watcher = Watcher::new(env.client());
     if args.json {
         return print_json(&watcher.settled().await?.to_json());
     }
     if !std::io::stdout().is_terminal() {
-        return Err(Failure::new(
-            1,
-            "'weave top' needs a terminal: use --json, or 'weave flows -f'.",
-        ));
+        bail!("'weave top' needs a terminal: use --json, or 'weave flows -f'.");
     }
     let picture = watcher.next().await?;
     let mut terminal = ratatui::try_init().map_err(Failure::error)?;
@@ -112,131 +109,73 @@ impl Screen {
 
     fn draw(&mut self, frame: &mut Frame<'_>, picture: &Picture) {
         let survey = &picture.survey;
-        let mut flows = Vec::from_iter(
-            picture
-                .services
-                .iter()
-                .filter(|(edge, _)| edge.denied || !self.only_denied),
-        );
+        let mut flows = Vec::from_iter(&picture.services);
+        flows.retain(|(edge, _)| edge.denied || !self.only_denied);
         // Only a change of magnitude moves a row.
         flows.sort_by_key(|(edge, [_, bytes])| {
-            (
-                !edge.denied || edge.idle_seconds > 30,
-                -(bytes.max(1.0).log10() as i32),
-            )
+            let is_calm = !edge.denied || edge.idle_seconds > 30;
+            (is_calm, -(bytes.max(1.0).log10() as i32))
         });
-        let host_rows = (survey.names().count() as u16)
-            .saturating_add(2)
-            .min(frame.area().height / 3);
+        let hosts = survey.names().count();
+        let host_rows = (hosts as u16).saturating_add(2).min(frame.area().height / 3);
         let [head, upper, lower, foot] =
             Layout::vertical([Length(1), Fill(1), Length(host_rows), Length(5)]).areas(frame.area());
-        let title = format!(
-            " weave top: {} of {} hosts, {} containers",
-            survey.hosts.len(),
-            survey.names().count(),
-            survey.containers().count()
-        );
+        let (answered, containers) = (survey.hosts.len(), survey.containers().count());
+        let title = format!(" weave top: {answered} of {hosts} hosts, {containers} containers");
         frame.render_widget(Line::from(title).reversed(), head);
-        frame.render_widget(
-            Line::from(format!(
-                "{} {}flows  Tab switch  d denied  q quit ",
-                flows.len(),
-                if self.only_denied { "denied " } else { "" }
-            ))
-            .right_aligned(),
-            head,
-        );
+        let kind = if self.only_denied { "denied " } else { "" };
+        let keys = format!("{} {kind}flows  Tab switch  d denied  q quit ", flows.len());
+        frame.render_widget(Line::from(keys).right_aligned(), head);
 
         let flow = |(edge, [connections, bytes]): &&(Edge, [f64; 2])| {
-            let (from, to, rate) = (
+            let row = Row::new([
                 edge.from.to_string(),
                 edge.to.to_string(),
-                format!("{}/s", units::bytes(*bytes as u64)),
-            );
-            let row = Row::new([
-                from,
-                to,
                 edge.port.to_string(),
                 verdict(edge).to_owned(),
                 format!("{connections:.1}"),
-                rate,
+                format!("{}/s", units::bytes(*bytes as u64)),
                 edge.connections.to_string(),
             ]);
             if edge.denied { row.red() } else { row }
         };
-        let silent = survey
-            .silent
-            .iter()
-            .map(|host| Row::new([&host.name, "", "", &host.why.to_string(), ""].map(str::to_owned)).red());
-        let tables = [
-            Table::new(
-                flows.iter().map(flow),
-                [
-                    Fill(1),
-                    Fill(1),
-                    Length(9),
-                    Length(8),
-                    Length(8),
-                    Length(12),
-                    Length(9),
-                ],
-            )
-            .header(Row::new(["FROM", "TO", "PORT", "VERDICT", "NEW/S", "RATE", "LAST HOUR"]).bold()),
-            Table::new(
-                survey
-                    .hosts
-                    .iter()
-                    .map(|host| host_row(survey, host))
-                    .chain(silent),
-                [Fill(1), Length(10), Length(9), Fill(3), Length(8)],
-            )
-            .header(Row::new(["HOST", "CONTAINERS", "ADDRESSES", "PATHS", "FINDINGS"]).bold()),
-        ];
-        for (at, ((table, area), len)) in tables
-            .into_iter()
-            .zip([upper, lower])
-            .zip([flows.len(), survey.names().count()])
-            .enumerate()
-        {
+        let silent_row = |host: &Silent| {
+            Row::new([&host.name, "", "", &host.why.to_string(), ""].map(str::to_owned)).red()
+        };
+        let all_hosts = survey.hosts.iter().map(|host| host_row(survey, host));
+        let all_hosts = all_hosts.chain(survey.silent.iter().map(silent_row));
+        let flow_widths = [Fill(1); 2].into_iter().chain([9, 8, 8, 12, 9].map(Length));
+        let flow_table = Table::new(flows.iter().map(flow), flow_widths)
+            .header(Row::new(["FROM", "TO", "PORT", "VERDICT", "NEW/S", "RATE", "LAST HOUR"]).bold());
+        let host_table = Table::new(all_hosts, [Fill(1), Length(10), Length(9), Fill(3), Length(8)])
+            .header(Row::new(["HOST", "CONTAINERS", "ADDRESSES", "PATHS", "FINDINGS"]).bold());
+        let (rule, selection) = (Block::new().borders(Borders::TOP), Style::new().reversed());
+        let tables = [(flow_table, upper, flows.len()), (host_table, lower, hosts)];
+        for (at, (table, area, len)) in tables.into_iter().enumerate() {
             self.selected[at] = self.selected[at].min(len.saturating_sub(1));
             let mut state = TableState::new().with_selected((at == self.focus).then_some(self.selected[at]));
-            frame.render_stateful_widget(
-                table
-                    .block(Block::new().borders(Borders::TOP))
-                    .row_highlight_style(Style::new().reversed()),
-                area,
-                &mut state,
-            );
+            let table = table.block(rule.clone()).row_highlight_style(selection);
+            frame.render_stateful_widget(table, area, &mut state);
         }
 
         let mut details = Vec::from_iter(self.trouble.clone());
         match (flows.get(self.selected[0]), survey.hosts.get(self.selected[1])) {
-            (Some((edge, _)), _) if self.focus == 0 => details.extend(
-                edge.rule
-                    .clone()
-                    .into_iter()
-                    .chain(edge.near_miss.iter().map(|text| format!("near miss: {text}"))),
-            ),
+            (Some((edge, _)), _) if self.focus == 0 => {
+                details.extend(edge.rule.clone());
+                details.extend(edge.near_miss.iter().map(|text| format!("near miss: {text}")));
+            }
             (_, Some(host)) if self.focus == 1 => {
                 details.extend(host.findings.iter().map(|finding| finding.what.clone()));
                 details.extend(host.links.iter().filter_map(|(peer, link)| {
-                    Some(format!(
-                        "to {}: {}: {}",
-                        survey.name_of(peer),
-                        link.path,
-                        link.reason.as_ref()?
-                    ))
+                    let (name, reason) = (survey.name_of(peer), link.reason.as_ref()?);
+                    Some(format!("to {name}: {}: {reason}", link.path))
                 }));
             }
             _ => {}
         }
         details.extend(survey.gaps());
-        frame.render_widget(
-            Paragraph::new(details.join("\n"))
-                .wrap(Wrap { trim: true })
-                .block(Block::new().borders(Borders::TOP)),
-            foot,
-        );
+        let details = Paragraph::new(details.join("\n")).wrap(Wrap { trim: true });
+        frame.render_widget(details.block(rule), foot);
     }
 }
 
@@ -246,11 +185,8 @@ fn host_row(survey: &Survey, host: &Host) -> Row<'static> {
         *counts.entry(survey.path(host, peer)).or_default() += 1;
     }
     let mut paths = Vec::from_iter(counts.iter().map(|(path, count)| format!("{count} {path}")));
-    let slowest = host
-        .links
-        .values()
-        .filter_map(|link| link.round_trip_micros)
-        .max();
+    let round_trips = host.links.values().filter_map(|link| link.round_trip_micros);
+    let slowest = round_trips.max();
     paths.extend(slowest.map(|micros| format!("up to {}", units::latency(Duration::from_micros(micros)))));
     let row = Row::new([
         host.name.clone(),

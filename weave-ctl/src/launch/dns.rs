@@ -30,13 +30,13 @@ pub(super) fn checked(args: &LaunchArgs) -> Result<Option<DnsOptions>, Failure> 
     }
     LocalDomain::new(&domain, TTL).map_err(|e| failed(e.to_string()))?;
     let listen = args.dns_listen_address.as_deref().filter(|text| !text.is_empty());
-    let listen = listen.map(|text| {
-        address(text).ok_or_else(|| {
-            failed(format!(
-                "invalid DNS listen address \"{text}\": give an IPv4 address and a port, like 172.17.0.1:53"
-            ))
-        })
-    });
+    let listen = listen.map(|text| address(text).ok_or(text)).transpose();
+    let listen = listen.map_err(|text| {
+        failed(format!(
+            "invalid DNS listen address \"{text}\": give an IPv4 address and a port, like 172.17.0.1:53"
+        ))
+    })?;
+    let timeout = args.dns_fallback_timeout.filter(|time| !time.is_zero());
     let given = args.resolv_conf.as_deref();
     let given = given.map(|path| (!path.is_empty()).then(|| absolute(Path::new(path))));
     let (resolv_conf, absent_resolv_conf) = match given {
@@ -47,13 +47,10 @@ pub(super) fn checked(args: &LaunchArgs) -> Result<Option<DnsOptions>, Failure> 
     };
     Ok(Some(DnsOptions {
         domain,
-        listen: listen.transpose()?,
+        listen,
         ttl: args.dns_ttl.unwrap_or(TTL),
         // As in Weave Net, 0 stands for a default.
-        fallback_timeout: args
-            .dns_fallback_timeout
-            .filter(|time| !time.is_zero())
-            .unwrap_or(FALLBACK_TIMEOUT),
+        fallback_timeout: timeout.unwrap_or(FALLBACK_TIMEOUT),
         resolv_conf,
         absent_resolv_conf,
     }))

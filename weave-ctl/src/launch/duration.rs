@@ -21,10 +21,8 @@ fn parse(text: &str) -> Option<Duration> {
     while !rest.is_empty() || sum == 0 {
         let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
         let (number, tail) = rest.split_at(digits);
-        let unit = tail
-            .find(|c: char| c.is_ascii_digit() || c == '.')
-            .unwrap_or(tail.len());
-        let (unit, tail) = tail.split_at(unit);
+        let end = tail.find(|c: char| c.is_ascii_digit() || c == '.');
+        let (unit, tail) = tail.split_at(end.unwrap_or(tail.len()));
         let nanoseconds = match unit {
             "ns" => 1.0,
             "us" | "µs" | "μs" => 1e3,

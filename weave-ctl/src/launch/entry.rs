@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use futures_util::future::select_ok;
+use futures_util::future::{TryFutureExt as _, select_ok};
 use weave_daemon::host_key;
 use weave_daemon::lock::Lock;
 use weave_daemon::options::LaunchOptions;
@@ -14,7 +14,7 @@ use weave_node::TrustRequest;
 
 use crate::hosts::{read_secret, recovery_text, send};
 use crate::terminal::wording;
-use crate::{Command, Context, Failure, Outcome, block_on, need_root, note, out};
+use crate::{Command, Env, Failure, Outcome, block_on, need_root, note, out};
 
 /// Found a closed network, which hosts join by invitation
 #[derive(Debug, clap::Args)]
@@ -50,20 +50,18 @@ pub(crate) enum Entry {
     Join(Token),
 }
 
-pub(crate) fn init(args: InitArgs, context: &Context) -> Outcome {
+pub(crate) fn init(args: InitArgs, env: &Env) -> Outcome {
     need_root()?;
-    if Lock::holder(&context.env.paths.run_dir).is_none() {
-        return launch(args.launch_options, context, &Entry::Found);
+    if Lock::holder(&env.paths.run_dir).is_none() {
+        return launch(args.launch_options, env, &Entry::Found);
     } else if !args.launch_options.is_empty() {
-        return Err(Failure::error(
-            "weave is running, so 'weave init' takes no options. To found a new network, run 'weave stop' first.",
-        ));
+        bail!(
+            "weave is running, so 'weave init' takes no options. To found a new network, run 'weave stop' first."
+        );
     }
     let recovery = host_key::generate();
-    block_on(send(
-        &context.env.client(),
-        &TrustRequest::Found(recovery.clone()),
-    ))?;
+    let request = TrustRequest::Found(recovery.clone());
+    block_on(send(&env.client(), &request))?;
     print_recovery_key(&recovery);
     out(
         "The network moves to host keys, with this host as its admin. The other hosts enrol by themselves.\n\
@@ -72,9 +70,9 @@ pub(crate) fn init(args: InitArgs, context: &Context) -> Outcome {
     Ok(())
 }
 
-pub(crate) fn join(args: JoinArgs, context: &Context) -> Outcome {
+pub(crate) fn join(args: JoinArgs, env: &Env) -> Outcome {
     need_root()?;
-    if Lock::holder(&context.env.paths.run_dir).is_some() {
+    if Lock::holder(&env.paths.run_dir).is_some() {
         let text = "weave is already running. 'weave hosts' shows its network; to join with a token, run 'weave stop' first.";
         return Err(Failure::new(super::RUNNING, text));
     }
@@ -82,14 +80,10 @@ pub(crate) fn join(args: JoinArgs, context: &Context) -> Outcome {
     while let Some(word) = words.next() {
         match word.strip_prefix("--token-file=") {
             Some(path) => file = Some(PathBuf::from(path)),
-            None if word == "--token-file" => {
-                file = Some(
-                    words
-                        .next()
-                        .ok_or_else(|| Failure::error("--token-file needs the name of a file."))?
-                        .into(),
-                )
-            }
+            None if word == "--token-file" => match words.next() {
+                Some(path) => file = Some(path.into()),
+                None => bail!("--token-file needs the name of a file."),
+            },
             None if word == "-" => {}
             // All that `invite --token-only` prints may be one argument.
             None if word.contains(TOKEN_PREFIX) => options.extend(word.split_whitespace().map(str::to_owned)),
@@ -113,11 +107,8 @@ pub(crate) fn join(args: JoinArgs, context: &Context) -> Outcome {
     let [token] = tokens.as_slice() else {
         return Err(Failure::error(DamagedToken));
     };
-    launch(
-        options,
-        context,
-        &Entry::Join(token.parse().map_err(Failure::error)?),
-    )
+    let token = token.parse().map_err(Failure::error)?;
+    launch(options, env, &Entry::Join(token))
 }
 
 /// Parses options of `launch`, and returns them with its command line.
@@ -136,15 +127,15 @@ fn parse(options: &[String]) -> Result<(super::LaunchArgs, Vec<String>), Failure
         }
         Command::Launch(args) if !args.has_peers() => Ok((*args, words)),
         // The word is not quoted, because it may be part of a token.
-        _ => Err(Failure::error(format!(
+        _ => Err(failure!(
             "An argument is neither an option nor a token, which begins with {TOKEN_PREFIX}. Hosts find each other through the token."
-        ))),
+        )),
     }
 }
 
-fn launch(options: Vec<String>, context: &Context, entry: &Entry) -> Outcome {
+fn launch(options: Vec<String>, env: &Env, entry: &Entry) -> Outcome {
     let (args, words) = parse(&options)?;
-    super::launch(args, context, &words, Some(entry))
+    super::launch(args, env, &words, Some(entry))
 }
 
 fn print_recovery_key(key: &SecretKey) {
@@ -158,55 +149,44 @@ fn print_recovery_key(key: &SecretKey) {
 impl Entry {
     /// Gives this host a key and saves it. Returns the peers to dial. After an error nothing has changed.
     pub(super) fn enter(&self, options: &LaunchOptions) -> Result<Vec<String>, Failure> {
-        let failed = |error: anyhow::Error| Failure::error(format!("ERROR: {error:#}"));
+        let failed = |error: anyhow::Error| failure!("ERROR: {error:#}");
         let folders = &options.saved_password.folders;
         let saved = host_key::load(folders).map_err(failed)?;
-        match (
-            self,
-            saved
-                .as_ref()
-                .and_then(|saved| Some((saved.own()?, saved.roster.root().fingerprint()))),
-        ) {
+        let roster = saved.as_ref().map(|saved| &saved.roster);
+        let own = saved.as_ref().and_then(|saved| saved.own());
+        match (self, own.zip(roster)) {
             // An earlier attempt has got this far.
-            (Self::Join(token), Some((own, network))) if own.is_member() && network == token.network => {
+            (Self::Join(token), Some((own, roster)))
+                if own.is_member() && roster.root().fingerprint() == token.network =>
+            {
                 note("NOTE: this host is a member already, so the token is not used.");
                 return Ok(token.addresses.clone());
             }
-            (Self::Found, Some(_))
-                if saved
-                    .as_ref()
-                    .is_some_and(|saved| saved.roster.hosts().len() == 1) =>
-            {
+            (Self::Found, Some((_, roster))) if roster.hosts().len() == 1 => {
                 note(
                     "NOTE: this host has founded its network already, so the recovery key that was printed then stays valid.",
                 );
                 return Ok(Vec::new());
             }
             (_, Some((own, _))) => {
-                let state = if own.is_member() {
-                    "is a member of a network already: 'weave launch --resume' starts it"
-                } else {
-                    "was revoked"
+                let state = match own.is_member() {
+                    true => "is a member of a network already: 'weave launch --resume' starts it",
+                    false => "was revoked",
                 };
-                return Err(Failure::error(format!(
-                    "This host {state}. To begin anew, run 'weave reset --force' first."
-                )));
+                bail!("This host {state}. To begin anew, run 'weave reset --force' first.");
             }
             (Self::Found, None) if options.password.is_some() => {
-                return Err(Failure::error(
+                bail!(
                     "This host has a password. To move its network to host keys, run 'weave launch --resume' and then 'weave init'. To found a new one, \
-                     unset WEAVE_PASSWORD and run 'weave reset --force' first.",
-                ));
+                     unset WEAVE_PASSWORD and run 'weave reset --force' first."
+                );
             }
             _ => {}
         }
         weave_daemon::check_options(options).map_err(failed)?;
-        let (key, name) = (
-            host_key::generate(),
-            host_key::name_for_new_key(options).map_err(failed)?,
-        );
+        let key = host_key::generate();
         let host = Applicant {
-            name,
+            name: host_key::name_for_new_key(options).map_err(failed)?,
             nickname: options.nickname.clone(),
         };
         let save = |roster| {
@@ -215,10 +195,8 @@ impl Entry {
         };
         let Self::Join(token) = self else {
             let recovery = host_key::generate();
-            save(
-                Roster::found(&recovery, (key.public(), host), true)
-                    .ok_or_else(|| Failure::error("The nickname is not valid."))?,
-            )?;
+            let roster = Roster::found(&recovery, (key.public(), host), true);
+            save(roster.ok_or_else(|| Failure::error("The nickname is not valid."))?)?;
             print_recovery_key(&recovery);
             out(
                 "Encryption costs speed: in userspace, a third of the unencrypted throughput is left. --trusted-subnets keeps all of it, but whoever is on those subnets can read and forge the traffic.\n\n",
@@ -245,23 +223,17 @@ async fn redeem(
         let stream = transport::dial(peer.addr, options.host).await?;
         Ok((Issuer::meet(stream, token, key).await?, address.clone()))
     };
-    let attempts = token.addresses.iter().map(|address| {
-        Box::pin(async {
-            meet(address)
-                .await
-                .map_err(|error| errors.borrow_mut().push(format!("  {error}\n")))
-        })
-    });
+    let failed = |error| errors.borrow_mut().push(format!("  {error}\n"));
+    let addresses = token.addresses.iter();
+    let attempts = addresses.map(|address| Box::pin(meet(address).map_err(failed)));
     let Ok(((issuer, address), _)) = select_ok(attempts).await else {
-        return Err(Failure::error(format!(
+        bail!(
             "Cannot reach the host that has issued the token, which stays valid:\n{}Check that weave runs there and that its firewall allows that TCP port. \
              If it has another address from here, run 'weave invite --address ADDRESS' there.",
             errors.borrow().concat()
-        )));
+        );
     };
-    let roster = issuer
-        .join(token, key, host)
-        .await
-        .map_err(|error| Failure::error(format!("Cannot join: {error}")))?;
+    let joined = issuer.join(token, key, host).await;
+    let roster = joined.map_err(|error| failure!("Cannot join: {error}"))?;
     Ok((roster, address))
 }

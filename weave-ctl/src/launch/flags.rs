@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use weave_mesh::crypto::Password;
+use weave_mesh::roster::token::TOKEN_PREFIX;
 
 use super::duration::duration;
 use crate::Failure;
@@ -52,7 +53,7 @@ pub struct LaunchArgs {
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=65534))]
     pub(super) port: Option<u16>,
     /// Address to listen on for other peers [default: all]
-    #[arg(long, value_name = "ADDRESS", value_parser = address)]
+    #[arg(long, value_name = "ADDRESS", value_parser = str::parse::<std::net::IpAddr>)]
     pub(super) host: Option<std::net::IpAddr>,
     /// Connect only to the given peers, not to those that they report
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
@@ -215,9 +216,7 @@ impl LaunchArgs {
 
     /// Returns whether a token stands in the place of a peer, where it would be logged and looked up in DNS.
     pub(crate) fn has_token(&self) -> bool {
-        self.peers
-            .iter()
-            .any(|peer| peer.contains(weave_mesh::roster::token::TOKEN_PREFIX))
+        self.peers.iter().any(|peer| peer.contains(TOKEN_PREFIX))
     }
 
     /// Returns whether this process becomes the daemon instead of starting one.
@@ -233,11 +232,7 @@ impl LaunchArgs {
 struct NotBoolean;
 
 pub(super) fn boolean(text: &str) -> Result<bool, Box<dyn std::error::Error + Send + Sync>> {
-    match text {
-        "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
-        "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
-        _ => Err(Box::new(NotBoolean)),
-    }
+    Ok(weave_types::boolean(text).ok_or(NotBoolean)?)
 }
 
 /// Parses the duration for `--reclaim-after`, which is at least a minute.
@@ -248,10 +243,6 @@ fn reclaim_delay(text: &str) -> Result<Duration, &'static str> {
     parsed.ok_or("expected a duration of at least a minute, like 1h or 30m")
 }
 
-fn address(text: &str) -> Result<std::net::IpAddr, std::net::AddrParseError> {
-    text.parse()
-}
-
 /// Converts arguments to the form that the parser accepts: old options with one dash get two, and values after `=` lose
 /// their quotes. Arguments after `--` stay as they are.
 pub fn normalised(args: &[String]) -> Vec<String> {
@@ -260,24 +251,18 @@ pub fn normalised(args: &[String]) -> Vec<String> {
         let inside = |quote: char| text.strip_prefix(quote)?.strip_suffix(quote);
         inside('"').or_else(|| inside('\'')).unwrap_or(text).to_owned()
     };
-    args.iter()
-        .map(|arg| {
-            options &= arg != "--";
-            let old = ["-password", "-port", "-iprange", "-no-detect-tls"]
-                .iter()
-                .any(|o| {
-                    arg.strip_prefix(o)
-                        .is_some_and(|rest| rest.is_empty() || rest.starts_with('='))
-                });
-            let dash = if options && old { "-" } else { "" };
-            match arg.split_once('=') {
-                Some((name, value)) if options && name.starts_with('-') => {
-                    format!("{dash}{name}={}", unquoted(value))
-                }
-                _ => format!("{dash}{arg}"),
-            }
-        })
-        .collect()
+    let normalise = |arg: &String| {
+        options &= arg != "--";
+        let (name, value) = arg.split_once('=').unzip();
+        let name = name.unwrap_or(arg);
+        let is_old = ["-password", "-port", "-iprange", "-no-detect-tls"].contains(&name);
+        let dash = if options && is_old { "-" } else { "" };
+        match value.filter(|_| options && name.starts_with('-')) {
+            Some(value) => format!("{dash}{name}={}", unquoted(value)),
+            None => format!("{dash}{arg}"),
+        }
+    };
+    args.iter().map(normalise).collect()
 }
 
 /// Error about a wrong flag, with the text of Weave Net's daemon and the exit status of its `weave` script.
@@ -304,8 +289,6 @@ pub fn flag_error(error: &clap::Error) -> Failure {
         _ => error.to_string().lines().next().unwrap_or_default().to_owned(),
     };
     let hint = crate::suggestion(Some(error));
-    Failure::error(format!(
-        "{text}\n{hint}See '{}'.",
-        crate::terminal::wording("weave --help", "weave launch --help")
-    ))
+    let help = crate::terminal::wording("weave --help", "weave launch --help");
+    failure!("{text}\n{hint}See '{help}'.")
 }

@@ -22,7 +22,7 @@ pub const DEFAULT_RANGE: &str = "10.32.0.0/12";
 
 /// Returns a failure. Scripts get the prefix that Weave Net's log gives to fatal errors.
 pub(super) fn fatal(text: impl std::fmt::Display) -> Failure {
-    Failure::error(format!("{}{text}", crate::terminal::wording("FATA: ", "ERROR: ")))
+    failure!("{}{text}", crate::terminal::wording("FATA: ", "ERROR: "))
 }
 
 /// Checks the flags. Environment variables supply what is not given.
@@ -41,15 +41,10 @@ pub fn checked(args: LaunchArgs, env: &Env) -> Result<LaunchOptions, Failure> {
     let docker_api = args
         .docker_api
         .clone()
-        .or_else(|| docker_address(&args.proxy, env))
-        .unwrap_or_else(|| "unix:///var/run/docker.sock".to_owned());
-    let proxy = proxy::checked(
-        &args.proxy,
-        &docker_api,
-        &env.docker,
-        &env.paths.run_dir,
-        docker_daemons,
-    )?;
+        .or_else(|| docker_address(&args.proxy, env));
+    let docker_api = docker_api.unwrap_or_else(|| weave_docker::DEFAULT_HOST.to_owned());
+    let run_dir = &env.paths.run_dir;
+    let proxy = proxy::checked(&args.proxy, &docker_api, &env.docker, run_dir, docker_daemons)?;
     let password = password::choose(&args, env)?;
     if let Some(why) = &args.other.refused {
         return Err(fatal(why));
@@ -72,35 +67,26 @@ pub fn checked(args: LaunchArgs, env: &Env) -> Result<LaunchOptions, Failure> {
     if let Some(dir) = &args.data_dir {
         paths.data_dir = absolute(dir);
     }
-    let kubernetes = args
-        .kubernetes
-        .then(Settings::from_env)
-        .transpose()
-        .map_err(fatal)?;
+    let kubernetes = args.kubernetes.then(Settings::from_env);
+    let kubernetes = kubernetes.transpose().map_err(fatal)?;
+    let or = |given: &Option<String>, default: &String| given.as_ref().unwrap_or(default).clone();
+    let is_port = |port: &u16| (1..65535).contains(port);
+    let datapath = args.datapath.as_deref().and_then(Choice::from_name);
+    let policy_dir = args.policy_dir.as_deref().map(absolute);
     Ok(LaunchOptions {
         name,
         nickname: args.nickname.clone().unwrap_or_else(host_name),
         host: args.host,
-        port: from_env(
-            args.port,
-            env.port.as_deref(),
-            "WEAVE_PORT",
-            6783,
-            |port: &u16| (1..65535).contains(port),
-        )?,
+        port: from_env(args.port, env.port.as_deref(), "WEAVE_PORT", 6783, is_port)?,
         resume,
         managed: false,
         launch: None,
         standby: !env.foreground,
         discovery: !args.no_discovery.unwrap_or(false),
         conn_limit: args.conn_limit.unwrap_or(200) as usize,
-        bridge: args.weave_bridge.clone().unwrap_or_else(|| env.bridge.clone()),
+        bridge: or(&args.weave_bridge, &env.bridge),
         mtu: from_env(args.mtu, env.mtu.as_deref(), "WEAVE_MTU", Mtu::Auto, |_| true)?,
-        datapath: args
-            .datapath
-            .as_deref()
-            .and_then(Choice::from_name)
-            .unwrap_or_default(),
+        datapath: datapath.unwrap_or_default(),
         xdp: args.xdp.unwrap_or_default(),
         no_esp: args.no_esp.unwrap_or(false),
         key_lifetime: KeyLifetime {
@@ -115,10 +101,7 @@ pub fn checked(args: LaunchArgs, env: &Env) -> Result<LaunchOptions, Failure> {
         follows_secret: args.follow_secret,
         spoof_check: !args.no_spoof_check.unwrap_or(false),
         policy: weave_daemon::options::PolicyOptions {
-            dir: args
-                .policy_dir
-                .as_deref()
-                .map_or_else(|| weave_daemon::options::POLICY_DIR.into(), absolute),
+            dir: policy_dir.unwrap_or_else(|| weave_daemon::options::POLICY_DIR.into()),
             allow_multicast: args.allow_mcast.unwrap_or(true),
             kubernetes: kubernetes.as_ref().is_some_and(|node| node.policies),
         },
@@ -137,15 +120,9 @@ pub fn checked(args: LaunchArgs, env: &Env) -> Result<LaunchOptions, Failure> {
         kubernetes,
         docker_api,
         proxy,
-        docker_bridge: args
-            .docker_bridge
-            .clone()
-            .unwrap_or_else(|| env.docker_bridge.clone()),
-        http_addr: args.http_addr.clone().unwrap_or_else(|| env.http_addr.clone()),
-        status_addr: args
-            .status_addr
-            .clone()
-            .unwrap_or_else(|| env.status_addr.clone()),
+        docker_bridge: or(&args.docker_bridge, &env.docker_bridge),
+        http_addr: or(&args.http_addr, &env.http_addr),
+        status_addr: or(&args.status_addr, &env.status_addr),
         metrics_addr: args.metrics_addr.clone().unwrap_or_default(),
         log_level,
         paths,
@@ -165,7 +142,7 @@ fn from_env<T: FromStr>(
         (None, None) => Ok(default),
         (None, Some(text)) => {
             let value = text.parse().ok().filter(|v| is_valid(v));
-            value.ok_or_else(|| Failure::error(format!("invalid value \"{text}\" for {name}")))
+            value.ok_or_else(|| failure!("invalid value \"{text}\" for {name}"))
         }
     }
 }

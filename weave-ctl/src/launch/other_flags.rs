@@ -91,9 +91,7 @@ pub fn with_other_flags(command: Command) -> Command {
     let others = FLAGS.iter().map(|(name, kind, _)| {
         let arg = Arg::new(*name).long(*name).hide(true);
         match kind {
-            Value => arg
-                .value_parser(clap::value_parser!(String))
-                .allow_hyphen_values(true),
+            Value => arg.allow_hyphen_values(true),
             Boolean => arg
                 .num_args(0..=1)
                 .require_equals(true)
@@ -106,17 +104,15 @@ pub fn with_other_flags(command: Command) -> Command {
 
 /// Finds the flags among the parsed arguments.
 pub fn find(matches: &clap::ArgMatches) -> Found {
-    let mut found = Found::default();
+    let (mut notes, mut refused) = (Vec::new(), None);
     for (name, kind, action) in FLAGS {
         let is_set = match kind {
             Value => matches.get_one::<String>(name).map(|value| !value.is_empty()),
             Boolean => matches.get_one::<bool>(name).copied(),
         };
         match (is_set, action) {
-            (Some(true), Refuse(why)) => found.refused = Some(format!("--{name}: {why}.")),
-            (Some(true), Note(why)) => found
-                .notes
-                .push(format!("WARNING: --{name} has no effect: {why}.")),
+            (Some(true), Refuse(why)) => refused = Some(format!("--{name}: {why}.")),
+            (Some(true), Note(why)) => notes.push(format!("WARNING: --{name} has no effect: {why}.")),
             _ => {}
         }
     }
@@ -124,15 +120,13 @@ pub fn find(matches: &clap::ArgMatches) -> Found {
     if let Some(name) = matches.get_one::<String>("datapath")
         && weave_overlay::backend::Choice::from_name(name).is_none()
     {
-        found.notes.push(format!(
+        notes.push(format!(
             "WARNING: --datapath={name} has no effect: the values are auto, bpf and ovs."
         ));
     }
     if matches.get_one::<i64>("min_protocol_version") == Some(&1) {
         let why = "weave speaks only version 2 of the protocol, which Weave Net 2 speaks as well";
-        found
-            .notes
-            .push(format!("WARNING: --min-protocol-version=1 has no effect: {why}."));
+        notes.push(format!("WARNING: --min-protocol-version=1 has no effect: {why}."));
     }
-    found
+    Found { notes, refused }
 }

@@ -84,11 +84,8 @@ pub(super) fn keep(options: &mut LaunchOptions) -> Result<Option<&'static str>, 
             Ok(bridge.map(|bridge| format!("the bridge {} is marked", bridge.name)))
         })?,
     };
-    evidence.map_or(Ok(None), |evidence| {
-        Err(refusal(&format!(
-            "has had a password ({evidence}), but the saved copy is lost"
-        )))
-    })
+    let lost = |evidence| format!("has had a password ({evidence}), but the saved copy is lost");
+    evidence.map_or(Ok(None), |evidence| Err(refusal(&lost(evidence))))
 }
 
 /// Like [`keep`], for a host that has a key or is about to get one. It needs no password, unless it gives the key up.
@@ -112,10 +109,8 @@ pub(super) fn keep_beside_key(
 pub(super) fn check_earlier_version(options: &LaunchOptions, resumes: bool) -> Outcome {
     let log = std::fs::read(options.paths.log()).unwrap_or_default();
     let log = String::from_utf8_lossy(&log);
-    match log
-        .lines()
-        .rfind(|line| line.contains("Communication between peers "))
-    {
+    let mut lines = log.lines();
+    match lines.rfind(|line| line.contains("Communication between peers ")) {
         Some(line) if line.contains("is encrypted") => {
             Err(refusal("had a password in its last run, which was not saved"))
         }

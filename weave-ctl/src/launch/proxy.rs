@@ -133,10 +133,7 @@ pub(super) fn checked(
         tls,
         hostname_label: args.hostname_from_label.clone().unwrap_or_default(),
         hostname_match,
-        hostname_replacement: args
-            .hostname_replacement
-            .clone()
-            .unwrap_or_else(|| "$1".to_owned()),
+        hostname_replacement: args.hostname_replacement.as_deref().unwrap_or("$1").to_owned(),
         rewrite_inspect: on(args.rewrite_inspect),
         default_ipalloc: !on(args.no_default_ipalloc),
         rewrite_hosts: !on(args.no_rewrite_hosts),
@@ -180,11 +177,8 @@ pub(super) fn docker_address(args: &ProxyArgs, env: &Env) -> Option<String> {
 /// Returns whether an address belongs to the proxy.
 fn is_proxy_address(args: &ProxyArgs, host: &str, run_dir: &Path) -> bool {
     let port = |address: &str| address.rsplit_once(':').map(|(_, port)| port.to_owned());
-    let given: Vec<ListenAddress> = args
-        .endpoints
-        .iter()
-        .filter_map(|text| text.parse().ok())
-        .collect();
+    let given = args.endpoints.iter().filter_map(|text| text.parse().ok());
+    let given: Vec<ListenAddress> = given.collect();
     match host.parse() {
         Ok(ListenAddress::Unix(path)) => {
             let real = |folder: &Path| folder.canonicalize().unwrap_or_else(|_| folder.to_owned());
@@ -244,19 +238,17 @@ fn tls(
 /// TLS flags of a Docker daemon.
 fn docker_tls_flags(words: &[String]) -> ProxyArgs {
     let mut args = ProxyArgs::default();
-    let mut words = words.iter();
+    let mut words = words.iter().map(String::as_str);
     while let Some(word) = words.next() {
-        let (name, value) = match word.split_once('=') {
-            Some((name, value)) => (name, Some(value.to_owned())),
-            None => (word.as_str(), None),
-        };
-        let flag = |value: Option<String>| Some(value.is_none_or(|value| boolean(&value).unwrap_or(false)));
-        match name.trim_start_matches('-') {
-            "tls" => args.tls = flag(value),
-            "tlsverify" => args.tlsverify = flag(value),
-            "tlscacert" => args.tlscacert = value.or_else(|| words.next().cloned()).map(Into::into),
-            "tlscert" => args.tlscert = value.or_else(|| words.next().cloned()).map(Into::into),
-            "tlskey" => args.tlskey = value.or_else(|| words.next().cloned()).map(Into::into),
+        let (name, value) = word.split_once('=').unzip();
+        let flag = Some(value.is_none_or(|value| boolean(value).unwrap_or(false)));
+        let mut file = || value.or_else(|| words.next()).map(PathBuf::from);
+        match name.unwrap_or(word).trim_start_matches('-') {
+            "tls" => args.tls = flag,
+            "tlsverify" => args.tlsverify = flag,
+            "tlscacert" => args.tlscacert = file(),
+            "tlscert" => args.tlscert = file(),
+            "tlskey" => args.tlskey = file(),
             _ => {}
         }
     }
@@ -268,10 +260,7 @@ pub(super) fn docker_daemons() -> Vec<Vec<String>> {
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let words = |process: std::fs::DirEntry| {
         let line = std::fs::read(process.path().join("cmdline")).ok()?;
-        let mut words: Vec<String> = line
-            .split(|byte| *byte == 0)
-            .map(|word| String::from_utf8_lossy(word).into_owned())
-            .collect();
+        let mut words = Vec::from_iter(String::from_utf8_lossy(&line).split('\0').map(str::to_owned));
         let program = Path::new(words.first()?).file_name()?.to_str()?;
         let old = || words.iter().any(|word| word == "daemon" || word == "-d");
         let is_daemon = program == "dockerd" || program == "docker" && old();
@@ -289,14 +278,9 @@ pub(super) fn docker_daemons() -> Vec<Vec<String>> {
 fn tls_options_from_config(words: &[String], root: &Path) -> Vec<String> {
     let mut after = words.iter().skip_while(|word| *word != "--config-file").skip(1);
     let given = words.iter().find_map(|word| word.strip_prefix("--config-file="));
-    let path = given
-        .or(after.next().map(String::as_str))
-        .unwrap_or(CONFIGURATION);
-    let file = std::fs::read(root.join(path.trim_start_matches('/')));
-    let file: serde_json::Value = file
-        .ok()
-        .and_then(|text| serde_json::from_slice(&text).ok())
-        .unwrap_or_default();
+    let path = given.or(after.next().map(String::as_str));
+    let path = root.join(path.unwrap_or(CONFIGURATION).trim_start_matches('/'));
+    let file: serde_json::Value = weave_types::file::read_json(&path).unwrap_or_default();
     let option = |name: &str| match file.get(name)? {
         serde_json::Value::String(value) => Some(format!("--{name}={value}")),
         serde_json::Value::Bool(value) => Some(format!("--{name}={value}")),

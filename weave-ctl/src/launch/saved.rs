@@ -77,9 +77,8 @@ pub(crate) fn given(command: &clap::Command, matches: &clap::ArgMatches) -> Valu
     if values.remove("--ipv6").is_some() {
         let is_on = matches.get_one("ipv6") == Some(&true);
         let prefix = if is_on { DEFAULT_PREFIX } else { NO_PREFIX };
-        values
-            .entry(IPV6_PREFIX.to_owned())
-            .or_insert(vec![prefix.to_owned()]);
+        let prefix = vec![prefix.to_owned()];
+        values.entry(IPV6_PREFIX.to_owned()).or_insert(prefix);
     }
     values
 }
@@ -102,27 +101,22 @@ fn folders_of(paths: &Paths, values: &Values) -> Vec<PathBuf> {
 
 /// Returns whether a file holds the options, the password or the key.
 pub(crate) fn is_saved_file(path: &Path) -> bool {
-    saved_password::FILES
-        .iter()
-        .chain([&FILE, &host_key::FILE])
-        .any(|name| path.ends_with(name))
+    let mut names = saved_password::FILES.iter().chain([&FILE, &host_key::FILE]);
+    names.any(|name| path.ends_with(name))
 }
 
 /// Returns the first copy that can be read; `None` if there is no copy.
 fn load(folders: &[PathBuf]) -> Result<Option<Values>, Failure> {
     let mut result = Ok(None);
-    for path in folders
-        .iter()
-        .map(|folder| folder.join(FILE))
-        .filter(|path| path.exists())
-    {
+    let paths = folders.iter().map(|folder| folder.join(FILE));
+    for path in paths.filter(|path| path.exists()) {
         match fs::read(&path).and_then(|text| Ok(serde_json::from_slice(&text)?)) {
             Ok(values) => return Ok(Some(values)),
             Err(error) => {
                 let path = path.display();
-                result = Err(Failure::error(format!(
+                result = Err(failure!(
                     "cannot read the options of the last launch from {path}: {error}"
-                )))
+                ))
             }
         }
     }
@@ -144,27 +138,15 @@ pub(super) struct Completed {
 
 /// Adds saved options to the given ones: all of them for `--resume`, otherwise those that protect the host.
 pub(super) fn complete(args: &LaunchArgs, env: &Env) -> Result<Completed, Failure> {
-    let mut completed = Completed {
-        all: args.given.clone(),
-        ..Completed::default()
-    };
-    let Completed {
-        restored,
-        notes,
-        has_record,
-        all,
-    } = &mut completed;
+    let (mut all, mut restored, mut notes) = (args.given.clone(), Vec::new(), Vec::new());
     for (variable, option) in VARIABLES {
-        let value = std::env::var(variable).ok();
-        let value = value.filter(|value| !value.is_empty() || option == "--status-addr");
-        if let Some(value) = value {
-            let value = if option == "--no-fastdp" {
-                "true".to_owned()
-            } else {
-                value
-            };
-            all.entry(option.to_owned()).or_insert(vec![value]);
-        }
+        let value = match std::env::var(variable) {
+            Ok(value) if value.is_empty() && option != "--status-addr" => continue,
+            Ok(_) if option == "--no-fastdp" => "true".to_owned(),
+            Ok(value) => value,
+            Err(_) => continue,
+        };
+        all.entry(option.to_owned()).or_insert(vec![value]);
     }
     // Kubernetes and Docker keep the settings of their daemons: one that was removed there must not come back.
     let is_configured = args.kubernetes || all.contains_key("--plugin-v2");
@@ -181,15 +163,11 @@ pub(super) fn complete(args: &LaunchArgs, env: &Env) -> Result<Completed, Failur
         }
         Ok(saved) => saved,
     };
-    *has_record = saved.is_some();
+    let has_record = saved.is_some();
     let earlier_prefix = || earlier_prefix(saved.as_ref(), args.weave_bridge.as_ref().unwrap_or(&env.bridge));
-    let prefix = all
-        .entry(IPV6_PREFIX.to_owned())
-        .or_insert_with(|| vec![earlier_prefix()]);
-    let prefix = format!(
-        "{IPV6_PREFIX}={}",
-        prefix.last().map_or(NO_PREFIX, String::as_str)
-    );
+    let prefix = all.entry(IPV6_PREFIX.to_owned());
+    let prefix = prefix.or_insert_with(|| vec![earlier_prefix()]).last();
+    let prefix = format!("{IPV6_PREFIX}={}", prefix.map_or(NO_PREFIX, String::as_str));
     let names_password =
         args.password.is_some() || args.no_password == Some(true) || !env.password.is_empty();
     let mut dropped = Vec::new();
@@ -226,7 +204,12 @@ pub(super) fn complete(args: &LaunchArgs, env: &Env) -> Result<Completed, Failur
         name if is_configured => PROTECTING.contains(&name),
         name => !NOT_SAVED.contains(&name),
     });
-    Ok(completed)
+    Ok(Completed {
+        restored,
+        notes,
+        has_record,
+        all,
+    })
 }
 
 /// Returns the IPv6 prefix that this host has had so far, or [`NO_PREFIX`].
@@ -251,17 +234,15 @@ pub(crate) fn read(paths: &Paths) -> Result<Option<Values>, Failure> {
 /// Replaces all copies of the saved options.
 pub(crate) fn write(paths: &Paths, values: &Values) -> io::Result<()> {
     let text = serde_json::to_vec(values)?;
-    folders_of(paths, values)
-        .iter()
-        .try_for_each(|folder| replace_private(&folder.join(FILE), &text))
+    let mut folders = folders_of(paths, values).into_iter();
+    folders.try_for_each(|folder| replace_private(&folder.join(FILE), &text))
 }
 
 /// Returns whether a later launch may read its password from this file. Another user's file could have been put in the
 /// place of a deleted one.
 fn is_lasting(path: &str) -> bool {
-    let is_descriptor = ["/dev/stdin", "/dev/fd/", "/proc/"]
-        .iter()
-        .any(|start| path.starts_with(start));
+    let descriptors = ["/dev/stdin", "/dev/fd/", "/proc/"];
+    let is_descriptor = descriptors.iter().any(|start| path.starts_with(start));
     let is_ours = |file: io::Result<fs::Metadata>| file.is_ok_and(|file| file.uid() == 0);
     let is_filled = fs::metadata(path).is_ok_and(|file| file.is_file() && file.len() > 0);
     !is_descriptor && is_filled && is_ours(fs::symlink_metadata(path)) && is_ours(fs::metadata(path))
@@ -291,9 +272,9 @@ impl Completed {
         let text = serde_json::to_vec(&self.all).unwrap_or_default();
         for folder in &options.saved_password.folders {
             if let Err(error) = replace_private(&folder.join(FILE), &text) {
+                let folder = folder.display();
                 note(&format!(
-                    "WARNING: cannot save the options of this launch in {}: {error}",
-                    folder.display()
+                    "WARNING: cannot save the options of this launch in {folder}: {error}"
                 ));
             }
         }

@@ -55,22 +55,15 @@ pub(super) fn start(
         if options.password.is_none() {
             command.stdin(Stdio::null());
         }
-        return Ok(Starting {
-            process: in_background(command, &options.paths)?,
-            parent: Parent::None,
-        });
+        return in_background(command, &options.paths, Parent::None);
     }
     let launch = format!("{:016x}", rand::random::<u64>());
     if systemd::is_available() {
         let was_enabled = systemd::is_enabled();
+        let parent = Parent::Systemd { was_enabled };
         let words = restartable_args(options, words, &paths.data_dir)?;
         match systemd::start(&words, &launch, &options.paths, restarts_service) {
-            Ok(process) => {
-                return Ok(Starting {
-                    process,
-                    parent: Parent::Systemd { was_enabled },
-                });
-            }
+            Ok(process) => return Ok(Starting { process, parent }),
             Err(error) if restarts_service => return Err(failed("restart the service", &error)),
             Err(error) => note(&format!(
                 "WARNING: weave will not start after a reboot, because systemd cannot start it: {error}"
@@ -84,10 +77,7 @@ pub(super) fn start(
         .args(restartable_args(options, words, &paths.run_dir)?)
         .env(DETACHED, launch)
         .stdin(reader);
-    Ok(Starting {
-        process: in_background(command, &options.paths)?,
-        parent: Parent::Supervisor { _launching: writer },
-    })
+    in_background(command, &options.paths, Parent::Supervisor { _launching: writer })
 }
 
 impl Starting {
@@ -136,11 +126,11 @@ fn parent(pid: i32) -> Option<i32> {
 }
 
 fn failed(what: &str, error: &io::Error) -> Failure {
-    Failure::error(format!("cannot {what}: {error}"))
+    failure!("cannot {what}: {error}")
 }
 
 /// Starts a command in a session of its own, with output to the log.
-fn in_background(mut command: Command, paths: &Paths) -> Result<Child, Failure> {
+fn in_background(mut command: Command, paths: &Paths, parent: Parent) -> Result<Starting, Failure> {
     let log_path = paths.log();
     fs::create_dir_all(&paths.run_dir)
         .map_err(|e| failed(&format!("create {}", paths.run_dir.display()), &e))?;
@@ -150,7 +140,8 @@ fn in_background(mut command: Command, paths: &Paths) -> Result<Child, Failure> 
         supervisor::log(&log_path).map_err(|e| failed(&format!("write {}", log_path.display()), &e))?;
     command.stdout(stdout).stderr(stderr);
     in_own_session(&mut command);
-    command.spawn().map_err(|e| failed("start the daemon", &e))
+    let process = command.spawn().map_err(|e| failed("start the daemon", &e))?;
+    Ok(Starting { process, parent })
 }
 
 /// Puts a command out of the reach of Ctrl-C and of a terminal that is closed.
@@ -201,11 +192,8 @@ fn restartable_args(
         let file = folder.join(saved_password::CURRENT);
         all.extend(["--password-file".to_owned(), file.display().to_string()]);
     }
-    all.extend(
-        password::without(words.get(1..).unwrap_or_default())
-            .into_iter()
-            .cloned(),
-    );
+    let others = password::without(words.get(1..).unwrap_or_default());
+    all.extend(others.into_iter().cloned());
     Ok(all)
 }
 

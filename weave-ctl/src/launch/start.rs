@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use weave_daemon::lock::{Lock, LockError};
 use weave_daemon::options::LaunchOptions;
-use weave_daemon::{absent_addresses, absent_resolv_conf, host_key, unusable_values};
+use weave_daemon::{absent_addresses, absent_resolv_conf, host_key, store, unusable_values};
 use weave_net::firewall::blocking_chains;
 use weave_net::{NetError, Netlink, overlap};
 use weave_report::fastdp::UNCHECKED;
@@ -25,7 +25,7 @@ use crate::client::Client;
 use crate::restart::{self, DETACHED, ONCE};
 use crate::targets::warn_unresolved;
 use crate::terminal::{Terminal, wording};
-use crate::{Command, Context, Failure, Outcome, block_on, need_root, note, out, stop};
+use crate::{Command, Env, Failure, Outcome, block_on, need_root, note, out, stop};
 use weave_api::launched::Launched;
 
 /// Exit status if a daemon is already running.
@@ -41,16 +41,9 @@ const MESSAGE_AFTER: Duration = Duration::from_secs(1);
 
 /// Runs `weave launch`. `given_words` are the arguments, beginning with `launch`. With `entry` the host gets a key, after all
 /// checks have passed.
-pub(crate) fn launch(
-    args: LaunchArgs,
-    context: &Context,
-    given_words: &[String],
-    entry: Option<&Entry>,
-) -> Outcome {
+pub(crate) fn launch(args: LaunchArgs, env: &Env, given_words: &[String], entry: Option<&Entry>) -> Outcome {
     if args.has_token() {
-        return Err(fatal(
-            "a token is not a peer: run 'weave join' with it.".to_owned(),
-        ));
+        return Err(fatal("a token is not a peer: run 'weave join' with it."));
     }
     // `DETACHED` is set in the daemon that `launch` spawns. That process always stays in the foreground, so that no
     // combination of flags makes it spawn another daemon.
@@ -58,16 +51,15 @@ pub(crate) fn launch(
     let detached = detached_value.is_some();
     // The options of a spawned daemon are complete. Other users than root cannot read the saved ones.
     let completed = match !detached && need_root().is_ok() {
-        true => Some(saved::complete(&args, &context.env)?),
+        true => Some(saved::complete(&args, env)?),
         false => None,
     };
     let (replaces, given) = (args.replace, args.given.clone());
     let mut words = given_words.to_vec();
     words.retain(|word| word != "--replace");
-    words.splice(
-        1..1,
-        completed.iter().flat_map(|completed| completed.restored.clone()),
-    );
+    if let Some(completed) = &completed {
+        words.splice(1..1, completed.restored.clone());
+    }
     if detached && args.ipalloc_range6.is_none() {
         // Only earlier versions have written a service without this option, and they gave out IPv6 addresses unasked.
         words.insert(1, "--ipv6".to_owned());
@@ -78,9 +70,9 @@ pub(crate) fn launch(
     };
     let no_password = args.no_password.unwrap_or(false);
     let once = args.no_restart.unwrap_or(false);
-    let foreground = args.foreground.unwrap_or(context.env.foreground) || detached;
-    let mut notes = [args.other.notes.clone(), context.env.notes.clone()].concat();
-    let mut options = checked(args, &context.env)?;
+    let foreground = args.foreground.unwrap_or(env.foreground) || detached;
+    let mut notes = [args.other.notes.clone(), env.notes.clone()].concat();
+    let mut options = checked(args, env)?;
     for (flag, why) in unusable_values(&options) {
         let is_restored = |word: &String| word.split('=').next() == Some(flag);
         match &completed {
@@ -100,7 +92,7 @@ pub(crate) fn launch(
     // reads it from a pipe.
     if foreground && !detached && entry.is_none() && password::exposed(given_words) {
         let error = spawn::daemon_command(&options, given_words)?.exec();
-        return Err(Failure::error(format!("cannot start the daemon: {error}")));
+        bail!("cannot start the daemon: {error}");
     }
     let credentials = match host_key::load(&options.saved_password.folders) {
         Err(error) if options.host_key != Some(false) => return Err(fatal(format!("{error:#}"))),
@@ -123,27 +115,18 @@ pub(crate) fn launch(
         if !no_password && !has_key && options.password.is_none() && !completed.has_record {
             password::check_earlier_version(&options, options.resume && !foreground)?;
         }
-        let has_run = options
-            .paths
-            .data_dir
-            .join(weave_daemon::store::FILE_NAME)
-            .exists();
+        let has_run = options.paths.data_dir.join(store::FILE_NAME).exists();
         if options.resume && !foreground && has_run && !completed.has_record {
             notes.push(completed.check_unrecorded_resume()?);
         }
         notes.extend(completed.notes.iter().cloned());
-        notes
-            .iter()
-            .chain(&options.proxy.notes)
-            .for_each(|line| note(line));
+        notes.extend(options.proxy.notes.iter().cloned());
+        notes.iter().for_each(|line| note(line));
         options.password.as_ref().and_then(password::weakness).map(note);
     }
     wait_for_previous_daemon(&options.paths.run_dir);
     let mut enter = |options: &mut LaunchOptions| -> Outcome {
-        let peers = entry
-            .map(|entry| entry.enter(options))
-            .transpose()?
-            .unwrap_or_default();
+        let peers = entry.map_or(Ok(Vec::new()), |entry| entry.enter(options))?;
         options.peers.extend(peers.clone());
         words.extend(peers);
         Ok(())
@@ -166,14 +149,14 @@ pub(crate) fn launch(
     enter(&mut options)?;
     let restarts_service = replaces && !once && restart::systemd::has_options();
     if replaces {
-        block_on(stop::before_restart(context, restarts_service))?;
+        block_on(stop::before_restart(env, restarts_service))?;
     }
-    let start = || spawn::start(&options, &words, &context.env.paths, once, restarts_service);
+    let start = || spawn::start(&options, &words, &env.paths, once, restarts_service);
     let mut starting = start()?;
     let ready = block_on(wait_until_ready(&mut starting, &options, &client));
     match ready.as_ref().map_err(|failure| failure.code) {
         Ok(()) | Err(RUNNING) => {}
-        Err(_) if !replaces => starting.give_up(&context.env.paths),
+        Err(_) if !replaces => starting.give_up(&env.paths),
         // The host was in a network, so the start is repeated as after a crash. systemd does that by itself, and the
         // supervisor does as soon as nobody waits for it.
         Err(_) if once || restarts_service => {}
@@ -196,9 +179,10 @@ pub(crate) fn launch(
         if !options.http_addr.is_empty() {
             if Terminal::from_process().is_terminal || entry.is_some() {
                 let has_joined = summary::print(&client, options.resume || !options.peers.is_empty()).await?;
-                return (has_joined || !matches!(entry, Some(Entry::Join(_))))
-                    .then_some(())
-                    .ok_or(Failure::silent(1));
+                return match entry {
+                    Some(Entry::Join(_)) if !has_joined => Err(Failure::silent(1)),
+                    _ => Ok(()),
+                };
             }
             warn_unresolved(&client, &options.peers).await;
         }
@@ -220,7 +204,7 @@ async fn check_no_daemon(options: &LaunchOptions, client: &Client) -> Outcome {
         return Err(Failure::error(text));
     }
     if !options.http_addr.is_empty() && daemon_responds(client).await {
-        return Err(Failure::error("Weave Net is already running"));
+        bail!("Weave Net is already running");
     }
     Ok(())
 }
@@ -241,13 +225,11 @@ pub(crate) async fn daemon_responds(client: &Client) -> bool {
 }
 
 fn already_running() -> Failure {
-    Failure::new(
-        RUNNING,
-        wording(
-            "weave is already running; you can stop it with 'weave stop'.",
-            "weave is already running. 'weave connect' adds peers, and 'weave options set' changes options.",
-        ),
-    )
+    let text = wording(
+        "weave is already running; you can stop it with 'weave stop'.",
+        "weave is already running. 'weave connect' adds peers, and 'weave options set' changes options.",
+    );
+    Failure::new(RUNNING, text)
 }
 
 /// Runs the daemon in this process.
@@ -268,7 +250,7 @@ fn run_in_foreground(options: LaunchOptions, completed: Option<Completed>) -> Ou
     let result = weave_daemon::run(options);
     // The lock must last until the process ends, because a thread may still have the database or a port open.
     std::mem::forget(lock);
-    result.map_err(|e| Failure::error(format!("FATA: {e:#}")))
+    result.map_err(|e| failure!("FATA: {e:#}"))
 }
 
 /// Refuses a different bridge name while the bridge of the last launch still exists.
@@ -280,9 +262,9 @@ async fn check_bridge(options: &LaunchOptions) -> Outcome {
     if Netlink::current().await?.find_link(&before).await?.is_none() {
         return Ok(());
     }
-    Err(Failure::error(format!(
+    Err(failure!(
         "The containers of this host are attached to the bridge {before}, which the last launch used. Launch with --weave-bridge {before}, or run 'weave reset' first."
-    )))
+    ))
 }
 
 /// Checks the allocation range for overlaps with the host's routes (cli.md 4.3, step 7).
@@ -303,12 +285,8 @@ async fn check_range(options: &LaunchOptions) -> Outcome {
         }
         overlap::check_network(&nl, ipam.range.into(), &[&options.bridge]).await
     };
-    range_outcome(
-        checked.await,
-        ipam.range_is_default,
-        &ipam.range.to_string(),
-        note,
-    )
+    let range = ipam.range.to_string();
+    range_outcome(checked.await, ipam.range_is_default, &range, note)
 }
 
 pub(super) fn range_outcome(
@@ -319,10 +297,10 @@ pub(super) fn range_outcome(
 ) -> Outcome {
     match checked {
         Ok(()) => Ok(()),
-        Err(e @ NetError::NetworkOverlap { .. }) if is_default => Err(Failure::error(format!(
+        Err(e @ NetError::NetworkOverlap { .. }) if is_default => Err(failure!(
             "{e}\nERROR: Default --ipalloc-range {range} overlaps with existing route on host.\n\
                  You must pick another range and set it on all hosts."
-        ))),
+        )),
         Err(NetError::NetworkOverlap { .. }) => {
             warn(&format!(
                 "WARNING: Specified --ipalloc-range {range} overlaps with existing route on host."

@@ -3,24 +3,25 @@
 use std::fs::File;
 use std::io::{self, Read as _};
 
+use weave_endpoints::Wanted;
 use weave_endpoints::command::{Attach, Changed};
-use weave_endpoints::{Record, Wanted};
 use weave_net::restore_guard;
+use weave_types::address::Cidr;
 
 use super::podman::{self, podman};
 use super::{Archive, CRIU_OPTIONS, Manifest, READY};
 use crate::names::Names;
 use crate::owner::Owner;
-use crate::{Context, Failure, Outcome, container, note, out};
+use crate::{Env, Failure, Outcome, container, note, out};
 
 /// Reads a container from standard input.
-pub(super) async fn receive(context: &Context) -> Outcome {
-    let receive_error = |error: io::Error| Failure::new(1, format!("cannot receive the container: {error}"));
+pub(super) async fn receive(env: &Env) -> Outcome {
+    let receive_error = |error: io::Error| failure!("cannot receive the container: {error}");
     let (mut input, mut line, mut length) = (io::stdin(), String::new(), [0; 8]);
     input.read_line(&mut line).map_err(receive_error)?;
     let manifest: Manifest = serde_json::from_str(&line).map_err(|e| receive_error(e.into()))?;
-    check(&manifest, context).await?;
-    let archive = Archive::create(context)?;
+    check(&manifest, env).await?;
+    let archive = Archive::create(env)?;
     out(&format!("{READY}\n"));
     // If this read fails, the source has aborted the move and reports the reason itself.
     input.read_exact(&mut length).map_err(|_| Failure::silent(1))?;
@@ -33,7 +34,7 @@ pub(super) async fn receive(context: &Context) -> Outcome {
             false => Err(receive_error(io::ErrorKind::UnexpectedEof.into())),
         }
     };
-    let restored = restore(&manifest, &["--import", &archive.0], copy, context).await;
+    let restored = restore(&manifest, &["--import", &archive.0], copy, env).await;
     if restored.is_err() {
         // A partly restored container would stop the source from claiming the addresses again.
         // Only the first error is reported.
@@ -43,34 +44,29 @@ pub(super) async fn receive(context: &Context) -> Outcome {
 }
 
 /// Fails unless this host can run the container.
-async fn check(manifest: &Manifest, context: &Context) -> Outcome {
-    let refuse = |why: &str| Err(Failure::new(1, format!("the destination {why}")));
-    let router = context.env.client().report().await?.router;
+async fn check(manifest: &Manifest, env: &Env) -> Outcome {
+    let router = env.client().report().await?.router;
     if router.name == manifest.source {
-        return refuse("is the host on which the container runs");
+        bail!("the destination is the host on which the container runs");
     }
     if router.peers.iter().all(|peer| peer.name != manifest.source) {
-        return refuse("is not connected to this weave network; see 'weave status peers'");
+        bail!("the destination is not connected to this weave network; see 'weave status peers'");
     }
     podman(&["--version"]).await?;
     podman::check_criu().await?;
     let exists = async |kind, name| podman(&[kind, "exists", name]).await.is_ok();
     if !exists("image", &manifest.image).await {
-        return refuse(&format!(
-            "lacks the same image: podman save {} | ssh HOST podman load",
-            manifest.image_name
-        ));
+        let image = &manifest.image_name;
+        bail!("the destination lacks the same image: podman save {image} | ssh HOST podman load");
     }
     for network in &manifest.networks {
         if !exists("network", network).await {
-            return refuse(&format!(
-                "lacks the podman network {network}; see 'weave cni install'"
-            ));
+            bail!("the destination lacks the podman network {network}; see 'weave cni install'");
         }
     }
     for name in [&manifest.name, &manifest.id] {
         if exists("container", name).await {
-            return refuse(&format!("already has a container {name}"));
+            bail!("the destination already has a container {name}");
         }
     }
     Ok(())
@@ -82,26 +78,22 @@ pub(super) async fn restore(
     manifest: &Manifest,
     source: &[&str],
     prepare: impl Future<Output = Outcome>,
-    context: &Context,
+    env: &Env,
 ) -> Outcome {
-    let reservation = Owner::new(context.env.client(), &restore_guard::owner(&manifest.id));
-    let wanted = Vec::from_iter(
-        manifest
-            .addresses
-            .iter()
-            .map(|cidr| Wanted::Exact((*cidr).into())),
-    );
+    let reservation = Owner::new(env.client(), &restore_guard::owner(&manifest.id));
+    let exact = |cidr: &Cidr| Wanted::Exact((*cidr).into());
+    let wanted = Vec::from_iter(manifest.addresses.iter().map(exact));
     let restore = async |_| {
         prepare.await?;
         podman(&[&["container", "restore"][..], &CRIU_OPTIONS, source].concat()).await?;
-        let (_, running) = podman::inspect(&manifest.id, context).await?;
+        let (_, running) = podman::inspect(&manifest.id, env).await?;
         restore_guard::unblock(&running.opened.ns).await?;
         Ok(running)
     };
-    let running = reservation.take(&wanted, &context.env.bridge, restore).await?;
+    let running = reservation.take(&wanted, &env.bridge, restore).await?;
     // The container already serves its clients. Later errors must not fail the move, because the source would then
     // restore the outdated checkpoint.
-    if let Err(failure) = complete(manifest, &running, context).await {
+    if let Err(failure) = complete(manifest, &running, env).await {
         note(&format!(
             "WARNING: the container has lost its names or its bandwidth limit: {}",
             failure.text
@@ -111,24 +103,19 @@ pub(super) async fn restore(
 }
 
 /// Gives a restored container its bandwidth limits and its names.
-async fn complete(manifest: &Manifest, running: &container::Running, context: &Context) -> Outcome {
-    let (client, mut record) = (context.env.client(), running.record().await?);
+async fn complete(manifest: &Manifest, running: &container::Running, env: &Env) -> Outcome {
+    let (client, mut record) = (env.client(), running.record().await?);
     record.options.bandwidth = Some(manifest.bandwidth);
-    let _: Changed = container::request(
-        &client,
-        "attach",
-        &Attach {
-            record,
-            wanted: Vec::new(),
-            labels: None,
-        },
-    )
-    .await?;
-    for record in container::request::<Vec<Record>>(&client, "find", &running.target().await?).await? {
+    let request = Attach {
+        record,
+        wanted: Vec::new(),
+        labels: None,
+    };
+    let _: Changed = container::request(&client, "attach", &request).await?;
+    for record in container::records_of(&client, &running.target().await?).await? {
+        let names = Names::for_owner(env, &record.owner);
         for (_, address, name) in &manifest.names {
-            Names::for_owner(context, &record.owner)
-                .add(*address, name)
-                .await?;
+            names.add(*address, name).await?;
         }
     }
     Ok(())

@@ -32,7 +32,7 @@ use weave_types::address::{Cidr, ipv4};
 
 use self::podman::podman;
 use crate::names::Names;
-use crate::{Context, Failure, Outcome, address, need_root, note, out};
+use crate::{Env, Failure, Outcome, address, need_root, note, out};
 
 /// Line with which the destination accepts a container.
 const READY: &str = "ready";
@@ -83,43 +83,28 @@ struct Manifest {
     bandwidth: Limits,
 }
 
-pub(super) async fn relocate(args: MoveArgs, context: &Context) -> Outcome {
+pub(super) async fn relocate(args: MoveArgs, env: &Env) -> Outcome {
     need_root()?;
     let (Some(name), Some(host)) = (&args.container, &args.host) else {
-        return destination::receive(context).await;
+        return destination::receive(env).await;
     };
-    let manifest = describe(name, context).await?;
+    let manifest = describe(name, env).await?;
     podman::check_criu().await?;
     note(&format!("Checking {host} ..."));
     let session = offer(&args, host, &manifest).await;
-    let session = session.map_err(|e| {
-        Failure::new(
-            1,
-            format!("cannot move {name} to {host}: {e}; nothing was changed"),
-        )
-    })?;
+    let session = session.map_err(|e| failure!("cannot move {name} to {host}: {e}; nothing was changed"))?;
 
-    let archive = Archive::create(context)?;
+    let archive = Archive::create(env)?;
     note(&format!("Saving {name} ..."));
-    let saved = podman(
-        &[
-            &["container", "checkpoint"][..],
-            &CRIU_OPTIONS,
-            &["--export", &archive.0, &manifest.id],
-        ]
-        .concat(),
-    )
-    .await;
+    let export = ["--export", &archive.0, &manifest.id];
+    let saved = podman(&[&["container", "checkpoint"][..], &CRIU_OPTIONS, &export].concat()).await;
     // If only the export has failed, the container is stopped and must be restored.
-    if saved.is_err() && podman::inspect(&manifest.id, context).await.is_ok() {
+    if saved.is_err() && podman::inspect(&manifest.id, env).await.is_ok() {
         return saved.map(drop);
     }
     for (owner, address, name) in &manifest.names {
-        crate::names::warn(
-            Names::for_owner(context, owner)
-                .remove(Some(*address), Some(name))
-                .await,
-        );
+        let names = Names::for_owner(env, owner);
+        crate::names::warn(names.remove(Some(*address), Some(name)).await);
     }
     note(&format!("Restoring {name} on {host} ..."));
     let moved = match saved {
@@ -127,7 +112,7 @@ pub(super) async fn relocate(args: MoveArgs, context: &Context) -> Outcome {
         Err(failure) => Err(io::Error::other(failure.text)),
     };
     if let Err(error) = moved {
-        let state = match destination::restore(&manifest, &[&manifest.id], async { Ok(()) }, context).await {
+        let state = match destination::restore(&manifest, &[&manifest.id], async { Ok(()) }, env).await {
             Ok(()) => "The container continues on this host.".to_owned(),
             Err(failure) => format!(
                 "{}\nUnless the container runs on {host}, resume it here: podman container restore {} {name}",
@@ -135,10 +120,7 @@ pub(super) async fn relocate(args: MoveArgs, context: &Context) -> Outcome {
                 CRIU_OPTIONS.join(" ")
             ),
         };
-        return Err(Failure::new(
-            1,
-            format!("cannot move {name} to {host}: {error}\n{state}"),
-        ));
+        bail!("cannot move {name} to {host}: {error}\n{state}");
     }
     if let Err(failure) = podman(&["rm", &manifest.id]).await {
         note(&format!(
@@ -150,31 +132,22 @@ pub(super) async fn relocate(args: MoveArgs, context: &Context) -> Outcome {
     Ok(())
 }
 
-async fn describe(name: &str, context: &Context) -> Result<Manifest, Failure> {
+async fn describe(name: &str, env: &Env) -> Result<Manifest, Failure> {
     let refuse = |why: &str| {
         let advice = "Only containers started with 'podman run --network weave' can be moved while running. To move the address of \
             another container, run 'weave detach' here and 'weave attach ADDRESS/LENGTH' on the other host.";
-        Failure::new(1, format!("{}\n{advice}", why.trim_end()))
+        failure!("{}\n{advice}", why.trim_end())
     };
-    let client = context.env.client();
+    let client = env.client();
     let report = client.report().await?;
-    let (found, container) = podman::inspect(name, context)
-        .await
-        .map_err(|failure| refuse(&failure.text))?;
+    let inspected = podman::inspect(name, env).await;
+    let (found, container) = inspected.map_err(|failure| refuse(&failure.text))?;
     if found.host_config.auto_remove {
-        return Err(Failure::new(
-            1,
-            format!("{name} was started with --rm, and would be lost if the move failed"),
-        ));
+        bail!("{name} was started with --rm, and would be lost if the move failed");
     }
-    let records: Vec<Record> = crate::container::request(&client, "find", &container.target().await?).await?;
-    let [
-        record @ Record {
-            runtime: Runtime::Cni,
-            ..
-        },
-    ] = &records[..]
-    else {
+    let records = crate::container::records_of(&client, &container.target().await?).await?;
+    let is_only = |record: &&Record| records.len() == 1 && record.runtime == Runtime::Cni;
+    let Some(record) = records.first().filter(is_only) else {
         return Err(refuse(&format!(
             "{name} must have exactly one weave interface, created by podman"
         )));
@@ -204,21 +177,13 @@ async fn describe(name: &str, context: &Context) -> Result<Manifest, Failure> {
 /// Logs in to the destination and waits until it accepts the container. Its messages go to standard error.
 async fn offer(args: &MoveArgs, host: &str, manifest: &Manifest) -> io::Result<Child> {
     let mut command = Command::new("sh");
-    command.args([
-        "-c",
-        &format!("exec {} \"$@\"", args.ssh),
-        "sh",
-        host,
-        &args.remote_command,
-        "move",
-        "--receive",
-    ]);
+    command.args(["-c", &format!("exec {} \"$@\"", args.ssh), "sh"]);
+    command.args([host, &args.remote_command, "move", "--receive"]);
     let mut session = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
     if let (Some(input), Some(output)) = (&mut session.stdin, &mut session.stdout) {
         // If the login has failed, the exit status says more than the broken pipe.
-        let _ = input
-            .write_all((serde_json::to_string(manifest)? + "\n").as_bytes())
-            .await;
+        let line = serde_json::to_string(manifest)? + "\n";
+        let _ = input.write_all(line.as_bytes()).await;
         let mut lines = BufReader::new(output).lines();
         // Login scripts may print other lines.
         while let Some(line) = lines.next_line().await? {
@@ -256,27 +221,21 @@ struct Archive(String);
 impl Archive {
     /// Creates the file. From now on this process ignores SIGINT, SIGHUP and SIGTERM, because an interrupted move would
     /// leave the container stopped.
-    fn create(context: &Context) -> Result<Self, Failure> {
-        for kind in [
-            SignalKind::interrupt(),
-            SignalKind::hangup(),
-            SignalKind::terminate(),
-        ] {
+    fn create(env: &Env) -> Result<Self, Failure> {
+        for number in [libc::SIGINT, libc::SIGHUP, libc::SIGTERM] {
             // The handler stays when the stream is dropped.
-            drop(signal(kind));
+            drop(signal(SignalKind::from_raw(number)));
         }
-        let path = format!(
-            "{}/move-{}.tar",
-            context.env.paths.data_dir.display(),
-            std::process::id()
-        );
-        let created = OpenOptions::new()
+        let folder = env.paths.data_dir.display();
+        let path = format!("{folder}/move-{}.tar", std::process::id());
+        let mut options = OpenOptions::new();
+        let created = options
             .write(true)
             .create(true)
             .truncate(true)
             .mode(0o600)
             .open(&path);
-        created.map_err(|e| Failure::new(1, format!("cannot create {path}: {e}")))?;
+        created.map_err(|e| failure!("cannot create {path}: {e}"))?;
         Ok(Self(path))
     }
 }

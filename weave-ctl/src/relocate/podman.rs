@@ -10,7 +10,7 @@ use serde::de::IgnoredAny;
 use tokio::process::Command;
 
 use crate::container::{self, Running};
-use crate::{Context, Failure, Outcome};
+use crate::{Env, Failure, Outcome};
 
 /// Folder that exists once podman has run as root since the boot.
 const RUN_DIR: &str = "/run/libpod";
@@ -53,28 +53,26 @@ pub(super) struct NetworkSettings {
 }
 
 /// Returns a running container with its network namespace.
-pub(super) async fn inspect(name: &str, context: &Context) -> Result<(PodmanContainer, Running), Failure> {
+pub(super) async fn inspect(name: &str, env: &Env) -> Result<(PodmanContainer, Running), Failure> {
     let found = describe(name).await?;
-    let resolved = container::find(&format!("pid:{}", found.state.pid), context).await??;
+    let resolved = container::find(&format!("pid:{}", found.state.pid), env).await??;
     Ok((found, resolved))
 }
 
 /// Returns the first process of the running container with this name or ID, if podman is in use and has one.
 pub(crate) async fn process_of(name: &str) -> Option<u32> {
     Path::new(RUN_DIR).exists().then_some(())?;
-    let found = tokio::time::timeout(TIME_LIMIT, describe(name))
-        .await
-        .ok()?
-        .ok()?;
+    let described = tokio::time::timeout(TIME_LIMIT, describe(name)).await;
+    let found = described.ok()?.ok()?;
     (found.name == name || name.len() >= SHORT_ID).then_some(found.state.pid)
 }
 
 async fn describe(name: &str) -> Result<PodmanContainer, Failure> {
     let text = podman(&["container", "inspect", "--", name]).await?;
     let [found]: [PodmanContainer; 1] = serde_json::from_str(&text)
-        .map_err(|e| Failure::new(1, format!("cannot read podman's description of {name}: {e}")))?;
+        .map_err(|e| failure!("cannot read podman's description of {name}: {e}"))?;
     match found.state.pid {
-        0 => Err(Failure::new(1, format!("container {name} is not running"))),
+        0 => Err(failure!("container {name} is not running")),
         _ => Ok(found),
     }
 }
@@ -87,32 +85,21 @@ pub(super) async fn podman(args: &[&str]) -> Result<String, Failure> {
 /// Fails unless CRIU works with this kernel.
 pub(super) async fn check_criu() -> Outcome {
     let advice = |failure: Failure| {
-        Failure::new(
-            1,
-            format!(
-                "{}\nInstall a version of CRIU that supports this kernel.",
-                failure.text.trim_end()
-            ),
-        )
+        let why = failure.text.trim_end();
+        failure!("{why}\nInstall a version of CRIU that supports this kernel.")
     };
     run("criu", &["check"]).await.map(drop).map_err(advice)
 }
 
 async fn run(program: &str, args: &[&str]) -> Result<String, Failure> {
     // The program gets its own process group, so that Ctrl-C does not interrupt it.
-    let output = Command::new(program)
-        .args(args)
-        .stdin(Stdio::null())
-        .process_group(0)
-        .output()
-        .await;
-    let output = output.map_err(|e| Failure::new(1, format!("cannot run {program}: {e}")))?;
+    let mut command = Command::new(program);
+    command.args(args).stdin(Stdio::null()).process_group(0);
+    let output = command.output().await;
+    let output = output.map_err(|e| failure!("cannot run {program}: {e}"))?;
     if !output.status.success() {
         let why = String::from_utf8_lossy(&output.stderr);
-        return Err(Failure::new(
-            1,
-            format!("'{program} {}' failed: {}", args.join(" "), why.trim_end()),
-        ));
+        bail!("'{program} {}' failed: {}", args.join(" "), why.trim_end());
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

@@ -10,7 +10,7 @@ use super::{DETACHED, systemd};
 use crate::client::NOT_RUNNING;
 use crate::launch::{in_own_session, saved};
 use crate::terminal::{Terminal, wording};
-use crate::{Context, Failure, Outcome, block_on, need_root, note, out, stop};
+use crate::{Env, Failure, Outcome, block_on, need_root, note, out, stop};
 
 /// Variables through which systemd talks to one process.
 const OF_SYSTEMD: [&str; 5] = [
@@ -37,16 +37,15 @@ pub(crate) struct RestartArgs {
     container: Option<String>,
 }
 
-pub(crate) fn restart(args: &RestartArgs, context: &Context) -> Outcome {
+pub(crate) fn restart(args: &RestartArgs, env: &Env) -> Outcome {
     if let Some(name) = &args.container {
         // Weave Net 1 restarted containers with this command.
-        let text = format!(
+        bail!(
             "'weave restart' restarts the daemon, and takes no arguments. For a container: docker restart {name}"
         );
-        return Err(Failure::error(text));
     }
-    let lock = lock(context)?;
-    Running::find(context)?.replace(context, &lock)?;
+    let lock = lock(env)?;
+    Running::find(env)?.replace(env, &lock)?;
     if Terminal::from_process().is_terminal {
         out(&format!("weave {} has restarted.\n", weave_types::VERSION));
     }
@@ -54,14 +53,11 @@ pub(crate) fn restart(args: &RestartArgs, context: &Context) -> Outcome {
 }
 
 /// Waits until no other command restarts the daemon. Others wait until the returned file is closed.
-pub(crate) fn lock(context: &Context) -> Result<fs::File, Failure> {
+pub(crate) fn lock(env: &Env) -> Result<fs::File, Failure> {
     need_root()?;
-    let path = context.env.paths.run_dir.join(LOCK);
-    let file = fs::File::options()
-        .create(true)
-        .append(true)
-        .mode(0o600)
-        .open(&path);
+    let path = env.paths.run_dir.join(LOCK);
+    let mut options = fs::File::options();
+    let file = options.create(true).append(true).mode(0o600).open(&path);
     let locked = file.and_then(|file| {
         if file.try_lock().is_err() {
             note("Waiting for another restart to end...");
@@ -71,7 +67,7 @@ pub(crate) fn lock(context: &Context) -> Result<fs::File, Failure> {
     });
     locked.map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => Failure::error(NOT_RUNNING),
-        _ => Failure::error(format!("cannot lock {}: {error}", path.display())),
+        _ => failure!("cannot lock {}: {error}", path.display()),
     })
 }
 
@@ -88,21 +84,16 @@ impl Running {
     ///
     /// # Errors
     /// If there is none, or only its parent can start it again.
-    pub(crate) fn find(context: &Context) -> Result<Self, Failure> {
-        let pid = stop::own_daemon(&context.env.paths.run_dir)?.ok_or_else(|| Failure::error(NOT_RUNNING))?;
+    pub(crate) fn find(env: &Env) -> Result<Self, Failure> {
+        let pid = stop::own_daemon(&env.paths.run_dir)?.ok_or_else(|| Failure::error(NOT_RUNNING))?;
         let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
         let variable = |text: &[u8]| {
-            let mut parts = text
-                .splitn(2, |byte| *byte == b'=')
-                .map(|part| OsStr::from_bytes(part).to_owned());
-            Some((parts.next()?, parts.next()?))
+            let mut parts = text.splitn(2, |byte| *byte == b'=').map(OsStr::from_bytes);
+            Some((parts.next()?.to_owned(), parts.next()?.to_owned()))
         };
-        let environment: Vec<_> = environment
-            .split(|byte| *byte == 0)
-            .filter_map(variable)
-            .collect();
+        let environment = Vec::from_iter(environment.split(|byte| *byte == 0).filter_map(variable));
         if environment.iter().any(|(name, _)| name == DETACHED) {
-            return match saved::read(&context.env.paths)? {
+            return match saved::read(&env.paths)? {
                 Some(_) => Ok(Self::Launched(environment)),
                 None => Err(Failure::error(
                     "the options of the daemon were not saved: run 'weave stop --keep-traffic', then 'weave launch' with its options",
@@ -118,19 +109,18 @@ impl Running {
     }
 
     /// Ends the daemon, if it still runs, and starts a new one with the saved options. `lock` comes from [`lock`].
-    pub(crate) fn replace(&self, context: &Context, lock: &fs::File) -> Outcome {
+    pub(crate) fn replace(&self, env: &Env, lock: &fs::File) -> Outcome {
         wording(None, Some("Restarting the daemon...")).map(note);
         match self {
             Self::Launched(environment) => resume(environment, lock),
             Self::Service => {
-                block_on(stop::before_restart(context, systemd::restart_keeps_traffic()))?;
-                let failed = |_| {
-                    format!(
-                        "{}The daemon does not start; systemd keeps trying. Check /etc/default/weave.",
-                        systemd::failure(LOG_LINES).1
+                block_on(stop::before_restart(env, systemd::restart_keeps_traffic()))?;
+                systemd::restart().map_err(|_| {
+                    let (_, log) = systemd::failure(LOG_LINES);
+                    failure!(
+                        "{log}The daemon does not start; systemd keeps trying. Check /etc/default/weave."
                     )
-                };
-                systemd::restart().map_err(|error| Failure::error(failed(error)))
+                })
             }
         }
     }
@@ -145,20 +135,17 @@ fn resume(environment: &[(OsString, OsString)], lock: &fs::File) -> Outcome {
     };
     let status = std::env::current_exe().and_then(|program| {
         let mut launch = Command::new(program);
-        launch
-            .args(["--local", "launch", "--resume", "--replace"])
-            .env_clear();
+        launch.args(["--local", "launch", "--resume", "--replace"]);
+        launch.env_clear();
         launch.envs(environment.iter().filter(|(name, _)| is_kept(name)).cloned());
         // An interruption between the end of the old daemon and the start of the new one would leave none.
         in_own_session(&mut launch);
         // The launch outlives an interruption and saves the options at its end, so it has to hold the lock too.
         launch.stdin(lock.try_clone()?).stdout(Stdio::null()).status()
     });
-    match status
-        .map_err(|error| Failure::error(format!("cannot start the daemon: {error}")))?
-        .code()
-    {
-        Some(0) => Ok(()),
-        _ => Err(Failure::error("The restart has failed.")),
+    match status {
+        Ok(status) if status.success() => Ok(()),
+        Ok(_) => bail!("The restart has failed."),
+        Err(error) => bail!("cannot start the daemon: {error}"),
     }
 }

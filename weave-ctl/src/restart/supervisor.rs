@@ -58,7 +58,7 @@ pub(super) fn end(run_dir: &Path) {
 /// `launch` waits for the daemon; a daemon that ends during this time is not restarted.
 pub(crate) fn run(args: &[String], paths: &Paths) -> Outcome {
     SUPERVISOR.set_process_name();
-    let failed = |error: io::Error| Failure::error(format!("{COMMAND}: {error}"));
+    let failed = |error: io::Error| failure!("{COMMAND}: {error}");
     // If two launches run at the same time, the other supervisor may exist already: this daemon will then find the
     // lock held.
     if !is_running(&paths.run_dir) {
@@ -115,11 +115,8 @@ async fn supervise(words: &[String], folder: &Path, paths: &Paths, launched: &At
         if !launched.load(Ordering::Acquire) {
             return ended.map(|_| code.unwrap_or(1));
         }
-        failures = if started.elapsed() < STABLE_AFTER {
-            failures + 1
-        } else {
-            1
-        };
+        let was_stable = started.elapsed() >= STABLE_AFTER;
+        failures = if was_stable { 1 } else { failures + 1 };
         let backoff = backoff(failures);
         let why = ended.map_or_else(|error| error.to_string(), |status| status.to_string());
         log_restart(&paths.log(), &why, backoff);
@@ -133,11 +130,8 @@ async fn supervise(words: &[String], folder: &Path, paths: &Paths, launched: &At
 fn start(program: &Path, words: &[String], folder: &Path, log_path: &Path) -> io::Result<Child> {
     let (stdout, stderr) = log(log_path)?;
     let mut daemon = Command::new(program);
-    daemon
-        .args(words)
-        .stdin(Stdio::null())
-        .stdout(stdout)
-        .stderr(stderr);
+    daemon.args(words);
+    daemon.stdin(Stdio::null()).stdout(stdout).stderr(stderr);
     if folder.exists() {
         daemon.current_dir(folder);
     }

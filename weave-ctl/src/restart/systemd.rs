@@ -75,13 +75,11 @@ fn systemctl_command(args: &[&str]) -> Command {
 /// Runs `systemctl` and returns an error if it fails.
 fn systemctl_or_fail(args: &[&str]) -> io::Result<()> {
     let output = systemctl(args)?;
-    match output.status.success() {
-        true => Ok(()),
-        false => {
-            let why = String::from_utf8_lossy(&output.stderr).trim_end().to_owned();
-            Err(io::Error::other(format!("systemctl {}: {why}", args.join(" "))))
-        }
+    if output.status.success() {
+        return Ok(());
     }
+    let why = String::from_utf8_lossy(&output.stderr).trim_end().to_owned();
+    Err(io::Error::other(format!("systemctl {}: {why}", args.join(" "))))
 }
 
 /// Value of a property of the service.
@@ -157,12 +155,8 @@ pub(crate) fn start(words: &[String], launch: &str, paths: &Paths, restarts: boo
 
 /// Service unit without a reference to the socket unit, which may not be installed.
 fn without_socket(template: &str) -> String {
-    let mut text = HEADER.to_owned();
-    for line in template.lines().filter(|line| !line.starts_with("Also=")) {
-        text.push_str(line);
-        text.push('\n');
-    }
-    text
+    let lines = template.lines().filter(|line| !line.starts_with("Also="));
+    lines.fold(HEADER.to_owned(), |text, line| text + line + "\n")
 }
 
 fn variables(launch: &str) -> Vec<(String, String)> {
@@ -193,24 +187,16 @@ fn options(
             CERT_PATH_VARIABLE if !value.is_empty() => absolute(Path::new(&value)).display().to_string(),
             _ => value,
         };
-        text.push_str(&format!(
-            "Environment={}\n",
-            quoted(&format!("{name}={value}"), false)
-        ));
+        text += &format!("Environment={}\n", quoted(&format!("{name}={value}"), false));
     }
     let words: Vec<String> = words.map(|word| quoted(&word, true)).collect();
     let folder = folder.display().to_string().replace('%', "%%");
-    text.push_str(&format!(
-        "WorkingDirectory=-{folder}\nProtectHome=no\nPrivateTmp=no\n"
-    ));
+    text += &format!("WorkingDirectory=-{folder}\nProtectHome=no\nPrivateTmp=no\n");
     for path in [&paths.data_dir, &paths.run_dir] {
-        text.push_str(&format!(
-            "ReadWritePaths={}\n",
-            quoted(&format!("-{}", path.display()), false)
-        ));
+        let optional = quoted(&format!("-{}", path.display()), false);
+        text += &format!("ReadWritePaths={optional}\n");
     }
-    text.push_str(&format!("ExecStart=\nExecStart={}\n", words.join(" ")));
-    text
+    text + &format!("ExecStart=\nExecStart={}\n", words.join(" "))
 }
 
 /// Quotes a word for systemd, which would otherwise expand `%x`, and `$X` in commands.
