@@ -110,6 +110,7 @@ fn every_pair_passes_traffic_and_is_direct_where_that_is_possible() {
             "behind NAT: its neighbours see it at 198.51.2.2:6783",
         )?;
         says(&hosts[6], &["doctor"], "so traffic goes over TCP")?;
+        says(&hosts[6], &["doctor"], "same ports as TCP: 198.51.1.2:6783")?;
         let target = format!("{}", ends[5].ip);
         says(
             &hosts[4],
@@ -157,7 +158,12 @@ fn traffic_leaves_the_relay_without_a_loss_and_survives_a_new_address() {
         // The path is lost, and the relay takes over.
         internet.at_router(left, closed)?;
         left.wait_connection_to(right, &["relayed"])?;
-        wait_answers(&pings, 5)
+        wait_answers(&pings, 5)?;
+
+        // Whoever stops the relay is warned, and the others do not blame each other.
+        let stopped = relay.weave(&["stop", "--keep-traffic"])?;
+        ensure!(stopped.stderr.contains("for which this host relays"), "{stopped}");
+        says(left, &["doctor"], "this host has no connection, and so reaches none of")
     });
 }
 
