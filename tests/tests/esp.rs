@@ -102,6 +102,18 @@ fn check_traffic(lab: &Lab) -> Result<()> {
     wait_until("packets in all lanes", || Ok(tap.summary()?.spis.len() == STATES))?;
     check_no_loss(pings)?;
 
+    // The kernel's offloads are in use. With GRO, it decrypts packets before the BPF programs see them.
+    let module = if first.address().is_ipv4() {
+        "esp4_offload"
+    } else {
+        "esp6_offload"
+    };
+    first.sh(&format!(
+        "test -d /sys/module/{module} || ! modprobe -nb {module}"
+    ))?;
+    lab.segment_on_the_link()?;
+    bulk_tcp_both_ways(&one, &two, 300_000)?;
+
     // The outer packet keeps the user ID of a local sender, and must pass although that user is not root.
     first.weave(&["expose"])?.ok()?;
     first.ping_as_nobody(two.ip)?;

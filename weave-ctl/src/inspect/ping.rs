@@ -266,12 +266,10 @@ impl<'a> Ping<'a> {
                 let run = format!(
                     "check that {name} is up and that TCP 6783 is open; then run 'weave doctor' there"
                 );
-                Err(
-                    match self.refusal().filter(|_| host.why != Silence::NoAnswer) {
-                        Some(other) => Fault::new(other.cause, format!("{what}; {}", other.what), other.run),
-                        None => Fault::new("host-down", what, [run]),
-                    },
-                )
+                Err(match self.refusal().filter(|_| host.why != Silence::NoAnswer) {
+                    Some(other) => Fault::new(other.cause, format!("{what}; {}", other.what), other.run),
+                    None => Fault::new("host-down", what, [run]),
+                })
             }
             (host, _) => Ok(host),
         }

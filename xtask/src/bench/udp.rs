@@ -34,18 +34,7 @@ pub struct Udp {
 /// packets arrive.
 pub fn receive(bind: SocketAddr) -> Result<()> {
     let socket = UdpSocket::bind(bind)?;
-    let size: libc::c_int = 4 << 20;
-    // SAFETY: passes a valid int and its size; a refusal leaves the default, which only lowers the result.
-    unsafe {
-        let (pointer, length) = ((&raw const size).cast(), size_of_val(&size) as u32);
-        libc::setsockopt(
-            socket.as_raw_fd(),
-            libc::SOL_SOCKET,
-            libc::SO_RCVBUFFORCE,
-            pointer,
-            length,
-        );
-    }
+    enlarge_receive_buffer(&socket);
     let count = Arc::new(AtomicU64::new(0));
     let counted = Arc::clone(&count);
     std::thread::spawn(move || {
@@ -178,4 +167,20 @@ fn batch(socket: &UdpSocket, buffers: &mut [[u8; PAYLOAD]; BATCH], direction: Di
         }
     };
     u64::try_from(done).map_err(|_| io::Error::last_os_error())
+}
+
+/// Gives a socket a receive buffer of 4 MB.
+pub fn enlarge_receive_buffer(socket: &impl AsRawFd) {
+    let size: libc::c_int = 4 << 20;
+    // SAFETY: passes a valid int and its size; a refusal leaves the default, which only lowers the result.
+    unsafe {
+        let (pointer, length) = ((&raw const size).cast(), size_of_val(&size) as u32);
+        libc::setsockopt(
+            socket.as_raw_fd(),
+            libc::SOL_SOCKET,
+            libc::SO_RCVBUFFORCE,
+            pointer,
+            length,
+        );
+    }
 }
