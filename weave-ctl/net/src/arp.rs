@@ -60,12 +60,8 @@ pub(crate) fn advertisement(mac: Mac, address: Ipv6Addr) -> Vec<u8> {
 
 /// Returns the Internet checksum of an even number of bytes (RFC 1071).
 fn checksum(bytes: &[u8]) -> u16 {
-    let sum: u32 = bytes
-        .as_chunks()
-        .0
-        .iter()
-        .map(|pair| u32::from(u16::from_be_bytes(*pair)))
-        .sum();
+    let words = bytes.as_chunks().0.iter().copied().map(u16::from_be_bytes);
+    let sum: u32 = words.map(u32::from).sum();
     let folded = (sum & 0xffff) + (sum >> 16);
     !((folded + (folded >> 16)) as u16)
 }
@@ -74,15 +70,15 @@ fn checksum(bytes: &[u8]) -> u16 {
 pub(crate) async fn announce(ns: &Netns, link: &Link, addresses: Vec<IpAddr>) -> Result<(), NetError> {
     let Some(mac) = link.mac else { return Ok(()) };
     let (index, action) = (link.index, format!("announce addresses on {}", link.name));
-    let sent = ns.run(move || {
+    let sent = ns.try_run(&action, move || {
         // Protocol 0: the socket receives nothing.
         let socket = Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(0)))?;
-        addresses
-            .into_iter()
-            .try_for_each(|address| send(&socket, index, mac, address))
-            .map(|()| socket)
+        for address in addresses {
+            send(&socket, index, mac, address)?;
+        }
+        Ok(socket)
     });
-    let socket = sent.await?.map_err(|e| NetError::kernel(action, e))?;
+    let socket = sent.await?;
     // The kernel takes several milliseconds to close a packet socket.
     tokio::task::spawn_blocking(move || drop(socket));
     Ok(())

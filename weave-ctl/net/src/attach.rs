@@ -5,7 +5,7 @@ use std::os::fd::AsRawFd;
 use std::time::Duration;
 
 use netlink_packet_route::link::LinkAttribute;
-use rtnetlink::{LinkBridgePort, LinkUnspec};
+use rtnetlink::LinkUnspec;
 use serde::{Deserialize, Serialize};
 use weave_types::address::IpNetwork;
 use weave_types::sources::Sources;
@@ -136,10 +136,8 @@ impl Pair {
         let Some(index) = host.peer.filter(|_| nsid.is_some() && host.peer_nsid == nsid) else {
             return Ok(None);
         };
-        Ok(guest
-            .link_by_index(index)
-            .await?
-            .map(|guest| Self { host, guest }))
+        let found = guest.link_by_index(index).await?;
+        Ok(found.map(|guest| Self { host, guest }))
     }
 }
 
@@ -150,15 +148,8 @@ async fn create_pair(nl: &Netlink, request: &AttachRequest<'_>, bridge: &Link) -
     let guest = LinkUnspec::new_with_name(name)
         .mtu(if *mtu == 0 { bridge.mtu } else { *mtu })
         .append_extra_attribute(LinkAttribute::NetNsFd(request.ns.as_fd().as_raw_fd()));
-    pair::create(
-        nl,
-        bridge,
-        (port, &port.replace(HOST_END, GUEST_END)),
-        guest,
-        *mac,
-        UNFINISHED_GROUP,
-    )
-    .await
+    let guest_end = port.replace(HOST_END, GUEST_END);
+    pair::create(nl, bridge, (port, &guest_end), guest, *mac, UNFINISHED_GROUP).await
 }
 
 /// Configures both ends of the pair and adds the missing addresses and routes. `created`: whether the pair is new.
@@ -184,14 +175,10 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
         guest.ns().sysctl(settings).await?;
         pair::limit_packet_size(guest, link).await?;
 
-        let hairpin = LinkBridgePort::new(host.index)
-            .hairpin(request.interface.hairpin)
-            .build();
-        nl.change_link(&format!("set hairpin mode of {}", host.name), hairpin)
-            .await?;
+        bridge::set_hairpin(nl, host, request.interface.hairpin).await?;
     }
     bandwidth::set(nl, host, request.limits).await?;
-    let known = host.alias.as_deref().and_then(Identity::from_alias);
+    let known = host.identity();
     let mut current = match created {
         true => Vec::new(),
         false => guest.all_addresses_in(None, link.index).await?,
@@ -215,12 +202,9 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     if !is_unrestricted && known.as_ref() != Some(&identity) {
         identity.write(nl, host.index).await?;
     }
-    let alias = (!is_unrestricted).then(|| identity.to_alias());
-    admit(Link {
-        alias,
-        ..host.clone()
-    })
-    .await?;
+    let mut port = host.clone();
+    port.alias = (!is_unrestricted).then(|| identity.to_alias());
+    admit(port).await?;
     if request.interface.multicast_filter && (created || !added.is_empty()) {
         multicast::accept_only_from(guest.ns(), &link.name, &current).await;
     }
@@ -244,11 +228,8 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     }
     if created {
         // A route cannot be added to an interface without an address of its family.
-        let has_family = |route: &&Route| {
-            added
-                .iter()
-                .any(|own| own.is_ipv4() == route.destination.0.is_ipv4())
-        };
+        let has_address = |is_ipv4| added.iter().any(|own| own.is_ipv4() == is_ipv4);
+        let has_family = |route: &&Route| has_address(route.destination.0.is_ipv4());
         let all = Vec::from_iter(request.interface.routes.iter().filter(has_family).copied());
         for route in &all {
             routes::add(guest, link, *route).await?;
@@ -264,9 +245,8 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
         routes::add(guest, link, Route::MULTICAST).await?;
     }
     if created {
-        let finish = LinkUnspec::new_with_index(host.index).append_extra_attribute(LinkAttribute::Group(0));
-        nl.change_link(&format!("finish {}", host.name), finish.build())
-            .await?;
+        let action = format!("finish {}", host.name);
+        nl.set(&action, host.index, LinkAttribute::Group(0)).await?;
     }
     Ok(())
 }
@@ -276,12 +256,10 @@ async fn wait_until<F: Future<Output = Result<bool, NetError>>>(
     is_done: impl Fn() -> F,
 ) -> Result<(), NetError> {
     let waiting = async {
-        loop {
-            if is_done().await? {
-                return Ok(());
-            }
+        while !is_done().await? {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
+        Ok(())
     };
     // A timeout is not an error: the administrator may have blocked the port on purpose.
     tokio::time::timeout(PORT_TIMEOUT, waiting)

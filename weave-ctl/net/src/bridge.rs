@@ -1,14 +1,13 @@
 //! Bridge `weave` and its ports: VXLAN devices and the TAP device of the overlay, veth pairs of containers (wire.md 9.2
 //! to 9.4).
 
-use netlink_packet_route::link::{BridgeStpState, InfoKind, InfoVxlan};
+use netlink_packet_route::link::{BridgeStpState, InfoKind, InfoVxlan, LinkAttribute};
 use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Message};
 use rtnetlink::{LinkBridge, LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVxlan};
 use weave_types::ipv6_range::Ipv6Range;
 
 use super::link::{Link, check_name};
-use super::netlink::RequestKind;
 use super::openvswitch::devices;
 use super::{Mac, NetError, Netlink, bandwidth, ipv6, plugin_pair};
 
@@ -161,9 +160,7 @@ pub async fn add_overlay_port(
 /// Sets an overlay device up, and returns its new state.
 pub(crate) async fn bring_up(nl: &Netlink, link: &Link) -> Result<Link, NetError> {
     // A port needs no addresses, and its IPv6 neighbour discovery would be flooded to all peers.
-    nl.ns()
-        .sysctl(vec![(format!("net/ipv6/conf/{}/disable_ipv6", link.name), "1")])
-        .await?;
+    ipv6::disable(nl, &link.name).await?;
     nl.set_up(link).await?;
     nl.link(&link.name).await
 }
@@ -212,7 +209,6 @@ pub(crate) async fn ensure_vxlan_for(
         Some(libc::EADDRINUSE | libc::EEXIST) => taken(),
         _ => e,
     };
-    let mut created = false;
     let found = match nl.find_link(name).await? {
         Some(link) if !link.is(&InfoKind::Vxlan) => return Err(NetError::wrong_kind(&link, "vxlan")),
         // The device belongs to another program, for example to an Open vSwitch datapath.
@@ -233,7 +229,6 @@ pub(crate) async fn ensure_vxlan_for(
         nl.create_link(&format!("create {name}"), message)
             .await
             .map_err(in_use)?;
-        created = true;
     }
     let link = nl.link(name).await?;
     // The kernel opens the UDP socket when the device is set up.
@@ -241,7 +236,7 @@ pub(crate) async fn ensure_vxlan_for(
         Some(flags) => add_overlay_port(nl, &link, bridge, flags).await,
         None => devices::prepare_port(nl, &link).await.map(|()| link.clone()),
     };
-    if result.is_err() && created {
+    if result.is_err() && found.is_none() {
         // The first error is reported; an error of the cleanup is ignored.
         let _ = nl.delete(&link).await;
     }
@@ -250,10 +245,8 @@ pub(crate) async fn ensure_vxlan_for(
 
 /// Adds a device to the bridge as a port.
 pub(crate) async fn add_port(nl: &Netlink, link: &Link, bridge: &Link) -> Result<(), NetError> {
-    let message = LinkUnspec::new_with_index(link.index)
-        .controller(bridge.index)
-        .build();
-    nl.change_link(&format!("make {} a port of {}", link.name, bridge.name), message)
+    let action = format!("make {} a port of {}", link.name, bridge.name);
+    nl.set(&action, link.index, LinkAttribute::Controller(bridge.index))
         .await
 }
 
@@ -261,10 +254,8 @@ pub(crate) async fn add_port(nl: &Netlink, link: &Link, bridge: &Link) -> Result
 pub async fn rename(nl: &Netlink, link: &Link, name: &str) -> Result<(), NetError> {
     let down = LinkUnspec::new_with_index(link.index).down().build();
     nl.change_link(&format!("set {} down", link.name), down).await?;
-    let message = LinkUnspec::new_with_index(link.index)
-        .name(name.to_owned())
-        .build();
-    nl.change_link(&format!("rename {} to {name}", link.name), message)
+    let action = format!("rename {} to {name}", link.name);
+    nl.set(&action, link.index, LinkAttribute::IfName(name.to_owned()))
         .await
 }
 
@@ -273,9 +264,8 @@ pub async fn remove_port(nl: &Netlink, link: &Link) -> Result<(), NetError> {
     if link.master.is_none() {
         return Ok(());
     }
-    let message = LinkUnspec::new_with_index(link.index).nocontroller().build();
-    nl.change_link(&format!("remove {} from its bridge", link.name), message)
-        .await
+    let action = format!("remove {} from its bridge", link.name);
+    nl.set(&action, link.index, LinkAttribute::Controller(0)).await
 }
 
 /// Removes the host end of a container interface from its bridge and adds it again with the correct port options.
@@ -290,10 +280,15 @@ pub async fn reset_container_port(
     remove_port(nl, link).await?;
     set_max_mtu(nl, link).await?;
     add_port(nl, link, bridge).await?;
-    let options = LinkBridgePort::new(link.index).hairpin(hairpin).build();
-    nl.change_link(&format!("set hairpin mode of {}", link.name), options)
-        .await?;
+    set_hairpin(nl, link, hairpin).await?;
     nl.set_up(link).await
+}
+
+/// Sets whether the bridge may send frames back through the port on which they arrived.
+pub(crate) async fn set_hairpin(nl: &Netlink, port: &Link, hairpin: bool) -> Result<(), NetError> {
+    let action = format!("set hairpin mode of {}", port.name);
+    let options = LinkBridgePort::new(port.index).hairpin(hairpin).build();
+    nl.change_link(&action, options).await
 }
 
 /// Gives the bridge a permanent entry for the MAC address behind a port, and stops flooding unicast to that port. `None`
@@ -312,9 +307,7 @@ pub async fn pin_mac(
         message.header.ifindex = port.index;
         message.header.state = NeighbourState::Noarp;
         message.header.flags = NeighbourFlags::Controller | NeighbourFlags::from_bits_retain(STICKY);
-        message
-            .attributes
-            .push(NeighbourAttribute::LinkLayerAddress(mac.into()));
+        message.attributes = vec![NeighbourAttribute::LinkLayerAddress(mac.into())];
         message
     };
     let action = format!("set the bridge's entry for {}", port.name);
@@ -322,23 +315,16 @@ pub async fn pin_mac(
         let _may_be_gone = nl.change(&action, Message::DelNeighbour(entry(earlier))).await;
     }
     if let Some(mac) = mac {
-        nl.request(&action, RequestKind::Replace, Message::NewNeighbour(entry(mac)))
-            .await?;
+        nl.replace(&action, Message::NewNeighbour(entry(mac))).await?;
     }
-    nl.change_link(
-        &action,
-        LinkBridgePort::new(port.index).flood(mac.is_none()).build(),
-    )
-    .await
+    let options = LinkBridgePort::new(port.index).flood(mac.is_none()).build();
+    nl.change_link(&action, options).await
 }
 
 /// Removes the VXLAN devices of the bridge. Without their BPF programs these devices would only drop frames.
 pub async fn delete_vxlans(nl: &Netlink, bridge: &Link) -> Result<(), NetError> {
     for link in nl.links().await? {
-        if link.is(&InfoKind::Vxlan)
-            && link.name.starts_with(VXLAN_PREFIX)
-            && link.master == Some(bridge.index)
-        {
+        if is_overlay_vxlan(&link) && link.master == Some(bridge.index) {
             nl.delete(&link).await?;
         }
     }
@@ -352,10 +338,8 @@ pub async fn delete_vxlans(nl: &Netlink, bridge: &Link) -> Result<(), NetError> 
 /// # Errors
 /// If devices cannot be removed. The other devices are removed nevertheless.
 pub async fn delete_all(nl: &Netlink, bridge: &str) -> Result<Vec<String>, NetError> {
-    let bridge = nl
-        .find_link(bridge)
-        .await?
-        .filter(|link| link.is(&InfoKind::Bridge));
+    let found = nl.find_link(bridge).await?;
+    let bridge = found.filter(|link| link.is(&InfoKind::Bridge));
     let master = bridge.as_ref().map(|b| b.index);
     let (mut removed, mut errors) = (Vec::new(), Vec::new());
     errors.extend(devices::remove(nl).await.err());
@@ -369,11 +353,14 @@ pub async fn delete_all(nl: &Netlink, bridge: &str) -> Result<Vec<String>, NetEr
     NetError::all(errors).map(|()| removed)
 }
 
+fn is_overlay_vxlan(link: &Link) -> bool {
+    link.is(&InfoKind::Vxlan) && link.name.starts_with(VXLAN_PREFIX)
+}
+
 fn is_ours(link: &Link, bridge: Option<u32>) -> bool {
     let port = bridge.is_some() && link.master == bridge;
-    let vxlan = link.is(&InfoKind::Vxlan) && link.name.starts_with(VXLAN_PREFIX);
     let pair = link.is_pair();
-    port && (vxlan || pair && link.name.starts_with(VETH_PREFIX))
+    port && (is_overlay_vxlan(link) || pair && link.name.starts_with(VETH_PREFIX))
         || pair && link.master.is_none() && link.name.starts_with(HOST_END)
         || bandwidth::is_ifb(link)
 }
@@ -391,10 +378,8 @@ pub async fn exposed(nl: &Netlink, bridge: &str) -> Result<(Mac, Vec<weave_types
 /// # Errors
 /// If it is missing, or another kind of device has its name.
 pub(crate) async fn find(nl: &Netlink, name: &str) -> Result<Link, NetError> {
-    let bridge = nl
-        .find_link(name)
-        .await?
-        .ok_or_else(|| NetError::NoBridge(name.to_owned()))?;
+    let missing = || NetError::NoBridge(name.to_owned());
+    let bridge = nl.find_link(name).await?.ok_or_else(missing)?;
     check_kind(&bridge).map(|()| bridge)
 }
 

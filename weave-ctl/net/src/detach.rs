@@ -7,14 +7,12 @@ use std::time::Duration;
 
 use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::link::{LinkAttribute, LinkMessage};
-use rtnetlink::LinkUnspec;
 use tokio::sync::Mutex;
 
 use weave_types::address::IpNetwork;
 
 use super::identity::Identity;
 use super::link::{Link, ignore_errno};
-use super::netlink::RequestKind;
 use super::{NetError, Netlink, Netns, multicast};
 
 /// Interface group of interfaces that are about to be deleted.
@@ -77,11 +75,9 @@ impl Deleter {
     /// # Errors
     /// If the kernel refuses.
     pub async fn delete(&self, host: &Link) -> Result<(), NetError> {
-        let mark = LinkUnspec::new_with_index(host.index)
-            .append_extra_attribute(LinkAttribute::Group(GROUP))
-            .build();
         let action = format!("delete {}", host.name);
-        ignore_errno(self.nl.change_link(&action, mark).await, libc::ENODEV)?;
+        let marked = self.nl.set(&action, host.index, LinkAttribute::Group(GROUP));
+        ignore_errno(marked.await, libc::ENODEV)?;
         let _guard = self.deletion_lock.lock().await;
         if self.nl.link_by_index(host.index).await?.is_none() {
             // Deleted together with others.
@@ -94,8 +90,7 @@ impl Deleter {
         // the interface is gone.
         let deletion = self.nl.ns().run_future(async move || {
             let nl = Netlink::current().await?;
-            nl.request(&action, RequestKind::Change, Message::DelLink(group))
-                .await
+            nl.change(&action, Message::DelLink(group)).await
         });
         let removal = async {
             loop {

@@ -149,11 +149,7 @@ pub enum NetError {
 }
 
 fn lines(errors: &[NetError]) -> String {
-    errors
-        .iter()
-        .map(ToString::to_string)
-        .collect::<Vec<_>>()
-        .join("\n")
+    Vec::from_iter(errors.iter().map(ToString::to_string)).join("\n")
 }
 
 impl NetError {

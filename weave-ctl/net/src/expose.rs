@@ -13,7 +13,6 @@ use weave_types::ipv6_range::Ipv6Range;
 
 use super::gateway::{self, Use};
 use super::link::Link;
-use super::netlink::RequestKind;
 use super::{NetError, Netlink, arp, ipv6, underlay};
 
 /// Owner of the bridge's addresses in IPAM and of their names in DNS.
@@ -38,19 +37,15 @@ pub struct Exposed {
 /// addresses for which that makes a difference.
 pub fn fill_uses(saved: &mut [Exposed], has_services: bool, pods: &[Cidr]) -> Vec<IpNetwork> {
     let fill = |one: &mut Exposed| {
-        let is_gateway = pods
-            .iter()
-            .any(|pod| one.cidr.contains(Ipv4Addr::from(pod.addr).into()));
+        let is_inside = |pod: &Cidr| one.cidr.contains(pod.ip());
+        let is_gateway = pods.iter().any(is_inside);
         one.uses.insert(Use::Expose);
         one.uses.extend(has_services.then_some(Use::Service));
         one.uses.extend(is_gateway.then_some(Use::Gateway));
         (one.uses.len() > 1).then_some(one.cidr)
     };
-    saved
-        .iter_mut()
-        .filter(|one| one.uses.is_empty())
-        .filter_map(fill)
-        .collect()
+    let earlier = saved.iter_mut().filter(|one| one.uses.is_empty());
+    earlier.filter_map(fill).collect()
 }
 
 impl Exposed {
@@ -128,13 +123,10 @@ pub async fn restore_route(nl: &Netlink, bridge: &Link, cidr: IpNetwork) -> Resu
     };
     let Some(route) = route else { return Ok(false) };
     let action = format!("add the route to {} through {}", network_of(cidr), bridge.name);
-    match nl
-        .request(&action, RequestKind::Create, Message::NewRoute(route))
-        .await
-    {
+    match nl.add(&action, Message::NewRoute(route)).await {
         // The route exists; a policy rule or a more specific route takes precedence.
         Err(error) if error.errno() == Some(libc::EEXIST) => Ok(false),
-        added => added.map(|_| true),
+        added => added.map(|()| true),
     }
 }
 
@@ -146,10 +138,8 @@ async fn missing_route(nl: &Netlink, bridge: &Link, cidr: Cidr) -> Option<RouteM
         return None;
     }
     let other = net.addr + if net.addr + 1 == cidr.addr { 2 } else { 1 };
-    if underlay::path_to(nl, Ipv4Addr::from(other))
-        .await
-        .is_ok_and(|path| path.oif == bridge.index)
-    {
+    let path = underlay::path_to(nl, Ipv4Addr::from(other)).await;
+    if path.is_ok_and(|path| path.oif == bridge.index) {
         return None;
     }
     let route = RouteMessageBuilder::<Ipv4Addr>::new()

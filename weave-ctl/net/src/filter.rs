@@ -1,8 +1,9 @@
 //! Lookup of traffic control filters at the clsact qdisc of a device.
 
 use netlink_packet_route::RouteNetlinkMessage as Message;
-use netlink_packet_route::tc::{TcHandle, TcHeader, TcMessage};
+use netlink_packet_route::tc::{TcHandle, TcMessage};
 
+use super::bandwidth::tc::clsact;
 use super::{NetError, Netlink};
 
 impl Netlink {
@@ -16,20 +17,15 @@ impl Netlink {
     /// # Errors
     /// If the kernel refuses.
     pub async fn filter_priorities(&self, ifindex: u32, egress: bool) -> Result<Vec<u16>, NetError> {
-        let parent = TcHandle {
-            major: TcHandle::CLSACT.major,
-            // `TC_H_MIN_EGRESS` and `TC_H_MIN_INGRESS` of the kernel.
-            minor: if egress { 0xfff3 } else { 0xfff2 },
+        let direction = if egress {
+            TcHandle::MIN_EGRESS
+        } else {
+            TcHandle::MIN_INGRESS
         };
-        let mut message = TcMessage::default();
-        message.header = TcHeader {
-            index: ifindex.cast_signed(),
-            parent,
-            ..TcHeader::default()
-        };
-        let answers = self
-            .dump("list filters", Message::GetTrafficFilter(message))
-            .await?;
+        let mut message = TcMessage::with_index(ifindex.cast_signed());
+        message.header.parent = clsact(direction);
+        let request = Message::GetTrafficFilter(message);
+        let answers = self.dump("list filters", request).await?;
         let priorities = answers.iter().filter_map(|answer| match answer {
             // The upper 16 bits are the priority, the lower 16 bits the protocol.
             Message::NewTrafficFilter(filter) => Some((filter.header.info >> 16) as u16),

@@ -81,9 +81,8 @@ pub fn subnets(exposed: &[Exposed]) -> Vec<Subnet> {
             access,
             masquerade,
         };
-        let known = subnets
-            .entry((std::cmp::Reverse(network.prefix()), network))
-            .or_insert(new);
+        let smallest_first = (std::cmp::Reverse(network.prefix()), network);
+        let known = subnets.entry(smallest_first).or_insert(new);
         known.access = known.access.max(access);
         known.masquerade |= masquerade;
     }
@@ -154,20 +153,12 @@ pub async fn apply(
         let mut script = nft::delete_table(family, TABLE);
         let _ = writeln!(script, "table {family} {TABLE} {{\nchain addresses {{");
         for one in &exposed {
-            script.extend(
-                one.uses
-                    .iter()
-                    .map(|purpose| format!("return {}\n", comment(one.cidr, *purpose))),
-            );
+            for purpose in &one.uses {
+                let _ = writeln!(script, "return {}", comment(one.cidr, *purpose));
+            }
         }
-        let _ = write!(
-            script,
-            "}}\n{}{}{}}}\n",
-            table.filters(),
-            table.stamps(),
-            table.masquerading(multicast, &local)
-        );
-        nft::run_script(ns, script).await?;
+        let chains = table.filters() + &table.stamps() + &table.masquerading(multicast, &local);
+        nft::run_script(ns, format!("{script}}}\n{chains}}}\n")).await?;
     }
     Ok(())
 }
@@ -192,7 +183,7 @@ struct Table<'a> {
 
 impl Table<'_> {
     /// Returns a rule for each subnet, which matches the field `saddr` or `daddr` and continues with `rest`.
-    fn each(&self, field: &str, rest: impl Fn(Use) -> String) -> String {
+    fn each<'v>(&self, field: &str, rest: impl Fn(Use) -> &'v str) -> String {
         let ip = self.family;
         let rule = |subnet: &Subnet| format!("{ip} {field} {} {}\n", subnet.network, rest(subnet.access));
         self.subnets.iter().map(rule).collect()
@@ -200,9 +191,7 @@ impl Table<'_> {
 
     /// As [`Self::each`], with the verdict `closed` for the subnets that only services use, and `open` for the others.
     fn gate(&self, field: &str, open: &str, closed: &str) -> String {
-        self.each(field, |access| {
-            if access == Use::Service { closed } else { open }.to_owned()
-        })
+        self.each(field, |access| if access == Use::Service { closed } else { open })
     }
 
     fn filters(&self) -> String {
@@ -229,14 +218,11 @@ impl Table<'_> {
             true => format!("iifname \"{weave}\" drop"),
             false => String::new(),
         };
-        let all = |field, verdict: &str| self.each(field, |_| verdict.to_owned());
-        let forwarded = self.each("daddr", |access| {
-            match access {
-                Use::Service => "drop",
-                Use::Gateway => "goto translated",
-                Use::Expose => "accept",
-            }
-            .to_owned()
+        let all = |field, verdict: &str| self.each(field, |_| verdict);
+        let forwarded = self.each("daddr", |access| match access {
+            Use::Service => "drop",
+            Use::Gateway => "goto translated",
+            Use::Expose => "accept",
         });
         let chains = [
             (
@@ -333,15 +319,8 @@ impl Table<'_> {
         if !self.bridges.is_kubernetes {
             return String::new();
         }
-        let [answer, checked, deferred, tracked, first, last] = [
-            ANSWER,
-            CHECKED,
-            DEFERRED,
-            TRACKED,
-            stamp::sent_by(0),
-            stamp::sent_by(stamp::MAX_SENDER),
-        ]
-        .map(Text);
+        let [answer, checked, deferred, tracked] = [ANSWER, CHECKED, DEFERRED, TRACKED].map(Text);
+        let [first, last] = [0, stamp::MAX_SENDER].map(stamp::sent_by).map(Text);
         let weave = &self.bridges.weave;
         // What passed as a reply may be translated like a request. And without br_netfilter, a packet is translated only
         // after it has been judged.

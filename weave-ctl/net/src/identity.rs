@@ -96,13 +96,11 @@ impl Identity {
     pub fn from_alias(alias: &str) -> Option<Self> {
         let mut words = alias.strip_prefix(PREFIX)?.split(' ').peekable();
         let mac = parse_mac(words.next()?)?;
-        let sources = words.next_if(|word| word.starts_with(SOURCES));
-        let sources = sources
-            .and_then(|word| word.strip_prefix(SOURCES))
-            .map(str::parse)
-            .transpose()
-            .ok()?;
-        Some(Self::new(mac, parse_all(words)?).allowing(sources.unwrap_or_default()))
+        let sources = match words.next_if(|word| word.starts_with(SOURCES)) {
+            Some(word) => word.strip_prefix(SOURCES)?.parse().ok()?,
+            None => Sources::None,
+        };
+        Some(Self::new(mac, parse_all(words)?).allowing(sources))
     }
 
     /// Stores the identity at the interface with this index. Addresses that were stored before and are still wanted
@@ -112,11 +110,8 @@ impl Identity {
     /// If an address cannot be stored, and so could not be validated. Nothing is changed then.
     pub async fn write(&self, nl: &Netlink, index: u32) -> Result<(), NetError> {
         const ACTION: &str = "store the addresses of the container";
-        let old = nl
-            .link_by_index(index)
-            .await?
-            .map(|link| link.address_names)
-            .unwrap_or_default();
+        let link = nl.link_by_index(index).await?;
+        let old = link.map(|link| link.address_names).unwrap_or_default();
         let (alias, names) = self.lay_out(index, &old)?;
 
         let without = |all: &[String], others: &[String]| -> Vec<Prop> {
@@ -144,10 +139,8 @@ impl Identity {
         }
         let (first, rest) = take_fitting(addrs, MAX_LEN, |some| self.alias_with(some));
         let (prefix, mut rest, mut names) = (name_prefix(index), rest.to_vec(), Vec::new());
-        for name in old
-            .iter()
-            .filter(|name| name.len() > MAX_NAME_LEN - "255.255.255.255,".len())
-        {
+        let is_full = |name: &&String| name.len() > MAX_NAME_LEN - "255.255.255.255,".len();
+        for name in old.iter().filter(is_full) {
             let listed = parse_all(name.strip_prefix(&prefix).unwrap_or_default().split(','));
             if let Some(listed) = listed.filter(|listed| listed.iter().all(|addr| rest.contains(addr))) {
                 rest.retain(|addr| !listed.contains(addr));
@@ -202,12 +195,8 @@ fn words(addrs: &[IpAddr]) -> Vec<String> {
             return addr.to_string();
         };
         let before = std::mem::replace(&mut network, ip.to_bits() & !INTERFACE_ID_MASK);
-        let mask = if before == network {
-            INTERFACE_ID_MASK
-        } else {
-            u128::MAX
-        };
-        Ipv6Addr::from_bits(ip.to_bits() & mask).to_string()
+        let omitted = if before == network { network } else { 0 };
+        Ipv6Addr::from_bits(ip.to_bits() & !omitted).to_string()
     };
     addrs.iter().map(word).collect()
 }

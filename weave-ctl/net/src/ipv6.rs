@@ -112,6 +112,12 @@ pub(crate) fn enable_setting(ifname: &str) -> (String, &'static str) {
     (format!("net/ipv6/conf/{ifname}/disable_ipv6"), "0")
 }
 
+/// Disables IPv6 on a device of the host.
+pub(crate) async fn disable(nl: &Netlink, ifname: &str) -> Result<(), NetError> {
+    let setting = (format!("net/ipv6/conf/{ifname}/disable_ipv6"), "1");
+    nl.ns().sysctl(vec![setting]).await
+}
+
 /// Enables IPv6 on an existing interface, without a link-local address.
 async fn enable(guest: &Netlink, link: &Link) -> Result<(), NetError> {
     let mut settings = settings(&link.name);

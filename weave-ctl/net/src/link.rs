@@ -12,8 +12,8 @@ use rtnetlink::{AddressMessageBuilder, LinkUnspec};
 use weave_types::address::{Cidr, IpNetwork, Ipv6Network, ipv4, ipv6};
 
 use super::bandwidth::{self, Limits};
+use super::identity::Identity;
 use super::marks::Mark;
-use super::netlink::RequestKind;
 use super::{Mac, NetError, Netlink, pair, underlay};
 
 /// State of a network device as reported by the kernel.
@@ -69,12 +69,8 @@ pub(crate) const UNFINISHED_GROUP: u32 = 0x7765;
 /// Returns the bridges whose ports all lead to containers or virtual machines of this host, and the bridge whose name
 /// is given in `docker`.
 pub fn container_bridges<'a>(links: &'a [Link], docker: &'a str) -> impl Iterator<Item = &'a Link> {
-    let is_internal = |port: &Link| {
-        matches!(
-            port.kind.as_deref(),
-            Some("veth" | "netkit" | "tun" | "dummy" | "ifb")
-        )
-    };
+    const INTERNAL: [&str; 5] = ["veth", "netkit", "tun", "dummy", "ifb"];
+    let is_internal = |port: &Link| port.kind.as_deref().is_some_and(|kind| INTERNAL.contains(&kind));
     let has_external_port = move |bridge: &Link| {
         let mut ports = links.iter().filter(|link| link.master == Some(bridge.index));
         ports.any(|port| !is_internal(port))
@@ -190,6 +186,12 @@ impl Link {
         }
     }
 
+    /// Returns the source addresses that are stored at the port of a container.
+    #[must_use]
+    pub fn identity(&self) -> Option<Identity> {
+        Identity::from_alias(self.alias.as_deref()?)
+    }
+
     /// Returns whether the device is one end of a veth or netkit pair.
     #[must_use]
     pub fn is_pair(&self) -> bool {
@@ -205,17 +207,11 @@ impl Link {
 
 /// Returns an error for names that are invalid for the kernel or in a path below `/proc/sys`.
 pub fn check_name(name: &str) -> Result<(), NetError> {
-    let fits = (1..=15).contains(&name.len())
-        && name
-            .bytes()
-            .all(|b| b.is_ascii_graphic() && b != b'/' && b != b':')
-        && name != "."
-        && name != "..";
-    if fits {
-        Ok(())
-    } else {
-        Err(NetError::BadName(name.to_owned()))
+    let is_allowed = |b: u8| b.is_ascii_graphic() && b != b'/' && b != b':';
+    if !(1..=15).contains(&name.len()) || !name.bytes().all(is_allowed) || name == "." || name == ".." {
+        return Err(NetError::BadName(name.to_owned()));
     }
+    Ok(())
 }
 
 impl Netlink {
@@ -251,10 +247,7 @@ impl Netlink {
     }
 
     async fn get_link(&self, action: &str, message: LinkMessage) -> Result<Option<Link>, NetError> {
-        match self
-            .request(action, RequestKind::Get, Message::GetLink(message))
-            .await
-        {
+        match self.get(action, Message::GetLink(message)).await {
             Ok(answers) => Ok(links(answers).next()),
             // `EINVAL`: the namespace no longer exists.
             Err(e) if matches!(e.errno(), Some(libc::ENODEV | libc::EINVAL)) => Ok(None),
@@ -278,12 +271,7 @@ impl Netlink {
 
     /// Returns the IPv4 addresses of a device, oldest first.
     pub async fn addresses(&self, index: u32) -> Result<Vec<Cidr>, NetError> {
-        self.addresses_in(None, index).await
-    }
-
-    /// Returns the IPv4 addresses of a device in the namespace `nsid`; `None` for the namespace of this connection.
-    pub(crate) async fn addresses_in(&self, nsid: Option<i32>, index: u32) -> Result<Vec<Cidr>, NetError> {
-        let found = self.addresses_of(AddressFamily::Inet, nsid, index).await?;
+        let found = self.addresses_of(AddressFamily::Inet, None, index).await?;
         Ok(ipv4(&found).collect())
     }
 
@@ -314,10 +302,10 @@ impl Netlink {
         nsid: Option<i32>,
         index: u32,
     ) -> Result<Vec<IpNetwork>, NetError> {
-        let ipv4 = self.addresses_in(nsid, index).await?;
+        let mut all = self.addresses_of(AddressFamily::Inet, nsid, index).await?;
         let ipv6 = self.ipv6_addresses_in(nsid, index).await?;
-        let ipv4 = ipv4.into_iter().map(IpNetwork::from);
-        Ok(ipv4.chain(ipv6.into_iter().map(IpNetwork::V6)).collect())
+        all.extend(ipv6.into_iter().map(IpNetwork::V6));
+        Ok(all)
     }
 
     async fn addresses_of(
@@ -337,34 +325,22 @@ impl Netlink {
             Err(e) if e.errno() == Some(libc::ENODEV) => return Ok(Vec::new()),
             answers => answers?,
         };
-        Ok(answers
-            .into_iter()
-            .filter_map(|answer| match answer {
-                Message::NewAddress(found) if found.header.index == index => address_of(&found),
-                _ => None,
-            })
-            .collect())
+        let found = answers.into_iter().filter_map(|answer| match answer {
+            Message::NewAddress(found) if found.header.index == index => address_of(&found),
+            _ => None,
+        });
+        Ok(found.collect())
     }
 
     /// Adds an address to a device. Idempotent.
-    pub(crate) async fn add_address(
-        &self,
-        link: &Link,
-        address: impl Into<IpNetwork>,
-    ) -> Result<(), NetError> {
-        let address = address.into();
+    pub(crate) async fn add_address(&self, link: &Link, address: IpNetwork) -> Result<(), NetError> {
         let action = format!("add {address} to {}", link.name);
-        self.create(&action, Message::NewAddress(address_message(link, address)))
-            .await
+        let message = Message::NewAddress(address_message(link, address));
+        self.create(&action, message).await
     }
 
     /// Removes an address from a device. Idempotent.
-    pub(crate) async fn remove_address(
-        &self,
-        link: &Link,
-        address: impl Into<IpNetwork>,
-    ) -> Result<(), NetError> {
-        let address = address.into();
+    pub(crate) async fn remove_address(&self, link: &Link, address: IpNetwork) -> Result<(), NetError> {
         let action = format!("remove {address} from {}", link.name);
         let message = Message::DelAddress(address_message(link, address));
         ignore_errno(self.change(&action, message).await, libc::EADDRNOTAVAIL)
@@ -378,27 +354,23 @@ impl Netlink {
 
     /// Gives a device another name, and sets it up. Before Linux 6.2 it has to be down for that.
     pub async fn rename(&self, link: &Link, name: &str) -> Result<(), NetError> {
-        let (action, change) = (format!("rename {} to {name}", link.name), || {
-            LinkUnspec::new_with_index(link.index)
-        });
+        let action = format!("rename {} to {name}", link.name);
+        let change = || LinkUnspec::new_with_index(link.index);
         self.change_link(&action, change().down().build()).await?;
         self.change_link(&action, change().name(name).up().build()).await
     }
 
     /// Sets the MTU of a device, in bytes.
     pub async fn set_mtu(&self, link: &Link, mtu: u32) -> Result<(), NetError> {
-        let message = LinkUnspec::new_with_index(link.index).mtu(mtu).build();
-        self.change_link(&format!("set the MTU of {} to {mtu}", link.name), message)
-            .await
+        let action = format!("set the MTU of {} to {mtu}", link.name);
+        self.set(&action, link.index, LinkAttribute::Mtu(mtu)).await
     }
 
     /// Sets the Ethernet address of a device.
     pub(crate) async fn set_mac(&self, link: &Link, mac: Mac) -> Result<(), NetError> {
-        let message = LinkUnspec::new_with_index(link.index)
-            .address(mac.to_vec())
-            .build();
         let action = format!("set the address of {} to {}", link.name, super::mac_text(mac));
-        self.change_link(&action, message).await
+        let address = LinkAttribute::Address(mac.to_vec());
+        self.set(&action, link.index, address).await
     }
 
     /// Deletes a device. Idempotent.
@@ -413,10 +385,15 @@ impl Netlink {
         self.change(action, Message::NewLink(message)).await
     }
 
+    /// Sets one attribute of a device.
+    pub(crate) async fn set(&self, action: &str, index: u32, value: LinkAttribute) -> Result<(), NetError> {
+        let link = LinkUnspec::new_with_index(index).append_extra_attribute(value);
+        self.change_link(action, link.build()).await
+    }
+
     /// Sets the alias of a device, a free text.
     pub(crate) async fn set_alias(&self, action: &str, index: u32, alias: String) -> Result<(), NetError> {
-        let link = LinkUnspec::new_with_index(index).append_extra_attribute(LinkAttribute::IfAlias(alias));
-        self.change_link(action, link.build()).await
+        self.set(action, index, LinkAttribute::IfAlias(alias)).await
     }
 
     /// Adds alternative names to a device, or removes them.
@@ -432,18 +409,13 @@ impl Netlink {
         }
         let link = LinkUnspec::new_with_index(index).append_extra_attribute(LinkAttribute::PropList(names));
         match is_set {
-            true => self
-                .request(action, RequestKind::Create, Message::NewLinkProp(link.build()))
-                .await
-                .map(drop),
+            true => self.add(action, Message::NewLinkProp(link.build())).await,
             false => self.change(action, Message::DelLinkProp(link.build())).await,
         }
     }
 
     pub(crate) async fn create_link(&self, action: &str, message: LinkMessage) -> Result<(), NetError> {
-        self.request(action, RequestKind::Create, Message::NewLink(message))
-            .await
-            .map(drop)
+        self.add(action, Message::NewLink(message)).await
     }
 }
 
@@ -538,14 +510,14 @@ mod tests {
     async fn addresses_are_added_and_removed() {
         let Some(nl) = new_host().await else { return };
         let lo = nl.link("lo").await.unwrap();
-        let (one, two) = ("10.2.1.1/24".parse().unwrap(), "10.2.2.1/24".parse().unwrap());
+        let [one, two] = ["10.2.1.1/24", "10.2.2.1/24"].map(|text| text.parse::<Cidr>().unwrap());
         for address in [one, two, one] {
-            nl.add_address(&lo, address).await.unwrap();
+            nl.add_address(&lo, address.into()).await.unwrap();
         }
         assert_eq!(nl.addresses(lo.index).await.unwrap(), [one, two]);
         assert!(ip(nl.ns(), "addr show lo").await.contains("10.2.2.1/24"));
-        nl.remove_address(&lo, one).await.unwrap();
-        nl.remove_address(&lo, one).await.unwrap();
+        nl.remove_address(&lo, one.into()).await.unwrap();
+        nl.remove_address(&lo, one.into()).await.unwrap();
         assert_eq!(nl.addresses(lo.index).await.unwrap(), [two]);
     }
 

@@ -51,12 +51,11 @@ impl Reports {
     pub async fn open(ns: &Netns, bridge: u32) -> Result<Self, NetError> {
         let open = move || {
             let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), None)?;
-            socket
-                .attach_filter(&FILTER.map(|(code, yes, no, value)| SockFilter::new(code, yes, no, value)))?;
+            let filter = FILTER.map(|(code, yes, no, value)| SockFilter::new(code, yes, no, value));
+            socket.attach_filter(&filter)?;
             // Only a socket for all protocols also sees what this host sends.
-            socket
-                .bind(&arp::packet_address(bridge, libc::ETH_P_ALL as u16)?)
-                .map(|()| socket)
+            socket.bind(&arp::packet_address(bridge, libc::ETH_P_ALL as u16)?)?;
+            io::Result::Ok(socket)
         };
         let failed = |e| NetError::kernel("receive IGMP and MLD", e);
         let socket = ns.run(open).await?.map_err(failed)?;
@@ -116,11 +115,8 @@ fn parse(igmp: &str, igmp6: &str, index: u32) -> Option<BTreeSet<IpAddr>> {
 pub async fn joined(ns: &Netns, index: u32) -> Option<BTreeSet<IpAddr>> {
     let read = move || {
         // These lists have a heading, and a line for each interface of a multicast router.
-        let is_router = list("ip_mr_vif")?
-            .lines()
-            .count()
-            .max(list("ip6_mr_vif")?.lines().count())
-            > 1;
+        let routing = [list("ip_mr_vif")?, list("ip6_mr_vif")?];
+        let is_router = routing.iter().any(|list| list.lines().count() > 1);
         parse(&list("igmp")?, &list("igmp6")?, index).filter(|_| !is_router)
     };
     ns.run(read).await.ok()?

@@ -53,12 +53,8 @@ pub(super) fn name_of(id: NetnsId) -> Option<String> {
 }
 
 fn pids() -> Vec<u32> {
-    let mut pids: Vec<u32> = fs::read_dir("/proc")
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-        .collect();
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let mut pids = Vec::from_iter(entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()));
     pids.sort_unstable();
     pids
 }

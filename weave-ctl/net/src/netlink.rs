@@ -25,21 +25,6 @@ const NLM_F_DUMP_INTR: u16 = 0x10;
 /// Maximum number of attempts to get a consistent dump.
 const DUMP_ATTEMPTS: usize = 5;
 
-/// Type of a netlink request.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RequestKind {
-    /// Reads one object.
-    Get,
-    /// Reads all objects that match.
-    Dump,
-    /// Creates an object, which must not exist.
-    Create,
-    /// Creates an object, or replaces the existing one.
-    Replace,
-    /// Changes or removes an existing object.
-    Change,
-}
-
 /// Netlink connection to one network namespace. Cheap to clone; the last clone closes the connection.
 #[derive(Clone, Debug)]
 pub struct Netlink {
@@ -50,20 +35,43 @@ pub struct Netlink {
 }
 
 impl Netlink {
+    /// Reads one object.
+    pub(crate) async fn get(&self, action: &str, message: Message) -> Result<Vec<Message>, NetError> {
+        Ok(self.request(action, 0, message).await?.0)
+    }
+
+    /// Reads all objects that match. A dump whose objects changed meanwhile is repeated; after [`DUMP_ATTEMPTS`] the
+    /// last one is returned as it is.
+    pub(crate) async fn dump(&self, action: &str, message: Message) -> Result<Vec<Message>, NetError> {
+        let _only_dump = self.dumping.lock().await;
+        for _ in 1..DUMP_ATTEMPTS {
+            if let (answers, false) = self.request(action, NLM_F_DUMP, message.clone()).await? {
+                return Ok(answers);
+            }
+        }
+        Ok(self.request(action, NLM_F_DUMP, message).await?.0)
+    }
+
+    /// Creates an object, which must not exist.
+    pub(crate) async fn add(&self, action: &str, message: Message) -> Result<(), NetError> {
+        let flags = NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
+        self.request(action, flags, message).await.map(drop)
+    }
+
     /// Creates an object, unless it exists.
     pub(crate) async fn create(&self, action: &str, message: Message) -> Result<(), NetError> {
-        let created = self.request(action, RequestKind::Create, message).await;
-        ignore_errno(created, libc::EEXIST)
+        ignore_errno(self.add(action, message).await, libc::EEXIST)
     }
 
-    /// Asks for all objects of a kind.
-    pub(crate) async fn dump(&self, action: &str, message: Message) -> Result<Vec<Message>, NetError> {
-        self.request(action, RequestKind::Dump, message).await
+    /// Creates an object, or replaces the existing one.
+    pub(crate) async fn replace(&self, action: &str, message: Message) -> Result<(), NetError> {
+        let flags = NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
+        self.request(action, flags, message).await.map(drop)
     }
 
-    /// Changes or deletes an object.
+    /// Changes or removes an existing object.
     pub(crate) async fn change(&self, action: &str, message: Message) -> Result<(), NetError> {
-        self.request(action, RequestKind::Change, message).await.map(drop)
+        self.request(action, NLM_F_ACK, message).await.map(drop)
     }
 
     /// Returns the routes of one table, or with `RT_TABLE_UNSPEC` of all, for the family of `like`.
@@ -112,44 +120,16 @@ impl Netlink {
         &self.ns
     }
 
-    /// Sends one request and returns all messages of the reply. `action` is used in the error message "cannot ACTION:
-    /// …". A dump whose objects changed meanwhile is repeated; after [`DUMP_ATTEMPTS`] the last one is returned as it
-    /// is.
-    pub(crate) async fn request(
+    /// Sends one request. Returns all messages of the reply, and whether it is a dump whose objects changed meanwhile.
+    /// `action` is used in the error message "cannot ACTION: …".
+    async fn request(
         &self,
         action: &str,
-        kind: RequestKind,
+        flags: u16,
         message: Message,
-    ) -> Result<Vec<Message>, NetError> {
-        let flags = NLM_F_REQUEST
-            | match kind {
-                RequestKind::Get => 0,
-                RequestKind::Dump => NLM_F_DUMP,
-                RequestKind::Create => NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL,
-                RequestKind::Replace => NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE,
-                RequestKind::Change => NLM_F_ACK,
-            };
-        let _dump_lock = match kind {
-            RequestKind::Dump => Some(self.dumping.lock().await),
-            _ => None,
-        };
-        let mut attempt = 1;
-        loop {
-            let mut request = NetlinkMessage::from(message.clone());
-            request.header.flags = flags;
-            let (answers, interrupted) = self.exchange(action, request).await?;
-            if !interrupted || attempt == DUMP_ATTEMPTS {
-                return Ok(answers);
-            }
-            attempt += 1;
-        }
-    }
-
-    async fn exchange(
-        &self,
-        action: &str,
-        request: NetlinkMessage<Message>,
     ) -> Result<(Vec<Message>, bool), NetError> {
+        let mut request = NetlinkMessage::from(message);
+        request.header.flags = NLM_F_REQUEST | flags;
         let closed = || NetError::kernel(action, io::Error::other("the netlink connection is closed"));
         let mut handle = self.handle.clone();
         let mut stream = handle.request(request).map_err(|_| closed())?;
@@ -174,9 +154,7 @@ impl Netlink {
         let mut message = NsidMessage::default();
         message.attributes.push(NsidAttribute::Fd(fd));
         let action = "look up a network namespace";
-        let answers = self
-            .request(action, RequestKind::Get, Message::GetNsId(message))
-            .await?;
+        let answers = self.get(action, Message::GetNsId(message)).await?;
         Ok(answers.into_iter().find_map(|answer| match answer {
             Message::NewNsId(found) => found.attributes.into_iter().find_map(|a| match a {
                 NsidAttribute::Id(id) if id >= 0 => Some(id),

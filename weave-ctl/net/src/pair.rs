@@ -108,11 +108,7 @@ fn with_one_queue(end: LinkMessageBuilder<LinkUnspec>) -> LinkMessage {
 
 /// Limits the size of the packets that the container end of a new pair sends.
 pub(crate) async fn limit_packet_size(nl: &Netlink, guest: &Link) -> Result<(), NetError> {
-    let change = LinkUnspec::new_with_index(guest.index)
-        .append_extra_attribute(LinkAttribute::GsoMaxSize(GUEST_GSO_MAX));
-    nl.change_link(
-        &format!("limit the packet size of {}", guest.name),
-        change.build(),
-    )
-    .await
+    let action = format!("limit the packet size of {}", guest.name);
+    nl.set(&action, guest.index, LinkAttribute::GsoMaxSize(GUEST_GSO_MAX))
+        .await
 }

@@ -77,7 +77,7 @@ pub async fn set_up(ns: &Netns, port: &Link, range: Option<Ipv6Range>) -> Result
         .filter(|link| link.peer == Some(port.index))
         .ok_or(NetError::NotAttached)?;
     bridge::apply_sysctls(&guest, &link.name).await?;
-    let identity = port.alias.as_deref().and_then(Identity::from_alias);
+    let identity = port.identity();
     let is_given = |address| identity.as_ref().is_none_or(|identity| identity.has(address));
     let addresses = ipv6::add_implied(&guest, &link, range, is_given).await?;
     arp::announce(ns, &link, addresses.iter().map(IpNetwork::ip).collect()).await

@@ -168,7 +168,7 @@ async fn guest_ports(nl: &Netlink, bridge: &str) -> Result<Vec<(i32, u32, Option
     let bridge = nl.find_link(bridge).await?.ok_or(NetError::NotAttached)?;
     let other_end = |port: Link| {
         let (nsid, peer) = port.peer_nsid.zip(port.peer).filter(|_| port.is_pair())?;
-        Some((nsid, peer, port.alias.as_deref().and_then(Identity::from_alias)))
+        Some((nsid, peer, port.identity()))
     };
     let ports = nl.ports(bridge.index).await?;
     Ok(ports.into_iter().filter_map(other_end).collect())
@@ -179,13 +179,7 @@ pub async fn behind(nl: &Netlink, port: &Link) -> Result<Option<AttachedInterfac
     let Some((nsid, peer)) = port.peer_nsid.zip(port.peer) else {
         return Ok(None);
     };
-    interface(
-        nl,
-        nsid,
-        peer,
-        port.alias.as_deref().and_then(Identity::from_alias).as_ref(),
-    )
-    .await
+    interface(nl, nsid, peer, port.identity().as_ref()).await
 }
 
 /// Returns a container interface, without addresses that the container has added itself.

@@ -7,7 +7,6 @@ use weave_types::address::IpNetwork;
 use weave_types::ipv6_range::Ipv6Range;
 
 use super::bridge::is_port;
-use super::identity::Identity;
 use super::link::Link;
 use super::{NetError, Netlink, Netns, arp, ipv6, multicast, namespaces};
 
@@ -52,7 +51,7 @@ impl RangeChange {
         let Some(link) = guest.link_by_index(port.peer.unwrap_or_default()).await? else {
             return Ok(());
         };
-        let identity = port.alias.as_deref().and_then(Identity::from_alias);
+        let identity = port.identity();
         let present = guest.all_addresses_in(None, link.index).await?.into_iter();
         // Addresses that the identity does not list were added by the container itself, and are left alone.
         let ours = |address: &IpNetwork| identity.as_ref().is_none_or(|one| one.has(address.ip()));
@@ -60,14 +59,9 @@ impl RangeChange {
             .filter(ours)
             .partition(|address| self.is_old(address.ip()));
         let all = ipv6::complete(self.new.filter(|_| link.mtu >= ipv6::MIN_MTU), &kept);
-        if let Some(identity) = identity {
-            let others = identity
-                .addrs
-                .iter()
-                .copied()
-                .filter(|address| !self.is_old(*address));
-            let changed = Identity::new(identity.mac, others.chain(all.iter().map(IpNetwork::ip)))
-                .allowing(identity.sources);
+        if let Some(mut identity) = identity {
+            identity.addrs.retain(|address| !self.is_old(*address));
+            let changed = identity.with(all.iter().map(IpNetwork::ip));
             changed.write(nl, port.index).await?;
         }
         for address in old.iter().filter(|old| !all.contains(old)) {

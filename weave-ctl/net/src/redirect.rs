@@ -61,13 +61,7 @@ impl Redirect {
     }
 
     fn remove_guard(&self) {
-        let delete = message(
-            kernel::DELETE_TABLE,
-            libc::NLM_F_ACK as u16,
-            kernel::IPV4,
-            0,
-            &[text(1, GUARD)],
-        );
+        let delete = command(kernel::DELETE_TABLE, libc::NLM_F_ACK as u16, &[text(1, GUARD)]);
         // Usually there is none.
         let _ = raw_netlink::exchange(&self.0, &transaction(&[delete]), |_| {});
     }
@@ -83,16 +77,9 @@ impl Redirect {
         /// Priority before all NAT.
         const RAW: i32 = -300;
         let create = libc::NLM_F_CREATE as u16;
-        let hook = [number(1, kernel::HOOK_OUTPUT), number(2, RAW.cast_unsigned())];
-        let chain = [
-            text(1, GUARD),
-            text(3, CHAIN),
-            nested(4, &hook),
-            text(7, "filter"),
-        ];
         let mut all = vec![
-            message(kernel::NEW_TABLE, create, kernel::IPV4, 0, &[text(1, GUARD)]),
-            message(kernel::NEW_CHAIN, create, kernel::IPV4, 0, &chain),
+            command(kernel::NEW_TABLE, create, &[text(1, GUARD)]),
+            command(kernel::NEW_CHAIN, create, &chain(GUARD, "filter", RAW)),
         ];
         for (position, name) in names.iter().take(MAX_GUARDED).enumerate().rev() {
             let mut expressions = Vec::from(is_for(server));
@@ -103,18 +90,10 @@ impl Redirect {
                 ]);
             }
             // The verdict 0, "drop", in register 0.
-            expressions.push(expression(
-                "immediate",
-                &[number(1, 0), nested(2, &[nested(2, &[number(1, 0)])])],
-            ));
+            let verdict = nested(2, &[nested(2, &[number(1, 0)])]);
+            expressions.push(expression("immediate", &[number(1, 0), verdict]));
             let flags = create | if position == 0 { libc::NLM_F_ACK as u16 } else { 0 };
-            all.push(message(
-                kernel::NEW_RULE,
-                flags,
-                kernel::IPV4,
-                0,
-                &[text(1, GUARD), text(2, CHAIN), nested(4, &expressions)],
-            ));
+            all.push(command(kernel::NEW_RULE, flags, &rule(GUARD, &expressions)));
         }
         match names {
             [] => Ok(()),
@@ -125,12 +104,10 @@ impl Redirect {
 
 /// Returns the messages of one transaction that creates the table, the chain and the rule.
 fn batch(from: SocketAddrV4, to: SocketAddrV4, except: Ipv4Addr) -> Vec<u8> {
-    use kernel::{DESTINATION_NAT, HOOK_OUTPUT, IPV4, NETWORK_HEADER, NOT_EQUAL, TABLE_OWNER};
+    use kernel::{DESTINATION_NAT, IPV4, NETWORK_HEADER, NOT_EQUAL, TABLE_OWNER};
     let create = (libc::NLM_F_CREATE | libc::NLM_F_EXCL) as u16;
     // The first argument of each attribute is its type in `nf_tables.h`: `NFTA_TABLE_*`, `NFTA_HOOK_*` and so on.
     let table = [text(1, TABLE), number(2, TABLE_OWNER)];
-    let hook = [number(1, HOOK_OUTPUT), number(2, PRIORITY.cast_unsigned())];
-    let chain = [text(1, TABLE), text(3, CHAIN), nested(4, &hook), text(7, "nat")];
     // Matches source address, destination address and destination port, given by offset and length in bytes. NAT then
     // takes the new address from register 1 and the new port from register 2.
     let expressions = [
@@ -140,25 +117,35 @@ fn batch(from: SocketAddrV4, to: SocketAddrV4, except: Ipv4Addr) -> Vec<u8> {
         set(2, &to.port().to_be_bytes()),
         expression(
             "nat",
-            &[
-                number(1, DESTINATION_NAT),
-                number(2, IPV4.into()),
-                number(3, 1),
-                number(5, 2),
-            ],
+            &numbers(&[(1, DESTINATION_NAT), (2, IPV4.into()), (3, 1), (5, 2)]),
         ),
     ];
-    let rule = [
-        text(1, TABLE),
-        text(2, CHAIN),
-        nested(4, &[&is_for(from)[..], &expressions].concat()),
-    ];
+    let rule = rule(TABLE, &[&is_for(from)[..], &expressions].concat());
     let last = (libc::NLM_F_CREATE | libc::NLM_F_APPEND | libc::NLM_F_ACK) as u16;
     transaction(&[
-        message(kernel::NEW_TABLE, create, IPV4, 0, &table),
-        message(kernel::NEW_CHAIN, create, IPV4, 0, &chain),
-        message(kernel::NEW_RULE, last, IPV4, 0, &rule),
+        command(kernel::NEW_TABLE, create, &table),
+        command(kernel::NEW_CHAIN, create, &chain(TABLE, "nat", PRIORITY)),
+        command(kernel::NEW_RULE, last, &rule),
     ])
+}
+
+/// Encodes a message about an object of the family IPv4.
+fn command(kind: u16, flags: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
+    message(kind, flags, kernel::IPV4, 0, attributes)
+}
+
+/// Returns the attributes of a table's chain for outgoing packets.
+fn chain(table: &str, kind: &str, priority: i32) -> [Vec<u8>; 4] {
+    let hook = [
+        number(1, kernel::HOOK_OUTPUT),
+        number(2, priority.cast_unsigned()),
+    ];
+    [text(1, table), text(3, CHAIN), nested(4, &hook), text(7, kind)]
+}
+
+/// Returns the attributes of a rule in that chain.
+fn rule(table: &str, expressions: &[Vec<u8>]) -> [Vec<u8>; 3] {
+    [text(1, table), text(2, CHAIN), nested(4, expressions)]
 }
 
 fn transaction(messages: &[Vec<u8>]) -> Vec<u8> {
@@ -184,23 +171,19 @@ fn expression(name: &str, attributes: &[Vec<u8>]) -> Vec<u8> {
 
 /// Encodes an expression that loads part of a packet header into register 1.
 fn load(header: u32, offset: u32, length: u32) -> Vec<u8> {
-    let attributes = [
-        number(1, 1),
-        number(2, header),
-        number(3, offset),
-        number(4, length),
-    ];
+    let attributes = numbers(&[(1, 1), (2, header), (3, offset), (4, length)]);
     expression("payload", &attributes)
+}
+
+/// Encodes attributes whose values are numbers.
+fn numbers(all: &[(u16, u32)]) -> Vec<Vec<u8>> {
+    all.iter().map(|(kind, value)| number(*kind, *value)).collect()
 }
 
 /// Encodes an expression that ends the rule unless the comparison with register 1 is true.
 fn compare(operator: u32, value: &[u8]) -> Vec<u8> {
-    let attributes = [
-        number(1, 1),
-        number(2, operator),
-        nested(3, &[attribute(1, value)]),
-    ];
-    expression("cmp", &attributes)
+    let data = nested(3, &[attribute(1, value)]);
+    expression("cmp", &[number(1, 1), number(2, operator), data])
 }
 
 /// Encodes an expression that loads a constant into a register.

@@ -6,16 +6,13 @@ use std::net::IpAddr;
 
 use netlink_packet_core::DefaultNla;
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
-use netlink_packet_route::neighbour::{
-    NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
-};
+use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState};
 use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteMessage, RouteMetric, RouteType, RouteVia,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Message};
 use weave_types::socket_address::is_link_local;
 
-use super::netlink::RequestKind;
 use super::{Mac, NetError, Netlink};
 
 /// Result of a route lookup.
@@ -150,9 +147,8 @@ fn is_learnt(route: &RouteMessage) -> bool {
 pub async fn forget_mtu_below(nl: &Netlink, flow: Flow, bytes: u32) -> Result<Option<u32>, NetError> {
     let action = format!("forget the MTU of the path to {}", flow.remote);
     let learnt = look_up(nl, &action, flow).await?.filter(is_learnt);
-    let Some((mut route, mtu)) =
-        learnt.and_then(|route| mtu(&route).filter(|mtu| *mtu < bytes).map(|mtu| (route, mtu)))
-    else {
+    let too_small = learnt.as_ref().and_then(mtu).filter(|mtu| *mtu < bytes);
+    let (Some(mut route), Some(mtu)) = (learnt, too_small) else {
         return Ok(None);
     };
     if flow.remote.is_ipv4() {
@@ -185,9 +181,7 @@ async fn look_up(nl: &Netlink, action: &str, flow: Flow) -> Result<Option<RouteM
     message.header.address_family = family(remote);
     message.header.tos = flow.tos;
     message.header.destination_prefix_length = if remote.is_ipv4() { 32 } else { 128 };
-    message
-        .attributes
-        .push(RouteAttribute::Destination(RouteAddress::from(remote)));
+    message.attributes = vec![RouteAttribute::Destination(remote.into())];
     message.attributes.extend(zone.map(RouteAttribute::Oif));
     message.attributes.extend(flow.mark.map(RouteAttribute::Mark));
     if let Some(local) = flow.local {
@@ -205,9 +199,7 @@ async fn look_up(nl: &Netlink, action: &str, flow: Flow) -> Result<Option<RouteM
             .attributes
             .extend(UDP_ATTRIBUTES.into_iter().zip(values).map(attribute));
     }
-    let answers = nl
-        .request(action, RequestKind::Get, Message::GetRoute(message))
-        .await?;
+    let answers = nl.get(action, Message::GetRoute(message)).await?;
     let route = answers.into_iter().find_map(|answer| match answer {
         Message::NewRoute(route) => Some(route),
         _ => None,
@@ -219,7 +211,7 @@ async fn look_up(nl: &Netlink, action: &str, flow: Flow) -> Result<Option<RouteM
 pub async fn neighbour(nl: &Netlink, oif: u32, address: IpAddr) -> Result<Option<Neighbour>, NetError> {
     let action = format!("look up neighbour {address}");
     let request = Message::GetNeighbour(request(oif, address));
-    let answers = match nl.request(&action, RequestKind::Get, request).await {
+    let answers = match nl.get(&action, request).await {
         Err(e) if e.errno() == Some(libc::ENOENT) => return Ok(None),
         answers => answers?,
     };
@@ -237,9 +229,9 @@ pub async fn solicit(nl: &Netlink, oif: u32, address: IpAddr) -> Result<(), NetE
     let action = format!("resolve neighbour {address}");
     // An entry that exists already is only changed by the second request.
     let message = Message::NewNeighbour(message);
-    match nl.request(&action, RequestKind::Create, message.clone()).await {
+    match nl.add(&action, message.clone()).await {
         Err(e) if e.errno() == Some(libc::EEXIST) => nl.change(&action, message).await,
-        result => result.map(drop),
+        result => result,
     }
 }
 
@@ -287,9 +279,7 @@ fn request(oif: u32, address: IpAddr) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
     message.header.family = family(address);
     message.header.ifindex = oif;
-    message
-        .attributes
-        .push(NeighbourAttribute::Destination(NeighbourAddress::from(address)));
+    message.attributes = vec![NeighbourAttribute::Destination(address.into())];
     message
 }
 
@@ -299,15 +289,8 @@ pub(super) fn read(message: &NeighbourMessage) -> Neighbour {
         NeighbourAttribute::LinkLayerAddress(mac) => Mac::try_from(mac.as_slice()).ok(),
         _ => None,
     });
-    let usable = matches!(
-        message.header.state,
-        NeighbourState::Reachable
-            | NeighbourState::Stale
-            | NeighbourState::Delay
-            | NeighbourState::Probe
-            | NeighbourState::Permanent
-            | NeighbourState::Noarp
-    );
+    use NeighbourState::{Delay, Noarp, Permanent, Probe, Reachable, Stale};
+    let usable = [Reachable, Stale, Delay, Probe, Permanent, Noarp].contains(&message.header.state);
     Neighbour {
         mac,
         usable: usable && mac.is_some(),

@@ -10,12 +10,13 @@
 //! lasts exactly as long as the port, and whose changes the kernel reports to the daemon.
 
 mod limits;
-mod tc;
+pub(crate) mod tc;
 
 pub use limits::{InvalidLimit, Limit, Limits};
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo, Prop};
 use rtnetlink::LinkUnspec;
 
+use super::ipv6;
 use super::link::Link;
 use super::{NetError, Netlink};
 
@@ -113,14 +114,10 @@ async fn install(nl: &Netlink, port: &Link, limits: Limits) -> Result<(), NetErr
 
 async fn create_ifb(nl: &Netlink, name: &str) -> Result<Link, NetError> {
     let kind = LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Ifb)]);
-    let message = LinkUnspec::new_with_name(name)
-        .append_extra_attribute(kind)
-        .build();
-    nl.create_link(&format!("create {name} (needs the kernel module ifb)"), message)
-        .await?;
-    nl.ns()
-        .sysctl(vec![(format!("net/ipv6/conf/{name}/disable_ipv6"), "1")])
-        .await?;
+    let message = LinkUnspec::new_with_name(name).append_extra_attribute(kind);
+    let action = format!("create {name} (needs the kernel module ifb)");
+    nl.create_link(&action, message.build()).await?;
+    ipv6::disable(nl, name).await?;
     nl.link(name).await
 }
 
@@ -131,10 +128,7 @@ async fn create_ifb(nl: &Netlink, name: &str) -> Result<Link, NetError> {
 /// If the kernel refuses.
 pub async fn reconcile(nl: &Netlink, links: &[Link]) -> Result<Vec<String>, NetError> {
     for ifb in links.iter().filter(|link| is_ifb(link)) {
-        let port = ifb
-            .name
-            .strip_prefix(IFB_PREFIX)
-            .and_then(|index| u32::from_str_radix(index, 16).ok());
+        let port = u32::from_str_radix(&ifb.name[IFB_PREFIX.len()..], 16).ok();
         if port.is_some_and(|port| links.iter().all(|link| link.index != port)) {
             nl.delete(ifb).await?;
         }

@@ -11,7 +11,6 @@ use netlink_packet_route::tc::{
 
 use super::Limit;
 use crate::link::Link;
-use crate::netlink::RequestKind;
 use crate::{NetError, Netlink};
 
 /// Handle that distinguishes the qdiscs of weave from others.
@@ -45,10 +44,9 @@ fn message(link: &Link, parent: TcHandle, handle: TcHandle) -> TcMessage {
 /// length, because a token bucket drops frames that exceed its burst.
 pub(super) async fn set_bucket(nl: &Netlink, link: &Link, limit: Limit, frame: u32) -> Result<(), NetError> {
     let rate = limit.rate / 8;
-    let burst = if limit.burst == 0 {
-        limit.default_burst()
-    } else {
-        limit.burst
+    let burst = match limit.burst {
+        0 => limit.default_burst(),
+        given => given,
     };
     let queue = (rate * QUEUE_MS / 1000 + QUEUE_ROOM).min(MAX_QUEUE);
     let u32_bytes = |value: u64| u32::try_from(value).unwrap_or(u32::MAX).to_ne_bytes();
@@ -75,9 +73,7 @@ pub(super) async fn set_bucket(nl: &Netlink, link: &Link, limit: Limit, frame: u
         "limit the rate of {} (needs the kernel module sch_tbf)",
         link.name
     );
-    nl.request(&action, RequestKind::Replace, Message::NewQueueDiscipline(qdisc))
-        .await
-        .map(drop)
+    nl.replace(&action, Message::NewQueueDiscipline(qdisc)).await
 }
 
 /// Removes the limit of [`set_bucket`], if there is one.
@@ -103,12 +99,14 @@ pub(super) async fn devices_with_bucket(nl: &Netlink) -> Result<Vec<u32>, NetErr
     Ok(ours.collect())
 }
 
+/// Returns a handle of the clsact qdisc: its own for 0, and otherwise that of the filters of one direction.
+pub(crate) fn clsact(minor: u16) -> TcHandle {
+    let major = TcHandle::CLSACT.major;
+    TcHandle { major, minor }
+}
+
 fn filter(port: &Link) -> TcMessage {
-    let parent = TcHandle {
-        minor: TcHandle::MIN_INGRESS,
-        ..TcHandle::CLSACT
-    };
-    let mut filter = message(port, parent, TcHandle::UNSPEC);
+    let mut filter = message(port, clsact(TcHandle::MIN_INGRESS), TcHandle::UNSPEC);
     filter.header.info = u32::from(PRIORITY) << 16 | u32::from((libc::ETH_P_ALL as u16).to_be());
     filter
 }
@@ -124,13 +122,9 @@ pub(super) async fn redirect(nl: &Netlink, port: &Link, to: &Link) -> Result<(),
         "redirect the frames of {} (needs the kernel modules cls_u32 and act_mirred)",
         port.name
     );
-    let handle = TcHandle {
-        minor: 0,
-        ..TcHandle::CLSACT
-    };
-    let mut clsact = message(port, TcHandle::CLSACT, handle);
-    clsact.attributes.push(TcAttribute::Kind("clsact".to_owned()));
-    nl.create(&action, Message::NewQueueDiscipline(clsact)).await?;
+    let mut qdisc = message(port, TcHandle::CLSACT, clsact(0));
+    qdisc.attributes.push(TcAttribute::Kind("clsact".to_owned()));
+    nl.create(&action, Message::NewQueueDiscipline(qdisc)).await?;
 
     let mut match_all = TcU32Selector::default();
     match_all.flags = TcU32SelectorFlags::Terminal;
@@ -154,9 +148,7 @@ pub(super) async fn redirect(nl: &Netlink, port: &Link, to: &Link) -> Result<(),
         TcAttribute::Kind(TcFilterU32::KIND.to_owned()),
         TcAttribute::Options(options.map(TcOption::U32).into()),
     ];
-    nl.request(&action, RequestKind::Create, Message::NewTrafficFilter(filter))
-        .await
-        .map(drop)
+    nl.add(&action, Message::NewTrafficFilter(filter)).await
 }
 
 /// Removes the filter of [`redirect`], if there is one.

@@ -193,43 +193,38 @@ impl<'a> Ruleset<'a> {
     fn blocking_chains(&self, traffic: &Traffic, routes: &Routes) -> Vec<BlockingChain> {
         let mut found: BTreeMap<(Name<'_>, &str), Vec<Packet<'_>>> = BTreeMap::new();
         for packet in packets(traffic, routes) {
-            let base_chains = self
-                .hooks
-                .iter()
-                .filter(|(name, hook, _)| *hook == packet.hook && packet.is_seen_by(name[0]));
-            for (name, _, drops) in base_chains {
+            for (name, hook, drops) in &self.hooks {
+                if *hook != packet.hook || !packet.is_seen_by(name[0]) {
+                    continue;
+                }
                 let verdict = self.verdict(*name, &packet, MAX_DEPTH);
                 if verdict == Some(Verdict::Drop) || (verdict.is_none() && *drops) {
-                    found
-                        .entry((*name, packet.traffic))
-                        .or_default()
-                        .push(packet.clone());
+                    let dropped = found.entry((*name, packet.traffic)).or_default();
+                    dropped.push(packet.clone());
                 }
             }
         }
-        let blocking_chain =
-            |((name, traffic_type), packets): ((Name<'_>, _), Vec<Packet<'_>>)| BlockingChain {
-                traffic: traffic_type,
+        let chains = found
+            .into_iter()
+            .map(|((name, description), packets)| BlockingChain {
+                traffic: description,
                 chain: name.join(" "),
                 remedy: match name[1] {
                     "firewalld" => self.change_zone(traffic, &packets),
                     _ => rule(name, &packets),
                 },
                 routed: packets.iter().any(Packet::is_routed),
-            };
-        found.into_iter().map(blocking_chain).collect()
+            });
+        chains.collect()
     }
 
     /// Returns the commands that assign bridges to a firewalld zone that accepts the packets. For the weave bridge,
     /// removal from its current zone is sufficient: the daemon then assigns the correct one.
     fn change_zone(&self, traffic: &Traffic, packets: &[Packet<'_>]) -> String {
-        let bridges: BTreeSet<&str> = packets
-            .iter()
-            .map(|packet| match packet.port {
-                Some(_) => packet.from,
-                None => &traffic.bridge,
-            })
-            .collect();
+        let bridges = packets.iter().map(|packet| match packet.port {
+            Some(_) => packet.from,
+            None => &traffic.bridge,
+        });
         let command = |bridge: &&str| match self.zone(bridge) {
             Some(zone) if *bridge == traffic.bridge => {
                 format!(
@@ -238,16 +233,14 @@ impl<'a> Ruleset<'a> {
             }
             _ => format!("firewall-cmd --zone=trusted --change-interface={bridge}"),
         };
-        let commands: Vec<String> = bridges.iter().map(command).collect();
-        commands.join(" && ")
+        Vec::from_iter(BTreeSet::from_iter(bridges).iter().map(command)).join(" && ")
     }
 
     /// Returns the firewalld zone of an interface.
     fn zone(&self, interface: &str) -> Option<&str> {
         let rules = self.rules.get(&["inet", "firewalld", "filter_FORWARD_ZONES"])?;
-        let rule = rules
-            .iter()
-            .find(|rule| rule.iter().any(|part| part["match"]["right"] == interface))?;
+        let names_it = |part: &Value| part["match"]["right"] == interface;
+        let rule = rules.iter().find(|rule| rule.iter().any(names_it))?;
         let target = rule.iter().find_map(|part| part["goto"]["target"].as_str())?;
         target.strip_prefix("filter_FWD_")
     }
@@ -325,7 +318,6 @@ fn packets<'a>(traffic: &'a Traffic, routes: &'a Routes) -> Vec<Packet<'a>> {
             },
         ]
     });
-    let routed: Vec<Packet<'_>> = routed.collect();
     let dns_query = |(port, bridge)| Packet {
         hook: "input",
         from: bridge,
@@ -333,21 +325,13 @@ fn packets<'a>(traffic: &'a Traffic, routes: &'a Routes) -> Vec<Packet<'a>> {
         traffic: "queries of containers to WeaveDNS",
         ..Packet::default()
     };
-    let dns_bridges = traffic.dns_bridges.iter().map(String::as_str);
-    let dns_sources = traffic
-        .dns
-        .into_iter()
-        .flat_map(|port| dns_bridges.clone().map(move |from| (port, from)));
-    let bridged_ipv6 = routes.ipv6.then(|| Packet {
+    let mut all = vec![bridged.clone()];
+    all.extend(routes.ipv6.then(|| Packet {
         ipv6: true,
         ..bridged.clone()
-    });
-    [bridged]
-        .into_iter()
-        .chain(bridged_ipv6)
-        .chain(routed)
-        .chain(dns_sources.map(dns_query))
-        .collect()
+    }));
+    all.extend(routed.chain(traffic.dns_sources().map(dns_query)));
+    all
 }
 
 /// Returns the shell command that inserts a rule which accepts the packets.
@@ -410,30 +394,22 @@ impl Packet<'_> {
             let Some((end, wanted)) = end.map(range_of).zip(ranges(&condition["right"])) else {
                 return false;
             };
+            let covers = |one: &RangeInclusive<_>| one.start() <= end.start() && end.end() <= one.end();
+            let overlaps = |one: &RangeInclusive<_>| one.start() <= end.end() && end.start() <= one.end();
             return match condition["op"].as_str() {
-                Some("==" | "in") => wanted
-                    .iter()
-                    .any(|one| one.start() <= end.start() && end.end() <= one.end()),
-                Some("!=") => !wanted
-                    .iter()
-                    .any(|one| one.start() <= end.end() && end.start() <= one.end()),
+                Some("==" | "in") => wanted.iter().any(covers),
+                Some("!=") => !wanted.iter().any(overlaps),
                 _ => false,
             };
         }
         let value = match (meta, protocol, field) {
             (Some("iifname" | "iif" | "ibrname"), ..) => Value::from(self.from),
-            (Some("oifname" | "oif" | "obrname"), ..) => match self.to {
-                Some(to) => Value::from(to),
-                None => return false,
-            },
+            (Some("oifname" | "oif" | "obrname"), ..) if self.to.is_some() => Value::from(self.to),
             (Some("nfproto"), ..) => Value::from(if self.ipv6 { "ipv6" } else { "ipv4" }),
             (Some("l4proto"), ..) | (_, Some("ip"), Some("protocol")) if self.port.is_some() => {
                 Value::from("udp")
             }
-            (_, Some("udp" | "th"), Some("dport")) => match self.port {
-                Some(port) => Value::from(port),
-                None => return false,
-            },
+            (_, Some("udp" | "th"), Some("dport")) if self.port.is_some() => Value::from(self.port),
             _ if left["ct"]["key"] == "state" => Value::from("new"),
             _ => return false,
         };

@@ -28,7 +28,7 @@ const PERMANENT: &str = "--permanent";
 /// If `firewall-cmd` fails.
 pub async fn add_bridge(ns: &Netns, bridge: &str) -> Result<bool, NetError> {
     // Reading the rules takes a millisecond, `firewall-cmd` a second.
-    let Some(rules) = nft::list(ns, "inet", "firewalld", Some(ZONE_CHAIN)).await else {
+    let Some(rules) = zone_rules(ns).await else {
         return Ok(false);
     };
     if rules.contains(&format!("iifname \"{bridge}\" ")) {
@@ -62,10 +62,7 @@ pub async fn add_bridge(ns: &Netns, bridge: &str) -> Result<bool, NetError> {
 /// # Errors
 /// If `firewall-cmd` fails.
 pub(crate) async fn remove_bridge(ns: &Netns, bridge: &str) -> Result<(), NetError> {
-    if nft::list(ns, "inet", "firewalld", Some(ZONE_CHAIN))
-        .await
-        .is_none()
-    {
+    if zone_rules(ns).await.is_none() {
         return Ok(());
     }
     let chosen = zone(ns, &[PERMANENT], bridge).await;
@@ -81,17 +78,17 @@ pub(crate) async fn remove_bridge(ns: &Netns, bridge: &str) -> Result<(), NetErr
         return Ok(());
     }
     let has_no_pending_changes = has_no_pending_changes(ns).await;
-    for removal in [
-        format!("--delete-policy={POLICY}"),
-        format!("--delete-zone={ZONE}"),
-    ] {
-        command(ns, &[PERMANENT, &removal]).await?;
-    }
+    command(ns, &[PERMANENT, &format!("--delete-policy={POLICY}")]).await?;
+    command(ns, &[PERMANENT, &format!("--delete-zone={ZONE}")]).await?;
     match has_no_pending_changes {
         true => command(ns, &["--reload"]).await.map(drop),
         // The zone is now empty and disappears with the next reload.
         false => Ok(()),
     }
+}
+
+async fn zone_rules(ns: &Netns) -> Option<String> {
+    nft::list(ns, "inet", "firewalld", Some(ZONE_CHAIN)).await
 }
 
 /// Adds the zone and the policy of weave to the permanent configuration, which takes effect with the next reload.
@@ -130,11 +127,7 @@ async fn has_no_pending_changes(ns: &Netns) -> bool {
     for list in ["--list-all-zones", "--list-all-policies"] {
         let now = command(ns, &[list]).await;
         let permanent = command(ns, &[PERMANENT, list]).await;
-        let same = match (now, permanent) {
-            (Ok(now), Ok(permanent)) => settings(&now).eq(settings(&permanent)),
-            _ => false,
-        };
-        if !same {
+        if !matches!((now, permanent), (Ok(now), Ok(permanent)) if settings(&now).eq(settings(&permanent))) {
             return false;
         }
     }

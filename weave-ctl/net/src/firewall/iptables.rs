@@ -83,11 +83,12 @@ impl Chains {
 
 /// Returns whether the legacy back end has a `filter` table. The kernel sends no notifications when its rules change.
 pub async fn has_legacy(ns: &Netns) -> bool {
-    legacy(ns, "ip_tables_names").await || legacy(ns, "ip6_tables_names").await
+    legacy(ns, false).await || legacy(ns, true).await
 }
 
-/// Returns whether the file `names` in `/proc/net` lists a `filter` table of the legacy back end.
-async fn legacy(ns: &Netns, names: &'static str) -> bool {
+/// Returns whether `/proc/net` lists a `filter` table of the legacy back end, for IPv4 or for IPv6.
+async fn legacy(ns: &Netns, ipv6: bool) -> bool {
+    let names = format!("{}_tables_names", nft::family(ipv6));
     let read = ns.run(move || std::fs::read_to_string(Path::new("/proc/thread-self/net").join(names)));
     let names = read.await.ok().and_then(Result::ok);
     names.is_some_and(|names| names.lines().any(|name| name == "filter"))
@@ -148,11 +149,8 @@ impl Table {
             .map(|jump| format!("-I {} {} -j {}\n", jump.from, rules.position(jump.from), jump.to))
             .collect();
         let known = previous.filter(|previous| previous.script == chains);
-        if missing.is_empty()
-            && known
-                .as_ref()
-                .is_some_and(|previous| previous.listed_rules == rules.weave_rules())
-        {
+        let is_intact = |known: &Installed| known.listed_rules == rules.weave_rules();
+        if missing.is_empty() && known.as_ref().is_some_and(is_intact) {
             *installed = known;
             return Ok(false);
         }
@@ -169,12 +167,8 @@ impl Table {
 
     /// Returns all rules of the table and the programs that access it; `None` if the table is not in use.
     async fn rules(&self, ns: &Netns) -> Result<Option<(Programs, Rules)>, NetError> {
-        let names = match self.ipv6 {
-            true => "ip6_tables_names",
-            false => "ip_tables_names",
-        };
         // Listing a legacy table would create it.
-        if self.legacy && !legacy(ns, names).await {
+        if self.legacy && !legacy(ns, self.ipv6).await {
             return Ok(None);
         }
         let args = [&WAIT_FOR_LOCK[..], &["-S"]].concat();
@@ -224,22 +218,15 @@ impl Table {
         for chain in jumps.iter().map(|jump| jump.to) {
             let _ = writeln!(text, ":{chain} - [0:0]");
             let accept = |what: &str| format!("-A {chain} {what} -j ACCEPT\n");
-            for (address, protocol) in traffic
-                .services
-                .iter()
-                .filter(|(address, _)| address.is_ipv6() == self.ipv6)
-            {
+            let services = traffic.services.iter();
+            for (address, protocol) in services.filter(|(address, _)| address.is_ipv6() == self.ipv6) {
                 let (ip, port) = (address.ip(), address.port());
                 text += &accept(&format!(
                     "-m conntrack --ctstate DNAT --ctproto {protocol} --ctorigdst {ip} --ctorigdstport {port}"
                 ));
             }
             if chain == INPUT {
-                let dns = traffic.dns.filter(|_| !self.ipv6);
-                for (port, bridge) in dns
-                    .iter()
-                    .flat_map(|port| traffic.dns_bridges.iter().map(move |b| (port, b)))
-                {
+                for (port, bridge) in traffic.dns_sources().filter(|_| !self.ipv6) {
                     text += &accept(&format!("-i {bridge} -p udp -m udp --dport {port}"));
                     text += &accept(&format!("-i {bridge} -p tcp -m tcp --dport {port}"));
                 }
@@ -247,21 +234,17 @@ impl Table {
             }
             text += &accept(&format!("-i {weave} -o {weave}"));
             let _ = writeln!(text, ":{EXPOSE} - [0:0]\n-A {chain} -o {weave} -j {EXPOSE}");
-            let routed = Vec::from_iter(
-                traffic
-                    .routed()
-                    .filter(|subnet| subnet.network.is_ipv6() == self.ipv6),
-            );
+            let mut routed = Vec::from_iter(traffic.routed());
+            routed.retain(|subnet| subnet.network.is_ipv6() == self.ipv6);
             if routed.is_empty() {
                 continue;
             }
             text += &accept(&format!("-i {weave} ! -o {weave}"));
             text += &accept(&format!("-o {weave} -m conntrack --ctstate RELATED,ESTABLISHED"));
             for subnet in routed {
-                let only = if subnet.access == Use::Expose {
-                    ""
-                } else {
-                    " -m conntrack --ctstate DNAT"
+                let only = match subnet.access {
+                    Use::Expose => "",
+                    _ => " -m conntrack --ctstate DNAT",
                 };
                 let _ = writeln!(text, "-A {EXPOSE} -d {}{only} -j ACCEPT", subnet.network);
             }

@@ -74,14 +74,16 @@ pub async fn script(nl: &Netlink, links: &[Link], ports: &Ports) -> String {
 /// Returns whether the route to a given peer makes an interface external. An empty bridge may get containers later.
 fn may_lead_to_peers(link: &Link, links: &[Link], bridge: &str) -> bool {
     let ports = || links.iter().filter(|port| port.master == Some(link.index));
-    let is_bridge = |link: &Link| link.kind.as_deref() == Some("bridge");
     match link.kind.as_deref() {
         Some("bridge") => link.name != bridge && ports().next().is_some() && !ports().any(Link::is_pair),
-        Some("veth" | "netkit" | "tun") => !links
-            .iter()
-            .any(|master| Some(master.index) == link.master && is_bridge(master)),
+        Some("veth" | "netkit" | "tun") => !is_bridge_port(link, links),
         _ => false,
     }
+}
+
+fn is_bridge_port(link: &Link, links: &[Link]) -> bool {
+    let master = links.iter().find(|master| Some(master.index) == link.master);
+    master.is_some_and(|master| master.kind.as_deref() == Some("bridge"))
 }
 
 /// Returns the names of the interfaces through which packets of other hosts arrive.
@@ -148,15 +150,11 @@ struct External {
 /// network card. If the host is itself a container, its network card is a veth device, which is recognized by its name
 /// or by the default route. All other types (tunnels, VLANs, …) are external.
 fn external(links: &[Link], bridge: &str, default_devices: &[u32]) -> External {
-    let is_bridge = |index| {
-        let master = links.iter().find(|link| link.index == index);
-        master.is_some_and(|link| link.kind.as_deref() == Some("bridge"))
-    };
     let mut external = External::default();
     for link in links {
         let is_ours = link.name == bridge || link.name.starts_with("vxlan-") || bandwidth::is_ifb(link);
         // Packets from a bridge port have the bridge as their incoming interface.
-        if is_ours || link.master.is_some_and(is_bridge) {
+        if is_ours || is_bridge_port(link, links) {
             continue;
         }
         let is_external = match link.kind.as_deref() {

@@ -45,15 +45,19 @@ impl Traffic {
         self.subnets.iter().filter(|subnet| subnet.access != Use::Service)
     }
 
+    /// Returns each bridge from which containers send queries to WeaveDNS, after the port of WeaveDNS.
+    fn dns_sources(&self) -> impl Iterator<Item = (u16, &str)> {
+        let bridges = self.dns_bridges.iter();
+        bridges.filter_map(|bridge| Some((self.dns?, bridge.as_str())))
+    }
+
     /// Allows DNS queries from the weave bridge and from all bridges that have only containers as ports.
     pub fn set_dns_bridges(&mut self, links: &[Link], docker: &str) {
         let bridges = container_bridges(links, docker).map(|bridge| bridge.name.as_str());
         let names = bridges.chain([self.bridge.as_str()]);
         // Names that are unsafe in a script are ignored; they do not occur in practice.
-        self.dns_bridges = names
-            .filter(|name| nft::is_safe_name(name))
-            .map(str::to_owned)
-            .collect();
+        let safe = names.filter(|name| nft::is_safe_name(name));
+        self.dns_bridges = safe.map(str::to_owned).collect();
     }
 }
 

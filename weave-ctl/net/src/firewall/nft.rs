@@ -125,10 +125,8 @@ pub(crate) fn delete_table(family: &str, table: &str) -> String {
 
 /// Returns whether a name can be used in a script without quoting.
 pub(crate) fn is_safe_name(name: &str) -> bool {
-    !name.is_empty()
-        && name
-            .bytes()
-            .all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b))
+    let is_safe = |b: u8| b.is_ascii_alphanumeric() || b"-_.".contains(&b);
+    !name.is_empty() && name.bytes().all(is_safe)
 }
 
 /// Writes the input of a program and returns its output. At the time limit, the program is killed with its children.

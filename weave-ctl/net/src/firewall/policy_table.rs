@@ -28,10 +28,8 @@ pub async fn apply(ns: &Netns, chains: Option<&str>) -> Result<(), NetError> {
 /// Returns the table in the format of `nft list`, without the values of its counters; `None` if it is missing.
 pub async fn list(ns: &Netns) -> Option<String> {
     let listed = nft::list(ns, FAMILY, TABLE, None).await?;
-    Some(
-        listed
-            .lines()
-            .map(|line| line.split(" packets ").next().unwrap_or(line))
-            .collect(),
-    )
+    let rules = listed
+        .lines()
+        .map(|line| line.split(" packets ").next().unwrap_or(line));
+    Some(rules.collect())
 }

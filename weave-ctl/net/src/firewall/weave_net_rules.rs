@@ -29,11 +29,8 @@ pub async fn remove(ns: &Netns) -> Result<(), NetError> {
     // A missing program, or a kernel without the feature, means that there is nothing to remove.
     for (save, restore) in PROGRAMS {
         let saved = run_program(ns, save, &[], String::new()).await;
-        let script: String = saved
-            .unwrap_or_default()
-            .split("COMMIT\n")
-            .filter_map(script)
-            .collect();
+        let saved = saved.unwrap_or_default();
+        let script: String = saved.split("COMMIT\n").filter_map(script).collect();
         if !script.is_empty() {
             iptables::restore(ns, restore, script).await?;
             tracing::info!("removed the iptables rules of Weave Net");

@@ -9,6 +9,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 
 use genl::{Attributes, Socket};
+use libc::{SO_RCVBUFFORCE, SOL_SOCKET};
 use weave_types::sockopt;
 
 use crate::raw_netlink::{find, find_array, ignore_errno};
@@ -194,8 +195,13 @@ impl Client {
         ignore_errno(self.request(Family::Datapath, SET, &by_cpu), libc::EOPNOTSUPP)?;
         self.check()?;
         let port = Attributes::of(PORT_NUMBER, LOCAL_PORT.to_ne_bytes());
-        self.request(Family::Port, SET, &port.with(PORT_UPCALLS, upcalls.to_ne_bytes()))
-            .map(drop)
+        self.put_port(SET, port, upcalls)
+    }
+
+    /// Creates or changes a port, whose misses go to the socket with the address `upcalls`.
+    fn put_port(&mut self, command: u8, port: Attributes, upcalls: u32) -> io::Result<()> {
+        let port = port.with(PORT_UPCALLS, upcalls.to_ne_bytes());
+        self.request(Family::Port, command, &port).map(drop)
     }
 
     /// Restores the features of the datapath if they have changed, and returns its statistics.
@@ -214,22 +220,15 @@ impl Client {
         let by_number = Attributes::of(PORT_NUMBER, number.to_ne_bytes());
         let by_name = Attributes::text(PORT_NAME, name);
         let found = self.request(Family::Port, GET, &by_number).unwrap_or_default();
-        let (command, port) = if find_array(&found, PORT_IFINDEX) == Some(ifindex.to_ne_bytes()) {
-            (SET, by_number)
-        } else {
-            // The kernel removes the port of a deleted device with a delay.
-            for stale in [&by_number, &by_name] {
-                ignore_errno(self.request(Family::Port, DELETE, stale), libc::ENODEV)?;
-            }
-            let port = by_name.with(PORT_NUMBER, number.to_ne_bytes());
-            (NEW, port.with(PORT_TYPE, NETDEV.to_ne_bytes()))
-        };
-        self.request(
-            Family::Port,
-            command,
-            &port.with(PORT_UPCALLS, upcalls.to_ne_bytes()),
-        )
-        .map(drop)
+        if find_array(&found, PORT_IFINDEX) == Some(ifindex.to_ne_bytes()) {
+            return self.put_port(SET, by_number, upcalls);
+        }
+        // The kernel removes the port of a deleted device with a delay.
+        for stale in [&by_number, &by_name] {
+            ignore_errno(self.request(Family::Port, DELETE, stale), libc::ENODEV)?;
+        }
+        let port = by_name.with(PORT_NUMBER, number.to_ne_bytes());
+        self.put_port(NEW, port.with(PORT_TYPE, NETDEV.to_ne_bytes()), upcalls)
     }
 
     /// Adds a flow, or replaces the actions of the flow with this `id` of up to 16 bytes.
@@ -291,12 +290,7 @@ impl Upcalls {
     pub fn open() -> io::Result<Self> {
         let socket = Socket::open()?;
         // Forcing the buffer size fails in a user namespace, where the socket keeps the default size.
-        let _ = sockopt::set(
-            &socket.as_fd(),
-            libc::SOL_SOCKET,
-            libc::SO_RCVBUFFORCE,
-            UPCALL_QUEUE,
-        );
+        let _ = sockopt::set(&socket.as_fd(), SOL_SOCKET, SO_RCVBUFFORCE, UPCALL_QUEUE);
         Ok(Self(socket))
     }
 
@@ -311,11 +305,8 @@ impl Upcalls {
     /// # Errors
     /// `EAGAIN` if none is queued; `ENOBUFS`, once, if the kernel has dropped upcalls.
     pub fn receive(&mut self) -> io::Result<[&[u8]; 2]> {
-        let upcall = self
-            .0
-            .receive()?
-            .next()
-            .and_then(|message| message.body.get(HEADERS_LEN..));
+        let message = self.0.receive()?.next();
+        let upcall = message.and_then(|message| message.body.get(HEADERS_LEN..));
         Ok([PACKET_KEY, PACKET_FRAME].map(|kind| find(upcall.unwrap_or_default(), kind).unwrap_or_default()))
     }
 }

@@ -56,16 +56,14 @@ pub async fn list(
     let list = move || {
         let mut flows = Vec::new();
         // A listing walks the table of all namespaces, and most containers track nothing.
-        if !std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count")
-            .is_ok_and(|count| count.trim() != "0")
-        {
-            return Ok(flows);
+        let count = std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count");
+        if count.is_ok_and(|count| count.trim() != "0") {
+            sweep(|flow| {
+                flows.extend(Some(flow).filter(&is_wanted));
+                false
+            })?;
         }
-        sweep(|flow| {
-            flows.extend(Some(flow).filter(&is_wanted));
-            false
-        })
-        .map(|()| flows)
+        Ok(flows)
     };
     ns.try_run("list tracked connections", list).await
 }

@@ -132,11 +132,9 @@ impl FromStr for Listen {
 
     fn from_str(text: &str) -> Result<Self, InvalidService> {
         let parse = || {
+            let named = |name| Protocol::ALL.into_iter().find(|p| p.to_string() == name);
             let (rest, protocol) = match text.split_once('/') {
-                Some((rest, name)) => (
-                    rest,
-                    Some(Protocol::ALL.into_iter().find(|p| p.to_string() == name)?),
-                ),
+                Some((rest, name)) => (rest, Some(named(name)?)),
                 None => (text, None),
             };
             let (place, number) = match rest.rsplit_once(':') {
@@ -186,15 +184,10 @@ impl FromStr for Target {
     fn from_str(text: &str) -> Result<Self, InvalidService> {
         let parse = || {
             let (host, number) = text.rsplit_once(':')?;
-            let name = host
-                .strip_prefix("netns:")
-                .or(host.strip_prefix("pid:"))
-                .unwrap_or(host);
-            let host = match text
-                .parse::<SocketAddr>()
-                .map(|address| address.ip().to_canonical())
-            {
-                Ok(ip) => ip.to_string(),
+            let container = host.strip_prefix("netns:").or(host.strip_prefix("pid:"));
+            let name = container.unwrap_or(host);
+            let host = match text.parse::<SocketAddr>() {
+                Ok(address) => address.ip().to_canonical().to_string(),
                 Err(_) if is_safe_name(name) && name.len() <= MAX_NAME => host.to_owned(),
                 Err(_) => return None,
             };

@@ -16,7 +16,6 @@ use rtnetlink::RouteMessageBuilder;
 
 use super::Protocol;
 use crate::link::Link;
-use crate::netlink::RequestKind;
 use crate::{NetError, Netlink, bridge, namespaces, underlay};
 
 /// Priority of the rules, just before those of [`crate::routes`]. [`clear`] deletes by priority, so they must differ.
@@ -65,9 +64,7 @@ pub async fn ensure(
     let default = route().destination_prefix(any, 0).map_err(invalid)?;
     routes.push(default.gateway(gateway).map_err(invalid)?);
     for route in routes {
-        guest
-            .request(&action, RequestKind::Replace, Message::NewRoute(route.build()))
-            .await?;
+        guest.replace(&action, Message::NewRoute(route.build())).await?;
     }
     let mut rule = rule(underlay::family(server.ip()));
     let ports = RulePortRange {
@@ -117,12 +114,8 @@ fn rule(family: AddressFamily) -> RuleMessage {
 /// Removes the rules from all attached containers. The routes are unused then, and vanish with the interface.
 pub(super) async fn clear(nl: &Netlink) -> Result<(), NetError> {
     let known = namespaces::by_nsid(nl).await;
-    for port in nl
-        .links()
-        .await?
-        .iter()
-        .filter(|link| bridge::is_port(&link.name))
-    {
+    let links = nl.links().await?;
+    for port in links.iter().filter(|link| bridge::is_port(&link.name)) {
         let Some(owner) = port.peer_nsid.and_then(|nsid| known.get(&nsid)) else {
             continue;
         };
