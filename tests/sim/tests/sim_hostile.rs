@@ -108,11 +108,13 @@ fn forged_input(rng: &mut SmallRng) -> Input {
                 Input::Tick
             }
         }
-        6 => Input::OverlayControl {
+        6 => Input::Send {
             conn,
-            index: 0,
-            tag: 0,
-            data: Vec::new(),
+            message: Message::OverlayControl {
+                index: 0,
+                tag: 0,
+                data: Vec::new(),
+            },
         },
         _ => Input::Received {
             conn,

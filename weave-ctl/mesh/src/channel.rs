@@ -21,6 +21,9 @@ pub type GossipData = Arc<dyn Any + Send + Sync>;
 #[error("{0}")]
 pub struct Rejected(pub String);
 
+/// Outcome of a channel's handling of gossip or a broadcast: the data to pass on, if any.
+pub type Relayed = Result<Option<GossipData>, Rejected>;
+
 /// Reasons why a unicast cannot be sent (wire.md 4.6).
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UnicastError {
@@ -102,18 +105,9 @@ pub trait Channel {
         payload: &[u8],
     ) -> Result<(), Rejected>;
     /// Handles a broadcast (tag 6) and returns the data to forward along the tree of its originator `from`.
-    fn on_broadcast(
-        &mut self,
-        out: &mut dyn ChannelContext,
-        from: PeerName,
-        payload: &[u8],
-    ) -> Result<Option<GossipData>, Rejected>;
+    fn on_broadcast(&mut self, out: &mut dyn ChannelContext, from: PeerName, payload: &[u8]) -> Relayed;
     /// Handles gossip (tag 4) from a neighbour and returns the new data in it, to forward to random neighbours.
-    fn on_gossip(
-        &mut self,
-        out: &mut dyn ChannelContext,
-        payload: &[u8],
-    ) -> Result<Option<GossipData>, Rejected>;
+    fn on_gossip(&mut self, out: &mut dyn ChannelContext, payload: &[u8]) -> Relayed;
     /// Returns the full state, which is sent every 30 s and to a new neighbour.
     fn full_state(&mut self, out: &mut dyn ChannelContext) -> Option<GossipData>;
     /// Merges two queued items.
@@ -147,18 +141,4 @@ pub trait Channels {
     fn names(&self) -> Vec<&'static str>;
     /// Returns the channel with this name.
     fn get(&mut self, name: &str) -> Option<&mut dyn Channel>;
-}
-
-/// Empty set of channels.
-#[cfg(test)]
-pub(crate) struct NoChannels;
-
-#[cfg(test)]
-impl Channels for NoChannels {
-    fn names(&self) -> Vec<&'static str> {
-        Vec::new()
-    }
-    fn get(&mut self, _: &str) -> Option<&mut dyn Channel> {
-        None
-    }
 }

@@ -96,11 +96,8 @@ impl Mesh {
 
     /// Returns the traffic counters by channel name.
     pub fn gossip_traffic(&self) -> impl Iterator<Item = (&'static str, &ChannelTraffic)> {
-        self.statistics
-            .traffic
-            .0
-            .iter()
-            .map(|(name, traffic)| (*name, traffic))
+        let all = self.statistics.traffic.0.iter();
+        all.map(|(name, traffic)| (*name, traffic))
     }
 }
 

@@ -88,12 +88,8 @@ impl Mesh {
         let counts = self.count_by_address(isolated);
         if counts.values().sum::<usize>() > self.config.conn_limit / 2 {
             let count = |c: &Connection| counts.get(&c.remote_addr.ip()).copied().unwrap_or_default();
-            let (conn, _) = self
-                .connections
-                .iter()
-                .filter(|(_, c)| isolated(c))
-                .max_by_key(|(_, c)| count(c))?;
-            return Some(conn);
+            let candidates = self.connections.iter().filter(|(_, c)| isolated(c));
+            return Some(candidates.max_by_key(|(_, c)| count(c))?.0);
         }
         let present = self
             .connections

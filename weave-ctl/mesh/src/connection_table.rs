@@ -76,6 +76,11 @@ impl ConnectionTable {
         self.by_id.contains_key(&conn)
     }
 
+    /// Returns whether a connection exists, and its queue has room for a relayed message of this size.
+    pub(super) fn has_room_to_relay(&self, conn: ConnId, bytes: usize) -> bool {
+        self.get(conn).is_some_and(|c| c.queue.has_room_to_relay(bytes))
+    }
+
     /// Returns the number of the connection with a peer.
     pub(super) fn id_of(&self, peer: PeerName) -> Option<ConnId> {
         self.by_peer.get(&peer).copied()

@@ -65,14 +65,10 @@ impl Mesh {
             return;
         }
         self.connections.admitting = Some(remote);
-        let replaced_uid = self.connections.with_peer(remote).and_then(|(_, old)| {
-            let same = old.remote_uid == handshake.features.uid;
-            if same {
-                old.replaced_uid
-            } else {
-                Some(old.remote_uid)
-            }
-        });
+        let replaced_uid = match self.connections.with_peer(remote) {
+            Some((_, old)) if old.remote_uid == handshake.features.uid => old.replaced_uid,
+            old => old.map(|(_, old)| old.remote_uid),
+        };
         let verdict = self.admit(call, &handshake, dialled);
         self.connections.admitting = None;
         if let Some(target) = dialled {
@@ -105,10 +101,8 @@ impl Mesh {
             if let Some(target) = dialled {
                 self.address_book.remove_address(target);
             }
-            return Err(Refusal::UnknownName(
-                theirs.name,
-                targets::canonical(handshake.remote),
-            ));
+            let remote = targets::canonical(handshake.remote);
+            return Err(Refusal::UnknownName(theirs.name, remote));
         }
         if theirs.name == own && theirs.uid == self.config.uid {
             return Err(Refusal::Ourself);
@@ -175,10 +169,6 @@ impl Mesh {
         let Some((old_conn, old)) = self.connections.with_peer(theirs.name) else {
             return;
         };
-        let dialled = |addr: SocketAddr, dialled| {
-            let port = if dialled { addr.port() } else { self.config.port };
-            Some(targets::canonical(SocketAddr::new(addr.ip(), port)))
-        };
         let name_taken = |holder| Message::NameTaken(Box::new(holder)).encode();
         // The claim sent at the start of the connection is out of date: the peer belongs to this cluster by
         // now.
@@ -193,7 +183,7 @@ impl Mesh {
             alive: old.contested_at.is_some_and(|at| old.last_received > at),
             name: theirs.name,
             nickname: full.unwrap_or_default(),
-            address: dialled(old.remote_addr, old.outbound),
+            address: Some(self.listen_address(old.remote_addr, old.outbound)),
             claim,
         });
         let second = new.map(|claim| NameHolder {
@@ -201,15 +191,12 @@ impl Mesh {
             alive: true,
             name: theirs.name,
             nickname: theirs.nickname.clone(),
-            address: dialled(handshake.remote, handshake.outbound),
+            address: Some(self.listen_address(handshake.remote, handshake.outbound)),
             claim,
         });
         if let Some((first, second)) = first.zip(second) {
-            let body = name_taken(first);
-            self.out.push(Output::SendAndClose {
-                conn: handshake.conn,
-                body,
-            });
+            let (conn, body) = (handshake.conn, name_taken(first));
+            self.out.push(Output::SendAndClose { conn, body });
             if let Some(connection) = self.connections.get_mut(old_conn) {
                 connection.contested_at.get_or_insert(now);
             }
@@ -217,17 +204,19 @@ impl Mesh {
         }
     }
 
+    /// Returns the address at which the remote end of a connection presumably listens. Only a peer that was dialled has
+    /// shown its port.
+    pub(super) fn listen_address(&self, remote: SocketAddr, outbound: bool) -> SocketAddr {
+        let port = if outbound { remote.port() } else { self.config.port };
+        SocketAddr::new(remote.ip().to_canonical(), port)
+    }
+
     fn refuse(&mut self, now: Now, conn: ConnId, dialled: Option<SocketAddr>, refusal: &Refusal) {
         tracing::info!(%refusal, "connection refused");
-        let is_permanent = match refusal {
-            Refusal::Ourself => true,
-            Refusal::Collision(..) => !self.collision_may_end(),
-            _ => false,
-        };
-        let outcome = if is_permanent {
-            AttemptEnd::Permanent
-        } else {
-            AttemptEnd::Failed
+        let outcome = match refusal {
+            Refusal::Ourself => AttemptEnd::Permanent,
+            Refusal::Collision(..) if !self.collision_may_end() => AttemptEnd::Permanent,
+            _ => AttemptEnd::Failed,
         };
         if let Some(target) = dialled {
             self.targets
@@ -235,10 +224,8 @@ impl Mesh {
         }
         self.statistics.terminations += u64::from(*refusal != Refusal::Ourself);
         self.timers.dial = Some(now);
-        self.out.push(Output::Close {
-            conn,
-            reason: refusal.to_string(),
-        });
+        let reason = refusal.to_string();
+        self.out.push(Output::Close { conn, reason });
     }
 
     fn add_connection(
@@ -248,39 +235,19 @@ impl Mesh {
         dialled: Option<SocketAddr>,
         replaced_uid: Option<u64>,
     ) {
-        let CompletedHandshake {
-            conn,
-            outbound,
-            features,
-            our_conn_id,
-            ..
-        } = handshake;
+        let CompletedHandshake { conn, outbound, .. } = handshake;
+        let features = handshake.features;
         let remote = features.name;
         let remote_addr = targets::canonical(handshake.remote);
-        let port = if outbound {
-            remote_addr.port()
-        } else {
-            self.config.port
-        };
-        let listen_addr = SocketAddr::new(remote_addr.ip(), port);
+        let listen_addr = self.listen_address(remote_addr, outbound);
         let requested = dialled.is_some_and(|target| self.targets.is_direct(target));
-        self.address_book.record_connection(
-            remote,
-            &features.nickname,
-            listen_addr,
-            requested,
-            call.unix_now,
-        );
+        let nickname = &features.nickname;
+        self.address_book
+            .record_connection(remote, nickname, listen_addr, requested, call.unix_now);
         let known = self.peers.len();
         // A peer inserted just now has the same UID, but no route leads to it yet.
-        let effect = self.peers.add_connected(PeerSummary {
-            name: remote,
-            nickname: features.nickname.clone(),
-            uid: features.uid,
-            version: 0,
-            short_id: features.short_id,
-            connections: Vec::new(),
-        });
+        let record = PeerSummary::unpublished(remote, nickname, features.uid, features.short_id);
+        let effect = self.peers.add_connected(record);
         if self.peers.len() > known {
             self.lifecycle.grew_at = Some(call.now);
         }
@@ -289,32 +256,30 @@ impl Mesh {
         self.short_ids_changed(call.now, &[near]);
         let restarted = self.peers.get(remote).is_some_and(|p| p.uid != features.uid);
         let unreached = self.routes.next_hop(remote, Edges::Established).is_none();
-        let uid = our_conn_id ^ features.conn_id;
+        let uid = handshake.our_conn_id ^ features.conn_id;
         let unix = u64::try_from(call.unix_now).unwrap_or_default();
         let reconciles = features.extra.get(FEATURE).is_some_and(|f| f == FEATURE_VALUE);
-        self.connections.insert(
-            conn,
-            Connection {
-                remote,
-                remote_addr,
-                remote_uid: features.uid,
-                claim: Claim::from_features(&features),
-                since: unix,
-                last_received: call.now,
-                contested_at: None,
-                replaced_uid,
-                outbound,
-                dialled,
-                uid,
-                established: false,
-                added_at: call.now,
-                is_weave_net: !features.extra.contains_key(FEATURE_IMPLEMENTATION),
-                reconciles,
-                heartbeat_at: call.now + HEARTBEAT,
-                queue: Queue::default(),
-                relays: TokenBucket::new(call.now),
-            },
-        );
+        let connection = Connection {
+            remote,
+            remote_addr,
+            remote_uid: features.uid,
+            claim: Claim::from_features(&features),
+            since: unix,
+            last_received: call.now,
+            contested_at: None,
+            replaced_uid,
+            outbound,
+            dialled,
+            uid,
+            established: false,
+            added_at: call.now,
+            is_weave_net: !features.extra.contains_key(FEATURE_IMPLEMENTATION),
+            reconciles,
+            heartbeat_at: call.now + HEARTBEAT,
+            queue: Queue::default(),
+            relays: TokenBucket::new(call.now),
+        };
+        self.connections.insert(conn, connection);
         self.peers.change_own(|own| {
             own.connections.push(ConnectionSummary {
                 name: remote,
@@ -326,11 +291,9 @@ impl Mesh {
         });
         self.out.push(Output::Added {
             conn,
-            remote,
             conn_uid: uid,
             features: Box::new(features),
             outbound,
-            remote_addr,
         });
         if reconciles {
             self.begin_reconciling(call, conn, outbound);
@@ -468,24 +431,18 @@ impl Mesh {
     pub(super) fn refresh_targets(&mut self, now: Now) {
         self.timers.dial = None;
         let links = self.links();
-        let discovered = if self.config.discovery && self.targets.room(links.len()) > 0 {
-            self.discover_addresses(&self.targets.ports(&links))
-        } else {
-            BTreeSet::new()
-        };
-        let remembered = if self.config.discovery {
-            let mut absent = self
-                .address_book
-                .absent_addresses(|name| self.peers.get(name).is_some());
+        let (mut discovered, mut remembered) = (BTreeSet::new(), BTreeSet::new());
+        if self.config.discovery {
+            if self.targets.room(links.len()) > 0 {
+                discovered.extend(self.reported_addresses(&links).into_values().flatten());
+            }
+            remembered = self.absent_addresses();
             // A connected peer may have had another name before.
-            absent
+            remembered
                 .retain(|addr| !discovered.contains(addr) && links.iter().all(|l| l.addr.ip() != addr.ip()));
             // Zones are not remembered, as interfaces have other indexes after a reboot.
-            absent.retain(|addr| !is_link_local(addr.ip()));
-            absent
-        } else {
-            BTreeSet::new()
-        };
+            remembered.retain(|addr| !is_link_local(addr.ip()));
+        }
         self.targets.remember(remembered, links.is_empty());
         let dial = self.targets.refresh(now, &links, discovered, &mut self.rng);
         self.out
@@ -501,40 +458,32 @@ impl Mesh {
         self.connections.values().map(link).collect()
     }
 
+    /// Former addresses of the remembered peers that are not in the topology.
+    pub(super) fn absent_addresses(&self) -> BTreeSet<SocketAddr> {
+        self.address_book
+            .absent_addresses(|name| self.peers.get(name).is_some())
+    }
+
     /// Addresses of peers that are connected to other peers, but not to this one (wire.md 5.1).
-    fn discover_addresses(&self, ports: &BTreeSet<u16>) -> BTreeSet<SocketAddr> {
-        let own = self.config.name;
+    fn reported_addresses(&self, links: &[OpenConnection]) -> BTreeMap<PeerName, BTreeSet<SocketAddr>> {
+        let mut reported: BTreeMap<PeerName, BTreeSet<SocketAddr>> = BTreeMap::new();
         if self.connections.len() + 1 >= self.peers.len() {
-            return BTreeSet::new();
+            return reported;
         }
-        let unconnected: BTreeSet<PeerName> = self
-            .peers
-            .iter()
-            .map(|p| p.name)
-            .filter(|n| *n != own && self.connections.id_of(*n).is_none())
-            .collect();
-        self.peers
-            .iter()
-            .filter(|p| p.name != own)
-            .flat_map(|p| &p.connections)
-            .filter(|l| unconnected.contains(&l.name))
-            .filter_map(|l| targets::dialable_address(&l.remote_addr, l.outbound, self.config.port, ports))
-            .collect()
+        let (own_port, ports) = (self.config.port, self.targets.ports(links));
+        for link in self.peers.iter().flat_map(|peer| &peer.connections) {
+            let is_distant = link.name != self.config.name && self.connections.id_of(link.name).is_none();
+            if is_distant && self.peers.get(link.name).is_some() {
+                let addr = targets::dialable_address(&link.remote_addr, link.outbound, own_port, &ports);
+                reported.entry(link.name).or_default().extend(addr);
+            }
+        }
+        reported
     }
 
     /// Updates the remembered peers from the topology.
     pub(super) fn update_address_book(&mut self, unix_now: i64) {
-        let mut reported: BTreeMap<PeerName, BTreeSet<SocketAddr>> = BTreeMap::new();
-        let ports = self.targets.ports(&self.links());
-        if self.connections.len() + 1 < self.peers.len() {
-            for link in self.peers.iter().flat_map(|peer| &peer.connections) {
-                if link.name != self.config.name && self.connections.id_of(link.name).is_none() {
-                    let addr =
-                        targets::dialable_address(&link.remote_addr, link.outbound, self.config.port, &ports);
-                    reported.entry(link.name).or_default().extend(addr);
-                }
-            }
-        }
+        let reported = self.reported_addresses(&self.links());
         for peer in self.peers.iter() {
             match reported.get(&peer.name) {
                 Some(addrs) => self

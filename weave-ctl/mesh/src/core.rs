@@ -18,7 +18,6 @@ use super::channel_traffic::ChannelCounters;
 use super::connection_table::ConnectionTable;
 pub use super::events::{CompletedHandshake, Config, Counters, Input, Output};
 use super::gossip::PendingGossip;
-use super::message::Message;
 use super::name_collisions::NameConflict;
 use super::peers::Peers;
 use super::reconcile::exchange::PendingRequests;
@@ -26,7 +25,7 @@ use super::relayed_channels::RelayedChannels;
 use super::routes::Routes;
 use super::short_ids::Effect;
 use super::summary::PeerSummary;
-use super::targets::Targets;
+use super::targets::{ResolvedPeer, Targets};
 
 /// Interval of heartbeats on every connection (wire.md 2.6).
 pub(crate) const HEARTBEAT: Duration = Duration::from_secs(30);
@@ -49,7 +48,7 @@ const MAX_ROUTES_DELAY: Duration = Duration::from_secs(1);
 const SHORT_ID_CHANGE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Deadlines of periodic and delayed tasks; `None` if not scheduled.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Timers {
     pub(super) gossip: Now,
     pub(super) update: Option<Now>,
@@ -69,6 +68,17 @@ pub(super) struct Call<'a> {
     /// Connection whose message is being handled.
     pub(super) sender: Option<ConnId>,
     pub(super) channels: &'a mut dyn Channels,
+}
+
+impl<'a> Call<'a> {
+    pub(super) fn new(now: Now, unix_now: i64, channels: &'a mut dyn Channels) -> Self {
+        Self {
+            now,
+            unix_now,
+            sender: None,
+            channels,
+        }
+    }
 }
 
 /// Progress of this peer from its start to its shutdown.
@@ -120,24 +130,13 @@ impl Mesh {
     /// Creates a mesh that contains only this peer.
     #[must_use]
     pub fn new(config: Config, now: Now) -> Self {
-        let peers = Peers::new(PeerSummary {
-            name: config.name,
-            nickname: config.nickname.clone(),
-            uid: config.uid,
-            version: 0,
-            short_id: Some(config.short_id),
-            connections: Vec::new(),
-        });
+        let own = PeerSummary::unpublished(config.name, &config.nickname, config.uid, Some(config.short_id));
+        let peers = Peers::new(own);
         Self {
             rng: SmallRng::seed_from_u64(config.seed),
             timers: Timers {
                 gossip: now + GOSSIP_INTERVAL,
-                update: None,
-                changed_peers: BTreeSet::new(),
-                garbage: None,
-                routes: None,
-                dial: None,
-                scan: None,
+                ..Timers::default()
             },
             lifecycle: Lifecycle::default(),
             statistics: Statistics::default(),
@@ -181,14 +180,9 @@ impl Mesh {
         input: Input,
         channels: &mut dyn Channels,
     ) -> Vec<Output> {
-        let call = &mut Call {
-            now,
-            unix_now,
-            sender: None,
-            channels,
-        };
+        let call = &mut Call::new(now, unix_now, channels);
         if !self.lifecycle.stopped {
-            if !matches!(input, Input::Received { .. } | Input::OverlayControl { .. }) {
+            if !matches!(input, Input::Received { .. } | Input::Send { .. }) {
                 self.timers.scan = Some(now);
             }
             self.dispatch(call, input);
@@ -213,17 +207,7 @@ impl Mesh {
                 tracing::info!(%remote, %error, "connection shutting down due to error during handshake");
                 self.statistics.terminations += 1;
             }
-            Input::Connect { peers, replace } => {
-                if replace {
-                    let earlier: Vec<String> = self.targets.direct().map(str::to_owned).collect();
-                    self.forget_peers(&earlier);
-                }
-                for peer in &peers {
-                    self.address_book.allow_dialling(peer.addr.ip().to_canonical());
-                }
-                self.targets.connect(call.now, peers, replace);
-                self.timers.dial = Some(call.now);
-            }
+            Input::Connect { peers, replace } => self.connect(call.now, peers, replace),
             Input::ConnectByName { names } => {
                 for name in names {
                     if let Some(addr) = self.targets.address_of(&name) {
@@ -234,13 +218,7 @@ impl Mesh {
                 self.timers.dial = Some(call.now);
             }
             Input::Resolved(peer) if self.targets.unresolved.remove(&peer.text) => {
-                self.dispatch(
-                    call,
-                    Input::Connect {
-                        peers: vec![peer],
-                        replace: false,
-                    },
-                );
+                self.connect(call.now, vec![peer], false)
             }
             Input::Resolved(peer) => {
                 self.targets.update_address(&peer);
@@ -264,15 +242,7 @@ impl Mesh {
                 self.timers.dial = Some(call.now);
             }
             Input::Established { conn } => self.on_established(call, conn),
-            Input::OverlayControl {
-                conn,
-                index,
-                tag,
-                data,
-            } => {
-                self.send(conn, Message::OverlayControl { index, tag, data }.encode());
-            }
-            Input::Prove { conn, proof } => self.send(conn, proof.encode()),
+            Input::Send { conn, message } => self.send(conn, message.encode()),
             Input::Exclude(peers) => {
                 self.address_book.remove(&peers);
                 self.peers.excluded = peers;
@@ -285,6 +255,18 @@ impl Mesh {
             }
             Input::Shutdown => self.shutdown(call),
         }
+    }
+
+    fn connect(&mut self, now: Now, peers: Vec<ResolvedPeer>, replace: bool) {
+        if replace {
+            let earlier: Vec<String> = self.targets.direct().map(str::to_owned).collect();
+            self.forget_peers(&earlier);
+        }
+        for peer in &peers {
+            self.address_book.allow_dialling(peer.addr.ip().to_canonical());
+        }
+        self.targets.connect(now, peers, replace);
+        self.timers.dial = Some(now);
     }
 
     /// Time at which [`Input::Tick`] is due at the latest; `None` after a shutdown.
@@ -336,10 +318,7 @@ impl Mesh {
         if dial || self.targets.next_try().is_some_and(|at| at <= call.now) {
             self.refresh_targets(call.now);
         }
-        let heartbeats = self
-            .connections
-            .values()
-            .map(|connection| connection.heartbeat_at);
+        let heartbeats = self.connections.values().map(|c| c.heartbeat_at);
         self.timers.scan = heartbeats.chain(self.targets.next_try()).min();
     }
 
@@ -420,10 +399,8 @@ impl Mesh {
         let kept = own.is_some_and(|id| ids.owner(id) == Some(self.config.name));
         // Frames are lost until all peers know the new ID, so other peers must not be able to provoke frequent
         // changes.
-        let again = self
-            .lifecycle
-            .short_id_changed_at
-            .is_some_and(|at| now.saturating_sub(at) < SHORT_ID_CHANGE_INTERVAL);
+        let changed_at = self.lifecycle.short_id_changed_at;
+        let again = changed_at.is_some_and(|at| now.saturating_sub(at) < SHORT_ID_CHANGE_INTERVAL);
         if kept && (again || ids.is_crowded()) {
             return;
         }
@@ -475,4 +452,4 @@ impl Mesh {
 
 #[cfg(test)]
 #[path = "core_tests/mod.rs"]
-mod tests;
+pub(crate) mod tests;

@@ -105,18 +105,8 @@ pub enum Input {
     },
     /// The overlay has received an acknowledgement of its heartbeat on this connection (wire.md 2.10).
     Established { conn: ConnId },
-    /// Overlay data to send to the remote over TCP (wire.md 7.4).
-    OverlayControl {
-        conn: ConnId,
-        /// Index into the list of common overlays.
-        index: u8,
-        /// Message tag, defined by the overlay.
-        tag: u8,
-        /// Payload, defined by the overlay.
-        data: Vec<u8>,
-    },
-    /// Proof of a password or of a host key, to send to the remote.
-    Prove { conn: ConnId, proof: Message },
+    /// Message for the remote: data of an overlay (wire.md 7.4), or the proof of a password or of a host key.
+    Send { conn: ConnId, message: Message },
     /// Peers that are kept out of the topology from now on, in place of the earlier ones. Their addresses are forgotten.
     Exclude(BTreeSet<PeerName>),
     /// Compares all channels with all neighbours now, because records that were refused may be welcome.
@@ -138,15 +128,12 @@ pub enum Output {
     /// The connection is part of the mesh: prepare and confirm its overlay, then start reading.
     Added {
         conn: ConnId,
-        remote: PeerName,
         /// Connection identifier, the same at both ends (wire.md 1.6).
         conn_uid: u64,
         /// Features of the remote.
         features: Box<Features>,
         /// True if this peer dialled.
         outbound: bool,
-        /// Address of the remote end.
-        remote_addr: SocketAddr,
     },
     /// Send a final message on a refused connection, then close it; [`Output::Close`] follows.
     SendAndClose { conn: ConnId, body: Vec<u8> },

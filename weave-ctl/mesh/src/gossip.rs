@@ -130,12 +130,7 @@ impl Mesh {
         let mut context = self.context(now, unix_now, None);
         let result = act(channels, &mut context);
         let sent = context.sent;
-        let call = &mut Call {
-            now,
-            unix_now,
-            sender: None,
-            channels,
-        };
+        let call = &mut Call::new(now, unix_now, channels);
         self.send_for(call, channel, sent);
         (result, self.finish(call))
     }
@@ -173,29 +168,21 @@ impl Mesh {
                 source: self.config.name,
                 payload,
             };
-            self.send(
-                conn,
-                Message::Unicast {
-                    to,
-                    envelope,
-                    raw: None,
-                }
-                .encode(),
-            );
+            self.send(conn, envelope.encode_unicast(to));
         }
         let ours = self.config.name;
-        let broadcasts = sent
-            .broadcasts
-            .into_iter()
-            .map(|data| (Relay::Broadcast { origin: ours }, data));
-        let gossip = sent
-            .gossip
-            .into_iter()
-            .map(|data| (Relay::Gossip { except: ours }, data));
-        for (relay, data) in broadcasts.chain(gossip) {
-            let item = self.make_item(call, channel, data);
-            self.relay(call, Arc::from(channel), relay, item);
+        for data in sent.broadcasts {
+            self.relay_data(call, channel, Relay::Broadcast { origin: ours }, data);
         }
+        for data in sent.gossip {
+            self.relay_data(call, channel, Relay::Gossip { except: ours }, data);
+        }
+    }
+
+    /// Forwards data of a local channel.
+    fn relay_data(&mut self, call: &mut Call<'_>, channel: &str, relay: Relay, data: GossipData) {
+        let item = self.make_item(call, channel, data);
+        self.relay(call, channel.into(), relay, item);
     }
 
     /// Connection on which a unicast leaves. Neighbours are reached directly even before the routes contain them.
@@ -203,10 +190,8 @@ impl Mesh {
         if let Some(conn) = self.connections.id_of(to) {
             return Ok(conn);
         }
-        let hop = self
-            .routes
-            .next_hop(to, Edges::All)
-            .ok_or(UnicastError::NoRoute(to))?;
+        let hop = self.routes.next_hop(to, Edges::All);
+        let hop = hop.ok_or(UnicastError::NoRoute(to))?;
         self.connections.id_of(hop).ok_or(UnicastError::NotConnected(hop))
     }
 
@@ -288,8 +273,7 @@ impl Mesh {
         if let Some(handled) = handled {
             let relay = self.relay_for_full_state(call, &channel, from);
             if let Some(data) = handled? {
-                let item = self.make_item(call, &channel, data);
-                self.relay(call, channel.into(), relay, item);
+                self.relay_data(call, &channel, relay, data);
             }
         } else if let Some(name) = self.relayed_channel_name(call.now, &channel)
             && let Some(payload) = self.relayed_channels.insert_if_new(call.now, &name, &payload)
@@ -330,8 +314,7 @@ impl Mesh {
             if let Some(data) = handled?
                 && self.may_relay(call.now, conn)
             {
-                let item = self.make_item(call, &channel, data);
-                self.relay(call, channel.into(), relay, item);
+                self.relay_data(call, &channel, relay, data);
             }
         } else if let Some(name) = self.relayed_channel_name(call.now, &channel)
             && self.may_relay(call.now, conn)
@@ -357,15 +340,7 @@ impl Mesh {
             if !self.may_relay(call.now, from) {
                 return Ok(());
             }
-            let body = raw.unwrap_or_else(|| {
-                Message::Unicast {
-                    to,
-                    envelope,
-                    raw: None,
-                }
-                .encode()
-            });
-            self.forward(from, to, body);
+            self.forward(from, to, raw.unwrap_or_else(|| envelope.encode_unicast(to)));
             return Ok(());
         }
         let Envelope {
@@ -386,10 +361,8 @@ impl Mesh {
 
     /// Takes a token from the relay limit of this neighbour; returns false if none is left.
     fn may_relay(&mut self, now: Now, from: ConnId) -> bool {
-        let may = self
-            .connections
-            .get_mut(from)
-            .is_some_and(|c| c.relays.take(now, RELAY_RATE));
+        let connection = self.connections.get_mut(from);
+        let may = connection.is_some_and(|c| c.relays.take(now, RELAY_RATE));
         self.statistics.counters.relays_limited += u64::from(!may);
         may
     }
@@ -399,15 +372,8 @@ impl Mesh {
     fn forward(&mut self, from: ConnId, to: PeerName, body: Vec<u8>) {
         match self.unicast_connection(to) {
             Ok(hop) if hop == from => self.statistics.counters.loops_cut += 1,
-            Ok(hop)
-                if !self
-                    .connections
-                    .get(hop)
-                    .is_some_and(|c| c.queue.has_room_to_relay(body.len())) =>
-            {
-                self.statistics.counters.relays_dropped += 1;
-            }
-            Ok(hop) => self.send(hop, body),
+            Ok(hop) if self.connections.has_room_to_relay(hop, body.len()) => self.send(hop, body),
+            Ok(_) => self.statistics.counters.relays_dropped += 1,
             Err(error) => {
                 tracing::debug!(%error, "cannot relay a gossip unicast");
                 self.statistics.counters.unicasts_unroutable += 1;
@@ -425,14 +391,9 @@ impl Mesh {
     /// Counts an unusable topology message, and logs the 1st, 2nd, 4th, 8th and so on. The connection stays open,
     /// because a new connection would deliver the same message (wire.md 12.1).
     fn skip_topology(&mut self, what: std::fmt::Arguments<'_>) {
-        self.statistics.counters.topology_messages_skipped += 1;
-        if self
-            .statistics
-            .counters
-            .topology_messages_skipped
-            .is_power_of_two()
-        {
-            let skipped = self.statistics.counters.topology_messages_skipped;
+        let skipped = &mut self.statistics.counters.topology_messages_skipped;
+        *skipped += 1;
+        if skipped.is_power_of_two() {
             tracing::warn!("skipping topology gossip, {skipped} so far: {what}");
         }
     }
@@ -486,27 +447,24 @@ impl Mesh {
     pub(super) fn send_update(&mut self, call: &mut Call<'_>) {
         let mut names = std::mem::take(&mut self.timers.changed_peers);
         names.insert(self.config.name);
-        self.relay(
-            call,
-            TOPOLOGY.into(),
-            Relay::Gossip {
-                except: self.config.name,
-            },
-            Item::Peers(names),
-        );
+        self.relay(call, TOPOLOGY.into(), self.to_any_neighbour(), Item::Peers(names));
     }
 
     /// Sends the full state of every channel, each to a new random choice of neighbours.
     pub(super) fn gossip_everything(&mut self, call: &mut Call<'_>) {
-        let relay = Relay::Gossip {
-            except: self.config.name,
-        };
+        let relay = self.to_any_neighbour();
         self.relay(call, TOPOLOGY.into(), relay, Item::AllPeers);
         for name in call.channels.names() {
             if let Some(data) = self.full_state(call, name) {
                 self.relay(call, name.into(), relay, Item::Data(data));
             }
         }
+    }
+
+    /// Returns the forwarding rule for gossip that leaves out no neighbour.
+    fn to_any_neighbour(&self) -> Relay {
+        let except = self.config.name;
+        Relay::Gossip { except }
     }
 
     pub(super) fn full_state(&mut self, call: &mut Call<'_>, channel: &str) -> Option<GossipData> {
@@ -524,9 +482,7 @@ impl Mesh {
         // and not to another choice for each sender.
         let relay = match relay {
             Relay::Gossip { .. } if *channel == *TOPOLOGY && self.pending_gossip.has_gossip(&channel) => {
-                Relay::Gossip {
-                    except: self.config.name,
-                }
+                self.to_any_neighbour()
             }
             relay => relay,
         };
@@ -561,13 +517,8 @@ impl Mesh {
     /// Chooses up to `2·log2 n` random neighbours, where `n` is the number of reachable peers. Each neighbour is
     /// weighted by the number of peers behind it (wire.md 4.3).
     fn random_neighbours(&mut self, except: PeerName) -> Vec<PeerName> {
-        let mut left: Vec<(PeerName, u32)> = self
-            .routes
-            .weights()
-            .iter()
-            .filter(|(name, _)| *name != except)
-            .copied()
-            .collect();
+        let mut left = self.routes.weights().to_vec();
+        left.retain(|(name, _)| *name != except);
         let wanted = (2.0 * (self.routes.gossip_entries().max(1) as f64).log2()) as usize;
         let mut total: u32 = left.iter().map(|(_, weight)| weight).sum();
         let mut chosen = Vec::new();

@@ -20,6 +20,13 @@ pub struct Envelope {
     pub payload: Vec<u8>,
 }
 
+impl Envelope {
+    /// Encodes the body of a unicast with this envelope.
+    pub(crate) fn encode_unicast(&self, to: PeerName) -> Vec<u8> {
+        encode_envelope(UNICAST, Some(to), self)
+    }
+}
+
 /// Message with its tag (wire.md 2.6).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message {
@@ -69,48 +76,35 @@ const PASSWORD: u8 = 18;
 /// Not part of Weave Net's protocol.
 const KEY: u8 = 19;
 
-/// Error in a message that closes the connection (wire.md 2.6).
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum MessageError {
-    #[error(transparent)]
-    Envelope(#[from] GobError),
-}
-
 impl Message {
     /// Decodes a message body (without length, decrypted).
     ///
     /// Returns `None` for messages that must be skipped and counted without closing the connection: an empty body, an
     /// unknown tag (also 1 to 3, used only by releases without overlay negotiation), overlay control without index or
     /// tag, an envelope with an invalid peer name, an incomplete `NameTaken`, a password proof of the wrong size.
-    pub fn decode(body: &[u8]) -> Result<Option<Self>, MessageError> {
+    /// An error closes the connection (wire.md 2.6).
+    pub fn decode(body: &[u8]) -> Result<Option<Self>, GobError> {
         let Some((tag, payload)) = body.split_first() else {
             return Ok(None);
         };
-        match *tag {
-            HEARTBEAT => Ok(Some(Self::Heartbeat)),
-            GOSSIP => Ok(decode_envelope(payload, false)?.map(|(_, envelope)| Self::Gossip(envelope))),
-            BROADCAST => Ok(decode_envelope(payload, false)?.map(|(_, envelope)| Self::Broadcast(envelope))),
-            UNICAST => Ok(
-                decode_envelope(payload, true)?.map(|(to, envelope)| Self::Unicast {
-                    to,
-                    envelope,
-                    raw: Some(body.to_vec()),
-                }),
-            ),
-            OVERLAY_CONTROL => Ok(match payload {
-                [index, tag, data @ ..] => Some(Self::OverlayControl {
-                    index: *index,
-                    tag: *tag,
-                    data: data.to_vec(),
-                }),
-                _ => None,
+        Ok(match *tag {
+            HEARTBEAT => Some(Self::Heartbeat),
+            GOSSIP => decode_envelope(payload, false)?.map(|(_, envelope)| Self::Gossip(envelope)),
+            BROADCAST => decode_envelope(payload, false)?.map(|(_, envelope)| Self::Broadcast(envelope)),
+            UNICAST => decode_envelope(payload, true)?.map(|(to, envelope)| {
+                let raw = Some(body.to_vec());
+                Self::Unicast { to, envelope, raw }
             }),
-            RECONCILE => Ok(Some(Self::Reconcile(payload.to_vec()))),
-            NAME_TAKEN => Ok(NameHolder::decode(payload)?.map(|holder| Self::NameTaken(Box::new(holder)))),
-            PASSWORD => Ok(payload.try_into().ok().map(Proof::from_bytes).map(Self::Password)),
-            KEY => Ok(String::from_utf8(payload.to_vec()).ok().map(Self::Key)),
-            _ => Ok(None),
-        }
+            OVERLAY_CONTROL => payload.split_first_chunk().map(|(&[index, tag], data)| {
+                let data = data.to_vec();
+                Self::OverlayControl { index, tag, data }
+            }),
+            RECONCILE => Some(Self::Reconcile(payload.to_vec())),
+            NAME_TAKEN => NameHolder::decode(payload)?.map(|holder| Self::NameTaken(Box::new(holder))),
+            PASSWORD => payload.try_into().ok().map(Proof::from_bytes).map(Self::Password),
+            KEY => String::from_utf8(payload.to_vec()).ok().map(Self::Key),
+            _ => None,
+        })
     }
 
     /// Encodes the body: tag and payload, without length. A unicast with `raw` is returned unchanged.
@@ -120,11 +114,7 @@ impl Message {
             Self::Heartbeat => vec![HEARTBEAT],
             Self::Gossip(envelope) => encode_envelope(GOSSIP, None, envelope),
             Self::Unicast { raw: Some(raw), .. } => raw.clone(),
-            Self::Unicast {
-                to,
-                envelope,
-                raw: None,
-            } => encode_envelope(UNICAST, Some(*to), envelope),
+            Self::Unicast { to, envelope, .. } => envelope.encode_unicast(*to),
             Self::Broadcast(envelope) => encode_envelope(BROADCAST, None, envelope),
             Self::OverlayControl { index, tag, data } => {
                 [&[OVERLAY_CONTROL, *index, *tag], data.as_slice()].concat()
@@ -148,16 +138,15 @@ fn decode_envelope(payload: &[u8], unicast: bool) -> Result<Option<(PeerName, En
         source
     };
     let payload = decoder.require("payload")?.as_bytes("payload")?.to_vec();
-    Ok(PeerName::from_u64(to)
-        .zip(PeerName::from_u64(source))
-        .map(|(to, source)| {
-            let envelope = Envelope {
-                channel,
-                source,
-                payload,
-            };
-            (to, envelope)
-        }))
+    let names = PeerName::from_u64(to).zip(PeerName::from_u64(source));
+    Ok(names.map(|(to, source)| {
+        let envelope = Envelope {
+            channel,
+            source,
+            payload,
+        };
+        (to, envelope)
+    }))
 }
 
 fn encode_envelope(tag: u8, to: Option<PeerName>, envelope: &Envelope) -> Vec<u8> {
@@ -279,11 +268,7 @@ mod tests {
             ("04 030c0000 03040001 030a0000", GobError::WrongType("source")),
             ("04 030c0005", GobError::Truncated),
         ] {
-            assert_eq!(
-                Message::decode(&unhex(hex)),
-                Err(MessageError::Envelope(error)),
-                "{hex}"
-            );
+            assert_eq!(Message::decode(&unhex(hex)), Err(error), "{hex}");
         }
     }
 

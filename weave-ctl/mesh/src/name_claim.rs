@@ -177,10 +177,7 @@ impl NameHolder {
             (YIELDS.to_owned(), self.yields.to_string()),
             (ALIVE.to_owned(), self.alive.to_string()),
         ];
-        map.extend(
-            self.address
-                .map(|address| (ADDRESS.to_owned(), address.to_string())),
-        );
+        map.extend(self.address.map(|at| (ADDRESS.to_owned(), at.to_string())));
         map.extend(self.claim.features());
         encode_strings(&map)
     }
@@ -191,12 +188,10 @@ impl NameHolder {
         let map = value.as_strings("holder")?;
         let get = |key: &str| map.get(key).copied();
         let parse = || {
+            let nickname = get(NICKNAME).filter(|nickname| nickname.len() <= MAX_NICKNAME);
             Some(Self {
                 name: get(NAME)?.parse().ok()?,
-                nickname: get(NICKNAME)
-                    .filter(|nickname| nickname.len() <= MAX_NICKNAME)
-                    .unwrap_or_default()
-                    .to_owned(),
+                nickname: nickname.unwrap_or_default().to_owned(),
                 address: get(ADDRESS).and_then(|address| address.parse().ok()),
                 claim: Claim::parse(get(UID)?.parse().ok()?, KEYS.map(get))?,
                 yields: get(YIELDS) == Some("true"),

@@ -8,7 +8,6 @@ use weave_types::Now;
 
 use super::core::{CompletedHandshake, Mesh, Output};
 use super::name_claim::{Claim, NameHolder, Stake, Standing};
-use super::targets;
 
 /// Time for which a collision is reported after its latest detection.
 pub(crate) const REPORT_PERIOD: Duration = Duration::from_secs(600);
@@ -130,16 +129,14 @@ impl Mesh {
                 false if yields => WE_YIELD,
                 false => THEY_YIELD,
             };
-            self.record_collision(
-                now,
-                Detection {
-                    nickname: String::new(),
-                    address: None,
-                    outcome,
-                    yields: yields && !self.name_conflict.is_bound,
-                    confirmed: true,
-                },
-            );
+            let detection = Detection {
+                nickname: String::new(),
+                address: None,
+                outcome,
+                yields: yields && !self.name_conflict.is_bound,
+                confirmed: true,
+            };
+            self.record_collision(now, detection);
         }
     }
 
@@ -157,32 +154,22 @@ impl Mesh {
     /// Handles a connection from a peer with the same name and another UID.
     pub(super) fn on_collision(&mut self, now: Now, handshake: &CompletedHandshake) {
         let claim = Claim::from_features(&handshake.features);
-        let port = if handshake.outbound {
-            handshake.remote.port()
-        } else {
-            self.config.port
-        };
-        let address = targets::canonical(SocketAddr::new(handshake.remote.ip(), port));
+        let address = self.listen_address(handshake.remote, handshake.outbound);
         // The remote answers, so it is not an earlier process, unless it has the same instance.
-        let confirmed = self.name_conflict.is_bound
-            || claim.is_none_or(|theirs| {
-                self.name_conflict
-                    .ours
-                    .is_none_or(|o| o.instance != theirs.instance)
-            });
+        let both = self.name_conflict.ours.zip(claim);
+        let is_same_instance = both.is_some_and(|(ours, theirs)| ours.instance == theirs.instance);
+        let confirmed = self.name_conflict.is_bound || !is_same_instance;
         let yields = self
             .our_claim()
             .is_some_and(|ours| ours.yields_to(claim.as_ref()));
-        self.record_collision(
-            now,
-            Detection {
-                nickname: handshake.features.nickname.clone(),
-                address: Some(address),
-                outcome: self.outcome(yields, claim.as_ref()),
-                yields,
-                confirmed,
-            },
-        );
+        let detection = Detection {
+            nickname: handshake.features.nickname.clone(),
+            address: Some(address),
+            outcome: self.outcome(yields, claim.as_ref()),
+            yields,
+            confirmed,
+        };
+        self.record_collision(now, detection);
     }
 
     /// Handles a neighbour's report that another peer has the local peer's name. The report also says which of the two
@@ -197,16 +184,14 @@ impl Mesh {
             self.out
                 .extend(holder.address.map(|target| Output::Dial { target }));
         }
-        self.record_collision(
-            now,
-            Detection {
-                outcome: self.outcome(yields, Some(&holder.claim)),
-                nickname: holder.nickname,
-                address: holder.address,
-                yields,
-                confirmed: holder.alive,
-            },
-        );
+        let detection = Detection {
+            outcome: self.outcome(yields, Some(&holder.claim)),
+            nickname: holder.nickname,
+            address: holder.address,
+            yields,
+            confirmed: holder.alive,
+        };
+        self.record_collision(now, detection);
     }
 
     /// Returns whether the name is fixed: `--name` was given, or the driver cannot change the name.
@@ -218,17 +203,10 @@ impl Mesh {
 
     /// Records and logs a collision, and requests a new name if this peer must yield.
     fn record_collision(&mut self, now: Now, detection: Detection) {
-        let Detection {
-            nickname,
-            address,
-            outcome,
-            yields,
-            confirmed,
-        } = detection;
-        let outcome = if self.name_conflict.is_bound {
-            CLONED
-        } else {
-            outcome
+        let (nickname, address) = (detection.nickname, detection.address);
+        let outcome = match self.name_conflict.is_bound {
+            true => CLONED,
+            false => detection.outcome,
         };
         let seen = &mut self.name_conflict.seen;
         let ip = address.map(|address| address.ip());
@@ -249,7 +227,7 @@ impl Mesh {
             outcome: outcome.to_owned(),
         };
         seen.insert(ip, collision);
-        if yields && (confirmed || now.saturating_sub(first) >= CONFIRMED_AFTER) {
+        if detection.yields && (detection.confirmed || now.saturating_sub(first) >= CONFIRMED_AFTER) {
             self.out.push(Output::NameTaken(why));
         }
     }

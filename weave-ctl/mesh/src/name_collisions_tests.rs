@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use weave_types::name::{PeerName, ShortId};
 
 use super::super::ConnId;
-use super::super::channel::NoChannels;
+use super::super::core::tests::NoChannels;
 use super::super::core::{Config, Input};
 use super::super::handshake::Features;
 use super::super::message::Message;

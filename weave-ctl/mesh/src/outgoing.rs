@@ -54,10 +54,9 @@ impl Mesh {
             Item::Changes(data, _) => item = Item::Data(data),
             _ => {}
         }
-        let channel = if matches!(item, Item::Data(_)) {
-            call.channels.get(&key.0)
-        } else {
-            None
+        let channel = match item {
+            Item::Data(_) => call.channels.get(&key.0),
+            _ => None,
         };
         self.put_item(conn, key, item, channel);
     }
@@ -143,20 +142,17 @@ impl Mesh {
         };
         let (channel, slot) = (key.0.to_string(), key.1);
         self.statistics.traffic.full(&channel, payload.len());
-        let message = match slot {
+        let (kind, source): (fn(_) -> _, _) = match slot {
             Slot::Reconcile => return None,
-            Slot::Gossip => Message::Gossip(Envelope {
-                channel,
-                source: self.config.name,
-                payload,
-            }),
-            Slot::Broadcast(source) => Message::Broadcast(Envelope {
-                channel,
-                source,
-                payload,
-            }),
+            Slot::Gossip => (Message::Gossip, self.config.name),
+            Slot::Broadcast(origin) => (Message::Broadcast, origin),
         };
-        Some(message.encode())
+        let envelope = Envelope {
+            channel,
+            source,
+            payload,
+        };
+        Some(kind(envelope).encode())
     }
 
     /// Encodes as many peers as fit into one message; the others return to the slot.
@@ -167,12 +163,8 @@ impl Mesh {
             && let Some(name) = names.pop_first()
         {
             if let Some(peer) = self.peers.get(name) {
-                size += 64 + peer.nickname.len();
-                size += peer
-                    .connections
-                    .iter()
-                    .map(|c| 32 + c.remote_addr.len())
-                    .sum::<usize>();
+                let links = peer.connections.iter().map(|c| 32 + c.remote_addr.len());
+                size += 64 + peer.nickname.len() + links.sum::<usize>();
                 now.push(peer);
             }
         }

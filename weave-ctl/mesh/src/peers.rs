@@ -109,11 +109,15 @@ impl Peers {
         &self.short_ids
     }
 
+    /// Returns the nickname of a peer; empty if it is unknown.
+    pub(crate) fn nickname(&self, name: PeerName) -> &str {
+        self.get(name).map_or("", |peer| &peer.nickname)
+    }
+
     /// Formats a peer as `name(nickname)`.
     #[must_use]
     pub(crate) fn full_name(&self, name: PeerName) -> String {
-        let nickname = self.get(name).map_or("", |p| p.nickname.as_str());
-        format!("{name}({nickname})")
+        format!("{name}({})", self.nickname(name))
     }
 
     /// Records that a connection with this peer has begun or ended.
@@ -137,14 +141,12 @@ impl Peers {
     }
 
     /// Changes the short ID in the local record.
-    pub(crate) fn change_own_short_id(&mut self, id: weave_types::name::ShortId) -> Vec<Effect> {
-        let mut effects = Vec::new();
+    pub(crate) fn change_own_short_id(&mut self, id: weave_types::name::ShortId) {
         if let Some(old) = self.get(self.own).and_then(|p| p.short_id) {
-            effects.push(self.short_ids.release(old, self.own));
+            self.short_ids.release(old, self.own);
         }
-        effects.push(self.short_ids.claim(id, self.own));
+        self.short_ids.claim(id, self.own);
         self.change_own(|own| own.short_id = Some(id));
-        effects
     }
 
     /// Adds a peer that has connected; has no effect if the peer is known.
@@ -161,10 +163,8 @@ impl Peers {
     /// Returns whether [`Self::apply`] would use this record. Its connections are not considered.
     #[must_use]
     pub(crate) fn accepts(&self, summary: &PeerSummary) -> bool {
-        summary.name != self.own
-            && self
-                .get(summary.name)
-                .is_none_or(|known| is_newer(summary, known))
+        let known = self.get(summary.name);
+        summary.name != self.own && known.is_none_or(|known| is_newer(summary, known))
     }
 
     /// Applies an update according to wire.md 4.2.3.
@@ -187,6 +187,7 @@ impl Peers {
             let Some(known) = self.table.get(&name) else {
                 continue;
             };
+            applied.mentioned.insert(name);
             if name == self.own {
                 let differs = summary.uid != known.uid;
                 let foreign =
@@ -195,11 +196,7 @@ impl Peers {
                 if foreign && applied.foreign_record.is_none_or(later) {
                     applied.foreign_record = Some((summary.version, summary.uid));
                 }
-                applied.mentioned.insert(name);
-                continue;
-            }
-            applied.mentioned.insert(name);
-            if new.remove(&name) || is_newer(&summary, known) {
+            } else if new.remove(&name) || is_newer(&summary, known) {
                 self.replace(summary, &mut applied);
                 applied.changed.insert(name);
             }
@@ -209,10 +206,8 @@ impl Peers {
 
     fn replace(&mut self, mut summary: PeerSummary, applied: &mut Applied) {
         let name = summary.name;
-        let (old_id, old_links) = self
-            .table
-            .get(&name)
-            .map_or((None, 0), |p| (p.short_id, p.connections.len()));
+        let old = self.get(name);
+        let (old_id, old_links) = old.map_or((None, 0), |p| (p.short_id, p.connections.len()));
         if old_id != summary.short_id {
             let released = old_id.map(|id| self.short_ids.release(id, name));
             let claimed = summary.short_id.map(|id| self.short_ids.claim(id, name));
@@ -269,10 +264,7 @@ impl Peers {
         &mut self,
         connecting: Option<PeerName>,
     ) -> (Vec<PeerSummary>, Vec<Effect>) {
-        let mut worklist: Vec<PeerName> = connecting
-            .into_iter()
-            .filter(|n| self.table.contains_key(n))
-            .collect();
+        let mut worklist = Vec::from_iter(connecting.filter(|n| self.table.contains_key(n)));
         worklist.push(self.own);
         let mut reached: BTreeSet<PeerName> = worklist.iter().copied().collect();
         while reached.len() < self.table.len()
@@ -298,14 +290,7 @@ impl Peers {
 }
 
 fn placeholder(name: PeerName) -> PeerSummary {
-    PeerSummary {
-        name,
-        nickname: String::new(),
-        uid: 0,
-        version: 0,
-        short_id: None,
-        connections: Vec::new(),
-    }
+    PeerSummary::unpublished(name, "", 0, None)
 }
 
 fn is_newer(received: &PeerSummary, known: &PeerSummary) -> bool {
@@ -326,9 +311,7 @@ fn order(a: u64, b: u64) -> Ordering {
 
 /// Truncates a text to at most `limit` bytes, at a character boundary.
 fn truncate_text(text: &mut String, limit: usize) {
-    if text.len() > limit {
-        text.truncate(text.floor_char_boundary(limit));
-    }
+    text.truncate(text.floor_char_boundary(limit));
 }
 
 #[cfg(test)]

@@ -192,12 +192,8 @@ impl Queue {
         }
         self.slots_next = false;
         let after = self.served.take().map_or(Bound::Unbounded, Bound::Excluded);
-        let next = self
-            .slots
-            .range((after, Bound::Unbounded))
-            .next()
-            .or_else(|| self.slots.iter().next());
-        let key = next.map(|(key, _)| key.clone())?;
+        let mut turns = self.slots.range((after, Bound::Unbounded)).chain(&self.slots);
+        let key = turns.next()?.0.clone();
         let mut item = self.slots.remove(&key)?;
         if let Item::Relayed(list) = &mut item
             && let Some(payload) = list.pop_front()

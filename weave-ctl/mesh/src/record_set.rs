@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use weave_types::name::PeerName;
 
-use crate::channel::{Channel, ChannelContext, GossipData, Neighbour, Rejected};
+use crate::channel::{Channel, ChannelContext, GossipData, Neighbour, Rejected, Relayed};
 use crate::reconcile::{Reconcile, Stamp, Stamps};
 use crate::records::Limits;
 
@@ -61,8 +61,6 @@ fn pass_on(unannounced: &mut Keys, keys: Keys) -> Option<GossipData> {
 fn keys(data: &GossipData) -> impl Iterator<Item = u64> {
     data.downcast_ref::<Keys>().into_iter().flatten().copied()
 }
-
-type Relayed = Result<Option<GossipData>, Rejected>;
 
 impl<T: RecordSet> Channel for T {
     fn limits(&self) -> Limits {

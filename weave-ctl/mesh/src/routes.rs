@@ -47,13 +47,11 @@ impl Graph {
 
     fn neighbours(&self, peer_index: u32) -> &[u32] {
         let peer_index = peer_index as usize;
-        let start = peer_index
-            .checked_sub(1)
-            .map_or(Some(0), |before| self.ends.get(before).copied());
-        let range = start.zip(self.ends.get(peer_index).copied());
-        range
-            .and_then(|(start, end)| self.list.get(start..end))
-            .unwrap_or_default()
+        let Some(&end) = self.ends.get(peer_index) else {
+            return &[];
+        };
+        let start = self.ends[..peer_index].last().copied().unwrap_or(0);
+        self.list.get(start..end).unwrap_or_default()
     }
 }
 
@@ -136,10 +134,9 @@ impl Routes {
     /// Next hop towards a peer; `None` without a route, and for the local peer.
     #[must_use]
     pub(crate) fn next_hop(&self, to: PeerName, edges: Edges) -> Option<PeerName> {
-        let hops = if edges == Edges::All {
-            &self.unicast_all
-        } else {
-            &self.unicast
+        let hops = match edges {
+            Edges::All => &self.unicast_all,
+            Edges::Established => &self.unicast,
         };
         let to = self.names.binary_search(&to).ok()?;
         self.name_of_hop((*hops.get(to)?)?)
@@ -147,10 +144,7 @@ impl Routes {
 
     /// Returns `None` for this peer.
     fn name_of_hop(&self, hop: u32) -> Option<PeerName> {
-        self.names
-            .get(hop as usize)
-            .copied()
-            .filter(|_| Some(hop) != self.own)
+        (Some(hop) != self.own).then_some(*self.names.get(hop as usize)?)
     }
 
     /// Unicast table for data frames: destination and next hop (`None` for the local peer).
@@ -169,10 +163,9 @@ impl Routes {
         let known = self.names.binary_search(&origin).ok().zip(self.own);
         // The cache holds known origins only, so it cannot grow beyond the table of peers.
         let (origin_number, own) = known?;
-        let graph = if edges == Edges::All {
-            &self.all
-        } else {
-            &self.established
+        let graph = match edges {
+            Edges::All => &self.all,
+            Edges::Established => &self.established,
         };
         let names = &self.names;
         let tree = self.cache.entry((origin, edges)).or_insert_with(|| {
@@ -212,11 +205,8 @@ impl Routes {
 
     fn weigh(&self) -> Vec<(PeerName, u32)> {
         let mut counts = BTreeMap::new();
-        for name in self
-            .unicast_all
-            .iter()
-            .filter_map(|hop| self.name_of_hop((*hop)?))
-        {
+        let hops = self.unicast_all.iter().flatten();
+        for name in hops.filter_map(|hop| self.name_of_hop(*hop)) {
             *counts.entry(name).or_insert(0) += 1;
         }
         counts.into_iter().collect()

@@ -56,11 +56,8 @@ impl ShortIds {
 
     /// Records that a peer claims this short ID.
     pub(crate) fn claim(&mut self, id: ShortId, peer: PeerName) -> Effect {
-        let Some(slot) = self
-            .slots
-            .get_mut(usize::from(id.get()))
-            .filter(|slot| slot.owner != Some(peer))
-        else {
+        let slot = self.slots.get_mut(usize::from(id.get()));
+        let Some(slot) = slot.filter(|slot| slot.owner != Some(peer)) else {
             return Effect::default();
         };
         let rank = |peer: PeerName| (!self.near.contains(&peer), peer);

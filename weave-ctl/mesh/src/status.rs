@@ -95,10 +95,7 @@ impl Mesh {
             neighbours: self.connections.peers().collect(),
             connecting: self.targets.has_pending_first_attempt(),
             missing: self.targets.has_unreached_direct_peer(),
-            absent: !self
-                .address_book
-                .absent_addresses(|peer| self.peers.get(peer).is_some())
-                .is_empty(),
+            absent: !self.absent_addresses().is_empty(),
             growing: !self.timers.changed_peers.is_empty() || self.lifecycle.grew_at.is_some_and(recent),
         }
     }
@@ -198,19 +195,13 @@ impl Mesh {
         let connections = self.connections.iter().map(|(conn, c)| ConnectionStatus {
             address: c.remote_addr,
             outbound: c.outbound,
-            state: if c.established {
-                ConnectionState::Established
-            } else {
-                ConnectionState::Pending
+            state: match c.established {
+                true => ConnectionState::Established,
+                false => ConnectionState::Pending,
             },
             error: None,
             retry: None,
-            remote: Some((
-                c.remote,
-                self.peers
-                    .get(c.remote)
-                    .map_or_else(String::new, |p| p.nickname.clone()),
-            )),
+            remote: Some((c.remote, self.peers.nickname(c.remote).to_owned())),
             conn: Some(conn),
         });
         // Remembered peers are listed only while this host has no connection at all.

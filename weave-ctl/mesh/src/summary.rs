@@ -21,6 +21,18 @@ pub struct PeerSummary {
 }
 
 impl PeerSummary {
+    /// Returns a record that its peer has not published yet, which has version 0 and no connections.
+    pub(crate) fn unpublished(name: PeerName, nickname: &str, uid: u64, short_id: Option<ShortId>) -> Self {
+        Self {
+            name,
+            nickname: nickname.to_owned(),
+            uid,
+            version: 0,
+            short_id,
+            connections: Vec::new(),
+        }
+    }
+
     /// Returns whether this peer reports an established connection with `other`. Requires sorted connections.
     #[must_use]
     pub fn is_established_with(&self, other: PeerName) -> bool {

@@ -194,20 +194,16 @@ impl Targets {
     /// Number of direct peers that may still be tried.
     #[must_use]
     pub(crate) fn active(&self) -> usize {
-        let failed_permanently = |d: &&ResolvedPeer| {
-            self.targets
-                .get(&self.address(d))
-                .is_some_and(|t| t.try_at.is_none())
-        };
-        self.direct.iter().filter(|d| !failed_permanently(d)).count() + self.unresolved.iter().count()
+        let failed_permanently = |addr: &_| self.targets.get(addr).is_some_and(|t| t.try_at.is_none());
+        let active = self.direct_addresses().filter(|addr| !failed_permanently(addr));
+        active.count() + self.unresolved.iter().count()
     }
 
     /// Returns whether the first attempt to some direct or remembered peer is still pending.
     #[must_use]
     pub(crate) fn has_pending_first_attempt(&self) -> bool {
         let untried = |t: &Target| t.answered.is_none() && t.error.is_none() && t.state != State::Suspended;
-        let direct = self.direct.iter().map(|d| self.address(d));
-        let mut known = direct.chain(self.remembered.iter().copied());
+        let mut known = self.direct_addresses().chain(self.remembered.iter().copied());
         known.any(|addr| self.targets.get(&addr).is_some_and(untried))
             || self.unresolved.iter().any(|lookup| lookup.error.is_none())
     }
@@ -265,11 +261,9 @@ impl Targets {
     /// this peer is `alone`.
     pub(crate) fn remember(&mut self, remembered: BTreeSet<SocketAddr>, alone: bool) {
         for (addr, target) in &mut self.targets {
-            let rarely = !alone && remembered.contains(addr);
-            target.longest = if rarely {
-                LONGEST_REMEMBERED_INTERVAL
-            } else {
-                LONGEST_INTERVAL
+            target.longest = match !alone && remembered.contains(addr) {
+                true => LONGEST_REMEMBERED_INTERVAL,
+                false => LONGEST_INTERVAL,
             };
         }
         self.remembered = remembered;
@@ -401,11 +395,7 @@ impl Targets {
             .iter()
             .filter(|(addr, t)| due(t) && valid.contains(addr) && !direct.contains(addr));
         // A random sample, so that not all peers dial the same addresses.
-        let chosen: BTreeSet<SocketAddr> = others
-            .map(|(addr, _)| *addr)
-            .sample(rng, max_dials)
-            .into_iter()
-            .collect();
+        let chosen = BTreeSet::from_iter(others.map(|(addr, _)| *addr).sample(rng, max_dials));
         let mut dial = Vec::new();
         self.targets.retain(|addr, target| {
             if !matches!(target.state, State::Waiting | State::Suspended) {
@@ -448,20 +438,16 @@ impl Targets {
     #[must_use]
     pub(crate) fn next_try(&self) -> Option<Now> {
         let waiting = self.targets.values().filter(|t| t.state == State::Waiting);
-        waiting
-            .filter_map(|t| t.try_at)
-            .chain(self.unresolved.next())
-            .min()
+        let tries = waiting.filter_map(|t| t.try_at);
+        tries.chain(self.unresolved.next()).min()
     }
 
     /// Address at which a direct peer is dialled, with the local port if the user gave none.
     fn address(&self, peer: &ResolvedPeer) -> SocketAddr {
-        let port = if peer.port_given {
-            peer.addr.port()
-        } else {
-            self.port
-        };
-        with_port(peer.addr, port)
+        match peer.port_given {
+            true => peer.addr,
+            false => with_port(peer.addr, self.port),
+        }
     }
 
     fn needs_dialling(&self, peer: &ResolvedPeer, addr: SocketAddr, links: &[OpenConnection]) -> bool {

@@ -22,8 +22,8 @@ pub(crate) const RELAY_RATE: Rate = Rate {
     every: Duration::from_millis(5),
 };
 
-/// Token bucket, represented by the time at which it will be full.
-#[derive(Debug, Clone, Copy)]
+/// Token bucket, represented by the time at which it will be full. The default is a full one.
+#[derive(Debug, Clone, Copy, Default)]
 pub struct TokenBucket {
     full_at: Now,
 }

@@ -50,11 +50,8 @@ impl Addresses {
 
     /// Returns the addresses of an owner in all subnets, including those that it has lost to another host.
     pub(crate) fn of(&self, owner: &str) -> Vec<Cidr> {
-        [
-            self.allocator.addresses_of(owner),
-            &self.allocator.lookup_lost(owner, Some(self.range)),
-        ]
-        .concat()
+        let lost = self.allocator.lookup_lost(owner, Some(self.range));
+        [self.allocator.addresses_of(owner), &lost].concat()
     }
 
     pub(crate) fn cancel(&mut self, request: RequestId) {
@@ -73,10 +70,8 @@ impl Addresses {
             let mut all = containers.iter().filter(|(other, _)| other == id);
             all.any(|(_, cidrs)| cidrs.iter().any(|cidr| cidr.addr == addr))
         };
-        for (id, cidr) in containers
-            .iter()
-            .flat_map(|(id, cidrs)| cidrs.iter().map(move |cidr| (id, *cidr)))
-        {
+        let all = containers.iter();
+        for (id, cidr) in all.flat_map(|(id, cidrs)| cidrs.iter().map(move |cidr| (id, *cidr))) {
             // An address that is recorded for another owner normally belongs to the same container under another ID,
             // given by Weave Net 2 or an API client. It is a real conflict only if both are attached with this address.
             let owner = self.allocator.owner_of(cidr.addr);
@@ -139,12 +134,7 @@ impl Addresses {
 
     /// Returns the parts of the range that this host owns, if they have changed since the last call.
     pub(crate) fn take_own_ranges(&mut self) -> Option<Vec<Cidr>> {
-        let ranges: Vec<Cidr> = self
-            .allocator
-            .our_ranges()
-            .into_iter()
-            .flat_map(Range::cidrs)
-            .collect();
+        let ranges = Vec::from_iter(self.allocator.our_ranges().into_iter().flat_map(Range::cidrs));
         (std::mem::replace(&mut self.own_ranges, ranges) != self.own_ranges).then(|| self.own_ranges.clone())
     }
 

@@ -39,17 +39,15 @@ pub(crate) struct Links {
 
 impl Links {
     pub(crate) fn add(&mut self, conn: ConnId, local: IpAddr, remote: SocketAddr, key: Option<SessionKey>) {
-        self.by_conn.insert(
-            conn,
-            Link {
-                local,
-                remote,
-                key,
-                is_proven: false,
-                unsent: 0,
-                held: 0,
-            },
-        );
+        let link = Link {
+            local,
+            remote,
+            key,
+            is_proven: false,
+            unsent: 0,
+            held: 0,
+        };
+        self.by_conn.insert(conn, link);
     }
 
     /// Returns local address, remote address and key, for the overlays of a connection.

@@ -52,14 +52,12 @@ impl Record {
 
     /// Of two records with one version the higher tag wins, so all groups win over a list.
     fn stamp(&self) -> Stamp {
-        let tag = self
-            .groups
-            .as_ref()
-            .map_or(u32::MAX, |_| hash(&self.line()) as u32 >> 1);
-        Stamp {
-            version: self.version,
-            tag,
-        }
+        let tag = match self.groups {
+            Some(_) => hash(&self.line()) as u32 >> 1,
+            None => u32::MAX,
+        };
+        let version = self.version;
+        Stamp { version, tag }
     }
 }
 
@@ -139,21 +137,14 @@ impl Multicast {
         (std::mem::take(&mut self.is_stale) || has_changed).then_some(())?;
         let current = mesh.peers().filter_map(|peer| {
             let (_, record) = self.records.get(&peer.name.as_u64())?;
-            Some((
-                peer.name,
-                record.groups.as_ref().filter(|_| record.uid == peer.uid)?,
-            ))
+            (record.uid == peer.uid).then_some((peer.name, record.groups.as_ref()?))
         });
         let current: BTreeMap<PeerName, &Groups> = current.collect();
         let (mut filters, mut unfiltered) = (Filters::new(), BTreeSet::new());
         for (to, via) in mesh.unicast_routes().filter_map(|(to, via)| Some((to, via?))) {
             let via = if is_end_to_end { to } else { via };
-            let id = mesh
-                .short_id_of(via)
-                .filter(|id| mesh.short_id_owner(*id) == Some(via));
-            let (_, needed) = filters
-                .entry(via)
-                .or_insert((id.map(|id| id.get()), Groups::new()));
+            let id = mesh.short_id_of(via).map(|id| id.get());
+            let (_, needed) = filters.entry(via).or_insert((id, Groups::new()));
             match current.get(&to) {
                 Some(groups) => needed.extend(*groups),
                 None => drop(unfiltered.insert(via)),

@@ -66,12 +66,8 @@ impl ZoneUpdate {
             zone.set_former(&name, former);
         }
         for (addr, entry) in self.addresses {
-            zone.set_reverse(
-                addr,
-                entry
-                    .as_ref()
-                    .map(|(hostname, scope)| (hostname.as_str(), scope.clone())),
-            );
+            let entry = entry.as_ref().map(|(name, scope)| (name.as_str(), scope.clone()));
+            zone.set_reverse(addr, entry);
         }
     }
 }
@@ -125,10 +121,10 @@ impl NameTable {
             };
             // Weave Net and earlier versions have saved no scope. Runtimes tell it when their containers are looked at.
             let (owner, scope) = Scope::split(container);
-            let marked = Some(scope)
-                .filter(|scope| *scope != Scope::WeaveNet)
-                .unwrap_or_default()
-                .mark(owner);
+            let marked = match scope {
+                Scope::WeaveNet => Scope::Plain.mark(owner),
+                _ => scope.mark(owner),
+            };
             if marked != container {
                 self.unsaved.insert(key.clone(), None);
                 self.unsaved
@@ -157,12 +153,11 @@ impl NameTable {
         unless_removed: bool,
     ) -> Result<(), RequestError> {
         let marked = scope.mark(owner);
-        let is_removed = |hostname: String| {
-            [owner, &marked]
-                .iter()
-                .any(|id| self.removed.contains(&key(id, addr, &hostname)))
-        };
-        if unless_removed && self.names.qualify(name).is_some_and(is_removed) {
+        let is_removed = |id, hostname: &str| self.removed.contains(&key(id, addr, hostname));
+        if unless_removed
+            && let Some(hostname) = self.names.qualify(name)
+            && (is_removed(owner, &hostname) || is_removed(&marked, &hostname))
+        {
             return Ok(());
         }
         self.names
@@ -175,10 +170,8 @@ impl NameTable {
         self.collect_changes();
         self.names.remove(out, filter);
         for (id, _) in self.names.take_changes() {
-            let (key, is_marked) = (
-                key(id.marked_container(), id.ip(), id.hostname()),
-                is_docker_id(id.container()),
-            );
+            let key = key(id.marked_container(), id.ip(), id.hostname());
+            let is_marked = is_docker_id(id.container());
             self.removed.extend(is_marked.then(|| key.clone()));
             self.unsaved.insert(key, is_marked.then_some(Value::Bool(false)));
         }
@@ -198,10 +191,8 @@ impl NameTable {
             }
             // Only names from an earlier run are checked against the first list. Others may be newer than the list.
             ContainerLife::Running { first: true, .. } => {
-                for id in std::mem::take(&mut self.restored)
-                    .iter()
-                    .filter(|id| has_ended(id))
-                {
+                let restored = std::mem::take(&mut self.restored);
+                for id in restored.iter().filter(|id| has_ended(id)) {
                     self.names.remove_container(out, id);
                 }
             }

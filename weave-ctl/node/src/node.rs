@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
-use weave_ipam::allocator::{self, Allocator, Changes};
+use weave_ipam::allocator::{self, Allocator, Changes, Persisted};
 use weave_ipam::mode::InitMode;
 use weave_mesh::core::{self as mesh, Mesh};
 use weave_mesh::message::Message;
@@ -34,6 +34,7 @@ use crate::names::{self, NameTable};
 use crate::parts::{Gossip, Parts};
 use crate::passwords::Keyring;
 use crate::policy::{self, Policy, PolicyInput};
+use crate::request::Reply;
 use crate::saving::{Held, Saving, TargetChange, Then};
 use crate::trust::{HostKey, Trust};
 use crate::{
@@ -137,12 +138,8 @@ impl Node {
     /// Fails if a saved value has the wrong form.
     pub fn new(time: Time, mut config: Config, mut saved: Saved) -> Result<Self, InvalidValue> {
         let mut rng = SmallRng::seed_from_u64(config.seed);
-        let identity = PeerIdentity::for_name(
-            Some(saved.identity.clone()),
-            config.paths.name,
-            time.unix_ms / 1000,
-            &mut rng,
-        );
+        let known = Some(saved.identity.clone());
+        let identity = PeerIdentity::for_name(known, config.paths.name, time.unix_ms / 1000, &mut rng);
         let (name, uid) = (identity.name, rng.random_range(1..=u64::MAX));
         let settings = mesh::Config {
             name,
@@ -157,15 +154,11 @@ impl Node {
         let mut mesh = Mesh::new(settings, time.now);
         mesh.restore_known_peers(saved.prefixed(KNOWN_PEERS_KEY)?.remove("").unwrap_or_default());
         let mut saving = Saving::default();
-        if let Some(earlier) = saved
-            .addresses
-            .take_if(|earlier| identity.renamed.is_some() && earlier.peer != name)
-        {
+        let has_old_name = |earlier: &mut Persisted| identity.renamed.is_some() && earlier.peer != name;
+        if let Some(earlier) = saved.addresses.take_if(has_old_name) {
             let renamed = saved.addresses.insert(earlier.renamed(name));
-            saving.start(
-                Save::LearntAddresses(Changes::all(renamed.clone())),
-                Then::Nothing,
-            );
+            let changes = Changes::all(renamed.clone());
+            saving.start(Save::LearntAddresses(changes), Then::Nothing);
         }
         let addresses = config.addresses.as_ref().map(|addresses| {
             let settings = allocator::Config {
@@ -184,24 +177,17 @@ impl Node {
             allocator.set_reclaim_after(addresses.reclaim_after);
             Addresses::new(allocator, addresses.range)
         });
+        let domain = config.domain.as_ref();
+        let nickname = config.nickname.clone();
         let parts = Parts {
             addresses,
             takeovers: Default::default(),
-            names: config
-                .domain
-                .as_ref()
-                .map(|domain| NameTable::new(name, domain, config.ipv6)),
+            names: domain.map(|domain| NameTable::new(name, domain, config.ipv6)),
             policy: Policy::restore(time, (name, uid), config.policy, &saved)?,
             multicast: Multicast::new(name, uid),
             mailbox: Mailbox::new(mailbox::MAX_MESSAGE),
             distant: Mailbox::new(distant::MAX_MESSAGE),
-            trust: Trust::new(
-                Applicant {
-                    name,
-                    nickname: config.nickname.clone(),
-                },
-                std::mem::take(&mut config.host_key),
-            ),
+            trust: Trust::new(Applicant { name, nickname }, std::mem::take(&mut config.host_key)),
         };
         let mut gossip = Gossip::new(mesh, parts);
         let names = saved.prefixed(names::PREFIX)?;
@@ -294,18 +280,7 @@ impl Node {
             Input::Refused(records) => drop(self.gossip.parts.trust.add(&records)),
             Input::Mesh(input) => {
                 match &input {
-                    mesh::Input::Received {
-                        conn,
-                        message: Message::Password(proof),
-                    } => self.keyring.receive(*conn, *proof),
-                    mesh::Input::Received {
-                        conn,
-                        message: Message::Key(proof),
-                    } => {
-                        if let Some(key) = self.keyring.proved_key(*conn, proof) {
-                            self.gossip.parts.trust.set_key(*conn, key);
-                        }
-                    }
+                    mesh::Input::Received { conn, message } => self.receive_proof(*conn, message),
                     mesh::Input::Closed { conn, .. } => self.disconnect(*conn),
                     _ => {}
                 }
@@ -366,16 +341,13 @@ impl Node {
             self.settle(time);
             self.serve_distant(time);
             self.paths.flush(time.now, &mut self.gossip.mesh);
-            let filters = self
-                .gossip
-                .parts
-                .multicast
-                .take_filters(&self.gossip.mesh, self.paths.is_end_to_end());
+            let Gossip { mesh, parts, .. } = &mut self.gossip;
+            let filters = parts.multicast.take_filters(mesh, self.paths.is_end_to_end());
             self.out.extend(filters.map(Output::Multicast));
-            let mail = self.gossip.parts.mailbox.received.drain(..);
-            self.out
-                .extend(mail.map(|(from, message)| Output::Mail(from, message)));
-            if let Some(names) = &mut self.gossip.parts.names {
+            for (from, message) in parts.mailbox.received.drain(..) {
+                self.out.push(Output::Mail(from, message));
+            }
+            if let Some(names) = &mut parts.names {
                 self.out.extend(names.take_zone_update().map(Output::Zone));
                 self.saving.update(names.take_unsaved());
             }
@@ -398,6 +370,12 @@ impl Node {
 
     fn connection(&mut self, command: ConnectionCommand) {
         self.out.push(Output::Connection(command));
+    }
+
+    /// Gives each of these requests the same answer.
+    fn answer_all(&mut self, ids: impl IntoIterator<Item = RequestId>, result: Result<(), RequestError>) {
+        let answer = |id| Output::Answer(id, result.clone().map(Reply::Done));
+        self.out.extend(ids.into_iter().map(answer));
     }
 
     /// Runs the delayed requests if the start is complete.
@@ -427,8 +405,7 @@ impl Node {
             self.save_known_peers(time);
         }
         if is_due(self.gossip.allocator().and_then(Allocator::next_deadline)) {
-            self.gossip
-                .addresses(time, |addresses, out| addresses.allocator_mut().on_deadline(out));
+            self.gossip.with_allocator(time, Allocator::on_deadline);
         }
         if !is_due(Some(self.next_tick)) {
             return;
@@ -436,15 +413,11 @@ impl Node {
         // Aligned with the heartbeats, which wake the daemon anyway.
         self.next_tick = next_multiple(time.now, TICK);
         for conn in self.links.stuck(time.now) {
-            self.close(
-                time,
-                conn,
-                "the peer does not read, and other connections wait for the memory".to_owned(),
-            );
+            let why = "the peer does not read, and other connections wait for the memory";
+            self.close(time, conn, why.to_owned());
         }
         self.update_attached_addresses();
-        self.gossip
-            .addresses(time, |addresses, out| addresses.allocator_mut().tick(out));
+        self.gossip.with_allocator(time, Allocator::tick);
         self.announce_own_ranges();
         self.gossip.names(time, |names, out| names.channel().tick(out));
         self.gossip.multicast(time, Multicast::tick);
@@ -480,15 +453,9 @@ impl Node {
                 index,
                 tag,
                 data,
-            } => self.gossip.handle(
-                time,
-                mesh::Input::OverlayControl {
-                    conn,
-                    index,
-                    tag,
-                    data,
-                },
-            ),
+            } => self
+                .gossip
+                .send(time, conn, Message::OverlayControl { index, tag, data }),
             PathOutput::Mail(to, message) => self.send_to_distant(time, to, message),
             PathOutput::Established(conn) => {
                 self.links.mark_proven(conn);
@@ -512,7 +479,6 @@ impl Node {
                 conn_uid,
                 features,
                 outbound,
-                ..
             } => {
                 let Some((local, remote, key)) = self.links.start(conn) else {
                     return;
@@ -573,10 +539,9 @@ impl Node {
                     .push(Output::Path(PathCommand::Kernel(KernelCommand::ShortId(id))));
                 self.paths.topology_changed();
                 self.identity.short_id = Some(id.get());
-                self.saving.update(
-                    matches!(self.stage, Stage::Starting { .. } | Stage::Running)
-                        .then(|| self.identity.update()),
-                );
+                if matches!(self.stage, Stage::Starting { .. } | Stage::Running) {
+                    self.saving.update([self.identity.update()]);
+                }
                 self.greet();
             }
             mesh::Output::NameTaken(why) => self.take_new_name(time, &why),
@@ -596,9 +561,8 @@ impl Node {
     fn update_attached_addresses(&mut self) {
         let parts = &mut self.gossip.parts;
         if let Some(addresses) = &mut parts.addresses {
-            addresses
-                .allocator_mut()
-                .set_attached_addresses(parts.policy.ports().ipv4_addresses().collect());
+            let attached = parts.policy.ports().ipv4_addresses().collect();
+            addresses.allocator_mut().set_attached_addresses(attached);
         }
     }
 
@@ -614,12 +578,8 @@ impl Node {
         }
         self.saving.update(self.gossip.parts.policy.take_unsaved(time));
         if !will_restart {
-            self.out.extend(
-                open.into_iter()
-                    .map(|id| Output::Answer(id, Err(RequestError::Stopping))),
-            );
-            self.gossip
-                .addresses(time, |addresses, _| addresses.allocator_mut().stop());
+            self.answer_all(open, Err(RequestError::Stopping));
+            self.gossip.with_allocator(time, |allocator, _| allocator.stop());
         }
     }
 }

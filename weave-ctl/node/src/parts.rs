@@ -9,6 +9,7 @@ use weave_ipam::takeover_channel::{self, TakeoverChannel, TakeoverMessage};
 use weave_mesh::ConnId;
 use weave_mesh::channel::{Channel, ChannelContext, Channels};
 use weave_mesh::core::{Input, Mesh, Output};
+use weave_mesh::message::Message;
 use weave_mesh::outgoing::has_local_state;
 use weave_policy::gossip as policy;
 use weave_types::name::PeerName;
@@ -41,18 +42,13 @@ pub(crate) struct Parts {
 impl Channels for Parts {
     fn names(&self) -> Vec<&'static str> {
         // A host without address allocation uses the takeover channel to say that it leaves.
-        let addresses = self.addresses.iter().map(|_| allocator::CHANNEL);
-        addresses
-            .chain([takeover_channel::CHANNEL])
-            .chain(self.names.iter().map(|_| names::CHANNEL))
-            .chain([
-                policy::CHANNEL,
-                multicast::CHANNEL,
-                mailbox::CHANNEL,
-                distant::CHANNEL,
-            ])
-            .chain(self.trust.is_enabled().then_some(trust::CHANNEL))
-            .collect()
+        let mut names = Vec::from_iter(self.addresses.is_some().then_some(allocator::CHANNEL));
+        names.push(takeover_channel::CHANNEL);
+        names.extend(self.names.is_some().then_some(names::CHANNEL));
+        names.extend([policy::CHANNEL, multicast::CHANNEL]);
+        names.extend([mailbox::CHANNEL, distant::CHANNEL]);
+        names.extend(self.trust.is_enabled().then_some(trust::CHANNEL));
+        names
     }
 
     fn get(&mut self, name: &str) -> Option<&mut dyn Channel> {
@@ -96,6 +92,11 @@ impl Gossip {
             .extend(self.mesh.handle(time.now, time.unix_s(), input, &mut self.parts));
     }
 
+    /// Sends a message to a neighbour, past the channels.
+    pub(crate) fn send(&mut self, time: Time, conn: ConnId, message: Message) {
+        self.handle(time, Input::Send { conn, message });
+    }
+
     pub(crate) fn next_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
@@ -137,6 +138,15 @@ impl Gossip {
         })
     }
 
+    /// Same as [`Self::addresses`], for work that needs only the allocator and has no result.
+    pub(crate) fn with_allocator(
+        &mut self,
+        time: Time,
+        act: impl FnOnce(&mut Allocator, &mut dyn ChannelContext),
+    ) {
+        self.addresses(time, |addresses, out| act(addresses.allocator_mut(), out));
+    }
+
     /// Lends the names their channel. Returns `None` if WeaveDNS is disabled.
     pub(crate) fn names<R>(
         &mut self,
@@ -172,15 +182,13 @@ impl Gossip {
     pub(crate) fn trust_with_surroundings(&mut self, time: Time) -> (&mut Trust, Surroundings<'_>) {
         let (now, owners) = (time.unix_s(), self.owners());
         let (mesh, policies) = (&self.mesh, &self.parts.policy.channel().records);
-        (
-            &mut self.parts.trust,
-            Surroundings {
-                now,
-                mesh,
-                owners,
-                policies,
-            },
-        )
+        let around = Surroundings {
+            now,
+            mesh,
+            owners,
+            policies,
+        };
+        (&mut self.parts.trust, around)
     }
 
     /// Returns the peers that own address space.
@@ -197,16 +205,13 @@ impl Gossip {
 
     /// Returns network policy, with what it may read of the other parts.
     pub(crate) fn policy(&mut self, time: Time) -> (&mut Policy, Context<'_>) {
-        let allocator = self.parts.addresses.as_ref().map(Addresses::allocator);
-        (
-            &mut self.parts.policy,
-            Context {
-                time,
-                mesh: &self.mesh,
-                allocator,
-                names: self.parts.names.as_ref().map(NameTable::names),
-            },
-        )
+        let context = Context {
+            time,
+            mesh: &self.mesh,
+            allocator: self.parts.addresses.as_ref().map(Addresses::allocator),
+            names: self.parts.names.as_ref().map(NameTable::names),
+        };
+        (&mut self.parts.policy, context)
     }
 
     /// Sends the changed records and the receipts of network policy.
@@ -220,15 +225,12 @@ impl Gossip {
     pub(crate) fn relay_takeovers(&mut self, time: Time) {
         for (from, message) in self.parts.takeovers.take_received() {
             self.forget_departed(time, &message);
-            self.addresses(time, |addresses, out| {
-                addresses.allocator_mut().on_takeover_message(out, from, message)
+            self.with_allocator(time, |allocator, out| {
+                allocator.on_takeover_message(out, from, message)
             });
         }
         let allocator = self.parts.addresses.as_mut().map(Addresses::allocator_mut);
-        for (to, message) in allocator
-            .map(Allocator::take_takeover_messages)
-            .unwrap_or_default()
-        {
+        for (to, message) in allocator.map_or_else(Vec::new, Allocator::take_takeover_messages) {
             self.send_takeover(time, to, &message);
         }
     }

@@ -71,19 +71,13 @@ impl Keyring {
 
     /// Returns the proof of the current password for a neighbour, unless it has one already.
     pub(crate) fn take_proof(&mut self, conn: ConnId) -> Option<Proof> {
-        let remote = self
-            .remotes
-            .get_mut(&conn)
-            .filter(|remote| !remote.is_weave_net)?;
+        let remote = self.remotes.get_mut(&conn).filter(|one| !one.is_weave_net)?;
         remote.proofs.update(&self.passwords.as_ref()?.current)
     }
 
     /// Returns the proof of this host's key for a neighbour, unless it has one already.
     pub(crate) fn take_key_proof(&mut self, conn: ConnId, key: &SecretKey) -> Option<String> {
-        let remote = self
-            .remotes
-            .get_mut(&conn)
-            .filter(|remote| !remote.is_weave_net)?;
+        let remote = self.remotes.get_mut(&conn).filter(|one| !one.is_weave_net)?;
         (!std::mem::replace(&mut remote.knows_key, true)).then(|| remote.proofs.prove_key(key))
     }
 
@@ -135,10 +129,8 @@ impl Keyring {
     /// that still have another password.
     pub(crate) fn finish(&mut self, force: bool) -> Result<(&'static str, Vec<ConnId>), RequestError> {
         let Some(change) = self.progress().filter(|change| change.begun) else {
-            return Ok((
-                "No change of the password is under way on this host.\n",
-                Vec::new(),
-            ));
+            let text = "No change of the password is under way on this host.\n";
+            return Ok((text, Vec::new()));
         };
         if !force && !change.is_complete() {
             let text = PasswordChange::text(Some(&change));
@@ -146,26 +138,18 @@ impl Keyring {
                 "{text}'weave password finish --force' disconnects them."
             )));
         }
-        let others = self
-            .remotes
-            .iter()
-            .filter(|(_, remote)| self.compare(remote) != PasswordMatch::Same);
-        let others = others.map(|(conn, _)| *conn).collect();
+        let differs = |conn: &ConnId| self.password_of(*conn) != Some(PasswordMatch::Same);
+        let others = self.remotes.keys().copied().filter(differs).collect();
         self.passwords = self.passwords.as_ref().map(Passwords::finish_change);
         tracing::info!("the previous password is no longer accepted");
-        Ok((
-            "The previous password is no longer accepted on this host.\n",
-            others,
-        ))
+        let text = "The previous password is no longer accepted on this host.\n";
+        Ok((text, others))
     }
 
     /// Returns the progress of a change; `None` if none is in progress here or at a neighbour.
     pub(crate) fn progress(&self) -> Option<PasswordChange> {
         let labels = |wanted| {
-            let remotes = self
-                .remotes
-                .values()
-                .filter(|remote| self.compare(remote) == wanted);
+            let remotes = self.remotes.values().filter(|one| self.compare(one) == wanted);
             let mut labels: Vec<String> = remotes.map(|remote| remote.label.clone()).collect();
             labels.sort();
             labels

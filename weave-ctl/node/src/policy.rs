@@ -85,6 +85,14 @@ pub(crate) struct Context<'a> {
     pub(crate) names: Option<&'a Names>,
 }
 
+impl Context<'_> {
+    /// Returns the peers that own address space.
+    fn owners(&self) -> BTreeSet<PeerName> {
+        let ring = self.allocator.map(Allocator::ring);
+        ring.map(|ring| ring.owners()).unwrap_or_default()
+    }
+}
+
 /// Attempt to enforce one revision of the policy.
 #[derive(Default)]
 struct Attempt {
@@ -288,17 +296,12 @@ impl Policy {
             PolicyRequest::View => return Ok(Some(Box::new(self.view(context)).into())),
             PolicyRequest::HasSynced => return Ok(Some(self.cluster.has_synced().into())),
             PolicyRequest::Labels(ifindex) => {
-                return Ok(Some(
-                    self.ports
-                        .get(ifindex)
-                        .and_then(|port| port.endpoint.clone())
-                        .into(),
-                ));
+                let endpoint = self.ports.get(ifindex).and_then(|port| port.endpoint.clone());
+                return Ok(Some(endpoint.into()));
             }
             PolicyRequest::IsUsedRemotely(address) => {
-                let is_used = records
-                    .remote_endpoints()
-                    .any(|(_, other)| other.addresses.contains(&address));
+                let mut others = records.remote_endpoints();
+                let is_used = others.any(|(_, other)| other.addresses.contains(&address));
                 return Ok(Some(is_used.into()));
             }
             PolicyRequest::Apply(_) if self.is_kubernetes => return Err(RequestError::bad(ONLY_KUBECTL)),
@@ -371,23 +374,18 @@ impl Policy {
     /// Returns the addresses that this host and the containers of other hosts have been given. Those of Weave Net's hosts are
     /// known only by their names.
     fn given_elsewhere(&self, context: &Context<'_>) -> BTreeSet<IpAddr> {
-        let remote = self
-            .members
-            .remote_containers(context, &self.channel.records, |_| true);
-        let named = context
-            .names
-            .into_iter()
-            .flat_map(Names::names)
-            .filter(|(id, state)| {
-                let is_of_container = id.scope() == Scope::WeaveNet && id.container() != "weave:extern";
-                state.is_live() && (is_of_container || id.container() == EXPOSE)
-            });
-        let remote = remote.into_iter().flat_map(|endpoint| &endpoint.addresses);
-        remote
-            .chain(&self.host_addresses)
-            .copied()
-            .chain(named.map(|(id, _)| id.ip()))
-            .collect()
+        let mut given = self.host_addresses.clone();
+        let records = &self.channel.records;
+        for endpoint in self.members.remote_containers(context, records, |_| true) {
+            given.extend(&endpoint.addresses);
+        }
+        for (id, state) in context.names.into_iter().flat_map(Names::names) {
+            let is_of_container = id.scope() == Scope::WeaveNet && id.container() != "weave:extern";
+            if state.is_live() && (is_of_container || id.container() == EXPOSE) {
+                given.insert(id.ip());
+            }
+        }
+        given
     }
 
     /// Tells the kernel which additional source addresses containers may use, if that has changed.
@@ -453,17 +451,17 @@ impl Policy {
         if let Some(why) = folder.and_then(|folder| folder.publish(&mut self.channel.records, time)) {
             tracing::warn!("{why}");
         }
-        let ports = ports
-            .into_iter()
-            .map(|(name, value)| (format!("{PORT_PREFIX}{name}"), value));
-        let records = self.channel.records.take_changes().into_iter();
-        let records =
-            records.map(|(key, line)| (format!("{RECORD_PREFIX}{key:016x}"), line.map(Value::from)));
-        let objects = self.cluster.take_changes().into_iter();
-        let objects = objects.map(|(name, value)| (format!("{OBJECT_PREFIX}{name}"), value));
-        for (key, value) in ports.chain(records).chain(objects) {
-            self.unsaved.insert(key, value);
-            self.revision += 1;
+        let (records, objects) = (self.channel.records.take_changes(), self.cluster.take_changes());
+        self.revision += (ports.len() + records.len() + objects.len()) as u64;
+        for (name, value) in ports {
+            self.unsaved.insert(format!("{PORT_PREFIX}{name}"), value);
+        }
+        for (key, line) in records {
+            let key = format!("{RECORD_PREFIX}{key:016x}");
+            self.unsaved.insert(key, line.map(Value::from));
+        }
+        for (name, value) in objects {
+            self.unsaved.insert(format!("{OBJECT_PREFIX}{name}"), value);
         }
     }
 
@@ -478,11 +476,8 @@ impl Policy {
     fn label(&mut self, context: &Context<'_>, ifindex: u32, labelling: Labelling) {
         // The latest holder of an address wins. `since` is therefore set later than that of all earlier holders, even
         // if the clocks of their hosts are ahead. Hosts that are not present lose anyway.
-        let addresses = self
-            .ports
-            .get(ifindex)
-            .map(ports::Port::addresses)
-            .unwrap_or_default();
+        let port = self.ports.get(ifindex);
+        let addresses = port.map(ports::Port::addresses).unwrap_or_default();
         let earlier = self.channel.records.remote_endpoints().filter(|(host, other)| {
             other.addresses.iter().any(|address| addresses.contains(address))
                 && context.mesh.peer(*host).is_some()
@@ -517,10 +512,8 @@ impl Policy {
 
     /// Returns the documents with rules, from all sources.
     fn policies(&self) -> impl Iterator<Item = &Arc<Document>> {
-        self.cluster
-            .documents()
-            .chain(self.published())
-            .filter(|document| document.is_policy())
+        let all = self.cluster.documents().chain(self.published());
+        all.filter(|document| document.is_policy())
     }
 
     fn has_policies(&self) -> bool {
@@ -559,21 +552,15 @@ impl Policy {
             world.set_holder(&endpoint.addresses, cluster.holder(endpoint).as_ref());
         }
         for (ifindex, port) in self.ports.iter() {
-            let holder = port
-                .endpoint
-                .as_ref()
-                .and_then(|endpoint| cluster.holder(endpoint));
+            let holder = port.endpoint.as_ref().and_then(|own| cluster.holder(own));
             let addresses = port.addresses();
             world.set_holder(&addresses, holder.as_ref());
-            let workload = holder.map(|holder| holder.workload);
-            world.ports.insert(
-                ifindex,
-                LocalPort {
-                    workload,
-                    addresses,
-                    netns_id: port.info.netns_id,
-                },
-            );
+            let local = LocalPort {
+                workload: holder.map(|holder| holder.workload),
+                addresses,
+                netns_id: port.info.netns_id,
+            };
+            world.ports.insert(ifindex, local);
         }
         world.finish()
     }

@@ -74,31 +74,23 @@ impl Sources<'_> {
         let ipam = gossip.addresses(self.time, |addresses, out| addresses.allocator().report(out));
         let (trust, around) = gossip.trust_with_surroundings(self.time);
         let (network, ours) = (trust.report(&around, detail), trust.credentials().cloned());
-        let trees = if detail == Detail::All {
-            gossip.mesh.broadcast_routes()
-        } else {
-            BTreeMap::new()
-        };
-        let broadcast_routes = trees
-            .into_iter()
-            .map(|(source, tree)| weave_report::BroadcastRoute {
-                source: source.to_string(),
-                via: tree.to.iter().map(ToString::to_string).collect(),
-            });
+        let trees = (detail == Detail::All).then(|| gossip.mesh.broadcast_routes());
+        let trees = trees.unwrap_or_default().into_iter();
+        let broadcast_routes = trees.map(|(source, tree)| weave_report::BroadcastRoute {
+            source: source.to_string(),
+            via: tree.to.iter().map(ToString::to_string).collect(),
+        });
         let (mesh, mtu) = (&gossip.mesh, self.paths.mtu());
         let statuses = mesh.connections_status(self.time.now).into_iter();
         let (connections, paths) = statuses.map(|status| self.connection(gossip, status)).unzip();
         let waits_for_ring = gossip.allocator().is_some_and(|allocator| !allocator.has_ring());
         let is_data_lost = self.identity.had_ring && self.identity.renamed.is_none() && waits_for_ring;
+        let is_locked = ours.as_ref().is_some_and(|ours| ours.is_locked());
         let report = Report {
             ready: true,
             version: weave_types::VERSION.to_owned(),
             router: Router {
-                protocol_min_version: if ours.as_ref().is_some_and(|ours| ours.is_locked()) {
-                    KEYS
-                } else {
-                    CLASSIC
-                },
+                protocol_min_version: if is_locked { KEYS } else { CLASSIC },
                 protocol_max_version: if ours.is_some() { KEYS } else { CLASSIC },
                 connections,
                 broadcast_routes: broadcast_routes.collect(),
@@ -128,10 +120,8 @@ impl Sources<'_> {
             .peers()
             .filter_map(|peer| Some((mesh.short_id_of(peer.name)?.get().into(), peer.name)));
         let holders = (detail == Detail::All).then(|| gossip.parts.policy.container_names());
-        let holders = holders
-            .into_iter()
-            .flatten()
-            .map(|((_, address), name)| (address, name.to_owned()));
+        let holders = holders.into_iter().flatten();
+        let holders = holders.map(|((_, address), name)| (address, name.to_owned()));
         NodeReport {
             report,
             detail,
@@ -144,11 +134,7 @@ impl Sources<'_> {
 
     fn router(&self, mesh: &Mesh, detail: Detail) -> Router {
         let (all, now) = (detail == Detail::All, self.time.now);
-        let nickname = |name| {
-            mesh.peer(name)
-                .map(|peer| peer.nickname.clone())
-                .unwrap_or_default()
-        };
+        let nickname = |name| mesh.peer(name).map_or("", |peer| &peer.nickname).to_owned();
         let connection = |c: &weave_mesh::summary::ConnectionSummary| weave_report::PeerConnection {
             name: c.name.to_string(),
             nick_name: nickname(c.name),
@@ -162,20 +148,13 @@ impl Sources<'_> {
             uid: peer.uid,
             short_id: peer.short_id.map_or(0, ShortId::get),
             version: peer.version,
-            connections: peer
-                .connections
-                .iter()
-                .take_while(|_| all)
-                .map(connection)
-                .collect(),
+            connections: Vec::from_iter(peer.connections.iter().take_while(|_| all).map(connection)),
         });
-        let unicast_routes =
-            mesh.unicast_routes()
-                .take_while(|_| all)
-                .map(|(dest, via)| weave_report::UnicastRoute {
-                    dest: dest.to_string(),
-                    via: via.map_or_else(|| "00:00:00:00:00:00".to_owned(), |via| via.to_string()),
-                });
+        let routes = mesh.unicast_routes().take_while(|_| all);
+        let unicast_routes = routes.map(|(dest, via)| weave_report::UnicastRoute {
+            dest: dest.to_string(),
+            via: via.map_or_else(|| "00:00:00:00:00:00".to_owned(), |via| via.to_string()),
+        });
         let distant = |(peer, via): (PeerName, Option<PeerName>)| {
             let via = via.filter(|_| mesh.connection_to(peer).is_none())?;
             let status = self.paths.distant_status(now, peer);
@@ -196,15 +175,11 @@ impl Sources<'_> {
             seconds_ago: now.saturating_sub(collision.last).as_secs(),
             outcome: collision.outcome.clone(),
         });
-        let diagnostics = self
-            .config
-            .paths
-            .overlays()
-            .into_iter()
-            .map(|overlay| match overlay {
-                FASTDP => (FASTDP.to_owned(), json!({ "Vports": null, "Flows": null })),
-                _ => (SLEEVE.to_owned(), Value::Null),
-            });
+        let overlays = self.config.paths.overlays().into_iter();
+        let diagnostics = overlays.map(|overlay| match overlay {
+            FASTDP => (FASTDP.to_owned(), json!({ "Vports": null, "Flows": null })),
+            _ => (SLEEVE.to_owned(), Value::Null),
+        });
         Router {
             protocol: "weave".to_owned(),
             encryption: self.config.paths.is_encrypted,
@@ -239,9 +214,7 @@ impl Sources<'_> {
         let error = status.error.clone().unwrap_or_default();
         let info = match (status.state, &status.remote) {
             (State::Established | State::Pending, Some((name, nickname))) => {
-                let (sealed, overlay) = path
-                    .as_ref()
-                    .map_or((None, "none"), |path| (path.sealed, path.name));
+                let (sealed, overlay) = path.as_ref().map_or((None, "none"), |p| (p.sealed, p.name));
                 Connection::peer_info(sealed, overlay, &format!("{name}({nickname})"))
             }
             (State::Failed, _) => Connection::failed_info(
@@ -277,35 +250,18 @@ impl Sources<'_> {
         if failure.is_some() {
             connection.state = State::Pending;
         }
+        let fallback = path.fallback.as_ref().filter(|_| path.name != FASTDP);
+        let reason = failure.as_ref().or(path.detour.as_ref()).or(fallback);
+        let way = |is_direct| if is_direct { "direct" } else { "stack" };
+        let password = self.keyring.password_of(conn);
         let attrs = [
             ("name", json!(path.name)),
             ("mtu", json!(path.mtu)),
             ("narrow", json!(path.narrow)),
             ("encrypted", json!(path.sealed.filter(|sealed| *sealed))),
-            (
-                "reason",
-                json!(
-                    failure
-                        .as_ref()
-                        .or(path.detour.as_ref())
-                        .or(path.fallback.as_ref().filter(|_| path.name != FASTDP))
-                ),
-            ),
-            (
-                "way",
-                json!(
-                    path.is_direct
-                        .map(|is_direct| if is_direct { "direct" } else { "stack" })
-                ),
-            ),
-            (
-                "password",
-                json!(
-                    self.keyring
-                        .password_of(conn)
-                        .and_then(|password| password.as_str())
-                ),
-            ),
+            ("reason", json!(reason)),
+            ("way", json!(path.is_direct.map(way))),
+            ("password", json!(password.and_then(|how| how.as_str()))),
             ("conflict", json!(conflict.map(|conflict| &conflict.text))),
         ];
         let attrs = attrs.into_iter().filter(|(_, value)| !value.is_null());
@@ -345,20 +301,19 @@ impl Sources<'_> {
             return Some(dns);
         }
         let containers = gossip.parts.policy.container_names();
-        dns.entries.extend(names.names().map(|(id, state)| {
-            weave_report::DnsEntry {
+        for (id, state) in names.names() {
+            let container = containers.get(&(id.origin(), id.ip()));
+            dns.entries.push(weave_report::DnsEntry {
                 hostname: id.hostname().to_owned(),
                 origin: id.origin().to_string(),
                 container_id: id.container().to_owned(),
-                container_name: containers
-                    .get(&(id.origin(), id.ip()))
-                    .map(|name| (*name).to_owned()),
+                container_name: container.map(|name| (*name).to_owned()),
                 namespace: id.scope().project().map(str::to_owned),
                 address: id.ip().to_string(),
                 version: state.version,
                 tombstone: state.tombstone,
-            }
-        }));
+            });
+        }
         Some(dns)
     }
 }
@@ -371,11 +326,9 @@ fn traffic(gossip: &Gossip) -> weave_report::Gossip {
     };
     let refused = gossip.mesh.counters();
     let channel = |(name, traffic): (&'static str, &ChannelTraffic)| {
+        let sent = traffic.sent().map(|(kind, sent)| (kind.to_owned(), volume(sent)));
         let channel = weave_report::Channel {
-            sent: traffic
-                .sent()
-                .map(|(kind, sent)| (kind.to_owned(), volume(sent)))
-                .into(),
+            sent: sent.into(),
             received: volume(traffic.received),
             skipped: match (name, gossip.allocator()) {
                 (TOPOLOGY, _) => refused.topology_messages_skipped,

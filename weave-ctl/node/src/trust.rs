@@ -87,6 +87,10 @@ impl Trust {
         }
     }
 
+    fn roster(&self) -> Option<&Roster> {
+        Some(&self.credentials()?.roster)
+    }
+
     /// Returns the credentials for a change, which is then saved.
     fn change(&mut self) -> Option<&mut Credentials> {
         let HostKey::Saved(credentials) = &mut self.key else {
@@ -106,10 +110,8 @@ impl Trust {
     fn replace(&mut self, roster: Roster) -> Keys {
         let new = &roster.keys() - &self.keys();
         if let HostKey::Spare(key) = &self.key {
-            tracing::info!(
-                "the network moves to host keys; its fingerprint is {}",
-                roster.root().fingerprint()
-            );
+            let fingerprint = roster.root().fingerprint();
+            tracing::info!("the network moves to host keys; its fingerprint is {fingerprint}");
             self.key = HostKey::Saved(Arc::new(Credentials::new(key.clone(), roster.clone())));
         }
         if let Some(credentials) = self.change() {
@@ -121,9 +123,8 @@ impl Trust {
 
     /// Adds records that have not come by gossip, and broadcasts the new ones. Returns whether there were any.
     pub(crate) fn add(&mut self, lines: &[String]) -> bool {
-        let next = self
-            .credentials()
-            .and_then(|ours| ours.roster.with(lines.iter().map(String::as_str)));
+        let lines = lines.iter().map(String::as_str);
+        let next = self.roster().and_then(|roster| roster.with(lines));
         let new = next.map(|roster| self.replace(roster)).unwrap_or_default();
         self.unsent.extend(&new);
         !new.is_empty()
@@ -139,9 +140,8 @@ impl Trust {
 
     /// Returns the credentials after a change of the roster, and broadcasts the records that others lack.
     pub(crate) fn take_changed(&mut self, out: &mut dyn ChannelContext) -> Option<Arc<Credentials>> {
-        if let Some(seen) = self
-            .credentials()
-            .and_then(|ours| ours.roster.confirmation(ours.key.public()))
+        if let Some(ours) = self.credentials()
+            && let Some(seen) = ours.roster.confirmation(ours.key.public())
         {
             self.sign(&seen);
         }
@@ -218,17 +218,10 @@ impl Trust {
 
     /// Asks the admins for an admission, if this host has none yet.
     pub(crate) fn enrol(&self, out: &mut dyn ChannelContext) {
-        if let Some(ours) = self
-            .credentials()
-            .filter(|ours| self.is_key_saved && ours.own().is_none())
-        {
+        let is_waiting = |ours: &&Arc<Credentials>| self.is_key_saved && ours.own().is_none();
+        if let Some(ours) = self.credentials().filter(is_waiting) {
             let request = ours.key.sign(Purpose::Enrolment, &self.own);
-            for (_, admin) in ours
-                .roster
-                .hosts()
-                .iter()
-                .filter(|(key, _)| ours.roster.is_admin(**key))
-            {
+            for admin in ours.roster.admins() {
                 // The request is repeated with each tick.
                 let _ = out.unicast(admin.name, request.clone().into());
             }
@@ -244,11 +237,9 @@ impl Trust {
         host: Applicant,
     ) -> Result<(), Refusal> {
         let ours = self.credentials().ok_or(Refusal::UnknownToken)?;
-        let invitation = ours
-            .invitations
-            .iter()
-            .find(|one| one.id == secret.fingerprint())
-            .ok_or(Refusal::UnknownToken)?;
+        let id = secret.fingerprint();
+        let invitation = ours.invitations.iter().find(|one| one.id == id);
+        let invitation = invitation.ok_or(Refusal::UnknownToken)?;
         invitation.check(now, &ours.roster)?;
         let (admin, label) = (invitation.is_admin, format!("{}({})", host.name, host.nickname));
         match () {
@@ -258,12 +249,7 @@ impl Trust {
             () if ours.roster.names().contains(&host.name) => return Err(Refusal::NameTaken),
             () => {}
         }
-        if !self.sign(&Statement::Admit {
-            key,
-            host,
-            admin,
-            token: Some(secret.fingerprint()),
-        }) {
+        if !self.sign(&Statement::admit(key, host, admin, Some(id))) {
             return Err(Refusal::Unacceptable);
         }
         tracing::info!("{label} has joined, with the key {key:.16}");
@@ -276,17 +262,12 @@ impl RecordSet for Trust {
     const LIMITS: Limits = Limits::NO_RECORDS;
 
     fn keys(&self) -> Keys {
-        self.credentials()
-            .map(|ours| ours.roster.keys())
-            .unwrap_or_default()
+        self.roster().map(Roster::keys).unwrap_or_default()
     }
 
     /// Records never change.
     fn version(&self, key: u64) -> Option<Stamp> {
-        self.credentials()?
-            .roster
-            .line(key)
-            .map(|_| Stamp { version: 1, tag: 0 })
+        self.roster()?.line(key).map(|_| Stamp { version: 1, tag: 0 })
     }
 
     fn unannounced(&mut self) -> &mut Keys {
@@ -306,14 +287,11 @@ impl RecordSet for Trust {
     fn lines(&self, keys: &mut dyn Iterator<Item = u64>) -> Vec<u8> {
         let mut lines = Vec::new();
         while lines.len() < MAX_MESSAGE
-            && let Some((key, ours)) = keys.next().zip(self.credentials())
+            && let Some((key, roster)) = keys.next().zip(self.roster())
         {
-            lines.extend(
-                ours.roster
-                    .line(key)
-                    .iter()
-                    .flat_map(|line| line.bytes().chain([b'\n'])),
-            );
+            if let Some(line) = roster.line(key) {
+                lines.extend(line.bytes().chain([b'\n']));
+            }
         }
         lines
     }
@@ -329,12 +307,7 @@ impl RecordSet for Trust {
         {
             match roster.names().contains(&from) {
                 true => drop(self.mismatched.insert(from)),
-                false => drop(self.sign(&Statement::Admit {
-                    key,
-                    host,
-                    admin: false,
-                    token: None,
-                })),
+                false => drop(self.sign(&Statement::admit(key, host, false, None))),
             }
         }
     }

@@ -218,11 +218,13 @@ fn a_remote_that_does_not_read_is_disconnected() {
     let mut b = Fixture::with_neighbours(1);
     let mut closed = Vec::new();
     for _ in 0..=MAX_MESSAGES {
-        let control = Input::OverlayControl {
+        let control = Input::Send {
             conn: 1,
-            index: 0,
-            tag: 1,
-            data: vec![2],
+            message: Message::OverlayControl {
+                index: 0,
+                tag: 1,
+                data: vec![2],
+            },
         };
         closed.extend(reasons(&b.input(control)).iter().map(|r| r.1.to_owned()));
     }

@@ -110,11 +110,13 @@ fn relayed_messages_cannot_close_a_connection() {
 #[test]
 fn overlay_control_messages_are_sent_and_received() {
     let mut b = Fixture::with_neighbours(1);
-    b.input(Input::OverlayControl {
+    b.input(Input::Send {
         conn: 1,
-        index: 1,
-        tag: 3,
-        data: vec![5, 0x9e],
+        message: Message::OverlayControl {
+            index: 1,
+            tag: 3,
+            data: vec![5, 0x9e],
+        },
     });
     assert_eq!(
         b.mesh.poll_send(1, 7, &mut b.test_channel),

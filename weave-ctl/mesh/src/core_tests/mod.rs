@@ -8,9 +8,9 @@ use std::sync::Arc;
 use weave_types::connection::ConnectionState;
 use weave_types::name::ShortId;
 
-use super::super::channel::{Channel, ChannelContext, GossipData, NoChannels, Rejected, UnicastError};
+use super::super::channel::{Channel, ChannelContext, GossipData, Rejected, UnicastError};
 use super::super::handshake::Features;
-use super::super::message::Envelope;
+use super::super::message::{Envelope, Message};
 use super::super::queue::{MAX_MESSAGES, MAX_RELAYED};
 use super::super::status::Retry;
 use super::super::summary::{ConnectionSummary, decode_topology, encode_topology};
@@ -68,6 +68,19 @@ fn topology(peers: &[PeerSummary]) -> Message {
 #[derive(Default)]
 struct TestChannel {
     received: Vec<(PeerName, Vec<u8>)>,
+}
+
+/// Empty set of channels.
+pub(crate) struct NoChannels;
+
+impl Channels for NoChannels {
+    fn names(&self) -> Vec<&'static str> {
+        Vec::new()
+    }
+
+    fn get(&mut self, _: &str) -> Option<&mut dyn Channel> {
+        None
+    }
 }
 
 impl Channel for TestChannel {

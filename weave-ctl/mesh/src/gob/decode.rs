@@ -138,23 +138,18 @@ fn struct_fields<'a>(input: &mut Input<'a>) -> Result<Vec<(&'a str, i64)>, GobEr
     if count > MAX_TYPES {
         return Err(GobError::TooMany);
     }
-    (0..count)
-        .map(|_| {
-            let (mut name, mut id) = ("", 0);
-            input.fields(|number, input| {
-                match number {
-                    1 => {
-                        name =
-                            std::str::from_utf8(input.length_prefixed()?).map_err(|_| GobError::Descriptor)?
-                    }
-                    2 => id = input.int()?,
-                    _ => return Err(GobError::Descriptor),
-                }
-                Ok(())
-            })?;
-            Ok((name, id))
-        })
-        .collect()
+    let mut fields = vec![("", 0); count];
+    for (name, id) in &mut fields {
+        input.fields(|number, input| {
+            match number {
+                1 => *name = str::from_utf8(input.length_prefixed()?).map_err(|_| GobError::Descriptor)?,
+                2 => *id = input.int()?,
+                _ => return Err(GobError::Descriptor),
+            }
+            Ok(())
+        })?;
+    }
+    Ok(fields)
 }
 
 /// Message that contains one value.
@@ -182,18 +177,13 @@ impl<'a> Body<'a, '_> {
         let (types, depth) = (self.types, depth + 1);
         match types.get(&id).ok_or(GobError::UnknownType(id))? {
             Wire::Slice(element) => {
-                let count = self.input.count()?;
-                (0..count)
-                    .map(|_| self.value(*element, depth))
-                    .collect::<Result<_, _>>()
-                    .map(Value::Slice)
+                let items = (0..self.input.count()?).map(|_| self.value(*element, depth));
+                items.collect::<Result<_, _>>().map(Value::Slice)
             }
             Wire::Map(key, element) => {
                 let count = self.input.count()?;
-                (0..count)
-                    .map(|_| Ok((self.value(*key, depth)?, self.value(*element, depth)?)))
-                    .collect::<Result<_, _>>()
-                    .map(Value::Map)
+                let pairs = (0..count).map(|_| Ok((self.value(*key, depth)?, self.value(*element, depth)?)));
+                pairs.collect::<Result<_, _>>().map(Value::Map)
             }
             Wire::Struct(fields) => self.fields(fields, depth).map(Value::Struct),
         }
@@ -206,17 +196,10 @@ impl<'a> Body<'a, '_> {
     ) -> Result<Vec<(&'a str, Value<'a>)>, GobError> {
         // The capacity is limited, because a type with many fields may have values that contain none of them.
         let mut found = Vec::with_capacity(fields.len().min(8));
-        let mut number = 0_usize;
-        loop {
-            let delta = self.input.uint()?;
-            if delta == 0 {
-                break;
-            }
-            number = usize::try_from(delta)
-                .ok()
-                .and_then(|d| number.checked_add(d))
-                .ok_or(GobError::Field)?;
-            let (name, id) = *fields.get(number - 1).ok_or(GobError::Field)?;
+        let mut number = 0_u64;
+        while self.input.next_field(&mut number)? {
+            let field = usize::try_from(number - 1).ok().and_then(|at| fields.get(at));
+            let (name, id) = *field.ok_or(GobError::Field)?;
             found.push((name, self.value(id, depth)?));
         }
         if found.len() * 2 < found.capacity() {
@@ -247,10 +230,8 @@ impl<'a> Input<'a> {
         if length > 8 {
             return Err(GobError::Number);
         }
-        Ok(self
-            .take(length)?
-            .iter()
-            .fold(0, |number, byte| number << 8 | u64::from(*byte)))
+        let bytes = self.take(length)?.iter();
+        Ok(bytes.fold(0, |number, byte| number << 8 | u64::from(*byte)))
     }
 
     fn int(&mut self) -> Result<i64, GobError> {
@@ -261,11 +242,8 @@ impl<'a> Input<'a> {
 
     /// Reads an element count. Each element takes at least one byte, so a count above the remaining bytes is an error.
     fn count(&mut self) -> Result<usize, GobError> {
-        let count = self.uint()?;
-        usize::try_from(count)
-            .ok()
-            .filter(|c| *c <= self.0.len())
-            .ok_or(GobError::Truncated)
+        let count = usize::try_from(self.uint()?).ok();
+        count.filter(|c| *c <= self.0.len()).ok_or(GobError::Truncated)
     }
 
     fn length_prefixed(&mut self) -> Result<&'a [u8], GobError> {
@@ -279,21 +257,20 @@ impl<'a> Input<'a> {
         mut read: impl FnMut(u64, &mut Self) -> Result<(), GobError>,
     ) -> Result<(), GobError> {
         let mut number = 0_u64;
-        loop {
-            let delta = self.uint()?;
-            if delta == 0 {
-                return Ok(());
-            }
-            number = number.checked_add(delta).ok_or(GobError::Field)?;
+        while self.next_field(&mut number)? {
             read(number, self)?;
         }
+        Ok(())
+    }
+
+    /// Advances `number` to that of the next field of a struct. Returns false at the end of the struct.
+    fn next_field(&mut self, number: &mut u64) -> Result<bool, GobError> {
+        let delta = self.uint()?;
+        *number = number.checked_add(delta).ok_or(GobError::Field)?;
+        Ok(delta != 0)
     }
 
     fn end(&self) -> Result<(), GobError> {
-        if self.0.is_empty() {
-            Ok(())
-        } else {
-            Err(GobError::Trailing)
-        }
+        self.0.is_empty().then_some(()).ok_or(GobError::Trailing)
     }
 }

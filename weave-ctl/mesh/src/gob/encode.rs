@@ -65,11 +65,8 @@ impl Encoder {
             Type::String => return 6,
             Type::Slice(_) | Type::Map(..) | Type::Struct(..) => {}
         }
-        if let Some(id) = (FIRST_ID..)
-            .zip(&self.types)
-            .find_map(|(id, known)| (known == ty).then_some(id))
-        {
-            return id;
+        if let Some(position) = self.types.iter().position(|known| known == ty) {
+            return FIRST_ID + position as i64;
         }
         let wire = match ty {
             Type::Slice(element) => (2, vec![("", self.id_of(element))]),
@@ -80,12 +77,8 @@ impl Encoder {
             ),
             _ => return 0,
         };
+        let id = FIRST_ID + self.types.len() as i64;
         self.types.push(*ty);
-        let id = (FIRST_ID..)
-            .zip(&self.types)
-            .map(|(id, _)| id)
-            .last()
-            .unwrap_or(FIRST_ID);
         put_bytes(&mut self.out, &descriptor(ty, id, wire));
         id
     }
@@ -184,10 +177,7 @@ pub fn put_uint(out: &mut Vec<u8>, number: u64) {
         return;
     }
     let bytes = number.to_be_bytes();
-    let significant = bytes
-        .iter()
-        .position(|b| *b != 0)
-        .map_or(&[][..], |at| &bytes[at..]);
+    let significant = &bytes[number.leading_zeros() as usize / 8..];
     out.push((significant.len() as u8).wrapping_neg());
     out.extend_from_slice(significant);
 }

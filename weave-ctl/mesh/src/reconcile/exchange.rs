@@ -1,6 +1,6 @@
 //! Exchange of gossip records between two neighbours that support reconciliation.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +12,6 @@ use super::wire::{Body, List, Packet};
 use super::{Stamp, Stamps, buckets_for, differing_buckets, digest, in_buckets, topology};
 use crate::ConnId;
 use crate::channel::{Channels, GossipData};
-use crate::connection_table::Connection;
 use crate::core::{Call, Mesh};
 use crate::gossip::{Relay, TOPOLOGY};
 use crate::message::Message;
@@ -66,6 +65,15 @@ const PLAIN: ChannelRules = ChannelRules {
     max_version: u64::MAX,
 };
 
+/// Neighbour with which a channel is being reconciled, and that channel.
+#[derive(Clone, Copy)]
+struct Exchange<'a> {
+    conn: ConnId,
+    neighbour: PeerName,
+    channel: &'a Arc<str>,
+    rules: ChannelRules,
+}
+
 /// Tells a channel that this neighbour has no newer records.
 fn notify_up_to_date(call: &mut Call<'_>, channel: &str, neighbour: PeerName) {
     if let Some(records) = call.channels.get(channel).and_then(|c| c.reconcile()) {
@@ -98,9 +106,7 @@ impl Mesh {
 
     fn stamp(&self, channels: &mut dyn Channels, channel: &str, key: u64) -> Option<Stamp> {
         if channel == TOPOLOGY {
-            return PeerName::from_u64(key)
-                .and_then(|name| self.peers.get(name))
-                .and_then(topology::stamp);
+            return topology::stamp(self.peers.get(PeerName::from_u64(key)?)?);
         }
         channels.get(channel)?.reconcile()?.stamp(key)
     }
@@ -221,14 +227,10 @@ impl Mesh {
                 stamps: in_buckets(&stamps, buckets, mask),
             }));
         }
-        if let Some((_, origin)) = pending.announce.first_key_value().map(|(k, o)| (*k, *o)) {
-            let (now, later) = std::mem::take(&mut pending.announce)
-                .into_iter()
-                .partition(|(_, o)| *o == origin);
-            pending.announce = later;
-            let now: BTreeMap<u64, Option<PeerName>> = now;
-            let known = |key: &u64| Some((*key, self.stamp(channels, channel, *key)?));
-            let stamps: Stamps = now.keys().filter_map(known).collect();
+        if let Some((_, &origin)) = pending.announce.first_key_value() {
+            let keys = pending.announce.extract_if(.., |_, other| *other == origin);
+            let known = |(key, _)| Some((key, self.stamp(channels, channel, key)?));
+            let stamps: Stamps = keys.filter_map(known).collect();
             return (!stamps.is_empty()).then_some(Body::Announce { origin, stamps });
         }
         if let Some(size) = pending.digest.take() {
@@ -246,12 +248,8 @@ impl Mesh {
 
     /// Handles a reconcile message (tag 17). Invalid messages are counted and do not close the connection.
     pub(crate) fn on_reconcile(&mut self, call: &mut Call<'_>, conn: ConnId, payload: &[u8]) {
-        let Some(from) = self
-            .connections
-            .get(conn)
-            .filter(|c| c.reconciles)
-            .map(|c| c.remote)
-        else {
+        let connection = self.connections.get(conn).filter(|c| c.reconciles);
+        let Some(from) = connection.map(|c| c.remote) else {
             self.statistics.counters.reconcile_skipped += 1;
             return;
         };
@@ -290,15 +288,20 @@ impl Mesh {
             }
             return;
         };
+        let exchange = Exchange {
+            conn,
+            neighbour: from,
+            channel: &channel,
+            rules,
+        };
         match packet.body {
             Body::Digest { clock, hashes } => {
-                let nickname = self.peers.get(from).map_or("", |peer| peer.nickname.as_str());
                 if let Some(records) = call.channels.get(&channel).and_then(|c| c.reconcile()) {
-                    records.on_digest(from, nickname, (clock, call.unix_now));
+                    records.on_digest(from, self.peers.nickname(from), (clock, call.unix_now));
                 }
-                self.on_digest(call, (conn, from), &channel, &hashes);
+                self.on_digest(call, exchange, &hashes);
             }
-            Body::List(list) => self.on_list(call, conn, &channel, rules, list),
+            Body::List(list) => self.on_list(call, exchange, list),
             Body::Request(wanted) => {
                 let have = |(key, has): &(u64, Stamp)| {
                     let ours = self.stamp(call.channels, &channel, *key);
@@ -309,68 +312,54 @@ impl Mesh {
             }
             Body::Announce { origin, stamps } => {
                 let origin = origin.filter(|o| *o != self.config.name);
-                self.request_newer(call, conn, &channel, rules, origin, stamps);
+                self.request_newer(call, exchange, origin, stamps);
             }
-            Body::Records(payload) => self.on_records(call, conn, from, &channel, rules, &payload),
+            Body::Records(payload) => self.on_records(call, exchange, &payload),
             Body::Full => {}
         }
     }
 
-    fn on_digest(
-        &mut self,
-        call: &mut Call<'_>,
-        (conn, from): (ConnId, PeerName),
-        channel: &Arc<str>,
-        theirs: &[u64],
-    ) {
+    fn on_digest(&mut self, call: &mut Call<'_>, exchange: Exchange<'_>, theirs: &[u64]) {
+        let Exchange { conn, channel, .. } = exchange;
         let stamps = self.stamps(call.channels, channel);
         let buckets = theirs.len();
         let mask = differing_buckets(theirs, &digest(&stamps, buckets));
         if mask == 0 {
-            notify_up_to_date(call, channel, from);
-            return;
-        }
-        let mut pending = PendingMessages::default();
-        if buckets == 1 && buckets_for(stamps.len()) > 1 {
-            pending.digest = Some(DigestSize::Long);
+            notify_up_to_date(call, channel, exchange.neighbour);
+        } else if buckets == 1 && buckets_for(stamps.len()) > 1 {
+            self.queue_reconcile(conn, channel, |pending| pending.digest = Some(DigestSize::Long));
         } else {
-            let reply = false;
-            pending.list = Some(Listing { buckets, mask, reply });
+            self.queue_list(exchange, buckets, mask, false);
         }
-        self.queue_reconcile(conn, channel, |queued| *queued = pending);
+    }
+
+    /// Queues the list of the stamps in some buckets; see [`Listing`].
+    fn queue_list(&mut self, exchange: Exchange<'_>, buckets: usize, mask: u64, reply: bool) {
+        let list = Some(Listing { buckets, mask, reply });
+        self.queue_reconcile(exchange.conn, exchange.channel, |pending| pending.list = list);
     }
 
     /// Sends the records that the neighbour lacks, and requests those that this peer lacks.
-    fn on_list(
-        &mut self,
-        call: &mut Call<'_>,
-        conn: ConnId,
-        channel: &Arc<str>,
-        rules: ChannelRules,
-        list: List,
-    ) {
+    fn on_list(&mut self, call: &mut Call<'_>, exchange: Exchange<'_>, list: List) {
+        let Exchange { conn, channel, .. } = exchange;
+        let rules = exchange.rules;
         let ours = self.stamps(call.channels, channel);
-        let List {
-            buckets, mut mask, ..
-        } = list;
+        let (buckets, mut mask) = (list.buckets, list.mask);
         if rules.atomic {
             // All missing records must go in one message, also those changed since the digest.
             let Some(hashes) = &list.hashes else { return };
             mask |= differing_buckets(hashes, &digest(&ours, buckets));
         }
-        let lacking = in_buckets(&ours, buckets, mask)
-            .into_iter()
-            .filter_map(|(key, stamp)| {
-                let has = list.stamps.get(&key).copied();
-                stamp
-                    .is_newer_than(has, rules.max_version)
-                    .then_some((key, has.unwrap_or_default()))
-            });
-        let mut records: Stamps = lacking.collect();
+        let mut records = Stamps::new();
+        for (key, stamp) in in_buckets(&ours, buckets, mask) {
+            let has = list.stamps.get(&key).copied();
+            if stamp.is_newer_than(has, rules.max_version) {
+                records.insert(key, has.unwrap_or_default());
+            }
+        }
         if !rules.atomic {
             self.queue_reconcile(conn, channel, |pending| pending.records = records);
-            self.request_newer(call, conn, channel, rules, None, list.stamps);
-            return;
+            return self.request_newer(call, exchange, None, list.stamps);
         }
         if !records.is_empty() {
             let body = Body::Records(self.records(call.channels, channel, &mut records, usize::MAX));
@@ -380,8 +369,7 @@ impl Mesh {
                 body,
             };
             let bytes = packet.encode();
-            let room = |c: &Connection| c.queue.has_room_to_relay(bytes.len());
-            if self.connections.get(conn).is_some_and(room) {
+            if self.connections.has_room_to_relay(conn, bytes.len()) {
                 self.statistics
                     .traffic
                     .reconcile(channel, &packet.body, bytes.len());
@@ -393,13 +381,11 @@ impl Mesh {
         let is_newer =
             |(key, stamp): (&u64, &Stamp)| stamp.is_newer_than(ours.get(key).copied(), rules.max_version);
         let has_newer = list.stamps.iter().any(is_newer);
-        if !has_newer && let Some(from) = self.connections.get(conn).map(|c| c.remote) {
-            notify_up_to_date(call, channel, from);
+        if !has_newer {
+            notify_up_to_date(call, channel, exchange.neighbour);
         }
         if !list.reply && (has_newer || mask != list.mask) {
-            let reply = true;
-            let list = Some(Listing { buckets, mask, reply });
-            self.queue_reconcile(conn, channel, |pending| pending.list = list);
+            self.queue_list(exchange, buckets, mask, true);
         }
     }
 
@@ -407,12 +393,12 @@ impl Mesh {
     fn request_newer(
         &mut self,
         call: &mut Call<'_>,
-        conn: ConnId,
-        channel: &Arc<str>,
-        rules: ChannelRules,
+        exchange: Exchange<'_>,
         origin: Option<PeerName>,
         stamps: Stamps,
     ) {
+        let Exchange { conn, channel, .. } = exchange;
+        let rules = exchange.rules;
         let mut wanted = BTreeMap::new();
         for (key, stamp) in stamps {
             let known = self.stamp(call.channels, channel, key);
@@ -444,50 +430,35 @@ impl Mesh {
             self.requests.table.insert(entry, request);
             wanted.insert(key, known.unwrap_or_default());
         }
-        self.request(call, conn, channel, rules, wanted);
-    }
-
-    fn request(
-        &mut self,
-        call: &mut Call<'_>,
-        conn: ConnId,
-        channel: &Arc<str>,
-        rules: ChannelRules,
-        wanted: Stamps,
-    ) {
         if wanted.is_empty() {
             return;
         }
         self.requests.check.get_or_insert(call.now + REQUEST_TIMEOUT);
-        let mut pending = PendingMessages::default();
         if rules.atomic {
             let buckets = buckets_for(self.stamps(call.channels, channel).len());
-            let mask = wanted
-                .keys()
-                .fold(0, |mask, key| mask | 1 << super::bucket(*key, buckets));
-            let reply = false;
-            pending.list = Some(Listing { buckets, mask, reply });
+            let bits = wanted.keys().map(|key| 1 << super::bucket(*key, buckets));
+            self.queue_list(exchange, buckets, bits.fold(0, |mask, bit| mask | bit), false);
         } else {
-            pending.request = wanted;
+            self.queue_reconcile(conn, channel, |pending| pending.request = wanted);
         }
-        self.queue_reconcile(conn, channel, |queued| *queued = pending);
     }
 
     /// Repeats timed-out requests with other neighbours that have the records.
     pub(crate) fn retry_expired_requests(&mut self, call: &mut Call<'_>) {
         self.requests.check = None;
-        let overdue: VecDeque<((Arc<str>, u64), Request)> = self
-            .requests
-            .table
-            .extract_if(.., |_, request| request.until <= call.now)
-            .collect();
-        for ((channel, key), request) in overdue {
-            let Some(conn) = request.other.filter(|c| self.connections.contains(*c)) else {
-                continue;
-            };
-            if let Some(rules) = rules(call.channels, &channel) {
-                let stamps = Stamps::from([(key, request.stamp)]);
-                self.request_newer(call, conn, &channel, rules, request.origin, stamps);
+        let is_overdue = |_: &_, request: &mut Request| request.until <= call.now;
+        for ((channel, key), request) in Vec::from_iter(self.requests.table.extract_if(.., is_overdue)) {
+            if let Some(conn) = request.other
+                && let Some(connection) = self.connections.get(conn)
+                && let Some(rules) = rules(call.channels, &channel)
+            {
+                let exchange = Exchange {
+                    conn,
+                    neighbour: connection.remote,
+                    channel: &channel,
+                    rules,
+                };
+                self.request_newer(call, exchange, request.origin, [(key, request.stamp)].into());
             }
         }
         if let Some(next) = self.requests.table.values().map(|a| a.until).min() {
@@ -495,26 +466,17 @@ impl Mesh {
         }
     }
 
-    fn on_records(
-        &mut self,
-        call: &mut Call<'_>,
-        conn: ConnId,
-        from: PeerName,
-        channel: &Arc<str>,
-        rules: ChannelRules,
-        payload: &[u8],
-    ) {
+    fn on_records(&mut self, call: &mut Call<'_>, exchange: Exchange<'_>, payload: &[u8]) {
+        let Exchange { conn, channel, .. } = exchange;
+        let from = exchange.neighbour;
         let changed: BTreeSet<u64> = if **channel == *TOPOLOGY {
-            self.on_topology_records(call, conn, channel, payload)
+            self.on_topology_records(call.now, exchange, payload)
         } else {
             let applied = self.with_channel(call, channel, |c, out| {
                 c.reconcile().map(|r| r.apply(out, from, payload))
             });
             match applied.flatten() {
-                Some(None) => {
-                    self.queue_reconcile(conn, channel, |pending| pending.full = true);
-                    return;
-                }
+                Some(None) => return self.queue_reconcile(conn, channel, |pending| pending.full = true),
                 applied => applied.flatten().unwrap_or_default(),
             }
         };
@@ -522,15 +484,13 @@ impl Mesh {
         let mut by_origin: BTreeMap<Option<PeerName>, BTreeSet<u64>> = BTreeMap::new();
         for key in changed {
             let request = self.requests.table.remove(&(Arc::clone(channel), key));
-            by_origin
-                .entry(request.and_then(|a| a.origin))
-                .or_default()
-                .insert(key);
+            let origin = request.and_then(|request| request.origin);
+            by_origin.entry(origin).or_default().insert(key);
         }
         for (origin, keys) in by_origin {
             let relay = match origin {
                 Some(origin) => Relay::Broadcast { origin },
-                None => self.default_relay(rules, from),
+                None => self.default_relay(exchange.rules, from),
             };
             if **channel == *TOPOLOGY {
                 let names = keys.into_iter().filter_map(PeerName::from_u64).collect();
@@ -559,10 +519,8 @@ impl Mesh {
         channel: &str,
         from: PeerName,
     ) -> Relay {
-        match (
-            self.requests.full_states.remove(channel),
-            rules(call.channels, channel),
-        ) {
+        let origin = self.requests.full_states.remove(channel);
+        match (origin, rules(call.channels, channel)) {
             (Some(origin), _) => Relay::Broadcast { origin },
             (None, Some(rules)) => self.default_relay(rules, from),
             (None, None) => Relay::Gossip { except: from },
@@ -581,13 +539,8 @@ impl Mesh {
         gossip.or_else(|| self.full_state(call, channel))
     }
 
-    fn on_topology_records(
-        &mut self,
-        call: &mut Call<'_>,
-        conn: ConnId,
-        channel: &Arc<str>,
-        payload: &[u8],
-    ) -> BTreeSet<u64> {
+    fn on_topology_records(&mut self, now: Now, exchange: Exchange<'_>, payload: &[u8]) -> BTreeSet<u64> {
+        let Exchange { conn, channel, .. } = exchange;
         let records = match topology::decode(payload) {
             Ok(records) => records,
             Err(error) => {
@@ -616,7 +569,7 @@ impl Mesh {
         if update.is_empty() {
             return BTreeSet::new();
         }
-        let applied = self.merge_topology(call.now, update);
+        let applied = self.merge_topology(now, update);
         applied.changed.iter().map(|name| name.as_u64()).collect()
     }
 }

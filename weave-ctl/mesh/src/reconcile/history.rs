@@ -36,17 +36,9 @@ impl History {
             *self = Self::new(new);
             return;
         }
-        let (mut was, mut is) = (
-            old.connections.iter().peekable(),
-            new.connections.iter().peekable(),
-        );
-        loop {
-            let name = match (was.peek(), is.peek()) {
-                (None, None) => break,
-                (Some(a), None) => a.name,
-                (None, Some(b)) => b.name,
-                (Some(a), Some(b)) => a.name.min(b.name),
-            };
+        let mut was = old.connections.iter().peekable();
+        let mut is = new.connections.iter().peekable();
+        while let Some(name) = was.peek().into_iter().chain(is.peek()).map(|l| l.name).min() {
             if was.next_if(|l| l.name == name) != is.next_if(|l| l.name == name) {
                 self.log(new.version, name);
             }

@@ -58,11 +58,8 @@ impl PendingMessages {
                 let buckets = a.buckets.max(b.buckets);
                 // The buckets of different digests do not correspond, so all are listed.
                 let all = u64::MAX >> (MAX_BUCKETS - buckets);
-                let mask = if a.buckets == b.buckets {
-                    a.mask | b.mask
-                } else {
-                    all
-                };
+                let is_comparable = a.buckets == b.buckets;
+                let mask = if is_comparable { a.mask | b.mask } else { all };
                 let reply = a.reply && b.reply;
                 Some(Listing { buckets, mask, reply })
             }

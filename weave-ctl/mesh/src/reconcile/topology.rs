@@ -61,10 +61,7 @@ pub(crate) fn stamp(peer: &PeerSummary) -> Option<Stamp> {
 /// Returns the stamps of all peers.
 #[must_use]
 pub(crate) fn stamps(peers: &Peers) -> Stamps {
-    peers
-        .iter()
-        .filter_map(|p| Some((p.name.as_u64(), stamp(p)?)))
-        .collect()
+    Stamps::from_iter(peers.iter().filter_map(|p| Some((p.name.as_u64(), stamp(p)?))))
 }
 
 /// Encodes topology records. See [`super::Reconcile::records`].
@@ -134,11 +131,8 @@ fn put_link(out: &mut Writer, link: &ConnectionSummary) {
     out.0.extend(link.name.to_bytes());
     let text = link.remote_addr.as_str();
     // Weave Net peers must get the text unchanged, so only addresses in canonical form are shortened.
-    match text
-        .parse::<SocketAddr>()
-        .ok()
-        .filter(|addr| addr.to_string() == text)
-    {
+    let address = text.parse::<SocketAddr>().ok();
+    match address.filter(|addr| addr.to_string() == text) {
         Some(SocketAddr::V4(addr)) => {
             out.0.push(flags | IPV4);
             out.0.extend(addr.ip().octets());
@@ -167,10 +161,9 @@ pub(crate) fn decode(payload: &[u8]) -> Result<Vec<Record>, WireError> {
         let nickname = printable(input.bytes()?).into_owned();
         let uid = u64::from_be_bytes(input.array()?);
         let version = input.uint()?;
-        let short_id = if flags & SHORT_ID == 0 {
-            None
-        } else {
-            ShortId::new(u16::from_be_bytes(input.array()?).into())
+        let short_id = match flags & SHORT_ID {
+            0 => None,
+            _ => ShortId::new(u16::from_be_bytes(input.array()?).into()),
         };
         let changes = if flags & CHANGES == 0 {
             None

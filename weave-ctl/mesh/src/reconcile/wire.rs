@@ -108,11 +108,7 @@ impl Packet {
             Body::Full => 6,
         };
         // The length must fit into one byte. Channels with names above 255 bytes are never reconciled.
-        let name = self
-            .channel
-            .as_bytes()
-            .get(..255)
-            .unwrap_or(self.channel.as_bytes());
+        let name = &self.channel.as_bytes()[..self.channel.len().min(255)];
         out.0.extend([VERSION, kind, name.len() as u8]);
         out.0.extend(name);
         out.0.extend(self.scope.to_be_bytes());
@@ -150,10 +146,8 @@ impl Packet {
         }
         let kind = input.byte()?;
         let length = input.byte()?.into();
-        let name = std::str::from_utf8(input.take(length)?);
-        let channel = name
-            .map_err(|_| WireError::OutOfRange("channel name"))?
-            .to_owned();
+        let name = String::from_utf8(input.take(length)?.to_vec());
+        let channel = name.map_err(|_| WireError::OutOfRange("channel name"))?;
         let scope = u32::from_be_bytes(input.array()?);
         let body = match kind {
             1 => {
@@ -164,11 +158,7 @@ impl Packet {
             }
             2 => {
                 let (buckets, flags) = (input.buckets()?, input.byte()?);
-                let hashes = if flags & HASHES == 0 {
-                    None
-                } else {
-                    Some(input.hashes(buckets)?)
-                };
+                let hashes = (flags & HASHES != 0).then(|| input.hashes(buckets)).transpose()?;
                 Body::List(List {
                     buckets,
                     hashes,
@@ -289,10 +279,9 @@ impl<'a> Reader<'a> {
 
     /// Returns an error if unread bytes are left.
     pub fn end(&self) -> Result<(), WireError> {
-        if self.0.is_empty() {
-            Ok(())
-        } else {
-            Err(WireError::Trailing(self.0.len()))
+        match self.0.len() {
+            0 => Ok(()),
+            left => Err(WireError::Trailing(left)),
         }
     }
 

@@ -59,6 +59,19 @@ pub enum Statement {
     Lock { keeps: BTreeSet<Digest> },
 }
 
+impl Statement {
+    /// Returns [`Self::Admit`].
+    #[must_use]
+    pub fn admit(key: PublicKey, host: Applicant, admin: bool, token: Option<Fingerprint>) -> Self {
+        Self::Admit {
+            key,
+            host,
+            admin,
+            token,
+        }
+    }
+}
+
 /// Statement with a valid signature.
 #[derive(Debug, PartialEq, Eq)]
 struct Record {
@@ -188,11 +201,8 @@ impl Revocations {
     /// Returns whether a line counts in spite of all revocations of its signer.
     fn spare(&self, signer: PublicKey, line: Digest) -> bool {
         let keeps = |one: &Arc<Record>| matches!(&one.statement, Statement::Revoke { keeps, .. } if keeps.contains(&line));
-        self.of
-            .get(&signer)
-            .into_iter()
-            .flatten()
-            .all(|one| keeps(one) || self.seen.contains(&(one.by, line)))
+        let mut revocations = self.of.get(&signer).into_iter().flatten();
+        revocations.all(|one| keeps(one) || self.seen.contains(&(one.by, line)))
     }
 }
 
@@ -219,11 +229,7 @@ pub struct Roster {
 
 impl From<Roster> for Vec<String> {
     fn from(roster: Roster) -> Self {
-        roster
-            .records
-            .values()
-            .map(|record| record.line.clone())
-            .collect()
+        roster.records.values().map(|one| one.line.clone()).collect()
     }
 }
 
@@ -240,24 +246,10 @@ impl Roster {
     /// Founds a network, with one admin.
     #[must_use]
     pub fn found(recovery: &SecretKey, (key, host): (PublicKey, Applicant), is_locked: bool) -> Option<Self> {
-        let lock = is_locked.then(|| Statement::Lock {
-            keeps: BTreeSet::new(),
-        });
-        let statements = [
-            Statement::Found,
-            Statement::Admit {
-                key,
-                host,
-                admin: true,
-                token: None,
-            },
-        ];
-        let lines = Vec::from_iter(
-            statements
-                .iter()
-                .chain(&lock)
-                .map(|one| recovery.sign(Purpose::Roster, one)),
-        );
+        let mut statements = vec![Statement::Found, Statement::admit(key, host, true, None)];
+        let keeps = BTreeSet::new();
+        statements.extend(is_locked.then_some(Statement::Lock { keeps }));
+        let lines = Vec::from_iter(statements.iter().map(|one| recovery.sign(Purpose::Roster, one)));
         Self::try_from(lines).ok().filter(|roster| roster.is_admin(key))
     }
 
@@ -275,10 +267,8 @@ impl Roster {
         revocations: &Revocations,
     ) -> Vec<&'a Arc<Record>> {
         let mut by_signer = BTreeMap::<_, Vec<_>>::new();
-        for record in records
-            .iter()
-            .filter(|one| one.by == root || revocations.spare(one.by, one.digest))
-        {
+        let counts = |one: &&Arc<Record>| one.by == root || revocations.spare(one.by, one.digest);
+        for record in records.iter().filter(counts) {
             by_signer.entry(record.by).or_default().push(record);
         }
         let (mut found, mut next) = (by_signer.remove(&root).unwrap_or_default(), 0);
@@ -338,15 +328,11 @@ impl Roster {
                 Statement::Found | Statement::Revoke { .. } | Statement::Seen { .. } => {}
             }
         }
+        let contested = revocations.of.keys().filter(|key| !sure.of.contains_key(key));
         Self {
             root,
             records,
-            contested: revocations
-                .of
-                .keys()
-                .filter(|key| !sure.of.contains_key(key))
-                .copied()
-                .collect(),
+            contested: contested.copied().collect(),
             revocations,
             admins: valid.iter().filter_map(|one| one.admits_admin()).collect(),
             valid,
@@ -362,10 +348,8 @@ impl Roster {
         let new = lines.filter(|line| !self.records.contains_key(&gossip_key(line)));
         let new = Vec::from_iter(new.filter_map(Record::decode).map(Arc::new));
         // This check is quick, and the only one that a stranger can cause.
-        if !new
-            .iter()
-            .any(|one| one.by == self.root || self.hosts.contains_key(&one.by))
-        {
+        let has_known_signer = |one: &Arc<Record>| one.by == self.root || self.hosts.contains_key(&one.by);
+        if !new.iter().any(has_known_signer) {
             return None;
         }
         let is_new = |one: &Record| !self.records.contains_key(&gossip_key(&one.line));
@@ -374,13 +358,10 @@ impl Roster {
             let (sure, _) = Self::resolve(self.root, &all);
             let effective = Vec::from_iter(Self::counting(self.root, &all, &sure).into_iter().cloned());
             // A revocation that makes room by voiding a flood fits.
-            all = match size(&effective) > ROOM {
-                true => all
-                    .into_iter()
-                    .filter(|one| one.by == self.root || !is_new(one))
-                    .collect(),
-                false => effective,
-            };
+            match size(&effective) > ROOM {
+                true => all.retain(|one| one.by == self.root || !is_new(one)),
+                false => all = effective,
+            }
         }
         Some(Self::evaluate(self.root, &all))
             .filter(|next| next.records.keys().any(|key| !self.records.contains_key(key)))
@@ -398,13 +379,8 @@ impl Roster {
             Some(Role::Void) | None => {}
         }
         let is_admission = |line: &&str| matches!(serde_json::from_str(line), Ok(Statement::Admit { .. }));
-        let next = self.with(
-            chain
-                .iter()
-                .take(MAX_CHAIN)
-                .map(String::as_str)
-                .filter(is_admission),
-        );
+        let presented = chain.iter().take(MAX_CHAIN).map(String::as_str);
+        let next = self.with(presented.filter(is_admission));
         next.filter(|next| next.member(key).is_some())
             .map(Some)
             .ok_or(Refusal::NotMember)
@@ -439,13 +415,9 @@ impl Roster {
     #[must_use]
     pub fn verdicts(&self) -> Vec<String> {
         let mut room = MAX_VERDICTS;
-        let all = self
-            .revocations
-            .of
-            .values()
-            .flatten()
-            .filter(|one| one.by == self.root);
-        all.filter(|one| room.checked_sub(one.line.len()).map(|rest| room = rest).is_some())
+        let all = self.revocations.of.values().flatten();
+        all.filter(|one| one.by == self.root)
+            .filter(|one| room.checked_sub(one.line.len()).map(|rest| room = rest).is_some())
             .map(|one| one.line.clone())
             .collect()
     }
@@ -547,6 +519,11 @@ impl Roster {
     #[must_use]
     pub fn is_admin(&self, key: PublicKey) -> bool {
         self.hosts.get(&key).is_some_and(|host| host.role == Role::Admin)
+    }
+
+    /// Returns the members that are admins now.
+    pub fn admins(&self) -> impl Iterator<Item = &Host> {
+        self.hosts.values().filter(|host| host.role == Role::Admin)
     }
 
     /// Returns the peer names of the members.

@@ -34,14 +34,8 @@ pub struct DamagedToken;
 impl Token {
     #[must_use]
     pub fn encode(&self) -> String {
-        let addresses = self.addresses.join(",");
-        let body = [
-            &self.network.0,
-            &self.issuer.0,
-            &self.secret.0,
-            addresses.as_bytes(),
-        ]
-        .concat();
+        let mut body = [self.network.0, self.issuer.0, self.secret.0].concat();
+        body.extend(self.addresses.join(",").bytes());
         let checksum = Hex::<3>::hash_of(&body).0;
         TOKEN_PREFIX.to_owned() + &BASE64URL_NOPAD.encode(&[&checksum, body.as_slice()].concat())
     }

@@ -77,15 +77,12 @@ impl Budget {
         let mut state = self.state();
         state.latest += 1;
         let number = state.latest;
-        let bytes = 0;
-        state.unfinished.insert(
-            number,
-            PartialMessage {
-                bytes,
-                since,
-                reclaimed,
-            },
-        );
+        let message = PartialMessage {
+            bytes: 0,
+            since,
+            reclaimed,
+        };
+        state.unfinished.insert(number, message);
         number
     }
 
@@ -173,12 +170,9 @@ impl MessageMemory {
             None => {
                 // The previous notifier may hold a notification of an earlier message.
                 self.reclaimed = Arc::default();
-                let [unauthenticated, authenticated] = self.budgets;
-                let is_authenticated = self.is_authenticated.load(Ordering::Relaxed);
-                let budget = if is_authenticated {
-                    authenticated
-                } else {
-                    unauthenticated
+                let budget = match (self.is_authenticated.load(Ordering::Relaxed), self.budgets) {
+                    (false, [unauthenticated, _]) => unauthenticated,
+                    (true, [_, authenticated]) => authenticated,
                 };
                 let number = budget.begin(Instant::now(), self.reclaimed.clone());
                 *self.counted.insert((budget, number))

@@ -161,8 +161,15 @@ impl Connected {
     /// Sends a final message and waits until the remote has had time to read it.
     pub async fn send_and_close(mut self, body: &[u8]) {
         if self.writer.send(body).await.is_ok() {
-            close_gracefully(&mut self.reader, &mut self.writer).await;
+            self.close_gracefully().await;
         }
+    }
+
+    /// Closes the sending half and waits, at most [`CLOSE_TIMEOUT`], until the remote has closed the connection as well.
+    pub(super) async fn close_gracefully(&mut self) {
+        let _ = self.writer.half.shutdown().await;
+        let mut rest = (&mut self.reader.half).take(MAX_FEATURES as u64);
+        let _ = timeout(CLOSE_TIMEOUT, tokio::io::copy(&mut rest, &mut tokio::io::sink())).await;
     }
 }
 
@@ -201,13 +208,8 @@ pub async fn greet(
     let (mut link, version) = parameters.open(stream, min..=max).await?;
     if version == STREAM {
         link.reader.fill_in_time(size_of::<u64>()).await?;
-        let ticket = link
-            .reader
-            .buffer
-            .first_chunk()
-            .copied()
-            .map_or(0, u64::from_be_bytes);
-        return Ok((link, Accepted::Stream(ticket)));
+        let ticket = link.reader.buffer.first_chunk().copied().unwrap_or_default();
+        return Ok((link, Accepted::Stream(u64::from_be_bytes(ticket))));
     }
     let Some(credentials) = credentials.filter(|_| version == KEYS) else {
         let theirs = parameters.finish_classic(&mut link).await?;
@@ -271,19 +273,13 @@ impl<'a> HandshakeParameters<'a> {
 
     /// Performs the rest of the handshake of version 2.
     async fn finish_classic(&self, link: &mut Connected) -> Result<Features, HandshakeFailure> {
-        let Connected {
-            reader,
-            writer,
-            remote,
-            ..
-        } = link;
         let theirs = async {
-            (link.session, link.proofs) = self.exchange_keys(reader, writer, *remote).await?.unzip();
-            self.exchange_features(reader, writer, *remote).await
+            (link.session, link.proofs) = self.exchange_keys(link).await?.unzip();
+            self.exchange_features(link).await
         };
         let theirs = theirs.await;
         if matches!(theirs, Err(HandshakeFailure::Password { .. })) {
-            close_gracefully(reader, writer).await;
+            link.close_gracefully().await;
         }
         theirs
     }
@@ -292,10 +288,10 @@ impl<'a> HandshakeParameters<'a> {
     /// are encrypted.
     async fn exchange_keys(
         &self,
-        reader: &mut Reader,
-        writer: &mut Writer,
-        remote: SocketAddr,
+        link: &mut Connected,
     ) -> Result<Option<(SessionKey, Proofs)>, HandshakeFailure> {
+        let remote = link.remote;
+        let Connected { reader, writer, .. } = link;
         let differs = |cause: &dyn ToString, theirs| HandshakeFailure::Password {
             cause: cause.to_string(),
             remote,
@@ -350,12 +346,9 @@ impl<'a> HandshakeParameters<'a> {
     }
 
     /// Exchanges the first messages, which also reveal whether the passwords are equal.
-    async fn exchange_features(
-        &self,
-        reader: &mut Reader,
-        writer: &mut Writer,
-        remote: SocketAddr,
-    ) -> Result<Features, HandshakeFailure> {
+    async fn exchange_features(&self, link: &mut Connected) -> Result<Features, HandshakeFailure> {
+        let remote = link.remote;
+        let Connected { reader, writer, .. } = link;
         let differs = |error: TransportError| {
             let theirs = match &error {
                 TransportError::Undecryptable(_) => "has another password",
@@ -408,7 +401,7 @@ pub(super) async fn exchange_headers(
         (Ok(()), Ok(header)) => {
             let version = check_header(header, versions);
             if matches!(version, Err(HeaderError::Incompatible { .. })) {
-                close_gracefully(reader, writer).await;
+                link.close_gracefully().await;
             }
             Ok(version?)
         }
@@ -421,11 +414,4 @@ pub(super) async fn exchange_headers(
             .into())
         }
     }
-}
-
-/// Closes the sending half and waits, at most [`CLOSE_TIMEOUT`], until the remote has closed the connection as well.
-pub(super) async fn close_gracefully(reader: &mut Reader, writer: &mut Writer) {
-    let _ = writer.half.shutdown().await;
-    let mut rest = (&mut reader.half).take(MAX_FEATURES as u64);
-    let _ = timeout(CLOSE_TIMEOUT, tokio::io::copy(&mut rest, &mut tokio::io::sink())).await;
 }

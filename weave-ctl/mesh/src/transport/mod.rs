@@ -28,7 +28,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, timeout_at};
 
 use super::crypto::{Exhausted, TAG, TcpCipher, Undecryptable};
-use super::message::{MAX_BODY, Message, MessageError};
+use super::gob::GobError;
+use super::message::{MAX_BODY, Message};
 
 /// Maximum buffer space allocated ahead of the received data, in bytes.
 const CHUNK: usize = 16 * 1024;
@@ -61,7 +62,7 @@ pub enum TransportError {
     Exhausted(#[from] Exhausted),
     /// A message could not be decoded.
     #[error(transparent)]
-    Message(#[from] MessageError),
+    Message(#[from] GobError),
 }
 
 impl TransportError {
@@ -152,10 +153,7 @@ impl Reader {
     /// Reads until `buffer` contains the whole message.
     async fn fill_frame(&mut self, max: usize) -> Result<(), TransportError> {
         self.fill_in_time(LENGTH).await?;
-        let size = self
-            .buffer
-            .first_chunk()
-            .map_or(0, |size| u32::from_be_bytes(*size) as usize);
+        let size = self.buffer.first_chunk().copied().map_or(0, u32::from_be_bytes) as usize;
         if size > max {
             return Err(TransportError::Incoming { size, max });
         }
@@ -188,11 +186,8 @@ impl Reader {
                 self.buffer.reserve_exact(room);
             }
             let mut half = (&mut self.half).take(missing as u64);
-            let read = self
-                .memory
-                .unless_reclaimed(half.read_buf(&mut self.buffer))
-                .await;
-            match read.map_err(io::Error::other)? {
+            let read = self.memory.unless_reclaimed(half.read_buf(&mut self.buffer));
+            match read.await.map_err(io::Error::other)? {
                 Ok(0) => return Ok(false),
                 // TLS says this when TCP ends. Messages have a length, so none can be cut off unnoticed.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(false),

@@ -3,7 +3,9 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
+use libc::{IPPROTO_TCP, TCP_NOTSENT_LOWAT};
 use tokio::io::{AsyncRead, AsyncWrite};
+use weave_types::sockopt;
 
 use super::establish::{Connected, HEADER_TIMEOUT};
 use crate::handshake::{HEADER, STREAM, header};
@@ -23,11 +25,8 @@ impl Stream {
     /// # Errors
     /// Fails if the neighbour does not answer within 20 s.
     pub async fn dial(from: IpAddr, to: SocketAddr, ticket: u64) -> io::Result<Self> {
-        let socket = super::dial(
-            to,
-            Some(from).filter(|from| !weave_types::socket_address::is_link_local(*from)),
-        )
-        .await?;
+        let from = Some(from).filter(|from| !weave_types::socket_address::is_link_local(*from));
+        let socket = super::dial(to, from).await?;
         let greet = async {
             let mut link = Connected::new(socket, HEADER_TIMEOUT)?;
             link.writer
@@ -42,12 +41,7 @@ impl Stream {
 impl From<Connected> for Stream {
     fn from(link: Connected) -> Self {
         // Without the option, frames only wait longer.
-        let _ = weave_types::sockopt::set(
-            &link.reader.socket,
-            libc::IPPROTO_TCP,
-            libc::TCP_NOTSENT_LOWAT,
-            MAX_UNSENT,
-        );
+        let _ = sockopt::set(&link.reader.socket, IPPROTO_TCP, TCP_NOTSENT_LOWAT, MAX_UNSENT);
         Self {
             reader: link.reader.half,
             writer: link.writer.half,

@@ -19,7 +19,7 @@ use tokio_rustls::rustls::{
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use zeroize::Zeroizing;
 
-use super::establish::{Connected, HandshakeFailure, close_gracefully, exchange_headers};
+use super::establish::{Connected, HandshakeFailure, exchange_headers};
 use super::{Reader, TransportError, Writer};
 use crate::crypto::SessionKey;
 use crate::handshake::{KEYS, MAX_FEATURES};
@@ -148,10 +148,8 @@ async fn start_tls(
         let tls = TlsConnector::from(Arc::new(config))
             .connect(link.remote.ip().into(), tcp)
             .await?;
-        (
-            tls.get_ref().1.export_keying_material([0; 32], EXPORTER, None)?,
-            tls.into(),
-        )
+        let secret = tls.get_ref().1.export_keying_material([0; 32], EXPORTER, None)?;
+        (secret, tls.into())
     } else {
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])?
@@ -159,19 +157,15 @@ async fn start_tls(
             .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(ours)));
         config.send_tls13_tickets = 0;
         let tls = TlsAcceptor::from(Arc::new(config)).accept(tcp).await?;
-        (
-            tls.get_ref().1.export_keying_material([0; 32], EXPORTER, None)?,
-            tls.into(),
-        )
+        let secret = tls.get_ref().1.export_keying_material([0; 32], EXPORTER, None)?;
+        (secret, tls.into())
     };
     let theirs = tls.get_ref().1.peer_certificates().and_then(<[_]>::first);
     let theirs = theirs.and_then(|key| key.strip_prefix(PUBLIC_PREFIX)?.try_into().ok());
     let (read, write) = tokio::io::split(tls);
     (link.reader.half, link.writer.half) = (Box::new(read), Box::new(write));
-    Ok((
-        Hex(theirs.ok_or("its key is not Ed25519")?),
-        SessionKey::new(secret),
-    ))
+    let theirs = theirs.ok_or("its key is not Ed25519")?;
+    Ok((Hex(theirs), SessionKey::new(secret)))
 }
 
 /// Encrypts a connection after the headers, within the reader's deadline. Returns the remote's key.
@@ -213,28 +207,18 @@ pub(super) async fn authenticate(
     outbound: bool,
 ) -> Result<Remote, HandshakeFailure> {
     let key = encrypt(link, &ours.key, outbound).await?;
-    let Connected {
-        reader,
-        writer,
-        remote,
-        ..
-    } = link;
-    let (roster, remote) = (&ours.roster, *remote);
+    let remote = link.remote;
+    let Connected { reader, writer, .. } = link;
+    let roster = &ours.roster;
     let hello = Hello::Member([roster.chain(ours.key.public()), roster.verdicts()].concat());
     let mut verdicts = Vec::new();
     let is_known = roster.member(key).is_some();
-    let verdict = if roster
-        .hosts()
-        .get(&key)
-        .is_some_and(|host| host.role == Role::Revoked)
-    {
+    let role = roster.hosts().get(&key).map(|host| host.role);
+    let verdict = if role == Some(Role::Revoked) {
         // The revocation may be void: only the recovery key's word is taken from this remote.
         if !outbound && let Ok(Hello::Member(lines)) = receive(reader, MAX_FEATURES).await {
-            verdicts.extend(
-                lines
-                    .into_iter()
-                    .filter(|line| Purpose::Roster.signer(line) == Some(roster.root())),
-            );
+            verdicts = lines;
+            verdicts.retain(|line| Purpose::Roster.signer(line) == Some(roster.root()));
         }
         Err(Refusal::Revoked)
     } else {
@@ -262,7 +246,7 @@ pub(super) async fn authenticate(
         Err(why) => {
             // The refusal is reported, whether the remote gets it or not.
             let _ = send(writer, &Hello::Refused(why, roster.proof_of_revocation(key))).await;
-            close_gracefully(reader, writer).await;
+            link.close_gracefully().await;
             Err(HandshakeFailure::Unwelcome(remote, why, verdicts))
         }
     }

@@ -9,7 +9,7 @@ use super::{Node, Stage};
 use crate::addresses::Addresses;
 use crate::parts::Gossip;
 use crate::saving::{Held, Then};
-use crate::{ConnectionCommand, Output, Reply, RequestError, Save, SaveFailure, Time};
+use crate::{ConnectionCommand, Output, RequestError, Save, SaveFailure, Time};
 
 impl Node {
     /// Sends messages and answers, or holds them back until the allocator's changes are saved. While one save is in
@@ -18,19 +18,14 @@ impl Node {
         // Messages are encoded before the changes are taken, so that the save covers everything they contain.
         let mut messages = self.take_messages(time);
         let (is_busy, mut addresses) = (self.saving.holds_output(), self.gossip.parts.addresses.as_mut());
-        for ((id, result), is_early) in addresses
-            .as_deref_mut()
-            .map(Addresses::take_answers)
-            .unwrap_or_default()
-        {
+        let answers = addresses.as_deref_mut().map(Addresses::take_answers);
+        for ((id, result), is_early) in answers.unwrap_or_default() {
             match is_early {
                 true => self.out.push(Output::Answer(id, result)),
                 false => self.held.answers.push((id, result)),
             }
         }
-        let is_paused = addresses
-            .as_ref()
-            .is_some_and(|addresses| addresses.allocator().is_read_only());
+        let is_paused = addresses.iter().any(|one| one.allocator().is_read_only());
         let mut changes = addresses.filter(|_| !is_busy).and_then(Addresses::take_changes);
         if changes.is_some() {
             self.gossip.parts.policy.ring_changed();
@@ -52,10 +47,8 @@ impl Node {
             messages = self.take_messages(time);
         }
         if let Some(changes) = changes {
-            self.saving.start(
-                Save::Addresses(changes),
-                Then::Release(std::mem::take(&mut self.held)),
-            );
+            let held = std::mem::take(&mut self.held);
+            self.saving.start(Save::Addresses(changes), Then::Release(held));
         }
     }
 
@@ -98,34 +91,26 @@ impl Node {
     }
 
     fn release(&mut self, held: Held) {
-        self.out.extend(
-            held.answers
-                .into_iter()
-                .map(|(id, result)| Output::Answer(id, result)),
-        );
-        held.messages
-            .into_iter()
-            .for_each(|(conn, body)| self.send(conn, body));
+        for (id, result) in held.answers {
+            self.out.push(Output::Answer(id, result));
+        }
+        for (conn, body) in held.messages {
+            self.send(conn, body);
+        }
     }
 
     pub(super) fn on_saved(&mut self, time: Time, result: Result<(), SaveFailure>) {
         let why = result.as_ref().err().map(|failure| failure.why.clone());
-        let done = || {
-            why.clone()
-                .map_or(Ok(Reply::Done(())), |why| Err(RequestError::NotSaved(why)))
-        };
+        let done = why.clone().map(RequestError::NotSaved).map_or(Ok(()), Err);
         match (self.saving.finish(), result) {
             (Then::Release(held), Ok(())) => self.release(held),
             (Then::Release(held), Err(failure)) => self.roll_back(time, held, failure.addresses),
-            (Then::Updated(waiting) | Then::Retried(waiting), _) => self
-                .out
-                .extend(waiting.into_iter().map(|id| Output::Answer(id, done()))),
+            (Then::Updated(waiting) | Then::Retried(waiting), _) => self.answer_all(waiting, done),
             (Then::Retarget(id, change), result) => {
                 if result.is_ok() && !matches!(self.stage, Stage::Stopped) {
                     self.retarget(time, change);
                 }
-                self.out
-                    .extend((id != super::members::INTERNAL).then(|| Output::Answer(id, done())));
+                self.answer_all((id != super::members::INTERNAL).then_some(id), done);
             }
             (Then::Credentials(waiting), _) => self.on_credentials_saved(time, waiting, why),
             (Then::Tell(id, text), result) => {
@@ -136,10 +121,8 @@ impl Node {
                         failure.why
                     ))
                 };
-                self.out.push(Output::Answer(
-                    id,
-                    result.map(|()| text.into()).map_err(not_saved),
-                ));
+                let result = result.map(|()| text.into()).map_err(not_saved);
+                self.out.push(Output::Answer(id, result));
             }
             (Then::Member, result) => self.is_member_saved = result.is_ok(),
             (Then::Nothing, _) => {}
@@ -150,18 +133,13 @@ impl Node {
     /// need no disk then succeed.
     fn roll_back(&mut self, time: Time, first: Held, on_disk: Option<Persisted>) {
         let second = std::mem::take(&mut self.held);
-        let waiting = self
-            .gossip
-            .parts
-            .addresses
-            .as_mut()
-            .map(|addresses| addresses.roll_back(on_disk));
+        let addresses = self.gossip.parts.addresses.as_mut();
+        let waiting = addresses.map(|addresses| addresses.roll_back(on_disk));
         self.gossip.mesh.discard_unsent(CHANNEL);
         self.pause_allocator();
         let answered = first.answers.into_iter().chain(second.answers).map(|(id, _)| id);
         let refused = answered.chain(waiting.into_iter().flatten());
-        self.out
-            .extend(refused.map(|id| Output::Answer(id, Err(IpamError::NotSaved.into()))));
+        self.answer_all(refused, Err(IpamError::NotSaved.into()));
         for (conn, body) in first.messages.into_iter().chain(second.messages) {
             if !has_local_state(&body, self.identity.name, CHANNEL) {
                 self.send(conn, body);

@@ -19,22 +19,13 @@ const SAVE_PEERS_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Node {
     pub(super) fn on_connected(&mut self, time: Time, handshake: Handshake) {
-        let Handshake {
-            mesh: done,
-            local,
-            key,
-            session,
-            proofs,
-            is_trusted,
-        } = handshake;
-        let has_password = self
-            .keyring
-            .admit(done.conn, &done.features, proofs)
-            .then_some(())
-            .ok_or(REVOKED);
-        if let Err(why) =
-            has_password.and_then(|()| self.gossip.parts.trust.admit(done.conn, done.features.name, key))
-        {
+        let done = handshake.mesh;
+        let trust = &mut self.gossip.parts.trust;
+        let admitted = match self.keyring.admit(done.conn, &done.features, handshake.proofs) {
+            true => trust.admit(done.conn, done.features.name, handshake.key),
+            false => Err(REVOKED),
+        };
+        if let Err(why) = admitted {
             self.keyring.remove(done.conn);
             self.connection(ConnectionCommand::Close(done.conn));
             let error = why.to_owned();
@@ -54,8 +45,9 @@ impl Node {
         // The peer may have shown its own admission, after which its name is no longer excluded.
         self.follow_roster(time);
         // The overlays are not encrypted if both ends trust the network between them (wire.md 2.7).
-        let key = session.filter(|_| !(is_trusted && done.features.trusted));
-        self.links.add(done.conn, local, done.remote, key);
+        let is_trusted = handshake.is_trusted && done.features.trusted;
+        let key = handshake.session.filter(|_| !is_trusted);
+        self.links.add(done.conn, handshake.local, done.remote, key);
         self.gossip
             .handle(time, mesh::Input::HandshakeDone(Box::new(done)));
     }
@@ -76,13 +68,18 @@ impl Node {
 
     pub(super) fn prove_password(&mut self, time: Time, conn: ConnId) {
         if let Some(proof) = self.keyring.take_proof(conn) {
-            self.gossip.handle(
-                time,
-                mesh::Input::Prove {
-                    conn,
-                    proof: Message::Password(proof),
-                },
-            );
+            self.gossip.send(time, conn, Message::Password(proof));
+        }
+    }
+
+    /// Handles a neighbour's proof of its password or its key. Other messages are left to the mesh.
+    pub(super) fn receive_proof(&mut self, conn: ConnId, message: &Message) {
+        if let Message::Password(proof) = message {
+            self.keyring.receive(conn, *proof);
+        } else if let Message::Key(proof) = message
+            && let Some(key) = self.keyring.proved_key(conn, proof)
+        {
+            self.gossip.parts.trust.set_key(conn, key);
         }
     }
 
@@ -99,18 +96,10 @@ impl Node {
     pub(super) fn retarget(&mut self, time: Time, change: TargetChange) {
         match change {
             TargetChange::Forget(peers) => self.gossip.handle(time, mesh::Input::Forget { peers }),
-            TargetChange::Connect(Targets {
-                known,
-                names,
-                replace,
-            }) => {
-                self.gossip.handle(
-                    time,
-                    mesh::Input::Connect {
-                        peers: known,
-                        replace,
-                    },
-                );
+            TargetChange::Connect(targets) => {
+                let Targets { names, replace, .. } = targets;
+                let peers = targets.known;
+                self.gossip.handle(time, mesh::Input::Connect { peers, replace });
                 self.gossip.handle(time, mesh::Input::ConnectByName { names });
                 self.announce_known_peers();
                 self.update_claim();

@@ -1,10 +1,13 @@
 //! This host's part of handshakes, and its claim to the peer name.
 
+use std::collections::BTreeMap;
+
 use weave_ipam::allocator::Allocator;
 use weave_mesh::channel::FEATURE_IMPLEMENTATION;
 use weave_mesh::handshake::Features;
 use weave_mesh::name_claim::{Claim, Stake};
 use weave_mesh::reconcile;
+use weave_paths::feature::IPV6_PREFIX;
 
 use super::{Node, Stage};
 use crate::{ConnectionCommand, Greeting, Output, Time};
@@ -41,14 +44,15 @@ impl Node {
     #[must_use]
     pub fn greeting(&self) -> Greeting {
         let implementation = format!("weave-ctl {}", weave_types::VERSION);
-        let extra = [
-            (reconcile::FEATURE, reconcile::FEATURE_VALUE.to_owned()),
-            (FEATURE_IMPLEMENTATION, implementation),
-        ];
-        let ipv6 = self
-            .config
-            .ipv6
-            .map(|range| (weave_paths::feature::IPV6_PREFIX, range.prefix().to_string()));
+        let mut extra = BTreeMap::from([
+            (reconcile::FEATURE.to_owned(), reconcile::FEATURE_VALUE.to_owned()),
+            (FEATURE_IMPLEMENTATION.to_owned(), implementation),
+        ]);
+        if let Some(range) = self.config.ipv6 {
+            extra.insert(IPV6_PREFIX.to_owned(), range.prefix().to_string());
+        }
+        extra.extend(self.claim.iter().flat_map(Claim::features));
+        extra.extend(self.gossip.mesh.lost_connections());
         let mut features = Features {
             name: self.identity.name,
             nickname: self.config.nickname.clone(),
@@ -57,16 +61,8 @@ impl Node {
             short_id: self.identity.short_id(),
             trusted: false,
             overlays: None,
-            extra: extra
-                .into_iter()
-                .chain(ipv6)
-                .map(|(key, value)| (key.to_owned(), value))
-                .collect(),
+            extra,
         };
-        features
-            .extra
-            .extend(self.claim.iter().flat_map(|claim| claim.features()));
-        features.extra.extend(self.gossip.mesh.lost_connections());
         self.paths.features(&mut features);
         Greeting {
             features,
@@ -76,11 +72,8 @@ impl Node {
     }
 
     fn has_bound_name(&self) -> bool {
-        self.gossip
-            .parts
-            .trust
-            .credentials()
-            .is_some_and(|ours| ours.own().is_some())
+        let credentials = self.gossip.parts.trust.credentials();
+        credentials.is_some_and(|ours| ours.own().is_some())
     }
 
     /// Saves a random name, because another live peer keeps the current one. A clone of a host with a key cannot do that, and

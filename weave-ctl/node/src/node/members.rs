@@ -87,14 +87,9 @@ impl Node {
             new.insert(name);
         }
         for name in new {
-            let known = self
-                .mesh()
-                .remembered(name)
-                .map(|peer| peer.addresses.clone())
-                .unwrap_or_default();
-            let targets = known
-                .iter()
-                .flat_map(|address| self.gossip.mesh.direct_at(*address));
+            let remembered = self.gossip.mesh.remembered(name);
+            let known = remembered.map(|peer| peer.addresses.clone()).unwrap_or_default();
+            let targets = known.iter().flat_map(|at| self.gossip.mesh.direct_at(*at));
             let targets = Vec::from_iter(targets.map(str::to_owned));
             if !targets.is_empty() && expelled.contains(&name) {
                 self.saving.retarget(INTERNAL, TargetChange::Forget(targets));
@@ -111,13 +106,7 @@ impl Node {
     pub(super) fn prove_key(&mut self, time: Time, conn: ConnId) {
         let ours = self.gossip.parts.trust.credentials();
         if let Some(proof) = ours.and_then(|ours| self.keyring.take_key_proof(conn, &ours.key)) {
-            self.gossip.handle(
-                time,
-                mesh::Input::Prove {
-                    conn,
-                    proof: Message::Key(proof),
-                },
-            );
+            self.gossip.send(time, conn, Message::Key(proof));
         }
     }
 
@@ -173,20 +162,13 @@ impl Node {
         let owners = self.gossip.owners();
         let abandoned = &owners & &self.effects.expelled;
         let is_heir = !abandoned.is_empty() && self.is_heir(&owners);
-        self.effects.settled = if is_heir {
-            self.effects.settled.saturating_add(1)
-        } else {
-            0
+        self.effects.settled = match is_heir {
+            true => self.effects.settled.saturating_add(1),
+            false => 0,
         };
-        for peer in abandoned
-            .iter()
-            .filter(|_| self.effects.settled > SETTLED_TICKS)
-            .take(1)
-        {
-            self.gossip.addresses(time, |addresses, out| {
-                addresses
-                    .allocator_mut()
-                    .remove_peer(out, INTERNAL, &peer.to_string(), false)
+        if let Some(peer) = abandoned.first().filter(|_| self.effects.settled > SETTLED_TICKS) {
+            self.gossip.with_allocator(time, |allocator, out| {
+                allocator.remove_peer(out, INTERNAL, &peer.to_string(), false)
             });
         }
     }
@@ -194,13 +176,8 @@ impl Node {
     /// Returns whether this host takes over the addresses of revoked hosts. The one with the lowest name does, but only while
     /// all others are reachable: one that is not may still get addresses from a revoked host.
     fn is_heir(&self, owners: &BTreeSet<PeerName>) -> bool {
-        let members = self
-            .gossip
-            .parts
-            .trust
-            .locked()
-            .map(|roster| roster.names())
-            .unwrap_or_default();
+        let roster = self.gossip.parts.trust.locked();
+        let members = roster.map(|roster| roster.names()).unwrap_or_default();
         let is_present = |peer: &&PeerName| self.mesh().peer(**peer).is_some();
         let mut others = members
             .union(owners)

@@ -55,11 +55,9 @@ impl Node {
         if let Stage::Starting { delayed, .. } = &mut self.stage {
             delayed.retain(|(other, _)| *other != id);
         }
-        self.gossip
-            .parts
-            .addresses
-            .iter_mut()
-            .for_each(|addresses| addresses.cancel(id));
+        if let Some(addresses) = &mut self.gossip.parts.addresses {
+            addresses.cancel(id);
+        }
         self.gossip.parts.policy.cancel(id);
     }
 
@@ -85,20 +83,16 @@ impl Node {
                 })
             }
             Request::Lookup { owner, subnet } => self.use_allocator(time, |allocator, _| {
-                Ok([
-                    allocator.lookup(&owner, subnet),
-                    allocator.lookup_lost(&owner, subnet),
-                ]
-                .concat())
+                let lost = allocator.lookup_lost(&owner, subnet);
+                Ok([allocator.lookup(&owner, subnet), lost].concat())
             }),
             Request::AddressesOf(owner) => Ok(When::Now(self.addresses_of(&owner).into())),
             Request::ReleaseOwned { owner, addr } => {
                 let owned = self.addresses_of(&owner).into_iter().map(|cidr| cidr.addr);
                 for addr in owned.filter(|owned| addr.is_none_or(|only| only == *owned)) {
-                    if let failed @ When::AddressesSaved(Err(_)) =
-                        self.release_addresses(time, &owner, Some(addr))?
-                    {
-                        return Ok(failed);
+                    let when = self.release_addresses(time, &owner, Some(addr))?;
+                    if matches!(when, When::AddressesSaved(Err(_))) {
+                        return Ok(when);
                     }
                 }
                 Ok(When::AddressesSaved(Ok(().into())))
@@ -124,9 +118,7 @@ impl Node {
             Request::Forget(peers) => Ok(self.queue_targets(id, TargetChange::Forget(peers))),
             Request::Trust(request) => {
                 let (trust, around) = self.gossip.trust_with_surroundings(time);
-                let text = trust
-                    .execute(&around, request)
-                    .map_err(RequestError::BadRequest)?;
+                let text = trust.execute(&around, request).map_err(RequestError::bad)?;
                 self.answer_when_saved(id, text);
                 Ok(When::Later)
             }
@@ -159,13 +151,9 @@ impl Node {
                         .filter(|_| !owner.starts_with("weave:"))
                         .map(|workload| Scope::of(&workload.namespace))
                 });
+                let scope = scope.unwrap_or_default();
                 let added = self.gossip.names(time, |names, out| {
-                    names.add(
-                        out,
-                        (&owner, &scope.unwrap_or_default()),
-                        (addr, &name),
-                        unless_removed,
-                    )
+                    names.add(out, (&owner, &scope), (addr, &name), unless_removed)
                 });
                 added.transpose().map(|_| When::Updated)
             }
@@ -175,24 +163,18 @@ impl Node {
                 Ok(When::Updated)
             }
             Request::Names => {
-                let all = self
-                    .gossip
-                    .parts
-                    .names
-                    .iter()
-                    .flat_map(|table| table.names().names());
-                Ok(When::Now(Reply::Names(
-                    all.map(|(id, state)| (id.clone(), state)).collect(),
-                )))
+                let table = self.gossip.parts.names.iter();
+                let all = table.flat_map(|table| table.names().names());
+                let all = all.map(|(id, state)| (id.clone(), state));
+                Ok(When::Now(Reply::Names(all.collect())))
             }
             Request::Reachable => Ok(When::Now(Reply::Peers(
                 self.mesh().unicast_routes().map(|(peer, _)| peer).collect(),
             ))),
             Request::Policy(request) => {
                 let (policy, context) = self.gossip.policy(time);
-                Ok(policy
-                    .request(&context, id, request)?
-                    .map_or(When::Later, When::Now))
+                let reply = policy.request(&context, id, request)?;
+                Ok(reply.map_or(When::Later, When::Now))
             }
             Request::Save { key, value } => {
                 self.saving.update([(key, value)]);
@@ -216,20 +198,15 @@ impl Node {
                     keyring: &self.keyring,
                     unsaved: self.saving.failure(),
                 };
-                Ok(When::Now(
-                    Box::new(sources.report(&mut self.gossip, detail)).into(),
-                ))
+                let report = sources.report(&mut self.gossip, detail);
+                Ok(When::Now(Box::new(report).into()))
             }
         }
     }
 
     fn addresses_of(&self, owner: &str) -> Vec<Cidr> {
-        self.gossip
-            .parts
-            .addresses
-            .as_ref()
-            .map(|addresses| addresses.of(owner))
-            .unwrap_or_default()
+        let addresses = self.gossip.parts.addresses.as_ref();
+        addresses.map_or_else(Vec::new, |addresses| addresses.of(owner))
     }
 
     fn with_addresses<T>(
@@ -294,13 +271,8 @@ impl Node {
     fn depart(&mut self, time: Time) -> Result<When, RequestError> {
         // A broadcast waits while the routes change, and the daemon may have stopped by then.
         let peer = self.identity.name;
-        for other in self
-            .mesh()
-            .membership(time.now)
-            .peers
-            .into_iter()
-            .filter(|other| *other != peer)
-        {
+        let peers = self.mesh().membership(time.now).peers;
+        for other in peers.into_iter().filter(|other| *other != peer) {
             self.gossip
                 .send_takeover(time, Some(other), &TakeoverMessage::Left { peer });
         }

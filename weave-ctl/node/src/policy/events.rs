@@ -49,10 +49,8 @@ pub struct Folder {
 impl Folder {
     /// Publishes the differences between the folder and this host's records. Returns the error, if any.
     pub(super) fn publish(&self, records: &mut Records, time: Time) -> Option<String> {
-        records
-            .set_folder(time.unix_ms, self.files.as_ref()?)
-            .err()
-            .map(|error| error.to_string())
+        let published = records.set_folder(time.unix_ms, self.files.as_ref()?);
+        published.err().map(|error| error.to_string())
     }
 }
 

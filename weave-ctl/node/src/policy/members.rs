@@ -37,20 +37,13 @@ pub(super) struct Members {
 
 impl Members {
     pub(super) fn restore(saved: &Saved, ipv6: Option<Ipv6Range>) -> Result<Self, InvalidValue> {
-        let hosts = saved
-            .prefixed::<bool>(PREFIX)?
-            .keys()
-            .filter_map(|name| name.parse().ok())
-            .collect();
+        let hosts = saved.prefixed::<bool>(PREFIX)?;
+        let ring = saved.addresses.as_ref().map(|saved| &saved.ring);
         Ok(Self {
-            hosts,
+            hosts: hosts.keys().filter_map(|name| name.parse().ok()).collect(),
             is_stale: true,
             dropped_documents: 0,
-            owners: saved
-                .addresses
-                .iter()
-                .flat_map(|saved| saved.ring.owners())
-                .collect(),
+            owners: ring.map(|ring| ring.owners()).unwrap_or_default(),
             silent_since: BTreeMap::new(),
             ipv6,
         })
@@ -70,13 +63,7 @@ impl Members {
 
     /// Returns a function that gives the standing of a host. Owners of address space are members too.
     fn standing<'a>(&'a self, context: &Context<'a>) -> impl Fn(PeerName) -> Standing + use<'a> {
-        let (mesh, owners) = (
-            context.mesh,
-            context
-                .allocator
-                .map(|allocator| allocator.ring().owners())
-                .unwrap_or_default(),
-        );
+        let (mesh, owners) = (context.mesh, context.owners());
         move |host| match mesh.peer(host) {
             Some(_) => Standing::Present,
             None if self.hosts.contains(&host) || owners.contains(&host) => Standing::Absent,
@@ -103,11 +90,9 @@ impl Members {
         let is_gone = |host: &PeerName| {
             context.mesh.peer(*host).is_none() && records.standing(*host) == Standing::Stranger
         };
-        unsaved.extend(
-            self.hosts
-                .extract_if(.., is_gone)
-                .map(|host| (format!("{PREFIX}{host}"), None)),
-        );
+        for host in self.hosts.extract_if(.., is_gone) {
+            unsaved.insert(format!("{PREFIX}{host}"), None);
+        }
         review.has_changed
     }
 
@@ -121,10 +106,7 @@ impl Members {
         is_in_use: bool,
     ) -> Vec<PeerName> {
         let (mesh, now, mut hosts) = (context.mesh, context.time.now, records.hosts());
-        let owners = context
-            .allocator
-            .map(|allocator| allocator.ring().owners())
-            .unwrap_or_default();
+        let owners = context.owners();
         self.owners.retain(|host| hosts.contains_key(host));
         self.owners
             .extend(owners.iter().filter(|host| hosts.contains_key(host)));

@@ -100,13 +100,8 @@ impl Ports {
             PortChange::Scanned(ports, alive) => {
                 ports.into_iter().for_each(|info| self.seen(info));
                 let alive = BTreeSet::from_iter(alive);
-                let gone: Vec<u32> = self
-                    .by_index
-                    .keys()
-                    .filter(|index| !alive.contains(index))
-                    .copied()
-                    .collect();
-                gone.into_iter().for_each(|ifindex| self.remove(ifindex));
+                let known = BTreeSet::from_iter(self.by_index.keys().copied());
+                known.difference(&alive).for_each(|ifindex| self.remove(*ifindex));
                 let stale = self
                     .restored
                     .extract_if(.., |_, (index, ..)| !alive.contains(index));
@@ -144,10 +139,8 @@ impl Ports {
     fn set(&mut self, port: Port) {
         let ifindex = port.info.ifindex;
         if self.get(ifindex) != Some(&port) {
-            let saved = port
-                .endpoint
-                .as_ref()
-                .map(|endpoint| json!([ifindex, port.mac(), endpoint]));
+            let endpoint = port.endpoint.as_ref();
+            let saved = endpoint.map(|endpoint| json!([ifindex, port.mac(), endpoint]));
             self.changes.insert(port.info.name.clone(), saved);
             self.by_index.insert(ifindex, port);
         }
@@ -175,10 +168,8 @@ impl Ports {
         };
         self.changes.insert(info.name.clone(), None);
         // A port with the same name may have been admitted before this notification was read.
-        let successor = self
-            .by_index
-            .extract_if(.., |_, port| port.info.name == info.name)
-            .next();
+        let has_name = |_: &u32, port: &mut Port| port.info.name == info.name;
+        let successor = self.by_index.extract_if(.., has_name).next();
         successor.into_iter().for_each(|(_, port)| self.set(port));
     }
 
@@ -230,24 +221,20 @@ impl Ports {
 
     /// Returns the name of each port's container, by interface index.
     pub(crate) fn names(&self) -> BTreeMap<u32, String> {
-        let name = |port: &Port| {
-            port.endpoint
-                .as_ref()
-                .map_or(&port.info.name, |own| &own.workload.name)
-                .clone()
+        let name = |port: &Port| match &port.endpoint {
+            Some(endpoint) => endpoint.workload.name.clone(),
+            None => port.info.name.clone(),
         };
         self.iter().map(|(ifindex, port)| (ifindex, name(port))).collect()
     }
 
     /// Returns the IPv4 addresses of all containers.
     pub(crate) fn ipv4_addresses(&self) -> impl Iterator<Item = Address> {
-        self.by_index
-            .values()
-            .flat_map(Port::addresses)
-            .filter_map(|address| match address {
-                IpAddr::V4(address) => Some(address.into()),
-                IpAddr::V6(_) => None,
-            })
+        let all = self.by_index.values().flat_map(Port::addresses);
+        all.filter_map(|address| match address {
+            IpAddr::V4(address) => Some(address.into()),
+            IpAddr::V6(_) => None,
+        })
     }
 
     /// Returns the containers to publish to other hosts, with their interface indices.

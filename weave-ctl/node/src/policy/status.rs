@@ -12,11 +12,7 @@ use super::{Context, Labelling, ONLY_KUBECTL, Policy, PolicyView};
 impl Policy {
     /// Returns the report without the kernel's counters; `None` while network policy is not in use.
     pub(crate) fn report(&self) -> Option<report::Policy> {
-        let mut problems: Vec<String> = self
-            .folder
-            .iter()
-            .flat_map(|folder| folder.problems.clone())
-            .collect();
+        let mut problems = Vec::from_iter(self.folder.iter().flat_map(|folder| folder.problems.clone()));
         let is_from_folder =
             |published: Published<'_>| published.origin == self.own && published.file.is_some();
         if let Some(why) = self.folder.as_ref().and_then(|folder| folder.missing.as_ref())
@@ -30,12 +26,8 @@ impl Policy {
             problems.push(format!("{count} documents of unreachable hosts were dropped for lack of room; delete those that are forged"));
         }
         problems.extend(self.cluster.problems());
-        if let count @ 1.. = self
-            .channel
-            .records
-            .documents()
-            .filter(|_| self.is_kubernetes)
-            .count()
+        if self.is_kubernetes
+            && let count @ 1.. = self.channel.records.documents().count()
         {
             problems.push(format!(
                 "{count} documents from 'weave policy apply' or a policy folder are ignored, because {ONLY_KUBECTL}, \
@@ -51,11 +43,9 @@ impl Policy {
             })
         });
         let closed = Vec::from_iter(closed);
-        problems.extend(
-            closed
-                .iter()
-                .map(|one| format!("{}/{}: {}", one.namespace, one.name, report::TOO_LARGE)),
-        );
+        for one in &closed {
+            problems.push(format!("{}/{}: {}", one.namespace, one.name, report::TOO_LARGE));
+        }
         if self.is_kubernetes && !self.cluster.has_synced() {
             problems.push(
                 "the API server has not listed pods and policies yet; the stored ones apply".to_owned(),
@@ -82,19 +72,13 @@ impl Policy {
 
     /// Returns the names of the containers of all hosts, by host and address.
     pub(crate) fn container_names(&self) -> BTreeMap<(PeerName, IpAddr), &str> {
-        let local = self
-            .ports
-            .iter()
-            .filter_map(|(_, port)| Some((self.own, port.addresses(), port.endpoint.as_ref()?)));
-        let remote = self
-            .channel
-            .records
-            .remote_endpoints()
-            .map(|(host, endpoint)| (host, endpoint.addresses.clone(), endpoint));
+        let ports = self.ports.iter().map(|(_, port)| port);
+        let local = ports.filter_map(|port| Some((self.own, port.addresses(), port.endpoint.as_ref()?)));
+        let remote = self.channel.records.remote_endpoints();
+        let remote = remote.map(|(host, endpoint)| (host, endpoint.addresses.clone(), endpoint));
         let all = local.chain(remote).flat_map(|(host, addresses, endpoint)| {
-            addresses
-                .into_iter()
-                .map(move |address| ((host, address), endpoint.workload.name.as_str()))
+            let name = endpoint.workload.name.as_str();
+            addresses.into_iter().map(move |address| ((host, address), name))
         });
         all.collect()
     }
@@ -120,11 +104,7 @@ impl Policy {
                 .documents()
                 .map(|published| (published.document.id.clone(), source(&published)))
                 .collect(),
-            of_cluster: self
-                .cluster
-                .documents()
-                .map(|document| document.id.clone())
-                .collect(),
+            of_cluster: self.cluster.documents().map(|one| one.id.clone()).collect(),
             overridden: records.overridden_files().map(note).collect(),
         }
     }

@@ -63,10 +63,8 @@ impl Policy {
         self.channel
             .check(waiters.iter_mut().map(|waiter| &mut waiter.delivery));
         for mut waiter in waiters {
-            waiter
-                .delivery
-                .missing
-                .retain(|host| context.mesh.peer(*host).is_some() && !context.mesh.is_weave_net(*host));
+            let can_confirm = |host| context.mesh.peer(host).is_some() && !context.mesh.is_weave_net(host);
+            waiter.delivery.missing.retain(|host| can_confirm(*host));
             match self.result(context, &waiter).transpose() {
                 Some(result) => out.push(Output::Answer(waiter.request, result.map(Reply::Warnings))),
                 None => self.waiters.push(waiter),
@@ -92,16 +90,11 @@ impl Policy {
         let mut warnings = Vec::new();
         if let Some(ifindex) = waiter.port {
             let (world, port) = (&self.last.world, self.ports.get(ifindex));
-            let workload = world
-                .ports
-                .get(&ifindex)
-                .and_then(|port| port.workload.as_deref());
+            let enforced = world.ports.get(&ifindex);
+            let workload = enforced.and_then(|port| port.workload.as_deref());
             let failure = result.failure.as_ref().or(result.failed_ports.get(&ifindex));
-            match (
-                world.enforced_on(workload),
-                port.and_then(|port| port.endpoint.as_ref()),
-                failure,
-            ) {
+            let endpoint = port.and_then(|port| port.endpoint.as_ref());
+            match (world.enforced_on(workload), endpoint, failure) {
                 (Some(_), Some(endpoint), _) if workload.is_none() => {
                     return unreported(&format!("the labels of pod {}", endpoint.workload));
                 }
@@ -127,11 +120,7 @@ impl Policy {
         } else if let Some(why) = result.first_error() {
             warnings.push(format!("this host cannot enforce network policy: {why}"));
         }
-        let timeout = if waiter.port.is_some() {
-            CONTAINER_TIMEOUT
-        } else {
-            DOCUMENT_TIMEOUT
-        };
+        let timeout = waiter.port.map_or(DOCUMENT_TIMEOUT, |_| CONTAINER_TIMEOUT);
         if !waiter.delivery.missing.is_empty() && waited < timeout {
             return Ok(None);
         }

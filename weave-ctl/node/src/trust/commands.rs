@@ -77,12 +77,8 @@ fn find(roster: &Roster, text: &str) -> Result<PublicKey, String> {
 }
 
 fn check_recovery(roster: &Roster, key: &SecretKey) -> Result<(), String> {
-    let wrong = || {
-        format!(
-            "this is not the recovery key of the network {:.16}",
-            roster.root().fingerprint()
-        )
-    };
+    let network = roster.root().fingerprint();
+    let wrong = || format!("this is not the recovery key of the network {network:.16}");
     (key.public() == roster.root()).then_some(()).ok_or_else(wrong)
 }
 
@@ -90,19 +86,11 @@ fn check_admin(ours: &Credentials) -> Result<(), String> {
     if ours.roster.is_admin(ours.key.public()) {
         return Ok(());
     }
-    let admins = ours
-        .roster
-        .hosts()
-        .values()
-        .filter(|host| host.role == Role::Admin);
-    Err(
-        match Vec::from_iter(admins.map(|host| host.nickname.as_str())).join(" or ") {
-            none if none.is_empty() => {
-                "only an admin can do this, and none is left: run 'weave recover'".to_owned()
-            }
-            admins => format!("only an admin can do this: run it on {admins}"),
-        },
-    )
+    let admins = Vec::from_iter(ours.roster.admins().map(|host| host.nickname.as_str())).join(" or ");
+    Err(match admins.is_empty() {
+        true => "only an admin can do this, and none is left: run 'weave recover'".to_owned(),
+        false => format!("only an admin can do this: run it on {admins}"),
+    })
 }
 
 /// Returns a line that names the members, other than `except`, that cannot hear of a change and so go on accepting `what`.
@@ -167,41 +155,27 @@ impl Trust {
                         format!("in {left}"),
                     ])
                 };
-                Ok(table::render(
-                    ["ID", "ROLE", "USES LEFT", "EXPIRES"],
-                    ours.invitations.iter().filter_map(row),
-                ))
+                let rows = ours.invitations.iter().filter_map(row);
+                Ok(table::render(["ID", "ROLE", "USES LEFT", "EXPIRES"], rows))
             }
             TrustRequest::Withdraw(id) => {
                 let is_meant = |one: &mut Invitation| id.len() >= 8 && one.id.to_string().starts_with(&id);
-                match self
-                    .change()
-                    .map(|ours| ours.invitations.extract_if(.., is_meant).count())
-                {
-                    Some(1..) => Ok("The token is withdrawn.\n".to_owned()),
-                    _ => Err(
-                        "this host has issued no such token: see 'weave invite --list' on each admin"
-                            .to_owned(),
-                    ),
+                let invitations = self.change().map(|ours| &mut ours.invitations);
+                if invitations.is_none_or(|all| all.extract_if(.., is_meant).count() == 0) {
+                    let why = "this host has issued no such token: see 'weave invite --list' on each admin";
+                    return Err(why.to_owned());
                 }
+                Ok("The token is withdrawn.\n".to_owned())
             }
             TrustRequest::Revoke { host, recovery } => self.revoke(around, &ours, &host, recovery.as_ref()),
             TrustRequest::Lock { force } => self.lock(around, &ours, force),
             TrustRequest::Recover(recovery) => {
                 check_recovery(&ours.roster, &recovery)?;
-                let (key, host) = (ours.key.public(), self.own.clone());
-                self.add(&[recovery.sign(
-                    Purpose::Roster,
-                    &Statement::Admit {
-                        key,
-                        host,
-                        admin: true,
-                        token: None,
-                    },
-                )]);
+                let admission = Statement::admit(ours.key.public(), self.own.clone(), true, None);
+                self.add(&[recovery.sign(Purpose::Roster, &admission)]);
+                let name = &self.own.nickname;
                 Ok(format!(
-                    "{} is an admin now. Revoke the admins that are lost.\n",
-                    self.own.nickname
+                    "{name} is an admin now. Revoke the admins that are lost.\n"
                 ))
             }
         }
@@ -253,16 +227,10 @@ impl Trust {
             return Err(FULL.to_owned());
         }
         let mut text = format!("{} is revoked, with its key {key:.16}.\n", host.nickname);
-        for one in ours
-            .invitations
-            .iter()
-            .filter(|one| one.check(around.now, roster).is_ok())
-        {
-            if roster.admitted_with(one.id).any(|(admitted, _)| *admitted == key) {
-                text += &format!(
-                    "The token {:.8}, with which it has joined, admits no more hosts.\n",
-                    one.id
-                );
+        for one in &ours.invitations {
+            let (id, is_valid) = (one.id, one.check(around.now, roster).is_ok());
+            if is_valid && roster.admitted_with(id).any(|(admitted, _)| *admitted == key) {
+                text += &format!("The token {id:.8}, with which it has joined, admits no more hosts.\n");
             }
         }
         Ok(text + &unreachable(around, roster, Some(host.name), "it"))
@@ -293,11 +261,8 @@ impl Trust {
         let Some(ours) = self.credentials() else {
             return BTreeSet::new();
         };
-        let owners = around
-            .owners
-            .iter()
-            .copied()
-            .filter(|owner| !around.mesh.has_left(*owner));
+        let owners = around.owners.iter().copied();
+        let owners = owners.filter(|owner| !around.mesh.has_left(*owner));
         let mut peers = BTreeSet::from_iter(around.mesh.peers().map(|peer| peer.name).chain(owners));
         for host in ours.roster.hosts().values() {
             peers.remove(&host.name);
@@ -309,12 +274,9 @@ impl Trust {
 
 /// Returns the nickname of a peer, or its name if that is unknown.
 pub(super) fn report_name(mesh: &Mesh, name: PeerName) -> String {
-    let remembered = || mesh.remembered(name).map(|peer| peer.nickname.clone());
-    let nickname = mesh
-        .peer(name)
-        .map(|peer| peer.nickname.clone())
-        .or_else(remembered);
-    nickname
-        .filter(|text| !text.is_empty())
-        .unwrap_or_else(|| name.to_string())
+    let remembered = || Some(&mesh.remembered(name)?.nickname);
+    match mesh.peer(name).map(|peer| &peer.nickname).or_else(remembered) {
+        Some(nickname) if !nickname.is_empty() => nickname.clone(),
+        _ => name.to_string(),
+    }
 }

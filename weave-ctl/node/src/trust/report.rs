@@ -25,16 +25,13 @@ impl Trust {
         let roster = &ours.roster;
         let row = |nick_name, name: PeerName, key, role: &str, is_in: bool| {
             let known = mesh.remembered(name).filter(|_| is_in);
+            let addresses = known.iter().flat_map(|peer| &peer.addresses);
             Host {
                 nick_name,
                 name: name.to_string(),
                 key,
                 role: role.to_owned(),
-                addresses: known
-                    .iter()
-                    .flat_map(|peer| &peer.addresses)
-                    .map(ToString::to_string)
-                    .collect(),
+                addresses: addresses.map(ToString::to_string).collect(),
                 last_seen_seconds: match mesh.peer(name).filter(|_| is_in) {
                     Some(_) => Some(0),
                     None => known.map(|peer| around.now.abs_diff(peer.seen).max(1)),
@@ -43,13 +40,8 @@ impl Trust {
         };
         let admitted = roster.hosts().iter().map(|(key, host)| {
             let role = format!("{:?}", host.role).to_lowercase();
-            row(
-                host.nickname.clone(),
-                host.name,
-                key.to_string(),
-                &role,
-                host.is_member(),
-            )
+            let nickname = host.nickname.clone();
+            row(nickname, host.name, key.to_string(), &role, host.is_member())
         });
         let others = self.not_enrolled(around).into_iter();
         let others =
@@ -62,11 +54,10 @@ impl Trust {
         }));
         if !ours.is_locked() {
             warnings.push("the password still lets everybody in who has it: run 'weave lock' on an admin when all hosts are enrolled".to_owned());
-        } else if !roster.hosts().values().any(|host| host.role == Role::Admin) {
-            warnings.push(
-                "no admin is left: run 'weave recover' on a member, and then apply the policies again"
-                    .to_owned(),
-            );
+        } else if roster.admins().next().is_none() {
+            let advice =
+                "no admin is left: run 'weave recover' on a member, and then apply the policies again";
+            warnings.push(advice.to_owned());
         }
         Some(Network {
             fingerprint: roster.root().fingerprint().to_string(),
