@@ -285,7 +285,8 @@ impl Allocator {
 
     /// Reacts to a new or changed ring.
     pub(super) fn ring_updated(&mut self, out: &mut dyn ChannelContext) {
-        self.finish_bootstrap();
+        // The vote ends because a ring exists.
+        self.bootstrap = Bootstrap::default();
         if self.lifecycle.departed {
             self.hand_over(out);
         }

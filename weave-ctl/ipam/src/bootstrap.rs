@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tracing::info;
-use weave_mesh::channel::{ChannelContext, Membership};
+use weave_mesh::channel::ChannelContext;
 use weave_types::Now;
 use weave_types::name::PeerName;
 
@@ -103,22 +103,15 @@ impl Allocator {
             _ => 2,
         };
         let is_partial = known.growing || known.connecting || known.missing || known.absent;
+        let told = self.bootstrap.announced.as_ref().map(|(told, _)| told);
         if is_partial || known.peers.len() < expected || !self.lifecycle.knows_attached {
             self.bootstrap.announced = None;
-        } else if self
-            .bootstrap
-            .announced
-            .as_ref()
-            .is_none_or(|(told, _)| *told != known.peers)
-        {
+        } else if told != Some(&known.peers) {
             self.bootstrap.announced = Some((known.peers, now));
             self.send_addresses(now);
         }
-        let waits = self
-            .bootstrap
-            .announced
-            .as_ref()
-            .is_none_or(|(_, at)| now < *at + RECOVERY_INTERVAL);
+        let announced = self.bootstrap.announced.as_ref();
+        let waits = announced.is_none_or(|(_, at)| now < *at + RECOVERY_INTERVAL);
         self.bootstrap.next_attempt = waits.then(|| now + RECOVERY_INTERVAL);
         waits
     }
@@ -184,12 +177,8 @@ impl Allocator {
             }
         }
         self.update_required_votes(out);
-        if self
-            .bootstrap
-            .paxos
-            .as_mut()
-            .is_some_and(Paxos::update_own_claims)
-        {
+        let paxos = self.bootstrap.paxos.as_mut();
+        if paxos.is_some_and(Paxos::update_own_claims) {
             gossip::broadcast(out);
         }
         self.create_decided_ring(out);
@@ -204,16 +193,10 @@ impl Allocator {
             self.bootstrap.next_attempt = Some(out.now() + CHECK_INTERVAL * 20);
             return false;
         }
-        let Membership {
-            growing,
-            connecting,
-            missing,
-            ..
-        } = out.membership();
-        let now = out.now();
+        let (known, now) = (out.membership(), out.now());
         let waited = self.bootstrap.time_waited(now);
-        let complete = !(growing || connecting) || waited >= MAX_WAIT;
-        let ready = complete && (!missing || waited >= MAX_WAIT_FOR_MISSING);
+        let complete = !(known.growing || known.connecting) || waited >= MAX_WAIT;
+        let ready = complete && (!known.missing || waited >= MAX_WAIT_FOR_MISSING);
         self.bootstrap.next_attempt = (!ready).then(|| now + CHECK_INTERVAL);
         if ready {
             self.bootstrap.votes_since.get_or_insert(now);
@@ -244,12 +227,8 @@ impl Allocator {
         }
         let votes = self.expected_quorum(out);
         // A host that has lost its ring leaves nobody out.
-        let since = self
-            .bootstrap
-            .votes_since
-            .filter(|_| !self.lifecycle.had_ring)
-            .unwrap_or(out.now());
-        let voting_for = out.now().saturating_sub(since);
+        let since = self.bootstrap.votes_since.filter(|_| !self.lifecycle.had_ring);
+        let voting_for = since.map_or(Duration::ZERO, |since| out.now().saturating_sub(since));
         let mut peers = out.membership().peers;
         self.bootstrap.observers.retain(|peer| peers.contains(peer));
         peers.retain(|peer| !self.bootstrap.observers.contains(peer));
@@ -277,10 +256,5 @@ impl Allocator {
         self.ring.divide(peers);
         self.ring_updated(out);
         gossip::broadcast(out);
-    }
-
-    /// Ends the vote because a ring exists.
-    pub(super) fn finish_bootstrap(&mut self) {
-        self.bootstrap = Bootstrap::default();
     }
 }

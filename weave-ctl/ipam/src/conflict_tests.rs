@@ -328,10 +328,10 @@ fn clock_offsets_of_neighbours_are_reported() {
     net.out.neighbour = Some(neighbour(1, false));
     net.allocators[0].on_gossip(&mut net.out, &payload).unwrap();
     assert_eq!(
-        net.allocators[0].clock_offsets().collect::<Vec<_>>(),
+        Vec::from_iter(net.allocators[0].peers.clock_offsets.clone()),
         [(peer(1), 3600)]
     );
     assert_eq!(net.status(0).clock_skew[0].seconds, 3600);
     net.allocators[0].on_peer_removed(&mut FakeContext::default(), peer(1), "");
-    assert_eq!(net.allocators[0].clock_offsets().count(), 0);
+    assert_eq!(net.allocators[0].peers.clock_offsets.len(), 0);
 }

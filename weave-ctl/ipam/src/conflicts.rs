@@ -58,6 +58,14 @@ pub struct Conflict {
     absent_since: Option<Now>,
 }
 
+impl Conflicts {
+    fn end(&mut self, us: PeerName, is_over: impl FnMut(&mut Conflict) -> bool) {
+        for conflict in self.rings.extract_if(.., is_over).filter(Conflict::is_confirmed) {
+            info!("[allocator {us}] the conflict with {} is over", conflict.peer);
+        }
+    }
+}
+
 impl Conflict {
     /// Returns advice for the administrator on the conflict.
     #[must_use]
@@ -87,10 +95,8 @@ impl Allocator {
     }
 
     pub(super) fn in_conflict(&self, peer: PeerName) -> bool {
-        self.conflicts
-            .rings
-            .iter()
-            .any(|c| c.peer == peer && c.is_confirmed())
+        let mut rings = self.conflicts.rings.iter();
+        rings.any(|c| c.peer == peer && c.is_confirmed())
     }
 
     /// Records that the ring `theirs` could not be merged.
@@ -135,12 +141,7 @@ impl Allocator {
 
     /// Ends the conflict with `peer`, whose state is compatible with this peer's ring.
     pub(super) fn end_conflict(&mut self, peer: PeerName) {
-        let us = self.config.name;
-        for conflict in self.conflicts.rings.extract_if(.., |c| c.peer == peer) {
-            if conflict.is_confirmed() {
-                info!("[allocator {us}] the conflict with {peer} is over");
-            }
-        }
+        self.conflicts.end(self.config.name, |c| c.peer == peer);
     }
 
     /// Ends the conflicts that a change of this peer's ring has resolved, judged by the latest ring of each
@@ -152,27 +153,16 @@ impl Allocator {
             let merged = ring.clone().merge(&c.ring, in_use).is_ok();
             merged && (c.kind != Kind::Refused || ring.refused_by(&c.ring).is_none())
         };
-        for conflict in self.conflicts.rings.extract_if(.., is_resolved) {
-            if conflict.is_confirmed() {
-                let us = self.config.name;
-                info!("[allocator {us}] the conflict with {} is over", conflict.peer);
-            }
-        }
+        self.conflicts.end(self.config.name, is_resolved);
     }
 
     /// Forgets conflicts with peers that have been unreachable for long.
     pub(super) fn expire_conflicts(&mut self, out: &dyn ChannelContext) {
         let now = out.now();
-        for conflict in &mut self.conflicts.rings {
-            if out.is_known(conflict.peer) {
-                conflict.absent_since = None;
-            } else {
-                conflict.absent_since.get_or_insert(now);
-            }
-        }
-        self.conflicts.rings.retain(|c| {
-            c.absent_since
-                .is_none_or(|absent_since| now.saturating_sub(absent_since) < EXPIRY)
+        self.conflicts.rings.retain_mut(|conflict| {
+            let since = conflict.absent_since.unwrap_or(now);
+            conflict.absent_since = (!out.is_known(conflict.peer)).then_some(since);
+            conflict.absent_since.is_none() || now.saturating_sub(since) < EXPIRY
         });
     }
 
@@ -210,18 +200,15 @@ impl Allocator {
     }
 
     pub(super) fn report_lost(&self, now: Now) -> Vec<weave_report::LostAddress> {
-        let lost = self
-            .orphans
-            .lost
-            .iter()
-            .map(|(addr, lost)| weave_report::LostAddress {
-                ident: lost.id.clone(),
-                address: std::net::Ipv4Addr::from(*addr).to_string(),
-                peer: lost.owner.to_string(),
-                nickname: self.peers.nickname(lost.owner),
-                their_ident: String::new(),
-                since_seconds: now.saturating_sub(lost.since).as_secs(),
-            });
+        let lost = self.orphans.lost.iter();
+        let lost = lost.map(|(addr, lost)| weave_report::LostAddress {
+            ident: lost.id.clone(),
+            address: std::net::Ipv4Addr::from(*addr).to_string(),
+            peer: lost.owner.to_string(),
+            nickname: self.peers.nickname(lost.owner),
+            their_ident: String::new(),
+            since_seconds: now.saturating_sub(lost.since).as_secs(),
+        });
         lost.chain(self.report_duplicates(now)).collect()
     }
 }

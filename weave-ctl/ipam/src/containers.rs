@@ -45,10 +45,8 @@ impl Allocator {
 
     /// Allocates an address in `range` that is not spared.
     pub(super) fn take_unspared(&mut self, range: Range) -> Option<Address> {
-        let spared = self
-            .containers
-            .spared
-            .range(range.start..range.end.max(range.start));
+        let within = range.start..range.end.max(range.start);
+        let spared = self.containers.spared.range(within);
         let mut start = range.start;
         for end in Vec::from_iter(spared.map(|(addr, _)| *addr).chain([range.end])) {
             if start < end
@@ -93,11 +91,8 @@ impl Allocator {
     /// Releases the addresses of a container. Schedules another attempt if the change cannot be saved, or if
     /// an address is still on an interface: another container may share the network namespace.
     fn release_container(&mut self, id: &str, died: Now) {
-        let is_attached = self
-            .owned
-            .addresses_of(id)
-            .iter()
-            .any(|cidr| self.containers.attached.contains(&cidr.addr));
+        let mut addresses = self.owned.addresses_of(id).iter();
+        let is_attached = addresses.any(|cidr| self.containers.attached.contains(&cidr.addr));
         if is_attached || self.free_all(id) == Err(IpamError::NotSaved) {
             self.containers.dead.insert(id.to_owned(), died);
         }
@@ -112,11 +107,6 @@ impl Allocator {
                 self.container_died(out, &id);
             }
         }
-    }
-
-    /// Returns all address records of this host.
-    pub fn owners(&self) -> impl Iterator<Item = &OwnedRecord> {
-        self.owned.records()
     }
 
     /// Returns the record that owns `addr` on this host.

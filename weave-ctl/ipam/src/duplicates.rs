@@ -133,20 +133,17 @@ impl Allocator {
     }
 
     pub(super) fn report_duplicates(&self, now: Now) -> impl Iterator<Item = weave_report::LostAddress> {
-        self.conflicts
-            .duplicates
-            .found
-            .iter()
-            .filter_map(move |(addr, duplicate)| {
-                Some(weave_report::LostAddress {
-                    ident: self.owned.owner(*addr)?.to_owned(),
-                    address: Ipv4Addr::from(*addr).to_string(),
-                    peer: duplicate.peer.to_string(),
-                    nickname: self.peers.nickname(duplicate.peer),
-                    their_ident: duplicate.id.clone(),
-                    since_seconds: now.saturating_sub(duplicate.since).as_secs(),
-                })
+        let found = self.conflicts.duplicates.found.iter();
+        found.filter_map(move |(addr, duplicate)| {
+            Some(weave_report::LostAddress {
+                ident: self.owned.owner(*addr)?.to_owned(),
+                address: Ipv4Addr::from(*addr).to_string(),
+                peer: duplicate.peer.to_string(),
+                nickname: self.peers.nickname(duplicate.peer),
+                their_ident: duplicate.id.clone(),
+                since_seconds: now.saturating_sub(duplicate.since).as_secs(),
             })
+        })
     }
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tracing::{debug, warn};
-use weave_mesh::channel::{Channel, ChannelContext, GossipData, Neighbour, Rejected, UnicastError};
+use weave_mesh::channel::{Channel, ChannelContext, GossipData, Neighbour, Rejected, Relayed, UnicastError};
 use weave_mesh::reconcile::Reconcile;
 use weave_mesh::records::Limits;
 use weave_types::Now;
@@ -15,8 +15,8 @@ use super::allocator::Allocator;
 use super::conflicts::Kind;
 use super::initial_sync::InitialSync;
 use super::message::{State, Unicast};
-use super::ownership::Merged;
 use super::ring::{MAX_ENTRIES, Ring, RingError};
+use super::space::span;
 use super::stamps::Announced;
 
 /// Placeholder for queued gossip, which is encoded from the current state when it is sent.
@@ -118,33 +118,8 @@ impl Allocator {
     /// Merges another peer's ring, or records the conflict with that peer. Returns whether the ring was
     /// merged.
     pub(super) fn on_ring(&mut self, out: &mut dyn ChannelContext, theirs: &Ring) -> bool {
-        match self.try_merge(out, theirs) {
-            Ok(merged) => {
-                let Merged {
-                    changed, corrected, ..
-                } = merged;
-                self.ownership.add_recent(out.now(), merged.gained);
-                self.ring = merged.ring;
-                self.lifecycle
-                    .heir
-                    .take_if(|heir| *heir == theirs.peer && !theirs.owns(self.config.name));
-                if corrected > 0 {
-                    self.publish_corrections(out, theirs.peer, corrected);
-                }
-                let weave_net = out
-                    .neighbour()
-                    .filter(|n| n.is_weave_net && n.name == theirs.peer);
-                match weave_net.and_then(|_| self.ring.refused_by(theirs)) {
-                    Some(error) => self.on_conflict(out, theirs, &error, Kind::Refused),
-                    None => self.end_conflict(theirs.peer),
-                }
-                if changed {
-                    self.remove_resolved_conflicts();
-                    self.prune_nicknames(out);
-                    self.ring_updated(out);
-                }
-                true
-            }
+        let merged = match self.try_merge(out, theirs) {
+            Ok(merged) => merged,
             Err(error) => {
                 let kind = match error {
                     RingError::DifferentSeeds => Kind::Seeds,
@@ -152,9 +127,30 @@ impl Allocator {
                     _ => Kind::Entries,
                 };
                 self.on_conflict(out, theirs, &error, kind);
-                false
+                return false;
             }
+        };
+        self.ownership.add_recent(out.now(), merged.gained);
+        self.ring = merged.ring;
+        self.lifecycle
+            .heir
+            .take_if(|heir| *heir == theirs.peer && !theirs.owns(self.config.name));
+        if merged.corrected > 0 {
+            self.publish_corrections(out, theirs.peer, merged.corrected);
         }
+        let weave_net = out
+            .neighbour()
+            .filter(|n| n.is_weave_net && n.name == theirs.peer);
+        match weave_net.and_then(|_| self.ring.refused_by(theirs)) {
+            Some(error) => self.on_conflict(out, theirs, &error, Kind::Refused),
+            None => self.end_conflict(theirs.peer),
+        }
+        if merged.changed {
+            self.remove_resolved_conflicts();
+            self.prune_nicknames(out);
+            self.ring_updated(out);
+        }
+        true
     }
 
     /// Counts and logs an unusable message, which is not forwarded and does not close the connection (wire.md
@@ -176,18 +172,12 @@ impl Allocator {
 
     /// Decodes gossip; returns `None` if the payload is invalid.
     fn decode_state(&mut self, out: &dyn ChannelContext, payload: &[u8]) -> Option<State> {
-        match State::decode_with_clock(payload) {
-            Ok((state, clock)) => {
-                if let Some(neighbour) = out.neighbour() {
-                    self.record_clock(neighbour.name, clock, out.unix_now());
-                }
-                Some(state)
-            }
-            Err(error) => {
-                self.skip(out, &error.to_string());
-                None
-            }
+        let decoded = State::decode_with_clock(payload);
+        let (state, clock) = decoded.map_err(|error| self.skip(out, &error.to_string())).ok()?;
+        if let Some(neighbour) = out.neighbour() {
+            self.record_clock(neighbour.name, clock, out.unix_now());
         }
+        Some(state)
     }
 
     /// Returns the number of unusable messages received.
@@ -228,13 +218,9 @@ impl Allocator {
     fn donate(&mut self, range: Range) -> Option<Range> {
         // The requester uses neither the first nor the last address of a subnet. If a grant contained only
         // these, peers without free addresses would pass them back and forth for ever.
-        let usable = if range.size() < 4 {
-            range
-        } else {
-            Range {
-                start: range.start + 1,
-                end: range.end - 1,
-            }
+        let usable = match range.size() {
+            ..4 => range,
+            _ => span(range.start + 1, range.end - 1),
         };
         let full = self.ring.entries.len() + 2 > MAX_ENTRIES;
         if full || self.lifecycle.departed || self.space.count_free(usable) == 0 {
@@ -272,31 +258,19 @@ impl Channel for Allocator {
         Ok(())
     }
 
-    fn on_broadcast(
-        &mut self,
-        out: &mut dyn ChannelContext,
-        from: PeerName,
-        payload: &[u8],
-    ) -> Result<Option<GossipData>, Rejected> {
+    fn on_broadcast(&mut self, out: &mut dyn ChannelContext, from: PeerName, payload: &[u8]) -> Relayed {
         let state = self.decode_state(out, payload);
         let used = state.is_some_and(|state| self.on_state(out, Some(from), state));
         self.finish();
         // An observer has no part in the vote, so its own state would make the sender look like an observer too.
         let is_observing = self.ring.is_empty() && self.bootstrap.paxos.is_none();
-        Ok(used.then(|| {
-            if is_observing {
-                Arc::new(payload.to_vec())
-            } else {
-                current_state()
-            }
+        Ok(used.then(|| match is_observing {
+            true => Arc::new(payload.to_vec()),
+            false => current_state(),
         }))
     }
 
-    fn on_gossip(
-        &mut self,
-        out: &mut dyn ChannelContext,
-        payload: &[u8],
-    ) -> Result<Option<GossipData>, Rejected> {
+    fn on_gossip(&mut self, out: &mut dyn ChannelContext, payload: &[u8]) -> Relayed {
         let had_ring = self.has_ring();
         if let Some(state) = self.decode_state(out, payload) {
             self.on_state(out, None, state);

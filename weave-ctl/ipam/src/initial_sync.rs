@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use weave_mesh::channel::{ChannelContext, Membership};
+use weave_mesh::channel::ChannelContext;
 use weave_types::Now;
 use weave_types::name::PeerName;
 
@@ -45,15 +45,10 @@ impl Allocator {
         if self.gossip.initial_sync.done {
             return true;
         }
-        let now = out.now();
-        let Membership {
-            neighbours,
-            connecting,
-            ..
-        } = out.membership();
+        let (known, now) = (out.membership(), out.now());
         let sync = &mut self.gossip.initial_sync;
         let since = *sync.since.get_or_insert(now);
-        let complete = !connecting && neighbours.is_subset(&sync.synchronised);
+        let complete = !known.connecting && known.neighbours.is_subset(&sync.synchronised);
         sync.done = complete || now.saturating_sub(since) >= MAX_WAIT;
         sync.next_check = (!sync.done).then(|| now + CHECK_INTERVAL);
         sync.done

@@ -197,15 +197,11 @@ impl Ring {
     /// Reduces free counts that exceed the size of a range, because a new token has shortened it.
     fn clamp_free(&mut self, policy: MergePolicy<'_>) {
         for index in 0..self.entries.len() {
-            let Some(entry) = self.entries.get(index) else {
-                continue;
-            };
-            let distance = self.distance(entry.token, self.next_token(index));
-            let ours = entry.peer == self.peer;
+            let distance = self.distance(self.entries[index].token, self.next_token(index));
             let Some(entry) = self.entries.get_mut(index).filter(|e| e.free > distance) else {
                 continue;
             };
-            if ours {
+            if entry.peer == self.peer {
                 // A new version, so that other peers do not keep the old entry with its excessive free count.
                 entry.change(entry.peer, distance);
             } else if policy != MergePolicy::WeaveNet {

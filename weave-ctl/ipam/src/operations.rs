@@ -145,8 +145,8 @@ pub(super) struct Claim {
 }
 
 impl Pending {
-    fn is_full(&self) -> bool {
-        self.ring_waiters.len() + self.claims.len() + self.allocates.len() >= MAX_PENDING
+    pub(super) fn count(&self) -> usize {
+        self.ring_waiters.len() + self.claims.len() + self.allocates.len()
     }
 }
 
@@ -163,7 +163,7 @@ impl Allocator {
     fn admit(&mut self, request: RequestId) -> bool {
         if self.lifecycle.stopping {
             self.outbox.reply(request, Reply::Cancelled);
-        } else if self.pending.is_full() {
+        } else if self.pending.count() >= MAX_PENDING {
             self.outbox.fail(request, IpamError::TooManyPending);
         } else {
             return true;
@@ -227,12 +227,7 @@ impl Allocator {
         allocate: &Allocate,
         requested: &mut BTreeSet<Cidr>,
     ) -> Option<Reply> {
-        let Allocate {
-            id,
-            subnet,
-            is_container,
-            ..
-        } = allocate;
+        let Allocate { id, subnet, .. } = allocate;
         let prefix_len = subnet.prefix_len;
         if prefix_len > 30 {
             return Some(Reply::Failed(CidrError::TooSmall(*subnet).into()));
@@ -241,13 +236,8 @@ impl Allocator {
             return None;
         }
         let range = subnet.range();
-        if let Some(own) = self
-            .owned
-            .addresses_of(id)
-            .iter()
-            .find(|c| range.contains(c.addr))
-        {
-            let addr = own.addr;
+        let mut owned = self.owned.addresses_of(id).iter().map(|own| own.addr);
+        if let Some(addr) = owned.find(|addr| range.contains(*addr)) {
             if self.is_orphan(addr) {
                 // The address now lies in another peer's range, and that peer has not yet said whether it can stay in
                 // use.
@@ -268,15 +258,12 @@ impl Allocator {
             return None;
         }
         let hosts = subnet.host_range();
-        let preferred = allocate
-            .preferred
-            .filter(|addr| hosts.contains(*addr) && self.space.claim(*addr).is_ok());
-        if let Some(addr) = preferred
-            .or_else(|| self.take_unspared(hosts))
-            .or_else(|| self.take_address(hosts))
-        {
+        let claim = |addr: &Address| hosts.contains(*addr) && self.space.claim(*addr).is_ok();
+        let preferred = allocate.preferred.filter(claim);
+        let unspared = preferred.or_else(|| self.take_unspared(hosts));
+        if let Some(addr) = unspared.or_else(|| self.take_address(hosts)) {
             let cidr = Cidr { addr, prefix_len };
-            self.record(id, *is_container, cidr);
+            self.record(id, allocate.is_container, cidr);
             return Some(Reply::Allocated(cidr));
         }
         if requested.insert(*subnet) {

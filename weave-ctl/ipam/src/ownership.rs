@@ -36,7 +36,7 @@ const CORRECTION_RATE: Rate = Rate {
 };
 
 /// Evidence of whether a takeover of this peer's ranges can have gone unnoticed.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Ownership {
     /// Whether the ring was loaded from disk, and other peers may have changed it since.
     loaded: bool,
@@ -50,20 +50,6 @@ pub(super) struct Ownership {
     recent_until: Now,
     corrections: TokenBucket,
     logged_at: Option<Now>,
-}
-
-impl Default for Ownership {
-    fn default() -> Self {
-        Self {
-            loaded: false,
-            takeover_possible_until: None,
-            unreachable: BTreeSet::new(),
-            recent: Vec::new(),
-            recent_until: Now::ZERO,
-            corrections: TokenBucket::new(Now::ZERO),
-            logged_at: None,
-        }
-    }
 }
 
 /// Result of merging another peer's ring.
@@ -102,10 +88,7 @@ impl Ownership {
 impl Allocator {
     fn merge_policy(&self, out: &dyn ChannelContext) -> MergePolicy<'_> {
         let owner_returned = self.ownership.unreachable.iter().any(|peer| out.is_known(*peer));
-        let takeover_possible = self
-            .ownership
-            .takeover_possible_until
-            .is_some_and(|until| out.now() < until);
+        let takeover_possible = Some(out.now()) < self.ownership.takeover_possible_until;
         match self.ownership.loaded || owner_returned || takeover_possible || self.lifecycle.departed {
             true => MergePolicy::AcceptNewOwner,
             false => MergePolicy::KeepOwned(&self.ownership.recent),
@@ -176,12 +159,8 @@ impl Allocator {
     /// Tracks which owners become unreachable or return. Called on every tick.
     pub(super) fn track_returning_owners(&mut self, out: &dyn ChannelContext) {
         let (now, us, ownership) = (out.now(), self.config.name, &mut self.ownership);
-        if ownership
-            .unreachable
-            .extract_if(.., |peer| out.is_known(*peer))
-            .count()
-            > 0
-        {
+        let returned = ownership.unreachable.extract_if(.., |peer| out.is_known(*peer));
+        if returned.count() > 0 {
             ownership.allow_takeover(now + ACCEPT_AFTER_RETURN);
         }
         let owners = self.ring.owners().into_iter();

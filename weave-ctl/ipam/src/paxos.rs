@@ -76,8 +76,7 @@ pub(crate) struct Paxos {
 
 impl Claims {
     fn round(&self) -> u64 {
-        let accepted = self.accepted.as_ref().map(|a| a.proposal);
-        self.promise.max(accepted).map_or(0, |p| p.round)
+        self.promise.max(self.accepted_in()).map_or(0, |p| p.round)
     }
 
     /// Returns whether all rounds are at most `last`.
@@ -177,14 +176,13 @@ impl Paxos {
     pub(crate) fn update(&mut self, received: Nodes) -> bool {
         let mut changed = false;
         for (node, theirs) in received {
-            if !self.nodes.contains_key(&node) {
+            let Some(ours) = self.nodes.get_mut(&node) else {
                 if self.nodes.len() < MAX_NODES {
                     self.nodes.insert(node, theirs);
                     changed = true;
                 }
                 continue;
-            }
-            let ours = self.nodes.entry(node).or_default();
+            };
             if theirs.promise > ours.promise {
                 ours.promise = theirs.promise;
                 changed = true;
@@ -269,10 +267,9 @@ impl Paxos {
                 votes.push(node);
             }
         }
-        let mut decided = accepted
-            .into_values()
-            .filter(|(_, votes)| self.is_quorum(votes.iter().copied()));
-        decided.next().map(|(accepted, _)| accepted.value.clone())
+        let mut all = accepted.into_values();
+        let decided = all.find(|(_, votes)| self.is_quorum(votes.iter().copied()));
+        decided.map(|(accepted, _)| accepted.value.clone())
     }
 }
 

@@ -43,20 +43,10 @@ impl Allocator {
 
     /// Records a neighbour's clock (`theirs`) at the time `ours` of this host, both in Unix seconds.
     pub(super) fn record_clock(&mut self, neighbour: PeerName, theirs: i64, ours: i64) {
-        if self.peers.clock_offsets.len() < MAX_NICKNAMES || self.peers.clock_offsets.contains_key(&neighbour)
-        {
-            self.peers
-                .clock_offsets
-                .insert(neighbour, theirs.saturating_sub(ours));
+        let offsets = &mut self.peers.clock_offsets;
+        if offsets.len() < MAX_NICKNAMES || offsets.contains_key(&neighbour) {
+            offsets.insert(neighbour, theirs.saturating_sub(ours));
         }
-    }
-
-    /// Returns by how many seconds each neighbour's clock is ahead of this host's, as of its latest gossip.
-    pub(crate) fn clock_offsets(&self) -> impl Iterator<Item = (PeerName, i64)> {
-        self.peers
-            .clock_offsets
-            .iter()
-            .map(|(peer, seconds)| (*peer, *seconds))
     }
 
     /// Stores a nickname from the topology, where an empty one means "not known yet".

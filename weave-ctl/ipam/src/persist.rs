@@ -140,13 +140,10 @@ impl Changes {
 impl Saved {
     /// Remembers loaded data as the state of the last save.
     pub(crate) fn from_persisted(persisted: &Persisted) -> Self {
-        let Persisted {
-            peer, ring, voter, ..
-        } = persisted;
         Self {
-            head: Some(head(*peer, ring)),
-            entries: ring.entries.clone(),
-            voter: voter.clone(),
+            head: Some(head(persisted.peer, &persisted.ring)),
+            entries: persisted.ring.entries.clone(),
+            voter: persisted.voter.clone(),
             replaces_all: false,
         }
     }

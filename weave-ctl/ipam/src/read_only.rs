@@ -40,11 +40,8 @@ impl Allocator {
         // Marking the containers as dead releases the addresses again.
         let released = undone.owned.records();
         let released = released.filter(|r| r.is_container && self.owned.addresses_of(&r.id).is_empty());
-        let released: Vec<String> = released.map(|r| r.id.clone()).collect();
-        undone
-            .containers
-            .dead
-            .extend(released.into_iter().map(|id| (id, Now::ZERO)));
+        let released = released.map(|r| (r.id.clone(), Now::ZERO));
+        undone.containers.dead.extend(released);
         *self = undone;
     }
 

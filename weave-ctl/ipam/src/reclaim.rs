@@ -17,7 +17,8 @@ use weave_types::address::Range;
 use weave_types::name::PeerName;
 
 use super::allocator::Allocator;
-use super::ring::TAKEOVER_VERSION_STEP;
+use super::ring::{Entry, TAKEOVER_VERSION_STEP};
+use super::space::span;
 use super::takeover_channel::TakeoverMessage;
 
 /// Minimum value of `--reclaim-after`.
@@ -86,14 +87,9 @@ impl Allocator {
         // The entry version identifies ranges taken over before a restart. Ordinary updates can raise a
         // version as high; such ranges are merely allocated last.
         let us = self.config.name;
-        let owned = self
-            .ring
-            .ranges()
-            .filter(|(_, e)| e.peer == us && e.version >= TAKEOVER_VERSION_STEP);
-        self.reclaim.taken = owned
-            .map(|(range, _)| range)
-            .filter(|_| after.is_some())
-            .collect();
+        let is_taken = |e: &Entry| after.is_some() && e.peer == us && e.version >= TAKEOVER_VERSION_STEP;
+        let taken = self.ring.ranges().filter(|(_, entry)| is_taken(entry));
+        self.reclaim.taken = taken.map(|(range, _)| range).collect();
         self.reclaim.resume_delay = RESUME_DELAY_AT_START;
     }
 
@@ -216,11 +212,8 @@ impl Allocator {
     /// Returns a hash of the peer's ring entries, equal on all hosts that have the same entries.
     fn fingerprint_of(&self, peer: PeerName) -> u64 {
         let entries = self.ring.entries.iter().filter(|e| e.peer == peer);
-        let bytes: Vec<u8> = entries
-            .flat_map(|e| [e.token.to_be_bytes(), e.version.to_be_bytes()])
-            .flatten()
-            .collect();
-        hash(&bytes)
+        let numbers = entries.flat_map(|e| [e.token, e.version]);
+        hash(&Vec::from_iter(numbers.flat_map(u32::to_be_bytes)))
     }
 
     /// Handles a message of the takeover channel.
@@ -303,11 +296,8 @@ impl Allocator {
     pub(super) fn take_address(&mut self, range: Range) -> Option<u32> {
         let (first, last) = self.split_by_takeover(range);
         let first = first.into_iter().find_map(|part| self.space.allocate(part));
-        first.or_else(|| {
-            last.into_iter()
-                .rev()
-                .find_map(|part| self.space.allocate_last(part))
-        })
+        let mut last = last.into_iter().rev();
+        first.or_else(|| last.find_map(|part| self.space.allocate_last(part)))
     }
 
     /// Removes a block of free addresses from `range`, to be given to another peer. Avoids ranges that were taken over,
@@ -321,20 +311,14 @@ impl Allocator {
 
     /// Splits `range` into the parts not taken over and the parts taken over.
     fn split_by_takeover(&self, range: Range) -> (Vec<Range>, Vec<Range>) {
-        let clip = |r: &Range| Range {
-            start: r.start.max(range.start),
-            end: r.end.min(range.end),
-        };
+        let clip = |r: &Range| span(r.start.max(range.start), r.end.min(range.end));
         let taken = self.reclaim.taken.iter().filter(|r| r.overlaps(range));
         let mut taken: Vec<Range> = taken.map(clip).collect();
         taken.sort_unstable();
         let (mut rest, mut start) = (Vec::new(), range.start);
         for part in &taken {
             if start < part.start {
-                rest.push(Range {
-                    start,
-                    end: part.start,
-                });
+                rest.push(span(start, part.start));
             }
             start = start.max(part.end);
         }

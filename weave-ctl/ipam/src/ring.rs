@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 use weave_types::address::{Address, Range};
 use weave_types::name::PeerName;
 
+use super::space::span;
+
 /// Maximum number of entries, so that a ring fits into one mesh message and one gob value.
 pub(crate) const MAX_ENTRIES: usize = 1 << 17;
 
@@ -144,43 +146,27 @@ impl Ring {
 
     /// Returns the token of the entry that follows the one at `token`, wrapping around.
     pub(super) fn token_after(&self, token: Address) -> Address {
-        let index = self.entries.partition_point(|e| e.token <= token);
-        let next = self.entries.get(index).or(self.entries.first());
-        next.map_or(self.range.start, |e| e.token)
+        let index = self.index_covering(token);
+        index.map_or(self.range.start, |index| self.next_token(index))
     }
 
     /// Returns `[token, next)` as ranges: two if it wraps around, the lower one last.
     pub(super) fn parts(&self, token: Address, next: Address) -> impl Iterator<Item = Range> + use<> {
-        let high = |end| Range { start: token, end };
-        let parts = if next > token {
-            [high(next), high(token)]
-        } else {
-            let low = Range {
-                start: self.range.start,
-                end: next,
-            };
-            [high(self.range.end), low]
+        let parts = match next > token {
+            true => [span(token, next), span(token, token)],
+            false => [span(token, self.range.end), span(self.range.start, next)],
         };
         parts.into_iter().filter(|p| p.start < p.end)
     }
 
     /// Returns the range of each entry, ascending; a range that wraps around is split in two.
     pub(crate) fn ranges(&self) -> impl Iterator<Item = (Range, &Entry)> {
-        let wrapped = self
-            .entries
-            .last()
-            .zip(self.entries.first())
-            .and_then(|(last, first)| {
-                let low = Range {
-                    start: self.range.start,
-                    end: first.token,
-                };
-                (low.start < low.end).then_some((low, last))
-            });
+        let ends = self.entries.first().zip(self.entries.last());
+        let wrapped = ends.map(|(first, last)| (span(self.range.start, first.token), last));
+        let wrapped = wrapped.filter(|(low, _)| low.start < low.end);
         let rest = self.entries.iter().enumerate().map(|(index, entry)| {
             let end = self.entries.get(index + 1).map_or(self.range.end, |e| e.token);
-            let start = entry.token;
-            (Range { start, end }, entry)
+            (span(entry.token, end), entry)
         });
         wrapped.into_iter().chain(rest)
     }
@@ -232,10 +218,8 @@ impl Ring {
             if entry.token >= range.end {
                 break;
             }
-            let ends_before = self
-                .entries
-                .get(index + 1)
-                .is_some_and(|n| n.token <= range.start);
+            let next = self.entries.get(index + 1);
+            let ends_before = next.is_some_and(|next| next.token <= range.start);
             if ends_before || entry.free == 0 || entry.peer == self.peer {
                 continue;
             }
@@ -270,19 +254,12 @@ impl Ring {
             return;
         };
         if peers.len() == 1 || part.size() <= 1 {
-            self.entries.push(Entry {
-                token: part.start,
-                peer: first,
-                version: 0,
-                free: part.size(),
-            });
-            return;
+            return self.insert(part.start, first, part.size());
         }
         let middle = part.start + part.size() / 2;
         let (left, right) = peers.split_at(peers.len() / 2);
-        self.divide_part(Range { end: middle, ..part }, left);
-        let (start, end) = (middle, part.end);
-        self.divide_part(Range { start, end }, right);
+        self.divide_part(span(part.start, middle), left);
+        self.divide_part(span(middle, part.end), right);
     }
 
     /// Assigns `range`, a non-empty range of this peer, to another peer.
@@ -317,7 +294,7 @@ impl Ring {
         } else {
             end
         };
-        if self.entries.binary_search_by_key(&rest, |e| e.token).is_err() {
+        if self.entry(rest).is_none() {
             self.insert(rest, self.peer, self.distance(rest, self.token_after(rest)));
         }
     }

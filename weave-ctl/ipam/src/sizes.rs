@@ -18,11 +18,10 @@ impl Allocator {
     /// Returns the current number of stored items.
     #[must_use]
     pub fn sizes(&self) -> Sizes {
-        let pending = &self.pending;
         Sizes {
             entries: self.ring.entries.len(),
             nicknames: self.peers.nicknames.len(),
-            pending: pending.ring_waiters.len() + pending.claims.len() + pending.allocates.len(),
+            pending: self.pending.count(),
             dead: self.containers.dead.len(),
         }
     }

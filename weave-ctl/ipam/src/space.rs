@@ -65,10 +65,7 @@ impl RangeSet {
         let first = first.map_or(range.start, |(&s, _)| s);
         let until = range.end.max(first);
         self.ranges.range(first..until).filter_map(move |(&start, &end)| {
-            let clipped = Range {
-                start: start.max(range.start),
-                end: end.min(range.end),
-            };
+            let clipped = span(start.max(range.start), end.min(range.end));
             (clipped.start < clipped.end).then_some(clipped)
         })
     }
@@ -201,16 +198,10 @@ impl Space {
             known.sort_unstable();
             let mut next = range.start;
             for part in known {
-                self.free.insert(Range {
-                    start: next,
-                    end: part.start,
-                });
+                self.free.insert(span(next, part.start));
                 next = part.end;
             }
-            self.free.insert(Range {
-                start: next,
-                end: range.end,
-            });
+            self.free.insert(span(next, range.end));
         }
     }
 
@@ -259,12 +250,14 @@ pub(super) fn merge_adjacent(ranges: &[Range]) -> Vec<Range> {
     merged.map(|(start, end)| Range { start, end }).collect()
 }
 
+/// Returns the range from `start` up to, but without, `end`.
+pub(super) fn span(start: Address, end: Address) -> Range {
+    Range { start, end }
+}
+
 /// Returns the range that consists of `addr` only.
 pub(super) fn single(addr: Address) -> Range {
-    Range {
-        start: addr,
-        end: addr.saturating_add(1),
-    }
+    span(addr, addr.saturating_add(1))
 }
 
 /// Returns the largest CIDR-aligned block of a non-empty range (control.md 1.5, last paragraph but one).
@@ -272,10 +265,7 @@ fn largest_aligned(range: Range) -> Range {
     let (a, n) = (range.start, range.size());
     let s = 1 << n.max(1).ilog2();
     let r = a % s;
-    let block = |start: Address, size: u32| Range {
-        start,
-        end: start + size,
-    };
+    let block = |start: Address, size: u32| span(start, start + size);
     if r == 0 {
         return block(a, s);
     }

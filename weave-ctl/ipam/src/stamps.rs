@@ -88,11 +88,8 @@ impl Reconcile for Allocator {
 
     fn records(&mut self, wanted: &mut Stamps, _: usize) -> Vec<u8> {
         let wanted = std::mem::take(wanted);
-        let entries = self.ring.entries.iter();
-        let entries: Vec<Entry> = entries
-            .filter(|e| wanted.contains_key(&e.token.into()))
-            .copied()
-            .collect();
+        let entries = self.ring.entries.iter().copied();
+        let entries = Vec::from_iter(entries.filter(|e| wanted.contains_key(&e.token.into())));
         encode(&entries, &self.peers.nicknames)
     }
 

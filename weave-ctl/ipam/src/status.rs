@@ -8,6 +8,7 @@ use weave_types::name::PeerName;
 
 use super::allocator::Allocator;
 use super::paxos::Paxos;
+use super::space::span;
 
 impl Allocator {
     /// Returns the nickname from gossip, else from the topology.
@@ -21,9 +22,9 @@ impl Allocator {
     /// possible are assumed to lie in the subnet.
     fn default_subnet_free(&self, out: &dyn ChannelContext) -> Option<u64> {
         let subnet = self.config.default_subnet;
-        let part = |range: Range, of: Range| Range {
-            start: range.start.max(of.start),
-            end: range.end.min(of.end).max(range.start.max(of.start)),
+        let part = |range: Range, of: Range| {
+            let start = range.start.max(of.start);
+            span(start, range.end.min(of.end).max(start))
         };
         let within = self.ring.ranges().filter(|(_, entry)| out.is_known(entry.peer));
         let free = within.map(|(range, entry)| {
@@ -51,19 +52,23 @@ impl Allocator {
             free: Some(entry.free.into()),
             unreachable_seconds: self.absent_for(out.now(), entry.peer).map(|d| d.as_secs()),
         });
-        let claims = self
-            .pending
-            .claims
-            .iter()
-            .map(|claim| weave_report::PendingClaim {
-                ident: claim.id.clone(),
-                cidr: weave_report::ClaimedCidr {
-                    addr: Ipv4Addr::from(claim.cidr.addr).to_string(),
-                    prefix_len: claim.cidr.prefix_len,
-                },
-            });
+        let claims = self.pending.claims.iter();
+        let claims = claims.map(|claim| weave_report::PendingClaim {
+            ident: claim.id.clone(),
+            cidr: weave_report::ClaimedCidr {
+                addr: Ipv4Addr::from(claim.cidr.addr).to_string(),
+                prefix_len: claim.cidr.prefix_len,
+            },
+        });
         let allocates = self.pending.allocates.iter();
         let paxos = self.bootstrap.paxos.as_ref();
+        let waited = |since| out.now().saturating_sub(since).as_secs();
+        let clocks = self.peers.clock_offsets.iter();
+        let clock_skew = clocks.map(|(&peer, &seconds)| weave_report::ClockSkew {
+            peer: peer.to_string(),
+            nickname: self.peers.nickname(peer),
+            seconds,
+        });
         weave_report::Ipam {
             paxos: self.bootstrap.ring_needed.then(|| weave_report::Paxos {
                 elector: paxos.is_some(),
@@ -79,24 +84,13 @@ impl Allocator {
             entries: entries.collect(),
             pending_claims: claims.collect(),
             pending_allocates: allocates.map(|a| format!("{} {}", a.id, a.subnet)).collect(),
-            pending_seconds: self
-                .pending
-                .allocates_since
-                .map(|since| out.now().saturating_sub(since).as_secs())
-                .filter(|seconds| *seconds > 0),
+            pending_seconds: self.pending.allocates_since.map(waited).filter(|s| *s > 0),
             reclaim_after_seconds: self.reclaim.after.map(|after| after.as_secs()),
             unconfirmed_heir: self.lifecycle.heir.map(|heir| self.full_name(heir)),
             withheld: self.is_paused(),
             conflicts: self.report_conflicts(out.now()),
             lost: self.report_lost(out.now()),
-            clock_skew: self
-                .clock_offsets()
-                .map(|(peer, seconds)| weave_report::ClockSkew {
-                    peer: peer.to_string(),
-                    nickname: self.peers.nickname(peer),
-                    seconds,
-                })
-                .collect(),
+            clock_skew: clock_skew.collect(),
         }
     }
 }

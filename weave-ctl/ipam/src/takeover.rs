@@ -35,12 +35,8 @@ impl Allocator {
     pub(super) fn find_peer(&mut self, out: &dyn ChannelContext, text: &str) -> Option<PeerName> {
         self.learn_owner_nicknames(out);
         let owners = self.ring.owners();
-        let named = self
-            .peers
-            .nicknames
-            .iter()
-            .filter(|(_, nickname)| *nickname == text);
-        let named = named.map(|(name, _)| *name);
+        let all = self.peers.nicknames.iter();
+        let named = all.filter_map(|(name, nickname)| (nickname == text).then_some(*name));
         named
             .min_by_key(|p| (*p == self.config.name, !owners.contains(p), out.is_known(*p)))
             .or_else(|| text.parse().ok())

@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use weave_mesh::channel::{Channel, ChannelContext, GossipData, Rejected};
+use weave_mesh::channel::{Channel, ChannelContext, GossipData, Rejected, Relayed};
 use weave_mesh::records::Limits;
 use weave_mesh::sanitize::printable;
 use weave_types::name::PeerName;
@@ -129,17 +129,12 @@ impl Channel for TakeoverChannel {
         Ok(())
     }
 
-    fn on_broadcast(
-        &mut self,
-        _: &mut dyn ChannelContext,
-        from: PeerName,
-        payload: &[u8],
-    ) -> Result<Option<GossipData>, Rejected> {
+    fn on_broadcast(&mut self, _: &mut dyn ChannelContext, from: PeerName, payload: &[u8]) -> Relayed {
         let pass_on = self.receive(from, payload);
         Ok(pass_on.then(|| Arc::new(payload.to_vec()) as GossipData))
     }
 
-    fn on_gossip(&mut self, _: &mut dyn ChannelContext, _: &[u8]) -> Result<Option<GossipData>, Rejected> {
+    fn on_gossip(&mut self, _: &mut dyn ChannelContext, _: &[u8]) -> Relayed {
         Ok(None)
     }
 
