@@ -209,39 +209,24 @@ impl<R: Rng> ResponseBuilder<R> {
 
     /// Collects the answers for a lower-cased name (control.md 2.9). Returns false if it is for another server to answer.
     fn find(&mut self, name: &[u8], zone: &Zone, asker: Asker) -> bool {
-        let LocalDomain {
-            domain,
-            beside_docker,
-            ..
-        } = &self.local;
+        let (domain, beside_docker) = (&self.local.domain, self.local.beside_docker);
         let (is_inside, container) = (ends_with(name, domain), zone.containers.find(asker));
-        let is_bare = name.len() > 1
-            && name
-                .first()
-                .is_some_and(|label| usize::from(*label) + 2 == name.len());
-        if let Some(container) = container.filter(|_| *beside_docker) {
+        let is_bare = matches!(name, [label, _, ..] if usize::from(*label) + 2 == name.len());
+        if let Some(container) = container.filter(|_| beside_docker) {
             if container.has_link(name) {
                 return false;
             }
             // Docker cannot be asked for these: it would answer from the first network that has the name, be it weave's.
-            if let Some(private) = zone
-                .containers
-                .private_addresses(container, name)
-                .filter(|_| !is_inside)
-            {
+            if !is_inside && let Some(private) = zone.containers.private_addresses(container, name) {
                 self.chosen.extend(private.into_iter().map(private_answer));
                 return true;
             }
         }
         let is_ours = is_inside || is_bare && !beside_docker;
-        let (mut buffer, head) = (
-            [0; MAX_NAME],
-            name.len() - if is_inside { domain.len() } else { 1 },
-        );
-        let Some(full) = buffer
-            .get_mut(..head + domain.len())
-            .filter(|_| is_ours || *beside_docker)
-        else {
+        let mut buffer = [0; MAX_NAME];
+        let head = name.len() - if is_inside { domain.len() } else { 1 };
+        let full = buffer.get_mut(..head + domain.len());
+        let Some(full) = full.filter(|_| is_ours || beside_docker) else {
             return is_ours;
         };
         let letters = name.iter().take(head).chain(&**domain);

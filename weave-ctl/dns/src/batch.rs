@@ -47,29 +47,18 @@ impl Batch {
         self.received.clear();
         let mut buffers = Vec::from_iter(self.queries.iter_mut().map(|query| [IoSliceMut::new(query)]));
         let mut headers = headers(MAX_BATCH, true);
-        let datagrams = recvmmsg(
-            socket.as_raw_fd(),
-            &mut headers,
-            &mut buffers,
-            MsgFlags::MSG_WAITFORONE,
-            None,
-        )?;
+        let flags = MsgFlags::MSG_WAITFORONE;
+        let datagrams = recvmmsg(socket.as_raw_fd(), &mut headers, &mut buffers, flags, None)?;
         for (index, datagram) in datagrams.enumerate() {
-            let server = datagram
-                .cmsgs()
-                .into_iter()
-                .flatten()
-                .find_map(|control| match control {
-                    ControlMessageOwned::Ipv4PacketInfo(info) => {
-                        Some(info.ipi_spec_dst.s_addr.to_ne_bytes().into())
-                    }
-                    _ => None,
-                });
-            if let Some(client) = datagram
-                .address
-                .filter(|_| !datagram.flags.contains(MsgFlags::MSG_TRUNC))
-            {
-                let client = client.into();
+            let mut controls = datagram.cmsgs().into_iter().flatten();
+            let server = controls.find_map(|control| match control {
+                ControlMessageOwned::Ipv4PacketInfo(info) => {
+                    Some(info.ipi_spec_dst.s_addr.to_ne_bytes().into())
+                }
+                _ => None,
+            });
+            let is_complete = !datagram.flags.contains(MsgFlags::MSG_TRUNC);
+            if is_complete && let Some(client) = datagram.address.map(SocketAddrV4::from) {
                 self.received
                     .push((Endpoints { client, server }, index, datagram.bytes));
             }
@@ -97,12 +86,8 @@ pub(crate) fn send(socket: &impl AsRawFd, mut endpoints: &[Endpoints], mut answe
         // All datagrams of one call leave from the same address.
         let clients = endpoints.iter().take_while(|next| next.server == *server);
         let clients = Vec::from_iter(clients.map(|next| Some(SockaddrIn::from(next.client))));
-        let buffers = Vec::from_iter(
-            answers
-                .iter()
-                .take(clients.len())
-                .map(|answer| [IoSlice::new(answer)]),
-        );
+        let buffers = answers.iter().map(|answer| [IoSlice::new(answer)]);
+        let buffers = Vec::from_iter(buffers.take(clients.len()));
         let info = server.map(|server| libc::in_pktinfo {
             ipi_ifindex: 0,
             ipi_spec_dst: libc::in_addr {
@@ -112,14 +97,8 @@ pub(crate) fn send(socket: &impl AsRawFd, mut endpoints: &[Endpoints], mut answe
         });
         let control = Vec::from_iter(info.as_ref().map(ControlMessage::Ipv4PacketInfo));
         let mut headers = headers(clients.len(), server.is_some());
-        let sent = sendmmsg(
-            socket.as_raw_fd(),
-            &mut headers,
-            &buffers,
-            &clients,
-            &control,
-            MsgFlags::MSG_DONTWAIT,
-        );
+        let (socket, flags) = (socket.as_raw_fd(), MsgFlags::MSG_DONTWAIT);
+        let sent = sendmmsg(socket, &mut headers, &buffers, &clients, &control, flags);
         // An error concerns the first datagram, which is skipped.
         let done = sent.map_or(1, |sent| sent.count().max(1));
         (endpoints, answers) = (&endpoints[done..], &answers[done..]);

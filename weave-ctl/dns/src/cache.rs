@@ -59,10 +59,7 @@ pub(crate) struct Cache {
 impl Cache {
     /// Stores a response if it may be cached.
     pub(crate) fn put(&mut self, key: Key, answer: &Arc<[u8]>, now: u64) {
-        let ttl = lifetime(answer);
-        if ttl == 0 {
-            return;
-        }
+        let Some(ttl @ 1..) = lifetime(answer) else { return };
         self.remove(&key);
         self.number += 1;
         self.bytes += size(&key, answer);
@@ -112,12 +109,8 @@ fn size(key: &[u8], answer: &[u8]) -> usize {
     2 * key.len() + answer.len() + OVERHEAD
 }
 
-/// Returns the time for which a response may be cached, in seconds; 0 if it may not.
-fn lifetime(answer: &[u8]) -> u32 {
-    parse_lifetime(answer).unwrap_or(0)
-}
-
-fn parse_lifetime(answer: &[u8]) -> Option<u32> {
+/// Returns the time for which a response may be cached, in seconds; `None` or 0 if it may not.
+fn lifetime(answer: &[u8]) -> Option<u32> {
     let mut reader = Reader::new(answer);
     let header = reader.header()?;
     let code = header.flags & wire::RCODE;
@@ -140,11 +133,7 @@ fn parse_lifetime(answer: &[u8]) -> Option<u32> {
         shortest = shortest.min(record.ttl);
         if record.kind == SOA {
             has_soa = true;
-            let minimum = record
-                .data
-                .last_chunk()
-                .map(|minimum| u32::from_be_bytes(*minimum))?;
-            shortest = shortest.min(minimum);
+            shortest = shortest.min(u32::from_be_bytes(*record.data.last_chunk()?));
         }
     }
     // A negative response without SOA has no lifetime (RFC 2308, 5).
@@ -268,7 +257,7 @@ mod tests {
             (&[], &missing, 0),
         ] {
             assert_eq!(
-                lifetime(&response("a.example.", ttls, |m| change(m))),
+                lifetime(&response("a.example.", ttls, |m| change(m))).unwrap_or(0),
                 expected,
                 "{ttls:?}"
             );
@@ -277,7 +266,7 @@ mod tests {
             missing(m);
             m.add_authority(soa(60, 60));
         });
-        assert_eq!(lifetime(&missing), 60);
+        assert_eq!(lifetime(&missing), Some(60));
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use weave_mesh::channel::{Channel, ChannelContext, GossipData, Neighbour, Rejected};
+use weave_mesh::channel::{Channel, ChannelContext, GossipData, Neighbour, Rejected, Relayed};
 use weave_mesh::gob::{Decoder, Fields, GobError, Value, put_bytes};
 use weave_mesh::reconcile::Reconcile;
 use weave_mesh::records::Limits;
@@ -48,18 +48,11 @@ fn full_gossip() -> GossipData {
 
 /// Encodes a message. `timestamp` is in Unix seconds.
 fn encode(timestamp: i64, entries: Vec<(&Id, State)>) -> Vec<u8> {
-    let mut entries: Vec<_> = entries
-        .into_iter()
-        .map(|(id, state)| (id.wire_form(), id, state))
-        .collect();
+    let mut entries = Vec::from_iter(entries.into_iter().map(|(id, state)| (id.wire_form(), id, state)));
     // Weave Net expects this order: hostname with its letter case first.
     entries.sort_by(|((addr, name), id, _), ((other_addr, other_name), other, _)| {
-        (name, id.origin(), id.marked_container(), addr).cmp(&(
-            other_name,
-            other.origin(),
-            other.marked_container(),
-            other_addr,
-        ))
+        let other = (other_name, other.origin(), other.marked_container(), other_addr);
+        (name, id.origin(), id.marked_container(), addr).cmp(&other)
     });
     let write_entry =
         |out: &mut Vec<u8>, ((addr, hostname), id, state): ((Address, Cow<'_, str>), &Id, State)| {
@@ -113,13 +106,9 @@ fn read(entry: &Value<'_>) -> Result<Option<(Id, State)>, GobError> {
     let (origin, addr) = (entry.uint("Origin")?, entry.uint("Addr")?);
     let (version, tombstone) = (entry.int("Version")?, entry.int("Tombstone")?);
     let read = || {
-        let id = Id::from_wire(
-            container,
-            PeerName::from_u64(origin)?,
-            u32::try_from(addr).ok()?,
-            hostname,
-        );
-        Some((id?, State::new(u64::try_from(version).ok()?, tombstone)?))
+        let (origin, addr) = (PeerName::from_u64(origin)?, u32::try_from(addr).ok()?);
+        let id = Id::from_wire(container, origin, addr, hostname)?;
+        Some((id, State::new(u64::try_from(version).ok()?, tombstone)?))
     };
     Ok(read())
 }
@@ -189,10 +178,8 @@ impl Names {
     /// would deliver the same gossip.
     pub(super) fn warn(&mut self, out: &dyn ChannelContext, what: &str) {
         let now = out.now();
-        if self
-            .last_warning
-            .is_none_or(|last| now.saturating_sub(last) >= WARN_INTERVAL)
-        {
+        let is_due = |last| now.saturating_sub(last) >= WARN_INTERVAL;
+        if self.last_warning.is_none_or(is_due) {
             self.last_warning = Some(now);
             let from = out.neighbour().map(|n| n.name.to_string());
             let from = from.unwrap_or_else(|| "nobody".to_owned());
@@ -210,21 +197,12 @@ impl Channel for Names {
         Ok(())
     }
 
-    fn on_broadcast(
-        &mut self,
-        out: &mut dyn ChannelContext,
-        _: PeerName,
-        payload: &[u8],
-    ) -> Result<Option<GossipData>, Rejected> {
+    fn on_broadcast(&mut self, out: &mut dyn ChannelContext, _: PeerName, payload: &[u8]) -> Relayed {
         let result = self.receive(out, payload, false).unwrap_or_default();
         Ok((!result.present.is_empty()).then(|| partial_gossip(result.present)))
     }
 
-    fn on_gossip(
-        &mut self,
-        out: &mut dyn ChannelContext,
-        payload: &[u8],
-    ) -> Result<Option<GossipData>, Rejected> {
+    fn on_gossip(&mut self, out: &mut dyn ChannelContext, payload: &[u8]) -> Relayed {
         let result = self.receive(out, payload, true).unwrap_or_default();
         Ok((!result.merged.is_empty()).then(|| partial_gossip(result.merged)))
     }

@@ -194,39 +194,33 @@ impl Names {
         self.entries.iter().map(|(id, stored)| (&**id, stored.state))
     }
 
+    /// Returns the entries of a lower-cased hostname in storage order, tombstones included.
+    fn named<'a>(&'a self, lower: &'a str) -> impl Iterator<Item = (&'a Id, State)> {
+        let from = self.entries.range::<Id, _>(Id::lower_bound(lower)..);
+        from.map_while(move |(id, stored)| (**id.lower() == *lower).then_some((&**id, stored.state)))
+    }
+
     /// Returns the live entries of a lower-cased hostname in storage order.
     pub fn answers<'a>(&'a self, lower: &'a str) -> impl Iterator<Item = &'a Id> {
-        self.entries
-            .range::<Id, _>(Id::lower_bound(lower)..)
-            .take_while(move |(id, _)| **id.lower() == *lower)
-            .filter(|(_, stored)| stored.state.is_live())
-            .map(|(id, _)| &**id)
+        let live = self.named(lower).filter(|(_, state)| state.is_live());
+        live.map(|(id, _)| id)
     }
 
     /// Returns the projects that have deleted a lower-cased name within the life of a tombstone.
     #[must_use]
     pub fn former_projects(&self, lower: &str) -> Vec<Scope> {
-        let named = self
-            .entries
-            .range::<Id, _>(Id::lower_bound(lower)..)
-            .take_while(|(id, _)| **id.lower() == *lower);
-        let scopes = named
-            .filter(|(_, stored)| !stored.state.is_live())
-            .map(|(id, _)| id.scope());
-        Vec::from_iter(BTreeSet::from_iter(
-            scopes.filter(|scope| scope.project().is_some()),
-        ))
+        let deleted = self.named(lower).filter(|(_, state)| !state.is_live());
+        let projects = deleted
+            .map(|(id, _)| id.scope())
+            .filter(|s| s.project().is_some());
+        Vec::from_iter(BTreeSet::from_iter(projects))
     }
 
     /// Returns the first live entry with this address in storage order.
     #[must_use]
     pub fn reverse(&self, addr: IpAddr) -> Option<&Id> {
-        let ids = self.by_addr.get(&addr)?;
-        let live = |id: &&Arc<Id>| self.entries.get(*id).is_some_and(|stored| stored.state.is_live());
-        ids.iter()
-            .filter(|id| !is_internal(id))
-            .find(live)
-            .map(|id| &**id)
+        let mut ids = self.by_addr.get(&addr)?.iter().map(|id| &**id);
+        ids.find(|id| !is_internal(id) && self.is_live(id))
     }
 
     /// Returns the number of received entries and messages that were unusable.
@@ -248,11 +242,7 @@ impl Names {
     /// live.
     pub fn take_changes(&mut self) -> Vec<(Arc<Id>, bool)> {
         let ours = std::mem::take(&mut self.local_changes).into_iter();
-        ours.map(|id| {
-            let live = self.state(&id).is_some_and(State::is_live);
-            (id, live)
-        })
-        .collect()
+        ours.map(|id| (Arc::clone(&id), self.is_live(&id))).collect()
     }
 
     /// Marks the names of these peers as changed, because the peers have become reachable or unreachable.
@@ -306,12 +296,8 @@ impl Names {
         hostname.parse::<Hostname>()?;
         let (owner, scope) = Scope::split(container);
         // The entries of one name and container are adjacent, whatever their scope.
-        let first = Id::new(
-            owner,
-            self.local_peer,
-            std::net::Ipv4Addr::UNSPECIFIED.into(),
-            &hostname,
-        );
+        let lowest = std::net::Ipv4Addr::UNSPECIFIED.into();
+        let first = Id::new(owner, self.local_peer, lowest, &hostname);
         let is_rescoped = first.is_some_and(|first| {
             let same = self.entries.range::<Id, _>(&first..).take_while(|(id, _)| {
                 (id.lower(), id.origin(), id.container()) == (first.lower(), first.origin(), owner)
@@ -362,20 +348,14 @@ impl Names {
 
     /// Deletes the matching names of this host, also in their projects, and returns their number.
     pub fn remove(&mut self, out: &mut dyn ChannelContext, filter: &Filter) -> usize {
-        let name = match &filter.name {
-            None => None,
-            Some(name) => match self.qualify(name) {
-                Some(name) => Some(name),
-                None => return 0,
-            },
-        };
         let is_owned = |id: &Id| {
             filter.container.as_deref().is_none_or(|c| c == id.container())
                 && filter.addr.is_none_or(|addr| addr == id.ip())
         };
-        let Some(name) = name else {
+        let Some(name) = &filter.name else {
             return self.delete_where(out, is_owned);
         };
+        let Some(name) = self.qualify(name) else { return 0 };
         let lower = name.to_ascii_lowercase();
         let named = self
             .answers(&lower)
@@ -424,10 +404,9 @@ impl Names {
             .collect();
         self.latest = out.now();
         for (id, version) in &deleted {
-            let tombstone = tombstone(out);
             let state = State {
                 version: *version,
-                tombstone,
+                tombstone: tombstone(out),
             };
             self.set(id, state, out.now() + TOMBSTONE_LIFE);
         }
@@ -451,6 +430,10 @@ impl Names {
 
     pub(super) fn state(&self, id: &Id) -> Option<State> {
         self.entries.get(id).map(|stored| stored.state)
+    }
+
+    fn is_live(&self, id: &Id) -> bool {
+        self.state(id).is_some_and(State::is_live)
     }
 
     pub(super) fn id_of_key(&self, key: u64) -> Option<&Arc<Id>> {
@@ -507,11 +490,8 @@ impl Names {
     }
 
     fn remove_where(&mut self, predicate: impl Fn(&Id, Stored) -> bool) {
-        let gone: Vec<(Arc<Id>, Stored)> = self
-            .entries
-            .extract_if(.., |id, stored| predicate(id, *stored))
-            .collect();
-        for (id, stored) in gone {
+        let gone = self.entries.extract_if(.., |id, stored| predicate(id, *stored));
+        for (id, stored) in Vec::from_iter(gone) {
             if self.by_key.get(&id.key()) == Some(&id) {
                 self.by_key.remove(&id.key());
             }
@@ -587,12 +567,10 @@ impl Names {
             None => {
                 let id = Arc::new(id);
                 self.set(&id, state, expires);
-                let list = if corrects {
-                    &mut result.corrected
-                } else {
-                    &mut result.merged
+                match corrects {
+                    true => result.corrected.insert(Arc::clone(&id)),
+                    false => result.merged.insert(Arc::clone(&id)),
                 };
-                list.insert(Arc::clone(&id));
                 id
             }
         };
@@ -630,15 +608,11 @@ impl Names {
             };
             self.merge_entry(out, received, &mut result);
         }
-        self.gossip_changes(out, result.merged);
-        self.announce(out, result.corrected);
-    }
-
-    fn gossip_changes(&mut self, out: &mut dyn ChannelContext, ids: Ids) {
-        if !ids.is_empty() {
-            self.changed.extend(ids.iter().map(|id| id.key()));
-            out.gossip(super::gossip::partial_gossip(ids));
+        if !result.merged.is_empty() {
+            self.changed.extend(result.merged.iter().map(|id| id.key()));
+            out.gossip(super::gossip::partial_gossip(result.merged));
         }
+        self.announce(out, result.corrected);
     }
 
     /// Periodic task: merges pending entries and removes expired tombstones.
@@ -656,16 +630,6 @@ impl Names {
     pub(super) fn forget(&mut self, peer: PeerName) {
         self.remove_where(|id, _| id.origin() == peer);
         self.pending.retain(|id, _| id.origin() != peer);
-    }
-
-    /// Returns the number of entries, pending ones included.
-    #[cfg(test)]
-    pub(super) fn size(&self) -> usize {
-        let all = self.entries.len();
-        assert_eq!(self.by_key.len(), all);
-        assert_eq!(self.by_addr.values().map(BTreeSet::len).sum::<usize>(), all);
-        assert_eq!(self.shares.used(), all);
-        all + self.pending.len()
     }
 }
 

@@ -9,6 +9,17 @@ use weave_types::ipv6_range::Ipv6Range;
 
 use super::*;
 
+impl Names {
+    /// Returns the number of entries, pending ones included.
+    pub(crate) fn size(&self) -> usize {
+        let all = self.entries.len();
+        assert_eq!(self.by_key.len(), all);
+        assert_eq!(self.by_addr.values().map(BTreeSet::len).sum::<usize>(), all);
+        assert_eq!(self.shares.used(), all);
+        all + self.pending.len()
+    }
+}
+
 fn context() -> FakeContext {
     FakeContext {
         unix: UNIX,

@@ -5,7 +5,9 @@
 
 use std::collections::HashMap;
 use std::net::Ipv4Addr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
+
+use super::upstream::lock;
 
 /// Fixed number of slots.
 #[derive(Debug)]
@@ -35,14 +37,10 @@ impl Quota {
         Arc::new(Self { limit, used })
     }
 
-    fn used(&self) -> MutexGuard<'_, Used> {
-        self.used.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Takes a slot for a client. Returns `None` if the client has its share already.
     #[must_use]
     pub(crate) fn acquire(self: &Arc<Self>, client: Ipv4Addr) -> Option<Slot> {
-        let mut used = self.used();
+        let mut used = lock(&self.used);
         let free = self.limit.saturating_sub(used.total);
         let own = used.by_client.get(&client).copied().unwrap_or_default();
         if own >= free {
@@ -57,7 +55,7 @@ impl Quota {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let mut used = self.quota.used();
+        let mut used = lock(&self.quota.used);
         used.total = used.total.saturating_sub(1);
         if let Some(own) = used.by_client.get_mut(&self.client) {
             *own -= 1;
@@ -87,6 +85,6 @@ mod tests {
         assert!(others.iter().all(|slots| !slots.is_empty()), "{others:?}");
         drop((greedy, second, others));
         assert_eq!(take_all(8).len(), 50, "dropped slots must be free again");
-        assert!(quota.used().by_client.is_empty());
+        assert!(lock(&quota.used).by_client.is_empty());
     }
 }

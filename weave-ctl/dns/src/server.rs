@@ -178,11 +178,8 @@ impl Shared {
     pub(super) async fn wait_until_identified(&self) {
         if let Some((_, asker)) = &self.inside {
             let mut asker = asker.clone();
-            let _ = tokio::time::timeout(
-                DESCRIPTION_TIMEOUT,
-                asker.wait_for(|asker| *asker != Asker::Unknown),
-            )
-            .await;
+            let identified = asker.wait_for(|asker| *asker != Asker::Unknown);
+            let _ = tokio::time::timeout(DESCRIPTION_TIMEOUT, identified).await;
         }
     }
 
@@ -246,24 +243,17 @@ impl Handle {
     /// # Errors
     /// Fails if the runtime does not accept the sockets.
     pub fn start_in_container(&self, sockets: Sockets, asker: watch::Receiver<Asker>) -> io::Result<Server> {
-        let Shared {
-            local,
-            zone,
-            upstream,
-            counters,
-            responder,
-            ..
-        } = &*self.0;
+        let Shared { local, upstream, .. } = &*self.0;
         let Sockets { udp, tcp, address } = sockets;
         udp.set_nonblocking(true)?;
         let udp = Arc::new(tokio::net::UdpSocket::from_std(udp)?);
         let tcp = TcpListener::from_std(tcp)?;
-        let names = (local.clone().beside_docker(), zone.clone());
+        let names = (local.clone().beside_docker(), self.0.zone.clone());
         let docker = Upstream::new(ServerSource::Docker(udp.clone()), upstream.timeout());
         let server = Server::new(
             names,
             (docker, Some((upstream.clone(), asker))),
-            (counters.clone(), responder.clone()),
+            (self.0.counters.clone(), self.0.responder.clone()),
             Listen::At(address),
         );
         let listener = Listener::start_in_container(&server.0.0, udp, tcp, address);
@@ -430,9 +420,6 @@ impl Listener {
             ],
         }
     }
-}
-
-impl Listener {
     /// Stops the listener and waits until its port is free.
     async fn stop(mut self) {
         self.halt();

@@ -9,7 +9,6 @@
 //! Texts are preceded by their length; numbers are encoded as LEB128.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use weave_mesh::channel::{ChannelContext, GossipData};
@@ -19,7 +18,7 @@ use weave_mesh::sanitize::printable;
 use weave_types::name::PeerName;
 
 use super::entry::{Id, MAX_VERSION, State};
-use super::names::{Ids, MergeResult, Names, Received};
+use super::names::{MergeResult, Names, Received};
 
 /// Minimum length of an encoded entry, in bytes.
 const MIN_ENTRY: usize = 15;
@@ -101,9 +100,7 @@ impl Reconcile for Names {
 
     fn gossip_for(&self, keys: &BTreeSet<u64>) -> Option<GossipData> {
         let ids = keys.iter().filter_map(|key| self.id_of_key(*key));
-        Some(super::gossip::partial_gossip(
-            ids.map(Arc::clone).collect::<Ids>(),
-        ))
+        Some(super::gossip::partial_gossip(ids.cloned().collect()))
     }
 }
 

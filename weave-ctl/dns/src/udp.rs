@@ -4,8 +4,8 @@
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
 use std::os::fd::AsRawFd;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use rand::SeedableRng as _;
@@ -21,7 +21,7 @@ use super::batch::{Batch, Endpoints, MAX_BATCH, send};
 use super::cache::{put_answer, put_key};
 use super::quota::Slot;
 use super::server::Shared;
-use super::upstream::Upstream;
+use super::upstream::{Upstream, lock};
 
 /// Maximum number of REFUSED responses per second. Without a limit, an attacker could forge the source address of
 /// queries to flood a victim with responses.
@@ -85,7 +85,7 @@ pub(crate) async fn serve_task(
             shared.wait_until_identified().await;
         }
         let answered = socket.async_io(Interest::READABLE, || {
-            let mut responder = shared.responder.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut responder = lock(&shared.responder);
             responder.batch.receive(&*socket)?;
             responder.answer(&shared, &*socket, address, &jobs);
             Ok(())
@@ -160,16 +160,14 @@ impl Responder {
                         shared.counters.count(Verdict::Cached);
                     }
                     None => {
-                        let job = shared
-                            .pending
-                            .acquire(*from.client.ip())
-                            .map(|slot| ForwardedQuery {
-                                endpoints: from,
-                                key: key.as_slice().into(),
-                                request: request.into(),
-                                slot,
-                                bypasses_docker,
-                            });
+                        let slot = shared.pending.acquire(*from.client.ip());
+                        let job = slot.map(|slot| ForwardedQuery {
+                            endpoints: from,
+                            key: key.as_slice().into(),
+                            request: request.into(),
+                            slot,
+                            bypasses_docker,
+                        });
                         if job.is_none_or(|job| jobs.try_send(job).is_err()) {
                             put_servfail(request, out);
                             shared.counters.count(Verdict::Refused);

@@ -72,17 +72,10 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Upstream {
     /// Creates a client. The servers have `timeout` to answer.
     pub fn new(source: ServerSource, timeout: Duration) -> Self {
-        let (resolv, cache, sockets) = match source {
-            ServerSource::File(path, port) => (
-                ResolvConf::new(path, port),
-                Some(Mutex::default()),
-                SocketPool::default(),
-            ),
-            ServerSource::Docker(at) => (
-                ResolvConf::fixed(DOCKER_DNS.into()),
-                None,
-                SocketPool::in_container(at),
-            ),
+        let cache = matches!(source, ServerSource::File(..)).then(Mutex::default);
+        let (resolv, sockets) = match source {
+            ServerSource::File(path, port) => (ResolvConf::new(path, port), SocketPool::default()),
+            ServerSource::Docker(at) => (ResolvConf::fixed(DOCKER_DNS.into()), SocketPool::in_container(at)),
         };
         Self {
             resolv: Mutex::new(resolv),
@@ -170,16 +163,12 @@ impl Upstream {
     fn order(&self) -> (Vec<SocketAddr>, Duration) {
         let mut servers = self.servers();
         let preferred = *lock(&self.preferred);
-        let Some((preferred, since)) = preferred else {
+        let position = |preferred| servers.iter().position(|server| *server == preferred);
+        let Some((index, since)) = preferred.and_then(|(server, since)| Some((position(server)?, since)))
+        else {
             return (servers, Duration::ZERO);
         };
-        let index = servers.iter().position(|server| *server == preferred);
-        let Some(index) = index else {
-            return (servers, Duration::ZERO);
-        };
-        if let Some(before) = servers.get_mut(..=index) {
-            before.rotate_right(1);
-        }
+        servers[..=index].rotate_right(1);
         let known = since.elapsed() < PREFER_FOR;
         (servers, if known { HEDGE_DELAY } else { Duration::ZERO })
     }
@@ -199,11 +188,7 @@ impl Upstream {
         let count = servers.len();
         let mut order = servers.iter().cycle().copied();
         // TCP retransmits by itself.
-        let mut left = if tcp || count == 0 {
-            count
-        } else {
-            count + MAX_RETRIES
-        };
+        let mut left = count + if tcp || count == 0 { 0 } else { MAX_RETRIES };
         let mut asked = 0;
         let mut error_response: Option<Vec<u8>> = None;
         let mut running = FuturesUnordered::new();
@@ -263,12 +248,10 @@ fn is_conclusive(answer: &[u8]) -> bool {
 /// Returns true if a message is the response to the request that was sent with this ID.
 fn is_response_to<'a>(message: &'a [u8], request: &'a [u8], id: u16) -> bool {
     let mut reader = Reader::new(message);
-    let Some(header) = reader.header() else {
+    let is_response = |header: &wire::Header| header.id == id && header.flags & wire::QR != 0;
+    let Some(header) = reader.header().filter(is_response) else {
         return false;
     };
-    if header.id != id || header.flags & wire::QR == 0 {
-        return false;
-    }
     if header.counts[0] == 0 {
         // Servers that could not parse the question do not repeat it.
         return header.flags & wire::RCODE != 0 && header.counts[1] == 0;

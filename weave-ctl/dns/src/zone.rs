@@ -104,13 +104,13 @@ impl Zone {
         };
         name.make_ascii_lowercase();
         for old in self.names.remove(&*name).iter().flatten() {
-            if let Scope::Project(project) = &old.scope
-                && self.projects.get_mut(project).is_some_and(|count| {
-                    *count -= 1;
-                    *count == 0
-                })
+            if let Some(project) = old.scope.project()
+                && let Some(count) = self.projects.get_mut(project)
             {
-                self.projects.remove(project);
+                *count -= 1;
+                if *count == 0 {
+                    self.projects.remove(project);
+                }
             }
         }
         answers.sort_by_key(|a| (a.scope.clone(), a.key(), !a.reachable, !a.local));
@@ -187,22 +187,15 @@ impl Zone {
             },
         };
         let is_old = |answer: &&Answer| answer.scope == Scope::WeaveNet;
-        out.extend(
-            all.iter()
-                .filter(|a| Some(&a.scope) == chosen || is_old(a))
-                .cloned(),
-        );
+        let is_chosen = |answer: &&Answer| Some(&answer.scope) == chosen || is_old(answer);
+        out.extend(all.iter().filter(is_chosen).cloned());
         // Weave Net's hosts know the asker's own service only by its short name.
         if let Some((at, label)) =
             last_label.filter(|_| !wanted.is_outside && asker.is_some_and(|own| wanted.names_project(own)))
         {
             let short = [wanted.name.get(..at), wanted.name.get(at + 1 + label.len()..)];
-            out.extend(
-                self.answers(&short.map(Option::unwrap_or_default).concat())
-                    .iter()
-                    .filter(is_old)
-                    .cloned(),
-            );
+            let short = short.map(Option::unwrap_or_default).concat();
+            out.extend(self.answers(&short).iter().filter(is_old).cloned());
         }
         Ok(())
     }

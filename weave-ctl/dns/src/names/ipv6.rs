@@ -10,7 +10,7 @@ use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
 
 use super::{NameError, Names};
-use crate::entry::{Id, State};
+use crate::entry::Id;
 
 /// Hostname of the entries that contain a peer's IPv6 range. It is outside any local domain.
 pub(super) const RANGE_NAME: &str = "ipalloc-range6.";
@@ -60,11 +60,7 @@ impl Names {
     #[must_use]
     pub fn is_ipv4_only(&self, named: &Id) -> bool {
         let mut ids = self.by_addr.get(&named.ip()).into_iter().flatten();
-        ids.any(|id| {
-            id.hostname() == IPV4_ONLY_NAME
-                && id.origin() == named.origin()
-                && self.state(id).is_some_and(State::is_live)
-        })
+        ids.any(|id| id.hostname() == IPV4_ONLY_NAME && id.origin() == named.origin() && self.is_live(id))
     }
 
     /// Returns the IPv6 addresses of the containers of each peer. Peers that run Weave Net are not among them.
