@@ -34,29 +34,25 @@ impl Records {
     /// Returns the roster, if it decides whose records count.
     #[must_use]
     pub fn locked(&self) -> Option<&Roster> {
-        let credentials = self
-            .credentials
-            .as_ref()
-            .filter(|credentials| credentials.is_locked());
-        credentials.map(|credentials| &credentials.roster)
+        let credentials = self.credentials.as_ref()?;
+        credentials.is_locked().then_some(&credentials.roster)
     }
 
     /// Returns whether this host may publish documents, and withdraw the labels of other hosts.
     #[must_use]
     pub fn may_administer(&self) -> bool {
-        let key = self
-            .credentials
-            .as_ref()
-            .map(|credentials| credentials.key.public());
-        self.locked()
-            .zip(key)
-            .is_none_or(|(roster, key)| roster.is_admin(key))
+        let all = self.locked().zip(self.own_key());
+        all.is_none_or(|(roster, key)| roster.is_admin(key))
+    }
+
+    fn own_key(&self) -> Option<PublicKey> {
+        Some(self.credentials.as_ref()?.key.public())
     }
 
     pub(crate) fn is_authorised(&self, entry: &Entry) -> bool {
         self.locked().is_none_or(|roster| {
             // A revoked host goes on enforcing the policies between its own containers.
-            let own_key = self.credentials.as_ref().map(|ours| ours.key.public());
+            let own_key = self.own_key();
             entry.document_id().is_none() && entry.record.origin == self.own && entry.signer == own_key
                 || entry.is_signed_rightly(roster)
                 || roster.was_kept_at_lock(entry.digest())
@@ -70,11 +66,8 @@ impl Records {
         let mut entries = Vec::from_iter(keys.into_iter().filter_map(|key| self.entries.get(key)));
         if let Some(roster) = self.locked() {
             let is_by_admin = |entry: &Entry| entry.signer.is_some_and(|key| roster.is_admin(key));
-            let latest = entries
-                .iter()
-                .filter(|entry| is_by_admin(entry))
-                .map(|entry| entry.stamp)
-                .max();
+            let by_admins = entries.iter().filter(|entry| is_by_admin(entry));
+            let latest = by_admins.map(|entry| entry.stamp).max();
             entries.retain(|entry| is_by_admin(entry) || Some(entry.stamp) > latest);
         }
         entries
@@ -86,17 +79,11 @@ impl Records {
         self.credentials = Some(Arc::clone(&credentials));
         // An admin that answers its revocation must not be able to open the network by voiding the other's policies.
         let is_contested = |entry: &Entry| {
-            entry.document.is_some()
-                && entry
-                    .signer
-                    .is_some_and(|key| credentials.roster.is_contested(key))
+            let signer = entry.signer.filter(|_| entry.document.is_some());
+            signer.is_some_and(|key| credentials.roster.is_contested(key))
         };
-        let void = Vec::from_iter(
-            self.entries
-                .values()
-                .filter(|entry| !self.is_authorised(entry) && !is_contested(entry))
-                .map(Entry::key),
-        );
+        let is_void = |entry: &&Entry| !self.is_authorised(entry) && !is_contested(entry);
+        let void = Vec::from_iter(self.entries.values().filter(is_void).map(Entry::key));
         for key in &void {
             // The founder of a network keeps the policies that it had before.
             let unsigned = self
@@ -127,10 +114,8 @@ impl Records {
     /// Returns the records that would not count with host keys, for the lock to keep.
     #[must_use]
     pub fn unauthorised(&self, roster: &Roster) -> BTreeSet<Digest> {
-        let others = self
-            .entries
-            .values()
-            .filter(|entry| !entry.is_signed_rightly(roster));
+        let entries = self.entries.values();
+        let others = entries.filter(|entry| !entry.is_signed_rightly(roster));
         others.map(Entry::digest).collect()
     }
 }

@@ -20,7 +20,7 @@ use crate::Direction;
 use crate::block::Block;
 use crate::document::{Action, DocumentId, Peer, Tier};
 use crate::rules::{ALL_PORTS, Decision, PlacedRule, RuleSet, RuleSetKey};
-use crate::workload::{Port, Workload};
+use crate::workload::Port;
 use crate::world::{Remote, World};
 use identities::{Criteria, Identities, IdentityProperties};
 use numbering::Numbering;
@@ -114,39 +114,29 @@ impl Compiler {
             let Some(workload) = port.workload.as_deref() else {
                 continue;
             };
-            let Workload {
-                namespace,
-                labels,
-                ports,
-                inherited,
-                ..
-            } = workload;
-            let rule_sets = *by_labels
-                .entry((namespace, labels, ports, inherited))
-                .or_insert_with(|| {
-                    Direction::BOTH
-                        .map(|direction| self.number(RuleSet::new(world, workload, direction), &mut sets))
-                });
-            let netns_id = port.netns_id.unwrap_or(-1);
-            tables.ports.insert(
-                *ifindex,
-                PortRules {
-                    rule_sets,
-                    netns_id,
-                    grace_until_s: 0,
-                },
+            let key = (
+                &workload.namespace,
+                &workload.labels,
+                &workload.ports,
+                &workload.inherited,
             );
+            let rule_sets = *by_labels.entry(key).or_insert_with(|| {
+                Direction::BOTH
+                    .map(|direction| self.number(RuleSet::new(world, workload, direction), &mut sets))
+            });
+            let rules = PortRules {
+                rule_sets,
+                netns_id: port.netns_id.unwrap_or(-1),
+                grace_until_s: 0,
+            };
+            tables.ports.insert(*ifindex, rules);
         }
         if sets.is_empty() {
             return tables;
         }
         let mut sets = Vec::from_iter(sets);
-        sets.sort_by_cached_key(|(_, set)| {
-            set.rules
-                .iter()
-                .map(|placed| placed.rule.peers.len())
-                .sum::<usize>()
-        });
+        let peers = |placed: &PlacedRule<'_>| placed.rule.peers.len();
+        sets.sort_by_cached_key(|(_, set)| set.rules.iter().map(peers).sum::<usize>());
         self.criteria = Criteria::default();
         let fits = Vec::from_iter(sets.iter().map(|(_, set)| self.criteria.add(set, MAX_BLOCKS)));
         let mut identities = Identities::new(world, &self.criteria, &mut self.identities);
@@ -168,13 +158,11 @@ impl Compiler {
         tables.addresses = identities.addresses;
         // Link-local addresses are treated like unreadable frames. Otherwise a container could use its link-local
         // address to escape a rule that denies it by its labels.
-        tables
-            .addresses
-            .entry(Block::LINK_LOCAL)
-            .or_insert(AddressIdentity {
-                identity: AddressIdentity::UNREADABLE,
-                owner: 0,
-            });
+        let unreadable = AddressIdentity {
+            identity: AddressIdentity::UNREADABLE,
+            owner: 0,
+        };
+        tables.addresses.entry(Block::LINK_LOCAL).or_insert(unreadable);
         tables
     }
 
@@ -199,14 +187,11 @@ impl Tables {
             first: Port::from_index(0),
             bits: 0,
         };
-        self.verdicts.insert(
-            everything,
-            if is_enforced {
-                Verdict::TOO_LARGE
-            } else {
-                Verdict::OPEN
-            },
-        );
+        let verdict = match is_enforced {
+            true => Verdict::TOO_LARGE,
+            false => Verdict::OPEN,
+        };
+        self.verdicts.insert(everything, verdict);
         let users = self
             .ports
             .iter()
@@ -225,21 +210,15 @@ impl Tables {
         let mut add = |identity, ports: Range<u32>, decision: Decision| {
             let verdict = decision.verdict(|position| numbers[position]);
             for (first, bits) in ranges::prefixes(ports) {
-                verdicts.insert(
-                    PortPrefix {
-                        rule_set,
-                        identity,
-                        first,
-                        bits,
-                    },
-                    verdict,
-                );
+                let prefix = PortPrefix {
+                    rule_set,
+                    identity,
+                    first,
+                    bits,
+                };
+                verdicts.insert(prefix, verdict);
             }
-            if verdicts.len() > MAX_SET_ENTRIES {
-                Err(TooLarge)
-            } else {
-                Ok(())
-            }
+            (verdicts.len() <= MAX_SET_ENTRIES).then_some(()).ok_or(TooLarge)
         };
         let positions_where = |wanted: fn(&PlacedRule<'_>) -> bool| {
             (0..set.rules.len()).filter(move |at| wanted(&set.rules[*at]))
@@ -247,15 +226,9 @@ impl Tables {
 
         let outside = Remote::outside(Block::IPV6);
         // If a frame's addresses or ports cannot be read, every rule that denies is assumed to match it.
-        add(
-            AddressIdentity::UNREADABLE,
-            ALL_PORTS,
-            set.first_match(
-                positions_where(|placed| placed.rule.action == Action::Deny),
-                &outside,
-                false,
-            ),
-        )?;
+        let denying = positions_where(|placed| placed.rule.action == Action::Deny);
+        let unreadable = set.first_match(denying, &outside, false);
+        add(AddressIdentity::UNREADABLE, ALL_PORTS, unreadable)?;
 
         let for_anyone: Vec<usize> = positions_where(|placed| placed.rule.peers.is_empty()).collect();
         let anyone = Decisions::new(set, &outside, for_anyone.iter().copied());

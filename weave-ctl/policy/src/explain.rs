@@ -46,11 +46,8 @@ pub struct Forwarded {
 
 /// Returns the addresses of `NAME`, `NAMESPACE/NAME`, `netns:NAME` or an address.
 fn addresses(world: &World, text: &str) -> Result<Vec<IpAddr>, PolicyError> {
-    if let Ok(address) = text
-        .trim_start_matches('[')
-        .trim_end_matches(']')
-        .parse::<IpAddr>()
-    {
+    let bare = text.trim_start_matches('[').trim_end_matches(']');
+    if let Ok(address) = bare.parse::<IpAddr>() {
         return Ok(vec![address.to_canonical()]);
     }
     let mut found: BTreeMap<(bool, String), Vec<IpAddr>> = BTreeMap::new();
@@ -61,20 +58,16 @@ fn addresses(world: &World, text: &str) -> Result<Vec<IpAddr>, PolicyError> {
             .and_then(|rest| rest.strip_prefix('/'))
             .unwrap_or(text);
         if name == wanted || name.strip_prefix("netns:") == Some(wanted) {
-            found
-                .entry((world.port_of(*address).is_some(), holder.workload.to_string()))
-                .or_default()
-                .push(*address);
+            let key = (world.port_of(*address).is_some(), holder.workload.to_string());
+            found.entry(key).or_default().push(*address);
         }
     }
     // As in other commands, a name means this host's container if there is one.
     let has_local = found.keys().any(|(is_local, _)| *is_local);
     found.retain(|(is_local, _), _| *is_local == has_local);
     if found.len() > 1 {
-        return Err(PolicyError::Ambiguous(
-            text.to_owned(),
-            found.into_keys().map(|(_, name)| name).collect(),
-        ));
+        let names = found.into_keys().map(|(_, name)| name).collect();
+        return Err(PolicyError::Ambiguous(text.to_owned(), names));
     }
     let missing = || PolicyError::NoContainer(text.to_owned());
     found.into_values().next().ok_or_else(missing)
@@ -149,29 +142,18 @@ pub fn list(world: &World, facts: impl Fn(&Document) -> Option<(String, u64)>) -
             .count();
         let mode = if document.is_audit { "audit" } else { "enforce" };
         let denied = format!("{denied}{}", if document.is_audit { " (passed)" } else { "" });
-        let [mode, selected, denied] = [mode.to_owned(), selected.to_string(), denied].map(|text| {
-            if document.is_policy() {
-                text
-            } else {
-                "-".to_owned()
-            }
-        });
-        rows.push([
-            format!("{:?}", document.id.kind),
-            document.id.path(),
-            mode,
-            selected,
-            denied,
-            source,
-        ]);
+        let [mode, selected, denied] = match document.is_policy() {
+            true => [mode.to_owned(), selected.to_string(), denied],
+            false => ["-"; 3].map(str::to_owned),
+        };
+        let (kind, name) = (format!("{:?}", document.id.kind), document.id.path());
+        rows.push([kind, name, mode, selected, denied, source]);
     }
     if rows.is_empty() {
         return "No policies: all connections are allowed.\n".to_owned();
     }
-    weave_types::table::render(
-        ["KIND", "NAME", "MODE", "CONTAINERS", "DENIED HERE", "SOURCE"],
-        rows,
-    )
+    let header = ["KIND", "NAME", "MODE", "CONTAINERS", "DENIED HERE", "SOURCE"];
+    weave_types::table::render(header, rows)
 }
 
 /// Describes a container and its rules.
@@ -180,10 +162,8 @@ pub fn list(world: &World, facts: impl Fn(&Document) -> Option<(String, u64)>) -
 /// Fails if there is no such container.
 pub fn show(world: &World, container: &str) -> Result<String, PolicyError> {
     let address = addresses(world, container)?[0];
-    let holder = world
-        .holders
-        .get(&address)
-        .ok_or(PolicyError::NoHolder(address))?;
+    let holder = world.holders.get(&address);
+    let holder = holder.ok_or(PolicyError::NoHolder(address))?;
     let workload = &holder.workload;
     let all = world
         .holders
@@ -236,25 +216,20 @@ fn rule_line(placed: &PlacedRule<'_>) -> String {
         Action::Deny => "deny",
         Action::Pass => "pass",
     };
-    let ports = if rule.ports.is_empty() {
-        "everything".to_owned()
-    } else {
-        join(&rule.ports, ", ")
+    let ports = match &rule.ports[..] {
+        [] => "everything".to_owned(),
+        ports => join(ports, ", "),
     };
-    let peers = if rule.peers.is_empty() {
-        "anywhere".to_owned()
-    } else {
-        join(&rule.peers, ", or ")
+    let peers = match &rule.peers[..] {
+        [] => "anywhere".to_owned(),
+        peers => join(peers, ", or "),
     };
-    let audit = if placed.document.is_audit {
-        ", audit only"
-    } else {
-        ""
+    let audit = match placed.document.is_audit {
+        true => ", audit only",
+        false => "",
     };
-    format!(
-        "  {action:5} {ports} {} {peers}  [{placed}{audit}]\n",
-        peers_field(placed.direction)
-    )
+    let field = peers_field(placed.direction);
+    format!("  {action:5} {ports} {field} {peers}  [{placed}{audit}]\n")
 }
 
 /// Says whether a connection is allowed, and why. For a container on this host, `kernel` asks the loaded BPF programs,
@@ -280,33 +255,21 @@ pub fn check<E: From<PolicyError>>(
         port.protocol = ICMPV6;
     }
     let (direct, backends) = ([(destination, port)], world.services.get(&(destination, port)));
+    let in_order = [Direction::Egress, Direction::Ingress];
     // Each check has a direction, the two ends, the port, and whether the BPF programs at a local port make it.
     let mut sides = Vec::new();
     for (target, port) in backends.map_or(&direct[..], Vec::as_slice) {
-        sides.extend(
-            [Direction::Egress, Direction::Ingress]
-                .map(|direction| (direction, source, *target, *port, true)),
-        );
+        sides.extend(in_order.map(|direction| (direction, source, *target, *port, true)));
     }
     let frontend = SocketAddr::new(destination, port.number);
-    for one in forwarded
-        .iter()
-        .filter(|one| (one.frontend, one.protocol) == (frontend, port.protocol))
-    {
+    let is_frontend = |one: &&Forwarded| (one.frontend, one.protocol) == (frontend, port.protocol);
+    for one in forwarded.iter().filter(is_frontend) {
         sides.retain(|side| side.0 == Direction::Egress || side.2 != destination);
         let (target, number) = (one.target.ip(), one.target.port());
         let port = Port { number, ..port };
-        let client = if source.is_loopback() || world.remote(source).is_host {
-            one.source
-        } else {
-            source
-        };
-        sides.extend(
-            Direction::BOTH
-                .into_iter()
-                .rev()
-                .map(|direction| (direction, client, target, port, false)),
-        );
+        let is_host = source.is_loopback() || world.remote(source).is_host;
+        let client = if is_host { one.source } else { source };
+        sides.extend(in_order.map(|direction| (direction, client, target, port, false)));
         if client != one.source && world.workload(target).is_some() && world.port_of(target).is_none() {
             sides.push((Direction::Ingress, one.source, target, port, false));
         }
@@ -315,10 +278,9 @@ pub fn check<E: From<PolicyError>>(
     let (mut reasons, mut denied) = (String::new(), false);
     for (direction, source, destination, port, is_direct) in sides.into_iter().filter(|side| side.1 != side.2)
     {
-        let (own, other) = if direction == Direction::Egress {
-            (source, destination)
-        } else {
-            (destination, source)
+        let (own, other) = match direction {
+            Direction::Egress => (source, destination),
+            Direction::Ingress => (destination, source),
         };
         let ifindex = world.port_of(own);
         let (mut action, reason) = match world.workload(own) {
@@ -329,21 +291,14 @@ pub fn check<E: From<PolicyError>>(
                 "not a known container, so no policy applies".to_owned(),
             ),
         };
-        let place = if ifindex.is_none() && world.workload(own).is_some() {
-            " (on another host)"
-        } else {
-            ""
-        };
+        let is_remote = ifindex.is_none() && world.workload(own).is_some();
+        let place = if is_remote { " (on another host)" } else { "" };
         let behind = match is_direct && (backends.is_none() || direction == Direction::Ingress) {
             true => String::new(),
             false => format!(" {} {} {port}", peers_field(direction), name_of(world, other)),
         };
-        let _ = writeln!(
-            reasons,
-            "  {} of {}{place}{behind}: {reason}",
-            direction.name(),
-            name_of(world, own)
-        );
+        let (side, name) = (direction.name(), name_of(world, own));
+        let _ = writeln!(reasons, "  {side} of {name}{place}{behind}: {reason}");
         if let Some(ifindex) = ifindex.filter(|_| is_direct) {
             let is_from_host = world.remote(source).is_host;
             let enforced = kernel(&Probe {
@@ -373,11 +328,8 @@ pub fn check<E: From<PolicyError>>(
         );
     }
     let result = if denied { "denied" } else { "allowed" };
-    let text = format!(
-        "{result}: {} -> {} {port}\n{reasons}",
-        name_of(world, source),
-        name_of(world, destination)
-    );
+    let (from, to) = (name_of(world, source), name_of(world, destination));
+    let text = format!("{result}: {from} -> {to} {port}\n{reasons}");
     Ok(Reply {
         denied,
         ..text.into()
@@ -393,12 +345,8 @@ pub fn objection(
     [own, other]: [IpAddr; 2],
     port: Port,
 ) -> Option<(String, Option<String>)> {
-    let (action, reason) = explain_side(
-        &RuleSet::new(world, world.workload(own)?, direction),
-        own,
-        other,
-        port,
-    );
+    let set = RuleSet::new(world, world.workload(own)?, direction);
+    let (action, reason) = explain_side(&set, own, other, port);
     let (rule, miss) = reason
         .split_once(NEAR_MISS)
         .map_or((&*reason, None), |(rule, miss)| (rule, Some(miss.to_owned())));

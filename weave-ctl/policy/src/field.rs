@@ -73,15 +73,14 @@ impl<'a> Field<'a> {
     /// Returns the named fields of a mapping. In strict mode any other field is refused, since a misspelt restriction
     /// would allow too much.
     pub(crate) fn fields<const N: usize>(&self, names: [&str; N]) -> Result<[Self; N], Invalid> {
-        match self
-            .keys()?
-            .find(|key| self.is_strict && !names.contains(&key.as_str()))
-        {
-            Some(key) => Err(self
+        let is_unknown = |key: &&String| self.is_strict && !names.contains(&key.as_str());
+        if let Some(key) = self.keys()?.find(is_unknown) {
+            let known = names.join(", ");
+            return Err(self
                 .get(key)
-                .invalid(format!("unknown field; known here: {}", join(names, ", ")))),
-            None => Ok(names.map(|name| self.get(name))),
+                .invalid(format!("unknown field; known here: {known}")));
         }
+        Ok(names.map(|name| self.get(name)))
     }
 
     /// Reads each item of a list; a missing list is empty.
@@ -101,13 +100,8 @@ impl<'a> Field<'a> {
                 Err(item.invalid("is empty: fill it in or remove it"))
             }
         };
-        self.value
-            .as_array()
-            .into_iter()
-            .flatten()
-            .enumerate()
-            .map(item)
-            .collect()
+        let items = self.value.as_array().into_iter().flatten();
+        items.enumerate().map(item).collect()
     }
 
     pub(crate) fn text(&self) -> Result<&'a str, Invalid> {

@@ -34,11 +34,9 @@ impl Receipts {
     /// Sends the confirmations. `enforced`: whether the kernel has the rules that follow from the records.
     pub fn send(self, out: &mut dyn ChannelContext, enforced: bool) {
         for (origin, versions) in self.0 {
+            let confirmation = serde_json::to_vec(&Confirmation { versions, enforced });
             // An origin that cannot be reached does not wait for this host.
-            let _ = out.unicast(
-                origin,
-                serde_json::to_vec(&Confirmation { versions, enforced }).unwrap_or_default(),
-            );
+            let _ = out.unicast(origin, confirmation.unwrap_or_default());
         }
     }
 }
@@ -120,12 +118,7 @@ impl PolicyChannel {
         if self.is_in_use() && !std::mem::replace(&mut self.has_announced, true) {
             // All of this host's records are sent once: hosts behind Weave Net peers received none while no document
             // existed.
-            let own = self
-                .records
-                .entries
-                .iter()
-                .filter(|(_, entry)| entry.record.origin == self.records.own);
-            keys.extend(own.map(|(key, _)| key));
+            keys.extend(self.records.own_entries().map(Entry::key));
         }
         self.broadcast(out, keys);
     }
@@ -134,22 +127,13 @@ impl PolicyChannel {
     /// nothing itself.
     pub fn delivery(&self, is_reachable: impl Fn(PeerName) -> bool) -> Delivery {
         let version = |key: &u64| {
-            let entry = self
-                .records
-                .entries
-                .get(key)
-                .filter(|entry| entry.record.origin == self.records.own)?;
-            Some((*key, entry.stamp.version))
+            let entry = self.records.entries.get(key)?;
+            (entry.record.origin == self.records.own).then_some((*key, entry.stamp.version))
         };
-        let missing = self
-            .records
-            .hosts()
-            .into_keys()
-            .filter(|host| is_reachable(*host))
-            .collect();
+        let hosts = self.records.hosts().into_keys();
         Delivery {
             versions: self.records.unsent.iter().filter_map(version).collect(),
-            missing,
+            missing: hosts.filter(|host| is_reachable(*host)).collect(),
             failed: BTreeSet::new(),
         }
     }
@@ -158,25 +142,18 @@ impl PolicyChannel {
     /// the confirmations are discarded once none of them is waiting.
     pub fn check<'a>(&mut self, deliveries: impl Iterator<Item = &'a mut Delivery>) {
         let mut is_needed = false;
-        for Delivery {
-            versions,
-            missing,
-            failed,
-        } in deliveries
-        {
-            missing.retain(|host| {
+        for delivery in deliveries {
+            delivery.missing.retain(|host| {
                 let confirmation = self.confirmed.get(host);
-                failed.extend(
-                    confirmation
-                        .is_some_and(|confirmation| !confirmation.enforced)
-                        .then_some(*host),
-                );
+                if confirmation.is_some_and(|confirmation| !confirmation.enforced) {
+                    delivery.failed.insert(*host);
+                }
                 let confirmed = |key| confirmation?.versions.get(key);
-                versions.iter().any(|(key, version)| {
+                delivery.versions.iter().any(|(key, version)| {
                     confirmed(key).is_none_or(|has| serial::order(*has, *version, u64::MAX).is_lt())
                 })
             });
-            is_needed |= !missing.is_empty();
+            is_needed |= !delivery.missing.is_empty();
         }
         if !is_needed {
             self.confirmed.clear();
@@ -186,10 +163,9 @@ impl PolicyChannel {
     /// Returns the records that were received since the last call. Without documents nobody waits for confirmations.
     pub fn take_receipts(&mut self) -> Receipts {
         let receipts = std::mem::take(&mut self.receipts);
-        if self.is_in_use() {
-            receipts
-        } else {
-            Receipts::default()
+        match self.is_in_use() {
+            true => receipts,
+            false => Receipts::default(),
         }
     }
 }
@@ -267,11 +243,8 @@ impl RecordSet for PolicyChannel {
     }
 
     fn goes_first(&self, key: u64) -> bool {
-        self.records
-            .entries
-            .get(&key)
-            .and_then(Entry::document_id)
-            .is_some()
+        let entry = self.records.entries.get(&key);
+        entry.and_then(Entry::document_id).is_some()
     }
 
     /// A starting neighbour waits to hear that there are no documents.

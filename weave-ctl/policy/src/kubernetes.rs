@@ -13,7 +13,7 @@ use weave_mesh::reconcile::hash;
 use crate::PolicyError;
 use crate::document::Document;
 use crate::records::Endpoint;
-use crate::workload::Port;
+use crate::workload::{Port, Workload};
 use crate::world::{Holder, World};
 use objects::{Object, Pod};
 
@@ -71,11 +71,8 @@ impl Update {
     #[must_use]
     pub fn new(kind: Kind, change: &Change) -> Self {
         let key = |value: &Value| {
-            (
-                kind,
-                objects::text(&value["metadata"]["namespace"]),
-                objects::text(&value["metadata"]["name"]),
-            )
+            let text = |field| objects::text(&value["metadata"][field]);
+            (kind, text("namespace"), text("name"))
         };
         let read = |value| {
             let key = key(value);
@@ -131,10 +128,8 @@ impl Cluster {
     /// Applies an event. Returns a line for each object in it that cannot be read.
     pub fn update(&mut self, update: Update) -> Vec<String> {
         let mut objects = update.objects;
-        let problems = objects
-            .values()
-            .filter_map(|object| object.as_ref().err().map(ToString::to_string))
-            .collect();
+        let errors = objects.values().filter_map(|object| object.as_ref().err());
+        let problems = errors.map(ToString::to_string).collect();
         let had_synced = self.has_synced();
         let target = if had_synced {
             &mut self.objects
@@ -142,11 +137,8 @@ impl Cluster {
             &mut self.staged
         };
         if let Some(kind) = update.replaces {
-            for key in target
-                .keys()
-                .chain(self.problems.keys())
-                .filter(|key| key.0 == kind)
-            {
+            let known = target.keys().chain(self.problems.keys());
+            for key in known.filter(|key| key.0 == kind) {
                 objects.entry(key.clone()).or_insert(Ok(None));
             }
             self.listed.insert(kind);
@@ -200,11 +192,12 @@ impl Cluster {
         })
     }
 
-    fn pod(&self, namespace: &str, name: &str) -> Option<&Pod> {
-        match self
-            .objects
-            .get(&(Kind::Pod, namespace.to_owned(), name.to_owned()))?
-        {
+    fn get(&self, kind: Kind, namespace: &str, name: &str) -> Option<&Object> {
+        self.objects.get(&(kind, namespace.to_owned(), name.to_owned()))
+    }
+
+    fn pod(&self, workload: &Workload) -> Option<&Pod> {
+        match self.get(Kind::Pod, &workload.namespace, &workload.name)? {
             Object::Pod(pod) => Some(pod),
             _ => None,
         }
@@ -219,7 +212,7 @@ impl Cluster {
                 instance: endpoint.since,
             });
         };
-        let pod = self.pod(&endpoint.workload.namespace, &endpoint.workload.name)?;
+        let pod = self.pod(&endpoint.workload)?;
         (uid.is_empty() || *uid == pod.uid).then(|| holder(pod))
     }
 
@@ -230,11 +223,8 @@ impl Cluster {
             .pods()
             .filter(|pod| pod.addresses.iter().any(|address| addresses.contains(address)));
         let pod = pods.max_by_key(|pod| &pod.created)?;
-        Some(Endpoint::of_pod(
-            &pod.workload.namespace,
-            &pod.workload.name,
-            &pod.uid,
-        ))
+        let Workload { namespace, name, .. } = &*pod.workload;
+        Some(Endpoint::of_pod(namespace, name, &pod.uid))
     }
 
     fn pods(&self) -> impl Iterator<Item = &Pod> {
@@ -265,10 +255,8 @@ impl Cluster {
                 continue;
             };
             let is_this_host = addresses.iter().any(|address| world.host.contains(address));
-            let all = addresses
-                .iter()
-                .chain(bridge)
-                .chain(world.host.iter().filter(|_| is_this_host));
+            let of_host = world.host.iter().filter(|_| is_this_host);
+            let all = addresses.iter().chain(bridge).chain(of_host);
             world.nodes.extend(all.map(|address| (*address, labels.clone())));
             world
                 .bridges
@@ -282,15 +270,9 @@ impl Cluster {
         // An ended pod still shows its address for a while, so the newest pod with an address wins.
         pods.sort_unstable_by_key(|(address, pod)| (*address, std::cmp::Reverse(&pod.created), &pod.uid));
         pods.dedup_by_key(|(address, _)| *address);
-        world.holders = pods
-            .iter()
-            .map(|(address, pod)| (*address, holder(pod)))
-            .collect();
-        settled.extend(
-            pods.iter()
-                .filter(|(_, pod)| !pod.is_ending)
-                .map(|(address, _)| address),
-        );
+        world.holders = BTreeMap::from_iter(pods.iter().map(|(address, pod)| (*address, holder(pod))));
+        let running = pods.iter().filter(|(_, pod)| !pod.is_ending);
+        settled.extend(running.map(|(address, _)| address));
         settled.sort();
         Settled(settled)
     }
@@ -298,20 +280,13 @@ impl Cluster {
     /// Returns whether the API server has given a pod its addresses, after which no other word on them counts.
     #[must_use]
     pub fn has_addresses(&self, endpoint: &Endpoint) -> bool {
-        let pod = endpoint
-            .pod
-            .as_ref()
-            .and_then(|_| self.pod(&endpoint.workload.namespace, &endpoint.workload.name));
+        let pod = endpoint.pod.as_ref().and_then(|_| self.pod(&endpoint.workload));
         pod.is_some_and(|pod| !pod.addresses.is_empty())
     }
 
     /// Adds the destinations that kube-proxy gives connections to Services.
     pub fn add_services(&self, world: &mut World) {
-        let service = |namespace: &str, name: &str| match self.objects.get(&(
-            Kind::Service,
-            namespace.to_owned(),
-            name.to_owned(),
-        ))? {
+        let service = |namespace: &str, name: &str| match self.get(Kind::Service, namespace, name)? {
             Object::Service(service) => Some(service),
             _ => None,
         };
@@ -340,15 +315,10 @@ impl Cluster {
                     .filter(|address| is_ipvs || !is_local(address));
                 let own = cluster.chain(&service.external);
                 for frontend in own.map(|address| (*address, *port)).chain(at_host) {
-                    let backends = slice
-                        .ready
-                        .iter()
-                        .filter(|address| address.is_ipv4() == frontend.0.is_ipv4());
-                    for backend in backends {
-                        services
-                            .entry(frontend)
-                            .or_default()
-                            .push((*backend, with(*target)));
+                    let has_family = |address: &&IpAddr| address.is_ipv4() == frontend.0.is_ipv4();
+                    for address in slice.ready.iter().filter(has_family) {
+                        let backend = (*address, with(*target));
+                        services.entry(frontend).or_default().push(backend);
                     }
                 }
             }

@@ -148,13 +148,9 @@ fn conditions(
     let mut ends = Vec::from_iter(peers.is_empty().then(|| (String::new(), common.clone())));
     for peer in peers {
         if let Peer::Addresses { block, except } = peer {
-            let except = except
-                .iter()
-                .map(|except| format!("{} != {except} ", other_end(*block)));
-            ends.push((
-                format!("{} {block} {}", other_end(*block), join(except, "")),
-                common.clone(),
-            ));
+            let end = other_end(*block);
+            let except = join(except.iter().map(|except| format!("{end} != {except} ")), "");
+            ends.push((format!("{end} {block} {except}"), common.clone()));
         }
     }
     ends.retain(|_| is_wanted(&Remote::outside(Block::IPV6)));
@@ -187,18 +183,12 @@ fn conditions(
 
 /// Returns the match for all ports, or for a range of [`Port::index`] within one protocol.
 fn port_match(range: &Range<u32>) -> String {
-    let [first, last] = [range.start, range.end - 1].map(Port::from_index);
-    match last.number - first.number {
+    let [Port { protocol, number }, last] = [range.start, range.end - 1].map(Port::from_index);
+    match last.number {
         _ if *range == ALL_PORTS => String::new(),
-        _ if !has_ports(first.protocol) => format!("meta l4proto {} ", first.protocol),
-        0 => format!(
-            "meta l4proto {} ct reply proto-src {} ",
-            first.protocol, first.number
-        ),
-        _ => format!(
-            "meta l4proto {} ct reply proto-src {}-{} ",
-            first.protocol, first.number, last.number
-        ),
+        _ if !has_ports(protocol) => format!("meta l4proto {protocol} "),
+        last if last == number => format!("meta l4proto {protocol} ct reply proto-src {number} "),
+        last => format!("meta l4proto {protocol} ct reply proto-src {number}-{last} "),
     }
 }
 

@@ -148,20 +148,12 @@ fn network_policy(spec: &Field<'_>, namespace: &str) -> Result<Policy, Invalid> 
     let rules = |direction, section: Field<'_>| {
         let mut rules = section.list(|item| {
             let [peers, ports] = item.fields([peers_field(direction), "ports"])?;
-            let peers = peers.list(|item| peer(item, &own))?;
-            Ok(rule(
-                Tier::NetworkPolicy,
-                Action::Accept,
-                peers,
-                ports.list(port)?,
-            ))
+            let (peers, ports) = (peers.list(|item| peer(item, &own))?, ports.list(port)?);
+            Ok(rule(Tier::NetworkPolicy, Action::Accept, peers, ports))
         })?;
         rules.push(rule(Tier::Isolation, Action::Deny, Vec::new(), Vec::new()));
-        Ok(if types.contains(&direction) {
-            rules
-        } else {
-            Vec::new()
-        })
+        rules.retain(|_| types.contains(&direction));
+        Ok(rules)
     };
     Ok(Policy {
         priority: 0,

@@ -332,10 +332,9 @@ impl Records {
         if let Some(old) = self.entries.remove(&key) {
             self.shares.remove(old.record.origin, old.size());
             if let Some(id) = old.document_id()
-                && self
-                    .by_document
-                    .get_mut(id)
-                    .is_some_and(|keys| keys.remove(&key) && keys.is_empty())
+                && let Some(keys) = self.by_document.get_mut(id)
+                && keys.remove(&key)
+                && keys.is_empty()
             {
                 self.by_document.remove(id);
             }
@@ -355,17 +354,13 @@ impl Records {
                 Content::Document { id, .. } => (id.to_string(), self.by_document.get(id)),
                 Content::Endpoints { .. } => ("the labels of this host's containers".to_owned(), None),
             };
-            let competing_keys = competing_keys
-                .into_iter()
-                .flatten()
-                .copied()
-                .chain([content.key(origin)]);
-            let version =
-                competing_keys
-                    .filter_map(|key| self.entries.get(&key))
-                    .fold(now, |version, existing| {
-                        correction(version, existing.stamp.version, true, u64::MAX).unwrap_or(version)
-                    });
+            let competing_keys = competing_keys.into_iter().flatten().copied();
+            let competing = competing_keys
+                .chain([content.key(origin)])
+                .filter_map(|key| self.entries.get(&key));
+            let version = competing.fold(now, |version, existing| {
+                correction(version, existing.stamp.version, true, u64::MAX).unwrap_or(version)
+            });
             let record = Record {
                 origin,
                 version,
@@ -382,10 +377,8 @@ impl Records {
             return Err(PolicyError::NotAdmin);
         }
         // A withdrawal always succeeds, because it is the way out of a full store.
-        if entries
-            .iter()
-            .any(|entry| entry.document.is_some() || !entry.endpoints().is_empty())
-        {
+        let has_content = |entry: &Entry| entry.document.is_some() || !entry.endpoints().is_empty();
+        if entries.iter().any(has_content) {
             self.check_room(origin, &entries, true)?;
         }
         for entry in entries {
@@ -418,6 +411,11 @@ impl Records {
         self.publish(now, self.own, ids.into_iter().map(content).collect())
     }
 
+    pub(crate) fn own_entries(&self) -> impl Iterator<Item = &Entry> {
+        let all = self.entries.values();
+        all.filter(|entry| entry.record.origin == self.own)
+    }
+
     /// Publishes the changes of this host's policy directory. `files` has the documents of each file, or `None` for a
     /// file with a mistake, whose earlier documents stay.
     pub fn set_folder(
@@ -425,10 +423,7 @@ impl Records {
         now: u64,
         files: &BTreeMap<String, Option<Vec<Document>>>,
     ) -> Result<(), PolicyError> {
-        let own = self
-            .entries
-            .values()
-            .filter(|entry| entry.record.origin == self.own);
+        let own = self.own_entries();
         let before =
             own.filter_map(|entry| Some((entry.document_id()?, (entry.file()?, entry.document.as_deref()?))));
         let mut before: BTreeMap<_, _> = before.collect();
@@ -471,13 +466,11 @@ impl Records {
                 endpoints,
                 run,
             };
-            let is_due = self.entries.get(&content.key(self.own)).map_or(
-                has_any,
-                |Entry { record, signer, .. }| {
-                    let is_unsigned = signer.is_none() && self.credentials.is_some();
-                    record.content != content || is_unsigned || now.saturating_sub(record.version) > DAY_MS
-                },
-            );
+            let known = self.entries.get(&content.key(self.own));
+            let is_due = known.map_or(has_any, |Entry { record, signer, .. }| {
+                let is_unsigned = signer.is_none() && self.credentials.is_some();
+                record.content != content || is_unsigned || now.saturating_sub(record.version) > DAY_MS
+            });
             is_due.then_some(content)
         });
         self.publish(now, self.own, changed.collect())
@@ -507,11 +500,8 @@ impl Records {
         // A deletion by `policy delete` is kept while the document has another record, which could otherwise come back
         // into force.
         let hides_file = |entry: &Entry| {
-            entry.file().is_none()
-                && entry
-                    .document_id()
-                    .and_then(|id| self.by_document.get(id))
-                    .is_some_and(|keys| keys.len() > 1)
+            let keys = entry.document_id().and_then(|id| self.by_document.get(id));
+            entry.file().is_none() && keys.is_some_and(|keys| keys.len() > 1)
         };
         let old = self
             .entries
@@ -550,15 +540,11 @@ impl Records {
     /// Returns the other hosts that have containers, each with the UID of the daemon that has published them.
     #[must_use]
     pub fn hosts(&self) -> BTreeMap<PeerName, u64> {
-        let used = self
-            .entries
-            .values()
-            .filter_map(|Entry { record, .. }| match &record.content {
-                Content::Endpoints { endpoints, run, .. } if !endpoints.is_empty() => {
-                    Some((record.origin, *run))
-                }
-                _ => None,
-            });
+        let all = self.entries.values();
+        let used = all.filter_map(|Entry { record, .. }| match &record.content {
+            Content::Endpoints { endpoints, run, .. } if !endpoints.is_empty() => Some((record.origin, *run)),
+            _ => None,
+        });
         used.filter(|(host, _)| *host != self.own).collect()
     }
 

@@ -66,18 +66,14 @@ impl<'a> PlacedRule<'a> {
         for ports in &self.rule.ports {
             match ports {
                 Ports::Range(protocol, range) => {
-                    ranges.push(
-                        protocol_port(*protocol, *range.start())..protocol_port(*protocol, *range.end()) + 1,
-                    );
+                    let index = |number: &u16| protocol_port(*protocol, *number);
+                    ranges.push(index(range.start())..index(range.end()) + 1);
                 }
                 Ports::Named(protocol, name) => {
                     let named = destination.into_iter().flat_map(|workload| &workload.ports);
+                    let inherited = inherited.iter().flat_map(|workload| &workload.inherited.ports);
                     let named = named
-                        .chain(
-                            inherited
-                                .into_iter()
-                                .flat_map(|workload| &workload.inherited.ports),
-                        )
+                        .chain(inherited)
                         .filter(|(known, port)| known == name && protocol.is_none_or(|p| p == port.protocol));
                     ranges.extend(named.map(|(_, port)| port.index()..port.index() + 1));
                 }
@@ -226,10 +222,8 @@ impl<'a> RuleSet<'a> {
         }
         let applies = |placed: &PlacedRule<'_>| {
             let peers = &placed.rule.peers;
-            (peers.is_empty()
-                || peers
-                    .iter()
-                    .any(|peer| self.world.matches(peer, remote) != Match::No))
+            let may_match = |peer| self.world.matches(peer, remote) != Match::No;
+            (peers.is_empty() || peers.iter().any(may_match))
                 && (placed.ports(self.subject, remote).iter()).any(|range| range.contains(&port.index()))
         };
         let matching = (0..self.rules.len()).filter(|position| applies(&self.rules[*position]));
@@ -300,13 +294,10 @@ impl<'a> RuleSet<'a> {
         let may_use_inherited_port = placed.rule.action != Action::Accept
             && placed.has_named_ports()
             && destination.is_some_and(|workload| !workload.inherited.ports.is_empty());
-        !may_use_inherited_port
-            && (peers.is_empty()
-                || remote
-                    .workload
-                    .is_none_or(|workload| workload.inherited.is_empty())
-                || peers
-                    .iter()
-                    .any(|peer| self.world.matches(peer, remote) == Match::Yes))
+        let is_plain = remote
+            .workload
+            .is_none_or(|workload| workload.inherited.is_empty());
+        let matches = |peer| self.world.matches(peer, remote) == Match::Yes;
+        !may_use_inherited_port && (peers.is_empty() || is_plain || peers.iter().any(matches))
     }
 }

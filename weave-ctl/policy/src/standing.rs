@@ -38,12 +38,8 @@ impl Records {
         }
         let rank = |(key, entry): (&u64, &Entry)| {
             let kind = (entry.document.is_some(), entry.document_id().is_some());
-            (
-                self.standing(entry.record.origin),
-                kind,
-                Reverse(entry.size()),
-                *key,
-            )
+            let standing = self.standing(entry.record.origin);
+            (standing, kind, Reverse(entry.size()), *key)
         };
         let mut ranked: Vec<_> = self.entries.iter().map(rank).collect();
         ranked.sort_unstable();
@@ -59,16 +55,9 @@ impl Records {
 
     /// Returns the containers that other hosts have published, each with its host.
     pub fn remote_endpoints(&self) -> impl Iterator<Item = (PeerName, &Endpoint)> {
-        let remote = self
-            .entries
-            .values()
-            .filter(|entry| entry.record.origin != self.own);
-        remote.flat_map(|entry| {
-            entry
-                .endpoints()
-                .iter()
-                .map(|endpoint| (entry.record.origin, endpoint))
-        })
+        let all = self.entries.values().map(|entry| (entry.record.origin, entry));
+        let remote = all.filter(|(origin, _)| *origin != self.own);
+        remote.flat_map(|(origin, entry)| entry.endpoints().iter().map(move |one| (origin, one)))
     }
 
     /// Returns the containers of other hosts without those of strangers. Of two with one address, the one that has it

@@ -121,11 +121,8 @@ impl Workload {
 
     /// Returns whether all texts are safe to print, as those from other hosts may not be.
     pub(crate) fn is_printable(&self) -> bool {
-        let labels = self
-            .labels
-            .iter()
-            .chain(&self.inherited.labels)
-            .flat_map(<[&String; 2]>::from);
+        let labels = self.labels.iter().chain(&self.inherited.labels);
+        let labels = labels.flat_map(<[&String; 2]>::from);
         let mut texts = labels
             .chain([&self.name])
             .chain(self.namespaces())

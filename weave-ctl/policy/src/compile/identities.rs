@@ -74,22 +74,14 @@ impl Criteria {
                 .collect()
         };
         let enclosing = |addresses: Block| {
-            let mut wider = self
-                .lengths
-                .range(..=addresses.len)
-                .rev()
-                .map(|len| addresses.widen(*len));
-            wider
-                .find(|block| self.blocks.contains(block))
-                .unwrap_or(Block::IPV6)
+            let lengths = self.lengths.range(..=addresses.len);
+            let mut wider = lengths.rev().map(|len| addresses.widen(*len));
+            let smallest = wider.find(|block| self.blocks.contains(block));
+            smallest.unwrap_or(Block::IPV6)
         };
         IdentityProperties {
             block: enclosing(remote.addresses),
-            aliases: remote
-                .aliases
-                .iter()
-                .map(|alias| enclosing((*alias).into()))
-                .collect(),
+            aliases: Vec::from_iter(remote.aliases.iter().map(|alias| enclosing((*alias).into()))),
             workload: remote.workload.map(|workload| Workload {
                 name: String::new(),
                 namespace: workload.namespace.clone(),
@@ -177,17 +169,10 @@ impl<'a> Identities<'a> {
             match peer {
                 Peer::Addresses { block, .. } => {
                     let inside = self.addresses.range(*block..=block.last());
-                    let bridges = self
-                        .world
-                        .bridges
-                        .keys()
-                        .filter_map(|bridge| self.addresses.get(&(*bridge).into()));
-                    inside
-                        .map(|(_, address)| address)
-                        .chain(bridges)
-                        .map(|address| address.identity)
-                        .filter(matches)
-                        .collect()
+                    let bridges = self.world.bridges.keys();
+                    let bridges = bridges.filter_map(|bridge| self.addresses.get(&(*bridge).into()));
+                    let all = inside.map(|(_, address)| address).chain(bridges);
+                    all.map(|address| address.identity).filter(matches).collect()
                 }
                 _ => self.known.iter().copied().filter(matches).collect(),
             }

@@ -26,11 +26,8 @@ pub(super) fn closest(
     let misses = rules.filter_map(|placed| {
         let mut differences = pod_differences(world, &placed.document.policy.as_ref()?.subject, set.subject);
         let is_foreign = !differences.is_empty();
-        let peers = placed
-            .rule
-            .peers
-            .iter()
-            .map(|wanted| peer_differences(world, wanted, remote, set.direction));
+        let peers = placed.rule.peers.iter();
+        let peers = peers.map(|wanted| peer_differences(world, wanted, remote, set.direction));
         differences.extend(peers.min_by_key(Vec::len).unwrap_or_default());
         differences.extend(port_difference(&placed, set.subject, remote, port));
         if placed.document.is_audit && !denying.document.is_audit {
@@ -44,11 +41,8 @@ pub(super) fn closest(
     });
     let (differences, _, placed) =
         misses.min_by_key(|(differences, is_foreign, _)| (differences.len(), *is_foreign))?;
-    Some(format!(
-        "`{}` would allow this if {} ({placed})",
-        placed.document.id.name,
-        differences.join(" and ")
-    ))
+    let (name, differences) = (&placed.document.id.name, differences.join(" and "));
+    Some(format!("`{name}` would allow this if {differences} ({placed})"))
 }
 
 fn pod_differences(world: &World, wanted: &Pods, workload: &Workload) -> Vec<String> {
@@ -73,10 +67,9 @@ fn pod_differences(world: &World, wanted: &Pods, workload: &Workload) -> Vec<Str
 }
 
 fn peer_differences(world: &World, wanted: &Peer, remote: &Remote<'_>, direction: Direction) -> Vec<String> {
-    let end = if direction == Direction::Ingress {
-        "source"
-    } else {
-        "destination"
+    let end = match direction {
+        Direction::Ingress => "source",
+        Direction::Egress => "destination",
     };
     match (wanted, remote.workload) {
         _ if world.matches(wanted, remote) == Match::Yes => Vec::new(),
@@ -107,16 +100,12 @@ fn port_difference(
     });
     let mut ranges: Vec<_> = ranges.collect();
     if let Some((protocol, _)) = ranges.iter().find(|(_, range)| range.contains(&port.number)) {
-        return Some(format!(
-            "the protocol were {}",
-            protocol_name(*protocol).to_uppercase()
-        ));
+        let protocol = protocol_name(*protocol).to_uppercase();
+        return Some(format!("the protocol were {protocol}"));
     }
     if ranges.is_empty() {
-        return Some(format!(
-            "the destination had a port named {}",
-            join(&placed.rule.ports, " or ")
-        ));
+        let names = join(&placed.rule.ports, " or ");
+        return Some(format!("the destination had a port named {names}"));
     }
     ranges.sort_by_key(|(protocol, range)| (*protocol != port.protocol, range.start().abs_diff(port.number)));
     let texts = ranges

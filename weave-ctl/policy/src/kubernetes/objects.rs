@@ -90,18 +90,12 @@ impl Object {
 fn node(value: &Value) -> Object {
     let listed = || items(&value["status"]["addresses"]);
     let bridge = text(&value["metadata"]["annotations"][BRIDGE_ANNOTATION]);
+    let internal = listed().filter(|item| item["type"] == "InternalIP");
     Object::Node {
         addresses: addresses(listed().map(|item| &item["address"])),
         labels: labels(value),
-        internal: addresses(
-            listed()
-                .filter(|item| item["type"] == "InternalIP")
-                .map(|item| &item["address"]),
-        ),
-        bridge: bridge
-            .split(',')
-            .filter_map(|address| address.parse().ok())
-            .collect(),
+        internal: addresses(internal.map(|item| &item["address"])),
+        bridge: bridge.split(',').filter_map(|ip| ip.parse().ok()).collect(),
     }
 }
 
@@ -124,20 +118,14 @@ fn pod(value: &Value) -> Option<Pod> {
     };
     // The API server has only a mirror of a static pod, with another UID.
     let mirrored = &metadata["annotations"]["kubernetes.io/config.mirror"];
+    let uid = mirrored.as_str().or(metadata["uid"].as_str());
+    let listed = items(&status["podIPs"]).map(|item| &item["ip"]);
     Some(Pod {
         workload: Arc::new(workload),
-        uid: text(if mirrored.is_string() {
-            mirrored
-        } else {
-            &metadata["uid"]
-        }),
+        uid: uid.unwrap_or_default().to_owned(),
         is_ending: metadata["deletionTimestamp"].is_string(),
         created: text(&metadata["creationTimestamp"]),
-        addresses: addresses(
-            items(&status["podIPs"])
-                .map(|item| &item["ip"])
-                .chain([&status["podIP"]]),
-        ),
+        addresses: addresses(listed.chain([&status["podIP"]])),
     })
 }
 
