@@ -36,6 +36,7 @@ pub(crate) fn set_guest_mtu(nl: &Netlink, bridge: &str, bytes: u32) {
 }
 
 /// State of the bridge.
+#[derive(Default)]
 pub(crate) struct Devices {
     /// Interface index of the bridge, once known.
     bridge: Option<u32>,
@@ -49,10 +50,8 @@ pub(crate) struct Devices {
 impl Devices {
     pub(crate) fn new(mtu: u32) -> Self {
         Self {
-            bridge: None,
             mtu,
-            has_netkit: None,
-            settings_due: Now::ZERO,
+            ..Self::default()
         }
     }
 
@@ -89,11 +88,8 @@ impl Devices {
         if let Some(fault) = bridge_check::bridge_fault(&config, found.as_ref()) {
             let result = bridge::ensure(nl, &config).await;
             found = result.as_ref().ok().cloned().or(found);
-            repairs.add(
-                "bridge",
-                format!("the bridge {} {fault}", config.name),
-                result.map(drop),
-            );
+            let what = format!("the bridge {} {fault}", config.name);
+            repairs.add("bridge", what, result.map(drop));
         } else if self.settings_due <= now {
             self.settings_due = now + SETTINGS_INTERVAL;
             bridge::apply_sysctls(nl, &config.name).await?;
@@ -113,12 +109,8 @@ impl Devices {
         if self.has_netkit.is_none() && self.reason_for_veth(&host.config, overlays).is_none() {
             self.has_netkit = Some(pair::has_netkit(&host.nl).await);
         }
-        pair::choose(
-            &host.nl,
-            bridge,
-            self.reason_for_veth(&host.config, overlays).is_none(),
-        )
-        .await
+        let netkit = self.reason_for_veth(&host.config, overlays).is_none();
+        pair::choose(&host.nl, bridge, netkit).await
     }
 
     /// Returns the reason why new containers get veth pairs; `None` if they get netkit pairs.

@@ -138,12 +138,8 @@ impl PathDriver {
     /// Takes a TCP stream that a neighbour has opened, or closes it if its ticket is not known.
     pub fn accept_stream(&mut self, ticket: u64, stream: Stream) {
         if let Some((conn, sleeve)) = self.streams.redeem(ticket).zip(self.sleeve.clone()) {
-            self.streams.start(
-                conn,
-                sleeve,
-                self.host.node.clone(),
-                std::future::ready(Ok(stream)),
-            );
+            let stream = std::future::ready(Ok(stream));
+            self.streams.start(conn, sleeve, self.host.node.clone(), stream);
         }
     }
 
@@ -163,12 +159,11 @@ impl PathDriver {
                     tracing::debug!("cannot send a probe to {to}: {error}");
                 }
             }
-            SleeveCommand::Dial(conn, from, to, ticket) => self.streams.start(
-                conn,
-                sleeve.clone(),
-                self.host.node.clone(),
-                Stream::dial(from, to, ticket),
-            ),
+            SleeveCommand::Dial(conn, from, to, ticket) => {
+                let stream = Stream::dial(from, to, ticket);
+                self.streams
+                    .start(conn, sleeve.clone(), self.host.node.clone(), stream);
+            }
             SleeveCommand::Expect(conn, ticket) => drop(self.streams.tickets.insert(conn, ticket)),
             SleeveCommand::Remove(conn) => {
                 self.streams.remove(conn);

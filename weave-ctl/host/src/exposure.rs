@@ -35,21 +35,21 @@ pub(crate) struct Exposure {
 impl Exposure {
     /// Restores the saved addresses and their rules. Errors are only logged.
     pub(crate) async fn restore(
-        nl: Netlink,
+        nl: &Netlink,
         config: &Config,
-        traffic_rules: TrafficRules,
-        store: Arc<Store>,
+        traffic_rules: &TrafficRules,
+        store: &Arc<Store>,
         list: Vec<Exposed>,
     ) -> Self {
         let exposure = Self {
-            nl,
+            nl: nl.clone(),
             bridges: Bridges {
                 weave: config.bridge.clone(),
                 docker: config.docker_bridge.clone(),
                 is_kubernetes: config.is_kubernetes,
             },
-            traffic_rules,
-            store,
+            traffic_rules: traffic_rules.clone(),
+            store: Arc::clone(store),
             ipv6: config.ipv6,
             list: Mutex::new(list.clone()),
             published: watch::Sender::new(list.clone()),
@@ -94,28 +94,22 @@ impl Exposure {
         let describe = |one: &Exposed| HostAddress {
             address: one.cidr.to_string(),
             uses: one.uses.iter().map(|purpose| purpose.name().to_owned()).collect(),
-            admits: one
-                .uses
-                .last()
-                .map(|widest| widest.admits())
-                .unwrap_or_default()
-                .to_owned(),
+            admits: one.uses.last().map_or("", |widest| widest.admits()).to_owned(),
         };
         self.published.borrow().iter().map(describe).collect()
     }
 
     /// Sets the address ranges for which traffic from outside is not masqueraded.
-    pub(crate) async fn set_local_ranges(&self, local: Vec<Cidr>) -> Result<(), RequestError> {
+    pub(crate) async fn set_local_ranges(&self, local: Vec<Cidr>) -> Result<(), NetError> {
         if *self.local.lock().await == local {
             return Ok(());
         }
         let list = self.list.lock().await;
         let before = std::mem::replace(&mut *self.local.lock().await, local);
-        let applied = if list.is_empty() {
-            Ok(())
-        } else {
-            self.apply(&list).await
-        };
+        if list.is_empty() {
+            return Ok(());
+        }
+        let applied = self.apply(&list).await;
         if applied.is_err() {
             *self.local.lock().await = before;
         }
@@ -136,12 +130,8 @@ impl Exposure {
 
     /// Removes one use from addresses, or all.
     pub(crate) async fn hide(&self, cidrs: &[IpNetwork], purpose: Option<Use>) -> Result<bool, RequestError> {
-        self.change(
-            cidrs,
-            |list, cidr| expose::remove_use(list, cidr, purpose),
-            purpose.is_none(),
-        )
-        .await
+        let remove = |list: &mut _, cidr| expose::remove_use(list, cidr, purpose);
+        self.change(cidrs, remove, purpose.is_none()).await
     }
 
     async fn save(&self, list: &[Exposed]) -> Result<(), RequestError> {
@@ -158,13 +148,9 @@ impl Exposure {
             return;
         }
         let (nl, name) = (&self.nl, &self.bridges.weave);
-        let state = async {
-            let bridge = nl.link(name).await?;
-            let present = expose::addresses(nl, &bridge).await?;
-            Ok::<_, NetError>((bridge, present))
-        };
-        // The bridge is missing and must be restored first.
-        let Ok((bridge, present)) = state.await else {
+        // A missing bridge must be restored first.
+        let Ok(bridge) = nl.link(name).await else { return };
+        let Ok(present) = expose::addresses(nl, &bridge).await else {
             return;
         };
         for cidr in self.wanted_addresses(&list).await {
@@ -172,20 +158,16 @@ impl Exposure {
                 continue;
             }
             // An interface has an IPv6 address only once, but an IPv4 address with several prefix lengths.
-            if !present
-                .iter()
-                .any(|one| *one == cidr || cidr.is_ipv6() && one.ip() == cidr.ip())
-            {
+            let is_same = |one: &IpNetwork| *one == cidr || cidr.is_ipv6() && one.ip() == cidr.ip();
+            if !present.iter().any(is_same) {
                 let what = format!("{name} had lost its address {cidr}");
                 repairs.add("exposed", what, expose::add_address(nl, name, cidr).await);
                 continue;
             }
             let restored = expose::restore_route(nl, &bridge, cidr).await;
             if !matches!(restored, Ok(false)) {
-                let what = format!(
-                    "the route to {} through {name} was gone",
-                    expose::network_of(cidr)
-                );
+                let network = expose::network_of(cidr);
+                let what = format!("the route to {network} through {name} was gone");
                 repairs.add("exposed", what, restored.map(drop));
             }
         }
@@ -223,7 +205,7 @@ impl Exposure {
             // The first error is reported.
             let _ = self.install(cidrs, &list, true).await;
             let _ = self.save(&list).await;
-            return Err(error);
+            return Err(RequestError::internal(error));
         }
         self.published.send_replace(new.clone());
         Ok(std::mem::replace(&mut *list, new) != *list)
@@ -231,20 +213,13 @@ impl Exposure {
 
     /// Installs the rules of a list, and adds or removes addresses accordingly. An address never exists without its
     /// rules.
-    async fn install(
-        &self,
-        cidrs: &[IpNetwork],
-        list: &[Exposed],
-        is_undo: bool,
-    ) -> Result<(), RequestError> {
+    async fn install(&self, cidrs: &[IpNetwork], list: &[Exposed], is_undo: bool) -> Result<(), NetError> {
         let (nl, name) = (&self.nl, &self.bridges.weave);
         let (mut wanted, gone): (Vec<_>, Vec<_>) = cidrs
             .iter()
             .partition(|cidr| list.iter().any(|one| one.cidr == **cidr));
         for address in ipv6::complete(self.ipv6, &gone) {
-            expose::remove_address(nl, name, address)
-                .await
-                .map_err(RequestError::internal)?;
+            expose::remove_address(nl, name, address).await?;
         }
         let applied = self.apply(list).await;
         if is_undo {
@@ -257,23 +232,18 @@ impl Exposure {
         let bridge = nl.find_link(name).await;
         let mtu_allows_ipv6 = bridge.is_ok_and(|found| found.is_some_and(|link| link.mtu >= ipv6::MIN_MTU));
         for address in ipv6::complete(self.ipv6.filter(|_| mtu_allows_ipv6), &wanted) {
-            expose::add_address(nl, name, address)
-                .await
-                .map_err(RequestError::internal)?;
+            expose::add_address(nl, name, address).await?;
         }
         Ok(())
     }
 
-    async fn apply(&self, list: &[Exposed]) -> Result<(), RequestError> {
+    async fn apply(&self, list: &[Exposed]) -> Result<(), NetError> {
         let list = &expose::complete(list, self.ipv6);
         let local: Vec<IpNetwork> = self.local.lock().await.iter().copied().map(Into::into).collect();
         let local = ipv6::complete(self.ipv6, &local);
         let applied = gateway::apply(self.nl.ns(), &self.bridges, list, &local).await;
         *self.rules.lock().await = gateway::rules(self.nl.ns()).await;
-        applied.map_err(RequestError::internal)?;
-        self.traffic_rules
-            .expose(gateway::subnets(list))
-            .await
-            .map_err(RequestError::internal)
+        applied?;
+        self.traffic_rules.expose(gateway::subnets(list)).await
     }
 }

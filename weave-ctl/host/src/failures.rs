@@ -23,14 +23,9 @@ impl Failures {
     /// Records a failure and schedules a retry.
     pub(super) fn record(&mut self, now: Now, error: String) {
         if self.retry_at.is_none() {
-            let is_recurring = self
-                .latest
-                .as_ref()
-                .is_some_and(|(_, at)| now < *at + MAX_DELAY * 2);
-            self.delay = if is_recurring {
-                (self.delay * 2).min(MAX_DELAY)
-            } else {
-                FIRST_DELAY
+            self.delay = match self.latest {
+                Some((_, at)) if now < at + MAX_DELAY * 2 => (self.delay * 2).min(MAX_DELAY),
+                _ => FIRST_DELAY,
             };
             self.retry_at = Some(now + self.delay);
         }

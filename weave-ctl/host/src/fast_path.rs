@@ -5,6 +5,7 @@ use anyhow::{Result, anyhow};
 use weave_handle::NodeHandle;
 use weave_net::bridge::{self, PortFlags};
 use weave_net::link::Link;
+use weave_net::openvswitch::devices::DATAPATH;
 use weave_net::openvswitch::{Client, devices};
 use weave_net::{Netlink, bridge_check};
 use weave_node::Input;
@@ -78,24 +79,15 @@ impl Start<'_> {
     }
 
     fn load_programs(&self) -> Result<Datapath> {
-        let mut datapath = Datapath::load(
-            &self.config.paths.bpf_dir,
-            self.config.xdp,
-            self.config.is_kubernetes,
-        )?;
+        let config = self.config;
+        let mut datapath = Datapath::load(&config.paths.bpf_dir, config.xdp, config.is_kubernetes)?;
         datapath.log_frames()?;
         Ok(datapath)
     }
 
     async fn connect(&self, backend: &mut dyn Backend) -> Result<()> {
-        receive_vxlan(
-            backend,
-            self.nl,
-            self.bridge,
-            self.config,
-            self.config.vxlan_port(),
-        )
-        .await?;
+        let port = self.config.vxlan_port();
+        receive_vxlan(backend, self.nl, self.bridge, self.config, port).await?;
         backend.set_short_id(self.short_id.get())
     }
 
@@ -110,8 +102,8 @@ impl Start<'_> {
 
     /// Starts the Open vSwitch back end. `no_bpf` is the reason why BPF does not work, if that is known already.
     async fn ovs(&self, no_bpf: Option<String>) -> Result<Box<dyn Backend>> {
-        let client = Client::open(devices::DATAPATH)?;
-        let adopts = self.nl.find_link(devices::DATAPATH).await?.is_some();
+        let client = Client::open(DATAPATH)?;
+        let adopts = self.nl.find_link(DATAPATH).await?.is_some();
         if !adopts {
             self.clear_bpf().await;
         }
@@ -134,10 +126,7 @@ impl Start<'_> {
                 self.nl.delete(&link).await?;
             }
         }
-        tracing::info!(
-            "The fast path uses the Open vSwitch datapath {}",
-            devices::DATAPATH
-        );
+        tracing::info!("The fast path uses the Open vSwitch datapath {DATAPATH}");
         if self.config.copy_dscp {
             tracing::warn!("Open vSwitch does not copy the DSCP: --copy-dscp applies to sleeve only");
         }
@@ -149,22 +138,18 @@ impl Start<'_> {
 
     /// Removes the BPF state of an earlier run, which would otherwise keep redirecting frames.
     async fn clear_bpf(&self) {
-        let Self {
-            config, nl, bridge, ..
-        } = self;
-        let pins = &config.paths.bpf_dir;
-        match weave_overlay::policy::pins::remove_others(pins) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                tracing::warn!("cannot remove {}: {error}", pins.display());
-            }
-            _ => {}
+        let pins = &self.config.paths.bpf_dir;
+        if let Err(error) = weave_overlay::policy::pins::remove_others(pins)
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
+            tracing::warn!("cannot remove {}: {error}", pins.display());
         }
         let network = async {
             // Filters, unlike pinned links, remain without their pins.
-            for link in nl.links().await? {
+            for link in self.nl.links().await? {
                 attach::remove_filter(&link.name);
             }
-            bridge::delete_vxlans(nl, bridge).await
+            bridge::delete_vxlans(self.nl, self.bridge).await
         };
         if let Err(error) = network.await {
             tracing::warn!("{error}");

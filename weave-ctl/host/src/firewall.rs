@@ -88,11 +88,8 @@ pub(crate) async fn follow(host: Arc<Shared>) {
             host.firewall.traffic_rules.adapt(&links).await;
         }
         if let Err(error) = host.exposure.set_local_ranges(ranges).await {
-            host.repairs.add(
-                "rules",
-                "the firewall rules of --no-masq-local are out of date",
-                Err(error),
-            );
+            let fault = "the firewall rules of --no-masq-local are out of date";
+            host.repairs.add("rules", fault, Err(error));
         }
         let _ = wanted.changed().await;
     }
@@ -102,12 +99,7 @@ pub(crate) async fn follow(host: Arc<Shared>) {
 /// started later. The rules are checked when nftables reports a change, and periodically for legacy iptables, which
 /// reports none. Runs until aborted.
 pub(crate) async fn repair(host: Arc<Shared>) {
-    let Firewall {
-        port_rules,
-        traffic_rules,
-        changed,
-        ..
-    } = &host.firewall;
+    let traffic_rules = &host.firewall.traffic_rules;
     let mut subscription = None;
     loop {
         let is_poll = subscription.is_some();
@@ -120,9 +112,9 @@ pub(crate) async fn repair(host: Arc<Shared>) {
         let mut repairs = Repairs::default();
         traffic_rules.repair(is_poll, &mut repairs).await;
         if !is_poll {
-            changed.send_replace(());
+            host.firewall.changed.send_replace(());
             host.exposure.repair_rules(&mut repairs).await;
-            port_rules.repair(&mut repairs).await;
+            host.firewall.port_rules.repair(&mut repairs).await;
         }
         let mut pause = (began.elapsed() * PAUSE_FACTOR).clamp(PAUSE, MAX_PAUSE);
         if !repairs.is_empty() {

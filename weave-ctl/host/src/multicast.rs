@@ -83,9 +83,9 @@ async fn follow_bridge(host: &Shared) -> Result<Infallible, NetError> {
                 break;
             };
             let has_sent = |mac: Option<Mac>| mac.is_some_and(|mac| senders.contains(&mac));
-            ports
-                .values_mut()
-                .for_each(|port| port.is_current &= !has_sent(port.mac));
+            for port in ports.values_mut() {
+                port.is_current &= !has_sent(port.mac);
+            }
             if has_sent(bridge.mac) || ports.values().any(|port| !port.is_current) {
                 break;
             }
@@ -119,15 +119,13 @@ async fn read(host: &Shared, bridge: u32, ports: &mut BTreeMap<u32, Port>) -> Re
             }
         }
         groups.take_if(|groups| groups.len() > MAX_GROUPS);
-        ports.insert(
-            link.index,
-            Port {
-                link,
-                mac,
-                groups,
-                is_current: true,
-            },
-        );
+        let port = Port {
+            link,
+            mac,
+            groups,
+            is_current: true,
+        };
+        ports.insert(port.link.index, port);
     }
     let listed = ports
         .iter()

@@ -2,7 +2,7 @@
 //! if it can be started.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use anyhow::bail;
 use weave_handle::NodeHandle;
@@ -37,6 +37,10 @@ pub(crate) struct Sleeve(Arc<RwLock<Engine>>);
 impl Sleeve {
     pub(crate) fn engine(&self) -> RwLockReadGuard<'_, Engine> {
         self.0.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn engine_mut(&self) -> RwLockWriteGuard<'_, Engine> {
+        self.0.write().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -78,15 +82,14 @@ impl Overlays {
             ),
             Err(error) => tracing::warn!("{error}"),
         }
-        let mut fastdp = Start {
+        let start = Start {
             config,
             nl,
             bridge: &bridge,
             node,
             short_id,
-        }
-        .run()
-        .await?;
+        };
+        let mut fastdp = start.run().await?;
         let sleeve = start_sleeve(config, nl, &bridge, &mut fastdp, node.clone())
             .await
             .map_err(|error| one_line(&error));
@@ -100,14 +103,8 @@ impl Overlays {
             }
             _ => {}
         }
-        tracing::info!(
-            "Bridge type is {}",
-            if fastdp.is_ok() {
-                "bridged_fastdp"
-            } else {
-                "bridge"
-            }
-        );
+        let kind = fastdp.as_ref().map_or("bridge", |_| "bridged_fastdp");
+        tracing::info!("Bridge type is {kind}");
         Ok(Self {
             fastdp,
             sleeve,
@@ -125,6 +122,11 @@ impl Overlays {
     /// Returns the back end of the fast path, if there is one.
     pub(crate) fn backend(&self) -> Option<&dyn Backend> {
         Some(self.fastdp.as_ref().ok()?.as_ref())
+    }
+
+    /// Returns the threads of sleeve, if this host has them.
+    pub(crate) fn engine(&self) -> Option<RwLockReadGuard<'_, Engine>> {
+        Some(self.sleeve.as_ref().ok()?.engine())
     }
 
     /// Returns the BPF programs, if this host has them.
@@ -149,13 +151,8 @@ impl Overlays {
 
     /// Returns whether the interface with this index is a VXLAN device or the TAP.
     pub(crate) fn has_device(&self, index: u32) -> bool {
-        self.fastdp
-            .as_ref()
-            .is_ok_and(|backend| backend.vxlans().values().any(|vxlan| *vxlan == index))
-            || self
-                .sleeve
-                .as_ref()
-                .is_ok_and(|sleeve| sleeve.engine().ifindex() == index)
+        let has_vxlan = |backend: &dyn Backend| backend.vxlans().values().any(|vxlan| *vxlan == index);
+        self.backend().is_some_and(has_vxlan) || self.engine().is_some_and(|engine| engine.ifindex() == index)
     }
 
     pub(crate) fn set_short_id(&mut self, id: ShortId) -> anyhow::Result<()> {
@@ -248,11 +245,7 @@ impl Overlays {
         alias: std::net::IpAddr,
     ) -> anyhow::Result<()> {
         let Ok(sleeve) = &self.sleeve else { return Ok(()) };
-        let tap = sleeve
-            .0
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .receive_esp()?;
+        let tap = sleeve.engine_mut().receive_esp()?;
         Ok(weave_net::routes::add_host_route(&host.nl, alias, tap).await?)
     }
 
@@ -314,11 +307,7 @@ impl Overlays {
         };
         let result = async {
             if renew {
-                sleeve
-                    .0
-                    .write()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .restart()?;
+                sleeve.engine_mut().restart()?;
             }
             let ifindex = sleeve.engine().ifindex();
             add_tap_port(&host.config, ifindex, &mut self.fastdp, &host.nl, bridge).await
@@ -333,11 +322,7 @@ impl Overlays {
         };
         let pinned = datapath.restore_pins();
         if !matches!(pinned, Ok(0)) {
-            repairs.add(
-                "program",
-                "the BPF maps were not pinned".to_owned(),
-                pinned.map(drop),
-            );
+            repairs.add("program", "the BPF maps were not pinned", pinned.map(drop));
         }
         let mode = datapath.mode();
         for (hook, name, index) in datapath.hooks() {
@@ -349,7 +334,7 @@ impl Overlays {
             };
             if is_attached == Some(false) {
                 let what = format!("{} was not attached to {name}", hook.program());
-                repairs.add("program", what, datapath.reattach(hook, &name, index));
+                repairs.add("program", what, datapath.attach(hook, &name, index));
             }
         }
         let lost = |(index, underlay): (&u32, &Underlay)| {
@@ -366,18 +351,15 @@ impl Overlays {
 
 /// Formats an error with its causes on one line. Further lines, such as the verifier's log, go to the debug log.
 pub(super) fn one_line(error: &anyhow::Error) -> String {
-    let causes: Vec<String> = error.chain().map(ToString::to_string).collect();
-    // Some errors include the text of their cause.
-    let repeated = |at: usize| {
-        causes
-            .get(at..at + 2)
-            .is_some_and(|pair| pair[0].ends_with(&pair[1]))
-    };
-    let distinct = causes.iter().enumerate().filter(|(at, _)| !repeated(*at));
-    let text = distinct
-        .map(|(_, text)| text.as_str())
-        .collect::<Vec<_>>()
-        .join(": ");
+    let mut causes = error.chain().map(ToString::to_string).peekable();
+    let mut distinct = Vec::new();
+    while let Some(cause) = causes.next() {
+        // Some errors include the text of their cause.
+        if !causes.peek().is_some_and(|next| cause.ends_with(next)) {
+            distinct.push(cause);
+        }
+    }
+    let text = distinct.join(": ");
     let mut lines = text.lines();
     let first = lines.next().unwrap_or_default().to_owned();
     if lines.next().is_some() {

@@ -160,21 +160,11 @@ impl Kernel {
         let _ = self.commands.0.send(command);
     }
 
-    async fn enforce(
-        &self,
-        host: &Shared,
-        Snapshot {
-            world,
-            ports,
-            sources,
-            ..
-        }: Snapshot,
-    ) -> Enforcement {
+    async fn enforce(&self, host: &Shared, snapshot: Snapshot) -> Enforcement {
+        let world = snapshot.world;
         self.enforced.send_replace(Some(Arc::clone(&world)));
-        let ports = ports
-            .iter()
-            .map(|port| (port.ifindex, crate::ports::filtered(&host.config, port, &sources)))
-            .collect();
+        let filtered = |port| crate::ports::filtered(&host.config, port, &snapshot.sources);
+        let ports = BTreeMap::from_iter(snapshot.ports.iter().map(|port| (port.ifindex, filtered(port))));
         let mut state = self.state.lock().await;
         match state.enforce(&host.nl, &world, &ports).await {
             Ok(failed_ports) => Enforcement {
@@ -238,11 +228,8 @@ impl State {
         };
         let mut was_changed = block_in_place(|| enforcer.was_changed()).unwrap_or(true);
         for (ifindex, hook) in enforcer.filters() {
-            if matches!(
-                nl.has_filter(ifindex, hook.is_egress(), hook.priority()).await,
-                Ok(false)
-            ) && matches!(nl.link_by_index(ifindex).await, Ok(Some(_)))
-            {
+            let has_filter = nl.has_filter(ifindex, hook.is_egress(), hook.priority()).await;
+            if matches!(has_filter, Ok(false)) && matches!(nl.link_by_index(ifindex).await, Ok(Some(_))) {
                 enforcer.forget_filter((ifindex, hook));
                 was_changed = true;
             }
@@ -252,10 +239,8 @@ impl State {
         {
             was_changed |= block_in_place(|| enforcer.set_exits(&exits)).is_err();
         }
-        self.next_check = Some(
-            Instant::now()
-                + (start.elapsed() * CHECK_PAUSE_FACTOR).clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL),
-        );
+        let pause = (start.elapsed() * CHECK_PAUSE_FACTOR).clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL);
+        self.next_check = Some(Instant::now() + pause);
         self.flags = self.flags.filter(|_| !was_changed);
         was_changed
     }
@@ -283,10 +268,8 @@ impl State {
         };
         // These rules come first, as they vouch for packets by the address of a container. Their failure does not keep
         // the others from being updated.
-        let routed = self
-            .routed
-            .apply(nl.ns(), routes.then_some((world, &bridge.name)))
-            .await;
+        let wanted = routes.then_some((world, bridge.name.as_str()));
+        let routed = self.routed.apply(nl.ns(), wanted).await;
 
         let mut enforcer = match self.enforcer.take() {
             Some(enforcer) => enforcer,
@@ -340,10 +323,10 @@ impl State {
         let flags = self.flags.take();
         enforcer.set_addresses(&changes)?;
         for (block, identity) in changes {
-            self.tables.addresses.remove(&block);
-            self.tables
-                .addresses
-                .extend(identity.map(|identity| (block, identity)));
+            match identity {
+                Some(identity) => self.tables.addresses.insert(block, identity),
+                None => self.tables.addresses.remove(&block),
+            };
         }
         (self.world, self.flags) = (Arc::clone(world), flags);
         Ok(true)
@@ -359,12 +342,8 @@ impl State {
     ) -> anyhow::Result<BTreeMap<u32, String>> {
         let (mut flags, mut failed) = (0, BTreeMap::new());
         if world.policies().next().is_none() {
-            enforcer.disable(
-                ports
-                    .values()
-                    .map(|port| &port.name)
-                    .chain(exits.iter().map(|exit| &exit.2)),
-            )?;
+            let ports = ports.values().map(|port| &port.name);
+            enforcer.disable(ports.chain(exits.iter().map(|exit| &exit.2)))?;
         } else {
             let flag = |is_set, flag| if is_set { flag } else { 0 };
             flags = Settings::ENABLED

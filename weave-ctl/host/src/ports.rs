@@ -46,15 +46,11 @@ pub(crate) struct Ports {
 }
 
 fn info(link: &Link) -> PortInfo {
-    let sender =
-        link.alias
-            .as_deref()
-            .and_then(Identity::from_alias)
-            .map(|Identity { mac, addrs, sources }| Sender {
-                mac,
-                addresses: addrs,
-                sources,
-            });
+    let sender = link.identity().map(|Identity { mac, addrs, sources }| Sender {
+        mac,
+        addresses: addrs,
+        sources,
+    });
     PortInfo {
         ifindex: link.index,
         name: link.name.clone(),
@@ -77,17 +73,12 @@ pub(crate) fn checked_mac(config: &Config, link: &Link) -> Option<Mac> {
 
 /// Returns the sources that a port's container may use; `None` for all.
 fn source(config: &Config, port: &PortInfo, free: &FreeSources) -> Option<Source> {
-    let Sender {
-        mac,
-        addresses,
-        sources,
-    } = checked(config, port)?;
-    let further = free.get(&port.ifindex).filter(|_| *sources != Sources::None);
-    Some(datapath::source(
-        *mac,
-        addresses,
-        further.map_or(&[], Vec::as_slice),
-    ))
+    let sender = checked(config, port)?;
+    let further = free
+        .get(&port.ifindex)
+        .filter(|_| sender.sources != Sources::None);
+    let further = further.map_or(&[][..], Vec::as_slice);
+    Some(datapath::source(sender.mac, &sender.addresses, further))
 }
 
 /// Returns a port as the filters of network policy need it.
@@ -108,10 +99,8 @@ fn set_limited(datapath: Option<&mut Datapath>, ifindex: u32, is_limited: bool) 
 
 /// Removes a deleted interface from the fast path.
 fn forget(datapath: &mut Datapath, ifindex: u32) {
-    if let Err(error) = datapath
-        .remove_port(ifindex)
-        .and(datapath.remove_underlay(ifindex))
-    {
+    let as_port = datapath.remove_port(ifindex);
+    if let Err(error) = as_port.and(datapath.remove_underlay(ifindex)) {
         tracing::warn!("cannot remove a deleted interface from the fast path: {error}");
     }
 }
@@ -124,15 +113,9 @@ async fn tell(host: &Shared, change: PortChange) {
 pub(crate) async fn find_attached(host: Arc<Shared>) {
     let found = async {
         let (_, exposed) = bridge::exposed(&host.nl, &host.config.bridge).await?;
-        let containers = ps::list_attached(&host.nl, &host.config.bridge)
-            .await?
-            .into_iter();
-        Ok::<_, NetError>(
-            containers
-                .map(|c| (c.id, c.cidrs))
-                .chain([(expose::OWNER.to_owned(), exposed)])
-                .collect(),
-        )
+        let containers = ps::list_attached(&host.nl, &host.config.bridge).await?;
+        let containers = containers.into_iter().map(|c| (c.id, c.cidrs));
+        Ok::<_, NetError>(containers.chain([(expose::OWNER.to_owned(), exposed)]).collect())
     };
     let found = found
         .await
@@ -179,10 +162,8 @@ impl Ports {
     /// Keeps unicast for others from a container whose MAC address is known. The bridge would flood it whenever it has
     /// forgotten the receiver, which it does while the fast path carries all that the receiver sends.
     async fn pin_mac(&mut self, host: &Shared, link: &Link) {
-        let (wanted, earlier) = (
-            checked_mac(&host.config, link),
-            self.pinned.get(&link.index).copied(),
-        );
+        let wanted = checked_mac(&host.config, link);
+        let earlier = self.pinned.get(&link.index).copied();
         let Some(port) = link.port else { return };
         if wanted == earlier && port.floods_unicast() == wanted.is_none() {
             return;
@@ -218,17 +199,19 @@ impl Ports {
 
     /// Applies source validation to a port that is being attached or changed.
     pub(crate) async fn admit(&mut self, host: &Shared, overlays: &mut Overlays, link: &Link) -> PortHold {
+        self.update(host, overlays, link).await;
+        let known = self.admitting.entry(link.index).or_default();
+        let token = known.upgrade().unwrap_or_default();
+        *known = Arc::downgrade(&token);
+        PortHold(token)
+    }
+
+    /// Applies the addresses in the alias of a port, and tells the node of them.
+    async fn update(&mut self, host: &Shared, overlays: &mut Overlays, link: &Link) {
         let port = info(link);
         self.attach_program(&host.config, overlays.programs_mut(), &port);
         self.pin_mac(host, link).await;
         tell(host, PortChange::Seen(port)).await;
-        let token = self
-            .admitting
-            .get(&link.index)
-            .and_then(Weak::upgrade)
-            .unwrap_or_default();
-        self.admitting.insert(link.index, Arc::downgrade(&token));
-        PortHold(token)
     }
 
     /// Handles the deletion of any interface. Returns whether it was a port.
@@ -239,10 +222,9 @@ impl Ports {
         ifindex: u32,
         name: &str,
     ) -> bool {
-        overlays
-            .programs_mut()
-            .into_iter()
-            .for_each(|datapath| forget(datapath, ifindex));
+        if let Some(datapath) = overlays.programs_mut() {
+            forget(datapath, ifindex);
+        }
         self.allowing.remove(&ifindex);
         self.pinned.remove(&ifindex);
         // The name is checked too, because a scan that noticed the deletion first has already forgotten the port.
@@ -262,26 +244,19 @@ impl Ports {
         bridge: Option<u32>,
         link: &Link,
     ) -> bool {
-        let Link {
-            index, up, master, ..
-        } = *link;
-        if master.is_none() || master != bridge {
+        if link.master.is_none() || link.master != bridge {
             // The BPF program stays attached: traffic to known addresses does not need the bridge.
             return true;
         }
-        self.hairpin
-            .entry(index)
-            .or_insert(link.name.starts_with(HOST_END));
-        set_limited(overlays.programs_mut(), index, link.bandwidth.is_set());
+        let hairpin = link.name.starts_with(HOST_END);
+        self.hairpin.entry(link.index).or_insert(hairpin);
+        set_limited(overlays.programs_mut(), link.index, link.bandwidth.is_set());
         // This notification may be older than the admission of the port, and must not undo it.
-        if up || link.alias.is_some() {
-            let port = info(link);
-            self.attach_program(&host.config, overlays.programs_mut(), &port);
-            self.pin_mac(host, link).await;
-            tell(host, PortChange::Seen(port)).await;
+        if link.up || link.alias.is_some() {
+            self.update(host, overlays, link).await;
         }
         // The reconciliation also updates the source validation of sleeve and Open vSwitch.
-        !up || !overlays.is_bpf()
+        !link.up || !overlays.is_bpf()
     }
 
     /// Attaches the BPF programs to all ports, and forgets deleted ones. `links` are all interfaces of the host.
@@ -294,18 +269,11 @@ impl Ports {
         self.hairpin.retain(|index, _| alive.contains(index));
         self.allowing.retain(|index, _| alive.contains(index));
         self.pinned.retain(|index, _| alive.contains(index));
-        self.hairpin.extend(
-            present
-                .values()
-                .map(|link| (link.index, link.port.is_some_and(|port| port.hairpin))),
-        );
+        let hairpin = |link: &&Link| (link.index, link.port.is_some_and(|port| port.hairpin));
+        self.hairpin.extend(present.values().map(hairpin));
         let ports: Vec<PortInfo> = present.values().map(|link| info(link)).collect();
-        overlays.set_container_macs(
-            ports
-                .iter()
-                .filter_map(|port| Some(checked(&host.config, port)?.mac))
-                .collect(),
-        );
+        let senders = ports.iter().filter_map(|port| checked(&host.config, port));
+        overlays.set_container_macs(senders.map(|sender| sender.mac).collect());
         if let Some(datapath) = overlays.programs_mut() {
             datapath.remove_stale_pins(|index| alive.contains(&index));
             // Includes interfaces that an earlier daemon knew.
@@ -335,10 +303,8 @@ impl Ports {
     ) {
         self.admitting.retain(|_, token| token.strong_count() > 0);
         let mut misconfigured = std::mem::take(&mut self.misconfigured);
-        for link in links
-            .iter()
-            .filter(|link| !link.is_unfinished && !self.admitting.contains_key(&link.index))
-        {
+        let is_attached = |link: &&Link| !link.is_unfinished && !self.admitting.contains_key(&link.index);
+        for link in links.iter().filter(is_attached) {
             let known = self.hairpin.get(&link.index).copied();
             let is_ours = known.is_some()
                 || is_port(&link.name) && link.master.is_none_or(|master| master == bridge.index);

@@ -38,8 +38,9 @@ struct Repair {
 
 impl Repairs {
     /// Adds an item with the result of its repair.
-    pub fn add(&mut self, kind: &'static str, fault: String, done: Result<(), impl Display>) {
+    pub fn add(&mut self, kind: &'static str, fault: impl Into<String>, done: Result<(), impl Display>) {
         let error = done.err().map(|error| error.to_string());
+        let fault = fault.into();
         self.0.push(Repair { kind, fault, error });
     }
 
@@ -71,7 +72,7 @@ impl Default for RepairLog {
     fn default() -> Self {
         Self {
             started: Instant::now(),
-            history: Mutex::new(History::new(Now::ZERO)),
+            history: Mutex::default(),
         }
     }
 }
@@ -89,7 +90,7 @@ impl RepairLog {
     /// Counts and logs one repair; see [`Repairs::add`].
     pub fn add(&self, kind: &'static str, fault: &str, done: Result<(), impl Display>) {
         let mut repairs = Repairs::default();
-        repairs.add(kind, fault.to_owned(), done);
+        repairs.add(kind, fault, done);
         self.record(&repairs);
     }
 
@@ -103,6 +104,7 @@ impl RepairLog {
 }
 
 /// Counters, rate limits and recent texts.
+#[derive(Default)]
 struct History {
     repair_limit: TokenBucket,
     log: TokenBucket,
@@ -114,18 +116,6 @@ struct History {
 }
 
 impl History {
-    #[must_use]
-    pub(crate) fn new(now: Now) -> Self {
-        Self {
-            repair_limit: TokenBucket::new(now),
-            log: TokenBucket::new(now),
-            unlogged: 0,
-            counts: BTreeMap::new(),
-            latest: None,
-            failures: BTreeMap::new(),
-        }
-    }
-
     /// Returns whether the rate limit allows another repair.
     #[must_use]
     pub(crate) fn allows_repair(&self, now: Now) -> bool {
@@ -164,26 +154,20 @@ impl History {
             0 => String::new(),
             count => format!(" ({count} earlier repairs were not logged)"),
         };
-        texts
-            .iter()
-            .flatten()
-            .for_each(|text| tracing::warn!("{text}{more}"));
+        for text in texts.iter().flatten() {
+            tracing::warn!("{text}{more}");
+        }
     }
 
     /// Returns the repairs section of the report; `None` without repairs.
     #[must_use]
     pub(crate) fn report(&self, now: Now) -> Option<weave_report::Repairs> {
-        let trouble = self
-            .failures
-            .iter()
-            .filter(|(_, since)| now.saturating_sub(**since) < FORGET_AFTER);
+        let is_recent = |since: Now| now.saturating_sub(since) < FORGET_AFTER;
+        let trouble = self.failures.iter().filter(|(_, since)| is_recent(**since));
+        let counts = self.counts.iter().map(|(kind, n)| ((*kind).to_owned(), *n));
         let (at, latest) = self.latest.clone().unwrap_or((now, String::new()));
         let report = weave_report::Repairs {
-            counts: self
-                .counts
-                .iter()
-                .map(|(kind, n)| ((*kind).to_owned(), *n))
-                .collect(),
+            counts: counts.collect(),
             latest,
             seconds_ago: now.saturating_sub(at).as_secs(),
             trouble: trouble.map(|(text, _)| text.clone()).collect(),
@@ -205,7 +189,7 @@ mod tests {
 
     #[test]
     fn the_rate_of_repairs_is_limited() {
-        let mut repairs_log = History::new(Now::ZERO);
+        let mut repairs_log = History::default();
         let mut done = 0;
         for tenth in 0..6000 {
             let now = Duration::from_millis(tenth * 100);
@@ -226,7 +210,7 @@ mod tests {
 
     #[test]
     fn a_failed_repair_is_reported_until_it_expires() {
-        let mut repairs_log = History::new(Now::ZERO);
+        let mut repairs_log = History::default();
         assert_eq!(repairs_log.report(Now::ZERO), None);
         repairs_log.record(Now::ZERO, &repairs(Err("no")));
         let report = repairs_log.report(Duration::from_secs(10)).unwrap();

@@ -34,15 +34,10 @@ pub(crate) fn complete(
     veth: Option<&str>,
 ) -> Report {
     let mut report = node.report.clone();
+    let known = node.report.router.peers.iter();
     let peers = Peers {
         short_ids: &node.short_ids,
-        nicknames: node
-            .report
-            .router
-            .peers
-            .iter()
-            .map(|peer| (peer.name.as_str(), peer.nick_name.as_str()))
-            .collect(),
+        nicknames: known.map(|peer| (&*peer.name, &*peer.nick_name)).collect(),
     };
     for (connection, path) in report.router.connections.iter_mut().zip(&node.paths) {
         if let Some((remote, path)) = connection.remote.as_mut().zip(*path) {
@@ -80,28 +75,20 @@ pub(crate) fn complete(
         }
     }
     if let Ok(backend) = backend {
-        let underlay = |name: &String, mtu| Underlay {
-            name: name.clone(),
-            mtu,
+        let mut underlays = BTreeMap::new();
+        let mut add = |index, name: &str, mtu| {
+            let name = name.to_owned();
+            underlays.insert(index, Underlay { name, mtu });
         };
-        let underlays: BTreeMap<u32, Underlay> = match overlays.programs() {
-            Some(datapath) => datapath
-                .underlays()
-                .iter()
-                .map(|(index, u)| (*index, underlay(&u.name, u.mtu)))
-                .collect(),
-            None => routes
-                .iter()
-                .map(|route| (route.ifindex, underlay(&route.device, route.mtu)))
-                .collect(),
-        };
+        match overlays.programs().map(Datapath::underlays) {
+            Some(all) => all.iter().for_each(|(index, u)| add(*index, &u.name, u.mtu)),
+            None => routes.iter().for_each(|r| add(r.ifindex, &r.device, r.mtu)),
+        }
         fast.interfaces = veth.map_or("netkit".to_owned(), |why| format!("veth ({why})"));
         fast.next_hops = next_hops(backend, &underlays, &peers);
         fast.underlay = underlays.into_values().collect();
         fast.counters = counters.remove(FASTDP).unwrap_or_default();
-        fast.open_vswitch = backend
-            .open_vswitch()
-            .map(|backend| open_vswitch(backend.status()));
+        fast.open_vswitch = backend.open_vswitch().map(open_vswitch);
     }
     report
 }
@@ -131,12 +118,8 @@ pub(crate) fn refusals(node: &NodeReport, overlays: &Overlays, ports: &Ports) ->
                 .as_secs(),
         })
     };
-    datapath
-        .refusals()
-        .into_iter()
-        .flatten()
-        .filter_map(describe)
-        .collect()
+    let all = datapath.maps().refusals().unwrap_or_default();
+    all.into_iter().filter_map(describe).collect()
 }
 
 /// Returns the packet counters of the overlays that work, by overlay.
@@ -145,11 +128,7 @@ pub(crate) fn counters(overlays: &Overlays) -> BTreeMap<&'static str, BTreeMap<S
     let fast = overlays.backend().and_then(|backend| backend.verdicts().ok());
     let fast = fast.map(|counts| (FASTDP, counts.into_iter().map(named).collect()));
     let names = sleeve::counters::Counters::NAMES.into_iter();
-    let slow = overlays
-        .sleeve
-        .as_ref()
-        .ok()
-        .map(|sleeve| sleeve.engine().counters().values());
+    let slow = overlays.engine().map(|engine| engine.counters().values());
     let slow = slow.map(|counts| (SLEEVE, names.zip(counts).map(named).collect()));
     fast.into_iter().chain(slow).collect()
 }
@@ -163,37 +142,26 @@ struct Peers<'a> {
 
 impl Peers<'_> {
     fn nickname(&self, name: PeerName) -> String {
-        self.nicknames
-            .get(name.to_string().as_str())
-            .copied()
-            .unwrap_or_default()
-            .to_owned()
+        let nickname = self.nicknames.get(name.to_string().as_str());
+        nickname.copied().unwrap_or_default().to_owned()
     }
 }
 
 /// Returns the traffic counters of a neighbour, by overlay.
 fn traffic(overlays: &Overlays, path: ReportedPath) -> BTreeMap<String, Traffic> {
-    let fastdp = overlays
-        .backend()
-        .zip(path.fast_path)
-        .and_then(|(backend, id)| backend.traffic(id.get()).ok());
-    let sleeve = overlays
-        .sleeve
-        .as_ref()
-        .ok()
-        .and_then(|sleeve| sleeve.engine().traffic(path.conn));
+    let fastdp = overlays.backend().zip(path.fast_path);
+    let fastdp = fastdp.and_then(|(backend, id)| backend.traffic(id.get()).ok());
+    let sleeve = overlays.engine().and_then(|engine| engine.traffic(path.conn));
     let fastdp = fastdp.map(|t| (FASTDP, [t.packets_in, t.bytes_in, t.packets_out, t.bytes_out]));
     let sleeve = sleeve.map(|t| (SLEEVE, [t.packets_in, t.bytes_in, t.packets_out, t.bytes_out]));
     let entry = |(overlay, [packets_in, bytes_in, packets_out, bytes_out]): (&str, [u64; 4])| {
-        (
-            overlay.to_owned(),
-            Traffic {
-                packets_in,
-                bytes_in,
-                packets_out,
-                bytes_out,
-            },
-        )
+        let traffic = Traffic {
+            packets_in,
+            bytes_in,
+            packets_out,
+            bytes_out,
+        };
+        (overlay.to_owned(), traffic)
     };
     fastdp.into_iter().chain(sleeve).map(entry).collect()
 }
@@ -208,12 +176,10 @@ fn macs(overlays: &Overlays, own: PeerName, peers: &Peers<'_>) -> Vec<weave_repo
                 .filter_map(|learnt| Some((learnt.mac, owner(learnt.peer)?, learnt.age)))
                 .collect()
         }
-        (_, Ok(sleeve)) => sleeve
-            .engine()
-            .macs()
-            .into_iter()
-            .map(|known| (known.mac, known.peer, known.age))
-            .collect(),
+        (_, Ok(sleeve)) => {
+            let known = sleeve.engine().macs().into_iter();
+            known.map(|known| (known.mac, known.peer, known.age)).collect()
+        }
         _ => Vec::new(),
     };
     macs.sort();
@@ -227,7 +193,8 @@ fn macs(overlays: &Overlays, own: PeerName, peers: &Peers<'_>) -> Vec<weave_repo
     macs.into_iter().map(entry).collect()
 }
 
-fn open_vswitch(status: ovs::Status) -> OpenVswitch {
+fn open_vswitch(backend: &ovs::OpenVswitch) -> OpenVswitch {
+    let status = backend.status();
     OpenVswitch {
         datapath: DATAPATH.to_owned(),
         flows: status.flows as u64,
@@ -243,11 +210,8 @@ fn open_vswitch(status: ovs::Status) -> OpenVswitch {
 
 /// Fills in the fields about BPF programs and maps.
 fn add_programs(fast: &mut FastDatapath, datapath: &Datapath, now: Now) {
-    let xdp = datapath
-        .underlays()
-        .values()
-        .next()
-        .map(|first| (first.xdp.mode, first.xdp.reason.as_str()));
+    let first = datapath.underlays().values().next();
+    let xdp = first.map(|first| (first.xdp.mode, first.xdp.reason.as_str()));
     let (mode, reason) = xdp.unwrap_or(("off", "no underlay interface in use yet"));
     fast.xdp = weave_report::Xdp {
         mode: mode.to_owned(),
@@ -258,28 +222,21 @@ fn add_programs(fast: &mut FastDatapath, datapath: &Datapath, now: Now) {
         loaded: true,
         version: weave_types::VERSION.to_owned(),
     };
-    fast.maps.extend(
-        datapath
-            .usage()
-            .iter()
-            .flatten()
-            .map(|fill| weave_report::MapFill {
-                name: fill.name.to_owned(),
-                entries: fill.entries as u64,
-                most: fill.capacity.into(),
-            }),
-    );
-    fast.repairs.extend(
-        datapath
-            .repairs()
-            .iter()
-            .map(|(name, repaired)| weave_report::MapRepairs {
-                name: name.to_owned(),
-                entries: repaired.entries,
-                times: repaired.times,
-                seconds_ago: (repaired.times > 0).then(|| now.saturating_sub(repaired.last).as_secs()),
-            }),
-    );
+    for fill in datapath.maps().usage().iter().flatten() {
+        fast.maps.push(weave_report::MapFill {
+            name: fill.name.to_owned(),
+            entries: fill.entries as u64,
+            most: fill.capacity.into(),
+        });
+    }
+    for (name, repaired) in datapath.repairs().iter() {
+        fast.repairs.push(weave_report::MapRepairs {
+            name: name.to_owned(),
+            entries: repaired.entries,
+            times: repaired.times,
+            seconds_ago: (repaired.times > 0).then(|| now.saturating_sub(repaired.last).as_secs()),
+        });
+    }
 }
 
 fn next_hops(
@@ -296,10 +253,7 @@ fn next_hops(
             nick_name: peers.nickname(*peer),
             via: peers.short_ids.get(&hop.via).unwrap_or(peer).to_string(),
             address: SocketAddr::new(ip_addr(hop.remote_ip), hop.port).to_string(),
-            interface: underlays
-                .get(&hop.ifindex)
-                .map(|underlay| underlay.name.clone())
-                .unwrap_or_default(),
+            interface: underlays.get(&hop.ifindex).map_or("", |u| &u.name).to_owned(),
         })
     };
     usable.filter_map(describe).collect()

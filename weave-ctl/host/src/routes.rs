@@ -84,10 +84,8 @@ impl Routes {
             (false, _) => Some(""),
             (true, no_direct) => no_direct.then_some("--no-direct"),
         };
-        for (conn, followed) in self
-            .0
-            .range_mut(only.unwrap_or(ConnId::MIN)..=only.unwrap_or(ConnId::MAX))
-        {
+        let wanted = only.unwrap_or(ConnId::MIN)..=only.unwrap_or(ConnId::MAX);
+        for (conn, followed) in self.0.range_mut(wanted) {
             let vxlan = overlays
                 .backend()
                 .and_then(|backend| backend.vxlans().get(&followed.remote.port()).copied());
@@ -134,13 +132,10 @@ impl Routes {
 
     /// Tells the BPF programs the underlay addresses of this host that are in use.
     fn write_local_addresses(&self, overlays: &mut Overlays) -> anyhow::Result<()> {
-        let addresses = Vec::from_iter(BTreeSet::from_iter(
-            self.0.values().map(|followed| followed.local),
-        ));
-        overlays
-            .programs_mut()
-            .map(|datapath| datapath.set_local_ips(&addresses))
-            .transpose()?;
+        if let Some(datapath) = overlays.programs_mut() {
+            let addresses = BTreeSet::from_iter(self.0.values().map(|followed| followed.local));
+            datapath.set_local_ips(&Vec::from_iter(addresses))?;
+        }
         Ok(())
     }
 

@@ -73,9 +73,9 @@ impl Guarded {
         if self.bridge.is_some() {
             return;
         }
-        mesh_ports::clear(self.nl.ns())
-            .await
-            .unwrap_or_else(|error| tracing::warn!("{error}"));
+        if let Err(error) = mesh_ports::clear(self.nl.ns()).await {
+            tracing::warn!("{error}");
+        }
         if !has_prepared {
             return;
         }
@@ -83,11 +83,10 @@ impl Guarded {
             tracing::warn!("{error}");
         }
         let pins = &self.config.paths.bpf_dir;
-        match std::fs::remove_dir_all(pins) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                tracing::warn!("cannot remove {}: {error}", pins.display())
-            }
-            _ => {}
+        if let Err(error) = std::fs::remove_dir_all(pins)
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
+            tracing::warn!("cannot remove {}: {error}", pins.display());
         }
     }
 
@@ -122,9 +121,8 @@ impl Guarded {
         let overlays = Overlays::start(&config, nl, node, short_id, mtu.bytes()).await?;
         // The mark tells a launch that finds none of weave's files whether this host has a password.
         let marked = async {
-            Mark::Encrypted
-                .set(nl, &nl.link(&config.bridge).await?, config.is_encrypted)
-                .await
+            let bridge = nl.link(&config.bridge).await?;
+            Mark::Encrypted.set(nl, &bridge, config.is_encrypted).await
         };
         marked.await.unwrap_or_else(|error| tracing::warn!("{error}"));
         if self.bridge.as_ref().is_some_and(|link| link.mtu != mtu.bytes()) {
@@ -160,15 +158,9 @@ impl Guarded {
             store.save_exposed(&exposed)?;
         }
         let (sender, commands) = mpsc::unbounded_channel();
+        let exposure = Exposure::restore(nl, &config, &traffic_rules, store, exposed).await;
         let shared = Shared {
-            exposure: Exposure::restore(
-                nl.clone(),
-                &config,
-                traffic_rules.clone(),
-                Arc::clone(store),
-                exposed,
-            )
-            .await,
+            exposure,
             firewall: Firewall::new(self.port_rules.clone(), traffic_rules),
             policy: Kernel::new(&config),
             config,
@@ -216,12 +208,8 @@ impl Guarded {
 async fn first_mtu(nl: &Netlink, config: &Config) -> Result<Mtu, NetError> {
     let (addresses, links) = (underlay::addresses(nl).await?, nl.links().await?);
     let addresses_of = |link: &Link| {
-        Vec::from_iter(
-            addresses
-                .iter()
-                .filter(|(index, _)| *index == link.index)
-                .map(|(_, ip)| *ip),
-        )
+        let own = addresses.iter().filter(|(index, _)| *index == link.index);
+        Vec::from_iter(own.map(|(_, ip)| *ip))
     };
     let external = mesh_ports::external_devices(nl, &links, &config.bridge).await;
     let underlays = links.iter().filter(|link| {
@@ -247,13 +235,8 @@ async fn obstacle_to_ipv6(nl: &Netlink, mtu: &Mtu) -> Option<String> {
     if !ipv6::is_supported(nl.ns()).await {
         return Some("the kernel of this host does not support IPv6".to_owned());
     }
-    let (needed, bytes) = (ipv6::MIN_MTU, mtu.bytes());
-    (bytes < needed).then(|| {
-        format!(
-            "they need an MTU of {needed} bytes, and it is {bytes} ({})",
-            mtu.reason()
-        )
-    })
+    let (needed, bytes, reason) = (ipv6::MIN_MTU, mtu.bytes(), mtu.reason());
+    (bytes < needed).then(|| format!("they need an MTU of {needed} bytes, and it is {bytes} ({reason})"))
 }
 
 impl Prepared {
@@ -280,40 +263,29 @@ impl Prepared {
         on_deleted: impl Fn(&str) + Send + Sync + 'static,
     ) -> anyhow::Result<(Running, PathDriver)> {
         let host = &self.handle.0;
-        let (driver, watcher) = (
-            PathDriver::new(Arc::clone(host), &self.overlays)?,
-            Watcher::open(host.nl.ns()).await?,
-        );
+        let driver = PathDriver::new(Arc::clone(host), &self.overlays)?;
+        let watcher = Watcher::open(host.nl.ns()).await?;
         let parts = (self.overlays, self.esp, self.paths.mtu.bytes());
-        let mut worker = Worker::new(
-            Arc::clone(host),
-            parts,
-            Ports::new(Box::new(on_deleted)),
-            dns,
-            started,
-        );
+        let ports = Ports::new(Box::new(on_deleted));
+        let mut worker = Worker::new(Arc::clone(host), parts, ports, dns, started);
         worker.start().await;
         let mut others = JoinSet::new();
         others.spawn(crate::firewall::follow(Arc::clone(host)));
         others.spawn(crate::firewall::repair(Arc::clone(host)));
         others.spawn(crate::multicast::follow(Arc::clone(host)));
         others.spawn(crate::policy::run(Arc::clone(host)));
-        others.spawn(crate::policy::folder::watch(
-            host.config.policy.dir.clone(),
-            host.node.clone(),
-        ));
+        let folder = host.config.policy.dir.clone();
+        others.spawn(crate::policy::folder::watch(folder, host.node.clone()));
         if host.config.ipv6.is_some() && host.config.traffic.dns.is_some() {
             others.spawn(crate::dns::watch_ipv6_addresses(Arc::clone(host)));
         }
         let worker = tokio::spawn(worker.run(watcher, self.commands));
-        Ok((
-            Running {
-                handle: self.handle,
-                worker,
-                others,
-            },
-            driver,
-        ))
+        let running = Running {
+            handle: self.handle,
+            worker,
+            others,
+        };
+        Ok((running, driver))
     }
 }
 
@@ -321,9 +293,8 @@ impl Running {
     /// Completes if the host can no longer be followed. Cancel-safe; [`Self::stop`] must not be called afterwards.
     pub async fn failure(&mut self) -> anyhow::Error {
         match (&mut self.worker).await {
-            Ok(result) => result
-                .err()
-                .unwrap_or_else(|| anyhow::anyhow!("the task for the host has ended")),
+            Ok(Ok(())) => anyhow::anyhow!("the task for the host has ended"),
+            Ok(Err(error)) => error,
             Err(error) => error.into(),
         }
     }

@@ -67,14 +67,7 @@ impl Streams {
 }
 
 /// Moves packets in both directions until the stream fails.
-async fn carry(
-    conn: ConnId,
-    sleeve: &Sleeve,
-    Stream {
-        mut reader,
-        mut writer,
-    }: Stream,
-) -> io::Result<()> {
+async fn carry(conn: ConnId, sleeve: &Sleeve, mut stream: Stream) -> io::Result<()> {
     let queue = sleeve
         .engine()
         .stream_queue(conn)
@@ -83,12 +76,12 @@ async fn carry(
         let mut batch = Vec::new();
         loop {
             queue.take(&mut batch).await;
-            writer.write_all(&batch).await?;
+            stream.writer.write_all(&batch).await?;
         }
     };
     let receive = async {
         let mut buffer = Vec::with_capacity(BUFFER_LEN);
-        while reader.read_buf(&mut buffer).await? > 0 {
+        while stream.reader.read_buf(&mut buffer).await? > 0 {
             let used = sleeve.engine().receive(conn, &mut buffer);
             buffer.drain(..used);
             // The other direction, and the tasks of gossip, get their turn.

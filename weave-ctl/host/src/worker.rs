@@ -201,11 +201,8 @@ impl Worker {
             Command::Policy(output) => {
                 // The filters find the maps of the fast path by their pins.
                 let is_first = matches!(&output, PolicyOutput::Enforce(snapshot) if snapshot.is_first);
-                let pinned = self
-                    .overlays
-                    .programs()
-                    .filter(|_| is_first)
-                    .map(Datapath::restore_pins);
+                let programs = self.overlays.programs().filter(|_| is_first);
+                let pinned = programs.map(Datapath::restore_pins);
                 host.policy.send(output);
                 pinned.transpose()?;
             }
@@ -219,10 +216,9 @@ impl Worker {
                 let mut report =
                     crate::report::complete(&report, (&host.config, now), &self.overlays, &self.routes, veth);
                 report.fast_datapath.get_or_insert_default().refusals = refusals;
-                report
-                    .process
-                    .iter_mut()
-                    .for_each(|process| process.trouble.extend(self.failures.current()));
+                if let Some(process) = &mut report.process {
+                    process.trouble.extend(self.failures.current());
+                }
                 report.rising_drops = self.drops.rising(now);
                 let _ = answer.send(report);
             }
@@ -240,11 +236,8 @@ impl Worker {
                 {
                     tracing::warn!("ESP cannot go in UDP: {error}");
                 }
-                if self
-                    .esp
-                    .open(host, now, conn, &path, self.overlays.open_vswitch().is_some())
-                    .await
-                {
+                let is_ovs = self.overlays.open_vswitch().is_some();
+                if self.esp.open(host, now, conn, &path, is_ovs).await {
                     let checked = self.check_tunnels(GRACE).await;
                     self.record_failure(checked);
                 }
@@ -300,10 +293,8 @@ impl Worker {
                     || self.devices.is_ours(host, overlays, index, &name);
             }
             Change::Link(link) if is_port(&link.name) => {
-                is_broken = self
-                    .ports
-                    .on_change(host, overlays, self.devices.bridge(), &link)
-                    .await
+                let bridge = self.devices.bridge();
+                is_broken = self.ports.on_change(host, overlays, bridge, &link).await;
             }
             Change::Link(link) => {
                 let Link { index, name, .. } = *link;
@@ -313,11 +304,9 @@ impl Worker {
                     .is_some_and(|datapath| datapath.underlays().contains_key(&index));
                 // The interface may have regained its carrier.
                 may_reach_more = is_underlay || overlays.fastdp.is_ok() && self.routes.uses(index);
-                self.due.resolve = if may_reach_more || self.routes.uses(index) {
-                    Now::ZERO
-                } else {
-                    self.due.resolve
-                };
+                if may_reach_more || self.routes.uses(index) {
+                    self.due.resolve = Now::ZERO;
+                }
             }
             Change::Address | Change::Lost => {
                 self.on_addresses().await;
@@ -373,15 +362,10 @@ impl Worker {
 
     fn next_deadline(&self) -> Now {
         let due = &self.due;
-        let optional = [
-            self.overlays.fastdp.is_ok().then_some(due.maps),
-            self.failures.next_retry(),
-        ];
-        optional
-            .into_iter()
-            .flatten()
-            .chain([due.reconcile, due.sweep, due.resolve])
-            .fold(due.clock, Now::min)
+        let periodic = due.clock.min(due.reconcile).min(due.sweep).min(due.resolve);
+        let maps = self.overlays.fastdp.is_ok().then_some(due.maps);
+        let optional = [maps, self.failures.next_retry()];
+        optional.into_iter().flatten().fold(periodic, Now::min)
     }
 
     async fn run_timers(&mut self) -> anyhow::Result<()> {
@@ -403,13 +387,10 @@ impl Worker {
             for (overlay, counters) in crate::report::counters(&self.overlays) {
                 self.drops.sample(now, overlay, counters);
             }
-            let clock = self
-                .clock_base
-                .wrapping_add(u32::try_from(now.as_secs()).unwrap_or(u32::MAX));
-            self.overlays
-                .programs_mut()
-                .map(|datapath| datapath.set_clock(clock))
-                .transpose()?;
+            if let Some(datapath) = self.overlays.programs_mut() {
+                let seconds = u32::try_from(now.as_secs()).unwrap_or(u32::MAX);
+                datapath.set_clock(self.clock_base.wrapping_add(seconds))?;
+            }
             self.report_traffic(true).await?;
             if self.esp.has_tunnels() {
                 self.check_tunnels(GRACE).await?;
@@ -419,9 +400,8 @@ impl Worker {
             let expired = self
                 .overlays
                 .programs_mut()
-                .map(Datapath::expire_macs)
-                .transpose()?;
-            tracing::debug!("deleted {} expired MAC addresses", expired.unwrap_or(0));
+                .map_or(Ok(0), Datapath::expire_macs)?;
+            tracing::debug!("deleted {expired} expired MAC addresses");
         }
         if self.due.reconcile <= now {
             self.reconcile().await;
@@ -479,7 +459,7 @@ impl Worker {
         self.due.reconcile = next_multiple(now, RECONCILE);
         let mut repairs = Repairs::default();
         if let Err(error) = self.repair_devices(now, &mut repairs).await {
-            repairs.add("devices", "the state of the network".to_owned(), Err(error));
+            repairs.add("devices", "the state of the network", Err(error));
         }
         self.host.exposure.repair_addresses(&mut repairs).await;
         self.host.repairs.record(&repairs);
@@ -496,21 +476,17 @@ impl Worker {
         }
         overlays.repair_tap(host, &bridge, &links, repairs).await;
         self.ports.repair(host, now, &bridge, &links, repairs).await;
-        self.due.reconcile = self
-            .ports
-            .next_deadline()
-            .map_or(self.due.reconcile, |at| at.min(self.due.reconcile));
+        if let Some(at) = self.ports.next_deadline() {
+            self.due.reconcile = self.due.reconcile.min(at);
+        }
         if !repairs.is_empty() {
             links = host.nl.links().await?;
         }
         self.ports.scan(host, overlays, bridge.index, &links).await;
         overlays.repair_programs(&host.nl, &links, repairs).await;
         for port in bandwidth::reconcile(&host.nl, &links).await? {
-            repairs.add(
-                "container",
-                format!("{port} had lost its bandwidth limit"),
-                Ok::<_, NetError>(()),
-            );
+            let fault = format!("{port} had lost its bandwidth limit");
+            repairs.add("container", fault, Ok::<_, NetError>(()));
         }
         chosen
     }

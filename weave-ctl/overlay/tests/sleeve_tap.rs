@@ -18,6 +18,7 @@ use nix::sched::{CloneFlags, unshare};
 use weave_common::{FLOOD_SLEEVE, FloodHops, LEAF_TAG, MacEntry, NextHop, Sender, SleevePrefix, ipv4_mapped};
 use weave_net::bridge::{BridgeConfig, PortFlags, add_overlay_port, ensure, ensure_vxlan};
 use weave_net::{Mac, Netlink, Netns};
+use weave_overlay::backend::Backend;
 use weave_overlay::fastdp::{datapath::Datapath, xdp};
 use weave_overlay::forwarding::Tables;
 
@@ -282,7 +283,7 @@ impl Host {
     }
 
     fn mac(&self, mac: Mac) -> Option<MacEntry> {
-        let macs: BTreeMap<_, _> = self.datapath.macs().unwrap().into_iter().collect();
+        let macs: BTreeMap<_, _> = self.datapath.maps().macs().unwrap().into_iter().collect();
         macs.into_iter().find(|(key, _)| key.mac == mac).map(|(_, e)| e)
     }
 
@@ -423,7 +424,7 @@ async fn frames_pass_the_tap_unchanged() {
     }
     host.write(&with_tag(&unicast, B));
     assert_eq!(receive(&socket), unicast, "the rejected frames must not arrive");
-    let counters = host.datapath.counters().unwrap();
+    let counters = host.datapath.maps().counters().unwrap();
     assert_eq!((counters.drop_own_source, counters.drop_unknown_source), (1, 1));
     assert_eq!((counters.to_sleeve, counters.from_sleeve), (2, 3));
     assert_eq!((counters.flood_sleeve, counters.relay_sleeve), (2, 1));
@@ -453,7 +454,7 @@ async fn broadcasts_from_an_unexpected_neighbour_are_not_relayed() {
     assert_eq!(receive(&socket), flood("by sleeve from another"));
     check_delivered("in order", "127.0.0.1", 64).await;
     assert_eq!(host.read(), with_prefix(0, A, B, &flood("in order")));
-    let counters = host.datapath.counters().unwrap();
+    let counters = host.datapath.maps().counters().unwrap();
     assert_eq!((counters.flood_astray, counters.drop_ttl), (2, 1));
 }
 
@@ -548,7 +549,7 @@ async fn tcp_data_passes_the_tap_in_super_packets() {
     assert_eq!(peer(&a, MAC_B), Some((0, B)));
     assert_eq!(peer(&b, MAC_A), Some((0, A)));
     assert!(
-        b.datapath.counters().unwrap().from_sleeve > 10,
+        b.datapath.maps().counters().unwrap().from_sleeve > 10,
         "frames must bypass the bridge"
     );
 }

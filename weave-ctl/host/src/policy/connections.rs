@@ -56,26 +56,15 @@ struct Translations(BTreeMap<(u8, Ends), Ends>);
 
 impl Translations {
     async fn of(ns: Option<&Netns>) -> Self {
-        let both = |flow: Flow| {
-            let (frontend, protocol) = flow.frontend;
-            [
-                (
-                    (protocol as u8, (flow.client, frontend)),
-                    (flow.seen_as, flow.destination),
-                ),
-                (
-                    (protocol as u8, (flow.destination, flow.seen_as)),
-                    (frontend, flow.client),
-                ),
-            ]
-        };
-        Self(
-            flows(ns, Flow::is_translated)
-                .await
-                .into_iter()
-                .flat_map(both)
-                .collect(),
-        )
+        let mut all = BTreeMap::new();
+        for flow in flows(ns, Flow::is_translated).await {
+            let (frontend, protocol) = (flow.frontend.0, flow.frontend.1 as u8);
+            let to_target = (flow.seen_as, flow.destination);
+            let to_client = (frontend, flow.client);
+            all.insert((protocol, (flow.client, frontend)), to_target);
+            all.insert((protocol, (flow.destination, flow.seen_as)), to_client);
+        }
+        Self(all)
     }
 
     fn apply(&self, one: &Connection) -> Ends {
@@ -91,10 +80,8 @@ pub(super) async fn track_accepted(
     host: Option<&Netns>,
     enforcer: &mut Enforcer,
 ) {
-    let tracked = flows(host.filter(|_| !containers.is_empty()), |flow| {
-        flow.frontend.1 as u8 == TCP
-    })
-    .await;
+    let is_tcp = |flow: &Flow| flow.frontend.1 as u8 == TCP;
+    let tracked = flows(host.filter(|_| !containers.is_empty()), is_tcp).await;
     for container in containers {
         let entered = async {
             let sockets = container.connections().await?.into_iter();
@@ -130,15 +117,12 @@ pub(super) async fn end_forbidden(
         container.end_forbidden(enforcer, worlds, &translations).await;
         // Answers from a Service pass as long as connection tracking has the flow, even if no socket is connected.
         let denies = denies(worlds[1], container.ifindex);
-        let own = translations
-            .0
-            .iter()
-            .filter(|((protocol, (local, _)), (_, remote))| {
-                *protocol == UDP
-                    && container.port.addresses.contains(&local.ip())
-                    && denies(UDP, None, *remote)
-            });
-        forbidden.extend(own.map(|((_, ends), _)| *ends));
+        for (&(protocol, ends), &(_, remote)) in &translations.0 {
+            if protocol == UDP && container.port.addresses.contains(&ends.0.ip()) && denies(UDP, None, remote)
+            {
+                forbidden.insert(ends);
+            }
+        }
     }
     if let Some(host) = host.filter(|_| !forbidden.is_empty())
         && let Err(error) = conntrack::delete(host, move |flow| {
@@ -154,11 +138,8 @@ impl Container<'_> {
     /// Returns the connections between the container's weave addresses and other ends, as its port sees them. A sidecar
     /// has its sockets behind a translation.
     async fn connections(&self) -> std::io::Result<Vec<Connection>> {
-        let mut all = self
-            .ns
-            .run(connections::list)
-            .await
-            .map_err(std::io::Error::other)??;
+        let listed = self.ns.run(connections::list).await;
+        let mut all = listed.map_err(std::io::Error::other)??;
         let translations = Translations::of(Some(&self.ns)).await;
         let own = &self.port.addresses;
         all.retain_mut(|one| {
@@ -214,10 +195,8 @@ impl Container<'_> {
 /// Returns a predicate: whether the rules of a port would keep a connection from beginning. It takes the protocol,
 /// the local port if the container has accepted the connection, and the other end.
 fn denies(world: &World, ifindex: u32) -> impl Fn(u8, Option<u16>, SocketAddr) -> bool {
-    let workload = world
-        .ports
-        .get(&ifindex)
-        .and_then(|port| port.workload.as_deref());
+    let port = world.ports.get(&ifindex);
+    let workload = port.and_then(|port| port.workload.as_deref());
     let sets =
         workload.map(|workload| Direction::BOTH.map(|direction| RuleSet::new(world, workload, direction)));
     move |protocol, accepted_at, remote| {
@@ -225,9 +204,7 @@ fn denies(world: &World, ifindex: u32) -> impl Fn(u8, Option<u16>, SocketAddr) -
             return false;
         };
         let (rules, number) = accepted_at.map_or((egress, remote.port()), |port| (ingress, port));
-        matches!(
-            rules.decide(remote.ip(), Port { protocol, number }),
-            Decision::Denied(_)
-        )
+        let decision = rules.decide(remote.ip(), Port { protocol, number });
+        matches!(decision, Decision::Denied(_))
     }
 }

@@ -39,11 +39,8 @@ impl Kernel {
         state.read_samples();
         let RecentDenials { lines, count, .. } = &state.recent;
         let new = count.saturating_sub(cursor.unwrap_or(*count)) as usize;
-        let text: String = lines
-            .iter()
-            .skip(lines.len().saturating_sub(new))
-            .map(String::as_str)
-            .collect();
+        let added = lines.range(lines.len().saturating_sub(new)..);
+        let text: String = added.map(String::as_str).collect();
         Reply {
             cursor: *count,
             ..text.into()
@@ -64,37 +61,31 @@ impl Kernel {
         let Some(Enforcer { counters, flows, .. }) = &state.enforcer else {
             return PolicyUsage::default();
         };
-        let denied = counters
-            .denied()
-            .into_iter()
-            .filter(|(rule, packets)| *packets > 0 || state.tables.rules.contains_key(rule));
-        let blocked = counters
-            .blocked()
-            .into_iter()
-            .filter(|(_, count)| *count > 0)
-            .map(|(index, count)| {
-                let port = Port::from_index(index);
-                (protocol_name(port.protocol), port.number, count)
-            });
+        let mut denied = Vec::new();
+        for (rule, packets) in counters.denied() {
+            if packets > 0 || state.tables.rules.contains_key(&rule) {
+                denied.push(state.rule(rule, packets));
+            }
+        }
+        let blocked = counters.blocked().into_iter().filter(|(_, count)| *count > 0);
+        let blocked = blocked.map(|(index, count)| {
+            let port = Port::from_index(index);
+            (protocol_name(port.protocol), port.number, count)
+        });
         PolicyUsage {
             restricted: state.restricted().count(),
             rule_entries: state.tables.verdicts.len(),
             flows: flows.fullest(),
             flow_capacity: pins::flow_capacity().unwrap_or_default(),
-            denied: denied
-                .map(|(rule, packets)| DeniedPackets {
-                    packets,
-                    ..state.rule(rule)
-                })
-                .collect(),
+            denied,
             blocked: blocked.collect(),
         }
     }
 }
 
 impl State {
-    /// Returns the names of a rule and its document.
-    fn rule(&self, number: u32) -> DeniedPackets {
+    /// Returns the names of a rule and its document, with a number of packets.
+    fn rule(&self, number: u32, packets: u64) -> DeniedPackets {
         let name = self.tables.rules.get(&number);
         let rule = match name {
             Some(name) => &name.rule,
@@ -107,15 +98,13 @@ impl State {
             document: name.map(|name| name.document.to_string()).unwrap_or_default(),
             rule: rule.to_owned(),
             audit: name.is_some_and(|name| name.is_audit),
-            packets: 0,
+            packets,
         }
     }
 
     pub(super) fn read_samples(&mut self) {
-        while let Some(denial) = self
-            .enforcer
-            .as_mut()
-            .and_then(|enforcer| enforcer.counters.next_sample())
+        while let Some(enforcer) = &mut self.enforcer
+            && let Some(denial) = enforcer.counters.next_sample()
         {
             self.report(&denial);
         }
@@ -132,25 +121,18 @@ impl State {
             ends.reverse();
         }
         let protocol = flow.protocol as u8;
-        let [from, to] = ends.map(|end| {
-            if has_ports(protocol) {
-                end.to_string()
-            } else {
-                end.ip().to_string()
-            }
+        let [from, to] = ends.map(|end| match has_ports(protocol) {
+            true => end.to_string(),
+            false => end.ip().to_string(),
         });
-        let [sender, receiver] = ends.map(|end| {
-            self.world
-                .workload(end.ip())
-                .map(|name| format!(" ({name})"))
-                .unwrap_or_default()
+        let [sender, receiver] = ends.map(|end| match self.world.workload(end.ip()) {
+            Some(name) => format!(" ({name})"),
+            None => String::new(),
         });
         let protocol = protocol_name(protocol).to_uppercase();
-        let DeniedPackets { document, rule, .. } = self.rule(verdict.rule);
-        let (is_denied, comma) = (
-            verdict.action == Verdict::DENY,
-            if document.is_empty() { "" } else { ", " },
-        );
+        let DeniedPackets { document, rule, .. } = self.rule(verdict.rule, 0);
+        let is_denied = verdict.action == Verdict::DENY;
+        let comma = if document.is_empty() { "" } else { ", " };
         let action = if is_denied { "denied" } else { "audit" };
         let line = format!("{action} {protocol} {from}{sender} -> {to}{receiver}: {document}{comma}{rule}");
 

@@ -57,27 +57,19 @@ fn changes(dir: &Path, before: Option<&Listing>) -> Option<(Listing, Folder)> {
 
 fn list(dir: &Path) -> Listing {
     let failed = |error: io::Error| {
-        (
-            error.kind(),
-            format!("cannot read the policy folder {}: {error}", dir.display()),
-        )
+        let why = format!("cannot read the policy folder {}: {error}", dir.display());
+        (error.kind(), why)
     };
     let entries = std::fs::read_dir(dir).map_err(failed)?;
     let mut files = BTreeMap::new();
     for entry in entries {
-        let name = entry
-            .map_err(failed)?
-            .file_name()
-            .to_string_lossy()
-            .replace(char::is_control, "?");
+        let name = entry.map_err(failed)?.file_name();
+        let name = name.to_string_lossy().replace(char::is_control, "?");
         if !name.starts_with('.') && EXTENSIONS.iter().any(|extension| name.ends_with(extension)) {
-            let file = std::fs::metadata(dir.join(&name))
-                .ok()
-                .filter(std::fs::Metadata::is_file);
-            files.insert(
-                name,
-                file.map(|file| (file.ino(), file.size(), file.ctime(), file.ctime_nsec())),
-            );
+            let file = std::fs::metadata(dir.join(&name)).ok();
+            let file = file.filter(std::fs::Metadata::is_file);
+            let state = file.map(|file| (file.ino(), file.size(), file.ctime(), file.ctime_nsec()));
+            files.insert(name, state);
         }
     }
     Ok(files)
@@ -99,10 +91,7 @@ fn read(dir: &Path, listing: &Listing) -> Folder {
             .map_err(|error| format!("cannot read {path}: {error}"))
             .and_then(|text| {
                 let documents = yaml::parse(&path, &text)?;
-                if let Some((id, other)) = documents
-                    .iter()
-                    .find_map(|document| owners.get_key_value(&document.id))
-                {
+                if let Some((id, other)) = documents.iter().find_map(|one| owners.get_key_value(&one.id)) {
                     return Err(format!("{path}: {id} is also in {other}: rename or remove one"));
                 }
                 owners.extend(documents.iter().map(|document| (document.id.clone(), name)));

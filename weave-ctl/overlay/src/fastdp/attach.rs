@@ -212,11 +212,7 @@ pub(crate) fn attach_filter(
 /// Returns whether an error means that the kernel has no TCX. Before Linux 6.6, BPF_LINK_CREATE returns
 /// EINVAL for the unknown attach type.
 fn is_unsupported(error: &anyhow::Error) -> bool {
-    error.chain().any(|cause| {
-        cause
-            .downcast_ref::<io::Error>()
-            .is_some_and(|e| e.raw_os_error() == Some(libc::EINVAL))
-    })
+    super::loader::is_caused_by(error.as_ref(), libc::EINVAL)
 }
 
 fn attach_tcx(program: &mut SchedClassifier, pin: &Path, hook: Hook, interface: &str) -> anyhow::Result<()> {

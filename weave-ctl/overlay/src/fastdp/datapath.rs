@@ -7,21 +7,23 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use aya::Ebpf;
-use aya::programs::{SchedClassifier, Xdp};
+use aya::programs::SchedClassifier;
 use nix::time::ClockId;
 use weave_common::multicast::{Listener, MAX_LISTENERS};
 use weave_common::{
-    Config, Counters, MAX_LOCAL_IPS, MAX_PORTS, MacEntry, MacKey, NeighbourTraffic, NextHop, Refusal, Source,
-    Span, host_ip,
+    Config, Counters, MAX_LOCAL_IPS, MAX_PORTS, MacEntry, MacKey, NeighbourTraffic, NextHop, Source, Span,
+    host_ip,
 };
+use weave_net::Mac;
 use weave_types::Now;
 
 use super::attach::{self, AttachError, Hook, Mode};
 use super::frame_log::FrameLog;
-use super::loader::{self, LoadError, XDP_PROGRAM};
-use super::maps::{MapUsage, Maps, MapsError};
+use super::loader::{self, LoadError};
+use super::maps::{Maps, MapsError};
 use super::repairs::Repairs;
 use super::{netkit, xdp};
+use crate::backend::{Backend, LearntMac};
 use crate::forwarding::Tables;
 
 /// Time for which the multicast filters stay in force after [`Datapath::confirm_listeners`].
@@ -142,14 +144,6 @@ impl Datapath {
         Ok(())
     }
 
-    /// Returns the next hops that an earlier daemon has left and that still carry traffic.
-    pub fn inherited_next_hops(&self) -> Result<BTreeMap<u32, NextHop>, DatapathError> {
-        if self.config.flags & Config::ENABLED == 0 {
-            return Ok(BTreeMap::new());
-        }
-        Ok(self.maps.peers()?)
-    }
-
     /// Returns the clock for the age of MAC addresses as stored in the maps, in seconds. A new daemon
     /// continues from there.
     #[must_use]
@@ -161,7 +155,8 @@ impl Datapath {
         Ok(loader::program(&mut self.ebpf, hook)?)
     }
 
-    fn attach(&mut self, hook: Hook, name: &str, ifindex: u32) -> Result<(), DatapathError> {
+    /// Attaches the program of a hook, for example again after another process has detached it.
+    pub fn attach(&mut self, hook: Hook, name: &str, ifindex: u32) -> Result<(), DatapathError> {
         let (bpf_dir, mode) = (self.bpf_dir.clone(), self.mode);
         self.mode = attach::attach(self.program(hook)?, &bpf_dir, hook, name, ifindex, mode)?;
         Ok(())
@@ -261,9 +256,10 @@ impl Datapath {
         self.maps.sources()
     }
 
-    /// Returns the latest frame that source validation has dropped at each port, by interface index.
-    pub fn refusals(&self) -> Result<Vec<(u32, Refusal)>, DatapathError> {
-        Ok(self.maps.refusals()?)
+    /// Returns the maps, for reading.
+    #[must_use]
+    pub fn maps(&self) -> &Maps {
+        &self.maps
     }
 
     /// Detaches the programs from a container's interface, and removes its map entries and the MAC addresses behind it.
@@ -289,50 +285,12 @@ impl Datapath {
         Ok(())
     }
 
-    /// Adds the VXLAN device for a UDP port. The first device is the main one.
-    pub fn add_vxlan(&mut self, name: &str, ifindex: u32, port: u16) -> Result<(), DatapathError> {
-        if self.vxlans.get(&port) == Some(&ifindex) {
-            return Ok(());
-        }
-        if self.vxlans.len() >= MAX_PORTS && !self.vxlans.contains_key(&port) {
-            return Err(DatapathError::TooManyPorts(port));
-        }
-        self.attach(Hook::VxlanIn, name, ifindex)?;
-        self.attach(Hook::VxlanOut, name, ifindex)?;
-        let replaced = self.vxlans.insert(port, ifindex);
-        if self.vxlans.len() == 1 || replaced == Some(self.config.vxlan_ifindex) {
-            self.config.vxlan_ifindex = ifindex;
-        }
-        self.set_vxlan_ports(self.vxlans.keys().copied().collect())
-    }
-
     /// Sets the UDP ports by which the programs recognise VXLAN.
     pub(crate) fn set_vxlan_ports(&mut self, ports: Vec<u16>) -> Result<(), DatapathError> {
         self.config.ports = [0; MAX_PORTS];
         for (slot, port) in self.config.ports.iter_mut().zip(ports) {
             *slot = port;
         }
-        self.write_config()
-    }
-
-    /// Returns the interface indices of all VXLAN devices, by UDP port.
-    #[must_use]
-    pub fn vxlans(&self) -> &BTreeMap<u16, u32> {
-        &self.vxlans
-    }
-
-    /// Sets the TAP through which frames of peers on sleeve are exchanged with userspace. To be called before
-    /// the TAP becomes a port of the bridge, because the program adds a prefix to each frame.
-    pub fn set_sleeve(&mut self, name: &str, ifindex: u32) -> Result<(), DatapathError> {
-        let wanted = Some((name.to_owned(), ifindex));
-        if self.sleeve == wanted {
-            return Ok(());
-        }
-        self.clear_sleeve()?;
-        self.attach(Hook::SleeveIn, name, ifindex)?;
-        self.attach(Hook::SleeveOut, name, ifindex)?;
-        self.sleeve = wanted;
-        self.config.sleeve_ifindex = ifindex;
         self.write_config()
     }
 
@@ -366,15 +324,13 @@ impl Datapath {
             xdp.mode,
             xdp.reason
         );
-        self.underlays.insert(
-            ifindex,
-            Underlay {
-                name: name.to_owned(),
-                mtu,
-                xdp,
-                guarded: None,
-            },
-        );
+        let underlay = Underlay {
+            name: name.to_owned(),
+            mtu,
+            xdp,
+            guarded: None,
+        };
+        self.underlays.insert(ifindex, underlay);
         self.relay_in_xdp()
     }
 
@@ -391,9 +347,7 @@ impl Datapath {
     }
 
     fn attach_xdp(&mut self, name: &str, ifindex: u32) -> Result<xdp::XdpStatus, DatapathError> {
-        let missing = || LoadError::Missing(XDP_PROGRAM);
-        let program = self.ebpf.program_mut(XDP_PROGRAM).ok_or_else(missing)?;
-        let program: &mut Xdp = program.try_into().map_err(|_| missing())?;
+        let program = loader::xdp_program(&mut self.ebpf)?;
         Ok(xdp::attach(program, &self.bpf_dir, name, ifindex, self.xdp))
     }
 
@@ -437,11 +391,6 @@ impl Datapath {
         loader::restore_pins(&self.ebpf, &self.bpf_dir, loader::pinned_maps())
     }
 
-    /// Attaches a program again that another process has detached.
-    pub fn reattach(&mut self, hook: Hook, name: &str, ifindex: u32) -> Result<(), DatapathError> {
-        self.attach(hook, name, ifindex)
-    }
-
     /// Attaches the XDP program of an underlay interface again.
     pub fn reattach_xdp(&mut self, ifindex: u32) -> Result<(), DatapathError> {
         let Some(name) = self.underlays.get(&ifindex).map(|u| u.name.clone()) else {
@@ -471,11 +420,10 @@ impl Datapath {
     }
 
     fn set_flag(&mut self, flag: u32, on: bool) -> Result<(), DatapathError> {
-        self.config.flags = if on {
-            self.config.flags | flag
-        } else {
-            self.config.flags & !flag
-        };
+        match on {
+            true => self.config.flags |= flag,
+            false => self.config.flags &= !flag,
+        }
         self.write_config()
     }
 
@@ -539,12 +487,6 @@ impl Datapath {
         self.write_config()
     }
 
-    /// Sets the short ID of this host.
-    pub fn set_short_id(&mut self, id: u16) -> Result<(), DatapathError> {
-        self.config.short_id = id.into();
-        self.write_config()
-    }
-
     /// Sets the underlay addresses of this host. VXLAN packets for other addresses are ignored.
     pub fn set_local_ips(&mut self, addresses: &[IpAddr]) -> Result<(), DatapathError> {
         if addresses.len() > MAX_LOCAL_IPS {
@@ -583,27 +525,6 @@ impl Datapath {
         })?)
     }
 
-    /// Writes next hops, broadcast trees and permitted senders. If a peer has a new short ID, its MAC
-    /// addresses move to that ID. The addresses of removed peers are removed. The traffic counters of all
-    /// these short IDs are reset.
-    pub fn apply(&mut self, tables: &Tables) -> Result<(), DatapathError> {
-        if !tables.renumbered.is_empty() {
-            self.move_macs(&tables.renumbered)?;
-        }
-        self.maps.sync_senders(&tables.senders)?;
-        let removed = self.maps.sync_peers(&tables.peers)?;
-        self.maps.sync_floods(&tables.floods)?;
-        let renumbered = tables.renumbered.iter().flat_map(|(old, new)| [*old, *new]);
-        for id in removed.iter().copied().chain(renumbered) {
-            self.maps.reset_neighbour(id)?;
-        }
-        if !removed.is_empty() {
-            self.maps
-                .remove_macs(|_, entry| !is_local(entry) && removed.contains(&entry.peer.into()))?;
-        }
-        Ok(())
-    }
-
     fn move_macs(&mut self, renumbered: &[(u32, u32)]) -> Result<(), DatapathError> {
         let new: BTreeMap<u32, u32> = renumbered.iter().copied().collect();
         for (mac, entry) in self.maps.macs()? {
@@ -630,36 +551,6 @@ impl Datapath {
         &self.repairs
     }
 
-    /// Returns all known MAC addresses.
-    pub fn macs(&self) -> Result<Vec<(MacKey, MacEntry)>, DatapathError> {
-        Ok(self.maps.macs()?)
-    }
-
-    /// Returns all next hops, by short ID.
-    pub fn next_hops(&self) -> Result<BTreeMap<u32, NextHop>, DatapathError> {
-        Ok(self.maps.peers()?)
-    }
-
-    /// Returns whether a frame has been sent to a neighbour since the last call.
-    pub fn take_sent_flag(&mut self, short_id: u16) -> Result<bool, DatapathError> {
-        Ok(self.maps.take_sent_flag(short_id.into())?)
-    }
-
-    /// Returns the traffic with a neighbour since the neighbour has had this short ID.
-    pub fn traffic(&self, short_id: u16) -> Result<NeighbourTraffic, DatapathError> {
-        Ok(self.maps.neighbour(short_id.into())?)
-    }
-
-    /// Returns the usage of the maps.
-    pub fn usage(&self) -> Result<[MapUsage; 7], DatapathError> {
-        Ok(self.maps.usage()?)
-    }
-
-    /// Returns the counters since the maps were created.
-    pub fn counters(&self) -> Result<Counters, DatapathError> {
-        Ok(self.maps.counters()?)
-    }
-
     /// Returns the method by which programs are attached.
     #[must_use]
     pub fn mode(&self) -> Mode {
@@ -684,6 +575,118 @@ impl Datapath {
     }
 }
 
+impl Backend for Datapath {
+    fn add_vxlan(&mut self, name: &str, ifindex: u32, port: u16) -> anyhow::Result<()> {
+        if self.vxlans.get(&port) == Some(&ifindex) {
+            return Ok(());
+        }
+        if self.vxlans.len() >= MAX_PORTS && !self.vxlans.contains_key(&port) {
+            return Err(DatapathError::TooManyPorts(port).into());
+        }
+        self.attach(Hook::VxlanIn, name, ifindex)?;
+        self.attach(Hook::VxlanOut, name, ifindex)?;
+        let replaced = self.vxlans.insert(port, ifindex);
+        if self.vxlans.len() == 1 || replaced == Some(self.config.vxlan_ifindex) {
+            self.config.vxlan_ifindex = ifindex;
+        }
+        Ok(self.set_vxlan_ports(self.vxlans.keys().copied().collect())?)
+    }
+
+    fn vxlans(&self) -> &BTreeMap<u16, u32> {
+        &self.vxlans
+    }
+
+    /// Sets the TAP through which frames of peers on sleeve are exchanged with userspace. To be called before
+    /// the TAP becomes a port of the bridge, because the program adds a prefix to each frame.
+    fn set_sleeve(&mut self, name: &str, ifindex: u32) -> anyhow::Result<()> {
+        let wanted = Some((name.to_owned(), ifindex));
+        if self.sleeve == wanted {
+            return Ok(());
+        }
+        self.clear_sleeve()?;
+        self.attach(Hook::SleeveIn, name, ifindex)?;
+        self.attach(Hook::SleeveOut, name, ifindex)?;
+        self.sleeve = wanted;
+        self.config.sleeve_ifindex = ifindex;
+        Ok(self.write_config()?)
+    }
+
+    fn set_short_id(&mut self, id: u16) -> anyhow::Result<()> {
+        self.config.short_id = id.into();
+        Ok(self.write_config()?)
+    }
+
+    /// The programs know these addresses from [`Datapath::set_source`].
+    fn set_container_macs(&mut self, _: &BTreeSet<Mac>) {}
+
+    fn inherited_next_hops(&self) -> anyhow::Result<BTreeMap<u32, NextHop>> {
+        if self.config.flags & Config::ENABLED == 0 {
+            return Ok(BTreeMap::new());
+        }
+        Ok(self.maps.peers()?)
+    }
+
+    /// Writes next hops, broadcast trees and permitted senders. If a peer has a new short ID, its MAC
+    /// addresses move to that ID. The addresses of removed peers are removed. The traffic counters of all
+    /// these short IDs are reset.
+    fn apply(&mut self, tables: &Tables) -> anyhow::Result<()> {
+        if !tables.renumbered.is_empty() {
+            self.move_macs(&tables.renumbered)?;
+        }
+        self.maps.sync_senders(&tables.senders)?;
+        let removed = self.maps.sync_peers(&tables.peers)?;
+        self.maps.sync_floods(&tables.floods)?;
+        let renumbered = tables.renumbered.iter().flat_map(|(old, new)| [*old, *new]);
+        for id in removed.iter().copied().chain(renumbered) {
+            self.maps.reset_neighbour(id)?;
+        }
+        if !removed.is_empty() {
+            self.maps
+                .remove_macs(|_, entry| !is_local(entry) && removed.contains(&entry.peer.into()))?;
+        }
+        Ok(())
+    }
+
+    fn stop(&mut self) -> anyhow::Result<()> {
+        self.enable(false)?;
+        self.apply(&Tables::default())
+    }
+
+    fn next_hops(&self) -> anyhow::Result<BTreeMap<u32, NextHop>> {
+        Ok(self.maps.peers()?)
+    }
+
+    fn learnt_macs(&self) -> anyhow::Result<Vec<LearntMac>> {
+        let macs = self.maps.macs()?.into_iter().map(|(key, entry)| LearntMac {
+            mac: key.mac,
+            peer: (!is_local(&entry)).then_some(entry.peer.into()),
+            age: Duration::from_secs(self.clock_s().wrapping_sub(entry.last_seen_s).into()),
+        });
+        Ok(macs.collect())
+    }
+
+    fn take_sent_flag(&mut self, short_id: u16) -> anyhow::Result<bool> {
+        Ok(self.maps.take_sent_flag(short_id.into())?)
+    }
+
+    fn traffic(&self, short_id: u16) -> anyhow::Result<NeighbourTraffic> {
+        Ok(self.maps.neighbour(short_id.into())?)
+    }
+
+    fn verdicts(&self) -> anyhow::Result<BTreeMap<&'static str, u64>> {
+        let values = self.maps.counters()?.values();
+        Ok(Counters::NAMES.into_iter().zip(values).collect())
+    }
+
+    fn programs(&self) -> Result<&Datapath, &str> {
+        Ok(self)
+    }
+
+    fn programs_mut(&mut self) -> Option<&mut Datapath> {
+        Some(self)
+    }
+}
+
 /// Returns the name of the VXLAN device for a UDP port.
 #[must_use]
 pub fn vxlan_name(port: u16) -> String {
@@ -698,17 +701,12 @@ pub fn source(mac: [u8; 6], addresses: &[IpAddr], further: &[RangeInclusive<IpAd
         ..Source::default()
     };
     let own = addresses.iter().copied().chain([link_local(mac).into()]);
-    for range in own
-        .map(|address| address..=address)
-        .chain(further.iter().cloned())
-    {
+    let own = own.map(|address| address..=address);
+    for range in own.chain(further.iter().cloned()) {
         match range.into_inner() {
             (IpAddr::V4(first), IpAddr::V4(last)) if first <= last => {
-                add(
-                    &mut source.ipv4,
-                    &mut source.count,
-                    [first.to_bits(), last.to_bits() - first.to_bits()],
-                );
+                let entry = [first.to_bits(), last.to_bits() - first.to_bits()];
+                add(&mut source.ipv4, &mut source.count, entry);
             }
             (IpAddr::V6(first), IpAddr::V6(last)) if first <= last => {
                 for entry in halves(first.to_bits(), last.to_bits()) {

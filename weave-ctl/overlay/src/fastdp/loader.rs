@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use aya::maps::MapData;
 use aya::programs::{ProgramError, SchedClassifier, Xdp};
 use aya::{Ebpf, EbpfError, EbpfLoader};
+use nix::sys::resource::{RLIM_INFINITY, Resource, setrlimit};
 use weave_common::multicast::{Listener, MAX_LISTENERS};
 use weave_common::{
     Config, Counters, EVENT_RING_SIZE, FloodHops, Ipv6, MAP_VERSION, MAX_MACS, MAX_OWNERS, MAX_PEERS,
@@ -98,7 +99,7 @@ const MAPS: [MapLayout; 15] = [
 ];
 
 /// Name of the XDP program.
-pub(crate) const XDP_PROGRAM: &str = "weave_xdp";
+const XDP_PROGRAM: &str = "weave_xdp";
 
 /// Returns the directory with the pinned maps of this version, below the pin directory.
 #[must_use]
@@ -109,12 +110,10 @@ pub fn maps_dir(bpf_dir: &Path) -> PathBuf {
 /// Returns the path of a map's pin.
 pub(crate) fn pin_path(bpf_dir: &Path, name: &str) -> PathBuf {
     let is_policy_map = name.starts_with(pins::SETTINGS) || edges::MAPS.contains(&name);
-    if is_policy_map {
-        pins::dir(bpf_dir)
-    } else {
-        maps_dir(bpf_dir)
+    match is_policy_map {
+        true => pins::dir(bpf_dir).join(name),
+        false => maps_dir(bpf_dir).join(name),
     }
-    .join(name)
 }
 
 /// Returns the names of the pinned maps that the fast path uses.
@@ -152,6 +151,16 @@ pub fn program(ebpf: &mut Ebpf, hook: Hook) -> Result<&mut SchedClassifier, Load
         program.load().map_err(|error| program_error(name, error))?;
     }
     Ok(program)
+}
+
+/// Returns the XDP program.
+pub(crate) fn xdp_program(ebpf: &mut Ebpf) -> Result<&mut Xdp, LoadError> {
+    let program = ebpf
+        .program_mut(XDP_PROGRAM)
+        .ok_or(LoadError::Missing(XDP_PROGRAM))?;
+    program
+        .try_into()
+        .map_err(|error| program_error(XDP_PROGRAM, error))
 }
 
 /// Returns the directory with the pinned links.
@@ -198,15 +207,8 @@ fn load_object(bpf_dir: &Path, object: &File, host_nat: bool) -> Result<Loaded, 
         loader.map_pin_path(map.name, maps.join(map.name));
     }
     let mut ebpf = load_hooks(loader, bpf_dir, (object, host_nat), &Hook::ALL)?;
-    let program = ebpf
-        .program_mut(XDP_PROGRAM)
-        .ok_or(LoadError::Missing(XDP_PROGRAM))?;
-    let program: &mut Xdp = program
-        .try_into()
-        .map_err(|error| program_error(XDP_PROGRAM, error))?;
-    program
-        .load()
-        .map_err(|error| program_error(XDP_PROGRAM, error))?;
+    let loaded = xdp_program(&mut ebpf)?.load();
+    loaded.map_err(|error| program_error(XDP_PROGRAM, error))?;
     remove_other_versions(bpf_dir);
     Ok(Loaded { ebpf, adopted })
 }
@@ -235,16 +237,14 @@ fn load_hooks(
     (object, host_nat): (&File, bool),
     hooks: &[Hook],
 ) -> Result<Ebpf, LoadError> {
-    let secret = if host_nat {
-        RandomState::new().hash_one(0) as u32 | 1
-    } else {
-        0
-    };
+    let mut secret = 0;
     let mut loader = loader;
-    loader.override_global("HOST_NAT", &secret, true);
-    if !host_nat {
+    if host_nat {
+        secret = RandomState::new().hash_one(0) as u32 | 1;
+    } else {
         loader.map_max_entries("DIRECT_FLOWS", 1);
     }
+    loader.override_global("HOST_NAT", &secret, true);
     raise_memlock();
     prepare_dir(bpf_dir, &pins::dir(bpf_dir))?;
     pins::use_pinned_maps(&mut loader, bpf_dir);
@@ -273,11 +273,13 @@ fn program_error(name: &'static str, error: ProgramError) -> LoadError {
 /// Returns whether an error is caused by missing permissions. The kernel returns EPERM for these, and EACCES
 /// if the verifier rejects a program.
 fn is_permission_error(error: &(dyn std::error::Error + 'static)) -> bool {
-    std::iter::successors(Some(error), |error| error.source()).any(|cause| {
-        cause
-            .downcast_ref::<io::Error>()
-            .is_some_and(|e| e.raw_os_error() == Some(libc::EPERM))
-    })
+    is_caused_by(error, libc::EPERM)
+}
+
+/// Returns whether an error or one of its causes has this error number.
+pub(super) fn is_caused_by(error: &(dyn std::error::Error + 'static), number: i32) -> bool {
+    std::iter::successors(Some(error), |error| error.source())
+        .any(|cause| cause.downcast_ref().and_then(io::Error::raw_os_error) == Some(number))
 }
 
 /// Removes the pins of other versions: their maps, and the links of programs that use them. These programs
@@ -321,37 +323,26 @@ fn prepare_dir(bpf_dir: &Path, dir: &Path) -> Result<(), LoadError> {
 /// Removes all pinned maps unless each of them exists and has the expected layout. Returns whether the pinned
 /// maps can be reused.
 fn remove_incompatible_pins(maps: &Path) -> Result<bool, LoadError> {
-    let is_compatible = |map: &MapLayout| -> Option<bool> {
-        let path = maps.join(map.name);
-        if !path.exists() {
-            return None;
-        }
-        let Ok(info) = MapData::from_pin(&path).and_then(|map| map.info()) else {
-            return Some(false);
-        };
-        Some(
+    let is_compatible = |map: &MapLayout| {
+        let info = MapData::from_pin(maps.join(map.name)).and_then(|map| map.info());
+        info.is_ok_and(|info| {
             info.key_size() as usize == map.key
                 && info.value_size() as usize == map.value
-                && info.max_entries() == map.max_entries,
-        )
+                && info.max_entries() == map.max_entries
+        })
     };
-    let found: Vec<Option<bool>> = MAPS.iter().map(is_compatible).collect();
-    if found.iter().all(|f| *f == Some(true)) {
+    if MAPS.iter().all(is_compatible) {
         return Ok(true);
     }
     // An incomplete set cannot be trusted. Programs that still run keep their own maps.
-    if found.iter().any(Option::is_some) {
+    let pins = MAPS.iter().map(|map| maps.join(map.name));
+    let found: Vec<PathBuf> = pins.filter(|path| path.exists()).collect();
+    if !found.is_empty() {
         tracing::info!(
             "pinned BPF maps are incomplete, unreadable or have another layout: creating new maps"
         );
     }
-    for map in MAPS
-        .iter()
-        .zip(&found)
-        .filter(|(_, found)| found.is_some())
-        .map(|(map, _)| map)
-    {
-        let path = maps.join(map.name);
+    for path in found {
         fs::remove_file(&path).map_err(|error| LoadError::Pins { path, error })?;
     }
     Ok(false)
@@ -361,10 +352,7 @@ fn remove_incompatible_pins(maps: &Path) -> Result<bool, LoadError> {
 /// where the memory of BPF maps counts against this limit. Fails without CAP_SYS_RESOURCE. If the limit is
 /// too low, loading fails with an error.
 fn raise_memlock() {
-    let unlimited = nix::sys::resource::RLIM_INFINITY;
-    if let Err(error) =
-        nix::sys::resource::setrlimit(nix::sys::resource::Resource::RLIMIT_MEMLOCK, unlimited, unlimited)
-    {
+    if let Err(error) = setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY) {
         tracing::debug!("cannot raise RLIMIT_MEMLOCK: {error}");
     }
 }

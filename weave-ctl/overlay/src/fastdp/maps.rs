@@ -207,25 +207,23 @@ impl Maps {
     /// Repairs entries that another process has changed, deleted or added. Returns the number of repaired
     /// entries by map.
     pub(crate) fn repair(&mut self) -> Result<[(&'static str, usize); 8], MapsError> {
-        self.change(Self::repair_each)
-    }
-
-    fn repair_each(&mut self) -> Result<[(&'static str, usize); 8], MapsError> {
-        if let Some(config) = self.written_config
-            && self.is_config_changed()?
-        {
-            self.set_config(config)?;
-        }
-        Ok([
-            ("CONFIG", std::mem::take(&mut self.config_repaired)),
-            ("PEERS", self.peers.take_repaired()?),
-            ("FLOODS", self.floods.take_repaired()?),
-            ("LISTENERS", self.listeners.take_repaired()?),
-            ("SENDERS", self.senders.take_repaired()?),
-            ("SOURCES", self.sources.take_repaired()?),
-            ("LIMITED", self.limited.take_repaired()?),
-            ("MACS", self.repair_macs()?),
-        ])
+        self.change(|maps| {
+            if let Some(config) = maps.written_config
+                && maps.is_config_changed()?
+            {
+                maps.set_config(config)?;
+            }
+            Ok([
+                ("CONFIG", std::mem::take(&mut maps.config_repaired)),
+                ("PEERS", maps.peers.take_repaired()?),
+                ("FLOODS", maps.floods.take_repaired()?),
+                ("LISTENERS", maps.listeners.take_repaired()?),
+                ("SENDERS", maps.senders.take_repaired()?),
+                ("SOURCES", maps.sources.take_repaired()?),
+                ("LIMITED", maps.limited.take_repaired()?),
+                ("MACS", maps.repair_macs()?),
+            ])
+        })
     }
 
     /// Restores the MAC addresses of this host's containers, which no other peer may claim. The programs learn all
@@ -235,14 +233,12 @@ impl Maps {
         for (port, source) in sources {
             // Several containers may have one address, which is then behind any of their ports.
             let is_right = |entry: MacEntry| {
-                entry.flags == self.local_mac(entry.ifindex).flags
-                    && sources
-                        .get(&entry.ifindex)
-                        .is_some_and(|other| other.mac == source.mac)
+                let mac_at_port = sources.get(&entry.ifindex).map(|other| other.mac);
+                entry.flags == self.local_mac(entry.ifindex).flags && mac_at_port == Some(source.mac)
             };
-            if !self.macs.get(MacKey::new(source.mac)).is_some_and(is_right) {
-                self.macs
-                    .set(MacKey::new(source.mac), Some(self.local_mac(*port)))?;
+            let key = MacKey::new(source.mac);
+            if !self.macs.get(key).is_some_and(is_right) {
+                self.macs.set(key, Some(self.local_mac(*port)))?;
                 repaired += 1;
             }
         }
@@ -291,7 +287,7 @@ impl Maps {
     }
 
     /// Returns the usage of the maps with a variable number of entries.
-    pub(crate) fn usage(&self) -> Result<[MapUsage; 7], MapsError> {
+    pub fn usage(&self) -> Result<[MapUsage; 7], MapsError> {
         let usage = |name, entries, capacity: u32| MapUsage {
             name,
             entries,

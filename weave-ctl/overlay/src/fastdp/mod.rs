@@ -1,7 +1,6 @@
 //! Fast path: BPF programs attached to network interfaces, configured through BPF maps (wire.md 8).
 
 pub mod attach;
-mod backend;
 pub mod datapath;
 pub mod esp;
 mod frame_log;

@@ -81,19 +81,13 @@ impl<K: Pod, V: Pod> Hash<K, V> {
 
     fn read(&self) -> io::Result<Vec<(K, V)>> {
         let mut capacity = (CHUNK / (size_of::<K>() + size_of::<V>())).max(16);
-        let (mut entries, mut position, mut started) = (Vec::new(), 0u32, false);
+        let (mut entries, mut position) = (Vec::new(), None::<u32>);
         loop {
-            let (mut keys, mut values) = (
-                Vec::<K>::with_capacity(capacity),
-                Vec::<V>::with_capacity(capacity),
-            );
+            let mut keys = Vec::<K>::with_capacity(capacity);
+            let mut values = Vec::<V>::with_capacity(capacity);
             let mut next = 0u32;
             let mut batch = Batch {
-                from: if started {
-                    std::ptr::from_ref(&position) as u64
-                } else {
-                    0
-                },
+                from: position.as_ref().map_or(0, |at| std::ptr::from_ref(at) as u64),
                 to: std::ptr::from_mut(&mut next) as u64,
                 keys: keys.as_mut_ptr() as u64,
                 values: values.as_mut_ptr() as u64,
@@ -124,7 +118,7 @@ impl<K: Pod, V: Pod> Hash<K, V> {
             if reason == Some(libc::ENOENT) {
                 return Ok(entries);
             }
-            (position, started) = (next, true);
+            position = Some(next);
         }
     }
 }

@@ -137,10 +137,9 @@ pub(crate) fn attach(
             return off(reason);
         }
     };
-    let name = if matches!(mode, XdpMode::Driver) {
-        MODES[0]
-    } else {
-        MODES[1]
+    let name = match mode {
+        XdpMode::Driver => MODES[0],
+        _ => MODES[1],
     };
     detach_others(bpf_dir, ifindex, Some(name));
     let pin = link_pin(bpf_dir, name, ifindex);
@@ -172,9 +171,7 @@ fn replace(program: &mut Xdp, pin: &Path) -> anyhow::Result<()> {
 }
 
 fn create(program: &mut Xdp, pin: &Path, ifindex: u32, mode: XdpMode) -> anyhow::Result<()> {
-    if let Some(dir) = pin.parent() {
-        fs::create_dir_all(dir)?;
-    }
+    pin.parent().map(fs::create_dir_all).transpose()?;
     let id = program.attach_to_if_index(ifindex, mode)?;
     FdLink::try_from(program.take_link(id)?)?.pin(pin)?;
     Ok(())

@@ -161,10 +161,8 @@ pub(super) fn flow_id(key: &Key) -> FlowId {
 /// Returns the actions for a decision. `heartbeats` is the netlink address of the daemon's socket for heartbeats.
 pub(super) fn actions(key: &Key, decision: &Decision, heartbeats: u32) -> Attributes {
     if decision.to_daemon {
-        return Attributes::of(
-            USERSPACE,
-            Attributes::of(USERSPACE_SOCKET, heartbeats.to_ne_bytes()),
-        );
+        let socket = Attributes::of(USERSPACE_SOCKET, heartbeats.to_ne_bytes());
+        return Attributes::of(USERSPACE, socket);
     }
     let mut actions = match key.ingress {
         _ if decision.is_drop() => Attributes::default(),

@@ -108,14 +108,12 @@ impl Flows {
             // Another program may have deleted the flow.
             self.changed.insert(key);
         } else if !is_from_unknown_host {
-            self.insert(
-                key,
-                Flow {
-                    decision: decision.clone(),
-                    used,
-                    last_used: now,
-                },
-            );
+            let flow = Flow {
+                decision: decision.clone(),
+                used,
+                last_used: now,
+            };
+            self.insert(key, flow);
         }
         decision
     }
@@ -251,10 +249,8 @@ impl Flows {
         }
         let is_nearly_full = self.rules.macs.len() > MAX_MACS as usize * 3 / 4;
         let max_idle = if is_nearly_full { SHORT_IDLE } else { MAX_IDLE };
-        let old = self
-            .rules
-            .macs
-            .extract_if(|_, location| now > location.last_seen + max_idle);
+        let is_old = |_: &Mac, location: &mut Location| now > location.last_seen + max_idle;
+        let old = self.rules.macs.extract_if(is_old);
         for (mac, _) in old.collect::<Vec<_>>() {
             self.revalidate_address(mac);
         }

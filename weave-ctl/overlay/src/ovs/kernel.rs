@@ -70,12 +70,8 @@ impl Kernel {
             };
             self.written.insert(id, key);
             let actions = actions(&key, decision, self.heartbeats);
-            let put = self.client.put_flow(
-                &id,
-                &Part::Values.encode(&key),
-                &Part::Mask.encode(&key),
-                &actions,
-            );
+            let (values, mask) = (Part::Values.encode(&key), Part::Mask.encode(&key));
+            let put = self.client.put_flow(&id, &values, &mask, &actions);
             if put.is_err() {
                 // The earlier actions must not stay in force.
                 let _first_error_counts = self.delete(&id, &[]);
@@ -158,25 +154,19 @@ impl Kernel {
             let limit = self.senders.entry(decision.from).or_insert(TokenBucket::new(now));
             let (verdict, heartbeat) = match read_heartbeat(&outer, frame) {
                 None => ("drop_malformed", None),
-                _ if !limit.take(now, HEARTBEAT_RATE) => (
-                    decision
-                        .from
-                        .map_or("drop_unknown_sender", |_| "drop_events_full"),
-                    None,
-                ),
-                heartbeat => (decision.verdict, heartbeat),
+                heartbeat if limit.take(now, HEARTBEAT_RATE) => (decision.verdict, heartbeat),
+                _ if decision.from.is_some() => ("drop_events_full", None),
+                _ => ("drop_unknown_sender", None),
             };
             self.flows.statistics.count(verdict, 1);
             return heartbeat;
         }
-        let actions = actions(&key, &decision, self.heartbeats);
-        if !decision.is_drop()
-            && self
-                .client
-                .execute(frame, &Part::Values.encode(&key), &actions)
-                .is_err()
-        {
-            self.flows.statistics.count("drop_error", 1);
+        if !decision.is_drop() {
+            let values = Part::Values.encode(&key);
+            let actions = actions(&key, &decision, self.heartbeats);
+            if self.client.execute(frame, &values, &actions).is_err() {
+                self.flows.statistics.count("drop_error", 1);
+            }
         }
         None
     }

@@ -91,10 +91,8 @@ impl OpenVswitch {
             Upcalls::open()?,
         ];
         let queues = sockets.each_ref().map(Upcalls::address);
-        let kernel = Arc::new(Mutex::new(Kernel::new(
-            client,
-            queues[Queue::Heartbeats as usize],
-        )));
+        let heartbeats = queues[Queue::Heartbeats as usize];
+        let kernel = Arc::new(Mutex::new(Kernel::new(client, heartbeats)));
         let hops_file = run_dir.join(saved::FILE_NAME);
         if !adopts {
             let _usually_absent = std::fs::remove_file(&hops_file);

@@ -227,10 +227,8 @@ impl Rules {
 
     fn decide_from_vxlan(&self, key: &Key, outer: &Outer) -> Result<Decision, &'static str> {
         let sender = self.tables.senders.get(&host_ip(outer.remote));
-        refuse_if(
-            sender.is_some_and(|sender| sender.mark != 0 && !outer.decrypted),
-            "drop_unencrypted",
-        )?;
+        let needs_encryption = sender.is_some_and(|sender| sender.mark != 0);
+        refuse_if(needs_encryption && !outer.decrypted, "drop_unencrypted")?;
         let from = sender.map(|sender| sender.short_id);
         if key.macs == Some([[0; 6]; 2]) {
             // A frame with zero MAC addresses is a heartbeat. Its sender may be unknown, as the address of a peer may
@@ -246,11 +244,8 @@ impl Rules {
         // Loops end by the TTL, by the spanning tree, and because nothing returns to its sender (wire.md 12.13).
         let ttl = outer.ttl.saturating_sub(1);
         let decision = if dst == self.own_id {
-            let on_tree = self
-                .tables
-                .floods
-                .get(&src)
-                .is_some_and(|tree| tree.from == neighbour);
+            let tree = self.tables.floods.get(&src);
+            let on_tree = tree.is_some_and(|tree| tree.from == neighbour);
             self.deliver(key, src, if on_tree { ttl } else { 0 }, "bridge_in")?
         } else {
             let hop = self.usable_next_hop(dst).ok_or("drop_no_route")?;
@@ -284,20 +279,16 @@ impl Rules {
     /// Copies frames to the next hops in the spanning tree of `src`.
     fn flood(&self, src: u32, ttl: u8, verdict: &'static str) -> Decision {
         let mut decision = Decision::new(verdict);
-        let tree = self.tables.floods.get(&src).filter(|_| ttl > 0);
-        for neighbour in tree
-            .iter()
-            .flat_map(|tree| tree.hops.iter().take(tree.count as usize))
-        {
+        let tree = self.tables.floods.get(&src).filter(|_| ttl > 0).into_iter();
+        for neighbour in tree.flat_map(|tree| tree.hops.iter().take(tree.count as usize)) {
             let dst = u32::from(*neighbour);
             if *neighbour == FLOOD_SLEEVE {
                 decision.to_sleeve = Some(Peers {
                     dst: self.own_id,
                     src,
                 });
-            } else if let Some(hop) = self
-                .usable_next_hop(dst)
-                .filter(|hop| hop.flags & NextHop::SLEEVE == 0)
+            } else if let Some(hop) = self.usable_next_hop(dst)
+                && hop.flags & NextHop::SLEEVE == 0
             {
                 let mtu = (hop.flags & NextHop::NARROW != 0).then_some(hop.mtu);
                 decision.tunnels.push(tunnel(hop, Peers { dst, src }, ttl, mtu));

@@ -14,10 +14,8 @@ pub(super) const FILE_NAME: &str = "weave-ovs.hops";
 /// Replaces the file.
 pub(super) fn write(path: &Path, hops: &BTreeMap<u32, NextHop>) -> io::Result<()> {
     let lines = hops.iter().map(|(id, hop)| {
-        let (remote, local) = (
-            SocketAddr::new(ip_addr(hop.remote_ip), hop.port),
-            ip_addr(hop.local_ip),
-        );
+        let remote = SocketAddr::new(ip_addr(hop.remote_ip), hop.port);
+        let local = ip_addr(hop.local_ip);
         format!("{id} {} {} {} {remote} {local}\n", hop.flags, hop.via, hop.mtu)
     });
     weave_types::file::replace(path, lines.collect::<String>())
@@ -25,11 +23,8 @@ pub(super) fn write(path: &Path, hops: &BTreeMap<u32, NextHop>) -> io::Result<()
 
 /// Returns the next hops that can be read. Traffic to other peers pauses until they are connected.
 pub(super) fn read(path: &Path) -> BTreeMap<u32, NextHop> {
-    fs::read_to_string(path)
-        .unwrap_or_default()
-        .lines()
-        .filter_map(parse)
-        .collect()
+    let text = fs::read_to_string(path).unwrap_or_default();
+    text.lines().filter_map(parse).collect()
 }
 
 fn parse(line: &str) -> Option<(u32, NextHop)> {

@@ -94,14 +94,9 @@ impl Receiver {
             events: libc::POLLIN,
             revents: 0,
         });
+        let milliseconds = limit.as_millis() as i32 + 1;
         // SAFETY: the array has the given length. After an error no event is set, as after a timeout.
-        unsafe {
-            libc::poll(
-                polled.as_mut_ptr(),
-                polled.len() as _,
-                limit.as_millis() as i32 + 1,
-            )
-        };
+        unsafe { libc::poll(polled.as_mut_ptr(), polled.len() as _, milliseconds) };
         polled[0].revents == 0
     }
 

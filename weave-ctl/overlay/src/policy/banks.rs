@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use aya::Pod;
 use aya::maps::lpm_trie::Key;
 use aya::maps::{Array, LpmTrie, MapData};
+use nix::time::ClockId;
 use weave_common::policy::{
     AddressIdentity, AddressKey, GRACE_S, PortKey, PortRules, RuleKey, Settings, Verdict,
 };
@@ -100,23 +101,18 @@ impl Banks {
         let mut ports = self.ports.written().clone();
         ports.retain(|key, _| key.bank != bank);
         for (&ifindex, rules) in &tables.ports {
-            let before = ports.get(&PortKey {
-                bank: bank ^ 1,
-                ifindex,
-            });
-            let grace_until_s = match before {
+            let key = |bank| PortKey { bank, ifindex };
+            let grace_until_s = match ports.get(&key(bank ^ 1)) {
                 _ if rules.rule_sets == [PortRules::OPEN; 2] => 0,
                 Some(before) if before.rule_sets != [PortRules::OPEN; 2] => before.grace_until_s,
                 None if self.settings.flags & Settings::CLOSE_UNKNOWN != 0 => 0,
                 _ => monotonic_s() + GRACE_S,
             };
-            ports.insert(
-                PortKey { bank, ifindex },
-                PortRules {
-                    grace_until_s,
-                    ..*rules
-                },
-            );
+            let rules = PortRules {
+                grace_until_s,
+                ..*rules
+            };
+            ports.insert(key(bank), rules);
         }
         self.ports.replace(&ports)?;
 
@@ -148,21 +144,16 @@ impl Banks {
 
 fn address_key(bank: u32, block: Block) -> (AddressKey, u32) {
     let address = block.start.to_be_bytes();
-    (
-        AddressKey { bank, address },
-        AddressKey::FIXED_BITS + u32::from(block.len),
-    )
+    let bits = AddressKey::FIXED_BITS + u32::from(block.len);
+    (AddressKey { bank, address }, bits)
 }
 
 /// Returns the clock of the BPF programs, in seconds.
 pub(super) fn monotonic_s() -> u32 {
-    let mut time = libc::timespec {
-        tv_sec: 0,
-        tv_nsec: 0,
-    };
-    // SAFETY: `time` is writable; this clock always exists.
-    unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut time) };
-    time.tv_sec as u32
+    // This clock always exists.
+    ClockId::CLOCK_MONOTONIC
+        .now()
+        .map_or(0, |now| now.tv_sec() as u32)
 }
 
 /// Longest-prefix map with its contents, by key and prefix length.
@@ -182,10 +173,8 @@ impl<K: Pod + Ord, V: Pod + PartialEq> Trie<K, V> {
     }
 
     fn reread(&mut self) -> Result<bool, MapsError> {
-        let found = self
-            .map
-            .iter()
-            .map(|entry| entry.map(|(key, value)| ((key.data(), key.prefix_len()), value)));
+        let entries = self.map.iter();
+        let found = entries.map(|entry| entry.map(|(key, value)| ((key.data(), key.prefix_len()), value)));
         let found = found.collect::<Result<_, _>>().map_err(failed(self.name))?;
         Ok(std::mem::replace(&mut self.written, found) != self.written)
     }
@@ -196,11 +185,8 @@ impl<K: Pod + Ord, V: Pod + PartialEq> Trie<K, V> {
         wanted: BTreeMap<(K, u32), V>,
         is_in_bank: impl Fn(&K) -> bool,
     ) -> Result<(), MapsError> {
-        let stale = self
-            .written
-            .keys()
-            .filter(|key| is_in_bank(&key.0) && !wanted.contains_key(key));
-        for key in Vec::from_iter(stale.copied()) {
+        let is_stale = |key: &(K, u32)| is_in_bank(&key.0) && !wanted.contains_key(key);
+        for key in Vec::from_iter(self.written.keys().copied().filter(is_stale)) {
             self.set(key, None)?;
         }
         wanted
@@ -213,18 +199,15 @@ impl<K: Pod + Ord, V: Pod + PartialEq> Trie<K, V> {
         if self.written.get(&(key, bits)) == value.as_ref() {
             return Ok(());
         }
+        let result = match value {
+            Some(value) => self.map.insert(&Key::new(bits, key), value, 0),
+            None => self.map.remove(&Key::new(bits, key)),
+        };
+        result.map_err(failed(self.name))?;
         match value {
-            Some(value) => {
-                self.map
-                    .insert(&Key::new(bits, key), value, 0)
-                    .map_err(failed(self.name))?;
-                self.written.insert((key, bits), value);
-            }
-            None => {
-                self.map.remove(&Key::new(bits, key)).map_err(failed(self.name))?;
-                self.written.remove(&(key, bits));
-            }
-        }
+            Some(value) => self.written.insert((key, bits), value),
+            None => self.written.remove(&(key, bits)),
+        };
         Ok(())
     }
 }

@@ -151,10 +151,8 @@ impl Enforcer {
             .retain(|(ifindex, hook)| !HOOKS.contains(hook) || ports.contains_key(ifindex));
         let mut failed = BTreeMap::new();
         for (ifindex, FilteredPort { name, .. }) in ports {
-            if let Err(error) = HOOKS
-                .into_iter()
-                .try_for_each(|hook| self.attach(hook, *ifindex, name))
-            {
+            let attach = |hook| self.attach(hook, *ifindex, name);
+            if let Err(error) = HOOKS.into_iter().try_for_each(attach) {
                 failed.insert(*ifindex, error.to_string());
             }
         }
@@ -166,10 +164,8 @@ impl Enforcer {
     /// [`Settings::AFTER_NAT`]: weave_common::policy::Settings::AFTER_NAT
     pub fn set_exits(&mut self, exits: &[Exit]) -> anyhow::Result<()> {
         if !self.filters.iter().any(|(_, hook)| *hook == Hook::ToHost) {
-            let (path, program) = (
-                exit_pin(&self.bpf_dir),
-                loader::program(&mut self.ebpf, Hook::Exit)?,
-            );
+            let program = loader::program(&mut self.ebpf, Hook::Exit)?;
+            let path = exit_pin(&self.bpf_dir);
             let _ = std::fs::remove_file(&path);
             program.pin(path)?;
         }

@@ -1,5 +1,7 @@
 //! Tests of the reports to the daemon: traffic counters and heartbeats.
 
+use weave_overlay::backend::Backend;
+
 use super::*;
 
 #[test]
