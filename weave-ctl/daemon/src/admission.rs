@@ -117,19 +117,14 @@ impl Admission {
             *sources.entry(handshake.source).or_insert(0_usize) += 1;
         }
         if sources.get(&new.source).is_some_and(|n| *n >= quota.per_source) {
-            return same_class()
-                .find(|(_, h)| h.source == new.source)
-                .map(|(ticket, _)| *ticket);
+            return Some(*same_class().find(|(_, h)| h.source == new.source)?.0);
         }
         if same_class().count() < quota.total {
             return None;
         }
         let weight = |h: &Handshake| (networks.get(&network_of(h.source)), sources.get(&h.source));
         // `max_by_key` returns the last of equal elements: the oldest.
-        same_class()
-            .rev()
-            .max_by_key(|(_, h)| weight(h))
-            .map(|(ticket, _)| *ticket)
+        Some(*same_class().rev().max_by_key(|(_, h)| weight(h))?.0)
     }
 
     /// Frees the slot of a finished handshake.

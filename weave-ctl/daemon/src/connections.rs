@@ -186,50 +186,45 @@ impl Connections {
                 let (proven, mut tasks) = (reader.authenticated(), JoinSet::new());
                 tasks.spawn(read(Arc::clone(shared), conn, reader, Arc::clone(&round_trip)));
                 tasks.spawn(write(Arc::clone(shared), conn, writer, bodies));
-                self.live.insert(
-                    conn,
-                    Live {
-                        writer: queue,
-                        round_trip,
-                        proven,
-                        _tasks: tasks,
-                    },
-                );
+                let live = Live {
+                    writer: queue,
+                    round_trip,
+                    proven,
+                    _tasks: tasks,
+                };
+                self.live.insert(conn, live);
             }
             ConnectionCommand::Send(conn, body) => {
                 drop(self.live.get(&conn).map(|live| live.writer.send(body)))
             }
-            ConnectionCommand::SendAndClose(conn, body) => {
-                if let Some(connected) = self.unstarted.remove(&conn) {
-                    tokio::spawn(async move {
-                        drop(timeout(LAST_MESSAGE_TIMEOUT, connected.send_and_close(&body)).await)
-                    });
+            ConnectionCommand::SendAndClose(conn, body) => self.send_and_close(conn, body),
+            ConnectionCommand::Joined(conn, result) => {
+                self.send_and_close(conn, transport::join_answer(result))
+            }
+            ConnectionCommand::Proven(conn) => {
+                if let Some(live) = self.live.get(&conn) {
+                    live.proven.store(true, Ordering::Relaxed);
                 }
             }
-            ConnectionCommand::Joined(conn, result) => self.execute(ConnectionCommand::SendAndClose(
-                conn,
-                transport::join_answer(result),
-            )),
-            ConnectionCommand::Proven(conn) => self
-                .live
-                .get(&conn)
-                .iter()
-                .for_each(|live| live.proven.store(true, Ordering::Relaxed)),
             ConnectionCommand::Close(conn) => drop((self.unstarted.remove(&conn), self.live.remove(&conn))),
             ConnectionCommand::Greeting(greeting) => drop(shared.greeting.send_replace(*greeting)),
             ConnectionCommand::KnownPeers(addresses) => shared.known.remember(addresses),
         }
     }
 
+    fn send_and_close(&mut self, conn: ConnId, body: Vec<u8>) {
+        if let Some(connected) = self.unstarted.remove(&conn) {
+            tokio::spawn(async move { timeout(LAST_MESSAGE_TIMEOUT, connected.send_and_close(&body)).await });
+        }
+    }
+
     /// Adds the latest round-trip times to a report.
     pub(crate) fn add_round_trips(&self, node: &mut NodeReport) {
         for (connection, path) in node.report.router.connections.iter_mut().zip(&node.paths) {
-            if let (Some(remote), Some(live)) = (
-                &mut connection.remote,
-                path.and_then(|path| self.live.get(&path.conn)),
-            ) {
-                remote.round_trip_micros =
-                    Some(live.round_trip.load(Ordering::Relaxed).into()).filter(|micros| *micros > 0);
+            let live = path.and_then(|path| self.live.get(&path.conn));
+            if let Some((remote, live)) = connection.remote.as_mut().zip(live) {
+                let micros = live.round_trip.load(Ordering::Relaxed);
+                remote.round_trip_micros = (micros > 0).then_some(micros.into());
             }
         }
     }
@@ -265,34 +260,27 @@ impl Shared {
                 self.send(MeshInput::Resolved(peer)).await;
             }
         }
-        let event = match moved > 0 && moved == names.len() {
-            true => dial_failed(
-                target,
-                format!("{} has another address now", names.join(", ")),
-                false,
-            ),
-            false => self.connect(target).await,
-        };
-        self.send(event).await;
+        if moved > 0 && moved == names.len() {
+            let error = format!("{} has another address now", names.join(", "));
+            return self.send(dial_failed(target, error, false)).await;
+        }
+        self.send(self.connect(target).await).await;
     }
 
     /// Connects and performs the handshake. A peer that refuses is dialled again with what else it may accept: the password
     /// while the network moves to keys, and the previous password during a change.
     async fn connect(&self, target: SocketAddr) -> Event {
-        let Greeting {
-            passwords,
-            mut credentials,
-            ..
-        } = self.greeting.borrow().clone();
-        let (mut password, mut previous) = both(passwords.as_ref());
+        let greeting = self.greeting.borrow().clone();
+        let (mut password, mut previous) = both(greeting.passwords.as_ref());
+        let mut credentials = greeting.credentials.as_deref();
         loop {
             let stream = match transport::dial(target, self.host).await {
                 Ok(stream) => stream,
                 Err(error) => return dial_failed(target, error.to_string(), false),
             };
             let ours = self.greeting_for(target).features;
-            let is_moving = password.is_some() && credentials.as_ref().is_some_and(|ours| !ours.is_locked());
-            match transport::greet(stream, &ours, (password, None), credentials.as_deref(), true).await {
+            let is_moving = password.is_some() && credentials.is_some_and(|ours| !ours.is_locked());
+            match transport::greet(stream, &ours, (password, None), credentials, true).await {
                 Ok(done) => return Event::Connected(Box::new(done), Some(target), ours.conn_id),
                 Err(HandshakeFailure::Password { .. }) if previous.is_some() => password = previous.take(),
                 Err(HandshakeFailure::Unwelcome(..)) if is_moving => credentials = None,
@@ -303,21 +291,10 @@ impl Shared {
 
     /// Performs the handshake of an accepted connection.
     async fn answer(self: Arc<Self>, stream: TcpStream, remote: SocketAddr) -> Event {
-        let Greeting {
-            features,
-            passwords,
-            credentials,
-        } = self.greeting_for(remote);
-        match transport::greet(
-            stream,
-            &features,
-            both(passwords.as_ref()),
-            credentials.as_deref(),
-            false,
-        )
-        .await
-        {
-            Ok(done) => Event::Connected(Box::new(done), None, features.conn_id),
+        let ours = self.greeting_for(remote);
+        let (passwords, credentials) = (both(ours.passwords.as_ref()), ours.credentials.as_deref());
+        match transport::greet(stream, &ours.features, passwords, credentials, false).await {
+            Ok(done) => Event::Connected(Box::new(done), None, ours.features.conn_id),
             Err(error) => MeshInput::AcceptFailed {
                 remote: transport::canonical(remote),
                 error: self.explain(error).await,
@@ -338,15 +315,14 @@ impl Shared {
 
     /// Looks up the host name of a configured peer.
     async fn resolve(self: Arc<Self>, name: String) {
-        let resolved = peer_names::resolve(&name, self.port, self.host).await;
-        self.send(resolved.map_or_else(
-            |error| MeshInput::ResolveFailed {
-                name,
-                error: error.to_string(),
-            },
-            MeshInput::Resolved,
-        ))
-        .await;
+        let input = match peer_names::resolve(&name, self.port, self.host).await {
+            Ok(peer) => MeshInput::Resolved(peer),
+            Err(error) => {
+                let error = error.to_string();
+                MeshInput::ResolveFailed { name, error }
+            }
+        };
+        self.send(input).await;
     }
 }
 
@@ -373,12 +349,8 @@ async fn read(shared: Arc<Shared>, conn: ConnId, mut reader: Reader, round_trip:
         };
         let micros = reader.round_trip().map_or(0, |time| time.as_micros());
         round_trip.store(u32::try_from(micros).unwrap_or(u32::MAX), Ordering::Relaxed);
-        shared
-            .send(Event::Mesh(
-                MeshInput::Received { conn, message },
-                reader.take_reservation(),
-            ))
-            .await;
+        let input = MeshInput::Received { conn, message };
+        shared.send(Event::Mesh(input, reader.take_reservation())).await;
     }
 }
 

@@ -11,7 +11,7 @@ use weave_paths::PathInput;
 use weave_store::Store;
 
 use crate::connections::{Connections, Event};
-use crate::saver::Saver;
+use crate::saver::{Saver, Storage};
 
 /// Maximum number of events of one queue in one turn, so that saving and answering are not delayed for long.
 const BATCH: usize = 256;
@@ -57,20 +57,19 @@ impl Daemon {
         inbox: Inbox,
         connections: Connections,
         paths: PathDriver,
-        saver: Saver,
-        store: Arc<Store>,
-    ) -> Self {
-        Self {
+        storage: Storage,
+    ) -> anyhow::Result<Self> {
+        Ok(Self {
             node,
             started,
             inbox,
             connections,
             paths,
-            saver,
-            store,
+            store: Arc::clone(&storage.store),
+            saver: Saver::start(storage)?,
             disk_failure: None,
             exit: None,
-        }
+        })
     }
 
     /// Runs until `stop` completes or the host takes a new peer name, and everything is saved.
@@ -117,10 +116,8 @@ impl Daemon {
 
     fn on_connection(&mut self, event: Event) {
         // The memory of a received message stays reserved until the message has been handled.
-        if let Some((input, _reservation)) = self
-            .connections
-            .register(event, |ticket, stream| self.paths.accept_stream(ticket, stream))
-        {
+        let take_stream = |ticket, stream| self.paths.accept_stream(ticket, stream);
+        if let Some((input, _reservation)) = self.connections.register(event, take_stream) {
             self.handle(input);
         }
     }
@@ -157,11 +154,10 @@ impl Daemon {
         match output {
             Output::Connection(command) => self.connections.execute(command),
             Output::Path(command) => {
-                return self
-                    .paths
-                    .execute(command)
-                    .map(|input| self.handle(input))
-                    .is_some();
+                if let Some(input) = self.paths.execute(command) {
+                    self.handle(input);
+                    return true;
+                }
             }
             Output::Policy(command) => self.paths.enforce(command),
             Output::Zone(update) => self.inbox.update_zone(update),

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 use weave_net::bridge::is_port;
-use weave_net::identity::Identity;
+use weave_net::link::Link;
 use weave_net::{NetError, Netlink};
 use weave_report::waiting::DATA_LOST;
 use weave_types::name::PeerName;
@@ -28,32 +28,20 @@ pub(super) struct PreviousInstallation {
 impl PreviousInstallation {
     /// Looks for evidence of an earlier installation on a host without saved state.
     pub(crate) async fn find(paths: &Paths, nl: &Netlink) -> Result<Option<Self>, NetError> {
+        let found = |name, evidence| Ok(Some(Self { name, evidence }));
         if let Ok(text) = std::fs::read_to_string(paths.data_dir.join(MEMBER_FILE)) {
-            return Ok(Some(Self {
-                name: text.trim().parse().ok(),
-                evidence: "it has belonged to an address ring",
-            }));
+            return found(text.trim().parse().ok(), "it has belonged to an address ring");
         }
-        if [false, true]
-            .iter()
-            .any(|is_encrypted| read_peers(paths, *is_encrypted).is_some())
-        {
-            return Ok(Some(Self {
-                name: None,
-                evidence: "it has had peers",
-            }));
+        if read_peers(paths, false).is_some() || read_peers(paths, true).is_some() {
+            return found(None, "it has had peers");
         }
-        let links = nl.links().await?;
         // `weave reset` keeps the interfaces of Docker networks, but they are then not ports of a bridge.
-        let ports = links
-            .iter()
-            .filter(|link| is_port(&link.name) && link.master.is_some());
-        let mut aliases = ports.map(|link| &link.alias);
-        let is_attached = aliases.any(|alias| alias.as_deref().and_then(Identity::from_alias).is_some());
-        Ok(is_attached.then_some(Self {
-            name: None,
-            evidence: "containers are attached",
-        }))
+        let is_attached =
+            |link: &Link| is_port(&link.name) && link.master.is_some() && link.identity().is_some();
+        match nl.links().await?.iter().any(is_attached) {
+            true => found(None, "containers are attached"),
+            false => Ok(None),
+        }
     }
 
     pub(crate) fn warn(&self, store: &Path) {
@@ -68,10 +56,9 @@ impl PreviousInstallation {
 /// Returns the file with a copy of the remembered peers. Like running containers, it lasts until the next boot. Peers
 /// that have joined without a password are kept apart, because they must not be dialled with one.
 pub(crate) fn peers_file(paths: &Paths, is_encrypted: bool) -> PathBuf {
-    paths.run_dir.join(if is_encrypted {
-        "weave-peers.json"
-    } else {
-        "weave-peers-open.json"
+    paths.run_dir.join(match is_encrypted {
+        true => "weave-peers.json",
+        false => "weave-peers-open.json",
     })
 }
 
@@ -96,6 +83,7 @@ pub(crate) fn write_member_file(data_dir: &Path, name: PeerName) -> std::io::Res
 #[allow(clippy::unwrap_used)]
 mod tests {
     use weave_net::Netns;
+    use weave_net::identity::Identity;
     use weave_testkit::{in_new_netns, run};
 
     use super::*;

@@ -62,11 +62,8 @@ pub fn save(folders: &[PathBuf], credentials: &Credentials) -> anyhow::Result<()
 pub fn name_for_new_key(options: &LaunchOptions) -> anyhow::Result<PeerName> {
     let file = Some(options.paths.data_dir.join(weave_store::FILE_NAME)).filter(|file| file.exists());
     let saved = file.map(|file| Store::open(file)?.load()).transpose()?;
-    let saved = saved.and_then(|saved| Some(saved.identity?.name));
-    Ok(options
-        .name
-        .or(saved)
-        .unwrap_or_else(|| PeerIdentity::name_of(rand::random())))
+    let known = options.name.or_else(|| Some(saved?.identity?.name));
+    Ok(known.unwrap_or_else(|| PeerIdentity::name_of(rand::random())))
 }
 
 /// Returns the key with which the daemon starts.
@@ -81,11 +78,8 @@ pub(crate) fn at_start(
     let folders = &options.saved_password.folders;
     let had_key = store.load()?.flags.get(HAS_KEY).is_some_and(|flag| flag == "yes");
     if options.host_key == Some(false) {
-        for file in folders
-            .iter()
-            .map(|folder| folder.join(FILE))
-            .filter(|file| file.exists())
-        {
+        let files = folders.iter().map(|folder| folder.join(FILE));
+        for file in files.filter(|file| file.exists()) {
             fs::remove_file(&file).with_context(|| format!("cannot remove {}", file.display()))?;
         }
         had_key.then(|| store.set_flag(HAS_KEY, "no")).transpose()?;

@@ -81,10 +81,9 @@ pub(super) async fn run(parts: Parts) {
         .await;
     };
     let membership = async {
-        let RingIsLost = agent::run(api.clone(), &settings, node.clone(), host.config().port, async {
-            ready.await.unwrap_or_default()
-        })
-        .await;
+        let addresses = async { ready.await.unwrap_or_default() };
+        let port = host.config().port;
+        let RingIsLost = agent::run(api.clone(), &settings, node.clone(), port, addresses).await;
         tracing::warn!(
             "no node with the address ring is left: exiting, to create a new ring after the restart"
         );
@@ -118,12 +117,8 @@ pub(super) async fn run(parts: Parts) {
 
 /// Waits until the kernel enforces the policies that the API server has listed.
 async fn policy_enforced(node: &NodeHandle) -> Result<(), RequestError> {
-    while !(node.policy(PolicyRequest::HasSynced).await?
-        && node
-            .policy::<Vec<String>>(PolicyRequest::Enforced)
-            .await?
-            .is_empty())
-    {
+    let warnings = || node.policy::<Vec<String>>(PolicyRequest::Enforced);
+    while !(node.policy(PolicyRequest::HasSynced).await? && warnings().await?.is_empty()) {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     Ok(())
@@ -137,11 +132,8 @@ async fn expose(settings: &Settings, node: &NodeHandle) -> Result<()> {
     let output =
         time_limit::within(EXPOSE_LIMIT, "weave expose", command.kill_on_drop(true).output()).await??;
     let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(
-        output.status.success(),
-        "{}",
-        errors.lines().next().unwrap_or_default()
-    );
+    let first = errors.lines().next().unwrap_or_default();
+    ensure!(output.status.success(), "{first}");
     Ok(())
 }
 

@@ -45,10 +45,8 @@ where
         let line = format!(" {}{}", fields.message, fields.others).replace(['\n', '\r'], " | ");
         let is_debug = *event.metadata().level() > tracing::Level::INFO;
         let mut limiter = self.limiter.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(times) = limiter
-            .count(self.started.elapsed(), &line)
-            .or(is_debug.then_some(1))
-        else {
+        let times = limiter.count(self.started.elapsed(), &line);
+        let Some(times) = times.or(is_debug.then_some(1)) else {
             return Ok(());
         };
         let again = if times > LogLimiter::ALWAYS_LOGGED {

@@ -17,31 +17,19 @@ pub fn unusable_values(options: &LaunchOptions) -> Vec<(&'static str, String)> {
         let mut subnets = subnets.texts().filter_map(|text| network(&text));
         subnets.try_for_each(|subnet| usable::host_or_all(subnet.ip()))
     };
-    let (ipam, dns) = (
-        options.ipam.as_ref(),
-        options.dns.as_ref().and_then(|dns| dns.listen),
-    );
+    let ipam = options.ipam.as_ref();
+    let dns = options.dns.as_ref().and_then(|dns| dns.listen);
     let own_default = ipam.filter(|ipam| ipam.default_subnet != ipam.range);
-    let prefix = ipam
-        .and_then(|ipam| ipam.ipv6)
-        .map(|range| IpNetwork::V6(range.prefix()));
-    let mut proxy = options
-        .proxy
-        .places
-        .iter()
-        .map(|(text, _)| text.trim_start_matches("tcp://"));
+    let subnet = own_default.map(|ipam| ipam.default_subnet);
+    let prefix = options.ipv6().map(|range| IpNetwork::V6(range.prefix()));
+    let places = options.proxy.places.iter();
+    let mut proxy = places.map(|(text, _)| text.trim_start_matches("tcp://"));
     let all: [(_, Option<Checked>); 12] = [
         ("--ipalloc-range", ipam.map(|ipam| usable::pool(ipam.range))),
-        (
-            "--ipalloc-default-subnet",
-            own_default.map(|ipam| usable::pool(ipam.default_subnet)),
-        ),
+        ("--ipalloc-default-subnet", subnet.map(usable::pool)),
         ("--ipalloc-range6", prefix.map(usable::subnet)),
         ("--host", options.host.map(usable::host_or_all)),
-        (
-            "--dns-listen-address",
-            dns.map(|at| usable::listener(&at.to_string())),
-        ),
+        ("--dns-listen-address", dns.map(|at| listeners(&at.to_string()))),
         ("--http-addr", Some(listeners(&options.http_addr))),
         ("--status-addr", Some(listeners(&options.status_addr))),
         ("--metrics-addr", Some(listeners(&options.metrics_addr))),
@@ -69,7 +57,7 @@ pub fn absent_addresses(options: &LaunchOptions) -> Vec<String> {
         ("--host", options.host.into_iter().collect()),
         (
             "--dns-listen-address",
-            dns.map(|at| IpAddr::V4(*at.ip())).into_iter().collect(),
+            dns.iter().map(|at| (*at.ip()).into()).collect(),
         ),
         ("--http-addr", ips(&options.http_addr)),
         ("--status-addr", ips(&options.status_addr)),

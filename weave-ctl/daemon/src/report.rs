@@ -32,17 +32,13 @@ impl Reporter {
         let mut report = self.host.complete(self.node.report(detail).await?).await?;
         report.services = self.services.status();
         self.docker.fill(&mut report);
-        report
-            .notices
-            .extend(self.endpoints.not_isolated().into_iter().map(Notice::NotIsolated));
+        let not_isolated = self.endpoints.not_isolated().into_iter();
+        report.notices.extend(not_isolated.map(Notice::NotIsolated));
         if let (Some(dns), Some(server), Some(options)) = (&mut report.dns, &self.dns, &self.options.dns) {
             (dns.upstream, dns.address, dns.ttl) =
                 (server.upstream(), server.address().to_string(), options.ttl);
-            dns.queries = server
-                .counts()
-                .named()
-                .map(|(how, count)| (how.to_owned(), count))
-                .into();
+            let counts = server.counts().named();
+            dns.queries = counts.map(|(how, count)| (how.to_owned(), count)).into();
         }
         let process = report.process.get_or_insert_default();
         (process.pid, process.restarts) = (std::process::id(), self.restarts);
@@ -51,19 +47,15 @@ impl Reporter {
         process.open_files = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count) as u64;
         process.open_files_limit = getrlimit(Resource::RLIMIT_NOFILE).unwrap_or_default().0;
         process.trouble.extend(absent_addresses(&self.options));
-        process.trouble.extend(
-            unusable_values(&self.options)
-                .into_iter()
-                .map(|(flag, why)| match flag {
-                    "--ipalloc-range" => {
-                        format!("{why}. Run 'weave reset' on all hosts, and launch with another range")
-                    }
-                    _ => format!("{why}. Change it with 'weave options set'"),
-                }),
-        );
-        process
-            .trouble
-            .extend(time_limit::reached().iter().map(ToString::to_string));
+        for (flag, why) in unusable_values(&self.options) {
+            let remedy = match flag {
+                "--ipalloc-range" => "Run 'weave reset' on all hosts, and launch with another range",
+                _ => "Change it with 'weave options set'",
+            };
+            process.trouble.push(format!("{why}. {remedy}"));
+        }
+        let late = time_limit::reached();
+        process.trouble.extend(late.iter().map(ToString::to_string));
         Ok(report)
     }
 }

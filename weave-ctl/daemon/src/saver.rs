@@ -22,6 +22,7 @@ pub(crate) struct Storage {
 
 impl Storage {
     fn save(&self, save: &Save) -> anyhow::Result<()> {
+        let fail_with = |why: Option<String>| why.map_or(Ok(()), |why| Err(anyhow::Error::msg(why)));
         match save {
             Save::Addresses(changes) => self.store.save_ipam(changes)?,
             Save::LearntAddresses(changes) => self.store.save_ipam_or_delay(changes)?,
@@ -31,9 +32,7 @@ impl Storage {
                     let _ = weave_types::file::replace(&self.peers_file, peers.to_string());
                 }
                 self.store.save_updates(updates);
-                self.store
-                    .write_failure()
-                    .map_or(Ok(()), |why| Err(anyhow::Error::msg(why)))?;
+                fail_with(self.store.write_failure())?;
             }
             Save::Targets(peers) => self.store.save_direct_peers(peers)?,
             Save::Passwords(passwords) => self.password.save(passwords)?,
@@ -42,10 +41,7 @@ impl Storage {
                 self.store.set_flag(host_key::HAS_KEY, "yes")?;
             }
             Save::Membership(name) => data_loss::write_member_file(&self.data_dir, *name)?,
-            Save::Retry => self
-                .store
-                .recover()
-                .map_or(Ok(()), |why| Err(anyhow::Error::msg(why)))?,
+            Save::Retry => fail_with(self.store.recover())?,
         }
         Ok(())
     }
@@ -55,15 +51,12 @@ impl Storage {
         let Err(error) = self.save(save) else {
             return Ok(Ok(()));
         };
-        let addresses = if matches!(save, Save::Addresses(_)) {
-            self.store.ipam()?
-        } else {
-            None
+        let addresses = match save {
+            Save::Addresses(_) => self.store.ipam()?,
+            _ => None,
         };
-        Ok(Err(SaveFailure {
-            why: error.to_string(),
-            addresses,
-        }))
+        let why = error.to_string();
+        Ok(Err(SaveFailure { why, addresses }))
     }
 }
 
@@ -95,9 +88,7 @@ impl Saver {
 
     /// Waits for the result of the oldest save. Cancel-safe.
     pub(crate) async fn saved(&mut self) -> anyhow::Result<Result<(), SaveFailure>> {
-        self.results
-            .recv()
-            .await
-            .context("the thread that saves changes has ended")?
+        let result = self.results.recv().await;
+        result.context("the thread that saves changes has ended")?
     }
 }

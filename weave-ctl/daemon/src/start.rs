@@ -39,7 +39,7 @@ use crate::endpoints::{Containers, docker_settings};
 use crate::option_warnings::{absent_addresses, absent_resolv_conf};
 use crate::options::LaunchOptions;
 use crate::report::Reporter;
-use crate::saver::{Saver, Storage};
+use crate::saver::Storage;
 
 /// Limit of open files for this process.
 const MAX_OPEN_FILES: u64 = 65_536;
@@ -92,14 +92,13 @@ pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
 /// one, the saved password is removed: `launch` has made sure that the user wants this.
 fn take_passwords(options: &mut LaunchOptions) -> Option<Passwords> {
     let saved = &options.saved_password;
-    let passwords = options
-        .password
-        .take()
-        .map(|current| saved.starting_with(current));
-    if let Err(error) = passwords
-        .as_ref()
-        .map_or_else(|| saved.forget(), |passwords| saved.save(passwords))
-    {
+    let given = options.password.take();
+    let passwords = given.map(|current| saved.starting_with(current));
+    let updated = match &passwords {
+        Some(passwords) => saved.save(passwords),
+        None => saved.forget(),
+    };
+    if let Err(error) = updated {
         tracing::warn!("cannot update the saved password: {error}");
     }
     passwords
@@ -225,19 +224,13 @@ async fn run_once(
     }
     let saved = SavedState::load(&options, store, &nl, bridge.as_ref(), is_encrypted).await?;
     let initial = InitialPeers::choose(&mut options, &saved, matches!(host_key, HostKey::Saved(_)))?;
-    for line in absent_addresses(&options)
-        .into_iter()
-        .chain(absent_resolv_conf(&options))
-    {
+    let warnings = absent_addresses(&options).into_iter();
+    for line in warnings.chain(absent_resolv_conf(&options)) {
         tracing::warn!("{line}");
     }
     let (handle, mut inbox) = weave_handle::channel();
-    let guarded = Guarded::new(
-        settings::host(&options, saved.identity.name, is_encrypted),
-        nl,
-        bridge,
-    )
-    .await;
+    let config = settings::host(&options, saved.identity.name, is_encrypted);
+    let guarded = Guarded::new(config, nl, bridge).await;
     let Resources {
         listeners,
         docker,
@@ -245,20 +238,15 @@ async fn run_once(
         dns,
     } = Resources::open(&options, &guarded, &handle, store, &saved).await?;
     let (host, dns_handle) = (prepared.handle().clone(), dns.as_ref().map(Server::handle));
-    options
-        .ipam
-        .iter_mut()
-        .for_each(|ipam| ipam.ipv6 = host.config().ipv6);
+    if let Some(ipam) = &mut options.ipam {
+        ipam.ipv6 = host.config().ipv6;
+    }
     initial.save(store, &options.paths.run_dir)?;
 
     let (started, docker_status) = (Instant::now(), docker.status());
-    let config = settings::node(
-        &options,
-        &initial,
-        (passwords.clone(), host_key),
-        prepared.paths(),
-        host.policy().is_enabled().await,
-    );
+    let has_rules = host.policy().is_enabled().await;
+    let secrets = (passwords.clone(), host_key);
+    let config = settings::node(&options, &initial, secrets, prepared.paths(), has_rules);
     let mut node = Node::new(time_since(started), config, store.saved(saved.identity)?)
         .map_err(|error| store.damaged(&error))?;
     let control = ControlPlane {
@@ -284,12 +272,8 @@ async fn run_once(
     }
 
     let mut tasks = JoinSet::new();
-    let connections = Connections::new(
-        node.greeting(),
-        options.trusted_subnets.clone(),
-        options.host,
-        options.port,
-    );
+    let trusted = options.trusted_subnets.clone();
+    let connections = Connections::new(node.greeting(), trusted, options.host, options.port);
     let greeting = connections.greeting();
     tasks.spawn(connections.accept(listeners.mesh));
     let storage = Storage {
@@ -298,26 +282,13 @@ async fn run_once(
         data_dir: options.paths.data_dir.clone(),
         peers_file: crate::data_loss::peers_file(&options.paths, is_encrypted),
     };
-    let daemon = Daemon::new(
-        (node, started),
-        inbox,
-        connections,
-        paths,
-        Saver::start(storage)?,
-        Arc::clone(store),
-    );
+    let daemon = Daemon::new((node, started), inbox, connections, paths, storage)?;
     let (stop, stopped) = watch::channel(None);
     let mut running = tokio::spawn(daemon.run(reason(stopped.clone())));
 
     let domain = options.dns.as_ref().map(|dns| dns.domain.as_str());
-    let (services, task) = Services::new(
-        &handle,
-        &host,
-        store,
-        containers.endpoints.clone(),
-        domain,
-        saved.stored.services,
-    );
+    let endpoints = containers.endpoints.clone();
+    let (services, task) = Services::new(&handle, &host, store, endpoints, domain, saved.stored.services);
     tasks.spawn(task);
     let reporter = Reporter {
         options: options.clone(),
@@ -330,12 +301,10 @@ async fn run_once(
         docker: docker_status,
         dns: dns_handle,
     };
-    let (readiness, joined) = watch::channel(
-        options
-            .kubernetes
-            .as_ref()
-            .map_or(Ok(()), |_| Err("the node is starting".to_owned())),
-    );
+    let (readiness, joined) = watch::channel(match options.kubernetes {
+        Some(_) => Err("the node is starting".to_owned()),
+        None => Ok(()),
+    });
     let (status, servers) = serve_http(
         listeners.http,
         (reporter, joined),
@@ -434,31 +403,23 @@ fn serve_http(
         is_ready: Arc::new(AtomicBool::new(false)),
         joined,
     };
-    let own = (
-        parts.options.nickname.clone(),
-        is_encrypted || parts.options.allow_inspection,
-    );
+    let allows_inspection = is_encrypted || parts.options.allow_inspection;
+    let own = (parts.options.nickname.clone(), allows_inspection);
     let (inspector, task) = Inspector::new(&parts.node, &parts.host, status.report.clone(), own);
     tasks.spawn(task);
     let others = http::host_routes(&parts.node, &parts.host, &parts.services, inspector);
     let control = http::control_router(control, status.clone(), others);
-    let control = control.merge(http::endpoints::routes(
-        containers.endpoints.clone(),
-        containers.cni.clone(),
-    ));
+    let endpoints = http::endpoints::routes(containers.endpoints.clone(), containers.cni.clone());
     let mut servers = JoinSet::new();
     let routers = [
-        control,
+        control.merge(endpoints),
         http::status_router(status.clone()),
         http::metrics_router(status.clone()),
     ];
     for (listeners, router) in listeners.into_iter().zip(routers) {
         for listener in listeners {
-            servers.spawn(http::serve(
-                listener,
-                router.clone(),
-                reason(stopped.clone()).map(drop),
-            ));
+            let stop = reason(stopped.clone()).map(drop);
+            servers.spawn(http::serve(listener, router.clone(), stop));
         }
     }
     (status, servers)

@@ -132,16 +132,15 @@ impl<'a> Reader<'a> {
             if !self.seen.insert(id) {
                 return Err(damaged);
             }
-            let start = usize::try_from(id)
-                .ok()
-                .and_then(|id| id.checked_mul(self.page_size));
-            let from_here = start.and_then(|start| self.file.get(start..)).ok_or(damaged)?;
+            let length = |pages: u64| usize::try_from(pages).ok()?.checked_mul(self.page_size);
+            let from_here = length(id)
+                .and_then(|start| self.file.get(start..))
+                .ok_or(damaged)?;
             if u64_at(from_here, 0) != Some(id) {
                 return Err(damaged);
             }
             // A page with large values continues in the following ones.
-            let pages = u32_at(from_here, 12).and_then(|more| usize::try_from(more).ok()?.checked_add(1));
-            let size = pages.and_then(|pages| pages.checked_mul(self.page_size));
+            let size = u32_at(from_here, 12).and_then(|more| length(u64::from(more) + 1));
             let page = size.and_then(|size| from_here.get(..size)).ok_or(damaged)?;
             todo.extend(self.page(id, page)?);
         }

@@ -59,15 +59,11 @@ impl Export {
             LOST
         );
         store.set_strict(true);
-        let existing = FILE_NAMES
-            .iter()
-            .map(|name| data_dir.join(name))
-            .find(|path| path.exists());
+        let [usual, other] = FILE_NAMES.map(|name| data_dir.join(name));
+        let path = [&usual, &other].into_iter().find(|path| path.exists());
+        let path = path.unwrap_or(&usual).clone();
         let flag = |name: &str| stored.flags.get(name).cloned().unwrap_or_default();
-        let (path, mut copied_to) = (
-            existing.unwrap_or(data_dir.join(FILE_NAMES[0])),
-            flag(RETURNED_TO),
-        );
+        let mut copied_to = flag(RETURNED_TO);
         // Earlier versions have set the first flag alone, and written no file.
         if flag(RETURNED).is_empty() || !stored.flags.contains_key(RETURNED_TO) || !path.exists() {
             replace_private(&path, &file_of(&stored))
@@ -117,18 +113,15 @@ pub(super) fn file_of(stored: &Stored) -> Vec<u8> {
     });
     let mut items = BTreeMap::from([(&b"version"[..], vec![MAJOR, 0]), (b"directPeers", peers)]);
     if let Some(flag) = stored.flags.get("peer-reclaim") {
-        items.insert(
-            b"flag:peer-reclaim",
-            encode(&Type::String, |out| put_bytes(out, flag.as_bytes())),
-        );
+        let flag = encode(&Type::String, |out| put_bytes(out, flag.as_bytes()));
+        items.insert(b"flag:peer-reclaim", flag);
     }
     if let Some(ipam) = &stored.ipam {
-        let (owners, put_cidr) = (owners(Some(ipam)), |out: &mut Vec<u8>, cidr: &Cidr| {
-            Fields::new(out)
-                .uint(cidr.addr.into())
-                .int(cidr.prefix_len.into())
-                .end();
-        });
+        let owners = owners(Some(ipam));
+        let put_cidr = |out: &mut Vec<u8>, cidr: &Cidr| {
+            let fields = Fields::new(out).uint(cidr.addr.into());
+            fields.int(cidr.prefix_len.into()).end();
+        };
         let owned = encode(&Type::Map(&Type::String, &OWNER), |out| {
             put_uint(out, owners.len() as u64);
             for (id, (is_container, cidrs)) in &owners {
@@ -139,10 +132,8 @@ pub(super) fn file_of(stored: &Stored) -> Vec<u8> {
                     .end();
             }
         });
-        items.insert(
-            b"peername",
-            encode(&Type::Uint, |out| put_uint(out, ipam.peer.as_u64())),
-        );
+        let name = encode(&Type::Uint, |out| put_uint(out, ipam.peer.as_u64()));
+        items.insert(b"peername", name);
         items.insert(b"ring", encode_ring(&ipam.ring));
         items.insert(b"ownedAddresses", owned);
     }
@@ -181,10 +172,8 @@ pub(crate) async fn forget_outdated(
         }
         outdated.insert(attached_key(&key));
     }
-    let names = store
-        .load_prefixed::<serde_json::Value>(weave_node::names::PREFIX)?
-        .into_keys();
-    let names = names.filter(|name| {
+    let names = store.load_prefixed::<serde_json::Value>(weave_node::names::PREFIX)?;
+    let names = names.into_keys().filter(|name| {
         let (name, _) = weave_dns::entry::Scope::split(name);
         let mut owners = stored.attached.keys();
         !owners.any(|owner| name.ends_with(&format!(" {owner}")))

@@ -14,7 +14,7 @@ use sha2::{Digest as _, Sha256};
 use weave_ipam::allocator::Persisted;
 use weave_ipam::message::{MessageError, decode_ring};
 use weave_ipam::owned::OwnedRecord;
-use weave_ipam::ring::{Ring, RingError};
+use weave_ipam::ring::RingError;
 use weave_mesh::gob::{Decoder, GobError, Value};
 use weave_types::address::Cidr;
 use weave_types::name::PeerName;
@@ -84,13 +84,9 @@ pub(crate) enum Reason {
 
 /// Parses the content of a state file.
 pub(crate) fn parse(file: &[u8]) -> Result<Legacy, Reason> {
-    let items = boltdb::bucket(file, BUCKET)?;
-    let item = |key: &str| {
-        items
-            .get(key.as_bytes())
-            .copied()
-            .filter(|value| !value.is_empty())
-    };
+    let mut items = boltdb::bucket(file, BUCKET)?;
+    items.retain(|_, value| !value.is_empty());
+    let item = |key: &str| items.get(key.as_bytes()).copied();
     match item("version") {
         Some(&[MAJOR, _]) | None => {}
         Some(other) => {
@@ -101,7 +97,8 @@ pub(crate) fn parse(file: &[u8]) -> Result<Legacy, Reason> {
     let mut legacy = Legacy::default();
     if let (Some(name), Some(ring)) = (item("peername"), item("ring")) {
         let name = Decoder::new(name).require("peername")?.as_uint("peername")?;
-        let ring = checked(decode_ring(&Decoder::new(ring).require("ring")?)?)?;
+        let ring = decode_ring(&Decoder::new(ring).require("ring")?)?;
+        ring.check()?;
         legacy.ipam = Some(Persisted {
             peer: PeerName::from_u64(name).ok_or(Reason::OutOfRange("peername"))?,
             ring,
@@ -115,7 +112,7 @@ pub(crate) fn parse(file: &[u8]) -> Result<Legacy, Reason> {
             legacy.direct_peers.push(peer.as_str("directPeers")?.to_owned());
         }
     }
-    for (key, value) in items.iter().filter(|(_, value)| !value.is_empty()) {
+    for (key, value) in &items {
         if let Some(name) = key.strip_prefix(FLAG_PREFIX) {
             let value = Decoder::new(value).require("flag")?;
             let name = String::from_utf8_lossy(name).into_owned();
@@ -123,11 +120,6 @@ pub(crate) fn parse(file: &[u8]) -> Result<Legacy, Reason> {
         }
     }
     Ok(legacy)
-}
-
-fn checked(ring: Ring) -> Result<Ring, Reason> {
-    ring.check()?;
-    Ok(ring)
 }
 
 /// Parses the owners of addresses. Numbers the records in file order, as the file does not contain their ages.

@@ -32,12 +32,7 @@ impl Listeners {
             bridge: options.bridge.clone(),
             ranges: options.ipam.iter().flat_map(|ipam| ipam.ranges()).collect(),
         };
-        let guarded = |listeners: Vec<Listener>| -> Vec<Listener> {
-            let guarded = listeners
-                .into_iter()
-                .map(|listener| listener.guarded(guard.clone()));
-            guarded.collect()
-        };
+        let guarded = |all: Vec<Listener>| all.into_iter().map(|one| one.guarded(guard.clone())).collect();
         let mut control = Listener::bind_all(&options.http_addr).await?;
         // Unix socket for users in the group that owns it, in addition to root.
         let socket = options.paths.run_dir.join(CONTROL_SOCKET);
@@ -73,7 +68,6 @@ pub(super) fn start_dns(options: &LaunchOptions, node: &NodeHandle) -> anyhow::R
         resolv_conf: dns.resolv_conf.clone(),
         upstream_port: PORT,
     };
-    Ok(Some(
-        Server::start(config, node.zone().clone()).context("Unable to start dns server")?,
-    ))
+    let started = Server::start(config, node.zone().clone());
+    started.map(Some).context("Unable to start dns server")
 }

@@ -149,10 +149,7 @@ fn refuse_contradiction(options: &LaunchOptions, stored: &Stored) -> anyhow::Res
             "run 'weave reset --force' first, which removes the containers of this host from the network",
         ),
     };
-    let was_renamed = stored
-        .identity
-        .as_ref()
-        .is_some_and(|identity| identity.renamed.is_some());
+    let was_renamed = stored.identity.iter().any(|known| known.renamed.is_some());
     let (option, given, saved) = match (&options.ipam, options.name) {
         (Some(ipam), _) if ipam.range.range() != saved.ring.range => (
             range,
@@ -230,11 +227,8 @@ fn import_legacy_names(store: &Store, data_dir: &Path, name: PeerName) {
     };
     tracing::info!("Taking over {} names from {file}", names.len());
     for found in names {
-        let key = names::key(
-            &found.container,
-            Ipv4Addr::from(found.addr).into(),
-            &found.hostname,
-        );
+        let address = Ipv4Addr::from(found.addr).into();
+        let key = names::key(&found.container, address, &found.hostname);
         store.save_updates(&[(key, Some(serde_json::Value::Bool(true)))].into());
     }
 }
@@ -284,14 +278,13 @@ impl InitialPeers {
             may_be_restart && stored.direct_peers.is_some() && flag(LAUNCHED_WITH) == Some(&given);
         let resume = options.resume || is_restart;
         let peers = if resume {
-            stored.direct_peers.as_deref().unwrap_or_default()
+            let peers = stored.direct_peers.as_deref().unwrap_or_default();
+            tracing::info!("Restart/resume detected - using persisted peer list: {peers:?}");
+            peers
         } else {
+            tracing::info!("Launch detected - using supplied peer list: {:?}", options.peers);
             &options.peers
         };
-        match resume {
-            true => tracing::info!("Restart/resume detected - using persisted peer list: {peers:?}"),
-            false => tracing::info!("Launch detected - using supplied peer list: {peers:?}"),
-        }
         let ParsedPeers { known, names, errors } = ParsedPeers::new(peers, options.port);
         if !resume && !errors.is_empty() {
             bail!(errors.join("\n"));
