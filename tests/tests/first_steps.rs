@@ -170,7 +170,7 @@ fn options_are_changed_and_a_change_that_fails_is_undone() {
         // The password and the peers outlast a change. Sleeve does not, and the command says so.
         let changed = host.weave(&["options", "set", "--conn-limit", "9"])?;
         ensure!(changed.success() && limit()? == 9, "{changed}");
-        contains_all(&changed.stderr, &["uses sleeve", "h2"])?;
+        contains_all(&changed.stderr, &["needs the daemon", "h2"])?;
         other.wait_connections(1, "established encrypted sleeve")?;
         let saved = host.weave(&["options"])?.ok()?;
         contains_all(&saved, &["--conn-limit=9", "--no-fastdp=true"])?;
