@@ -2,10 +2,11 @@
 //! ESP, these tests run in a virtual machine: `cargo xtask test --kernel 6.1 esp`.
 
 use std::fs;
-use std::net::UdpSocket;
+use std::net::{Ipv4Addr, UdpSocket};
 
 use anyhow::{Context, Result, ensure};
 use weave_overlay::fastdp::maps::Maps;
+use weave_paths::esp::ALIASES;
 use weave_tests::case::Unsupported;
 use weave_tests::endpoints::{
     Endpoint, attach_all, bulk_tcp_both_ways, check_no_loss, first_and_last, implied_ipv6, wait_answers,
@@ -327,6 +328,21 @@ fn deleted_states_are_replaced_while_an_ike_daemon_listens() {
         });
 }
 
+/// Returns a VXLAN packet with `text` for UDP port 9000 of a container. Its header has the I flag (8), and as VNI the short
+/// IDs of destination and source, 12 bits each. An Ethernet frame with IPv4 (0x0800) follows.
+fn vxlan(from: (&Host, &Endpoint), to: (&Host, &Endpoint), text: &str) -> Result<Vec<u8>> {
+    let id = |host: &Host| Ok::<_, anyhow::Error>(Maps::open(host.bpf_dir())?.config()?.short_id);
+    let vni = id(to.0)? << 12 | id(from.0)?;
+    let parts = [
+        &[8, 0, 0, 0][..],
+        &(vni << 8).to_be_bytes(),
+        &packets::mac(to.1.container.netns(), "ethwe")?,
+        &packets::mac(from.1.container.netns(), "ethwe")?,
+        &packets::tagged(&[], 0x0800, &packets::udp(from.1.ip, to.1.ip, 9000, text)),
+    ];
+    Ok(parts.concat())
+}
+
 #[test]
 fn unencrypted_packets_from_the_address_of_a_neighbour_are_refused() {
     let plan = Plan::mesh(2).underlay(Underlay::Ipv4).options(with_password());
@@ -337,17 +353,9 @@ fn unencrypted_packets_from_the_address_of_a_neighbour_are_refused() {
         let (one, two, _) = launch(lab)?;
         let maps = Maps::open(second.bpf_dir())?;
 
-        // The attacker forges a VXLAN packet in clear from host 1 to host 2. VXLAN header: I flag (8); VNI =
-        // destination and source short IDs, 12 bits each. An Ethernet frame with IPv4 (0x0800) follows.
-        let vni = maps.config()?.short_id << 12 | Maps::open(first.bpf_dir())?.config()?.short_id;
-        let vxlan = [
-            &[8, 0, 0, 0][..],
-            &(vni << 8).to_be_bytes(),
-            &packets::mac(two.container.netns(), "ethwe")?,
-            &packets::mac(one.container.netns(), "ethwe")?,
-            &packets::tagged(&[], 0x0800, &packets::udp(one.ip, two.ip, 9000, "forged")),
-        ];
-        let forged = packets::udp(first.ipv4()?, second.ipv4()?, VXLAN_PORT, vxlan.concat());
+        // The attacker forges a VXLAN packet in clear from host 1 to host 2.
+        let vxlan = vxlan((first, &one), (second, &two), "forged")?;
+        let forged = packets::udp(first.ipv4()?, second.ipv4()?, VXLAN_PORT, vxlan);
         // `s0` is the bridge of the underlay segment.
         let (attacker, to) = (Sender::open(&lab.underlay(), "s0")?, packets::mac(second.netns(), "eth0")?);
         let attack = || attacker.send(to, &packets::tagged(&[], 0x0800, &forged));
@@ -382,9 +390,42 @@ fn esp_passes_nat_for_two_hosts_behind_one_address() {
         let [public, left, right] = lab.hosts() else { unreachable!() };
         ensure!(public.has_esp()?, Unsupported::new("needs ESP: cargo xtask test --kernel 6.1 esp"));
         let internet = lab.internet(&[Place::Public, Place::Filtering, Place::SameLan])?;
-        internet.at_router(left, "nft add rule inet nat passing meta l4proto 50 drop; nft add rule inet nat passing udp dport 6784 drop")?;
-        internet.launch_all(&[])?;
-        let ends = attach_all(lab)?;
+        internet.at_router(left, "nft add rule inet nat passing udp dport 6784 drop")?;
+        let address = internet.address(public);
+        public.launch(&[])?;
+        left.launch(&[&address])?;
+        let mut ends = vec![public.endpoint("c1")?, left.endpoint("c2")?];
+        wait_both(public, left, ESP)?;
+        ends[1].container.wait_ping(ends[0].ip)?;
+
+        // The router passes protocol 50 for one host. The second one leaves it to the first, whose keys stay in use.
+        let (pings, states) = (secret_pings(&ends[1].container, ends[0].ip)?, spis(left)?);
+        right.launch(&[&address])?;
+        ends.push(right.endpoint("c3")?);
+        wait_both(public, right, IN_UDP)?;
+        wait_answers(&pings, 10)?;
+        check_no_loss(pings)?;
+        let (line, kept) = (public.wait_connection_to(left, &[ESP])?, spis(public)?);
+        ensure!(!line.contains(IN_UDP) && states.iter().all(|spi| kept.contains(spi)), "{line}");
+
+        // The kernel encrypts nothing that it forwards to an alias. Root's own packet shows that the forged one would pass.
+        let alias = Ipv4Addr::from_bits(ALIASES.0.to_bits() | Maps::open(right.bpf_dir())?.config()?.short_id);
+        let outside = internet.core();
+        public.enable_forwarding()?;
+        public.sh("iptables -P FORWARD ACCEPT")?;
+        public.sh(&format!("ip -n {outside} route add {alias} via {address}"))?;
+        let socket = netns::inside(ends[2].container.netns(), || Ok(UdpSocket::bind("0.0.0.0:9000")?))?;
+        socket.set_read_timeout(Some(LIMIT))?;
+        for (sender, text) in [(outside.as_str(), "forged"), (public.netns(), "honest")] {
+            let packet = vxlan((public, &ends[0]), (right, &ends[2]), text)?;
+            packets::send_unchecked(sender, (alias, VXLAN_PORT), &packet)?;
+        }
+        let mut first = [0; 6];
+        socket.recv(&mut first).context("root's own packet")?;
+        ensure!(&first == b"honest", "a forged packet has arrived");
+
+        // A router that no longer passes protocol 50 moves the first host into UDP, too.
+        internet.at_router(left, "nft insert rule inet nat passing meta l4proto 50 drop")?;
         let captured = || Ok::<_, anyhow::Error>(public.report()?.sleeve.context("no sleeve")?.counters["captured"]);
         for (host, end) in [(left, &ends[1]), (right, &ends[2])] {
             wait_both(public, host, IN_UDP).with_context(|| public.sh("grep -vw 0 /proc/net/xfrm_stat; ip -s xfrm state | head -40; ip xfrm policy | head -30; ip route").unwrap_or_default())?;

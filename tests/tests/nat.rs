@@ -92,7 +92,7 @@ fn every_pair_passes_traffic_and_is_direct_where_that_is_possible() {
                 let expected = match (here, there) {
                     (Public, NoUdp) => OVER_TCP,
                     (Public, _) => "established encrypted",
-                    (_, NoUdp) => "UDP is blocked at the peer",
+                    (_, NoUdp) => "UDP is blocked between the peer and",
                     (RandomPorts, RandomPorts) => "both hosts are behind NAT with random ports",
                     (_, RandomPorts) => "the peer is behind NAT with random ports",
                     _ => DIRECT,

@@ -94,6 +94,11 @@ impl Internet<'_> {
         Ok(router)
     }
 
+    /// Returns the network namespace that connects all public addresses.
+    pub fn core(&self) -> String {
+        format!("{}natnet", self.lab.prefix)
+    }
+
     /// Returns the network namespace of the outermost router of the host with this number. Its interface `wan` is public.
     pub fn router(&self, number: u8) -> String {
         format!("{}nat{number}", self.lab.prefix)

@@ -75,13 +75,14 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let lost: Vec<String> = lost.collect();
     if view.remotes().next().is_none() && !lost.is_empty() {
         let what = format!("no peer answers at its last address: {}", list(&lost));
-        found.push(Finding::warning("peers-lost", what)
-            .why("this host has lost all its peers, and keeps trying to reach them")
-            .run("check that weave runs on those hosts, and that this host can reach them over the network")
-            .run(
-                "weave connect ADDR, if they have new addresses; weave rmpeer NAME, if they will not return",
-            ),
-        );
+        let lost = Finding::warning("peers-lost", what)
+            .why("this host has lost all its peers, and keeps trying to reach them");
+        found.push(match unreached.is_empty() {
+            true => lost
+                .run("check that weave runs on those hosts, and that this host can reach them over the network")
+                .run("weave connect ADDR, if they have new addresses; weave rmpeer NAME, if they will not return"),
+            false => lost.run("mend target-unreachable first: hosts behind NAT take no connections, and return with their relay"),
+        });
     }
     // Peers without a direct connection are covered by the check of the topology.
     if !lost.is_empty() && view.remotes().next().is_some() && view.remotes().count() + 1 >= router.peers.len()

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use weave_mesh::ConnId;
 use weave_mesh::crypto::SessionKey;
-use weave_net::xfrm::{Direction, LANES, Policy, State, Xfrm};
+use weave_net::xfrm::{Direction, LANES, Packets, Policy, State, Xfrm};
 use weave_net::{NetError, Netns};
 use weave_overlay::fastdp::esp::{KeyLifetime, States, derive_key};
 use weave_paths::esp::{IN_UDP, KeyParameters, MIN_SPI, Message};
@@ -93,7 +93,9 @@ impl Tunnels {
     /// Returns whether all policies for a neighbour are installed.
     pub(crate) fn protects(&self, remote: SocketAddr) -> bool {
         let tunnel = self.tunnels.get(&remote);
-        tunnel.is_some_and(|tunnel| Policy::all(remote).all(|policy| tunnel.policies.contains_key(&policy)))
+        tunnel.is_some_and(|tunnel| {
+            Policy::all(remote, false).all(|policy| tunnel.policies.contains_key(&policy))
+        })
     }
 
     /// Opens the tunnel of a new connection, and returns the message that announces its inbound keys. The keys of an
@@ -112,7 +114,7 @@ impl Tunnels {
         if session.is_weave_net {
             tunnel.states.confirm(now);
         }
-        for policy in Policy::all(remote) {
+        for policy in Policy::all(remote, tunnel.ends.is_some()) {
             self.xfrm
                 .set_policy(policy, *tunnel.policies.entry(policy).or_default(), tunnel.ends)?;
         }
@@ -138,7 +140,9 @@ impl Tunnels {
         tunnel
             .states
             .replace_outbound(now, keys.iter().map(add).collect::<Result<_, _>>()?);
-        let outbound = Policy::all(remote).filter(|policy| policy.lane.is_some());
+        let outbound = (0..LANES as u16)
+            .map(Packets::Out)
+            .map(|packets| Policy { remote, packets });
         for (policy, key) in outbound.zip(keys.iter().cycle()) {
             tunnel.policies.insert(policy, key.spi);
             self.xfrm.set_policy(policy, key.spi, tunnel.ends)?;

@@ -9,8 +9,8 @@ use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, 
 use netlink_packet_xfrm::{
     Address, AlgAead, EncapTmpl, Id, ReplayEsn, Selector, UDP_ENCAP_ESPINUDP, UserOffloadDev, UserPolicyId,
     UserPolicyInfo, UserSaId, UserSaInfo, UserTemplate, XFRM_MODE_BEET, XFRM_MSG_GETPOLICY, XFRM_MSG_GETSA,
-    XFRM_POLICY_ALLOW, XFRM_POLICY_IN, XFRM_POLICY_OUT, XFRM_STATE_ESN, XfrmAttrs, XfrmMessage, policy,
-    state,
+    XFRM_POLICY_ALLOW, XFRM_POLICY_BLOCK, XFRM_POLICY_FWD, XFRM_POLICY_IN, XFRM_POLICY_OUT, XFRM_STATE_ESN,
+    XfrmAttrs, XfrmMessage, policy, state,
 };
 use netlink_sys::{Socket, protocols::NETLINK_XFRM};
 
@@ -61,35 +61,46 @@ pub struct State {
 pub struct Policy {
     /// Address of the neighbour, with the UDP port of VXLAN.
     pub remote: SocketAddr,
-    /// Lane of an outbound policy, below [`LANES`]; `None` for the inbound policy.
-    pub lane: Option<u16>,
+    pub packets: Packets,
+}
+
+/// Packets to which a [`Policy`] applies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Packets {
+    /// Those that this host would forward to an alias; they are blocked. In the mode BEET, the kernel encrypts packets with
+    /// any source, so other machines could send frames in the name of this host.
+    Forwarded,
+    /// Those that are sent in a lane, whose number is below [`LANES`].
+    Out(u16),
+    In,
 }
 
 impl Policy {
-    /// Returns all policies for a neighbour.
-    pub fn all(remote: SocketAddr) -> impl Iterator<Item = Self> {
-        let lanes = (0..LANES as u16).map(Some).chain([None]);
-        lanes.map(move |lane| Self { remote, lane })
+    /// Returns all policies for a neighbour, in the order in which they are set. `is_alias`: see [`State::outer`].
+    pub fn all(remote: SocketAddr, is_alias: bool) -> impl Iterator<Item = Self> {
+        let lanes = (0..LANES as u16).map(Packets::Out);
+        let all = is_alias
+            .then_some(Packets::Forwarded)
+            .into_iter()
+            .chain(lanes)
+            .chain([Packets::In]);
+        all.map(move |packets| Self { remote, packets })
     }
 
     fn info(self) -> UserPolicyInfo {
-        let (selector, direction) = match self.lane {
-            None => (selector(Direction::In, self.remote), XFRM_POLICY_IN),
-            Some(sport) => {
-                let sport_mask = LANES as u16 - 1;
-                let lane = Selector {
-                    sport,
-                    sport_mask,
-                    ..selector(Direction::Out, self.remote)
-                };
-                (lane, XFRM_POLICY_OUT)
-            }
-        };
-        UserPolicyInfo {
-            selector,
-            direction,
+        let mut info = UserPolicyInfo {
+            selector: selector(Direction::Out, self.remote),
+            direction: XFRM_POLICY_OUT,
             ..UserPolicyInfo::default()
+        };
+        match self.packets {
+            Packets::Forwarded => (info.direction, info.action) = (XFRM_POLICY_FWD, XFRM_POLICY_BLOCK),
+            Packets::Out(lane) => (info.selector.sport, info.selector.sport_mask) = (lane, LANES as u16 - 1),
+            Packets::In => {
+                (info.direction, info.selector) = (XFRM_POLICY_IN, selector(Direction::In, self.remote))
+            }
         }
+        info
     }
 }
 
@@ -231,7 +242,7 @@ impl Xfrm {
     /// Adds a policy, or replaces it atomically. `spi` selects the state; 0 allows any of weave's states.
     /// `ends`: this host's address and [`State::outer`], if the states have that.
     pub fn set_policy(&self, policy: Policy, spi: u32, ends: Option<[IpAddr; 2]>) -> Result<(), NetError> {
-        let outbound = ends.filter(|_| policy.lane.is_some());
+        let outbound = ends.filter(|_| policy.packets != Packets::In);
         let [saddr, daddr] = outbound
             .map(|ends| ends.map(|ip| Address::from_ip(&ip)))
             .unwrap_or_default();
@@ -302,9 +313,13 @@ impl Xfrm {
         let policy = |message: policy::ModifyMessage| {
             let template = template(&message).filter(|template| template.reqid == REQUEST_ID)?;
             let selector = &message.user_policy_info.selector;
-            let (direction, remote) = parse_selector(selector);
-            let lane = (direction == Direction::Out).then_some(selector.sport);
-            Some((Policy { remote, lane }, template.id.spi))
+            let (_, remote) = parse_selector(selector);
+            let packets = match message.user_policy_info.direction {
+                XFRM_POLICY_IN => Packets::In,
+                XFRM_POLICY_OUT => Packets::Out(selector.sport),
+                _ => Packets::Forwarded,
+            };
+            Some((Policy { remote, packets }, template.id.spi))
         };
         Ok(self.all_policies()?.filter_map(policy).collect())
     }

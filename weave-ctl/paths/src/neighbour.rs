@@ -281,7 +281,11 @@ impl Neighbour {
         } else if self.remote_mtu == Some(mtu) {
             Some(format!("the peer's overlay MTU is {mtu}"))
         } else {
-            Some(format!("the path's MTU is {}", mtu + self.overhead()))
+            let udp = self
+                .switch
+                .esp_outer()
+                .map_or("", |_| ", and ESP in UDP has longer headers");
+            Some(format!("the path's MTU is {}{udp}", mtu + self.overhead()))
         }
     }
 
@@ -376,7 +380,7 @@ impl Neighbour {
     /// Explains why the fast path takes this host's stack, or UDP.
     fn detour(&self) -> Option<String> {
         if self.switch.esp_outer().is_some() {
-            return Some("ESP goes in UDP, as IP protocol 50 has not passed".to_owned());
+            return Some("ESP goes in UDP, as IP protocol 50 does not pass for this host".to_owned());
         }
         let has_failed = self.switch.fastdp()?.direct() == Some(false);
         let failed = has_failed.then_some("packets that skip it do not reach the peer");

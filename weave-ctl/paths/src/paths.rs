@@ -22,7 +22,7 @@ use crate::neighbour::{Neighbour, cannot_encrypt};
 use crate::sleeve::forwarder::Forwarder;
 use crate::sleeve::stream::Step;
 use crate::sleeve::{PathEvent, Probe, SLEEVE, Session, SleeveConnection};
-use crate::switch::{Action, CONTROL_MTU, FASTDP, Switch};
+use crate::switch::{Action, CONTROL_MTU, FASTDP, Protocol50, Switch};
 use crate::tables::Sources;
 use crate::{
     KernelCommand, PathCommand, PathInput, PathOutput, PathStatus, SendError, SleeveCommand, TunnelEvent,
@@ -229,7 +229,7 @@ impl Paths {
     /// Starts the overlays of a connection, or closes it if none can be used.
     pub fn add(&mut self, now: Now, mesh: &Mesh, new: NewConnection<'_>) {
         let (conn, mtu) = (new.conn, self.mtu().bytes());
-        let neighbour = match Neighbour::new(now, &self.config, &new) {
+        let mut neighbour = match Neighbour::new(now, &self.config, &new) {
             Ok(neighbour) => neighbour,
             Err(error) => return self.out.push(PathOutput::Close(conn, error.to_string())),
         };
@@ -250,6 +250,18 @@ impl Paths {
             self.sleeve(SleeveCommand::Add(connection, state));
         }
         let remote = neighbour.path.remote;
+        // The kernel has one tunnel for each address, which a second host behind the same router must not take over.
+        let has_tunnel =
+            |path: &crate::NewPath| path.remote == remote && path.has_fast_path && path.key.is_some();
+        let mut others = self
+            .neighbours
+            .values()
+            .filter(|other| other.remote != neighbour.remote);
+        let may_use_udp = has_tunnel(&neighbour.path) && neighbour.switch.has_carriers() && remote.is_ipv4();
+        if may_use_udp && others.any(|other| has_tunnel(&other.path)) {
+            neighbour.switch.doubt_protocol_50(Protocol50::Taken);
+            neighbour.path.has_fast_path = false;
+        }
         // The neighbour may have been launched again with other trusted subnets.
         self.forwarding.forget_next_hops(|hop| {
             SocketAddr::new(ip_addr(hop.remote_ip), hop.port) == remote
@@ -496,7 +508,7 @@ impl Paths {
                         .filter(|_| action == Action::EspInUdp),
                 );
                 neighbour.path.remote.set_ip(alias);
-                neighbour.path.outer = neighbour.switch.esp_outer();
+                (neighbour.path.outer, neighbour.path.has_fast_path) = (neighbour.switch.esp_outer(), true);
                 let path = neighbour.path.clone();
                 self.kernel(KernelCommand::Open(conn, path));
                 self.drive(now, mesh, conn, |_| actions);
@@ -521,6 +533,9 @@ impl Paths {
                     (Some(seen), None, true);
                 // The replies show how many routers lie between this host and one beyond its NAT.
                 let is_translated = neighbour.is_encrypted() && seen.ip() != neighbour.path.local;
+                if is_translated {
+                    neighbour.switch.doubt_protocol_50(Protocol50::Translated);
+                }
                 if let Some(to) = neighbour
                     .switch
                     .sleeve()

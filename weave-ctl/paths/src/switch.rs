@@ -104,6 +104,17 @@ pub struct SwitchConfig<'a> {
 #[error("no overlays in common with peer")]
 pub struct NoCommonOverlay;
 
+/// What is known about ESP as IP protocol 50. It has no ports, so NAT can pass it for one host only.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Protocol50 {
+    /// Once it has passed, a failure is an outage, and no reason to give it up.
+    Lasting,
+    /// It passes NAT, whose router may give it to another host at any time.
+    Translated,
+    /// Another neighbour uses it from the same address, so it is not tried.
+    Taken,
+}
+
 /// Both paths to one neighbour, and the choice between them.
 #[derive(Debug)]
 pub struct Switch {
@@ -144,6 +155,7 @@ pub struct Switch {
     esp_outer: Option<SocketAddr>,
     /// Time since which only sleeve has worked, although there are keys for ESP.
     esp_fails_since: Option<Now>,
+    protocol_50: Protocol50,
 }
 
 impl Switch {
@@ -216,6 +228,7 @@ impl Switch {
             seen: None,
             esp_outer: None,
             esp_fails_since: None,
+            protocol_50: Protocol50::Lasting,
         })
     }
 
@@ -237,6 +250,11 @@ impl Switch {
     /// Returns the destination of ESP, if that goes in UDP.
     pub(crate) fn esp_outer(&self) -> Option<SocketAddr> {
         self.esp_outer
+    }
+
+    /// Lowers the expectations of protocol 50.
+    pub(crate) fn doubt_protocol_50(&mut self, known: Protocol50) {
+        self.protocol_50 = self.protocol_50.max(known);
     }
 
     /// Replaces the fast path by one whose ESP goes to sleeve's address (wire.md 14.6), if that is possible. It waits for keys.
@@ -265,18 +283,20 @@ impl Switch {
             .filter(is_measured)
             .and_then(Forwarder::remote)
             .filter(SocketAddr::is_ipv4);
+        let is_taken = self.esp_outer.is_none() && self.protocol_50 == Protocol50::Taken;
         let has_failed = self.encrypted
-            && !self.awaits_keys
+            && (is_taken || !self.awaits_keys)
             && self.overlay == Some(Overlay::Sleeve)
             && self.fastdp.is_some();
-        // Protocol 50 is not given up for an outage, once it has passed.
-        let has_passed = self.esp_outer.is_none() && self.fastdp().is_some_and(Path::established);
+        let has_passed = self.esp_outer.is_none()
+            && self.protocol_50 == Protocol50::Lasting
+            && self.fastdp().is_some_and(Path::established);
         let is_untried =
             has_failed && !has_passed && self.has_carriers() && outer.is_some() && outer != self.esp_outer;
         self.esp_fails_since = is_untried.then(|| self.esp_fails_since.unwrap_or(now));
         actions.extend(
             self.esp_fails_since
-                .take_if(|since| *since + ESP_PATIENCE <= now)
+                .take_if(|since| is_taken || *since + ESP_PATIENCE <= now)
                 .map(|_| Action::EspInUdp),
         );
     }
@@ -355,13 +375,22 @@ impl Switch {
     #[must_use]
     pub fn reason(&self) -> Option<String> {
         match &self.fastdp {
+            Some(_) if self.esp_outer.is_none() && self.protocol_50 == Protocol50::Taken => {
+                Some("another peer has the same address, so ESP has to go in UDP".to_owned())
+            }
             Some(_) if self.awaits_keys => Some("the peer has sent no keys for ESP".to_owned()),
             Some((_, path)) if self.esp_outer.is_some() => Some(format!(
                 "{}; ESP passes neither as IP protocol 50 nor in UDP, or a host's own firewall drops the VXLAN inside it",
                 path.problem()?
             )),
             Some((_, path)) if self.encrypted => {
-                Some(format!("{}; ESP (IP protocol 50) does not pass", path.problem()?))
+                let next = self
+                    .esp_fails_since
+                    .map_or("", |_| ", and is about to move into UDP");
+                Some(format!(
+                    "{}; ESP (IP protocol 50) does not pass{next}",
+                    path.problem()?
+                ))
             }
             Some((_, path)) => path.problem().map(str::to_owned),
             None => self.fastdp_unavailable.clone(),

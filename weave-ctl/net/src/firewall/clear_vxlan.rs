@@ -41,12 +41,9 @@ impl Encrypted {
         })
     }
 
-    /// Returns the chains for a host whose own VXLAN port is `port`. A new neighbour changes them only if it uses
-    /// another port or is in a trusted subnet.
-    pub(super) fn chains(&self, port: u16) -> String {
-        let ports = self.neighbours.iter().map(SocketAddr::port).chain([port]);
-        let ports: BTreeSet<String> = ports.map(|port| port.to_string()).collect();
-        let ports = Vec::from_iter(ports).join(", ");
+    /// Returns the chains for the `ports` of VXLAN, a list with commas. A new neighbour changes them only if it is in a
+    /// trusted subnet.
+    pub(super) fn chains(&self, ports: &str) -> String {
         let chains = |hook: &str, unencrypted: &[&str], field: &str| {
             let rule = |address: String, verdict: &str| {
                 let family = if address.contains(':') { "ip6" } else { "ip" };
@@ -59,7 +56,7 @@ impl Encrypted {
                 .map(|ip| rule(ip.to_string(), "drop"))
                 .chain(self.trusted.texts().map(|subnet| rule(subnet, "return")))
                 .collect();
-            let jump = |packets: &&str| format!("{} jump clear_{hook}\n", packets.replace("PORTS", &ports));
+            let jump = |packets: &&str| format!("{} jump clear_{hook}\n", packets.replace("PORTS", ports));
             let jumps: String = unencrypted.iter().map(jump).collect();
             // The chain runs after all chains that can change the route.
             format!(

@@ -211,7 +211,13 @@ fn script_text(ports: &Ports, external: &External) -> String {
     // connection tracking costs performance.
     let from_behind_before_nat = behind("ct original ", "saddr", "return");
     let chain = |name: &str, rules: &str| format!("chain {name} {{\n{ACCEPT_REPLIES}\n{rules}}}\n");
-    let (mesh, vxlan) = (ports.mesh, ports.mesh.saturating_add(1));
+    // The kernel encrypts whatever goes to the VXLAN port of a neighbour, which may differ from that of this host.
+    let neighbours = ports.encrypted.iter().flat_map(|encrypted| &encrypted.neighbours);
+    let vxlan = neighbours
+        .map(SocketAddr::port)
+        .chain([ports.mesh.saturating_add(1)]);
+    let vxlan = BTreeSet::from_iter(vxlan.map(|port| port.to_string()));
+    let (mesh, vxlan) = (ports.mesh, Vec::from_iter(vxlan).join(", "));
     let hook = |name: &str, priority: i32, chain: &str| {
         format!(
             "chain {name} {{\ntype filter hook {name} priority {priority}; policy accept;\n\
@@ -261,7 +267,7 @@ fn script_text(ports: &Ports, external: &External) -> String {
                 "meta skuid 0 return\n{from_behind_before_nat}iifname {{ {devices} }} fib saddr type local counter drop\n"
             ),
         ),
-        ports.encrypted.iter().map(|encrypted| encrypted.chains(vxlan)).collect(),
+        ports.encrypted.iter().map(|encrypted| encrypted.chains(&vxlan)).collect(),
         hook("input", -10, "to_host"),
         hook("forward", -10, "through_host"),
         hook("output", -10, "from_host"),
@@ -391,6 +397,19 @@ mod tests {
             assert!(shown.contains("udp dport { 6783, 6784 } jump to_host"), "{shown}");
             assert_eq!(dropped_packets(&shown), 0);
         }
+        // Neighbours with other ports, of which one is this host's port of the mesh.
+        let mut ports = ports("");
+        let neighbours = [6783, 7001].map(|port| SocketAddr::from(([198, 51, 100, 1], port)));
+        ports
+            .encrypted
+            .iter_mut()
+            .for_each(|encrypted| encrypted.neighbours = neighbours.into());
+        apply(nl.ns(), script(&nl, &links, &ports).await).await.unwrap();
+        let shown = list(nl.ns(), false).await.unwrap();
+        assert!(
+            ports.encrypted.is_none() || shown.contains("6784, 7001 } jump from_host"),
+            "{shown}"
+        );
         clear(nl.ns()).await.unwrap();
         clear(nl.ns()).await.unwrap();
         assert_eq!(list(nl.ns(), true).await, None);

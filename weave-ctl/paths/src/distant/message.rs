@@ -76,8 +76,8 @@ impl Nat {
         match (self, theirs) {
             (Self::Hidden, _) => "this host was launched with --no-discovery",
             (_, Self::Hidden) => "the peer was launched with --no-discovery",
-            (Self::NoUdp, _) => "UDP is blocked at this host",
-            (_, Self::NoUdp) => "UDP is blocked at the peer",
+            (Self::NoUdp, _) => "UDP is blocked between this host and all its neighbours",
+            (_, Self::NoUdp) => "UDP is blocked between the peer and all its neighbours",
             (Self::RandomPorts, Self::RandomPorts) => "both hosts are behind NAT with random ports",
             (Self::RandomPorts, _) => {
                 "this host is behind NAT with random ports, and the peer's side filters"
