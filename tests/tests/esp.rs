@@ -103,15 +103,11 @@ fn check_traffic(lab: &Lab) -> Result<()> {
     wait_until("packets in all lanes", || Ok(tap.summary()?.spis.len() == STATES))?;
     check_no_loss(pings)?;
 
-    // The kernel's offloads are in use. With GRO, it decrypts packets before the BPF programs see them.
-    let module = if first.address().is_ipv4() {
-        "esp4_offload"
-    } else {
-        "esp6_offload"
-    };
-    first.sh(&format!(
-        "test -d /sys/module/{module} || ! modprobe -nb {module}"
-    ))?;
+    // TCP also gets through if the kernel drops each GSO packet, as it sends the segments again one by one.
+    let dropped = || first.sh("awk '/eth0:/ { print $13 }' /proc/net/dev");
+    let before = dropped()?;
+    bulk_tcp_both_ways(&one, &two, 300_000)?;
+    ensure!(dropped()? == before, "the interface has dropped packets");
     lab.segment_on_the_link()?;
     bulk_tcp_both_ways(&one, &two, 300_000)?;
 

@@ -3,12 +3,11 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 use netlink_packet_xfrm::{
-    Address, AlgAead, EncapTmpl, Id, ReplayEsn, Selector, UDP_ENCAP_ESPINUDP, UserOffloadDev, UserPolicyId,
-    UserPolicyInfo, UserSaId, UserSaInfo, UserTemplate, XFRM_MODE_BEET, XFRM_MSG_GETPOLICY, XFRM_MSG_GETSA,
+    Address, AlgAead, EncapTmpl, Id, ReplayEsn, Selector, UDP_ENCAP_ESPINUDP, UserPolicyId, UserPolicyInfo,
+    UserSaId, UserSaInfo, UserTemplate, XFRM_MODE_BEET, XFRM_MSG_GETPOLICY, XFRM_MSG_GETSA,
     XFRM_POLICY_ALLOW, XFRM_POLICY_BLOCK, XFRM_POLICY_FWD, XFRM_POLICY_IN, XFRM_POLICY_OUT, XFRM_STATE_ESN,
     XfrmAttrs, XfrmMessage, policy, state,
 };
@@ -199,24 +198,11 @@ impl Xfrm {
                 XfrmAttrs::MarkMask(DECRYPTED_MARK),
             ]);
         }
-        let add = |nlas| {
-            let user_sa_info = state_info(state);
-            self.change(
-                "add an ESP state",
-                XfrmMessage::AddSa(state::ModifyMessage { user_sa_info, nlas }),
-            )
+        let message = state::ModifyMessage {
+            user_sa_info: state_info(state),
+            nlas,
         };
-        // A state that names a device makes the kernel load `esp4_offload` or `esp6_offload`, unless that is forbidden, with
-        // which all states use GSO and GRO. The loopback device offloads nothing itself, so the state is an ordinary one.
-        static HAS_ASKED: [AtomicBool; 2] = [const { AtomicBool::new(false) }; 2];
-        if ports.is_none() && !HAS_ASKED[usize::from(state.local.is_ipv6())].swap(true, Ordering::Relaxed) {
-            let loopback = XfrmAttrs::OffloadDevice(UserOffloadDev { ifindex: 1, flags: 0 });
-            match add([nlas.clone(), vec![loopback]].concat()) {
-                Ok(()) => return Ok(()),
-                Err(error) => tracing::debug!("ESP has no offloads: {error}"),
-            }
-        }
-        add(nlas)
+        self.change("add an ESP state", XfrmMessage::AddSa(message))
     }
 
     /// Deletes a state.

@@ -94,10 +94,8 @@ fn encrypted() -> Result<()> {
         both_links("sleeve with AES-GCM"),
     )?;
     weave(options(), "fastdp", both_links("ESP"))?;
-    // The daemon has made the kernel load the module. This machine exists only for the measurement.
-    crate::shell::run(std::process::Command::new("rmmod").arg("esp4_offload"))?;
-    std::fs::write("/proc/sys/kernel/modprobe", "/bin/false")?;
-    weave(options(), "fastdp", both_links("ESP without esp4_offload"))
+    crate::shell::run(std::process::Command::new("modprobe").arg("esp4_offload"))?;
+    weave(options(), "fastdp", both_links("ESP with esp4_offload"))
 }
 
 /// Launches two hosts, and calls `measure` with a container of the first once they use this overlay.
@@ -137,8 +135,6 @@ fn row(name: &str, from: &str, to: &str, address: IpAddr) -> Result<()> {
     let target = (address, 5400);
     let (receiver, listener) =
         netns::inside(to, || Ok((UdpSocket::bind(target)?, TcpListener::bind(target)?)))?;
-    // Nothing reads during a write, and single segments would fill the default buffer.
-    super::udp::enlarge_receive_buffer(&listener);
     let (sender, client) = netns::inside(from, || {
         Ok((UdpSocket::bind("0.0.0.0:0")?, TcpStream::connect(target)?))
     })?;

@@ -57,7 +57,7 @@ impl Results {
         let rows: String = self.memory.iter().map(|row| format!("\n{row}")).collect();
         let esp = match self.has_esp {
             true => "The row *weave, password* shows it.",
-            false => "**Its speed was not measured**, because the kernel of this machine has no ESP.",
+            false => "The kernel of this machine has no ESP, so that page has only counts of instructions.",
         };
         let Spread { median, min, max } = self.launch;
         let values = [
