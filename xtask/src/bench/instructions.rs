@@ -135,6 +135,8 @@ fn row(name: &str, from: &str, to: &str, address: IpAddr) -> Result<()> {
     let target = (address, 5400);
     let (receiver, listener) =
         netns::inside(to, || Ok((UdpSocket::bind(target)?, TcpListener::bind(target)?)))?;
+    // Nothing reads during a write, and single segments would fill the default buffer.
+    super::udp::enlarge_receive_buffer(&listener);
     let (sender, client) = netns::inside(from, || {
         Ok((UdpSocket::bind("0.0.0.0:0")?, TcpStream::connect(target)?))
     })?;
