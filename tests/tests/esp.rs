@@ -80,6 +80,22 @@ fn send_flows(from: &Endpoint, to: &Endpoint) -> Result<()> {
     })
 }
 
+/// Checks that the kernel has loaded the offloads of ESP, if it has any, and drops no GSO packet. TCP alone would not show
+/// that, as it sends the segments again one by one.
+fn check_offloads(lab: &Lab, one: &Endpoint, two: &Endpoint) -> Result<()> {
+    let first = lab.host(1)?;
+    let module = format!("esp{}_offload", if first.address().is_ipv4() { 4 } else { 6 });
+    first.sh(&format!(
+        "test -d /sys/module/{module} || ! modprobe -nb {module}"
+    ))?;
+    let of = |host: &Host| netns::counter(host.netns(), "eth0", netns::Counter::DroppedOnSending);
+    let dropped = || lab.hosts().iter().map(of).sum::<Result<u64>>();
+    let before = dropped()?;
+    bulk_tcp_both_ways(one, two, 300_000)?;
+    ensure!(dropped()? == before, "an interface has dropped packets");
+    Ok(())
+}
+
 /// Checks that TCP, large pings, broadcasts, IPv6 and the host's own packets are all encrypted, and that all lanes are
 /// used.
 fn check_traffic(lab: &Lab) -> Result<()> {
@@ -103,11 +119,8 @@ fn check_traffic(lab: &Lab) -> Result<()> {
     wait_until("packets in all lanes", || Ok(tap.summary()?.spis.len() == STATES))?;
     check_no_loss(pings)?;
 
-    // TCP also gets through if the kernel drops each GSO packet, as it sends the segments again one by one.
-    let dropped = || first.sh("awk '/eth0:/ { print $13 }' /proc/net/dev");
-    let before = dropped()?;
-    bulk_tcp_both_ways(&one, &two, 300_000)?;
-    ensure!(dropped()? == before, "the interface has dropped packets");
+    check_offloads(lab, &one, &two)?;
+    // With GRO, the kernel decrypts packets before the BPF programs see them.
     lab.segment_on_the_link()?;
     bulk_tcp_both_ways(&one, &two, 300_000)?;
 
@@ -128,6 +141,33 @@ fn traffic_is_esp_over_ipv6() {
         .underlay(Underlay::Ipv6)
         .options(with_password())
         .test("esp6", check_traffic);
+}
+
+/// Host 2 has the highest short ID for which some kernels drop GSO packets, as Weave Net may. Host 1 has the lowest of
+/// the others.
+fn check_low_short_id(lab: &Lab) -> Result<()> {
+    let tap = start_wiretap(lab)?;
+    let (first, second) = (lab.host(1)?, lab.host(2)?);
+    first.preset_short_id(0x500)?;
+    second.preset_short_id(0x4ff)?;
+    let (one, two, _pings) = launch(lab)?;
+    let segments = |host: &Host| -> Result<bool> {
+        let device = host.sh(&format!("ip -d link show vxlan-{VXLAN_PORT}"))?;
+        Ok(device.contains("gso_max_segs 1 "))
+    };
+    wait_until("segments towards the low ID", || segments(first))?;
+    check_offloads(lab, &one, &two)?;
+    ensure!(!segments(second)?, "host 2 does without GSO");
+    tap.check_encrypted()?;
+    second.weave(&["stop"])?.ok()?;
+    wait_until("GSO without that host", || Ok(!segments(first)?))
+}
+
+#[test]
+fn no_gso_packet_is_dropped_on_the_way_to_a_low_short_id() {
+    Plan::mesh(2)
+        .options(with_password())
+        .test("esp-low-id", check_low_short_id);
 }
 
 /// Host 1 changes its keys by age, host 2 by packet count. The password is changed while pings run.

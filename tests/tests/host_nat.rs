@@ -97,11 +97,7 @@ fn direct_and_translated_connections_may_have_one_source_port() {
 }
 
 fn received_bytes(container: &Container) -> Result<u64> {
-    let devices = netns::inside(container.netns(), || {
-        Ok(std::fs::read_to_string("/proc/thread-self/net/dev")?)
-    })?;
-    let (_, counters) = devices.split_once("ethwe:").context("no interface")?;
-    Ok(counters.split_whitespace().next().unwrap_or_default().parse()?)
+    netns::counter(container.netns(), "ethwe", netns::Counter::ReceivedBytes)
 }
 
 #[test]

@@ -53,10 +53,7 @@ fn wait_stream(from: &Container, group: IpAddr, listener: &UdpSocket) -> Result<
 }
 
 fn received_bytes(container: &Container) -> Result<u64> {
-    let read = || Ok(std::fs::read_to_string("/proc/thread-self/net/dev")?);
-    let devices = netns::inside(container.netns(), read)?;
-    let (_, counters) = devices.split_once("ethwe:").context("no interface")?;
-    Ok(counters.split_whitespace().next().unwrap_or_default().parse()?)
+    netns::counter(container.netns(), "ethwe", netns::Counter::ReceivedBytes)
 }
 
 /// Waits until the datagrams of the first container for a group take exactly the links between successive hosts, and

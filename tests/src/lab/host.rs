@@ -398,6 +398,17 @@ impl Host {
         })
     }
 
+    /// Sets the short ID with which the host will be launched for the first time.
+    ///
+    /// # Errors
+    /// If the data file cannot be written.
+    pub fn preset_short_id(&self, id: u16) -> Result<()> {
+        let store = weave_store::Store::open(self.data_dir().join(weave_store::FILE_NAME))?;
+        let identity = serde_json::json!({"name": self.peer_name(), "short_id": id});
+        store.save_updates(&[("identity".to_owned(), Some(identity))].into());
+        Ok(())
+    }
+
     /// Returns whether the kernel has ESP with AES-GCM.
     ///
     /// # Errors

@@ -100,6 +100,29 @@ pub fn inside<T: Send>(name: &str, f: impl FnOnce() -> Result<T> + Send) -> Resu
     })
 }
 
+/// Counter of a network device, by its column in `/proc/net/dev`.
+#[derive(Clone, Copy, Debug)]
+pub enum Counter {
+    ReceivedBytes = 0,
+    DroppedOnSending = 11,
+}
+
+/// Returns a counter of a device in a network namespace.
+///
+/// # Errors
+/// If the namespace or the device does not exist.
+pub fn counter(name: &str, device: &str, counter: Counter) -> Result<u64> {
+    let devices = inside(name, || Ok(fs::read_to_string("/proc/thread-self/net/dev")?))?;
+    let mut rows = devices
+        .lines()
+        .filter_map(|line| line.trim_start().split_once(':'));
+    let row = rows.find(|(found, _)| *found == device);
+    let value = row.and_then(|(_, values)| values.split_whitespace().nth(counter as usize));
+    Ok(value
+        .with_context(|| format!("{name} has no device {device}"))?
+        .parse()?)
+}
+
 /// Returns the names of all network namespaces that start with `prefix`.
 pub fn list(prefix: &str) -> Vec<String> {
     let Ok(entries) = fs::read_dir(NETNS_DIR) else {

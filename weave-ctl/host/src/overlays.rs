@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use anyhow::bail;
+use weave_common::NextHop;
 use weave_handle::NodeHandle;
 use weave_net::bridge::{self, PortFlags, TAP};
 use weave_net::link::Link;
 use weave_net::openvswitch::devices;
-use weave_net::{Mac, Netlink, migration};
+use weave_net::{Mac, NetError, Netlink, migration};
 use weave_node::Input;
 use weave_overlay::backend::Backend;
 use weave_overlay::fastdp::attach::{self, Hook, Mode, PRIORITY};
@@ -281,6 +282,21 @@ impl Overlays {
             was_broken = true;
         }
         was_broken
+    }
+
+    /// Keeps GSO packets out of the VXLAN devices while ESP carries frames for a peer whose short ID makes some kernels
+    /// drop them; see [`ShortId::PREFERRED`]. Such peers run Weave Net.
+    pub(crate) async fn limit_gso(&self, nl: &Netlink, links: &[Link]) -> Result<(), NetError> {
+        let (Some(backend), Some(tables)) = (self.backend(), &self.tables) else {
+            return Ok(());
+        };
+        let mut low = tables.peers.range(..u32::from(ShortId::PREFERRED.start));
+        let refuses = low.any(|(_, hop)| hop.flags & NextHop::ENCRYPTED != 0);
+        let vxlans = backend.vxlans().values().filter_map(|index| find(links, *index));
+        for link in vxlans.filter(|link| link.refuses_gso != refuses) {
+            nl.refuse_gso(link, refuses).await?;
+        }
+        Ok(())
     }
 
     /// Restores the TAP device of sleeve.

@@ -497,6 +497,6 @@ impl Worker {
             let fault = format!("{port} had lost its bandwidth limit");
             repairs.add("container", fault, Ok::<_, NetError>(()));
         }
-        chosen
+        chosen.and(overlays.limit_gso(&host.nl, &links).await)
     }
 }

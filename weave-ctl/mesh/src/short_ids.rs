@@ -2,13 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use weave_types::name::{PeerName, ShortId};
-
-/// Number of random attempts before all free slots are listed (wire.md 11).
-const TRIES: usize = 10;
 
 #[derive(Debug, Default, Clone)]
 struct Slot {
@@ -136,17 +132,14 @@ impl ShortIds {
         ShortId::new(*all.choose(rng)? as u64)
     }
 
-    /// Picks a random free short ID; `None` if all are taken.
+    /// Picks a random free short ID, if possible of [`ShortId::PREFERRED`]; `None` if all are taken.
     pub(crate) fn pick_free(&self, rng: &mut SmallRng) -> Option<ShortId> {
-        let free = |n: usize| self.slots.get(n).is_some_and(|s| s.owner.is_none());
-        let number = (0..TRIES)
-            .map(|_| rng.random_range(0..ShortId::COUNT))
-            .find(|n| free(*n))
-            .or_else(|| {
-                let all: Vec<usize> = (0..ShortId::COUNT).filter(|n| free(*n)).collect();
-                all.choose(rng).copied()
-            })?;
-        ShortId::new(number as u64)
+        let mut pick = |range: std::ops::Range<u16>| {
+            let ids = range.filter_map(|number| ShortId::new(number.into()));
+            let free: Vec<ShortId> = ids.filter(|id| self.owner(*id).is_none()).collect();
+            free.choose(rng).copied()
+        };
+        pick(ShortId::PREFERRED).or_else(|| pick(0..ShortId::PREFERRED.start))
     }
 }
 
@@ -234,6 +227,20 @@ mod tests {
         assert!((0..100).all(|_| ![id(7), id(8)].contains(&table.pick_distant(&mut rng).unwrap())));
         assert!(table.set_near(peer(9001), false, Some(id(8))).changed);
         assert_eq!(table.owner(id(8)), Some(peer(9)));
+    }
+
+    #[test]
+    fn low_short_ids_are_picked_last() {
+        let (mut table, mut rng) = (ShortIds::default(), SmallRng::seed_from_u64(1));
+        for n in 0..=ShortId::PREFERRED.len() {
+            let id = table.pick_free(&mut rng).unwrap();
+            assert_eq!(
+                id.get() >> 8 < 5,
+                n == ShortId::PREFERRED.len(),
+                "pick {n}: {id:?}"
+            );
+            table.claim(id, peer(n as u64 + 1));
+        }
     }
 
     #[test]

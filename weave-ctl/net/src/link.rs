@@ -27,6 +27,8 @@ pub struct Link {
     pub mac: Option<Mac>,
     /// MTU in bytes, without the Ethernet header.
     pub mtu: u32,
+    /// Whether the kernel divides all GSO packets into segments before the device gets them.
+    pub refuses_gso: bool,
     /// Index of the bridge, bond or VRF that the device belongs to.
     pub master: Option<u32>,
     /// Device type, for example `bridge`, `veth` or `vxlan`; `None` for most hardware.
@@ -118,6 +120,7 @@ impl Link {
                 LinkAttribute::IfName(name) => link.name.clone_from(name),
                 LinkAttribute::Address(mac) => link.mac = Mac::try_from(mac.as_slice()).ok(),
                 LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
+                LinkAttribute::GsoMaxSegs(segments) => link.refuses_gso = *segments == 1,
                 LinkAttribute::Controller(master) => link.master = Some(*master),
                 LinkAttribute::Link(peer) => link.peer = Some(*peer),
                 LinkAttribute::Group(group) => link.is_unfinished = *group == UNFINISHED_GROUP,
@@ -389,6 +392,13 @@ impl Netlink {
     pub(crate) async fn set(&self, action: &str, index: u32, value: LinkAttribute) -> Result<(), NetError> {
         let link = LinkUnspec::new_with_index(index).append_extra_attribute(value);
         self.change_link(action, link.build()).await
+    }
+
+    /// Sets [`Link::refuses_gso`].
+    pub async fn refuse_gso(&self, link: &Link, refuses: bool) -> Result<(), NetError> {
+        let limit = LinkAttribute::GsoMaxSegs(if refuses { 1 } else { u16::MAX.into() });
+        let action = format!("set the size of GSO packets on {}", link.name);
+        self.set(&action, link.index, limit).await
     }
 
     /// Sets the alias of a device, a free text.

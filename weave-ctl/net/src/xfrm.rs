@@ -3,11 +3,12 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 use netlink_packet_xfrm::{
-    Address, AlgAead, EncapTmpl, Id, ReplayEsn, Selector, UDP_ENCAP_ESPINUDP, UserPolicyId, UserPolicyInfo,
-    UserSaId, UserSaInfo, UserTemplate, XFRM_MODE_BEET, XFRM_MSG_GETPOLICY, XFRM_MSG_GETSA,
+    Address, AlgAead, EncapTmpl, Id, ReplayEsn, Selector, UDP_ENCAP_ESPINUDP, UserOffloadDev, UserPolicyId,
+    UserPolicyInfo, UserSaId, UserSaInfo, UserTemplate, XFRM_MODE_BEET, XFRM_MSG_GETPOLICY, XFRM_MSG_GETSA,
     XFRM_POLICY_ALLOW, XFRM_POLICY_BLOCK, XFRM_POLICY_FWD, XFRM_POLICY_IN, XFRM_POLICY_OUT, XFRM_STATE_ESN,
     XfrmAttrs, XfrmMessage, policy, state,
 };
@@ -198,11 +199,26 @@ impl Xfrm {
                 XfrmAttrs::MarkMask(DECRYPTED_MARK),
             ]);
         }
-        let message = state::ModifyMessage {
-            user_sa_info: state_info(state),
-            nlas,
+        let add = |nlas| {
+            let user_sa_info = state_info(state);
+            let message = state::ModifyMessage { user_sa_info, nlas };
+            self.change("add an ESP state", XfrmMessage::AddSa(message))
         };
-        self.change("add an ESP state", XfrmMessage::AddSa(message))
+        // A state that names a device makes the kernel load `esp4_offload` or `esp6_offload`, unless that is forbidden.
+        // The loopback device offloads nothing itself, so the state is an ordinary one. With the module, all new states use
+        // GSO and GRO, also those of other programs: if there are any, the choice is left to the administrator.
+        static HAS_ASKED: [AtomicBool; 2] = [const { AtomicBool::new(false) }; 2];
+        if ports.is_none()
+            && !HAS_ASKED[usize::from(state.local.is_ipv6())].swap(true, Ordering::Relaxed)
+            && self.foreign_policies().is_ok_and(|policies| policies.is_empty())
+        {
+            let loopback = XfrmAttrs::OffloadDevice(UserOffloadDev { ifindex: 1, flags: 0 });
+            match add([nlas.clone(), vec![loopback]].concat()) {
+                Ok(()) => return Ok(()),
+                Err(error) => tracing::debug!("ESP has no offloads: {error}"),
+            }
+        }
+        add(nlas)
     }
 
     /// Deletes a state.

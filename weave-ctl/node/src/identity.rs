@@ -59,7 +59,7 @@ impl PeerIdentity {
         identity.short_id = identity
             .short_id()
             .map(ShortId::get)
-            .or(Some(rng.random_range(0..ShortId::COUNT as u16)));
+            .or(Some(rng.random_range(ShortId::PREFERRED)));
         identity
     }
 

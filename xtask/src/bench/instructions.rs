@@ -9,9 +9,10 @@ use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use weave_tests::lab::firewall::VXLAN_PORT;
 use weave_tests::lab::{Container, Host, Lab, Options, Plan, netns};
 use weave_tests::netkit::{interface, wait_linked};
-use weave_tests::process::LIMIT;
+use weave_tests::process::{LIMIT, wait_for};
 use xtask::vm::{Arch, Guest, Kernel, Machine, NANOSECONDS_PER_INSTRUCTION, quote};
 
 use super::paths;
@@ -94,13 +95,35 @@ fn encrypted() -> Result<()> {
         both_links("sleeve with AES-GCM"),
     )?;
     weave(options(), "fastdp", both_links("ESP"))?;
-    crate::shell::run(std::process::Command::new("modprobe").arg("esp4_offload"))?;
-    weave(options(), "fastdp", both_links("ESP with esp4_offload"))
+    let lab = plan().options(options()).build("count-low-id")?;
+    lab.host(2)?.preset_short_id(0)?;
+    launched(lab, "fastdp", |lab, from| {
+        let device = format!("ip -d link show vxlan-{VXLAN_PORT}");
+        wait_for("segments before VXLAN", LIMIT, || {
+            Ok(lab
+                .host(1)?
+                .sh(&device)?
+                .contains("gso_max_segs 1 ")
+                .then_some(()))
+        })?;
+        both_links("ESP to a low short ID")(lab, from)
+    })?;
+    // The daemon has made the kernel load the module. This machine exists only for the measurement.
+    wait_for("the end of the last ESP state", LIMIT, || {
+        let removed = std::process::Command::new("rmmod").arg("esp4_offload").output()?;
+        Ok(removed.status.success().then_some(()))
+    })?;
+    std::fs::write("/proc/sys/kernel/modprobe", "/bin/false")?;
+    weave(options(), "fastdp", both_links("ESP without esp4_offload"))
 }
 
 /// Launches two hosts, and calls `measure` with a container of the first once they use this overlay.
 fn weave(options: Options, overlay: &str, measure: impl Fn(&Lab, &Container) -> Result<()>) -> Result<()> {
-    let lab = plan().options(options).build("count-weave")?;
+    launched(plan().options(options).build("count-weave")?, overlay, measure)
+}
+
+/// As [`weave`], for a lab that exists already.
+fn launched(lab: Lab, overlay: &str, measure: impl Fn(&Lab, &Container) -> Result<()>) -> Result<()> {
     lab.launch_all(&[])?;
     let (first, second) = (lab.host(1)?, lab.host(2)?);
     first.wait_connection_to(second, &["established", overlay])?;

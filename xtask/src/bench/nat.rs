@@ -5,7 +5,7 @@ use std::fs;
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use serde_json::json;
 use weave_tests::endpoints::answered;
 use weave_tests::lab::{Host, Internet, Lab, Options, Place, Plan, netns};
@@ -130,16 +130,7 @@ fn nebula(lab: &Lab, internet: &Internet<'_>, has_relay: bool) -> Result<String>
 /// Sends the first packets between two network namespaces, and describes their path.
 fn measure(lab: &Lab, internet: &Internet<'_>, [from, to]: [&str; 2], address: Ipv4Addr) -> Result<String> {
     let relay = lab.host(1)?;
-    let received = || -> Result<u64> {
-        let devices = netns::inside(relay.netns(), || {
-            Ok(fs::read_to_string("/proc/thread-self/net/dev")?)
-        })?;
-        Ok(devices
-            .split_once("eth1:")
-            .and_then(|(_, rest)| rest.split_whitespace().next())
-            .context("no interface")?
-            .parse()?)
-    };
+    let received = || netns::counter(relay.netns(), "eth1", netns::Counter::ReceivedBytes);
     let mut ping = std::process::Command::new("ping");
     netns::enter(
         ping.args([
