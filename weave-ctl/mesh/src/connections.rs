@@ -401,8 +401,13 @@ impl Mesh {
         let target = targets::canonical(target);
         tracing::info!(%target, %error, "dial failed");
         self.statistics.terminations += u64::from(connected);
+        let how = if connected {
+            AttemptEnd::Failed
+        } else {
+            AttemptEnd::Unanswered
+        };
         self.targets
-            .record_end(call.now, target, AttemptEnd::Failed, error, &mut self.rng);
+            .record_end(call.now, target, how, error, &mut self.rng);
         self.timers.dial.get_or_insert(call.now);
     }
 

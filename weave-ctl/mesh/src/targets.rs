@@ -22,6 +22,9 @@ pub(crate) const FIRST_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) const LONGEST_INTERVAL: Duration = Duration::from_secs(6 * 60);
 /// Longest interval for a remembered peer that is unreachable while other peers are connected.
 const LONGEST_REMEMBERED_INTERVAL: Duration = Duration::from_secs(3600);
+/// Longest interval for a direct peer that accepts no TCP connection while this peer is alone. Behind NAT, no other peer
+/// can end that state. It grows by a second for each direct peer, which limits the rate of attempts.
+const LONGEST_LONELY_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum time between two resets of the retry intervals because of network changes.
 const RETRY_SOON_INTERVAL: Duration = Duration::from_secs(10);
 /// Time after which a connection counts as stable, from its scheduled start.
@@ -131,7 +134,9 @@ pub(crate) struct OpenConnection {
 /// End of an attempt or a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AttemptEnd {
-    /// Dialling or the handshake failed.
+    /// No TCP connection came about.
+    Unanswered,
+    /// The handshake failed, or the connection was refused after it.
     Failed,
     /// An open connection was lost.
     Lost,
@@ -151,6 +156,8 @@ pub(crate) struct Targets {
     dials: TokenBucket,
     /// Former addresses of peers that are unreachable.
     remembered: BTreeSet<SocketAddr>,
+    /// Whether this peer has no connection.
+    is_alone: bool,
     retried_at: Option<Now>,
     /// Address families of this host. Direct peers are dialled in any case, so that the user sees the error.
     pub(super) families: Families,
@@ -168,6 +175,7 @@ impl Targets {
             targets: BTreeMap::new(),
             dials: TokenBucket::new(Now::ZERO),
             remembered: BTreeSet::new(),
+            is_alone: false,
             retried_at: None,
             families: Families::default(),
         }
@@ -266,7 +274,7 @@ impl Targets {
                 false => LONGEST_INTERVAL,
             };
         }
-        self.remembered = remembered;
+        (self.remembered, self.is_alone) = (remembered, alone);
     }
 
     /// Returns whether the address is dialled only because a peer was there earlier.
@@ -333,6 +341,7 @@ impl Targets {
         error: String,
         rng: &mut SmallRng,
     ) {
+        let is_urgent = self.is_alone && self.is_direct(addr);
         let Some(target) = self.targets.get_mut(&addr) else {
             return;
         };
@@ -346,7 +355,12 @@ impl Targets {
             AttemptEnd::Lost if target.try_at.is_some_and(|at| now > at + STABLE_AFTER) => {
                 target.retry_now(now)
             }
-            AttemptEnd::Failed | AttemptEnd::Lost => target.back_off(now, rng),
+            AttemptEnd::Unanswered if is_urgent => {
+                let longest = LONGEST_LONELY_INTERVAL + Duration::from_secs(self.direct.len() as u64);
+                target.interval = target.interval.min(longest);
+                target.back_off(now, rng);
+            }
+            AttemptEnd::Unanswered | AttemptEnd::Failed | AttemptEnd::Lost => target.back_off(now, rng),
         }
     }
 

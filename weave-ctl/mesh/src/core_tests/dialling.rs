@@ -87,7 +87,32 @@ fn an_unresolved_name_is_listed_as_a_direct_peer() {
     assert_eq!((b.mesh.unresolved().count(), b.mesh.targets().count()), (0, 1));
 }
 
-/// After a long time without network, the next attempt may be minutes away.
+/// Only a peer without a connection hurries, and not if the other side answers, for example with another password.
+#[test]
+fn an_isolated_peer_returns_soon_after_a_long_outage() {
+    for (neighbours, connected, hurries) in [(0, false, true), (0, true, false), (1, false, false)] {
+        let mut b = Fixture::with_neighbours(neighbours);
+        assert_eq!(dialled(&b.connect(7)), [addr(7)]);
+        let (mut at, mut longest) = (Duration::ZERO, Duration::ZERO);
+        for _ in 0..12 {
+            b.input(Input::DialFailed {
+                target: addr(7),
+                error: "failed".to_owned(),
+                connected,
+            });
+            let next = b.mesh.targets.next_try().unwrap();
+            (longest, at) = (longest.max(next - at), next);
+            b.wait_until(at.as_millis() as u64 + 1);
+        }
+        assert_eq!(
+            longest < Duration::from_secs(17),
+            hurries,
+            "{neighbours}, {connected}: {longest:?}"
+        );
+    }
+}
+
+/// After a time without network, the next attempt may be far away.
 #[test]
 fn a_network_change_causes_an_immediate_attempt() {
     let mut b = Fixture::new();
