@@ -160,7 +160,10 @@ fn check_low_short_id(lab: &Lab) -> Result<()> {
     ensure!(!segments(second)?, "host 2 does without GSO");
     tap.check_encrypted()?;
     second.weave(&["stop"])?.ok()?;
-    wait_until("GSO without that host", || Ok(!segments(first)?))
+    // The next hop of a vanished peer is retained for a minute.
+    wait_for("GSO without that host", 2 * LIMIT, || {
+        Ok((!segments(first)?).then_some(()))
+    })
 }
 
 #[test]
