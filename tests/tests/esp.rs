@@ -151,18 +151,14 @@ fn check_low_short_id(lab: &Lab) -> Result<()> {
     first.preset_short_id(0x500)?;
     second.preset_short_id(0x4ff)?;
     let (one, two, _pings) = launch(lab)?;
-    let segments = |host: &Host| -> Result<bool> {
-        let device = host.sh(&format!("ip -d link show vxlan-{VXLAN_PORT}"))?;
-        Ok(device.contains("gso_max_segs 1 "))
-    };
-    wait_until("segments towards the low ID", || segments(first))?;
+    wait_until("segments towards the low ID", || first.refuses_gso())?;
     check_offloads(lab, &one, &two)?;
-    ensure!(!segments(second)?, "host 2 does without GSO");
+    ensure!(!second.refuses_gso()?, "host 2 does without GSO");
     tap.check_encrypted()?;
     second.weave(&["stop"])?.ok()?;
     // The next hop of a vanished peer is retained for a minute.
     wait_for("GSO without that host", 2 * LIMIT, || {
-        Ok((!segments(first)?).then_some(()))
+        Ok((!first.refuses_gso()?).then_some(()))
     })
 }
 

@@ -409,6 +409,15 @@ impl Host {
         Ok(())
     }
 
+    /// Returns whether the VXLAN device divides GSO packets into segments, as it does towards a low short ID.
+    ///
+    /// # Errors
+    /// If the device does not exist.
+    pub fn refuses_gso(&self) -> Result<bool> {
+        let device = self.sh(&format!("ip -d link show vxlan-{}", super::firewall::VXLAN_PORT))?;
+        Ok(device.contains("gso_max_segs 1 "))
+    }
+
     /// Returns whether the kernel has ESP with AES-GCM.
     ///
     /// # Errors

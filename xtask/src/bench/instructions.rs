@@ -9,7 +9,6 @@ use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use weave_tests::lab::firewall::VXLAN_PORT;
 use weave_tests::lab::{Container, Host, Lab, Options, Plan, netns};
 use weave_tests::netkit::{interface, wait_linked};
 use weave_tests::process::{LIMIT, wait_for};
@@ -98,13 +97,8 @@ fn encrypted() -> Result<()> {
     let lab = plan().options(options()).build("count-low-id")?;
     lab.host(2)?.preset_short_id(0)?;
     launched(lab, "fastdp", |lab, from| {
-        let device = format!("ip -d link show vxlan-{VXLAN_PORT}");
         wait_for("segments before VXLAN", LIMIT, || {
-            Ok(lab
-                .host(1)?
-                .sh(&device)?
-                .contains("gso_max_segs 1 ")
-                .then_some(()))
+            Ok(lab.host(1)?.refuses_gso()?.then_some(()))
         })?;
         both_links("ESP to a low short ID")(lab, from)
     })?;
