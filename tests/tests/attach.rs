@@ -216,3 +216,29 @@ fn attach_waits_for_a_free_address_if_the_range_is_full() {
         Ok(())
     });
 }
+
+#[test]
+fn ps_finds_containers_among_more_namespaces_than_it_may_open() {
+    const OPEN_FILES: usize = 40;
+    Plan::mesh(1).test("many-netns", |lab: &Lab| {
+        let host = lab.host(1)?;
+        host.launch(&[])?;
+        // Attached containers are spread among the others, because a folder may be listed in any order.
+        let mut attached = Vec::new();
+        for group in 0..8 {
+            attached.push(host.attached(&format!("c{group}"))?.0);
+            for number in 0..OPEN_FILES / 4 {
+                host.container(&format!("other{group}-{number}"))?;
+            }
+        }
+        let listed = host.sh(&format!("ulimit -n {OPEN_FILES}; weave-ctl ps"))?;
+        for container in attached {
+            ensure!(
+                listed.contains(&container.id()),
+                "{} is missing:\n{listed}",
+                container.id()
+            );
+        }
+        Ok(())
+    });
+}

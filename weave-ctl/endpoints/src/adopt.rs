@@ -2,8 +2,6 @@
 //!
 //! The kernel tells the namespace behind a port, and the allocator the owner of its addresses.
 
-use std::collections::HashMap;
-
 use futures_util::future::join_all;
 use weave_net::bridge::is_port;
 use weave_net::link::Link;
@@ -30,16 +28,14 @@ impl Endpoints {
         }
         let known = state.select(|_| true);
         let record_of = |port: &Link| known.iter().find(|record| record.has(port));
-        let containers = match ports.iter().all(|port| record_of(port).is_some()) {
-            true => HashMap::new(),
-            false => namespaces::by_nsid(&state.nl).await,
-        };
+        let containers = tokio::sync::OnceCell::new();
         let adopted = ports.iter().map(|port| async {
             let record = match record_of(port) {
                 Some(record) => Some(record.clone()),
                 None => {
-                    let container = port.peer_nsid.and_then(|nsid| containers.get(&nsid));
-                    state.identify(port, container, &owners).await?
+                    let containers = containers.get_or_init(|| namespaces::by_nsid(&state.nl)).await;
+                    let container = containers.open(port.peer_nsid).await;
+                    state.identify(port, container.as_ref(), &owners).await?
                 }
             };
             self.adopt_record(record.ok_or(NetError::NotAttached)?, port)

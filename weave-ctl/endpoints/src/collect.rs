@@ -132,7 +132,7 @@ impl Endpoints {
                 }
                 name if name.starts_with("netns-") => {
                     let all = listed.get_or_init(namespaces::all).await;
-                    let exists = all.iter().any(|found| container::anonymous_id(&found.ns) == name);
+                    let exists = all.iter().any(|found| container::anonymous_id(found.id) == name);
                     (!exists).then_some(GRACE)
                 }
                 _ => None,

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use weave_net::container::Container;
+use weave_net::namespaces::Found;
 use weave_net::netns::HOST_ROOT;
 use weave_net::{NetError, Netns, namespaces};
 
@@ -57,9 +57,12 @@ impl Namespace {
     }
 
     /// Takes the path of the container that has this namespace. Returns whether there is one.
-    pub(crate) fn find_among(&mut self, all: &[Container]) -> bool {
-        let found = all.iter().find(|found| found.ns.id().ino == self.inode);
-        found.inspect(|found| self.path.clone_from(&found.path)).is_some()
+    pub(crate) fn find_among(&mut self, all: &[Found]) -> bool {
+        let found = all
+            .iter()
+            .find(|found| found.id.ino == self.inode)
+            .and_then(Found::open);
+        found.map(|found| self.path = found.path).is_some()
     }
 
     fn at_path(&self) -> Option<Netns> {

@@ -99,7 +99,8 @@ async fn read(host: &Shared, bridge: u32, ports: &mut BTreeMap<u32, Port>) -> Re
     let mut links = host.nl.ports(bridge).await?;
     // The ports of the overlays are isolated.
     links.retain(|link| link.running && !link.port.is_some_and(|port| port.isolated));
-    let (mut earlier, mut containers, mut has_changed) = (std::mem::take(ports), None, false);
+    let (mut earlier, mut has_changed) = (std::mem::take(ports), false);
+    let containers = tokio::sync::OnceCell::new();
     for link in links {
         let known = earlier.remove(&link.index).filter(|port| port.link == link);
         has_changed |= known.is_none();
@@ -110,11 +111,9 @@ async fn read(host: &Shared, bridge: u32, ports: &mut BTreeMap<u32, Port>) -> Re
         // A port that weave has not made, or that may send in the name of others, may also listen for them.
         let mac = ports::checked_mac(&host.config, &link).filter(|_| is_port(&link.name));
         let mut groups = None;
-        if let (Some(_), Some(nsid), Some(index)) = (mac, link.peer_nsid, link.peer) {
-            if containers.is_none() {
-                containers = Some(namespaces::by_nsid(&host.nl).await);
-            }
-            if let Some(container) = containers.as_ref().and_then(|all| all.get(&nsid)) {
+        if let (Some(_), Some(_), Some(index)) = (mac, link.peer_nsid, link.peer) {
+            let containers = containers.get_or_init(|| namespaces::by_nsid(&host.nl)).await;
+            if let Some(container) = containers.open(link.peer_nsid).await {
                 groups = listeners::joined_by_container(&container.ns, index).await;
             }
         }

@@ -25,7 +25,7 @@ pub(crate) async fn run(nl: &Netlink, world: &World, probe: Probe) -> anyhow::Re
     let port = ifindex.and_then(|ifindex| Some((ifindex, world.ports.get(&ifindex)?.netns_id?)));
     let (ifindex, nsid) =
         port.with_context(|| format!("no container of this host has the address {address}"))?;
-    let found = namespaces::by_nsid(nl).await.remove(&nsid);
+    let found = namespaces::by_nsid(nl).await.open(Some(nsid)).await;
     let ns = found.context("cannot find the container's network namespace")?.ns;
     let result = match test {
         Test::Route(to) => {

@@ -5,7 +5,7 @@ use std::path::Path;
 use sha2::{Digest, Sha256};
 
 use super::bridge::HOST_END;
-use super::netns::NAME_DIRS;
+use super::netns::{NAME_DIRS, NetnsId};
 use super::{NetError, Netns, namespaces};
 
 /// Container, or any other network namespace, that can be attached.
@@ -113,14 +113,15 @@ fn from_pid(pid: &str) -> Result<Container, NetError> {
     let number: u32 = pid.parse().map_err(|_| missing())?;
     let ns = Netns::of_pid(number).map_err(|_| missing())?;
     // A named namespace has one owner in IPAM, whether it is given with `pid:` or with `netns:`.
-    let id = namespaces::name_of(ns.id()).map_or_else(|| anonymous_id(&ns), |name| format!("netns:{name}"));
+    let id =
+        namespaces::name_of(ns.id()).map_or_else(|| anonymous_id(ns.id()), |name| format!("netns:{name}"));
     Ok(Container::of_process(number, id, ns))
 }
 
 /// Returns the identifier in IPAM of a namespace without a container runtime and without a name.
 #[must_use]
-pub fn anonymous_id(ns: &Netns) -> String {
-    format!("netns-{}", ns.id().ino)
+pub fn anonymous_id(id: NetnsId) -> String {
+    format!("netns-{}", id.ino)
 }
 
 pub(super) fn path_of_pid(pid: u32) -> String {

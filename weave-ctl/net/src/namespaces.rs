@@ -1,6 +1,5 @@
 //! Finds the network namespaces of this host and their containers through `/proc` and `/run/netns`.
 
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::path::PathBuf;
@@ -9,35 +8,67 @@ use super::container::{Container, anonymous_id, path_of_pid, resolve};
 use super::netns::{NAME_DIRS, NetnsId};
 use super::{Netlink, Netns};
 
-/// Returns the containers of all namespaces that have a name or a process. Each has its lowest process ID, and is called
-/// by the ID of its runtime, else by the namespace's name, else by that process.
-fn containers() -> Vec<Container> {
-    let mut found: BTreeMap<NetnsId, Container> = BTreeMap::new();
-    for named in named().filter_map(|(name, _)| resolve(&format!("netns:{name}"))?.ok()) {
-        found.entry(named.ns.id()).or_insert(named);
+/// Namespace that has a name or a process. It is not open: a host may have more namespaces than weave may open files,
+/// and an open namespace outlives its container.
+pub struct Found {
+    /// Identity of the namespace.
+    pub id: NetnsId,
+    name: Option<String>,
+    /// In ascending order.
+    pids: Vec<u32>,
+    runtime_id: Option<String>,
+}
+
+impl Found {
+    /// Opens the container; `None` if it has ended. It has its lowest process ID, and is called by the ID of its runtime,
+    /// else by the namespace's name, else by that process.
+    #[must_use]
+    pub fn open(&self) -> Option<Container> {
+        let by_name = |name| resolve(&format!("netns:{name}"))?.ok();
+        let by_pid = |pid: &u32| {
+            Some(Container::of_process(
+                *pid,
+                anonymous_id(self.id),
+                Netns::of_pid(*pid).ok()?,
+            ))
+        };
+        let mut ways = self
+            .name
+            .iter()
+            .filter_map(by_name)
+            .chain(self.pids.iter().filter_map(by_pid));
+        let mut container = ways.find(|container| container.ns.id() == self.id)?;
+        container.pid = container.pid.or(self.pids.first().copied());
+        if let Some(id) = &self.runtime_id {
+            (container.display, container.id) = (format!("{id:.12}"), id.clone());
+        }
+        Some(container)
     }
-    let own = runtime_id("self");
-    for pid in pids() {
-        // Each namespace is opened once: thousands of processes may share a few namespaces.
-        let Ok(meta) = fs::metadata(path_of_pid(pid)) else {
+}
+
+fn list() -> Vec<Found> {
+    let names = named().map(|(name, path)| (path, Some(name), None));
+    let processes = pids()
+        .into_iter()
+        .map(|pid| (path_of_pid(pid).into(), None, Some(pid)));
+    let (mut all, own) = (BTreeMap::new(), runtime_id("self"));
+    for (path, name, pid) in names.chain(processes) {
+        let Ok(id) = fs::metadata(path).map(|file| NetnsId::of(&file)) else {
             continue;
         };
-        let container = match found.entry(NetnsId::of(&meta)) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(new) => {
-                let Ok(ns) = Netns::of_pid(pid) else { continue };
-                new.insert(Container::of_process(pid, anonymous_id(&ns), ns))
-            }
-        };
-        container.pid.get_or_insert(pid);
-        // The ID of the container in which weave itself runs is also in the cgroups of nested processes.
-        if container.id.starts_with("netns")
-            && let Some(id) = runtime_id(&pid.to_string()).filter(|id| Some(id) != own.as_ref())
-        {
-            (container.display, container.id) = (format!("{id:.12}"), id);
+        let found = all.entry(id).or_insert(Found {
+            id,
+            name,
+            pids: Vec::new(),
+            runtime_id: None,
+        });
+        found.pids.extend(pid);
+        if let (None, Some(pid)) = (&found.runtime_id, pid) {
+            // The ID of the container in which weave itself runs is also in the cgroups of nested processes.
+            found.runtime_id = runtime_id(&pid.to_string()).filter(|id| Some(id) != own.as_ref());
         }
     }
-    found.into_values().collect()
+    all.into_values().collect()
 }
 
 /// Returns name and file of all named namespaces.
@@ -79,22 +110,40 @@ fn id_in_cgroup(text: &str) -> Option<String> {
     })
 }
 
-/// Returns the containers of all namespaces that have a name or a process. Reads all of `/proc`.
-pub async fn all() -> Vec<Container> {
-    tokio::task::spawn_blocking(containers).await.unwrap_or_default()
+/// Returns all namespaces that have a name or a process. Reads all of `/proc`.
+pub async fn all() -> Vec<Found> {
+    tokio::task::spawn_blocking(list).await.unwrap_or_default()
 }
 
-/// Returns the containers by the ID that the namespace of `nl` has assigned to their namespaces. Those without an ID are
-/// omitted.
-pub async fn by_nsid(nl: &Netlink) -> HashMap<i32, Container> {
+/// Containers by the ID that a host's namespace has assigned to their namespaces (`Link::peer_nsid`).
+pub struct ByNsid<'a> {
+    nl: &'a Netlink,
+    known: HashMap<i32, Found>,
+}
+
+/// Lists the containers of the host of `nl`. Reads all of `/proc`.
+pub async fn by_nsid(nl: &Netlink) -> ByNsid<'_> {
     let mut known = HashMap::new();
     for found in all().await {
-        // The namespace may have been deleted in the meantime.
-        if let Ok(Some(nsid)) = nl.nsid_of(&found.ns).await {
+        if let Some((nsid, _)) = open_with_nsid(nl, &found).await {
             known.insert(nsid, found);
         }
     }
-    known
+    ByNsid { nl, known }
+}
+
+async fn open_with_nsid(nl: &Netlink, found: &Found) -> Option<(i32, Container)> {
+    let container = found.open()?;
+    Some((nl.nsid_of(&container.ns).await.ok()??, container))
+}
+
+impl ByNsid<'_> {
+    /// Opens the container with this ID; `None` if there is none, or if it has ended.
+    pub async fn open(&self, nsid: Option<i32>) -> Option<Container> {
+        // A new namespace may have taken the name and the inode number since the listing.
+        let (now, container) = open_with_nsid(self.nl, self.known.get(&nsid?)?).await?;
+        (Some(now) == nsid).then_some(container)
+    }
 }
 
 #[cfg(test)]
@@ -123,8 +172,13 @@ mod tests {
     async fn namespaces_are_found_by_their_processes() {
         let Some(ns) = new_netns() else { return };
         let holder = Sleeper::in_ns(&ns).await;
-        let found = containers().into_iter().find(|f| f.ns.id() == ns.id()).unwrap();
+        let found = list()
+            .into_iter()
+            .find(|f| f.id == ns.id())
+            .unwrap()
+            .open()
+            .unwrap();
         assert_eq!(found.pid, Some(holder.pid()));
-        assert_eq!(found.id, anonymous_id(&ns));
+        assert_eq!(found.id, anonymous_id(ns.id()));
     }
 }

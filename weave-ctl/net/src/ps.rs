@@ -96,12 +96,14 @@ pub async fn list_attached(nl: &Netlink, bridge: &str) -> Result<Vec<AttachedCon
     let known = namespaces::by_nsid(nl).await;
     let mut all = Vec::new();
     for (nsid, peer, stored) in ports {
-        let Some(owner) = known.get(&nsid) else { continue };
+        let Some(owner) = known.open(Some(nsid)).await else {
+            continue;
+        };
 
         if let Some(interface) = interface(nl, nsid, peer, stored.as_ref()).await? {
             all.push(AttachedContainer {
-                id: owner.id.clone(),
-                display: owner.display.clone(),
+                id: owner.id,
+                display: owner.display,
                 netns_id: nsid,
                 mac: interface.mac,
                 cidrs: interface.cidrs,
@@ -138,7 +140,9 @@ pub async fn set_guest_mtu(nl: &Netlink, bridge: &str, mtu: u32) -> Result<usize
     let (mut old_mtus, mut errors) = (Vec::new(), Vec::new());
     for (nsid, peer, _) in ports {
         // A namespace without a process and a name sends no packets.
-        let Some(owner) = known.get(&nsid) else { continue };
+        let Some(owner) = known.open(Some(nsid)).await else {
+            continue;
+        };
         match set_mtu_in(&owner.ns, peer, mtu).await {
             Ok(old) => old_mtus.extend(old),
             Err(e) => errors.push(e),

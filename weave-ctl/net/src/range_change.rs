@@ -36,7 +36,7 @@ impl RangeChange {
         }
         let known = namespaces::by_nsid(nl).await;
         for port in nl.links().await? {
-            let Some(container) = port.peer_nsid.and_then(|nsid| known.get(&nsid)) else {
+            let Some(container) = known.open(port.peer_nsid).await else {
                 continue;
             };
             if port.is_pair() && is_port(&port.name) {

@@ -29,12 +29,15 @@ pub(super) async fn containers<'a>(nl: &Netlink, world: &'a World, ports: Vec<u3
         return Vec::new();
     }
     let namespaces = weave_net::namespaces::by_nsid(nl).await;
-    let find = |ifindex| {
-        let port = world.ports.get(&ifindex)?;
-        let ns = namespaces.get(&port.netns_id?)?.ns.clone();
-        Some(Container { ifindex, port, ns })
-    };
-    ports.into_iter().filter_map(find).collect()
+    let mut found = Vec::new();
+    for ifindex in ports {
+        if let Some(port) = world.ports.get(&ifindex)
+            && let Some(ns) = namespaces.open(port.netns_id).await.map(|container| container.ns)
+        {
+            found.push(Container { ifindex, port, ns });
+        }
+    }
+    found
 }
 
 /// Returns the flows that connection tracking knows in a namespace, if `is_wanted`.

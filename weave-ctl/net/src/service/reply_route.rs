@@ -34,11 +34,10 @@ pub async fn ensure(
     server: SocketAddr,
     protocol: Protocol,
 ) -> Result<bool, NetError> {
-    let mut known = namespaces::by_nsid(nl).await;
-    let Some((owner, index)) = port.peer_nsid.and_then(|nsid| known.remove(&nsid)).zip(port.peer) else {
+    let owner = namespaces::by_nsid(nl).await.open(port.peer_nsid).await;
+    let Some((owner, index)) = owner.zip(port.peer) else {
         return Ok(false);
     };
-    drop(known);
     let guest = Netlink::open(&owner.ns).await?;
     let gateway = underlay::path_to(nl, server.ip()).await?.source;
     if !is_conflict_free(&guest, index, gateway, protocol).await? {
@@ -116,7 +115,7 @@ pub(super) async fn clear(nl: &Netlink) -> Result<(), NetError> {
     let known = namespaces::by_nsid(nl).await;
     let links = nl.links().await?;
     for port in links.iter().filter(|link| bridge::is_port(&link.name)) {
-        let Some(owner) = port.peer_nsid.and_then(|nsid| known.get(&nsid)) else {
+        let Some(owner) = known.open(port.peer_nsid).await else {
             continue;
         };
         let guest = Netlink::open(&owner.ns).await?;
