@@ -10,7 +10,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use crate::endpoints::{answered, attach_all, connection_address, first_and_last, wait_all_pings};
 use crate::impair::{Counts, Impairments, Relay};
 use crate::lab::{Host, Lab, Options, Plan};
-use crate::process::{Background, LIMIT};
+use crate::process::{Background, LIMIT, wait_for};
 use crate::traffic::bulk_tcp;
 
 /// Configuration of a test run.
@@ -47,6 +47,20 @@ impl Usage {
             threads: self.threads.max(other.threads),
         }
     }
+
+    /// Checks that hardly more file descriptors and threads are in use than `earlier`. A daemon needs more of both for
+    /// moments, so only a failure that lasts shows a leak: call this in [`wait_for`].
+    pub(crate) fn check_released(self, earlier: Self) -> Result<()> {
+        ensure!(
+            self.descriptors <= earlier.descriptors + TOLERATED_GROWTH,
+            "file descriptors leak: {earlier:?}, later {self:?}"
+        );
+        ensure!(
+            self.threads <= earlier.threads + TOLERATED_GROWTH,
+            "threads leak: {earlier:?}, later {self:?}"
+        );
+        Ok(())
+    }
 }
 
 /// Result of a successful test run.
@@ -80,7 +94,7 @@ impl fmt::Display for Summary {
         for (number, (early, late)) in self.usage.iter().enumerate() {
             writeln!(
                 f,
-                "  daemon {}: memory {:.1} MB, later at most {:.1} MB; file descriptors {}, later {}; threads {}, later {}",
+                "  daemon {}: memory {:.1} MB, later at most {:.1} MB; file descriptors {}, later at most {}; threads {}, later at most {}",
                 number + 1,
                 early.memory,
                 late.memory,
@@ -186,7 +200,12 @@ impl Soak {
             "the connection was replaced: {connection} before, {now} after"
         );
         ensure!([pid(first)?, pid(second)?] == daemons, "a daemon has restarted");
-        self.check_usage(&usage)?;
+        self.check_memory(&usage)?;
+        for (pid, (early, _)) in daemons.iter().zip(&usage) {
+            wait_for("the daemon to release what it has used", LIMIT, || {
+                sample(*pid)?.check_released(*early).map(Some)
+            })?;
+        }
         let network = relay.counts();
         ensure!(
             network.lost > 0 && network.reordered > 0 && network.duplicated > 0,
@@ -233,22 +252,13 @@ impl Soak {
         Ok(usage)
     }
 
-    fn check_usage(&self, usage: &[(Usage, Usage)]) -> Result<()> {
+    fn check_memory(&self, usage: &[(Usage, Usage)]) -> Result<()> {
         for (early, late) in usage {
             ensure!(
                 late.memory <= early.memory + self.growth,
                 "memory grows: {:.1} MB after the warm-up, later {:.1} MB",
                 early.memory,
                 late.memory
-            );
-            // Each request to the HTTP API briefly needs a file descriptor, and may start a thread.
-            ensure!(
-                late.descriptors <= early.descriptors + 8,
-                "file descriptors leak: {early:?}, later {late:?}"
-            );
-            ensure!(
-                late.threads <= early.threads + 8,
-                "threads leak: {early:?}, later {late:?}"
             );
         }
         Ok(())
@@ -275,6 +285,8 @@ impl Soak {
 
 /// Bytes of each transfer.
 const CHUNK: usize = 4 << 20;
+/// File descriptors, and threads, that a daemon may keep in addition: idle connections and threads of its pools.
+const TOLERATED_GROWTH: usize = 8;
 
 fn pid(host: &Host) -> Result<i32> {
     match host.daemon_pids().as_slice() {
@@ -309,7 +321,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn check_usage_allows_small_growth_only() {
+    fn only_small_growth_is_allowed() {
         let soak = Soak::new(false, Duration::from_secs(600));
         assert_eq!(soak.warm_up, Duration::from_secs(60));
         let usage = |memory, descriptors, threads| Usage {
@@ -318,16 +330,17 @@ mod tests {
             threads,
         };
         let early = usage(12.0, 40, 4);
-        assert!(
-            soak.check_usage(&[(early, usage(15.9, 41, 4)), (early, early)])
-                .is_ok()
-        );
+        let check = |late: Usage| {
+            soak.check_memory(&[(early, early), (early, late)])?;
+            late.check_released(early)
+        };
+        check(usage(15.9, 48, 12)).unwrap();
         for (late, what) in [
             (usage(16.1, 40, 4), "memory grows"),
             (usage(12.0, 49, 4), "file descriptors leak"),
             (usage(12.0, 40, 13), "threads leak"),
         ] {
-            let error = soak.check_usage(&[(early, early), (early, late)]).unwrap_err();
+            let error = check(late).unwrap_err();
             assert!(error.to_string().starts_with(what), "{error}");
         }
     }

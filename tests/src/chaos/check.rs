@@ -288,9 +288,7 @@ pub fn leaks(lab: &Lab, before: &[HostUsage], after: &[HostUsage]) -> Result<()>
 fn check_leaks(before: &HostUsage, after: &HostUsage) -> Result<()> {
     let (early, late) = (before.usage, after.usage);
     ensure!(late.memory <= early.memory * 1.25 + MAX_GROWTH, "memory grows");
-    // Each request to the HTTP API briefly needs a file descriptor, and may start a thread.
-    ensure!(late.descriptors <= early.descriptors + 8, "file descriptors leak");
-    ensure!(late.threads <= early.threads + 8, "threads leak");
+    late.check_released(early)?;
     ensure!(after.pins == before.pins, "BPF maps or links were not removed");
     ensure!(
         after.ports == before.ports,

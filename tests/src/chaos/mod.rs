@@ -16,6 +16,7 @@ use pings::{KnownFaults, PingResult};
 use world::World;
 
 use crate::lab::{Lab, Plan};
+use crate::process::{LIMIT, wait_for};
 use crate::soak::Usage;
 
 /// Minimum time between two steps of the plan.
@@ -141,8 +142,11 @@ impl Chaos {
         let pairs = check::reachability(lab, &world.members)?;
         world.end_pings(|_| true)?;
         world.free_all()?;
-        let after = check::measure(lab, &world.members)?;
-        check::leaks(lab, &before, &after)?;
+        let after = wait_for("the hosts to release what they have used", LIMIT, || {
+            let after = check::measure(lab, &world.members)?;
+            check::leaks(lab, &before, &after)?;
+            Ok(Some(after))
+        })?;
         check::logs(lab)?;
         let unexplained = self.check_pings(&world.ping_results, &world.known_faults)?;
         Ok(Summary {
