@@ -144,6 +144,27 @@ fn launch_refuses_a_default_range_that_overlaps_a_route() {
 }
 
 #[test]
+fn too_few_open_files_are_refused_and_the_minimum_is_enough_for_a_policy() {
+    Plan::mesh(1).test("few-files", |lab: &Lab| {
+        let host = lab.host(1)?;
+        let limited = |limit: u32, command: &str| {
+            host.exec(&["sh", "-c", &format!("ulimit -n {limit}; weave-ctl {command}")])
+        };
+        for command in ["launch --name ::1", "launch --name ::1 --foreground", "init"] {
+            check_refused(host, limited(1023, command)?, &["only 1023 files", "ulimit -n"])?;
+        }
+        limited(1024, "launch --name ::1")?.ok()?;
+        let (one, two) = (host.endpoint("c1")?, host.endpoint("c2")?);
+        one.container.wait_ping(two.ip)?;
+        host.sh(
+            "echo '{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: none}, spec: {podSelector: {}}}' \
+             | weave-ctl policy apply -f -",
+        )?;
+        one.container.no_ping(two.ip)
+    });
+}
+
+#[test]
 fn launch_requires_root() {
     Plan::mesh(1).test("not-root", |lab: &Lab| {
         let host = lab.host(1)?;

@@ -43,12 +43,14 @@ use crate::saver::Storage;
 
 /// Limit of open files for this process.
 const MAX_OPEN_FILES: u64 = 65_536;
+/// Lowest limit with which the daemon starts. With much less, BPF programs do not load, and containers have no policy.
+const MIN_OPEN_FILES: u64 = 1024;
 
 /// Runs the daemon in the foreground until SIGINT or SIGTERM. After SIGUSR1 the daemon ends, but the kernel keeps
 /// forwarding all traffic.
 pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
     crate::logging::init(options.log_level);
-    raise_file_limit();
+    raise_file_limit()?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
@@ -104,14 +106,19 @@ fn take_passwords(options: &mut LaunchOptions) -> Option<Passwords> {
     passwords
 }
 
-/// Raises the limit on open files, as the default of 1024 can be exhausted by incoming connections.
-fn raise_file_limit() {
-    let raised = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(soft, hard)| {
-        setrlimit(Resource::RLIMIT_NOFILE, soft.max(hard.min(MAX_OPEN_FILES)), hard)
-    });
-    if let Err(error) = raised {
+/// Raises the limit on open files, as the default of 1024 can be exhausted by incoming connections. Fails if the hard
+/// limit is below [`MIN_OPEN_FILES`].
+fn raise_file_limit() -> anyhow::Result<()> {
+    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).context("cannot read the limit on open files")?;
+    anyhow::ensure!(
+        hard >= MIN_OPEN_FILES,
+        "weave may open only {hard} files, and needs at least {MIN_OPEN_FILES}. Raise the limit: 'ulimit -n {MAX_OPEN_FILES}' \
+         in a shell, LimitNOFILE= in a systemd unit, --ulimit nofile= for a container."
+    );
+    if let Err(error) = setrlimit(Resource::RLIMIT_NOFILE, soft.max(hard.min(MAX_OPEN_FILES)), hard) {
         tracing::warn!("cannot raise the limit on open files: {error}");
     }
+    Ok(())
 }
 
 /// Signal handlers, registered once so that no signal is lost.
