@@ -125,5 +125,11 @@ pub(super) async fn prepare(env: &Env, destination: &Destination) -> Outcome {
             "Weave Net 2 carries the traffic of containers with netkit interfaces, but cannot list or detach them. Restart them soon.",
         );
     }
+    // With this module, ESP is decrypted before the firewall rule by which Weave Net recognizes it.
+    if Path::new("/sys/module/esp4_offload").exists() {
+        note(
+            "If Weave Net has a password, run 'rmmod esp4_offload' first: its fast datapath receives nothing with that module.",
+        );
+    }
     Ok(())
 }
