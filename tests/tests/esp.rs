@@ -6,7 +6,6 @@ use std::net::{Ipv4Addr, UdpSocket};
 
 use anyhow::{Context, Result, ensure};
 use weave_overlay::fastdp::maps::Maps;
-use weave_paths::esp::ALIASES;
 use weave_tests::case::Unsupported;
 use weave_tests::endpoints::{
     Endpoint, attach_all, bulk_tcp_both_ways, check_no_loss, first_and_last, implied_ipv6, wait_answers,
@@ -18,6 +17,7 @@ use weave_tests::packets::{self, Sender};
 use weave_tests::process::{Background, LIMIT, wait_for};
 use weave_tests::traffic::bulk_tcp;
 use weave_tests::wiretap::{SECRET, Wiretap, secret_pings};
+use weave_types::ALIASES;
 
 const PASSWORD: &str = "correct horse battery staple";
 /// Texts in `status connections` for the encrypted fast path (`ESP`) and for its fallback (`SLEEVE`).
@@ -427,6 +427,9 @@ fn esp_passes_nat_for_two_hosts_behind_one_address() {
         let internet = lab.internet(&[Place::Public, Place::Filtering, Place::SameLan])?;
         internet.at_router(left, "nft add rule inet nat passing udp dport 6784 drop")?;
         let address = internet.address(public);
+        // The public host's own firewall admits only the router's address, which the decrypted packets do not have.
+        let peer = internet.address(left);
+        public.sh(&format!("iptables -F INPUT; iptables -A INPUT -i lo -j ACCEPT; iptables -A INPUT -s {peer} -j ACCEPT; iptables -P INPUT DROP"))?;
         public.launch(&[])?;
         left.launch(&[&address])?;
         let mut ends = vec![public.endpoint("c1")?, left.endpoint("c2")?];
@@ -458,6 +461,17 @@ fn esp_passes_nat_for_two_hosts_behind_one_address() {
         let mut first = [0; 6];
         socket.recv(&mut first).context("root's own packet")?;
         ensure!(&first == b"honest", "a forged packet has arrived");
+
+        // An alias as the source of a packet in clear does not open that firewall, so only the peer's packet arrives.
+        let socket = netns::inside(public.netns(), || Ok(UdpSocket::bind("0.0.0.0:9000")?))?;
+        socket.set_read_timeout(Some(LIMIT))?;
+        public.sh("sysctl -w net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.eth1.rp_filter=0")?;
+        public.sh(&format!("ip -n {outside} address add {alias}/32 dev lo"))?;
+        for (sender, source, text) in [(outside.as_str(), alias, "forged"), (left.netns(), Ipv4Addr::UNSPECIFIED, "honest")] {
+            netns::inside(sender, || Ok(UdpSocket::bind((source, 0))?.send_to(text.as_bytes(), (address.as_str(), 9000))?))?;
+        }
+        socket.recv(&mut first).context("the peer's packet")?;
+        ensure!(&first == b"honest", "a forged packet has passed the firewall");
 
         // A router that no longer passes protocol 50 moves the first host into UDP, too.
         internet.at_router(left, "nft insert rule inet nat passing meta l4proto 50 drop")?;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weave_report::Remote;
 use weave_report::fastdp::{FastDatapath, UNCHECKED};
+use weave_types::ALIASES;
 
 use super::connections::allow_udp;
 use super::{Finding, View, list, seconds};
@@ -144,6 +145,10 @@ fn on_sleeve(view: &View<'_>, reason: &str, remotes: &[&Remote]) -> Finding {
     let udp = allow_udp(router.port, affected.map(|(connection, _)| connection));
     let finding = match reason.contains("too narrow") || reason.contains("MTU") {
         true => finding.run("weave options set --mtu auto on all hosts, or raise the MTU of the path"),
+        false if reason.contains("nor in UDP") => finding.run(udp).run(format!(
+            "allow these ports from and to {}/{} too, in firewalls on the hosts themselves: see docs/nat.md",
+            ALIASES.0, ALIASES.1
+        )),
         false if reason.contains("ESP") => finding
             .run("allow ESP (IP protocol 50) between the hosts, in both directions")
             .run(udp),

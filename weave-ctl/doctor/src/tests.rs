@@ -256,6 +256,8 @@ fn cases() -> Vec<Case> {
          &["in half a minute"]),
         ("stuck-on-sleeve", Warning, on_sleeve("heartbeats have ceased; the path carries packets of 1400 bytes only"),
          &["UDP 6783 and 6784"]),
+        ("stuck-on-sleeve", Warning, on_sleeve("no heartbeat received; ESP passes neither as IP protocol 50 nor in UDP"),
+         &["UDP 6783 and 6784", "from and to 255.119.0.0/16"]),
         ("on-sleeve", Note, on_sleeve("fastdp cannot encrypt: --no-esp"), &["h2"]),
         ("ovs-without-bpf", Warning, vec![("/FastDatapath/OpenVswitch", json!({"Datapath": "vxlan-6784"})),
             ("/FastDatapath/Program", json!({"Loaded": false, "Version": "no rights"}))], &["forge"]),

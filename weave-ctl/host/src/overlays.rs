@@ -243,7 +243,7 @@ impl Overlays {
     pub(crate) async fn prepare_esp_in_udp(&self, host: &Shared) -> anyhow::Result<()> {
         let Ok(sleeve) = &self.sleeve else { return Ok(()) };
         let tap = sleeve.engine_mut().receive_esp()?;
-        Ok(weave_net::routes::add_for_ipsec(&host.nl, weave_paths::esp::ALIASES, tap).await?)
+        Ok(weave_net::routes::add_for_ipsec(&host.nl, weave_types::ALIASES, tap).await?)
     }
 
     /// Restores the VXLAN devices. Returns whether any was broken, and may have another index now.

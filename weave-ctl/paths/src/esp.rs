@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use weave_types::ALIASES;
 use weave_types::name::ShortId;
 
 /// Number of *lanes*: flows to a neighbour are spread over them, and each has its own key.
@@ -26,8 +27,6 @@ pub const MIN_SPI: u32 = 0x100;
 pub const IN_UDP: u32 = 0xfff0_0000;
 /// Bytes that ESP in UDP needs in addition: the UDP header (RFC 3948), and 8 that the kernel keeps free in the mode BEET.
 pub(crate) const UDP_OVERHEAD: u32 = 16;
-/// Network of the *aliases* and its prefix length, from the reserved block 240.0.0.0/4.
-pub const ALIASES: (Ipv4Addr, u8) = (Ipv4Addr::new(255, 119, 0, 0), 16);
 
 /// Returns the address that stands for a neighbour inside this host while ESP goes in UDP. Several neighbours may share their
 /// real one, but BPF programs and IPsec policies know a neighbour by its address. The kernel swaps the two (mode BEET).

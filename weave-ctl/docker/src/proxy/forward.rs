@@ -71,7 +71,7 @@ impl Proxy {
                 }
             }
         };
-        let response = response.map_err(|e| Failure::Request(error_chain(&e)))?;
+        let response = response.map_err(|e| Failure::Request(weave_types::error_chain(&e)))?;
         if is_stream(&response) {
             let hijack = Hijack::new(response, upstream.stream, upstream.task).await?;
             let _ = client.hijacks.send(hijack).await;
@@ -137,13 +137,5 @@ fn fix_host(headers: &mut HeaderMap) {
     if host.is_some_and(|host| host.as_bytes().starts_with(b"/")) {
         headers.insert(HOST, HeaderValue::from_static(""));
         headers.append(CONNECTION, HeaderValue::from_static("close"));
-    }
-}
-
-/// Returns the text of an error with all its causes.
-fn error_chain(error: &dyn std::error::Error) -> String {
-    match error.source() {
-        Some(source) => format!("{error}: {}", error_chain(source)),
-        None => error.to_string(),
     }
 }

@@ -35,6 +35,7 @@ impl TrafficRules {
         let state = State {
             traffic: Traffic {
                 subnets,
+                has_aliases: config.is_encrypted && !config.no_esp,
                 ..config.traffic.clone()
             },
             chains: Chains::default(),

@@ -42,7 +42,7 @@ pub struct Maps {
 
 /// Error while opening, reading or writing a map.
 #[derive(Debug, thiserror::Error)]
-#[error("BPF map {name}: {error}")]
+#[error("BPF map {name}: {}", weave_types::error_chain(error))]
 pub struct MapsError {
     /// Name of the map.
     pub(crate) name: &'static str,
