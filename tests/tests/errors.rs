@@ -154,6 +154,12 @@ fn too_few_open_files_are_refused_and_the_minimum_is_enough_for_a_policy() {
             check_refused(host, limited(1023, command)?, &["only 1023 files", "ulimit -n"])?;
         }
         limited(1024, "launch --name ::1")?.ok()?;
+        let daemon = host.daemon_pids();
+        for command in ["restart", "options set --conn-limit=77"] {
+            let message = limited(1023, command)?.fails_with(1)?;
+            ensure!(message.contains("only 1023 files") && host.daemon_pids() == daemon, "{command}: {message}");
+        }
+        ensure!(!host.weave(&["options"])?.ok()?.contains("77"), "a refused option was saved");
         let (one, two) = (host.endpoint("c1")?, host.endpoint("c2")?);
         one.container.wait_ping(two.ip)?;
         host.sh(

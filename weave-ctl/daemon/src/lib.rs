@@ -27,5 +27,5 @@ mod saver;
 mod start;
 
 pub use option_warnings::{absent_addresses, absent_resolv_conf, unusable_values};
-pub use start::{STOP_FILE, check_options, run};
+pub use start::{STOP_FILE, check_options, raise_file_limit, run};
 pub use weave_store as store;

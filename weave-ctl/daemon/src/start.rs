@@ -106,9 +106,11 @@ fn take_passwords(options: &mut LaunchOptions) -> Option<Passwords> {
     passwords
 }
 
-/// Raises the limit on open files, as the default of 1024 can be exhausted by incoming connections. Fails if the hard
-/// limit is below [`MIN_OPEN_FILES`].
-fn raise_file_limit() -> anyhow::Result<()> {
+/// Raises the limit on open files, as the default of 1024 can be exhausted by incoming connections.
+///
+/// # Errors
+/// If the hard limit is too low for the daemon.
+pub fn raise_file_limit() -> anyhow::Result<()> {
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).context("cannot read the limit on open files")?;
     anyhow::ensure!(
         hard >= MIN_OPEN_FILES,

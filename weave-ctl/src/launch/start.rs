@@ -85,6 +85,8 @@ pub(crate) fn launch(args: LaunchArgs, env: &Env, given_words: &[String], entry:
     options.launch = detached_value.filter(|value| value != ONCE);
     options.managed = foreground && (!detached || options.launch.is_some());
     need_root()?;
+    // The daemon inherits the limit, so a restart must fail here, before the old daemon ends.
+    weave_daemon::raise_file_limit().map_err(Failure::error)?;
     if !options.managed {
         proxy::check_tls(&options.proxy, &options.docker_api)?;
     }

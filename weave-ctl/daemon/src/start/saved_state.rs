@@ -127,9 +127,8 @@ impl SavedState {
 /// Checks options against the saved state before anything else is changed. A store that cannot be read is left to the daemon.
 ///
 /// # Errors
-/// Fails if the options would cost this host its addresses, or the daemon could open too few files.
+/// Fails if the options would cost this host its addresses.
 pub fn check_options(options: &LaunchOptions) -> anyhow::Result<()> {
-    super::raise_file_limit()?;
     let file = Some(options.paths.data_dir.join(store::FILE_NAME)).filter(|file| file.exists());
     let stored = file.and_then(|file| Store::open(file).and_then(|store| store.load()).ok());
     stored.map_or(Ok(()), |stored| refuse_contradiction(options, &stored))
