@@ -12,7 +12,7 @@ use crate::soak::{Usage, sample};
 /// Number of pods that start at the same time.
 pub const BATCH: usize = 50;
 /// Files and file descriptors that the daemon may create for other reasons; far fewer than one for each pod.
-const TOLERATED_GROWTH: usize = 10;
+const TOLERATED_FILES: usize = 10;
 
 /// Script that lists the interfaces, routes and pins of a host, and the sizes of its BPF hash maps. LRU maps are
 /// caches of a fixed size.
@@ -98,10 +98,10 @@ pub fn check_leaks(runtime: &Runtime<'_>, rounds: usize) -> Result<Vec<Usage>> {
             let (after, usage) = (inventory()?, sample(daemon)?);
             ensure!(after == before, "before:\n{before}after:\n{after}");
             ensure!(
-                usage.descriptors <= descriptors + TOLERATED_GROWTH,
+                usage.descriptors <= descriptors + TOLERATED_FILES,
                 "{descriptors} descriptors before, now {usage:?}"
             );
-            ensure!(count_files()? <= files + TOLERATED_GROWTH, "files are left");
+            ensure!(count_files()? <= files + TOLERATED_FILES, "files are left");
             Ok(Some(usage))
         })?);
     }

@@ -36,10 +36,10 @@ impl RangeChange {
         }
         let known = namespaces::by_nsid(nl).await;
         for port in nl.links().await? {
-            let Some(container) = known.open(port.peer_nsid).await else {
-                continue;
-            };
-            if port.is_pair() && is_port(&port.name) {
+            if port.is_pair()
+                && is_port(&port.name)
+                && let Some(container) = known.open(port.peer_nsid).await
+            {
                 errors.extend(self.apply_to(nl, &port, &container.ns).await.err());
             }
         }
