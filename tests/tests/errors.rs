@@ -157,7 +157,8 @@ fn too_few_open_files_are_refused_and_the_minimum_is_enough_for_a_policy() {
         let daemon = host.daemon_pids();
         for command in ["restart", "options set --conn-limit=77"] {
             let message = limited(1023, command)?.fails_with(1)?;
-            ensure!(message.contains("only 1023 files") && host.daemon_pids() == daemon, "{command}: {message}");
+            let is_clear = message.matches("only 1023 files").count() == 1 && message.contains("keeps running");
+            ensure!(is_clear && host.daemon_pids() == daemon, "{command}: {message}");
         }
         ensure!(!host.weave(&["options"])?.ok()?.contains("77"), "a refused option was saved");
         let (one, two) = (host.endpoint("c1")?, host.endpoint("c2")?);

@@ -86,7 +86,7 @@ pub(crate) fn launch(args: LaunchArgs, env: &Env, given_words: &[String], entry:
     options.managed = foreground && (!detached || options.launch.is_some());
     need_root()?;
     // The daemon inherits the limit, so a restart must fail here, before the old daemon ends.
-    weave_daemon::raise_file_limit().map_err(Failure::error)?;
+    weave_daemon::raise_file_limit().map_err(fatal)?;
     if !options.managed {
         proxy::check_tls(&options.proxy, &options.docker_api)?;
     }

@@ -83,7 +83,7 @@ impl Running {
     /// Finds the daemon.
     ///
     /// # Errors
-    /// If there is none, or only its parent can start it again.
+    /// If there is none, if only its parent can start it again, or if a new one could open too few files.
     pub(crate) fn find(env: &Env) -> Result<Self, Failure> {
         let pid = stop::own_daemon(&env.paths.run_dir)?.ok_or_else(|| Failure::error(NOT_RUNNING))?;
         let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
@@ -93,6 +93,9 @@ impl Running {
         };
         let environment = Vec::from_iter(environment.split(|byte| *byte == 0).filter_map(variable));
         if environment.iter().any(|(name, _)| name == DETACHED) {
+            // The new daemon inherits the limit of this process.
+            weave_daemon::raise_file_limit()
+                .map_err(|error| failure!("{error}\nThe daemon keeps running unchanged."))?;
             return match saved::read(&env.paths)? {
                 Some(_) => Ok(Self::Launched(environment)),
                 None => Err(Failure::error(
