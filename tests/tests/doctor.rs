@@ -132,6 +132,22 @@ fn serve_unrelated_response(listener: &TcpListener) -> Result<()> {
 }
 
 #[test]
+fn doctor_finds_a_daemon_without_free_descriptors() {
+    Plan::mesh(1).test("doctor-files", |lab: &Lab| {
+        let host = lab.host(1)?;
+        host.launch(&[])?;
+        wait_healthy(host)?;
+        let pid = host.weave(&["report", "-f", "{{.Process.PID}}"])?.ok()?;
+        host.sh(&format!("prlimit --pid {} --nofile=3:", pid.trim()))?;
+        let (_, findings) = run_doctor(host)?;
+        let finding = findings.iter().find(|one| text(one, "id") == "out-of-files");
+        let run = list(finding.with_context(|| format!("{findings:?}"))?, "run");
+        host.sh(run.first().and_then(Value::as_str).context("no command")?)?;
+        wait_healthy(host)
+    });
+}
+
+#[test]
 fn doctor_explains_why_no_daemon_runs() {
     Plan::mesh(1).test("doctor-stopped", |lab: &Lab| {
         let host = lab.host(1)?;

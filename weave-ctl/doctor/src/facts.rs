@@ -18,6 +18,8 @@ pub struct HostFacts {
     pub answer: Answer,
     /// Process that holds the lock of the run directory.
     pub lock_holder: Option<i32>,
+    /// Number of files that this process has open, and its limit.
+    pub open_files: Option<(usize, usize)>,
     /// Whether the daemon has crashed and is about to be restarted.
     pub restarting: bool,
     /// Latest error in the daemon's log.

@@ -50,6 +50,7 @@ pub(super) async fn collect(env: &Env) -> Observations {
         address: env.http_addr.clone(),
         answer,
         lock_holder,
+        open_files: lock_holder.and_then(open_files),
         restarting: no_daemon && restart::is_pending(&env.paths.run_dir),
         last_error: last_error(&env.paths.log()),
         kernel: kernel(),
@@ -165,6 +166,16 @@ async fn fetch_report(client: &Client) -> (Option<Report>, Answer) {
         },
     };
     (None, answer)
+}
+
+/// Number of files that a process has open, and its soft limit. The report cannot tell, as it needs a free descriptor.
+fn open_files(pid: i32) -> Option<(usize, usize)> {
+    let limits = fs::read_to_string(format!("/proc/{pid}/limits")).ok()?;
+    let limit = limits.split_once("Max open files")?.1.split_whitespace().next()?;
+    Some((
+        fs::read_dir(format!("/proc/{pid}/fd")).ok()?.count(),
+        limit.parse().ok()?,
+    ))
 }
 
 /// Latest error in the log.
