@@ -42,7 +42,8 @@ pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
     }];
     for ((path, reason), hosts) in paths(&established) {
         lines.push(format!("  Path:       {path} to {}", list(&hosts)));
-        lines.extend(reason.map(|reason| format!("              because {reason}")));
+        let hint = "'weave doctor' tells what to do if that lasts";
+        lines.extend(reason.map(|reason| format!("              because {reason}\n              {hint}")));
     }
     lines.push(format!("  Encryption: {}", encryption(report, &established)));
     for problem in problems.iter().take(MAX_PROBLEMS) {

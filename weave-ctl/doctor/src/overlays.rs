@@ -146,7 +146,7 @@ fn on_sleeve(view: &View<'_>, reason: &str, remotes: &[&Remote]) -> Finding {
     let finding = match reason.contains("too narrow") || reason.contains("MTU") {
         true => finding.run("weave options set --mtu auto on all hosts, or raise the MTU of the path"),
         false if reason.contains("nor in UDP") => finding.run(udp).run(format!(
-            "allow these ports from and to {}/{} too, in firewalls on the hosts themselves: see docs/nat.md",
+            "allow these ports from and to {}/{} too, in the firewalls on this host and on those peers: docs/nat.md has the commands",
             ALIASES.0, ALIASES.1
         )),
         false if reason.contains("ESP") => finding

@@ -35,7 +35,7 @@ impl TrafficRules {
         let state = State {
             traffic: Traffic {
                 subnets,
-                has_aliases: config.is_encrypted && !config.no_esp,
+                has_aliases: config.is_encrypted && !config.no_esp && !config.no_fastdp,
                 ..config.traffic.clone()
             },
             chains: Chains::default(),
