@@ -137,8 +137,8 @@ fn doctor_finds_a_daemon_without_free_descriptors() {
         let host = lab.host(1)?;
         host.launch(&[])?;
         wait_healthy(host)?;
-        let pid = host.weave(&["report", "-f", "{{.Process.PID}}"])?.ok()?;
-        host.sh(&format!("prlimit --pid {} --nofile=3:", pid.trim()))?;
+        let pid = host.report()?.process.context("no process in the report")?.pid;
+        host.sh(&format!("prlimit --pid {pid} --nofile=3:"))?;
         let (_, findings) = run_doctor(host)?;
         let finding = findings.iter().find(|one| text(one, "id") == "out-of-files");
         let run = list(finding.with_context(|| format!("{findings:?}"))?, "run");

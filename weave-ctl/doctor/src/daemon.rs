@@ -8,30 +8,12 @@ use super::{Finding, Fix, HostFacts, list};
 /// Consequence of a missing daemon.
 const NO_DAEMON: &str =
     "without a daemon no addresses are allocated, and changes in the cluster have no effect on this host";
-/// Descriptors that the daemon needs beyond those that it keeps open, for example to load BPF programs.
-const SPARE_FILES: usize = 64;
 
 pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
     let mut found = match report {
         Some(report) => check_with_report(report, facts),
         None => check_without_report(facts),
     };
-    if let (Some(pid), Some((open, limit))) = (facts.lock_holder, facts.open_files)
-        && open + SPARE_FILES > limit
-    {
-        found.retain(|finding| finding.id != "daemon-not-answering");
-        found.push(
-            Finding::problem(
-                "out-of-files",
-                format!("the daemon has {open} files open, and its limit is {limit}"),
-            )
-            .why("at the limit it accepts no commands or peers, and cannot enforce new policies")
-            .run(format!(
-                "prlimit --pid {pid} --nofile={}",
-                open.saturating_mul(2).max(8192)
-            )),
-        );
-    }
     if report.is_some_and(|report| !report.ready) {
         found.push(
             Finding::warning("not-ready", "the daemon is still starting")
@@ -142,6 +124,8 @@ fn no_report(facts: &HostFacts) -> Option<Finding> {
                 .run("weave stop, to end the restarts")
         }
         (Answer::NoConnection(_), None) => not_running(facts),
+        // The checks of the host name this cause.
+        (Answer::NoConnection(_) | Answer::Timeout, _) if facts.is_out_of_files() => return None,
         (Answer::NoConnection(why), Some(pid)) => {
             let what = format!("the daemon is running (process {pid}), but does not answer: {why}");
             Finding::problem("daemon-not-answering", what)

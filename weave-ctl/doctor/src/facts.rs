@@ -5,6 +5,9 @@ use std::net::IpAddr;
 
 use weave_net::firewall::blocking_chains::BlockingChain;
 
+/// Descriptors that the daemon needs beyond those that it keeps open, for example to load BPF programs.
+const SPARE_FILES: u64 = 64;
+
 /// Input of the checks besides the daemon's report.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostFacts {
@@ -18,8 +21,8 @@ pub struct HostFacts {
     pub answer: Answer,
     /// Process that holds the lock of the run directory.
     pub lock_holder: Option<i32>,
-    /// Number of files that this process has open, and its limit.
-    pub open_files: Option<(usize, usize)>,
+    /// Number of files that the holder of the lock has open, and its soft limit.
+    pub open_files: Option<(u64, u64)>,
     /// Whether the daemon has crashed and is about to be restarted.
     pub restarting: bool,
     /// Latest error in the daemon's log.
@@ -62,6 +65,14 @@ pub struct HostFacts {
     pub disk: Option<Disk>,
     /// Resolved addresses of the targets that are names.
     pub resolved: BTreeMap<String, Vec<IpAddr>>,
+}
+
+impl HostFacts {
+    /// Returns whether the daemon has too few free descriptors to work.
+    pub(crate) fn is_out_of_files(&self) -> bool {
+        self.open_files
+            .is_some_and(|(open, limit)| open + SPARE_FILES > limit)
+    }
 }
 
 /// Running container that cannot reach one of its subnets.

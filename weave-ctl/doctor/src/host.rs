@@ -13,6 +13,8 @@ const OLDEST_KERNEL: (u32, u32) = (5, 10);
 const LOW_DISK: u64 = 64 << 20;
 /// Free disk space below which the disk counts as full, in bytes.
 const FULL_DISK: u64 = 4 << 20;
+/// Lowest limit on open files that is suggested for a running daemon.
+const RAISED_FILE_LIMIT: u64 = 8192;
 
 pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
     let mut found = Vec::new();
@@ -78,18 +80,27 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
                 .run("free some disk space, or move the data and launch with a different --data-dir"),
         );
     }
-    if let Some(process) = report.and_then(|report| report.process.as_ref())
-        && process.open_files.saturating_mul(10) >= process.open_files_limit.saturating_mul(8)
-        && process.open_files_limit > 0
-    {
-        let (open, limit) = (process.open_files, process.open_files_limit);
-        found.push(
-            Finding::warning("file-limit", format!("the daemon has {open} of at most {limit} files open"))
-                .why("at the limit the daemon accepts no new connections, and commands fail")
-                .run("raise the limit (ulimit -n 65536, or LimitNOFILE= in the systemd unit), then stop and launch weave"),
-        );
-    }
+    found.extend(file_limit(report, facts));
     found
+}
+
+/// Checks how near the daemon is to its limit on open files.
+fn file_limit(report: Option<&Report>, facts: &HostFacts) -> Option<Finding> {
+    // Only root can count the files of the daemon, and a daemon at its limit sends no report.
+    let process = report.and_then(|report| report.process.as_ref());
+    let reported = process.map(|process| (process.open_files, process.open_files_limit));
+    let (open, limit) = facts.open_files.or(reported)?;
+    let what = format!("the daemon has {open} of at most {limit} files open");
+    let finding = match facts.lock_holder {
+        Some(pid) if facts.is_out_of_files() => {
+            let raised = open.saturating_mul(2).max(RAISED_FILE_LIMIT);
+            Finding::problem("out-of-files", what).run(format!("prlimit --pid {pid} --nofile={raised}"))
+        }
+        _ if limit > 0 && open.saturating_mul(10) >= limit.saturating_mul(8) => Finding::warning("file-limit", what)
+            .run("raise the limit (ulimit -n 65536, or LimitNOFILE= in the systemd unit), then stop and launch weave"),
+        _ => return None,
+    };
+    Some(finding.why("at the limit the daemon accepts no new connections, commands fail, and new policies are not enforced"))
 }
 
 /// Checks the firewall rules that keep containers and users of this host away from weave's TCP and UDP ports.

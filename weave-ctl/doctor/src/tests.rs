@@ -422,6 +422,16 @@ fn without_a_daemon_the_host_is_still_checked() {
         Severity::Problem,
         &["does not respond"],
     );
+    let exhausted = HostFacts {
+        open_files: Some((1024, 1024)),
+        ..silent
+    };
+    only(
+        &findings(None, &exhausted),
+        "out-of-files",
+        Severity::Problem,
+        &["1024 of at most 1024"],
+    );
     let foreign = HostFacts {
         answer: Answer::Other("no report".to_owned()),
         ..host()

@@ -169,11 +169,11 @@ async fn fetch_report(client: &Client) -> (Option<Report>, Answer) {
 }
 
 /// Number of files that a process has open, and its soft limit. The report cannot tell, as it needs a free descriptor.
-fn open_files(pid: i32) -> Option<(usize, usize)> {
+fn open_files(pid: i32) -> Option<(u64, u64)> {
     let limits = fs::read_to_string(format!("/proc/{pid}/limits")).ok()?;
     let limit = limits.split_once("Max open files")?.1.split_whitespace().next()?;
     Some((
-        fs::read_dir(format!("/proc/{pid}/fd")).ok()?.count(),
+        fs::read_dir(format!("/proc/{pid}/fd")).ok()?.count() as u64,
         limit.parse().ok()?,
     ))
 }
