@@ -97,7 +97,8 @@ pub fn output_of(program: impl AsRef<Path>, args: &[&str]) -> Option<String> {
 }
 
 /// Removes the variables that `cargo run` sets: they name the compiler and libraries of the workspace, which differ
-/// from those of the BPF build.
+/// from those of the BPF build. `RUSTUP_TOOLCHAIN` stays: without it, the toolchain file of any dependency would select
+/// the compiler for that dependency.
 pub fn remove_cargo_env(command: &mut Command) -> &mut Command {
     for (name, _) in env::vars_os() {
         let text = name.to_string_lossy();
@@ -109,10 +110,7 @@ pub fn remove_cargo_env(command: &mut Command) -> &mut Command {
             "CARGO_BUILD_JOBS",
         ];
         let of_cargo = text.starts_with("CARGO") && !kept.iter().any(|prefix| text.starts_with(prefix));
-        if of_cargo
-            || text.starts_with("RUSTC")
-            || ["RUSTFLAGS", "RUSTUP_TOOLCHAIN", "LD_LIBRARY_PATH"].contains(&&*text)
-        {
+        if of_cargo || text.starts_with("RUSTC") || ["RUSTFLAGS", "LD_LIBRARY_PATH"].contains(&&*text) {
             command.env_remove(name);
         }
     }
