@@ -314,6 +314,29 @@ impl<'a> Engine<'a> {
         process::run(self.weave_command()?.args(args), LIMIT)
     }
 
+    /// Runs a shell script in the engine's namespaces, and returns its standard output.
+    ///
+    /// # Errors
+    /// If a command of the script fails.
+    pub fn sh(&self, script: &str) -> Result<String> {
+        process::run(self.command("sh")?.args(["-ec", script]), LIMIT)?.ok()
+    }
+
+    /// Returns the file of a container's network namespace, for [`netns::inside`].
+    ///
+    /// # Errors
+    /// If the container does not exist.
+    pub fn netns_of(&self, container: &str) -> Result<String> {
+        let pid = self
+            .docker(&["inspect", "--format={{.State.Pid}}", container])?
+            .ok()?;
+        Ok(format!(
+            "/proc/{}/root/proc/{}/ns/net",
+            self.init.pid(),
+            pid.trim()
+        ))
+    }
+
     /// Attaches a container and returns its address.
     ///
     /// # Errors

@@ -74,6 +74,10 @@ fn the_package_is_installed_upgraded_without_loss_downgraded_and_purged() {
                 daemon(&host)? != old,
                 "the daemon of revision {revision} was not started"
             );
+            wait_for("the standby process to be upgraded", LIMIT, || {
+                let pid = host.property("weave-standby", "MainPID")?;
+                host.sh(&format!("test /proc/{pid}/exe -ef /usr/bin/weave-ctl")).map(Some)
+            })?;
             // A restart that follows at once must not meet the peer on sleeve.
             host.sh("weave restart")?;
             other.wait_connections(1, "established fastdp")?;

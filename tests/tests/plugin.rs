@@ -1,14 +1,12 @@
 //! Docker network plugins (cli.md 8.6): networks across hosts, DNS names, subnets and addresses, and Docker's behaviour
 //! while the daemon does not run.
 
-use std::net::Ipv4Addr;
-use std::os::fd::AsFd;
-use std::os::unix::net::UnixListener;
+use std::net::{Ipv4Addr, UdpSocket};
 
 use anyhow::{Context, Result, ensure};
 use weave_tests::engine::{Engine, folder};
-use weave_tests::lab::{Host, Lab, Plan};
-use weave_tests::process::{self, Background, LIMIT, wait_for};
+use weave_tests::lab::{Host, Lab, Plan, netns};
+use weave_tests::process::{self, LIMIT, wait_for};
 
 /// Returns the IPv4 address that Docker reports for a container on `network`.
 fn address(engine: &Engine, container: &str, network: &str) -> Result<Ipv4Addr> {
@@ -206,76 +204,142 @@ fn docker_networks_have_subnets_and_options() {
     });
 }
 
-/// Sockets of both plugins that exist independently of the daemon, like those of the systemd unit
-/// `weave-plugin.socket`.
-struct Sockets([UnixListener; 2]);
+const DAEMON: &str = "$(cat $WEAVE_RUN_DIR/weave.lock)";
+const STANDBY: &str = "$(cat $WEAVE_RUN_DIR/weave-standby.pid)";
+/// Response codes of DNS.
+const FOUND: u8 = 0;
+const SERVFAIL: u8 = 2;
 
-impl Sockets {
-    fn new(host: &Host) -> Result<Self> {
-        let folder = folder(host)?.join("plugins");
-        let listen = |name| UnixListener::bind(folder.join(name));
-        Ok(Self([listen("weave.sock")?, listen("weavemesh.sock")?]))
+/// Resolver in a container that uses one socket for all queries, as nginx does. It never repeats a query.
+struct KeptResolver(UdpSocket);
+
+impl KeptResolver {
+    fn open(engine: &Engine, container: &str) -> Result<Self> {
+        let socket = netns::inside(&engine.netns_of(container)?, || {
+            Ok(UdpSocket::bind("127.0.0.1:0")?)
+        })?;
+        socket.connect("127.0.0.11:53")?;
+        socket.set_read_timeout(Some(LIMIT))?;
+        Ok(Self(socket))
     }
 
-    /// Starts the daemon and passes it the sockets, as systemd does.
-    fn start_daemon(&self, engine: &Engine) -> Result<Background> {
-        let program = engine.host().binary().display().to_string();
-        let mut command = engine.command("sh")?;
-        // Socket activation (sd_listen_fds(3)): `LISTEN_PID` must be the daemon's process ID, which `exec` keeps.
-        let script = r#"export LISTEN_PID=$$ LISTEN_FDS=2 && exec "$0" launch --foreground --name "$1""#;
-        command.args(["-c", script, &program, &engine.host().peer_name()]);
-        process::pass_sockets(&mut command, &self.0.each_ref().map(AsFd::as_fd))?;
-        Background::start(&mut command)
+    fn send(&self, label: &str) -> Result<()> {
+        let header = [0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, label.len().try_into()?];
+        self.0
+            .send(&[&header, label.as_bytes(), &[0, 0, 1, 0, 1]].concat())?;
+        Ok(())
+    }
+
+    fn receive(&self) -> Result<u8> {
+        let mut response = [0; 512];
+        self.0.recv(&mut response).context("no response from DNS")?;
+        Ok(response[3] & 15)
+    }
+
+    fn ask(&self, label: &str) -> Result<u8> {
+        self.send(label)?;
+        self.receive()
+    }
+
+    /// Waits until the name resolves. Until then, only temporary failures are acceptable.
+    fn wait_found(&self, label: &str) -> Result<()> {
+        let outcome = wait_for(label, LIMIT, || match self.ask(label) {
+            Ok(SERVFAIL) => Ok(None),
+            outcome => Ok(Some(outcome)),
+        })?;
+        ensure!(matches!(outcome, Ok(FOUND)), "{label}: {outcome:?}");
+        Ok(())
     }
 }
 
-/// Docker's requests to the plugin wait in the socket while the daemon does not run, and are answered by the next
-/// daemon (control.md 4.9).
+/// Only weave knows the name `far`; Docker also knows `app` (control.md 8.7).
 #[test]
-fn plugin_requests_wait_for_the_next_daemon() {
-    Plan::mesh(1).test("pluginaway", |lab: &Lab| {
+fn a_resolver_that_keeps_its_socket_outlives_every_daemon() {
+    Plan::mesh(1).test("pluginkept", |lab: &Lab| {
         let host = lab.host(1)?;
         let engine = Engine::start(host)?;
-        let sockets = Sockets::new(host)?;
-        let first = sockets.start_daemon(&engine)?;
-        wait_for("the Docker network weave", LIMIT, || {
-            engine.docker(&["network", "inspect", "weave"])?.ok().map(Some)
-        })?;
-        engine.run("gone", "weave")?;
+        launch(&[&engine], &[])?;
+        engine.run("app", "weave")?;
+        let add_name = || {
+            engine
+                .weave(&["dns-add", "10.32.7.7", "-h", "far.weave.local"])?
+                .ok()
+        };
+        let wait_served = || {
+            wait_for("WeaveDNS in the container", LIMIT, || {
+                Ok((KeptResolver::open(&engine, "app")?.ask("far")? == FOUND).then_some(()))
+            })
+        };
+        add_name()?;
+        wait_served()?;
+        let resolver = KeptResolver::open(&engine, "app")?;
+        resolver.wait_found("far")?;
+
+        // A query between two daemons is answered.
+        engine.weave(&["stop", "--keep-traffic"])?.ok()?;
+        resolver.send("app")?;
+        launch(&[&engine], &[])?;
+        ensure!(resolver.receive()? == FOUND);
+        resolver.wait_found("far")?;
+
+        // Without a daemon, Docker's names still resolve.
         host.kill_daemon()?;
-        drop(first);
+        ensure!(resolver.ask("app")? == FOUND);
+        launch(&[&engine], &[])?;
+        resolver.wait_found("far")?;
 
-        // Commands that need the plugin block while no daemon runs.
-        let docker = |args: &[&str]| host.spawn(&[&["docker"], args].concat());
-        let removing = docker(&["rm", "--force", "gone"])?;
-        let starting = docker(&[
-            "run",
-            "--detach",
-            "--net=weave",
-            "--name=new",
-            "box",
-            "sleep",
-            "100000",
-        ])?;
-        // Other requests to Docker are not delayed.
-        engine.docker(&["network", "ls"])?.ok()?;
-        engine
-            .docker(&["run", "--rm", "--net=none", "box", "true"])?
-            .ok()?;
+        // If both processes are lost, the next daemon leads the socket to its new port.
+        engine.sh(&format!("kill -STOP {DAEMON}; kill -KILL {STANDBY} {DAEMON}"))?;
+        launch(&[&engine], &[])?;
+        wait_served()?;
+        resolver.wait_found("far")?;
 
-        // The next daemon answers the waiting requests.
-        let _second = sockets.start_daemon(&engine)?;
-        removing.finish(LIMIT)?.ok()?;
-        starting.finish(LIMIT)?.ok()?;
-        address(&engine, "new", "weave")?;
-
-        // `stop` leaves the sockets in place, because they belong to the service manager.
+        // When weave is gone, the socket reaches Docker's server again.
         engine.weave(&["stop"])?.ok()?;
-        ensure!(
-            folder(host)?.join("plugins/weave.sock").exists(),
-            "stop removed a socket of the service manager"
-        );
+        ensure!(resolver.ask("app")? == FOUND);
+        engine.sh(&format!("kill {STANDBY}"))?;
+        wait_for("the standby process to end", LIMIT, || {
+            Ok((!host.run_dir().join("weave-standby.pid").exists()).then_some(()))
+        })?;
+        ensure!(resolver.ask("app")? == FOUND);
         Ok(())
+    });
+}
+
+/// Nobody restarts this daemon, so Docker's commands return only if the standby process answers.
+#[test]
+fn docker_is_answered_while_the_daemon_hangs_and_the_daemon_catches_up() {
+    Plan::mesh(1).test("pluginhung", |lab: &Lab| {
+        let engine = Engine::start(lab.host(1)?)?;
+        launch(&[&engine], &[])?;
+        engine.run_with("box", &["--net=weave", "--name=gone", "--ip=10.32.9.9"])?;
+        engine.run_with("box", &["--net=weave", "--name=always", "--restart=always"])?;
+        engine.run("manual", "weave")?;
+
+        // The daemon replaces a standby process that has crashed, and gives it the sockets.
+        let first = engine.sh(&format!("echo {STANDBY}; kill -KILL {STANDBY}"))?;
+        wait_for("another standby process with the plugin's socket", LIMIT, || {
+            ensure!(engine.sh(&format!("echo {STANDBY}"))? != first);
+            engine
+                .sh("ss -Hxlp | grep weavemesh.sock | grep weave-standby")
+                .map(Some)
+        })?;
+
+        engine.sh(&format!("kill -STOP {DAEMON}"))?;
+        engine.docker(&["rm", "--force", "gone"])?.ok()?;
+        for name in ["always", "manual"] {
+            let refused = engine.docker(&["restart", "--time=0", name])?.fails_with(1)?;
+            ensure!(refused.contains("weave doctor"), "{refused}");
+        }
+
+        engine.sh(&format!("kill -CONT {DAEMON}"))?;
+        wait_for("the daemon to catch up", LIMIT, || {
+            let owned = engine.owned()?;
+            ensure!(!owned.contains("10.32.9.9/"), "{owned}");
+            let running = engine.docker(&["ps", "--format={{.Names}}"])?.ok()?;
+            ensure!(running == "always\n", "{running}");
+            Ok(Some(()))
+        })
     });
 }
 
@@ -298,10 +362,7 @@ fn docker_does_not_block_while_no_daemon_runs() {
         let refused = engine
             .docker(&["run", "--net=weave", "box", "true"])?
             .fails_with(125)?;
-        ensure!(
-            refused.contains("weave is not running on this host; start it with 'weave launch'"),
-            "{refused}"
-        );
+        ensure!(refused.contains("weave is not running on this host"), "{refused}");
 
         // Docker can restart, because the stand-in also answers its requests at start-up.
         engine.stop_dockerd()?;
@@ -368,11 +429,11 @@ fn the_number_of_threads_does_not_grow_with_containers() {
             Ok(Some(()))
         })?;
 
-        // Each container costs three file descriptors: a UDP socket, a TCP socket and the redirection of its queries.
+        // Each container costs a UDP socket, a TCP socket and the redirection of its queries, each with one copy.
         wait_for("file descriptors to be closed", LIMIT, || {
             let now = count_in_proc("fd")?;
             ensure!(
-                now < descriptors + 3 * COUNT + 20,
+                now < descriptors + 6 * COUNT + 20,
                 "{now} file descriptors, {descriptors} before"
             );
             Ok(Some(()))

@@ -1,7 +1,7 @@
 //! Automatic restart of a daemon that has crashed, until `stop` or `reset`.
 
 use std::fs;
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::os::unix::fs::PermissionsExt as _;
 
 use anyhow::{Context, Result, ensure};
@@ -178,6 +178,50 @@ fn sigterm_restarts_the_daemon_and_a_launch_after_stop_dials_only_its_peers() {
     });
 }
 
+#[test]
+fn a_hung_daemon_is_replaced() {
+    Plan::mesh(1).test("restart-hung", |lab: &Lab| {
+        let host = lab.host(1)?;
+        host.launch(&["--no-restart=false"])?;
+        let hung = daemon_pid(host)?;
+        signal(hung, libc::SIGSTOP);
+        wait_for("the watchdog to replace the daemon", LIMIT, || {
+            Ok((daemon_pid(host)? != hung).then_some(()))
+        })?;
+        ensure!(
+            host.log().contains("the watchdog killed the daemon"),
+            "{}",
+            host.log()
+        );
+        Ok(())
+    });
+}
+
+#[test]
+fn ports_stay_reserved_between_two_daemons_and_are_free_after_stop() {
+    Plan::mesh(1).test("restart-ports", |lab: &Lab| {
+        let host = lab.host(1)?;
+        let free_ports = || {
+            netns::inside(host.netns(), || {
+                let tcp = [6782, 6783, 6784]
+                    .into_iter()
+                    .filter(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());
+                Ok(tcp.count() + usize::from(UdpSocket::bind("127.0.0.1:6783").is_ok()))
+            })
+        };
+        host.launch(&[])?;
+        host.weave(&["stop", "--keep-traffic"])?.ok()?;
+        ensure!(free_ports()? == 0);
+
+        // A reserved port doesn't stand in the way of other options.
+        host.launch(&["--status-addr=0.0.0.0:6782"])?;
+        host.sh("ss -Hltn | grep 0.0.0.0:6782")?;
+        host.weave(&["stop"])?.ok()?;
+        ensure!(free_ports()? == 4);
+        Ok(())
+    });
+}
+
 /// If the first start fails, the error is reported and there is no retry. After a crash of a running daemon, however,
 /// failed restarts are retried until one succeeds.
 #[test]
@@ -198,6 +242,9 @@ fn a_failed_first_start_is_not_retried() {
         let paused = supervisor(host).context("no supervisor runs")?;
         let daemon = daemon_pid(host)?;
         signal(paused, libc::SIGSTOP);
+        // The port becomes free only if the standby process is lost too.
+        signal(daemon, libc::SIGSTOP);
+        host.sh("kill -KILL $(cat $WEAVE_RUN_DIR/weave-standby.pid)")?;
         signal(daemon, libc::SIGKILL);
         let taken =
             wait_for_without_backoff("the port of the killed daemon", LIMIT, || Ok(take_port().ok()))?;

@@ -110,10 +110,10 @@ fn check_features(systemd: &Systemd<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Checks that a killed daemon is restarted, and that containers keep their addresses.
+/// Checks that a killed or hung daemon is restarted, and that containers keep their addresses.
 fn check_restart(systemd: &Systemd<'_>) -> Result<()> {
     let before = systemd.weave(&["ps"])?.ok()?;
-    for signal in ["-KILL", "-TERM"] {
+    for signal in ["-KILL", "-TERM", "-STOP"] {
         let pid = systemd.property("weave", "MainPID")?;
         systemd.run(&["kill", signal, &pid])?.ok()?;
         wait_for("the daemon to be restarted", LIMIT, || {
@@ -121,6 +121,17 @@ fn check_restart(systemd: &Systemd<'_>) -> Result<()> {
             Ok((now != "0" && now != pid && service_state(systemd)? == "active").then_some(()))
         })?;
     }
+
+    // systemd keeps the sockets even if both processes are killed together.
+    let inode = || systemd.sh("ss -Hltne sport = 6784 | grep -o 'ino:[0-9]*'");
+    let socket = inode()?;
+    let pid = systemd.property("weave", "MainPID")?;
+    systemd.sh("kill -KILL $(cat /run/weave/weave.lock /run/weave/weave-standby.pid)")?;
+    wait_for("both processes to be restarted", LIMIT, || {
+        let now = systemd.property("weave", "MainPID")?;
+        Ok((now != "0" && now != pid && service_state(systemd)? == "active").then_some(()))
+    })?;
+    ensure!(inode()? == socket, "the control port was closed");
     let after = systemd.weave(&["ps"])?.ok()?;
     ensure!(after == before, "{after} after the crash, {before} before");
 
@@ -162,20 +173,11 @@ fn check_disabled(systemd: &Systemd<'_>) -> Result<()> {
 fn check_stop(systemd: &Systemd<'_>) -> Result<()> {
     systemd.systemctl(&["stop", "weave"])?;
     ensure!(service_state(systemd)? == "inactive");
-    wait_for(
-        "the stand-in process to end, because systemd keeps the sockets",
-        LIMIT,
-        || {
-            let standby = systemd.run(&["pgrep", "-x", "weave-standby"])?;
-            Ok((!standby.success()).then_some(()))
-        },
-    )?;
 
-    // A request from Docker to the plugin's socket starts the daemon.
+    // Docker is answered, and doesn't start the daemon.
     docker(systemd, &["rm", "--force", "networked"])?.ok()?;
-    wait_for("the daemon to start", LIMIT, || {
-        Ok((service_state(systemd)? == "active").then_some(()))
-    })?;
+    ensure!(service_state(systemd)? == "inactive");
+    systemd.systemctl(&["start", "weave"])?;
 
     // After `weave stop`, requests from Docker do not start the daemon, but still get a response.
     let networked = ["run", "--detach", "--network", "weave", "--name", "networked"];
@@ -183,7 +185,10 @@ fn check_stop(systemd: &Systemd<'_>) -> Result<()> {
     systemd.systemctl(&["enable", "weave"])?;
     systemd.weave(&["stop"])?.ok()?;
     docker(systemd, &["rm", "--force", "networked"])?.ok()?;
-    check_disabled(systemd)?;
+    ensure!(service_state(systemd)? == "inactive");
+    ensure!(systemd.property("weave", "UnitFileState")? == "disabled");
+    // Docker still has the network, and will call after a reboot too.
+    systemd.systemctl(&["is-enabled", "weave-plugin.socket"])?;
 
     // After a reset, the service starts with an empty state, and Docker finds the plugins.
     systemd.systemctl(&["start", "weave"])?;
@@ -236,6 +241,42 @@ fn the_systemd_service_starts_restarts_and_stops() {
         check_features(&systemd)?;
         check_restart(&systemd)?;
         check_stop(&systemd)
+    });
+}
+
+#[test]
+fn docker_starts_although_weave_cannot() {
+    Plan::mesh(1).test("systemd-boot", |lab: &Lab| {
+        let systemd = Systemd::boot(lab.host(1)?)?;
+        systemd.start_docker()?;
+        systemd.weave(&["init"])?.ok()?;
+        wait_network(&systemd)?;
+        for network in ["bridge", "weave"] {
+            let run = [
+                "run",
+                "--detach",
+                "--restart=always",
+                "--stop-signal=KILL",
+                "--net",
+                network,
+                "--name",
+                network,
+            ];
+            docker(&systemd, &[&run[..], &SLEEP].concat())?.ok()?;
+        }
+        let running = || systemd.sh("docker ps --format '{{.Names}}' | sort | xargs");
+
+        // The units stop and start as in a reboot, in which the data file is damaged.
+        systemd.systemctl(&["stop", "docker", "weave", "weave-standby", "weave-plugin.socket"])?;
+        systemd.sh("cd /var/lib/weave; cp weave.redb backup; truncate -s 1000 weave.redb")?;
+        systemd.sh("systemctl start --no-block weave; systemctl start docker")?;
+        ensure!(running()? == "bridge\n", "{}", running()?);
+
+        // Once weave runs, it starts the container that Docker has given up on.
+        systemd.sh("cd /var/lib/weave; mv backup weave.redb")?;
+        wait_for("both containers to run", LIMIT, || {
+            Ok((running()? == "bridge weave\n").then_some(()))
+        })
     });
 }
 

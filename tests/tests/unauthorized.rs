@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use weave_mesh::handshake::{FLAG_PLAIN, Features, HEADER};
 use weave_tests::lab::{Host, Lab, Options, Plan, netns};
+use weave_tests::process::{LIMIT, wait_for};
 use weave_types::name::PeerName;
 
 /// Last bytes of the attacker's additional addresses.
@@ -217,6 +218,82 @@ fn unprivileged_users_can_only_read_the_status() {
         let response = request_as(host, "65534", "GET /status")?;
         ensure!(response.starts_with("HTTP/1.0 200"), "{response}");
         drop(idle);
+        Ok(())
+    });
+}
+
+/// Program of an unprivileged user. It occupies all of weave's ports and its lock file, poses as the daemon, and prints
+/// whatever it is told.
+const SQUATTER: &str = r#"
+import fcntl, os, socket
+lock = open(os.environ["WEAVE_RUN_DIR"] + "/weave.lock")
+os.setuid(65534)
+fcntl.lockf(lock, fcntl.LOCK_SH)
+held = []
+for kind, port in [(socket.SOCK_STREAM, 6782), (socket.SOCK_STREAM, 6783), (socket.SOCK_DGRAM, 6783), (socket.SOCK_DGRAM, 6784)]:
+    held.append(socket.socket(socket.AF_INET, kind))
+    held[-1].bind(("", port))
+server = socket.create_server(("127.0.0.1", 6784))
+print("ready", flush=True)
+while True:
+    with server.accept()[0] as client:
+        if request := client.recv(9999):
+            print(request, flush=True)
+            client.sendall(b"HTTP/1.0 200 OK\r\n\r\nx; forged")
+"#;
+
+#[test]
+fn a_local_user_neither_poses_as_the_daemon_nor_keeps_it_from_starting() {
+    Plan::mesh(2).test("squatter", |lab: &Lab| {
+        let (host, other) = (lab.host(1)?, lab.host(2)?);
+        weave_tests::engine::need("python3")?;
+        fs::write(host.run_dir().join("weave.lock"), "")?;
+        let squatter = host.spawn(&["python3", "-c", SQUATTER])?;
+        wait_for("the user's program", LIMIT, || {
+            let printed = squatter.printed()?;
+            ensure!(printed.trim() == "ready", "{printed}");
+            Ok(Some(()))
+        })?;
+        let refusal = host.weave(&["status"])?.fails_with(7)?;
+        ensure!(refusal.contains("user 65534"), "{refusal}");
+        for command in ["env", "config", "dns-args", "invite", "doctor", "lock"] {
+            let output = host.weave(&[command])?;
+            ensure!(!output.stdout.contains("forged"), "{output}");
+        }
+
+        // The daemon starts, carries traffic, and says what is wrong.
+        other.launch(&[])?;
+        host.launch(&[&other.address().to_string()])?;
+        let (near, _) = host.attached("near")?;
+        let (_far, address) = other.attached("far")?;
+        near.wait_ping(address)?;
+        let findings = host.weave(&["doctor"])?.stdout;
+        for port in ["TCP 127.0.0.1:6784", "TCP [::]:6783", "UDP port 6783"] {
+            ensure!(findings.contains(port), "{findings}");
+        }
+        ensure!(squatter.printed()?.trim() == "ready", "{}", squatter.printed()?);
+
+        drop(squatter);
+        wait_for("the daemon to get its ports", LIMIT, || {
+            host.sh("ss -Hltn | grep :6783")?;
+            host.page("/status").map(Some)
+        })
+        .map(drop)
+    });
+}
+
+#[test]
+fn secrets_are_not_sent_over_tcp() {
+    Plan::mesh(1).test("secret-tcp", |lab: &Lab| {
+        let host = lab.host(1)?;
+        host.launch(&["--password=correct horse battery staple"])?;
+        // Root owns the port, and other commands use it.
+        let weave = "WEAVE_HTTP_ADDR=localhost:6784 weave-ctl";
+        host.sh(&format!("{weave} status"))?;
+        let refusal = host
+            .exec(&["sh", "-c", &format!("{weave} init")])?
+            .fails_with(7)?;
+        ensure!(refusal.contains("Unix socket"), "{refusal}");
         Ok(())
     });
 }

@@ -1,4 +1,7 @@
 //! HTTP client for the daemon's control interface, over TCP or a Unix socket (cli.md 1.2).
+//!
+//! Any user can listen on a free TCP port. The client therefore prefers the daemon's Unix socket, sends secrets nowhere
+//! else, and sends nothing to a server on this host before the kernel has confirmed that root runs it.
 
 use std::io;
 use std::io::ErrorKind::{ConnectionRefused, NotFound};
@@ -19,11 +22,13 @@ use weave_types::stream::Stream;
 use super::failure::Failure;
 use super::restart;
 use super::terminal::wording;
-use weave_api::http::CONTROL_SOCKET;
+use weave_api::http::{CONTROL_SOCKET, Caller};
 use weave_api::launched::Launched;
 
 /// Time limit for connecting. There is none for the response.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval between checks whether a local server has accepted the connection.
+const ACCEPT_POLL: Duration = Duration::from_millis(5);
 /// Maximum wait for a running daemon that does not listen yet.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum wait for a crashed daemon that is about to be restarted.
@@ -49,6 +54,7 @@ pub struct Client {
     address: String,
     run_dir: PathBuf,
     waits_for_start: bool,
+    has_secrets: bool,
     /// Whether the client follows a starting daemon that listens at another address.
     pub(super) follows_daemon: bool,
 }
@@ -73,6 +79,11 @@ pub enum RequestError {
     /// The connection failed.
     #[error("cannot connect to {address}: {source}")]
     Connect { address: String, source: io::Error },
+    /// An unprivileged user's program listens in the daemon's place. Nothing was sent to it.
+    #[error(
+        "{address} is occupied by a process of user {uid}, not by weave. Find it with 'ss -lp', and stop it"
+    )]
+    Impostor { address: String, uid: u32 },
     /// The connection broke, or the response was not valid HTTP.
     #[error("no answer from {address}: {reason}")]
     Answer { address: String, reason: String },
@@ -84,7 +95,7 @@ impl RequestError {
     pub fn code(&self) -> u8 {
         match self {
             Self::Connect { source, .. } if source.kind() == io::ErrorKind::TimedOut => 28,
-            Self::Connect { .. } => 7,
+            Self::Connect { .. } | Self::Impostor { .. } => 7,
             Self::Answer { .. } => 1,
         }
     }
@@ -105,6 +116,7 @@ impl Client {
             address,
             run_dir: run_dir.to_owned(),
             waits_for_start: true,
+            has_secrets: false,
             follows_daemon: false,
         }
     }
@@ -114,6 +126,15 @@ impl Client {
     pub fn without_waiting(mut self) -> Self {
         self.waits_for_start = false;
         self
+    }
+
+    /// Returns a client for requests that contain keys, tokens or passwords. It never uses TCP.
+    #[must_use]
+    pub fn for_secrets(&self) -> Self {
+        Self {
+            has_secrets: true,
+            ..self.clone()
+        }
     }
 
     /// Sends a request; `form` becomes the body.
@@ -156,7 +177,10 @@ impl Client {
             }
             match self.other_address() {
                 Some(other) if self.follows_daemon && !other.is_empty() => {
-                    let other = Self::new(&other, &self.run_dir);
+                    let other = Self {
+                        has_secrets: self.has_secrets,
+                        ..Self::new(&other, &self.run_dir)
+                    };
                     return Box::pin(other.request_with_retry(method, path, body, accept)).await;
                 }
                 Some(_) => return answer,
@@ -198,10 +222,7 @@ impl Client {
             address: self.address.clone(),
             reason,
         };
-        let stream = self.connect().await.map_err(|source| RequestError::Connect {
-            address: self.address.clone(),
-            source,
-        })?;
+        let stream = self.connect().await?;
         let (body, kind) = body.unzip();
         let mut request = Request::new(Full::new(body.unwrap_or_default()));
         *request.method_mut() = method.parse().map_err(|_| fail("bad method".to_owned()))?;
@@ -226,17 +247,40 @@ impl Client {
         reply.map_err(|e| fail(e.to_string()))
     }
 
-    async fn connect(&self) -> io::Result<Box<dyn Stream>> {
-        let connecting = async {
-            Ok::<Box<dyn Stream>, io::Error>(if self.address.starts_with('/') {
-                Box::new(UnixStream::connect(&self.address).await?)
-            } else {
-                Box::new(TcpStream::connect(&self.address).await?)
-            })
+    /// Connects to the daemon, and verifies who answers.
+    async fn connect(&self) -> Result<Box<dyn Stream>, RequestError> {
+        if self.address.starts_with('/') {
+            return verify(&self.address, connect_unix(&self.address).await);
+        }
+        let is_own = self.is_for_own_daemon();
+        if is_own {
+            let socket = self.run_dir.join(CONTROL_SOCKET).display().to_string();
+            let connected = connect_unix(&socket).await;
+            if connected.is_ok() || self.has_secrets {
+                return verify(&socket, connected);
+            }
+        }
+        let connected = if self.has_secrets {
+            Err(io::Error::other(
+                "this command sends a secret, and needs the daemon's Unix socket: unset WEAVE_HTTP_ADDR, or set it to that socket",
+            ))
+        } else if is_own
+            && Lock::holder(&self.run_dir).is_none()
+            && weave_daemon::standby::is_running(&self.run_dir)
+        {
+            // The standby process keeps the port open for the next daemon.
+            Err(io::Error::from_raw_os_error(libc::ECONNREFUSED))
+        } else {
+            connect_tcp(&self.address).await
         };
-        let late = |_| io::Error::new(io::ErrorKind::TimedOut, "no connection within 3 seconds");
-        let connected = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await;
-        connected.map_err(late)?
+        verify(&self.address, connected)
+    }
+
+    /// Returns whether the address means the daemon of the run directory, as opposed to one that the user has named.
+    fn is_for_own_daemon(&self) -> bool {
+        let listens = Launched::read(&self.run_dir).and_then(|launched| launched.http_addr);
+        self.follows_daemon
+            || listens.is_some_and(|listens| Self::new(&listens, &self.run_dir).address == self.address)
     }
 
     /// Sends a request and returns the body of a 2xx response; anything else becomes a [`Failure`] (cli.md 1.2).
@@ -318,6 +362,7 @@ impl Client {
     /// Returns the message about a request that has got no response.
     fn explain(&self, e: &RequestError) -> String {
         match Lock::holder(&self.run_dir) {
+            _ if matches!(e, RequestError::Impostor { .. }) => e.to_string(),
             None if restart::is_pending(&self.run_dir) => wording(
                 format!("weave container is restarting.\n({e}; 'weave doctor' shows the reason)"),
                 "weave has crashed and is about to start again. 'weave logs' shows why.".to_owned(),
@@ -337,6 +382,51 @@ impl Client {
     }
 }
 
+/// A connection, and the owner of its other end.
+type Connected = io::Result<(Box<dyn Stream>, Caller)>;
+
+fn verify(address: &str, connected: Connected) -> Result<Box<dyn Stream>, RequestError> {
+    let address = address.to_owned();
+    match connected {
+        Ok((stream, Caller::Root | Caller::Remote(_))) => Ok(stream),
+        Ok((_, Caller::User(uid))) => Err(RequestError::Impostor { address, uid }),
+        Err(source) => Err(RequestError::Connect { address, source }),
+    }
+}
+
+async fn connect_unix(path: &str) -> Connected {
+    let stream = UnixStream::connect(path).await?;
+    let server = Caller::over_unix(&stream);
+    Ok((Box::new(stream), server))
+}
+
+async fn connect_tcp(address: &str) -> Connected {
+    let timed_out = |text| io::Error::new(io::ErrorKind::TimedOut, text);
+    let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
+    let stream = connected.map_err(|_| timed_out("no connection within 3 seconds"))??;
+    let remote = stream.peer_addr()?;
+    // Only an address of this host can be bound.
+    let is_local = std::net::UdpSocket::bind((remote.ip().to_canonical(), 0)).is_ok()
+        || remote.ip() == stream.local_addr()?.ip();
+    let deadline = Instant::now() + START_TIMEOUT;
+    loop {
+        let server = Caller::over_tcp(&stream, remote);
+        if !is_local || !matches!(server, Caller::Remote(_)) {
+            return Ok((Box::new(stream), server));
+        }
+        if Instant::now() > deadline {
+            return Err(timed_out("the connection is not accepted"));
+        }
+        // The daemon never speaks first, so this means that the connection was closed.
+        if tokio::time::timeout(ACCEPT_POLL, stream.peek(&mut [0]))
+            .await
+            .is_ok()
+        {
+            return Err(ConnectionRefused.into());
+        }
+    }
+}
+
 /// Returns whether the answer could come from a daemon that does not listen yet or is restarting.
 fn is_starting(answer: &Response) -> bool {
     match answer {
@@ -344,6 +434,8 @@ fn is_starting(answer: &Response) -> bool {
         Ok(reply) => {
             reply.status == 503 && reply.body.trim_end() == weave_node::RequestError::Stopping.to_string()
         }
+        // The daemon may be about to open its Unix socket.
+        Err(RequestError::Impostor { .. }) => nix::unistd::geteuid().is_root(),
         Err(RequestError::Answer { .. }) => false,
     }
 }

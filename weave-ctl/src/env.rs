@@ -3,8 +3,6 @@
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 
-use nix::unistd::{AccessFlags, access};
-use weave_api::http::CONTROL_SOCKET;
 use weave_docker::tls;
 use weave_mesh::crypto::Password;
 use weave_types::paths::{Paths, absolute};
@@ -216,15 +214,9 @@ impl Env {
         }
     }
 
-    /// Creates a client for the daemon. Over TCP only root may change anything, so members of the socket's group use
-    /// the socket.
+    /// Creates a client for the daemon.
     pub(super) fn client(&self) -> Client {
-        let socket = self.paths.run_dir.join(CONTROL_SOCKET);
-        let use_socket = !self.http_addr_is_custom
-            && !nix::unistd::geteuid().is_root()
-            && access(&socket, AccessFlags::W_OK).is_ok();
-        let address = use_socket.then(|| socket.to_string_lossy());
-        let mut client = Client::new(address.as_deref().unwrap_or(&self.http_addr), &self.paths.run_dir);
+        let mut client = Client::new(&self.http_addr, &self.paths.run_dir);
         client.follows_daemon = !self.http_addr_is_custom;
         client
     }

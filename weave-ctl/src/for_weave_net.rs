@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 
 use weave_daemon::legacy::Export;
 use weave_daemon::lock::Lock;
-use weave_docker::service::standby;
 use weave_docker::{DockerError, copy_into, has_container};
 use weave_net::migration::{self, WeaveNetMode};
 use weave_net::{NetError, Netlink, pair};
@@ -97,7 +96,7 @@ impl Destination {
 /// in the daemon's absence, but not the bridge and the interfaces of containers. The daemon must have exited.
 pub(super) async fn prepare(env: &Env, destination: &Destination) -> Outcome {
     let run_dir = &env.paths.run_dir;
-    standby::end(run_dir);
+    crate::restart::end_standby(run_dir);
     // The lock prevents a concurrent launch.
     let _lock = Lock::acquire(run_dir).map_err(Failure::error)?;
     let nl = Netlink::current().await?;

@@ -110,7 +110,7 @@ pub(crate) struct RecoverArgs {
 }
 
 pub(crate) async fn send(client: &Client, request: &TrustRequest) -> Result<String, Failure> {
-    client.outcome(client.request_json("/hosts", request).await)
+    client.outcome(client.for_secrets().request_json("/hosts", request).await)
 }
 
 /// Sends a request, and prints the daemon's answer.

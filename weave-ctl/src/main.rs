@@ -52,7 +52,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory as _, FromArgMatches as _};
 pub use env::Env;
 pub use failure::{Failure, Outcome};
-use weave_docker::service::standby;
+use weave_daemon::standby;
 pub(crate) use weave_types::paths::Paths;
 
 /// Commands that Weave Net 2.0 removed.
@@ -211,7 +211,7 @@ fn run(args: &[String], mut env: Env) -> Outcome {
         Some("help" | "--help" | "-h") => return Err(Failure::new(0, usage::text())),
         Some("--version") => return query::version(&query::VersionArgs::default(), &env),
         Some(standby::COMMAND) => {
-            return standby::run(args, restart::systemd::socket_is_active).map_err(Failure::error);
+            return standby::run(env.paths, &env.plugin_dir).map_err(|error| failure!("{error:#}"));
         }
         Some(restart::supervisor::COMMAND) => return restart::supervisor::run(args, &env.paths),
         Some(plugin_v2::COMMAND) => return plugin_v2::launch(),
@@ -301,7 +301,14 @@ fn suggestion(error: Option<&clap::Error>) -> String {
 
 fn dispatch(command: Command, env: &Env, args: &[String]) -> Outcome {
     match command {
-        Command::Launch(options) => launch::launch(*options, env, args, None),
+        Command::Launch(options) => {
+            let is_daemon = options.is_daemon(env);
+            let launched = launch::launch(*options, env, args, None);
+            if launched.is_err() && !is_daemon {
+                restart::after_failed_launch(&env.paths);
+            }
+            launched
+        }
         Command::Init(args) => launch::init(args, env),
         Command::Join(args) => launch::join(args, env),
         Command::Invite(args) => block_on(hosts::invite(args, env)),

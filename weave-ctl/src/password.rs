@@ -55,7 +55,7 @@ pub(super) async fn password(args: PasswordArgs, env: &Env) -> Outcome {
                 None => read_password(Path::new("/dev/stdin"), "password")?,
             };
             check_password(&new)?.map(note);
-            out(&client.post("/password", new.as_bytes()).await?);
+            out(&client.for_secrets().post("/password", new.as_bytes()).await?);
             note(
                 "This host has saved the new password. Put it into your password file or WEAVE_PASSWORD as well.",
             );

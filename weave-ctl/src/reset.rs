@@ -4,8 +4,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use weave_daemon::lock::Lock;
+use weave_daemon::standby;
 use weave_docker::plugin::record::{PluginRecord, is_in_use};
-use weave_docker::service::standby;
 use weave_docker::wait_folders::WaitFolders;
 use weave_net::xfrm::Xfrm;
 use weave_net::{NetError, Netlink, bridge, firewall, gateway, interconnect};
@@ -70,7 +70,7 @@ pub(super) async fn reset(args: &ResetArgs, env: &Env) -> Outcome {
         stop::remove_network(env).await;
     }
     stop::stop_daemon(paths, STOP_TIMEOUT).await?;
-    standby::end(&paths.run_dir);
+    super::restart::end_standby(&paths.run_dir);
     let recorded = PluginRecord::read(&paths.run_dir).map_or_else(Vec::new, |record| record.sockets);
     for socket in recorded.into_iter().chain(stop::plugin_sockets(env)) {
         // Sockets on which systemd listens belong to systemd.

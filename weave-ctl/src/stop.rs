@@ -8,15 +8,15 @@ use nix::unistd::Pid;
 use tokio::time::Instant;
 use weave_daemon::exiting::is_exiting;
 use weave_daemon::lock::Lock;
+use weave_docker::options::{MESH_SOCKET, SOCKET};
 use weave_docker::plugin::network::{self, NAME};
 use weave_docker::plugin::record::PluginRecord;
 use weave_docker::{DEFAULT_HOST, DockerError};
 use weave_doctor::{HostFacts, joining};
 
 use super::for_weave_net::{self, Destination};
-use super::launch::plugin::{MESH_SOCKET, SOCKET};
 use super::proxy_env::addresses as proxy_addresses;
-use super::restart::{self, supervisor, systemd};
+use super::restart::{self, supervisor};
 use super::terminal::wording;
 use super::{Env, Failure, Outcome, Paths, need_root, note, out};
 
@@ -188,7 +188,6 @@ pub(super) async fn remove_network(env: &Env) {
 
 /// Stops the daemon and prevents its restart, also at boot. Returns whether one was running.
 pub(super) async fn stop_daemon(paths: &Paths, timeout: Duration) -> Result<bool, Failure> {
-    systemd::close_sockets();
     let ended = end_daemon(&paths.run_dir, STOP, timeout).await?;
     Ok(restart::cancel(paths, true) || ended)
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
@@ -116,8 +117,15 @@ impl Connections {
     }
 
     /// Returns the task that accepts connections. It runs until aborted.
-    pub(crate) fn accept(&self, listener: TcpListener) -> impl Future<Output = ()> + use<> {
-        accept(Arc::clone(&self.shared), listener)
+    pub(crate) fn accept(
+        &self,
+        listener: BoxFuture<'static, (TcpListener, weave_sockets::Claim)>,
+    ) -> impl Future<Output = ()> + use<> {
+        let shared = Arc::clone(&self.shared);
+        async move {
+            let (listener, _claim) = listener.await;
+            accept(shared, listener).await;
+        }
     }
 
     /// Waits for events, and returns at most `limit`. Cancel-safe.

@@ -12,6 +12,7 @@ use weave_store::Store;
 
 use crate::connections::{Connections, Event};
 use crate::saver::{Saver, Storage};
+use crate::watchdog::{self, Phase, Watchdog};
 
 /// Maximum number of events of one queue in one turn, so that saving and answering are not delayed for long.
 const BATCH: usize = 256;
@@ -73,9 +74,15 @@ impl Daemon {
     }
 
     /// Runs until `stop` completes or the host takes a new peer name, and everything is saved.
-    pub(crate) async fn run(mut self, stop: impl Future<Output = ExitReason>) -> anyhow::Result<ExitReason> {
+    pub(crate) async fn run(
+        mut self,
+        watchdog: Watchdog,
+        stop: impl Future<Output = ExitReason>,
+    ) -> anyhow::Result<ExitReason> {
         let mut stop = std::pin::pin!(stop);
         let mut timer = std::pin::pin!(tokio::time::sleep_until(self.started.into()));
+        let mut heartbeat = tokio::time::interval(watchdog::INTERVAL);
+        heartbeat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             self.finish_turn();
             if let Some(reason) = self.exit.filter(|_| self.node.has_ended()) {
@@ -105,6 +112,7 @@ impl Daemon {
                     self.check_disk();
                     self.handle(Input::Saved(result?));
                 }
+                _ = heartbeat.tick() => watchdog.feed(Phase::Loop),
                 () = &mut timer, if deadline.is_some() => {}
             }
         }

@@ -8,6 +8,7 @@ mod daemon;
 mod data_loss;
 mod endpoints;
 pub mod exiting;
+pub mod helper_process;
 pub mod host_key;
 mod known_addresses;
 #[cfg(feature = "kubernetes")]
@@ -24,7 +25,9 @@ mod release_tests;
 mod report;
 pub mod saved_password;
 mod saver;
+pub mod standby;
 mod start;
+mod watchdog;
 
 pub use option_warnings::{absent_addresses, absent_resolv_conf, unusable_values};
 pub use start::{STOP_FILE, check_options, raise_file_limit, run};

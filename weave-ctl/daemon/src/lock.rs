@@ -2,11 +2,14 @@
 //!
 //! The kernel releases the locks when the process ends, so that no stale lock remains. Two bytes are locked: the second
 //! excludes other daemons, the first marks the PID in the file as valid.
+//!
+//! Any user may read the file, and can therefore put a read lock on it. weave takes only write locks, so a file with a
+//! read lock is replaced by one that others can open only after it is locked.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
@@ -57,11 +60,15 @@ impl Lock {
                 .write(true)
                 .create(true)
                 .truncate(false)
-                .mode(0o644)
+                .mode(0o600)
                 .open(&path)
                 .map_err(failed)?;
             match fcntl(&file, FcntlArg::F_OFD_SETLK(&byte(EXCLUSION))) {
                 Ok(_) => {}
+                Err(Errno::EAGAIN | Errno::EACCES) if !is_locked(&file, EXCLUSION) => {
+                    fs::remove_file(&path).map_err(failed)?;
+                    continue;
+                }
                 Err(Errno::EAGAIN | Errno::EACCES) => return Err(LockError::Held(Self::holder(run_dir))),
                 Err(e) => return Err(failed(e.into())),
             }
@@ -78,7 +85,16 @@ impl Lock {
             let written = file.write_all(number.as_bytes());
             let truncated = written.and_then(|()| file.set_len(number.len() as u64));
             truncated.map_err(failed)?;
-            fcntl(&file, FcntlArg::F_OFD_SETLK(&byte(PID_VALID))).map_err(|e| failed(e.into()))?;
+            match fcntl(&file, FcntlArg::F_OFD_SETLK(&byte(PID_VALID))) {
+                Ok(_) => {}
+                Err(Errno::EAGAIN | Errno::EACCES) => {
+                    fs::remove_file(&path).map_err(failed)?;
+                    continue;
+                }
+                Err(e) => return Err(failed(e.into())),
+            }
+            file.set_permissions(fs::Permissions::from_mode(0o644))
+                .map_err(failed)?;
             return Ok(Self { file });
         }
     }
@@ -160,6 +176,22 @@ mod tests {
         drop(lock);
         assert_eq!(Lock::holder(&run), None);
         drop(Lock::acquire(&run).unwrap());
+    }
+
+    #[test]
+    fn a_readers_lock_does_not_keep_the_daemon_out() {
+        for position in [PID_VALID, EXCLUSION] {
+            let dir = tempfile::tempdir().unwrap();
+            drop(Lock::acquire(dir.path()).unwrap());
+            let reader = File::open(lock_path(dir.path())).unwrap();
+            let shared = libc::flock {
+                l_type: libc::F_RDLCK as libc::c_short,
+                ..byte(position)
+            };
+            fcntl(&reader, FcntlArg::F_OFD_SETLKW(&shared)).unwrap();
+            let _lock = Lock::acquire(dir.path()).unwrap();
+            assert!(matches!(Lock::acquire(dir.path()), Err(LockError::Held(Some(_)))));
+        }
     }
 
     #[test]

@@ -40,7 +40,7 @@ pub struct LaunchOptions {
     pub managed: bool,
     /// Identifier of the `weave launch` invocation, passed again at each restart.
     pub launch: Option<String>,
-    /// Whether a standby process answers Docker's plugin calls while the daemon is not running.
+    /// Whether a standby process holds the sockets, and answers Docker while the daemon is not running.
     pub standby: bool,
     /// Connect to peers that other peers report.
     pub discovery: bool,

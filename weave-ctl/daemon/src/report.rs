@@ -19,6 +19,8 @@ pub(crate) struct Reporter {
     pub(crate) started: Instant,
     /// Number of consecutive starts after a crash.
     pub(crate) restarts: u32,
+    pub(crate) standby: crate::standby::Link,
+    pub(crate) port_conflicts: crate::start::PortConflicts,
     pub(crate) node: NodeHandle,
     pub(crate) host: HostHandle,
     pub(crate) services: Services,
@@ -47,6 +49,8 @@ impl Reporter {
         process.open_files = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count) as u64;
         process.open_files_limit = getrlimit(Resource::RLIMIT_NOFILE).unwrap_or_default().0;
         process.trouble.extend(absent_addresses(&self.options));
+        process.trouble.extend(self.standby.failure());
+        process.trouble.extend(self.port_conflicts.describe());
         for (flag, why) in unusable_values(&self.options) {
             let remedy = match flag {
                 "--ipalloc-range" => "Run 'weave reset' on all hosts, and launch with another range",

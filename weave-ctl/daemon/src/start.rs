@@ -29,7 +29,8 @@ use weave_node::{HostKey, Node, Request};
 use weave_services::Services;
 use weave_store::Store;
 
-use listeners::Listeners;
+pub(crate) use listeners::PortConflicts;
+use listeners::{Listeners, Pending};
 use saved_state::{InitialPeers, STOPPED, SavedState};
 pub use saved_state::{STOP_FILE, check_options};
 
@@ -40,6 +41,8 @@ use crate::option_warnings::{absent_addresses, absent_resolv_conf};
 use crate::options::LaunchOptions;
 use crate::report::Reporter;
 use crate::saver::Storage;
+use crate::standby::{Link, Supervision};
+use crate::watchdog::Watchdog;
 
 /// Limit of open files for this process.
 const MAX_OPEN_FILES: u64 = 65_536;
@@ -56,13 +59,28 @@ pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
         .enable_all()
         .build()
         .context("cannot start")?;
+    let supervision = supervision(&options);
     let ended = runtime.block_on(async {
         let mut signals = Signals::new(&options)?;
+        let standby = if options.standby {
+            Link::start(options.paths.clone(), supervision)?
+        } else {
+            Link::disabled()
+        };
+        let watchdog = Watchdog::start(standby.clone())?;
         let store = Arc::new(Store::open(options.paths.data_dir.join(weave_store::FILE_NAME))?);
         let mut passwords = take_passwords(&mut options);
         // A new peer name or a first password ends the daemon, and starts another one in this process.
         loop {
-            let reason = run_once(options.clone(), &mut passwords, &store, &mut signals).await?;
+            let reason = run_once(
+                options.clone(),
+                &mut passwords,
+                &store,
+                &mut signals,
+                &standby,
+                &watchdog,
+            )
+            .await?;
             options.password = signals.first_password.take();
             if options.password.is_some() {
                 tracing::info!("=== restarting with a password ===");
@@ -70,7 +88,9 @@ pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
             } else if reason == ExitReason::Renamed {
                 tracing::info!("=== restarting with another peer name ===");
             } else {
-                return anyhow::Ok(signals.is_terminated);
+                let is_restarted = signals.is_terminated && supervision != Supervision::None;
+                standby.exit(is_restarted || reason == ExitReason::HandOver).await;
+                return anyhow::Ok(is_restarted);
             }
             options.resume = true;
         }
@@ -79,8 +99,7 @@ pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
     runtime.shutdown_timeout(Duration::from_millis(100));
     // `weave stop` sends SIGINT. After SIGTERM, the supervisor or systemd must see that signal as the cause of the end:
     // they then restart the daemon, unless they are stopping it themselves.
-    let is_service = std::env::var_os("INVOCATION_ID").is_some() && std::os::unix::process::parent_id() == 1;
-    if ended? && (is_service || options.launch.is_some()) {
+    if ended? {
         // SAFETY: the default action runs no code of this process.
         unsafe {
             libc::signal(libc::SIGTERM, libc::SIG_DFL);
@@ -88,6 +107,18 @@ pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Returns who restarts this daemon.
+fn supervision(options: &LaunchOptions) -> Supervision {
+    let is_service = std::env::var_os("INVOCATION_ID").is_some() && std::os::unix::process::parent_id() == 1;
+    if sd_notify::watchdog_enabled().is_some() {
+        Supervision::Watchdog
+    } else if is_service || options.launch.is_some() {
+        Supervision::RestartOnly
+    } else {
+        Supervision::None
+    }
 }
 
 /// Takes the password out of the options, because it may change at run time, and saves it for the next start. Without
@@ -186,17 +217,17 @@ impl Resources {
         node: &NodeHandle,
         store: &Arc<Store>,
         saved: &SavedState,
+        port_conflicts: &PortConflicts,
     ) -> anyhow::Result<Self> {
         let mut has_devices = false;
         let opened = async {
-            let listeners = Listeners::open(options).await?;
+            let listeners = Listeners::open(options, port_conflicts).await?;
             let mut docker = weave_docker::service::Prepared::new(docker_settings(options)).await?;
             has_devices = true;
             let host = guarded
                 .prepare(node, store, saved.short_id, &saved.stored.exposed)
                 .await?;
             let dns = listeners::start_dns(options, node)?;
-            // This is the last step, because it ends the standby process, which has answered Docker so far.
             docker.listen()?;
             anyhow::Ok(Self {
                 listeners,
@@ -219,6 +250,8 @@ async fn run_once(
     passwords: &mut Option<Passwords>,
     store: &Arc<Store>,
     signals: &mut Signals,
+    standby: &Link,
+    watchdog: &Watchdog,
 ) -> anyhow::Result<ExitReason> {
     tracing::info!("weave  {}", weave_types::VERSION);
     // A full disk must not prevent the start, so failed writes are delayed instead of refused.
@@ -238,14 +271,25 @@ async fn run_once(
         tracing::warn!("{line}");
     }
     let (handle, mut inbox) = weave_handle::channel();
-    let config = settings::host(&options, saved.identity.name, is_encrypted);
-    let guarded = Guarded::new(config, nl, bridge).await;
+    let port_conflicts = PortConflicts::default();
+    let mut config = settings::host(&options, saved.identity.name, is_encrypted);
+    config.udp_port_user = port_conflicts.check_udp(options.port);
+    let guarded = watchdog.during(Guarded::new(config, nl, bridge)).await;
     let Resources {
         listeners,
         docker,
         host: prepared,
         dns,
-    } = Resources::open(&options, &guarded, &handle, store, &saved).await?;
+    } = watchdog
+        .during(Resources::open(
+            &options,
+            &guarded,
+            &handle,
+            store,
+            &saved,
+            &port_conflicts,
+        ))
+        .await?;
     let (host, dns_handle) = (prepared.handle().clone(), dns.as_ref().map(Server::handle));
     if let Some(ipam) = &mut options.ipam {
         ipam.ipv6 = host.config().ipv6;
@@ -267,9 +311,10 @@ async fn run_once(
     let containers = Containers::new(&options, control, saved.stored.attached, docker);
     // The node learns the state of the host before anything else.
     let endpoints = containers.endpoints.clone();
-    let mut starting = std::pin::pin!(prepared.run(started, dns_handle.clone(), move |port| {
+    let starting = prepared.run(started, dns_handle.clone(), move |port| {
         endpoints.port_vanished(port)
-    }));
+    });
+    let mut starting = std::pin::pin!(watchdog.during(starting));
     let (mut host_tasks, paths) = loop {
         tokio::select! {
             running = &mut starting => break running?,
@@ -293,7 +338,7 @@ async fn run_once(
     };
     let daemon = Daemon::new((node, started), inbox, connections, paths, storage)?;
     let (stop, stopped) = watch::channel(None);
-    let mut running = tokio::spawn(daemon.run(reason(stopped.clone())));
+    let mut running = tokio::spawn(daemon.run(watchdog.clone(), reason(stopped.clone())));
 
     let domain = options.dns.as_ref().map(|dns| dns.domain.as_str());
     let endpoints = containers.endpoints.clone();
@@ -303,6 +348,8 @@ async fn run_once(
         options: options.clone(),
         started,
         restarts: initial.restarts,
+        standby: standby.clone(),
+        port_conflicts,
         node: handle.clone(),
         host: host.clone(),
         services,
@@ -345,7 +392,9 @@ async fn run_once(
 
     // If the request fails, the loop has ended by itself and returns the reason.
     let mut docker = None;
+    let mut serving = None;
     if handle.ask::<()>(Request::Started).await.is_ok() {
+        serving = Some(standby.start_serving().await);
         docker = Some(containers.start().await?);
         store.set_strict(true);
         status.is_ready.store(true, Ordering::Release);
@@ -359,6 +408,7 @@ async fn run_once(
         error = host_tasks.failure() => return Err(error),
         reason = signals.next() => Err(reason),
     };
+    drop(serving);
     stop.send_replace(Some(ended.as_ref().err().copied().unwrap_or(ExitReason::Stop)));
     docker.iter().for_each(|(docker, _)| docker.begin_stop());
     let ended = match ended {
@@ -394,7 +444,7 @@ async fn run_once(
 
 /// Starts the HTTP servers for control, status and metrics. Returns their source, and their tasks.
 fn serve_http(
-    listeners: [Vec<http::Listener>; 3],
+    listeners: [Vec<Pending<http::Listener>>; 3],
     (reporter, joined): (Reporter, watch::Receiver<http::Readiness>),
     containers: &Containers,
     stopped: &watch::Receiver<Option<ExitReason>>,
@@ -427,8 +477,14 @@ fn serve_http(
     ];
     for (listeners, router) in listeners.into_iter().zip(routers) {
         for listener in listeners {
-            let stop = reason(stopped.clone()).map(drop);
-            servers.spawn(http::serve(listener, router.clone(), stop));
+            let mut stop = Box::pin(reason(stopped.clone()).map(drop));
+            let router = router.clone();
+            servers.spawn(async move {
+                tokio::select! {
+                    listener = listener => http::serve(listener, router, stop).await,
+                    () = &mut stop => {}
+                }
+            });
         }
     }
     (status, servers)

@@ -41,13 +41,13 @@ impl Default for Batch {
 }
 
 impl Batch {
-    /// Blocks until a datagram arrives, then receives up to [`MAX_BATCH`] queued datagrams. Datagrams too long for a
+    /// Receives up to [`MAX_BATCH`] queued datagrams, or fails with `WouldBlock`. Datagrams too long for a
     /// query are skipped.
     pub(crate) fn receive(&mut self, socket: &impl AsRawFd) -> io::Result<()> {
         self.received.clear();
         let mut buffers = Vec::from_iter(self.queries.iter_mut().map(|query| [IoSliceMut::new(query)]));
         let mut headers = headers(MAX_BATCH, true);
-        let flags = MsgFlags::MSG_WAITFORONE;
+        let flags = MsgFlags::MSG_DONTWAIT;
         let datagrams = recvmmsg(socket.as_raw_fd(), &mut headers, &mut buffers, flags, None)?;
         for (index, datagram) in datagrams.enumerate() {
             let mut controls = datagram.cmsgs().into_iter().flatten();

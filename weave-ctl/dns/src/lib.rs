@@ -19,6 +19,8 @@ pub mod containers;
 #[cfg(feature = "server")]
 pub(crate) mod counters;
 pub mod entry;
+#[cfg(feature = "server")]
+pub mod fallback;
 #[doc(hidden)]
 #[cfg(feature = "server")]
 pub mod fuzzing;

@@ -4,20 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener as StdListener, UdpSocket};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
+use weave_sockets::{Claim, DnsPart, Key};
 
 use super::answer::{Access, Client, LocalDomain};
 use super::containers::Asker;
 use super::counters::{Counters, Counts};
 use super::quota::Quota;
 use super::udp::Responder;
-use super::upstream::{ServerSource, Upstream, lock};
+use super::upstream::{IN_CONTAINER_ADDRESS, ServerSource, Upstream, lock};
 use super::zone::SharedZone;
 use super::{tcp, udp};
 
@@ -244,7 +244,12 @@ impl Handle {
     /// Fails if the runtime does not accept the sockets.
     pub fn start_in_container(&self, sockets: Sockets, asker: watch::Receiver<Asker>) -> io::Result<Server> {
         let Shared { local, upstream, .. } = &*self.0;
-        let Sockets { udp, tcp, address } = sockets;
+        let Sockets {
+            udp,
+            tcp,
+            address,
+            claims,
+        } = sockets;
         udp.set_nonblocking(true)?;
         let udp = Arc::new(tokio::net::UdpSocket::from_std(udp)?);
         let tcp = TcpListener::from_std(tcp)?;
@@ -256,7 +261,7 @@ impl Handle {
             (self.0.counters.clone(), self.0.responder.clone()),
             Listen::At(address),
         );
-        let listener = Listener::start_in_container(&server.0.0, udp, tcp, address);
+        let listener = Listener::start_in_container(&server.0.0, udp, tcp, address, claims);
         server.0.0.add_single(listener);
         Ok(server)
     }
@@ -340,20 +345,41 @@ pub struct Sockets {
     udp: UdpSocket,
     tcp: StdListener,
     address: SocketAddrV4,
+    claims: [Claim; 2],
 }
 
 impl Sockets {
-    /// Binds both sockets. Port 0 selects any free port.
+    /// Opens the sockets of the server inside a container, or takes those of the previous daemon. The calling thread
+    /// must be in the container's network namespace, whose inode number is `netns`.
     ///
     /// # Errors
-    /// Fails if the address or port is not available.
-    pub fn bind(listen: SocketAddrV4) -> Result<Self, StartError> {
+    /// Fails if the kernel refuses.
+    pub fn in_container(netns: u64) -> Result<Self, StartError> {
+        let key = |part| Key::Container(netns, part);
+        Self::open(
+            SocketAddrV4::new(IN_CONTAINER_ADDRESS, 0),
+            key(DnsPart::Tcp),
+            key(DnsPart::Udp),
+        )
+    }
+
+    fn on_host(listen: SocketAddrV4) -> Result<Self, StartError> {
+        Self::open(listen, Key::Tcp(listen.into()), Key::Udp(listen.into(), 0))
+    }
+
+    /// Opens both sockets. Port 0 selects any free port.
+    fn open(listen: SocketAddrV4, tcp_key: Key, udp_key: Key) -> Result<Self, StartError> {
         let failed = |transport| move |error| StartError::new(transport, listen, error);
-        let tcp = tcp::bind(listen).map_err(failed("TCP"))?;
+        let (tcp, tcp_claim) = weave_sockets::open(tcp_key, || tcp::bind(listen)).map_err(failed("TCP"))?;
         let port = tcp.local_addr().map_err(failed("TCP"))?.port();
         let address = SocketAddrV4::new(*listen.ip(), port);
-        let udp = udp::bind(address).map_err(failed("UDP"))?;
-        Ok(Self { udp, tcp, address })
+        let (udp, udp_claim) = weave_sockets::open(udp_key, || udp::bind(address)).map_err(failed("UDP"))?;
+        Ok(Self {
+            udp,
+            tcp,
+            address,
+            claims: [tcp_claim, udp_claim],
+        })
     }
 
     /// Returns the address of both sockets.
@@ -369,23 +395,29 @@ struct Listener {
     /// Thread that answers over UDP; `None` inside containers, where a task does.
     thread: Option<Thread>,
     tasks: Vec<JoinHandle<()>>,
+    _claims: [Claim; 2],
 }
 
 struct Thread {
-    stopped: Arc<AtomicBool>,
-    udp: Arc<UdpSocket>,
+    /// Closing this pipe stops the thread.
+    stop: io::PipeWriter,
     handle: std::thread::JoinHandle<()>,
 }
 
 impl Listener {
     fn start(shared: &Arc<Shared>, listen: SocketAddrV4) -> Result<Self, StartError> {
         let failed = |transport| move |error| StartError::new(transport, listen, error);
-        let Sockets { udp, tcp, address } = Sockets::bind(listen)?;
+        let Sockets {
+            udp,
+            tcp,
+            address,
+            claims,
+        } = Sockets::on_host(listen)?;
         let tcp = TcpListener::from_std(tcp).map_err(failed("TCP"))?;
         let udp = Arc::new(udp);
-        let stopped = Arc::new(AtomicBool::new(false));
+        let (stopped, stop) = io::pipe().map_err(failed("UDP"))?;
         let (jobs, waiting) = mpsc::channel(MAX_PENDING);
-        let ours = (shared.clone(), udp.clone(), stopped.clone());
+        let ours = (shared.clone(), udp.clone(), stopped);
         let handle = std::thread::Builder::new()
             .name("dns".to_owned())
             .spawn(move || udp::serve(&ours.0, &ours.1, *listen.ip(), &ours.2, &jobs))
@@ -397,7 +429,8 @@ impl Listener {
                 tokio::spawn(udp::forward(shared.clone(), udp.clone(), waiting)),
                 tokio::spawn(tcp::serve(shared.clone(), tcp)),
             ],
-            thread: Some(Thread { stopped, udp, handle }),
+            thread: Some(Thread { stop, handle }),
+            _claims: claims,
         })
     }
 
@@ -406,6 +439,7 @@ impl Listener {
         udp: Arc<tokio::net::UdpSocket>,
         tcp: TcpListener,
         address: SocketAddrV4,
+        claims: [Claim; 2],
     ) -> Self {
         let (jobs, waiting) = mpsc::channel(MAX_PENDING);
         let answers = udp::serve_task(shared.clone(), udp.clone(), *address.ip(), jobs);
@@ -413,6 +447,7 @@ impl Listener {
         Self {
             address,
             thread: None,
+            _claims: claims,
             tasks: vec![
                 tokio::spawn(answers),
                 tokio::spawn(udp::forward(shared.clone(), udp, waiting)),
@@ -430,10 +465,7 @@ impl Listener {
 
     fn halt(&mut self) {
         if let Some(thread) = self.thread.take() {
-            thread.stopped.store(true, Ordering::Release);
-            // `shutdown` fails on an unconnected UDP socket, but still wakes the thread that is blocked in
-            // `recvmmsg`.
-            let _ = socket2::SockRef::from(&*thread.udp).shutdown(std::net::Shutdown::Both);
+            drop(thread.stop);
             let _ = thread.handle.join();
         }
         self.tasks.iter().for_each(JoinHandle::abort);

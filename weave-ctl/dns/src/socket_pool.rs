@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{SocketAddr, SocketAddrV4};
+use std::os::fd::AsRawFd;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -33,6 +34,16 @@ pub(crate) struct SocketPool {
     container: Option<Arc<UdpSocket>>,
 }
 
+/// Opens a non-blocking socket in the container that `other` is in, at the address whose queries aren't redirected.
+pub(crate) async fn open_beside(other: &(impl AsRawFd + Sync), kind: Type) -> io::Result<Socket> {
+    let container = Netns::of_socket(other).map_err(io::Error::other)?;
+    let opened = container.run(move || Socket::new(Domain::IPV4, kind, None)).await;
+    let socket = opened.map_err(io::Error::other)??;
+    socket.set_nonblocking(true)?;
+    socket.bind(&SocketAddrV4::new(IN_CONTAINER_ADDRESS, 0).into())?;
+    Ok(socket)
+}
+
 impl SocketPool {
     /// Creates a pool for queries to Docker's server in the container to which this socket belongs.
     pub(crate) fn in_container(container: Arc<UdpSocket>) -> Self {
@@ -44,17 +55,11 @@ impl SocketPool {
 
     /// Creates an unconnected socket for a query to `server`, in the container's network namespace if the pool has one.
     pub async fn open(&self, server: SocketAddr, kind: Type) -> io::Result<Socket> {
-        let open = move || {
-            let socket = Socket::new(Domain::for_address(server), kind, None)?;
-            socket.set_nonblocking(true)?;
-            io::Result::Ok(socket)
-        };
-        let Some(container) = &self.container else {
-            return open();
-        };
-        let inside = Netns::of_socket(&**container).map_err(io::Error::other)?;
-        let socket = inside.run(open).await.map_err(io::Error::other)??;
-        socket.bind(&SocketAddrV4::new(IN_CONTAINER_ADDRESS, 0).into())?;
+        if let Some(container) = &self.container {
+            return open_beside(container, kind).await;
+        }
+        let socket = Socket::new(Domain::for_address(server), kind, None)?;
+        socket.set_nonblocking(true)?;
         Ok(socket)
     }
 

@@ -1,11 +1,10 @@
 //! DNS over UDP: a thread answers local and cached names at once and hands other queries to tasks that ask upstream
 //! servers.
 
-use std::io;
+use std::io::{self, PipeReader};
 use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use rand::SeedableRng as _;
@@ -49,28 +48,39 @@ pub(crate) fn bind(listen: SocketAddrV4) -> io::Result<UdpSocket> {
     Ok(socket.into())
 }
 
-/// Answers queries on a socket until `stopped` is set and the socket is shut down.
+/// Answers queries on a socket until the other end of `stopped` is closed. The socket stays usable for the next daemon.
 pub(crate) fn serve(
     shared: &Shared,
     socket: &UdpSocket,
     address: Ipv4Addr,
-    stopped: &AtomicBool,
+    stopped: &PipeReader,
     jobs: &mpsc::Sender<ForwardedQuery>,
 ) {
     let mut responder = Responder::new(shared.local.clone());
-    loop {
-        let received = responder.batch.receive(socket);
-        if stopped.load(Ordering::Acquire) {
-            return;
+    while wait_for_query(socket, stopped) {
+        match responder.batch.receive(socket) {
+            Ok(()) => responder.answer(shared, socket, address, jobs),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            Err(error) => {
+                // Example: the network device is down. The pause keeps a permanent error from using a whole CPU.
+                tracing::debug!("cannot receive DNS queries: {error}");
+                std::thread::sleep(PAUSE);
+            }
         }
-        if let Err(error) = received {
-            // Example: the network device is down. The pause keeps a permanent error from using a whole CPU.
-            tracing::debug!("cannot receive DNS queries: {error}");
-            std::thread::sleep(PAUSE);
-            continue;
-        }
-        responder.answer(shared, socket, address, jobs);
     }
+}
+
+/// Waits until the socket may be readable. Returns false if the thread has to stop.
+fn wait_for_query(socket: &UdpSocket, stopped: &PipeReader) -> bool {
+    let mut polled = [socket.as_raw_fd(), stopped.as_raw_fd()].map(|fd| libc::pollfd {
+        fd,
+        events: libc::POLLIN,
+        revents: 0,
+    });
+    // SAFETY: the array has the given length, and both descriptors stay open during the call.
+    unsafe { libc::poll(polled.as_mut_ptr(), polled.len() as libc::nfds_t, -1) };
+    let [_, stop] = polled;
+    stop.revents == 0
 }
 
 /// Answers queries on a socket with little traffic, as a task without a thread of its own. Ends when aborted.

@@ -7,6 +7,11 @@ use regex::Regex;
 use crate::proxy::{HostnameRules, ListenAddress};
 use crate::tls::TlsOptions;
 
+/// Default name of the socket of the driver `weave`, in Docker's directory for plugins.
+pub const SOCKET: &str = "weave.sock";
+/// Default name of the socket of the driver `weavemesh`.
+pub const MESH_SOCKET: &str = "weavemesh.sock";
+
 /// Options of the Docker network plugins.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PluginOptions {

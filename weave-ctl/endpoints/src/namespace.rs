@@ -15,7 +15,8 @@ use crate::Error;
 pub struct Namespace {
     /// File that names the namespace.
     pub path: String,
-    inode: u64,
+    /// Inode number of that file.
+    pub inode: u64,
     cookie: u64,
     /// ID of the boot during which the namespace was made.
     boot: String,

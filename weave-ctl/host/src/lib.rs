@@ -76,6 +76,8 @@ pub struct Config {
     pub no_fastdp: bool,
     pub no_netkit: bool,
     pub copy_dscp: bool,
+    /// Unprivileged user who occupies sleeve's UDP port.
+    pub udp_port_user: Option<u32>,
     pub no_direct: bool,
     pub no_esp: bool,
     pub no_masq_local: bool,

@@ -395,11 +395,16 @@ async fn start_sleeve(
     let workers = std::thread::available_parallelism()
         .map_or(1, usize::from)
         .min(MAX_WORKERS);
+    // Sleeve also works over TCP, so a user who occupies its port costs only speed. The report names the conflict.
+    let (host, port) = match config.udp_port_user {
+        Some(_) => (Some(std::net::Ipv4Addr::LOCALHOST.into()), 0),
+        None => (config.host, config.port),
+    };
     let engine = Engine::start(
         engine::Config {
             own_name: config.name,
-            port: config.port,
-            host: config.host,
+            port,
+            host,
             tap: TAP.to_owned(),
             source,
             workers,

@@ -1,16 +1,18 @@
 //! Redirects connections within a network namespace by destination NAT. The rules are in an nftables table with an
-//! owner (Linux 5.12): the kernel removes the table when the owning process ends, even after a crash.
+//! owner (Linux 5.12): the kernel removes the table when the last copy of the owning socket is closed, even by a crash.
 //!
 //! The netlink messages are built here because tables owned by the program `nft` would end with that program.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
+use std::os::fd::{AsRawFd as _, FromRawFd as _, IntoRawFd as _, OwnedFd};
 
 use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 
 use crate::nfnetlink::{attribute, message, nested, number, text};
-use crate::raw_netlink;
+use crate::service::{Protocol, conntrack};
+use crate::{Netns, raw_netlink};
 
 /// Name of the table; each namespace has at most one.
 const TABLE: &str = "weave-names";
@@ -42,8 +44,23 @@ mod kernel {
     pub(crate) const IPV4: u8 = 2;
 }
 
-/// Active redirect. Dropping the value removes it.
+/// Active redirect. It lasts until [`Redirect::end`], or until all copies of its descriptor are closed.
 pub struct Redirect(Socket);
+
+impl From<OwnedFd> for Redirect {
+    fn from(socket: OwnedFd) -> Self {
+        // SAFETY: the descriptor is open, and its previous owner has given it up.
+        Self(unsafe { Socket::from_raw_fd(socket.into_raw_fd()) })
+    }
+}
+
+impl From<Redirect> for OwnedFd {
+    fn from(redirect: Redirect) -> Self {
+        let socket = std::mem::ManuallyDrop::new(redirect.0);
+        // SAFETY: the descriptor is open, and its previous owner is never dropped.
+        unsafe { Self::from_raw_fd(socket.as_raw_fd()) }
+    }
+}
 
 impl Redirect {
     /// Redirects packets to `from` that are sent in the calling thread's network namespace to `to`, except packets from
@@ -55,19 +72,40 @@ impl Redirect {
         // The kernel has answered when `send` returns, so the socket never has to wait.
         let socket = raw_netlink::subscribe(NETLINK_NETFILTER, &[])?;
         raw_netlink::exchange(&socket, &batch(from, to, except), |_| {})?;
-        let redirect = Self(socket);
-        redirect.remove_guard();
-        Ok(redirect)
+        forget_udp_flows(from);
+        Ok(Self(socket))
     }
 
-    fn remove_guard(&self) {
-        let delete = command(kernel::DELETE_TABLE, libc::NLM_F_ACK as u16, &[text(1, GUARD)]);
-        // Usually there is none.
+    /// Ends the redirect of packets to `from`, even if other processes have copies of it. Blocks for some milliseconds.
+    ///
+    /// # Errors
+    /// If the network namespace cannot be entered.
+    pub fn end(self, from: SocketAddrV4) -> io::Result<()> {
+        self.delete_table(TABLE);
+        let ns = Netns::of_socket(&self.0).map_err(io::Error::other)?;
+        let thread = std::thread::Builder::new().spawn(move || {
+            nix::sched::setns(&ns, nix::sched::CloneFlags::CLONE_NEWNET)?;
+            forget_udp_flows(from);
+            Ok(())
+        })?;
+        thread
+            .join()
+            .map_err(|_| io::Error::other("the thread panicked"))?
+    }
+
+    /// Undoes [`Redirect::leave_guard`].
+    pub fn remove_guard(&self) {
+        self.delete_table(GUARD);
+    }
+
+    fn delete_table(&self, name: &str) {
+        let delete = command(kernel::DELETE_TABLE, libc::NLM_F_ACK as u16, &[text(1, name)]);
+        // The table may not exist.
         let _ = raw_netlink::exchange(&self.0, &transaction(&[delete]), |_| {});
     }
 
     /// Drops the DNS queries to `server` over UDP for these names, which are in wire format, until the next
-    /// [`Redirect::begin`] in this namespace. Resolvers then try again, and do not take a wrong answer.
+    /// [`Redirect::remove_guard`] in this namespace. Resolvers then try again, and do not take a wrong answer.
     ///
     /// # Errors
     /// If the kernel refuses.
@@ -99,6 +137,14 @@ impl Redirect {
             [] => Ok(()),
             _ => raw_netlink::exchange(&self.0, &transaction(&all), |_| {}),
         }
+    }
+}
+
+/// Makes the UDP flows to `server` pass the NAT rules again. A client that keeps its socket, as nginx does, would
+/// otherwise stay with its first destination for ever.
+fn forget_udp_flows(server: SocketAddrV4) {
+    if let Err(error) = conntrack::sweep(|flow| flow.frontend == (server.into(), Protocol::Udp)) {
+        tracing::warn!("cannot reset the tracked DNS flows of a container: {error}");
     }
 }
 

@@ -209,7 +209,7 @@ impl Installed {
                     Some(relay) => Ok(relay),
                     // An address has moved to the interface of another service with the same port.
                     None if self.relays.contains_key(frontend) => Err(std::io::ErrorKind::AddrInUse.into()),
-                    None => Relay::start(*frontend, &self.policy).await,
+                    None => Relay::start(*frontend, &self.policy),
                 };
                 let (address, protocol) = frontend;
                 let explain = |error| format!("cannot listen at {address}/{protocol}: {error}");

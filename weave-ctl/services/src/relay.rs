@@ -20,6 +20,7 @@ use weave_net::service::Protocol;
 use weave_net::service::rules::Frontend;
 use weave_policy::workload::Port;
 use weave_policy::world::World;
+use weave_sockets::{Claim, Key};
 use weave_types::sockopt;
 
 use super::sessions::Sessions;
@@ -47,12 +48,14 @@ pub(super) struct Relay {
     /// Addresses to which new connections go in turn.
     pub(super) targets: watch::Sender<Vec<SocketAddr>>,
     _task: JoinSet<()>,
+    /// The rules that lead to the port outlive the daemon, so no other program may get it during a restart.
+    _claim: Claim,
 }
 
 impl Relay {
     /// Listens at the frontend's IP address, on a high port. The port is derived from the frontend's port, so that the
     /// next daemon chooses the same one.
-    pub(super) async fn start((frontend, protocol): Frontend, policy: &Enforced) -> io::Result<Self> {
+    pub(super) fn start((frontend, protocol): Frontend, policy: &Enforced) -> io::Result<Self> {
         let (targets, mut task) = (watch::Sender::default(), JoinSet::new());
         for port in (FIRST_PORT + frontend.port() % PORTS..=u16::MAX).filter(|port| *port != frontend.port())
         {
@@ -64,18 +67,11 @@ impl Relay {
                 policy: policy.subscribe(),
                 count: 0,
             };
-            let started = match protocol {
-                Protocol::Tcp => TcpListener::bind(address)
-                    .await
-                    .map(|socket| task.spawn(serve_tcp(socket, balancer))),
-                Protocol::Udp => UdpSocket::bind(address)
-                    .await
-                    .map(|socket| task.spawn(serve_udp(Arc::new(socket), balancer))),
-            };
-            match started {
+            match listen(address, balancer, &mut task) {
                 Err(error) if error.kind() == ErrorKind::AddrInUse => {}
                 started => {
-                    return started.map(|_| Self {
+                    return started.map(|claim| Self {
+                        _claim: claim,
                         address,
                         targets,
                         _task: task,
@@ -84,6 +80,24 @@ impl Relay {
             }
         }
         Err(ErrorKind::AddrInUse.into())
+    }
+}
+
+/// Opens a socket, and adds the task that serves it.
+fn listen(address: SocketAddr, balancer: Balancer, task: &mut JoinSet<()>) -> io::Result<Claim> {
+    match balancer.protocol {
+        Protocol::Tcp => {
+            let (listener, claim) = weave_sockets::listen_tcp(address)?;
+            task.spawn(serve_tcp(TcpListener::from_std(listener)?, balancer));
+            Ok(claim)
+        }
+        Protocol::Udp => {
+            let (socket, claim) =
+                weave_sockets::open(Key::Udp(address, 0), || std::net::UdpSocket::bind(address))?;
+            socket.set_nonblocking(true)?;
+            task.spawn(serve_udp(Arc::new(UdpSocket::from_std(socket)?), balancer));
+            Ok(claim)
+        }
     }
 }
 

@@ -156,6 +156,7 @@ async fn fetch_report(client: &Client) -> (Option<Report>, Answer) {
             Answer::Timeout
         }
         Ok(Err(error @ RequestError::Connect { .. })) => Answer::NoConnection(error.to_string()),
+        Ok(Err(error @ RequestError::Impostor { .. })) => Answer::Other(error.to_string()),
         Ok(Err(RequestError::Answer { reason, .. })) => Answer::Other(reason),
         Ok(Ok(reply)) if reply.status / 100 != 2 => {
             Answer::Other(format!("the response has HTTP status {}", reply.status))
@@ -322,11 +323,12 @@ fn lacks_program(name: &str, underlay: bool) -> bool {
 
 /// Processes that use ports which the daemon needs.
 fn port_users(env: &Env) -> Vec<PortUser> {
+    let standby = weave_daemon::standby::pid(&env.paths.run_dir);
     let mesh = env.port.as_ref().and_then(|port| port.parse().ok());
     let mesh = mesh.unwrap_or(6783);
     let tcp = [Some(mesh), port_of(&env.http_addr), port_of(&env.status_addr)];
-    let mut users = listeners::users("TCP", LISTEN, tcp.into_iter().flatten());
-    users.extend(listeners::users("UDP", UNCONNECTED, [mesh]));
+    let mut users = listeners::users("TCP", LISTEN, tcp.into_iter().flatten(), standby);
+    users.extend(listeners::users("UDP", UNCONNECTED, [mesh], standby));
     users
 }
 

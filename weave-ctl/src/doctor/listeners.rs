@@ -10,16 +10,25 @@ pub(super) const LISTEN: &str = "0A";
 pub(super) const UNCONNECTED: &str = "07";
 
 /// Ports out of `ports` that have a socket of `protocol` (`TCP` or `UDP`) in this state, each with its process if that can
-/// be determined.
-pub(super) fn users(protocol: &str, state: &str, ports: impl IntoIterator<Item = u16>) -> Vec<PortUser> {
+/// be determined. The sockets of the `standby` process are left out, because it keeps them for the daemon.
+pub(super) fn users(
+    protocol: &str,
+    state: &str,
+    ports: impl IntoIterator<Item = u16>,
+    standby: Option<i32>,
+) -> Vec<PortUser> {
     let path = format!("/proc/net/{}", protocol.to_lowercase());
     let tables = ["", "6"].map(|family| fs::read_to_string(format!("{path}{family}")).unwrap_or_default());
     let lines = tables.iter().flat_map(|table| table.lines());
     let found: BTreeMap<u16, u64> = lines.filter_map(|line| socket(line, state)).collect();
     let user = |port| {
+        let inode = *found.get(&port)?;
+        if standby.is_some_and(|pid| has_socket(pid, inode)) {
+            return None;
+        }
         Some(PortUser {
             port: format!("{protocol} port {port}"),
-            who: owner(*found.get(&port)?),
+            who: owner(inode),
         })
     };
     BTreeSet::from_iter(ports).into_iter().filter_map(user).collect()
@@ -35,22 +44,20 @@ fn socket(line: &str, state: &str) -> Option<(u16, u64)> {
 }
 
 fn owner(inode: u64) -> Option<String> {
-    let wanted = format!("socket:[{inode}]");
     let processes = fs::read_dir("/proc").ok()?.flatten();
-    for process in processes {
-        let name = process.file_name();
-        let Some(pid) = name.to_str().and_then(|name| name.parse::<u32>().ok()) else {
-            continue;
-        };
-        let files = fs::read_dir(process.path().join("fd"));
-        for file in files.into_iter().flatten().flatten() {
-            if fs::read_link(file.path()).is_ok_and(|link| link.as_os_str() == wanted.as_str()) {
-                let comm = fs::read_to_string(process.path().join("comm")).unwrap_or_default();
-                return Some(format!("process {pid} ({})", comm.trim()));
-            }
-        }
-    }
-    None
+    let mut pids = processes.filter_map(|process| process.file_name().to_str()?.parse().ok());
+    let pid = pids.find(|pid| has_socket(*pid, inode))?;
+    let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+    Some(format!("process {pid} ({})", name.trim()))
+}
+
+fn has_socket(pid: i32, inode: u64) -> bool {
+    let wanted = format!("socket:[{inode}]");
+    let mut files = fs::read_dir(format!("/proc/{pid}/fd"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    files.any(|file| fs::read_link(file.path()).is_ok_and(|link| link.as_os_str() == wanted.as_str()))
 }
 
 #[cfg(test)]
@@ -68,13 +75,13 @@ mod tests {
         );
         let us = format!("process {} (", std::process::id());
         for (protocol, state, port) in [("TCP", LISTEN, tcp_port), ("UDP", UNCONNECTED, udp_port)] {
-            let found = users(protocol, state, [port]).remove(0);
+            let found = users(protocol, state, [port], None).remove(0);
             assert_eq!(found.port, format!("{protocol} port {port}"));
             let who = found.who.unwrap();
             assert!(who.starts_with(&us), "{who}");
         }
         drop(listener);
-        assert_eq!(users("TCP", LISTEN, [tcp_port]), []);
+        assert_eq!(users("TCP", LISTEN, [tcp_port], None), []);
     }
 
     #[test]

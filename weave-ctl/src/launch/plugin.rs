@@ -3,14 +3,11 @@
 use std::path::Path;
 
 use weave_daemon::options::PluginOptions;
+use weave_docker::options::{MESH_SOCKET, SOCKET};
 use weave_types::paths::absolute;
 
 use super::flags::boolean;
 use crate::Env;
-
-/// Default names of the sockets, in Docker's folder for plugins.
-pub(crate) const SOCKET: &str = "weave.sock";
-pub(crate) const MESH_SOCKET: &str = "weavemesh.sock";
 
 /// Flags of `weave launch` about the plugins.
 #[derive(Debug, Clone, Default, clap::Args)]

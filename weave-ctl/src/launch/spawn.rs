@@ -103,6 +103,8 @@ impl Starting {
     pub(super) fn give_up(&self, paths: &Paths) {
         if let Parent::Systemd { was_enabled } = self.parent {
             restart::cancel(paths, !was_enabled);
+        } else {
+            weave_daemon::standby::expect_no_daemon(paths);
         }
     }
 

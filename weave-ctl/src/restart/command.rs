@@ -13,7 +13,9 @@ use crate::terminal::{Terminal, wording};
 use crate::{Env, Failure, Outcome, block_on, need_root, note, out, stop};
 
 /// Variables through which systemd talks to one process.
-const OF_SYSTEMD: [&str; 5] = [
+const OF_SYSTEMD: [&str; 7] = [
+    "WATCHDOG_PID",
+    "WATCHDOG_USEC",
     "NOTIFY_SOCKET",
     "LISTEN_PID",
     "LISTEN_FDS",
@@ -29,7 +31,7 @@ const LOCK: &str = "weave-restart.lock";
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "The new daemon runs this program, with the options, the password and the peers of the old one. Traffic on\n\
-    sleeve and WeaveDNS pause meanwhile. Packages run this command when they are upgraded.\n\n\
+    sleeve pauses meanwhile, and DNS queries wait. Packages run this command when they are upgraded.\n\n\
     Example:\n  weave restart"
 )]
 pub(crate) struct RestartArgs {

@@ -8,6 +8,7 @@ pub(super) mod systemd;
 use std::path::Path;
 
 pub(super) use command::{RestartArgs, Running, lock, restart};
+use weave_daemon::standby;
 
 use super::Paths;
 
@@ -21,7 +22,27 @@ pub(super) const ONCE: &str = "1";
 pub(super) fn cancel(paths: &Paths, disable: bool) -> bool {
     let supervised = supervisor::is_running(&paths.run_dir);
     supervisor::end(&paths.run_dir);
-    systemd::stop(disable) || supervised
+    let was_restarting = systemd::stop(disable);
+    if standby::is_needed_by_docker(paths) {
+        systemd::keep_standby();
+        standby::expect_no_daemon(paths);
+    } else if weave_daemon::lock::Lock::holder(&paths.run_dir).is_none() {
+        end_standby(&paths.run_dir);
+    }
+    was_restarting || supervised
+}
+
+/// Ends the standby process, and keeps it from starting at boot.
+pub(super) fn end_standby(run_dir: &Path) {
+    systemd::stop_standby();
+    standby::end(run_dir);
+}
+
+/// Makes sure that Docker gets answers although no daemon has started, as at a boot without systemd.
+pub(super) fn after_failed_launch(paths: &Paths) {
+    if crate::need_root().is_ok() && !standby::is_running(&paths.run_dir) {
+        standby::expect_no_daemon(paths);
+    }
 }
 
 /// Returns whether a daemon that has ended is about to be restarted.

@@ -14,7 +14,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
-use weave_docker::service::helper_process::HelperProcess;
+use weave_daemon::helper_process::HelperProcess;
 use weave_types::calendar::log_time;
 
 use crate::launch::RUNNING;
@@ -28,8 +28,8 @@ const SUPERVISOR: HelperProcess = HelperProcess {
 };
 /// Delay between a crash and the first restart, doubled for each further crash.
 const FIRST_DELAY: Duration = Duration::from_secs(1);
-/// Maximum delay before a restart.
-const MAX_DELAY: Duration = Duration::from_secs(60);
+/// Maximum delay before a restart. With the watchdog's timeout added, a hung daemon is replaced within 30 s.
+const MAX_DELAY: Duration = Duration::from_secs(4);
 /// Running time after which a crash counts as the first one again.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 /// Maximum length of the log in bytes before it is rotated, so that a daemon that keeps crashing does not fill the
@@ -167,6 +167,6 @@ mod tests {
     #[test]
     fn the_delay_doubles_up_to_a_maximum() {
         let delays = [1, 2, 3, 7, 40].map(|failures| backoff(failures).as_secs());
-        assert_eq!(delays, [1, 2, 4, 60, 60]);
+        assert_eq!(delays, [1, 2, 4, 4, 4]);
     }
 }

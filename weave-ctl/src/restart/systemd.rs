@@ -15,15 +15,24 @@ use super::DETACHED;
 use crate::{Paths, note};
 
 const SERVICE: &str = "weave.service";
-/// Socket unit through which Docker's calls start the service.
+/// Service of the standby process, which outlives the daemon's.
+const STANDBY: &str = "weave-standby.service";
+/// Socket unit through which Docker's calls start the standby process.
 const SOCKET: &str = "weave-plugin.socket";
-/// Service unit for hosts on which none is installed.
-const TEMPLATE: &str = include_str!("../../../contrib/systemd/weave.service");
-/// Path at which `launch` writes [`TEMPLATE`].
-const UNIT: &str = "/etc/systemd/system/weave.service";
-/// Drop-in with the options of the launch. They are not written to `/etc/default/weave`, which belongs to the
-/// administrator.
-const OPTIONS: &str = "/etc/systemd/system/weave.service.d/weave-launch.conf";
+/// Units for hosts on which they are not installed.
+const TEMPLATES: [(&str, &str); 3] = [
+    (SERVICE, include_str!("../../../contrib/systemd/weave.service")),
+    (
+        STANDBY,
+        include_str!("../../../contrib/systemd/weave-standby.service"),
+    ),
+    (
+        SOCKET,
+        include_str!("../../../contrib/systemd/weave-plugin.socket"),
+    ),
+];
+/// Directory into which `launch` writes units and drop-ins.
+const UNIT_DIR: &str = "/etc/systemd/system";
 const HEADER: &str =
     "# Written by 'weave launch', and removed by 'weave stop'. To change it, stop and launch again.\n";
 /// Environment variables that the daemon gets from `launch`, besides all that begin with `WEAVE_`.
@@ -42,6 +51,17 @@ const VARIABLES: [&str; 11] = [
 ];
 /// Variables that the daemon does not get.
 const EXCLUDED_VARIABLES: [&str; 3] = [DETACHED, "WEAVE_FOREGROUND", "WEAVE_PASSWORD"];
+
+/// Returns the drop-in with the options of the launch. They are not written to `/etc/default/weave`, which belongs to
+/// the administrator.
+fn drop_in(unit: &str) -> PathBuf {
+    format!("{UNIT_DIR}/{unit}.d/weave-launch.conf").into()
+}
+
+/// Returns whether a unit is one that `launch` has written.
+fn is_generated(unit: &str) -> bool {
+    fs::read_to_string(Path::new(UNIT_DIR).join(unit)).is_ok_and(|text| text.starts_with(HEADER))
+}
 
 /// Returns whether this process can install the service. That is impossible outside systemd's mount namespace, and
 /// from within the service itself.
@@ -128,35 +148,61 @@ pub(crate) fn start(words: &[String], launch: &str, paths: &Paths, restarts: boo
     let folder = std::env::current_dir().unwrap_or_else(|_| "/".into());
     let text = options(words, variables(launch), &folder, paths);
     let installed = match property("LoadState").as_str() {
-        "loaded" => true,
+        "loaded" => !is_generated(SERVICE),
         "not-found" => false,
         state => return Err(io::Error::other(format!("{SERVICE} is {state}"))),
     };
     let started = (|| {
         if !installed {
-            replace_private(Path::new(UNIT), without_socket(TEMPLATE).as_bytes())?;
-            fs::set_permissions(UNIT, fs::Permissions::from_mode(0o644))?;
+            write_units()?;
         }
-        replace_private(Path::new(OPTIONS), text.as_bytes())?;
+        replace_private(&drop_in(SERVICE), text.as_bytes())?;
+        replace_private(&drop_in(STANDBY), standby_options(&program, paths).as_bytes())?;
         // `weave logs` would take the file of an earlier daemon for the log of this one.
         let _ = fs::rename(paths.log(), paths.log().with_extension("log.old"));
         systemctl_or_fail(&["daemon-reload"])?;
         if !restarts {
             systemctl_or_fail(&["enable", SERVICE])?;
+            keep_standby();
         }
         let mut start = systemctl_command(&[if restarts { "restart" } else { "start" }, SERVICE]);
         start.stdout(Stdio::null()).stderr(Stdio::null()).spawn()
     })();
     if started.is_err() && !restarts {
-        remove_files();
+        remove_files(&[SERVICE, STANDBY, SOCKET]);
     }
     started
 }
 
-/// Service unit without a reference to the socket unit, which may not be installed.
-fn without_socket(template: &str) -> String {
-    let lines = template.lines().filter(|line| !line.starts_with("Also="));
-    lines.fold(HEADER.to_owned(), |text, line| text + line + "\n")
+fn write_units() -> io::Result<()> {
+    for (unit, template) in TEMPLATES {
+        let path = Path::new(UNIT_DIR).join(unit);
+        // Any other file is the administrator's.
+        if !path.exists() || is_generated(unit) {
+            replace_private(&path, format!("{HEADER}{template}").as_bytes())?;
+            fs::set_permissions(path, fs::Permissions::from_mode(0o644))?;
+        }
+    }
+    Ok(())
+}
+
+/// Drop-in that gives the standby process the daemon's program and directories.
+fn standby_options(program: &Path, paths: &Paths) -> String {
+    let mut text = format!("{HEADER}[Service]\nEnvironmentFile=\n");
+    for (name, path) in [
+        ("WEAVE_DATA_DIR", &paths.data_dir),
+        ("WEAVE_RUN_DIR", &paths.run_dir),
+    ] {
+        text += &format!(
+            "Environment={}\n",
+            quoted(&format!("{name}={}", path.display()), false)
+        );
+    }
+    let words = [
+        program.display().to_string(),
+        weave_daemon::standby::COMMAND.to_owned(),
+    ];
+    text + &command_lines(words.into_iter(), paths)
 }
 
 fn variables(launch: &str) -> Vec<(String, String)> {
@@ -171,8 +217,7 @@ fn variables(launch: &str) -> Vec<(String, String)> {
     variables
 }
 
-/// Drop-in that replaces the options of the unit by those of `launch`. It also gives the service access to /home and
-/// /tmp, because options may name files there.
+/// Drop-in that replaces the options of the unit by those of `launch`.
 fn options(
     words: impl Iterator<Item = String>,
     variables: Vec<(String, String)>,
@@ -189,9 +234,16 @@ fn options(
         };
         text += &format!("Environment={}\n", quoted(&format!("{name}={value}"), false));
     }
-    let words: Vec<String> = words.map(|word| quoted(&word, true)).collect();
     let folder = folder.display().to_string().replace('%', "%%");
-    text += &format!("WorkingDirectory=-{folder}\nProtectHome=no\nPrivateTmp=no\n");
+    text += &format!("WorkingDirectory=-{folder}\n");
+    text + &command_lines(words, paths)
+}
+
+/// Lines of a drop-in that replace the command of a service. They also give it access to /home and /tmp, because the
+/// program or the files that options name may be there.
+fn command_lines(words: impl Iterator<Item = String>, paths: &Paths) -> String {
+    let words: Vec<String> = words.map(|word| quoted(&word, true)).collect();
+    let mut text = "ProtectHome=no\nPrivateTmp=no\n".to_owned();
     for path in [&paths.data_dir, &paths.run_dir] {
         let optional = quoted(&format!("-{}", path.display()), false);
         text += &format!("ReadWritePaths={optional}\n");
@@ -225,18 +277,27 @@ pub(crate) fn failure(lines: usize) -> (Option<u8>, String) {
     (code, lines.unwrap_or_default())
 }
 
-/// Returns whether the socket unit is still active, in which case Docker's calls can start the daemon. Always true on
-/// hosts without systemd.
-pub(crate) fn socket_is_active() -> bool {
-    !is_init() || systemctl_or_fail(&["is-active", SOCKET]).is_ok()
+/// Makes the standby process answer Docker after a reboot, even if the daemon's service is disabled.
+pub(super) fn keep_standby() {
+    if is_available() {
+        // The unit may be missing or masked.
+        let _ = systemctl(&["enable", "--no-reload", SOCKET]);
+    }
 }
 
-/// Stops the socket unit, so that Docker's calls do not start the service while it is being stopped. The daemon keeps
-/// its sockets.
-pub(crate) fn close_sockets() {
-    if is_available() {
-        let _ = systemctl(&["stop", SOCKET]);
+/// Stops the standby process and its socket unit, also at boot.
+pub(super) fn stop_standby() {
+    if !is_available() {
+        return;
     }
+    for unit in [SOCKET, STANDBY] {
+        if let Err(error) = stop_unit(unit) {
+            note(&format!("WARNING: cannot stop {unit}: {error}"));
+        }
+    }
+    // The units may be missing.
+    let _ = systemctl(&["disable", "--no-reload", SOCKET]);
+    remove_files(&[STANDBY, SOCKET]);
 }
 
 /// Returns whether the service starts at boot.
@@ -246,20 +307,18 @@ pub(crate) fn is_enabled() -> bool {
 
 /// Returns whether `launch` has set options for the service.
 pub(crate) fn has_options() -> bool {
-    is_available() && Path::new(OPTIONS).exists()
+    is_available() && drop_in(SERVICE).exists()
 }
 
-/// Stops the service and the socket unit. If systemd restarts the service at the same time, the restart may cancel the
-/// stop of either unit, so the call is repeated until both are stopped.
-fn stop_units() -> io::Result<()> {
+/// Stops a unit. A restart by systemd at the same time may cancel the stop, so the call is repeated.
+fn stop_unit(unit: &str) -> io::Result<()> {
     const ATTEMPTS: usize = 10;
-    let is_stopped = |unit| matches!(property_of(unit, "ActiveState").as_str(), "inactive" | "failed");
     let mut result = Ok(());
     for _ in 0..ATTEMPTS {
-        // The socket unit may not be installed.
-        result =
-            systemctl_or_fail(&["stop", SOCKET, SERVICE]).or_else(|_| systemctl_or_fail(&["stop", SERVICE]));
-        if [SOCKET, SERVICE].into_iter().all(is_stopped) {
+        result = systemctl_or_fail(&["stop", unit]);
+        if matches!(property_of(unit, "ActiveState").as_str(), "inactive" | "failed") {
+            // A process that failed while it was being stopped would leave the unit in the state "failed".
+            let _ = systemctl(&["reset-failed", unit]);
             return Ok(());
         }
     }
@@ -273,33 +332,33 @@ pub(super) fn stop(disable: bool) -> bool {
         return false;
     }
     let (restarting, enabled, ours) = (is_restarting(), is_enabled(), has_options());
-    let ended = stop_units().and_then(|()| match enabled && disable {
+    let ended = stop_unit(SERVICE).and_then(|()| match enabled && disable {
         true => systemctl_or_fail(&["disable", SERVICE]),
         false => Ok(()),
     });
     if let Err(error) = ended {
         note(&format!("WARNING: weave may be started again: {error}"));
     }
-    // A daemon that failed while it was being stopped would leave the service in the state "failed".
-    let _ = systemctl(&["reset-failed", SERVICE]);
-    remove_files();
+    remove_files(&[SERVICE]);
     if enabled && disable && !ours && io::stderr().is_terminal() {
         note("NOTE: weave no longer starts at boot. To undo this, run 'systemctl enable --now weave'.");
     }
     restarting
 }
 
-/// Removes the files that `launch` has written.
-fn remove_files() {
-    let unit = PathBuf::from(UNIT);
-    let ours = fs::read_to_string(&unit).is_ok_and(|text| text.starts_with(HEADER));
-    let had_options = fs::remove_file(OPTIONS).is_ok();
-    // The folder is removed only if it is empty.
-    let _ = Path::new(OPTIONS).parent().map(fs::remove_dir);
-    if ours {
-        let _ = fs::remove_file(unit);
+/// Removes the files that `launch` has written for these units.
+fn remove_files(units: &[&str]) {
+    let mut has_changed = false;
+    for unit in units {
+        let drop_in = drop_in(unit);
+        has_changed |= fs::remove_file(&drop_in).is_ok();
+        // The directory is removed only if it is empty.
+        let _ = drop_in.parent().map(fs::remove_dir);
+        if is_generated(unit) {
+            has_changed |= fs::remove_file(Path::new(UNIT_DIR).join(unit)).is_ok();
+        }
     }
-    if ours || had_options {
+    if has_changed {
         let _ = systemctl(&["daemon-reload"]);
     }
 }
@@ -341,7 +400,5 @@ mod tests {
         ] {
             assert!(text.lines().any(|l| l == line), "{line} is not in\n{text}");
         }
-        let unit = without_socket(TEMPLATE);
-        assert!(unit.contains("\nExecStart=") && !unit.contains("Also="), "{unit}");
     }
 }

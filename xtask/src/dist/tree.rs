@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 
 use crate::shell::{output_of, root, run};
 
-const UNITS: [&str; 2] = ["weave.service", "weave-plugin.socket"];
+const UNITS: [&str; 3] = ["weave.service", "weave-standby.service", "weave-plugin.socket"];
 /// Shells, each with the path of a completion file below `share`.
 const COMPLETIONS: [(&str, &str); 5] = [
     ("bash", "bash-completion/completions/weave"),

@@ -9,8 +9,8 @@ use weave_net::raw_netlink::{self, HEADER_LEN};
 
 /// Owner of the remote end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Caller {
-    /// Root of this host, or the user that the daemon runs as.
+pub enum Caller {
+    /// Root of this host, or the user that this process runs as.
     Root,
     /// Another user of this host, by user ID.
     User(u32),
@@ -39,8 +39,9 @@ impl Caller {
         }
     }
 
-    /// Identifies the caller of an accepted TCP connection.
-    pub(crate) fn over_tcp(stream: &TcpStream, remote: SocketAddr) -> Self {
+    /// Identifies the other end of a TCP connection. A server on this host counts as remote until it has accepted the
+    /// connection.
+    pub fn over_tcp(stream: &TcpStream, remote: SocketAddr) -> Self {
         let owner = || owner(remote, stream.local_addr().ok()?);
         // Query twice, because the kernel reports root as the owner of a socket that is being closed. If the socket is
         // still open at the second query, the first answer was its real owner.
@@ -50,8 +51,8 @@ impl Caller {
         }
     }
 
-    /// Identifies the caller of a connection over a Unix socket.
-    pub(crate) fn over_unix(stream: &UnixStream) -> Self {
+    /// Identifies the other end of a connection over a Unix socket.
+    pub fn over_unix(stream: &UnixStream) -> Self {
         let uid = stream.peer_cred().map(|cred| cred.uid());
         // Without credentials, assume 65534 (`nobody`), which the kernel also reports for unknown users.
         Self::of_user(uid.unwrap_or(65534))

@@ -18,6 +18,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 
+pub use caller::Caller;
 pub use guard::Guard;
 pub use routes::{Control, DnsAddress, HasEnded, control_router, host_routes, metrics_router, status_router};
 pub use serve::{BindError, CONTROL_SOCKET, Listener, serve};

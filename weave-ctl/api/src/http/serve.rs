@@ -17,6 +17,7 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use weave_mesh::transport;
+use weave_sockets::{Claim, Key};
 use weave_types::stream::Stream;
 use weave_types::unix_socket::{self, Access};
 
@@ -38,7 +39,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 #[error("Unable to create http listener socket: listen {address}: {source}")]
 pub struct BindError {
     address: String,
-    source: io::Error,
+    /// The kernel's error.
+    pub source: io::Error,
 }
 
 /// Mode of Unix sockets: access for root and the group.
@@ -57,7 +59,10 @@ pub struct Listener {
 
 #[derive(Debug)]
 enum Socket {
-    Tcp(TcpListener),
+    Tcp {
+        listener: TcpListener,
+        _claim: Claim,
+    },
     /// Unix socket, with its file if this process has to remove the file.
     Unix(UnixListener, Option<PathBuf>),
 }
@@ -74,27 +79,13 @@ impl Listener {
             bind_unix(Path::new(address))
         } else {
             let all = address.strip_prefix(':').map(|port| format!("0.0.0.0:{port}"));
-            let address = all.as_deref().unwrap_or(address);
-            let bound = match address.parse() {
-                Ok(address) => transport::listen_on(address),
-                Err(_) => TcpListener::bind(address).await,
-            };
-            bound.map(Socket::Tcp)
+            bind_tcp(all.as_deref().unwrap_or(address)).await
         };
         let listener = |socket| Some(Self { socket, guard: None });
         socket.map(listener).map_err(|source| BindError {
             address: address.to_owned(),
             source,
         })
-    }
-
-    /// Listens on all addresses of a comma-separated list. Ignores blank entries.
-    pub async fn bind_all(addresses: &str) -> Result<Vec<Self>, BindError> {
-        let mut listeners = Vec::new();
-        for address in addresses.split(',') {
-            listeners.extend(Self::bind(address).await?);
-        }
-        Ok(listeners)
     }
 
     /// Takes over a Unix socket that another process has created and whose file that process removes.
@@ -118,7 +109,7 @@ impl Listener {
     #[must_use]
     pub fn local_addr(&self) -> Option<SocketAddr> {
         match &self.socket {
-            Socket::Tcp(listener) => listener.local_addr().ok(),
+            Socket::Tcp { listener, .. } => listener.local_addr().ok(),
             Socket::Unix(..) => None,
         }
     }
@@ -126,7 +117,7 @@ impl Listener {
     /// Accepts a connection and determines its caller and access rights.
     async fn accept(&self) -> io::Result<(Box<dyn Stream>, Caller, Option<CallerProcess>, Rights)> {
         Ok(match &self.socket {
-            Socket::Tcp(listener) => {
+            Socket::Tcp { listener, .. } => {
                 let (stream, remote) = listener.accept().await?;
                 stream.set_nodelay(true)?;
                 let caller = Caller::over_tcp(&stream, remote);
@@ -154,6 +145,20 @@ enum Rights {
     Change,
     Read,
     None,
+}
+
+/// Listens on the first address of `host:port`, IPv4 if it has one.
+async fn bind_tcp(address: &str) -> io::Result<Socket> {
+    let resolved = tokio::net::lookup_host(address)
+        .await?
+        .min_by_key(SocketAddr::is_ipv6);
+    let address = resolved.ok_or(io::ErrorKind::AddrNotAvailable)?;
+    let (listener, claim) =
+        weave_sockets::open(Key::Tcp(address), || transport::listen_on(address)?.into_std())?;
+    Ok(Socket::Tcp {
+        listener: TcpListener::from_std(listener)?,
+        _claim: claim,
+    })
 }
 
 fn bind_unix(path: &Path) -> io::Result<Socket> {

@@ -486,20 +486,3 @@ async fn requests_of_web_pages_are_refused() {
     assert_eq!((answer.status, answer.body.as_str()), refused);
     assert_eq!(get(&server, "/status/targets").await, "[]\n");
 }
-
-#[tokio::test]
-async fn a_list_of_addresses_gives_several_listeners() {
-    use std::os::unix::fs::PermissionsExt as _;
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("s");
-    let list = format!("127.0.0.1:0, ,{}", path.display());
-    let listeners = Listener::bind_all(&list).await.unwrap();
-    let tcp: Vec<bool> = listeners.iter().map(|l| l.local_addr().is_some()).collect();
-    assert_eq!(tcp, [true, false]);
-    let mode = std::fs::metadata(&path).unwrap().permissions().mode();
-    assert_eq!(mode & 0o777, 0o660);
-    drop(listeners);
-    assert!(!path.exists());
-    assert!(Listener::bind_all("").await.unwrap().is_empty());
-    assert!(Listener::bind_all("127.0.0.1:0,/no/such/folder/s").await.is_err());
-}

@@ -1,53 +1,160 @@
 //! Listening sockets: the mesh, the HTTP interfaces and WeaveDNS.
 
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{Ipv6Addr, SocketAddr};
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::Context;
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 use weave_api::http::{CONTROL_SOCKET, Guard, Listener};
 use weave_dns::answer::LocalDomain;
 use weave_dns::server::{Config, Listen, PORT, Server};
 use weave_handle::NodeHandle;
 use weave_mesh::transport;
+use weave_sockets::{Claim, Key, ports};
 
 use crate::options::LaunchOptions;
 
+/// Interval between attempts to get a port that another user occupies.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A listener that is ready at once, or when another user has given up its port.
+pub(super) type Pending<T> = BoxFuture<'static, T>;
+
+/// Ports of the daemon that unprivileged users occupy. Clones share the list.
+#[derive(Clone, Default)]
+pub(crate) struct PortConflicts(watch::Sender<BTreeSet<String>>);
+
+impl PortConflicts {
+    /// Returns a sentence for each conflict.
+    pub(crate) fn describe(&self) -> BTreeSet<String> {
+        self.0.borrow().clone()
+    }
+
+    fn add(&self, text: String) {
+        tracing::warn!("{text}");
+        self.0.send_if_modified(|all| all.insert(text));
+    }
+
+    /// Returns the user who occupies sleeve's UDP port, and records that conflict.
+    pub(super) fn check_udp(&self, port: u16) -> Option<u32> {
+        let uid = ports::unprivileged_udp_user(port)?;
+        self.add(format!(
+            "a process of user {uid} occupied UDP port {port} when weave started, so sleeve uses TCP. \
+             Find it with 'ss -uap sport = {port}', stop it, and run 'weave restart'"
+        ));
+        Some(uid)
+    }
+
+    /// Opens a listener with `bind`, or keeps trying if an unprivileged user occupies the TCP port of `address`.
+    async fn open<T, Bound>(
+        &self,
+        address: &str,
+        bind: impl Fn() -> Bound + Send + 'static,
+    ) -> io::Result<Pending<T>>
+    where
+        T: Send + 'static,
+        Bound: Future<Output = io::Result<T>> + Send,
+    {
+        match bind().await {
+            Err(error) if ports::is_tcp_conflict_with_user(address, &error) => {}
+            bound => return Ok(std::future::ready(bound?).boxed()),
+        }
+        let text = format!(
+            "another user's process occupies TCP {address}. Find it with 'ss -tap' and stop it; weave then listens there"
+        );
+        self.add(text.clone());
+        let conflicts = self.0.clone();
+        Ok(Box::pin(async move {
+            loop {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+                if let Ok(listener) = bind().await {
+                    conflicts.send_if_modified(|all| all.remove(&text));
+                    return listener;
+                }
+            }
+        }))
+    }
+
+    /// Opens HTTP listeners on a comma-separated list of addresses.
+    async fn open_http(
+        &self,
+        addresses: &str,
+        guard: Option<&Guard>,
+    ) -> anyhow::Result<Vec<Pending<Listener>>> {
+        let mut listeners = Vec::new();
+        for address in addresses
+            .split(',')
+            .map(str::trim)
+            .filter(|address| !address.is_empty())
+        {
+            let owned = address.to_owned();
+            let guard = guard.cloned();
+            listeners.push(
+                self.open(address, move || bind_http(owned.clone(), guard.clone()))
+                    .await?,
+            );
+        }
+        Ok(listeners)
+    }
+}
+
+async fn bind_http(address: String, guard: Option<Guard>) -> io::Result<Listener> {
+    let bound = Listener::bind(&address).await;
+    let bound = bound.map_err(|error| io::Error::new(error.source.kind(), error.to_string()))?;
+    let listener = bound.ok_or(io::ErrorKind::InvalidInput)?;
+    Ok(match guard {
+        Some(guard) => listener.guarded(guard),
+        None => listener,
+    })
+}
+
 /// Listening sockets of the mesh and the HTTP APIs.
 pub(super) struct Listeners {
-    pub(super) mesh: TcpListener,
+    pub(super) mesh: Pending<(TcpListener, Claim)>,
     /// Control, status and metrics.
-    pub(super) http: [Vec<Listener>; 3],
+    pub(super) http: [Vec<Pending<Listener>>; 3],
 }
 
 impl Listeners {
-    pub(super) async fn open(options: &LaunchOptions) -> anyhow::Result<Self> {
-        let mesh = transport::listen(options.host, options.port).with_context(|| {
-        format!(
-            "cannot listen for peers on TCP port {}: is another weave running on this host? Choose another \
-             port with --port",
-            options.port
-        )
-    })?;
+    pub(super) async fn open(options: &LaunchOptions, conflicts: &PortConflicts) -> anyhow::Result<Self> {
+        let LaunchOptions { host, port, .. } = *options;
+        let address = SocketAddr::new(host.unwrap_or(Ipv6Addr::UNSPECIFIED.into()), port);
+        let bind_mesh = move || async move {
+            let (listener, claim) =
+                weave_sockets::open(Key::Tcp(address), || transport::listen(host, port)?.into_std())?;
+            Ok((TcpListener::from_std(listener)?, claim))
+        };
+        let mesh = conflicts.open(&address.to_string(), bind_mesh).await.with_context(|| {
+            format!(
+                "cannot listen for peers on TCP port {port}: is another weave running on this host? Choose another \
+                 port with --port"
+            )
+        })?;
         let guard = Guard {
             bridge: options.bridge.clone(),
             ranges: options.ipam.iter().flat_map(|ipam| ipam.ranges()).collect(),
         };
-        let guarded = |all: Vec<Listener>| all.into_iter().map(|one| one.guarded(guard.clone())).collect();
-        let mut control = Listener::bind_all(&options.http_addr).await?;
-        // Unix socket for users in the group that owns it, in addition to root.
+        let mut control = conflicts.open_http(&options.http_addr, Some(&guard)).await?;
+        // Commands prefer this socket, which only root and the group that owns it can open.
         let socket = options.paths.run_dir.join(CONTROL_SOCKET);
         let is_given = |address: &str| Path::new(address.trim()) == socket;
         if !control.is_empty() && !options.http_addr.split(',').any(is_given) {
-            match Listener::bind(&socket.to_string_lossy()).await {
-                Ok(listener) => control.extend(listener),
+            match bind_http(socket.display().to_string(), None).await {
+                Ok(listener) => control.push(std::future::ready(listener).boxed()),
                 Err(error) => tracing::warn!("{error}"),
             }
         }
         let http = [
-            guarded(control),
-            guarded(Listener::bind_all(&options.status_addr).await?),
+            control,
+            conflicts.open_http(&options.status_addr, Some(&guard)).await?,
             // Not guarded: metrics are often read by a Prometheus in a container.
-            Listener::bind_all(&options.metrics_addr).await?,
+            conflicts.open_http(&options.metrics_addr, None).await?,
         ];
         for (what, address) in [("control", &options.http_addr), ("status", &options.status_addr)] {
             if !address.is_empty() {
@@ -70,4 +177,32 @@ pub(super) fn start_dns(options: &LaunchOptions, node: &NodeHandle) -> anyhow::R
     };
     let started = Server::start(config, node.zone().clone());
     started.map(Some).context("Unable to start dns server")
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn every_address_of_a_list_gets_a_listener() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("s");
+        let conflicts = PortConflicts::default();
+        let list = format!("127.0.0.1:0, ,{}", socket.display());
+        let listeners = conflicts.open_http(&list, None).await.unwrap();
+        assert_eq!(listeners.len(), 2);
+        assert_eq!(socket.metadata().unwrap().permissions().mode() & 0o777, 0o660);
+        drop(listeners);
+        assert!(!socket.exists());
+        assert!(conflicts.open_http("", None).await.unwrap().is_empty());
+        assert!(
+            conflicts
+                .open_http("127.0.0.1:0,/no/such/directory/s", None)
+                .await
+                .is_err()
+        );
+    }
 }

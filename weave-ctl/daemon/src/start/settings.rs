@@ -33,6 +33,7 @@ pub(super) fn host(options: &LaunchOptions, name: PeerName, is_encrypted: bool) 
         no_fastdp: options.no_fastdp,
         no_netkit: options.no_netkit,
         copy_dscp: options.copy_dscp,
+        udp_port_user: None,
         no_direct: options.no_direct,
         no_esp: options.no_esp,
         no_masq_local: options.no_masq_local,

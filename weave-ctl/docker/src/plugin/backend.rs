@@ -3,7 +3,7 @@
 use futures_util::TryFutureExt as _;
 use weave_endpoints::control::ANONYMOUS;
 use weave_endpoints::{Endpoints, Error, Record, Request, Runtime, Wanted};
-use weave_net::Mac;
+use weave_net::{Mac, plugin_pair};
 use weave_types::address::{Address, Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
 
@@ -47,8 +47,8 @@ pub(crate) trait Backend: Clone + Send + Sync + 'static {
         std::future::ready(Err(Refusal::NotRunning))
     }
 
-    /// Deletes the interface with this host end, if it exists.
-    fn delete_port(&self, port: &str) -> impl Future<Output = Result<(), Error>> + Send;
+    /// Deletes the interface of an endpoint, if it exists.
+    fn delete_endpoint(&self, id: &str) -> impl Future<Output = Result<(), Error>> + Send;
 }
 
 impl Backend for Endpoints {
@@ -94,7 +94,11 @@ impl Backend for Endpoints {
         Ok(attached.log().interface.mac.unwrap_or_default())
     }
 
-    async fn delete_port(&self, port: &str) -> Result<(), Error> {
-        self.lock(port).await.detach(None).await.map(drop)
+    async fn delete_endpoint(&self, id: &str) -> Result<(), Error> {
+        self.lock(&plugin_pair::port(id))
+            .await
+            .detach(None)
+            .await
+            .map(drop)
     }
 }

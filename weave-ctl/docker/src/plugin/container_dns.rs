@@ -3,15 +3,15 @@
 //!
 //! Such containers ask Docker's embedded DNS server at 127.0.0.11, which knows only the containers of its own engine.
 //! Their queries are redirected to WeaveDNS, which passes the names that it does not know on to Docker's server: those
-//! of the container's other networks and of the Internet. When the daemon ends, containers reach Docker's server
-//! directly again.
+//! of the container's other networks and of the Internet. Sockets and redirection outlive the daemon in the standby
+//! process. Without one, containers reach Docker's server directly again.
 //!
-//! The daemon's own threads serve all containers. Each container costs three file descriptors: the UDP socket, the TCP
-//! socket and the redirection.
+//! The daemon's own threads serve all containers. Each container costs six file descriptors: the UDP socket, the TCP
+//! socket and the redirection, each with a copy for the next daemon.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::SocketAddrV4;
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -20,15 +20,19 @@ use tokio::sync::watch;
 use weave_dns::containers::Asker;
 use weave_dns::server::{Handle, Server, Sockets};
 use weave_dns::upstream::{DOCKER_DNS, IN_CONTAINER_ADDRESS};
+use weave_endpoints::{Endpoints, Runtime};
 use weave_net::Netns;
 use weave_net::netns::{HOST_ROOT, NetnsId};
 use weave_net::redirect::Redirect;
+use weave_sockets::{Claim, DnsPart, Key};
 
 /// Interval at which the container's network namespace is looked for. The namespace appears about 0.1 s after Docker
 /// announces it, the first process another 0.1 s later.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Number of attempts to find the network namespace.
 const MAX_POLLS: usize = 6000;
+/// Interval at which the sockets of containers that have gone are looked for.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
 /// Advice for the user whose container cannot use WeaveDNS.
 const ADVICE: &str = "Start it with 'docker run $(weave dns-args)', or 'dns:' in its Compose file";
 
@@ -60,7 +64,45 @@ struct Container {
 }
 
 /// Redirection and the server that it leads to. The redirection comes first, so that it ends before the server.
-type RedirectedServer = (Redirect, Server);
+struct RedirectedServer {
+    redirect: Redirect,
+    _claim: Claim,
+    _server: Server,
+}
+
+impl RedirectedServer {
+    /// Gives the container's queries back to Docker's server, and closes the sockets for good.
+    async fn end(self, netns: NetnsId) {
+        // The kernel takes long to remove a redirection.
+        let ended = tokio::task::spawn_blocking(move || {
+            let Self {
+                redirect,
+                _claim: claim,
+                _server: server,
+            } = self;
+            warn_unless_ended(redirect.end(DOCKER_DNS));
+            drop((claim, server));
+            weave_sockets::release(|key, _| matches!(key, Key::Container(inode, _) if *inode == netns.ino));
+        });
+        let _ = ended.await;
+    }
+}
+
+/// Gives a container's queries back to Docker's server, if `key` is that of its redirection. Blocks briefly.
+pub fn end_redirect(key: &Key, socket: &OwnedFd) {
+    if matches!(key, Key::Container(_, DnsPart::Redirect)) {
+        warn_unless_ended(socket.try_clone().map(Redirect::from).and_then(|redirect| {
+            redirect.remove_guard();
+            redirect.end(DOCKER_DNS)
+        }));
+    }
+}
+
+fn warn_unless_ended(ended: io::Result<()>) {
+    if let Err(error) = ended {
+        tracing::warn!("cannot give a container's DNS queries back to Docker: {error}");
+    }
+}
 
 impl ContainerDns {
     /// Creates an empty set for the given DNS server.
@@ -167,7 +209,8 @@ impl ContainerDns {
     /// Prepares for the end of the daemon: names that Docker's server could answer from another project get no answer.
     pub(crate) fn leave_guards(&self) {
         for container in self.state().containers.values() {
-            if let Some(((redirect, _), dns)) = container.server.as_ref().zip(self.dns.as_ref())
+            if let Some((RedirectedServer { redirect, .. }, dns)) =
+                container.server.as_ref().zip(self.dns.as_ref())
                 && let Err(error) =
                     redirect.leave_guard(DOCKER_DNS, &dns.unsafe_with_docker(*container.asker.borrow()))
             {
@@ -179,17 +222,60 @@ impl ContainerDns {
     }
 
     /// Removes an endpoint, and the server of a container without any other endpoint.
-    pub(crate) fn leave(&self, endpoint: &str) {
-        let mut state = self.state();
-        state.awaited.remove(endpoint);
-        let left = state.containers.extract_if(.., |_, container| {
+    pub(crate) async fn leave(&self, endpoint: &str) {
+        self.state().awaited.remove(endpoint);
+        for container in self.state().containers.values_mut() {
             container.endpoints.remove(endpoint);
-            container.endpoints.is_empty()
-        });
-        // Drop the servers without the lock: the kernel takes long to remove a redirection.
-        let left: Vec<Container> = left.map(|(_, container)| container).collect();
-        drop(state);
-        drop(left);
+        }
+        self.end_servers(|container| container.endpoints.is_empty()).await;
+    }
+
+    /// Stops answering, and leaves further queries in the sockets for the next daemon.
+    pub(crate) fn hand_over(&self) {
+        self.state().containers.clear();
+    }
+
+    /// Gives the queries of all containers back to Docker's server.
+    pub(crate) async fn return_to_docker(&self) {
+        self.end_servers(|_| true).await;
+    }
+
+    async fn end_servers(&self, is_selected: impl Fn(&Container) -> bool) {
+        let selected = Vec::from_iter(
+            self.state()
+                .containers
+                .extract_if(.., |_, container| is_selected(container)),
+        );
+        for (netns, container) in selected {
+            if let Some(server) = container.server {
+                server.end(netns).await;
+            }
+        }
+    }
+
+    /// Keeps releasing the held sockets that nobody will claim, such as those of containers that ended while no daemon
+    /// ran. Never returns.
+    pub(crate) async fn release_abandoned(self, endpoints: Endpoints) {
+        let will_serve = self.dns.is_some() && self.follows_docker;
+        loop {
+            let records = endpoints
+                .records(|record| will_serve && record.runtime == Runtime::Plugin)
+                .await;
+            let namespaces = records
+                .into_iter()
+                .filter_map(|record| record.container.namespace);
+            let mut wanted = BTreeSet::from_iter(namespaces.map(|namespace| namespace.inode));
+            wanted.extend(self.state().containers.keys().map(|netns| netns.ino));
+            // The previous daemon may have ended before it recorded the namespace; the watcher claims those soon.
+            let is_abandoned = |key: &Key, unclaimed| {
+                matches!(key, Key::Container(inode, _) if !wanted.contains(inode))
+                    && (!will_serve || unclaimed >= CLEANUP_INTERVAL)
+            };
+            for (key, entry) in weave_sockets::release(is_abandoned) {
+                let _ = tokio::task::spawn_blocking(move || end_redirect(&key, &entry.socket)).await;
+            }
+            tokio::time::sleep(CLEANUP_INTERVAL).await;
+        }
     }
 }
 
@@ -199,13 +285,20 @@ async fn start_server(
     dns: &Handle,
     asker: watch::Receiver<Asker>,
 ) -> io::Result<RedirectedServer> {
-    let opened = ns.run(|| {
-        let sockets = Sockets::bind(SocketAddrV4::new(IN_CONTAINER_ADDRESS, 0)).map_err(io::Error::other)?;
-        let redirect = Redirect::begin(DOCKER_DNS, sockets.address(), IN_CONTAINER_ADDRESS)?;
-        io::Result::Ok((redirect, sockets))
+    let netns = ns.id().ino;
+    let opened = ns.run(move || {
+        let sockets = Sockets::in_container(netns).map_err(io::Error::other)?;
+        let begin = || Redirect::begin(DOCKER_DNS, sockets.address(), IN_CONTAINER_ADDRESS);
+        let (redirect, claim) = weave_sockets::open(Key::Container(netns, DnsPart::Redirect), begin)?;
+        redirect.remove_guard();
+        io::Result::Ok((redirect, claim, sockets))
     });
-    let (redirect, sockets) = opened.await.map_err(io::Error::other)??;
-    Ok((redirect, dns.start_in_container(sockets, asker)?))
+    let (redirect, claim, sockets) = opened.await.map_err(io::Error::other)??;
+    Ok(RedirectedServer {
+        redirect,
+        _claim: claim,
+        _server: dns.start_in_container(sockets, asker)?,
+    })
 }
 
 #[cfg(test)]
@@ -325,9 +418,9 @@ mod tests {
         let request = ns.run(|| (resolve("db"), resolve_over_tcp("db"))).await.unwrap();
         assert_eq!((code(&request.0), code(&request.1)), (3, 3));
         assert_eq!(container_dns.dns.as_ref().unwrap().counts().forwarded, 2);
-        container_dns.leave("one");
+        container_dns.leave("one").await;
         assert_eq!(started(&container_dns), Some(true));
-        container_dns.leave("two");
+        container_dns.leave("two").await;
         assert_eq!(started(&container_dns), None);
         assert_eq!(code(&ns.run(|| resolve("db")).await.unwrap()), 3);
         assert_eq!(

@@ -1,10 +1,10 @@
 //! Docker network driver: creates networks and endpoints, and connects containers to them (control.md 4.9, 4.10).
 
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use weave_net::time_limit::within;
 use weave_net::{Mac, mac_text, plugin_pair};
@@ -14,6 +14,7 @@ use weave_types::usable;
 
 use super::Refusal;
 use super::backend::Backend;
+use super::backlog::{Backlog, Removal};
 use super::container_dns::ContainerDns;
 use super::network;
 use super::options::{self, Networks};
@@ -22,10 +23,10 @@ use crate::DockerError;
 
 /// Time limit for Docker to describe a network that was created before this daemon started. Docker waits for the
 /// response meanwhile.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Network driver, as registered at Docker.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug)]
 pub struct Driver {
     /// Name of the driver's socket, without `.sock`.
     pub name: String,
@@ -35,8 +36,23 @@ pub struct Driver {
     pub ipam: bool,
 }
 
+impl Driver {
+    /// Describes the driver whose socket is at `path`.
+    pub(crate) fn at(path: &Path, has_ipam: bool) -> Self {
+        Self {
+            name: crate::options::driver_name(Some(path)),
+            scope: if has_ipam {
+                Scope::Local
+            } else {
+                Scope::GlobalIfClusterStore
+            },
+            ipam: has_ipam,
+        }
+    }
+}
+
 /// Scope of a driver's networks, as Docker defines it.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug)]
 pub enum Scope {
     /// Network exists on all hosts of a cluster store or swarm.
     Global,
@@ -66,7 +82,11 @@ fn has_cluster_store(root: &Path) -> bool {
     let processes = fs::read_dir(root.join("proc")).into_iter().flatten().flatten();
     let is_docker = |process: &Path| {
         let name = fs::read_to_string(process.join("comm"));
-        name.is_ok_and(|name| matches!(name.trim_end(), "dockerd" | "docker"))
+        // Any user can give a process this name.
+        let is_trusted = process
+            .metadata()
+            .is_ok_and(|owner| owner.uid() == nix::unistd::geteuid().as_raw());
+        is_trusted && name.is_ok_and(|name| matches!(name.trim_end(), "dockerd" | "docker"))
     };
     has(root.join("etc/docker/daemon.json"))
         || processes
@@ -78,6 +98,8 @@ fn has_cluster_store(root: &Path) -> bool {
 pub struct Plugin<B> {
     /// Source of addresses and interfaces.
     pub backend: B,
+    /// Work that is left for the daemon.
+    pub(crate) backlog: Backlog,
     /// Address of the Docker engine; empty if there is none.
     pub docker: String,
     /// Names of all weave drivers.
@@ -92,6 +114,25 @@ pub struct Plugin<B> {
 }
 
 impl<B: Backend> Plugin<B> {
+    /// Carries out the removals that the standby process has confirmed to Docker.
+    pub(crate) async fn catch_up(&self) {
+        if B::STANDBY {
+            return;
+        }
+        for removal in self.backlog.take_removals().await {
+            match removal {
+                Removal::Endpoint(id) => self.delete_endpoint(&id).await,
+                Removal::Address(address) => {
+                    if let Err(error) = self.backend.release(address.into()).await {
+                        tracing::info!(
+                            "cannot release {address}, which Docker returned while weave was unavailable: {error}"
+                        );
+                    }
+                }
+            }
+        }
+    }
+
     /// Handles `CreateNetwork`.
     pub(super) fn create_network(&self, request: &Request) -> Result<(), Refusal> {
         // Docker sends this request for each network on each node to a managed plugin.
@@ -135,11 +176,11 @@ impl<B: Backend> Plugin<B> {
 
     /// Handles `DeleteEndpoint`.
     pub(super) async fn delete_endpoint(&self, id: &str) {
-        if let Err(error) = self.backend.delete_port(&plugin_pair::port(id)).await {
+        if let Err(error) = self.backend.delete_endpoint(id).await {
             tracing::warn!("cannot remove the interface of Docker endpoint {id}: {error}");
         }
         // The watcher serves an endpoint only while that has a record, so this comes last.
-        self.container_dns.leave(id);
+        self.container_dns.leave(id).await;
     }
 
     /// Handles `Join`. Docker appends a number to the prefix, and adds an interface with a default route.

@@ -3,9 +3,10 @@
 //! `server` decodes requests and encodes responses; `driver` implements the network driver, `ipam` the IPAM
 //! driver. `container_dns` answers the DNS queries of containers.
 //! [`network`] manages the Docker network `weave`. [`options`] and [`record`] are state files. `standby` answers
-//! Docker while the daemon does not run.
+//! Docker while the daemon does not, and leaves it a `backlog`.
 
 pub(crate) mod backend;
+pub(crate) mod backlog;
 pub(crate) mod container_dns;
 pub(crate) mod driver;
 pub(crate) mod ipam;
@@ -22,11 +23,16 @@ use weave_node::RequestError;
 use weave_types::address::CidrError;
 use weave_types::ipv6_range::PrefixError;
 
+/// End of the refusals whose cause is that the daemon is unavailable.
+const UNAVAILABLE_ADVICE: &str = "run 'weave doctor' to see why";
+
 /// Reason why a request of Docker is refused. Docker shows the text to the user.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Refusal {
-    #[error("weave is not running on this host; start it with 'weave launch'")]
+    #[error("weave is not running on this host; {UNAVAILABLE_ADVICE}")]
     NotRunning,
+    #[error("weave did not respond in time; {UNAVAILABLE_ADVICE}")]
+    TimedOut,
     #[error("IP address allocation is disabled")]
     NoAllocation,
     #[error("Not supported: creating an interface from within CreateEndpoint")]
@@ -65,6 +71,7 @@ impl From<weave_endpoints::Error> for Refusal {
     fn from(error: weave_endpoints::Error) -> Self {
         use weave_endpoints::Error::{Claim, Control};
         match error {
+            _ if error.is_stopping() => Self::NotRunning,
             Claim(RequestError::BadRequest(_)) | Control(RequestError::BadRequest(_)) => {
                 Self::Allocator(error)
             }

@@ -42,12 +42,6 @@ impl Networks {
         self.networks.borrow().is_empty()
     }
 
-    /// Waits until there is a network.
-    pub async fn wait_for_one(&self) {
-        // The sender lives as long as `self`.
-        let _ = self.networks.subscribe().wait_for(|all| !all.is_empty()).await;
-    }
-
     /// Adds a network.
     pub(crate) fn add(&self, id: &str, multicast: bool) {
         self.update(|networks| networks.insert(id.to_owned(), multicast) != Some(multicast));

@@ -1,6 +1,7 @@
 //! Docker's remote driver protocol: decodes requests, dispatches calls and encodes responses (control.md 4.9).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
 use axum::body::Bytes;
@@ -9,6 +10,7 @@ use axum::response::{IntoResponse, Response};
 use futures_util::FutureExt as _;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
+use tokio::sync::oneshot;
 
 use super::Refusal;
 use super::backend::Backend;
@@ -16,6 +18,8 @@ use super::driver::{Driver, Plugin};
 use super::ipam::Pool;
 
 const CONTENT_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
+/// Time after which Docker gets an answer even if the call is unfinished. Docker holds locks while it waits.
+const CALL_TIMEOUT: Duration = Duration::from_millis(4500);
 
 /// Body of any request; each call uses some of the fields.
 #[derive(Debug, Default, Deserialize)]
@@ -67,8 +71,11 @@ pub(super) struct Interface {
     pub(super) mac_address: String,
 }
 
-/// Returns the router for the calls of one driver.
-pub fn router(plugin: Arc<Plugin<impl Backend>>, driver: Driver) -> Router {
+/// Returns the router for the calls of one driver. `plugin` is called for each.
+pub fn router<B: Backend>(
+    plugin: impl Fn() -> Arc<Plugin<B>> + Clone + Send + Sync + 'static,
+    driver: Driver,
+) -> Router {
     Router::new().fallback(async move |method: Method, uri: Uri, body: Bytes| {
         let path = if method == Method::POST { uri.path() } else { "" };
         let name = &driver.name;
@@ -76,21 +83,68 @@ pub fn router(plugin: Arc<Plugin<impl Backend>>, driver: Driver) -> Router {
             "request for driver {name}: {path} {}",
             String::from_utf8_lossy(&body)
         );
-        match call(&plugin, &driver, path, &body).await {
+        let plugin = plugin();
+        let response = match call_in_time(&plugin, &driver, path, body).await {
             Ok(Some(answer)) => respond(StatusCode::OK, &answer),
             Ok(None) => (StatusCode::NOT_FOUND, "404 page not found\n").into_response(),
             Err(error @ Refusal::Json(_)) => (StatusCode::BAD_REQUEST, format!("{error}\n")).into_response(),
             Err(refusal) => {
+                if matches!(refusal, Refusal::NotRunning | Refusal::TimedOut) {
+                    plugin.backlog.add_refusal();
+                }
                 let why = refusal.to_string();
                 tracing::warn!("refused a request from Docker: {}", why.trim_end());
                 respond(StatusCode::INTERNAL_SERVER_ERROR, &json!({"Err": why}))
             }
-        }
+        };
+        // Each call needs a connection of its own, which the standby process can accept if the daemon hangs.
+        ([(header::CONNECTION, "close")], response)
     })
 }
 
 fn respond(status: StatusCode, answer: &Value) -> Response {
     (status, [(header::CONTENT_TYPE, CONTENT_TYPE)], answer.to_string()).into_response()
+}
+
+/// Executes a call within [`CALL_TIMEOUT`]. A late removal is confirmed and goes on; a late creation is refused and undone.
+async fn call_in_time<B: Backend>(
+    plugin: &Arc<Plugin<B>>,
+    driver: &Driver,
+    path: &str,
+    body: Bytes,
+) -> Result<Option<Value>, Refusal> {
+    let name = path.rsplit('.').next().unwrap_or_default();
+    if name == "RequestAddress" {
+        // An address that is asked for again must be released first. The wait for a free one has its own timeout.
+        plugin.catch_up().await;
+        return call(plugin, driver, path, &body).await;
+    }
+    let creates_endpoint = name == "CreateEndpoint";
+    let (answer, answered) = oneshot::channel();
+    let plugin = Arc::clone(plugin);
+    let driver = driver.clone();
+    let path = path.to_owned();
+    tokio::spawn(async move {
+        let result = call(&plugin, &driver, &path, &body).await;
+        let is_late = answer.send(result).is_err();
+        if is_late
+            && creates_endpoint
+            && let Ok(request) = serde_json::from_slice::<Request>(&body)
+        {
+            plugin.delete_endpoint(&request.endpoint_id).await;
+        }
+    });
+    match tokio::time::timeout(CALL_TIMEOUT, answered).await {
+        Ok(Ok(result)) => result,
+        _ if matches!(
+            name,
+            "Leave" | "DeleteEndpoint" | "DeleteNetwork" | "ReleaseAddress"
+        ) =>
+        {
+            Ok(Some(json!({})))
+        }
+        _ => Err(Refusal::TimedOut),
+    }
 }
 
 /// Executes a call, and returns its answer; `None` if the driver has no such call.
@@ -120,9 +174,13 @@ async fn call<B: Backend>(
             "DeleteEndpoint" => plugin.delete_endpoint(&request()?.endpoint_id).map(done).await,
             "EndpointOperInfo" => json!({"Err": "", "Value": {}}),
             "Join" => plugin.join(&request()?).await?,
-            "Leave" => request()
-                .map(|request| plugin.container_dns.leave(&request.endpoint_id))
-                .map(done)?,
+            "Leave" => {
+                plugin
+                    .container_dns
+                    .leave(&request()?.endpoint_id)
+                    .map(done)
+                    .await
+            }
             _ => return Ok(None),
         },
         ("/IpamDriver", call) if driver.ipam => match call {

@@ -2,12 +2,14 @@
 
 use std::fs;
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use socket2::Socket;
 use tokio::net::{TcpListener, UnixListener};
+use weave_sockets::{Claim, Key};
 use weave_types::stream::Stream;
 use weave_types::unix_socket::{self, Access};
 
@@ -30,6 +32,11 @@ pub struct ListenError {
 }
 
 impl ListenError {
+    /// Returns whether a user other than root occupies the port.
+    pub(crate) fn is_caused_by_user(&self) -> bool {
+        weave_sockets::ports::is_tcp_conflict_with_user(&self.address, &self.source)
+    }
+
     /// Returns the conversion of the errors at an address.
     fn at(address: impl ToString) -> impl FnOnce(io::Error) -> Self {
         let address = address.to_string();
@@ -48,13 +55,6 @@ pub struct InheritedSocket {
 }
 
 impl InheritedSocket {
-    /// True for a Unix socket bound to this path.
-    #[must_use]
-    pub fn is_at(&self, path: &Path) -> bool {
-        let address = socket2::SockRef::from(&self.fd).local_addr();
-        address.is_ok_and(|address| address.as_pathname() == Some(path))
-    }
-
     /// Duplicates the file descriptor.
     ///
     /// # Errors
@@ -81,28 +81,22 @@ pub struct ProxyListeners {
     pub(super) listeners: Vec<Listener>,
     /// Addresses for clients, in the form of `DOCKER_HOST`.
     pub addresses: Vec<String>,
-    created: Vec<CreatedFile>,
+    claims: Vec<Claim>,
+    links: Vec<CreatedLink>,
 }
 
-/// File created by the proxy.
+/// Symbolic link created by the proxy.
 #[derive(Debug)]
-enum CreatedFile {
-    Socket { path: PathBuf, inode: u64 },
-    Link { path: PathBuf, to: PathBuf },
+struct CreatedLink {
+    path: PathBuf,
+    to: PathBuf,
 }
 
-impl Drop for CreatedFile {
+impl Drop for CreatedLink {
     fn drop(&mut self) {
         // Another process may have replaced the file.
-        let (path, ours) = match &*self {
-            Self::Socket { path, inode } => (
-                path,
-                fs::symlink_metadata(path).is_ok_and(|meta| meta.ino() == *inode),
-            ),
-            Self::Link { path, to } => (path, fs::read_link(path).is_ok_and(|target| target == *to)),
-        };
-        if ours {
-            let _ = fs::remove_file(path);
+        if fs::read_link(&self.path).is_ok_and(|target| target == self.to) {
+            let _ = fs::remove_file(&self.path);
         }
     }
 }
@@ -154,7 +148,7 @@ impl ProxyListeners {
         for (text, path) in unix {
             if !same_file(path, &socket) {
                 let link = link(path, &socket, access, docker);
-                listening.created.push(link.map_err(ListenError::at(text))?);
+                listening.links.push(link.map_err(ListenError::at(text))?);
                 listening.addresses.push(format!("unix://{}", path.display()));
             }
         }
@@ -166,7 +160,12 @@ impl ProxyListeners {
     }
 
     async fn tcp(&mut self, address: &str) -> io::Result<()> {
-        let listener = TcpListener::bind(address).await?;
+        let resolved = tokio::net::lookup_host(address)
+            .await?
+            .min_by_key(SocketAddr::is_ipv6);
+        let (listener, claim) = weave_sockets::listen_tcp(resolved.ok_or(io::ErrorKind::AddrNotAvailable)?)?;
+        let listener = TcpListener::from_std(listener)?;
+        self.claims.push(claim);
         self.addresses.push(format!("tcp://{}", listener.local_addr()?));
         self.listeners.push(Listener::Tcp(listener));
         Ok(())
@@ -200,10 +199,14 @@ impl ProxyListeners {
     }
 
     fn unix(&mut self, path: &Path, access: Access) -> io::Result<()> {
-        remove_stale(path)?;
-        let listener = unix_socket::listen(path, access)?;
-        let (path, inode) = (path.to_owned(), fs::symlink_metadata(path)?.ino());
-        self.created.push(CreatedFile::Socket { path, inode });
+        let (listener, claim) = weave_sockets::open(Key::Unix(path.to_owned()), || {
+            remove_stale(path)?;
+            unix_socket::listen(path, access)
+        })?;
+        self.claims.push(claim);
+        // Docker's socket may have got other permissions since the previous daemon copied them.
+        std::os::unix::fs::chown(path, access.user, access.group)?;
+        fs::set_permissions(path, fs::Permissions::from_mode(access.mode))?;
         self.listeners
             .push(Listener::Unix(UnixListener::from_std(listener)?));
         Ok(())
@@ -237,14 +240,14 @@ fn remove_stale(path: &Path) -> io::Result<()> {
     unix_socket::remove_stale(path)
 }
 
-fn link(path: &Path, socket: &Path, access: Access, docker: &Engine) -> io::Result<CreatedFile> {
+fn link(path: &Path, socket: &Path, access: Access, docker: &Engine) -> io::Result<CreatedLink> {
     if matches!(docker, Engine::Unix(docker) if same_file(docker, path)) {
         let why = "Docker itself listens there";
         return Err(io::Error::new(io::ErrorKind::AddrInUse, why));
     }
     remove_stale(path)?;
     std::os::unix::fs::symlink(socket, path)?;
-    let created = CreatedFile::Link {
+    let created = CreatedLink {
         path: path.to_owned(),
         to: socket.to_owned(),
     };

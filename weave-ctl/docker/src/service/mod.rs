@@ -1,7 +1,6 @@
 //! Start and stop of all that the daemon does for Docker: the watcher of its containers, the API proxy, and the network
-//! plugins with their standby process.
+//! plugins.
 
-pub mod helper_process;
 mod inherited;
 mod plugin;
 mod proxy;
@@ -22,7 +21,6 @@ use weave_types::paths::Paths;
 use crate::DockerError;
 use crate::options::{PluginOptions, ProxyOptions, driver_name};
 use crate::plugin::container_dns::ContainerDns;
-use crate::proxy::InheritedSocket;
 use crate::watcher::Watcher;
 
 /// Time limit for the first reply of Docker.
@@ -41,7 +39,7 @@ pub struct Settings {
     pub bridge: String,
     /// Whether a supervisor restarts the daemon.
     pub managed: bool,
-    /// Whether a standby process answers the plugins' calls while the daemon is not running.
+    /// Whether a standby process keeps the containers' DNS sockets when the daemon ends.
     pub standby: bool,
     /// Directories for state and run-time files.
     pub paths: Paths,
@@ -51,9 +49,7 @@ pub struct Settings {
 pub struct Prepared {
     settings: Settings,
     proxy: Option<proxy::Prepared>,
-    /// Sockets of the service manager for the plugins.
-    inherited: Vec<InheritedSocket>,
-    sockets: plugin::Sockets,
+    sockets: Vec<plugin::Socket>,
     status: Status,
 }
 
@@ -69,6 +65,7 @@ pub struct Status {
 pub struct Running {
     stop: watch::Sender<bool>,
     container_dns: ContainerDns,
+    has_standby: bool,
     watcher: Option<JoinHandle<()>>,
     proxy: Option<JoinHandle<()>>,
     plugin: Option<plugin::Running>,
@@ -86,6 +83,15 @@ fn stopped(stop: &watch::Sender<bool>) -> impl Future<Output = ()> + Send + use<
     async move { drop(stop.wait_for(|stop| *stop).await) }
 }
 
+/// Runs `work` until it ends or `stop` completes.
+async fn until(stop: impl Future<Output = ()>, work: impl Future<Output = ()>) {
+    tokio::select! {
+        biased;
+        () = stop => {}
+        () = work => {}
+    }
+}
+
 impl Prepared {
     /// Checks the options, and opens the proxy's listeners. Leaves nothing on the host to undo.
     ///
@@ -93,21 +99,16 @@ impl Prepared {
     /// If a service that the user has asked for cannot run.
     pub async fn new(settings: Settings) -> anyhow::Result<Self> {
         let passed = inherited::passed().context("cannot read the sockets passed by the service manager")?;
-        let plugins = settings.plugin.iter();
-        let paths = plugins.flat_map(|plugin| plugin.socket.iter().chain(&plugin.mesh_socket));
-        let is_of_plugin = |socket: &InheritedSocket| paths.clone().any(|path| socket.is_at(path));
-        let (inherited, rest) = passed.into_iter().partition(is_of_plugin);
         plugin::check(&settings).await?;
         Ok(Self {
-            proxy: proxy::prepare(&settings, rest).await?,
-            sockets: plugin::Sockets::default(),
+            proxy: proxy::prepare(&settings, passed).await?,
+            sockets: Vec::new(),
             status: Status::default(),
             settings,
-            inherited,
         })
     }
 
-    /// Ends the standby process of an earlier daemon, and opens the plugins' sockets. If that fails, plugins that the
+    /// Opens the plugins' sockets. If that fails, plugins that the
     /// user has not asked for are disabled.
     ///
     /// # Errors
@@ -116,8 +117,7 @@ impl Prepared {
         let Some(options) = &self.settings.plugin else {
             return Ok(());
         };
-        standby::end(&self.settings.paths.run_dir);
-        match plugin::bind(options, &mut self.inherited) {
+        match plugin::bind(options) {
             Err(error) if !options.asked => {
                 tracing::warn!("the Docker plugin is disabled: {error:#}");
                 self.settings.plugin = None;
@@ -157,8 +157,11 @@ impl Prepared {
             proxy.start(settings, endpoints.clone(), tracker, addresses, stopped(&stop))
         });
         let proxy = proxy.transpose()?;
+        let cleanup = container_dns.clone().release_abandoned(endpoints.clone());
+        tokio::spawn(until(stopped(&stop), cleanup));
         let mut running = Running {
             container_dns: container_dns.clone(),
+            has_standby: settings.standby,
             watcher: watcher.clone().map(|watcher| tokio::spawn(watcher.run())),
             proxy,
             plugin: None,
@@ -211,6 +214,11 @@ impl Running {
         }
         if let Some(plugin) = self.plugin {
             plugin.stop().await;
+        }
+        if self.has_standby {
+            self.container_dns.hand_over();
+        } else {
+            self.container_dns.return_to_docker().await;
         }
     }
 }

@@ -1,38 +1,37 @@
-//! Docker network plugins: sockets, service and standby process (control.md 4.9, 4.10).
+//! Docker network plugins: sockets and service (control.md 4.9, 4.10).
 
 use std::fs;
-use std::io::ErrorKind;
-use std::os::fd::AsRawFd as _;
+use std::io::{self, ErrorKind};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::process::Child;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, bail};
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 use weave_api::http::{Listener, serve};
 use weave_endpoints::Endpoints;
+use weave_sockets::{Claim, Key};
 use weave_types::unix_socket::{self, Access};
 
-use super::{DOCKER_TIMEOUT, Settings, check_docker, inherited, standby, stopped};
+use super::{DOCKER_TIMEOUT, Settings, check_docker, inherited, stopped, until};
 use crate::options::{PluginOptions, driver_name};
-use crate::plugin::backend::Backend as _;
+use crate::plugin::backlog::{self, Backlog};
 use crate::plugin::container_dns::ContainerDns;
 use crate::plugin::driver::{Driver, Plugin, Scope};
 use crate::plugin::options::{FILE_NAME, Networks};
 use crate::plugin::record::PluginRecord;
-use crate::plugin::standby::take_released;
 use crate::plugin::{network, server};
-use crate::proxy::InheritedSocket;
 use crate::watcher::Watcher;
 
 /// Time limit for Docker to create the network `weave` before the daemon reports readiness.
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(20);
 /// The same limit if a service manager waits for the daemon, as Docker may be waiting too.
 const SHORT_NETWORK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval at which the daemon looks for work that the standby process has left.
+const BACKLOG_INTERVAL: Duration = Duration::from_secs(2);
 /// Permissions of the sockets: root and the group chosen by an administrator.
 const MODE: u32 = 0o660;
 
@@ -51,40 +50,15 @@ pub fn write_restart_sentinel() {
 }
 
 /// Listening socket of a driver.
-struct Socket {
+pub(super) struct Socket {
     listener: UnixListener,
     driver: Driver,
-    /// Socket file to remove at the end; `None` if systemd owns it.
-    file: Option<PathBuf>,
-}
-
-/// Sockets of the plugin. Dropping them removes their files.
-#[derive(Default)]
-pub(super) struct Sockets(Vec<Socket>);
-
-impl Drop for Sockets {
-    fn drop(&mut self) {
-        self.0.iter().flat_map(|socket| &socket.file).for_each(remove);
-    }
-}
-
-fn remove(file: &PathBuf) {
-    if let Err(error) = fs::remove_file(file)
-        && error.kind() != ErrorKind::NotFound
-    {
-        tracing::warn!("cannot remove {}: {error}", file.display());
-    }
+    path: PathBuf,
+    claim: Claim,
 }
 
 /// Running plugins.
-pub(super) struct Running {
-    plugin: Arc<Plugin<Endpoints>>,
-    servers: Vec<JoinHandle<()>>,
-    /// Task that starts the standby process.
-    standby: JoinHandle<Option<Child>>,
-    files: Vec<PathBuf>,
-    run_dir: PathBuf,
-}
+pub(super) struct Running(JoinSet<()>);
 
 /// Checks that Docker answers, if the user has requested the plugin.
 pub(super) async fn check(settings: &Settings) -> anyhow::Result<()> {
@@ -103,122 +77,112 @@ pub(super) async fn check(settings: &Settings) -> anyhow::Result<()> {
 }
 
 /// Opens the sockets of the drivers.
-pub(super) fn bind(options: &PluginOptions, passed: &mut Vec<InheritedSocket>) -> anyhow::Result<Sockets> {
-    let scope = match options.v2_multicast {
-        Some(_) => Scope::Global,
-        None => Scope::GlobalIfClusterStore,
-    };
-    let mut sockets = Sockets::default();
-    for (path, scope, ipam) in [
-        (&options.socket, scope, false),
-        (&options.mesh_socket, Scope::Local, true),
-    ] {
-        let Some(path) = path else { continue };
-        let name = driver_name(Some(path));
-        let (listener, file) = match inherited::take_at(passed, path) {
-            Some(socket) => (socket.into(), None),
-            None => (create_socket(path)?, Some(path.clone())),
+pub(super) fn bind(options: &PluginOptions) -> anyhow::Result<Vec<Socket>> {
+    let mut sockets = Vec::new();
+    for (path, has_ipam) in [(&options.socket, false), (&options.mesh_socket, true)] {
+        let Some(path) = path.clone() else { continue };
+        let mut driver = Driver::at(&path, has_ipam);
+        if options.v2_multicast.is_some() {
+            driver.scope = Scope::Global;
+        }
+        let key = Key::Plugin {
+            path: path.clone(),
+            has_ipam,
         };
-        sockets.0.push(Socket {
+        let opened = weave_sockets::open(key, || create_socket(&path));
+        let (listener, claim) = opened.with_context(|| format!("cannot listen on {}", path.display()))?;
+        sockets.push(Socket {
             listener,
-            driver: Driver { name, scope, ipam },
-            file,
+            driver,
+            path,
+            claim,
         });
     }
     Ok(sockets)
 }
 
 /// Creates a Unix socket and replaces a stale one.
-fn create_socket(path: &Path) -> anyhow::Result<UnixListener> {
+pub(super) fn create_socket(path: &Path) -> io::Result<UnixListener> {
     if UnixStream::connect(path).is_ok() {
-        bail!("another plugin listens on {}", path.display());
+        return Err(io::Error::new(
+            ErrorKind::AddrInUse,
+            "another plugin listens there",
+        ));
     }
-    let folder = path.parent().unwrap_or(Path::new("/"));
-    fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
+    fs::create_dir_all(path.parent().unwrap_or(Path::new("/")))?;
     let access = Access {
         user: None,
         group: None,
         mode: MODE,
     };
-    unix_socket::listen(path, access).map_err(|error| match error.kind() {
-        ErrorKind::AlreadyExists => anyhow!("{} {error}", path.display()),
-        _ => anyhow::Error::new(error).context(format!("cannot listen on {}", path.display())),
-    })
+    unix_socket::listen(path, access)
 }
 
 /// Serves the plugins until `stop` is set.
 pub(super) async fn start(
     settings: &Settings,
     options: &PluginOptions,
-    mut sockets: Sockets,
+    sockets: Vec<Socket>,
     endpoints: Endpoints,
     container_dns: ContainerDns,
     stop: &watch::Sender<bool>,
 ) -> anyhow::Result<Running> {
     let paths = settings.paths.clone();
     let mesh = driver_name(options.mesh_socket.as_deref());
-    for addr in take_released(&paths.data_dir) {
-        if let Err(error) = endpoints.release(addr).await {
-            tracing::info!(
-                "cannot release an address that Docker returned while weave was not running: {error}"
-            );
-        }
-    }
-    let subnet = endpoints.default_subnet();
     let plugin = Arc::new(Plugin {
         backend: endpoints,
+        backlog: Backlog::new(&paths.data_dir),
         docker: settings.api.clone(),
         drivers: vec![driver_name(options.socket.as_deref()), mesh.clone()],
         networks: Networks::load(paths.data_dir.join(FILE_NAME)),
         v2_multicast: options.v2_multicast,
         container_dns,
     });
-    let (mut servers, mut files, mut copies) = (Vec::new(), Vec::new(), Vec::new());
-    for socket in std::mem::take(&mut sockets.0) {
-        tracing::info!("Docker plugin \"{}\" is listening", socket.driver.name);
-        copies.push((socket.listener.try_clone()?, socket.driver.clone()));
-        files.extend(socket.file);
-        let router = server::router(plugin.clone(), socket.driver);
-        let listener = Listener::inherited(socket.listener)?;
-        servers.push(tokio::spawn(serve(listener, router, stopped(stop))));
+    plugin.catch_up().await;
+    let mut tasks = JoinSet::new();
+    let mut files = Vec::new();
+    for Socket {
+        listener,
+        driver,
+        path,
+        claim,
+    } in sockets
+    {
+        tracing::info!("Docker plugin \"{}\" is listening", driver.name);
+        files.push(path);
+        let plugin = plugin.clone();
+        let router = server::router(move || plugin.clone(), driver);
+        let server = serve(Listener::inherited(listener)?, router, stopped(stop));
+        tasks.spawn(async move {
+            server.await;
+            drop(claim);
+        });
     }
     let record = PluginRecord {
         docker: settings.api.clone(),
         driver: mesh,
-        sockets: files.clone(),
+        sockets: files,
     };
     if let Err(error) = record.write(&paths.run_dir) {
         tracing::warn!("cannot write the record of plugin sockets, which 'weave reset' needs: {error}");
     }
-    // A managed plugin cannot leave a process behind.
-    let is_needed =
-        settings.standby && options.v2_multicast.is_none() && !settings.api.is_empty() && !copies.is_empty();
-    let (served, systemd_owns_sockets, run_dir) = (plugin.clone(), files.is_empty(), paths.run_dir.clone());
-    let standby = tokio::spawn(async move {
-        is_needed.then_some(())?;
-        served.networks.wait_for_one().await;
-        let sockets = copies.iter().map(|(fd, driver)| (fd.as_raw_fd(), driver.clone()));
-        let argument = standby::Argument {
-            sockets: sockets.collect(),
-            systemd_owns_sockets,
-            subnet,
-            data_dir: paths.data_dir,
-        };
-        let started = standby::start(argument, &paths.run_dir);
-        let warn = |error: &_| {
-            tracing::warn!(
-                "cannot start the standby process; Docker's plugin calls fail while weave is not running: {error}"
-            )
-        };
-        started.inspect_err(warn).ok()
-    });
-    Ok(Running {
-        plugin,
-        servers,
-        standby,
-        files,
-        run_dir,
-    })
+    tasks.spawn(until(stopped(stop), follow_backlog(plugin)));
+    Ok(Running(tasks))
+}
+
+/// Does the work that was left while the daemon was unavailable, which also happens when it is only slow.
+async fn follow_backlog(plugin: Arc<Plugin<Endpoints>>) {
+    // A full or broken disk may have kept the standby process from recording a refusal.
+    let mut has_refused = true;
+    loop {
+        tokio::time::sleep(BACKLOG_INTERVAL).await;
+        plugin.catch_up().await;
+        if has_refused && !plugin.docker.is_empty() && !plugin.networks.is_empty() {
+            has_refused = backlog::start_refused_containers(&plugin.docker).await.is_err();
+        }
+        // This comes last, so that Docker has time to record the container's failure.
+        has_refused |= plugin.backlog.take_refusal().await;
+    }
 }
 
 /// Has Docker create the network `weave`, and waits for that for a limited time.
@@ -238,18 +202,9 @@ pub(super) async fn wait_for_network(watcher: Arc<Watcher>) {
 }
 
 impl Running {
-    /// Stops serving. The standby process takes over if Docker has networks of this plugin, and ends otherwise.
+    /// Waits until the pending calls are answered.
     pub(super) async fn stop(self) {
-        for server in self.servers {
-            let _ = server.await;
-        }
-        self.standby.abort();
-        let standby = self.standby.await.ok().flatten();
-        // Dropping `standby` closes its standard input, which activates it.
-        if standby.is_none() || self.plugin.networks.is_empty() {
-            standby::end(&self.run_dir);
-            self.files.iter().for_each(remove);
-        }
+        self.0.join_all().await;
     }
 }
 

@@ -70,7 +70,17 @@ pub(super) async fn prepare(
         false => DOCKER_TIMEOUT,
     };
     let listening = match check_docker(api, limit).await {
-        Ok(()) if is_requested => Some(listen(settings, &engine, &inherited).await?),
+        Ok(()) if is_requested => match listen(settings, &engine, &inherited).await {
+            Err(error)
+                if error
+                    .downcast_ref()
+                    .is_some_and(proxy::ListenError::is_caused_by_user) =>
+            {
+                tracing::warn!("the Docker API proxy starts as soon as its port is free: {error}");
+                None
+            }
+            listening => Some(listening?),
+        },
         Ok(()) => listen(settings, &engine, &inherited).await.ok(),
         // A service manager may start the daemon before Docker; the proxy then starts later.
         Err(why) if is_requested && !settings.managed => {

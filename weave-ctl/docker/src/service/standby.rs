@@ -1,110 +1,77 @@
-//! Standby process (`weave plugin-standby`) that answers Docker at the plugin sockets while the daemon is not running.
-//! The daemon starts the process and passes copies of the sockets; the process sleeps until its standard input is
-//! closed, which happens when the daemon ends.
+//! What the standby process does for Docker while the daemon doesn't answer (control.md 4.9, 8.7).
 
-use std::io::Read as _;
-use std::os::fd::{FromRawFd, OwnedFd, RawFd};
-use std::os::unix::process::CommandExt as _;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixListener;
+use std::path::Path;
 use std::sync::Arc;
 
+use weave_api::http::{self, Listener};
+use weave_sockets::Key;
+
+use crate::options::{MESH_SOCKET, SOCKET};
+use crate::plugin::backlog::Backlog;
 use crate::plugin::container_dns::ContainerDns;
+pub use crate::plugin::container_dns::end_redirect;
 use crate::plugin::driver::{Driver, Plugin};
 use crate::plugin::options::{FILE_NAME, Networks};
 use crate::plugin::server;
 use crate::plugin::standby::StandbyBackend;
-use anyhow::Context as _;
-use serde::{Deserialize, Serialize};
-use weave_api::http::{Listener, serve};
-use weave_types::address::Cidr;
 
-use super::helper_process::HelperProcess;
-
-/// Hidden subcommand, called by the daemon only.
-pub const COMMAND: &str = "plugin-standby";
-const STANDBY: HelperProcess = HelperProcess {
-    process: c"weave-standby",
-    pid_file: "weave-standby.pid",
-};
-
-/// Argument of the standby process, as JSON.
-#[derive(Serialize, Deserialize)]
-pub(super) struct Argument {
-    /// Descriptors of the sockets, which must be open in [`start`].
-    pub(super) sockets: Vec<(RawFd, Driver)>,
-    pub(super) systemd_owns_sockets: bool,
-    /// Default subnet; `None` if address allocation is off.
-    pub(super) subnet: Option<Cidr>,
-    pub(super) data_dir: PathBuf,
+/// Returns whether Docker has networks of weave's drivers. If the list is damaged, it may have.
+#[must_use]
+pub fn has_networks(data_dir: &Path) -> bool {
+    let text = std::fs::read(data_dir.join(FILE_NAME));
+    text.is_ok_and(|text| text != b"{}")
 }
 
-/// Starts the standby process with copies of the sockets. The process becomes active when its standard input is closed,
-/// and ends when [`end`] is called.
-pub(super) fn start(argument: Argument, run_dir: &Path) -> std::io::Result<Child> {
-    let mut command = Command::new(std::env::current_exe()?);
-    command.arg(COMMAND).arg(serde_json::to_string(&argument)?);
-    // SAFETY: between fork and exec only setsid and fcntl are called.
-    unsafe {
-        command.pre_exec(move || {
-            nix::unistd::setsid()?;
-            for (fd, _) in &argument.sockets {
-                if libc::fcntl(*fd, libc::F_SETFD, 0) < 0 {
-                    return Err(std::io::Error::last_os_error());
-                }
-            }
-            Ok(())
-        });
+/// Returns the key of a driver's socket that has its default name.
+#[must_use]
+pub fn default_key(path: &Path) -> Key {
+    Key::Plugin {
+        path: path.to_owned(),
+        has_ipam: path.ends_with(MESH_SOCKET),
     }
-    let child = command.stdin(Stdio::piped()).spawn()?;
-    STANDBY.write_pid_file(run_dir, child.id())?;
-    Ok(child)
 }
 
-/// Returns whether a standby process is running.
-pub fn is_running(run_dir: &Path) -> bool {
-    STANDBY.pid(run_dir).is_some()
+/// Opens the default sockets of the drivers, except those at which a process listens already.
+#[must_use]
+pub fn open_missing_sockets(plugin_dir: &Path) -> Vec<(Key, OwnedFd)> {
+    let mut opened = Vec::new();
+    for name in [SOCKET, MESH_SOCKET] {
+        let path = plugin_dir.join(name);
+        if let Ok(listener) = super::plugin::create_socket(&path) {
+            opened.push((default_key(&path), listener.into()));
+        }
+    }
+    opened
 }
 
-/// Ends the standby process of an earlier daemon, if any.
-pub fn end(run_dir: &Path) {
-    STANDBY.end(run_dir);
-}
-
-/// Main function of the standby process. `systemd_listens` returns whether systemd still listens at sockets that it
-/// passed to the daemon.
+/// Answers Docker on the socket of a driver until `stop` completes.
 ///
 /// # Errors
-/// Fails if the arguments are not those of [`start`], or if the runtime or a socket fails.
-pub fn run(args: &[String], systemd_listens: fn() -> bool) -> anyhow::Result<()> {
-    STANDBY.set_process_name();
-    let argument: Argument = serde_json::from_str(args.get(1).map_or("", String::as_str))
-        .with_context(|| format!("{COMMAND}: invalid argument; the daemon starts this by itself"))?;
-    // Blocks until the daemon has ended, for whatever reason.
-    let _ = std::io::stdin().read_to_end(&mut Vec::new());
-    if argument.systemd_owns_sockets && systemd_listens() {
-        // systemd starts the daemon when Docker calls.
-        return Ok(());
-    }
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
-    runtime.block_on(async {
-        let plugin = Arc::new(Plugin {
-            backend: StandbyBackend::new(argument.subnet, &argument.data_dir),
+/// If the runtime doesn't accept the socket.
+pub async fn serve(
+    listener: UnixListener,
+    path: &Path,
+    has_ipam: bool,
+    data_dir: &Path,
+    stop: impl Future<Output = ()> + Send,
+) -> io::Result<()> {
+    let data_dir = data_dir.to_owned();
+    // Each call reads the networks again, because the other driver and the daemon change them too.
+    let plugin = move || {
+        Arc::new(Plugin {
+            backend: StandbyBackend(Backlog::new(&data_dir)),
+            backlog: Backlog::new(&data_dir),
             docker: String::new(),
             drivers: Vec::new(),
-            networks: Networks::load(argument.data_dir.join(FILE_NAME)),
+            networks: Networks::load(data_dir.join(FILE_NAME)),
             v2_multicast: None,
             container_dns: ContainerDns::default(),
-        });
-        for (fd, driver) in argument.sockets {
-            // SAFETY: the daemon has passed this descriptor for this process only.
-            let listener = unsafe { OwnedFd::from_raw_fd(fd) };
-            let listener = Listener::inherited(listener.into())?;
-            let router = server::router(plugin.clone(), driver);
-            tokio::spawn(serve(listener, router, std::future::pending()));
-        }
-        std::future::pending().await
-    })
+        })
+    };
+    let router = server::router(plugin, Driver::at(path, has_ipam));
+    http::serve(Listener::inherited(listener)?, router, stop).await;
+    Ok(())
 }

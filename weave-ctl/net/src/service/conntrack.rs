@@ -55,14 +55,10 @@ pub async fn list(
 ) -> Result<Vec<Flow>, NetError> {
     let list = move || {
         let mut flows = Vec::new();
-        // A listing walks the table of all namespaces, and most containers track nothing.
-        let count = std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count");
-        if count.is_ok_and(|count| count.trim() != "0") {
-            sweep(|flow| {
-                flows.extend(Some(flow).filter(&is_wanted));
-                false
-            })?;
-        }
+        sweep(|flow| {
+            flows.extend(Some(flow).filter(&is_wanted));
+            false
+        })?;
         Ok(flows)
     };
     ns.try_run("list tracked connections", list).await
@@ -77,7 +73,13 @@ pub async fn delete(ns: &Netns, is_stale: impl Fn(Flow) -> bool + Send + 'static
         .await
 }
 
-fn sweep(mut is_stale: impl FnMut(Flow) -> bool) -> io::Result<()> {
+/// Like [`delete`], in the calling thread's network namespace.
+pub(crate) fn sweep(mut is_stale: impl FnMut(Flow) -> bool) -> io::Result<()> {
+    // A listing walks the table of all namespaces, and most containers track nothing.
+    let count = std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count");
+    if !count.is_ok_and(|count| count.trim() != "0") {
+        return Ok(());
+    }
     let (lister, deleter) = (Socket::new(NETLINK_NETFILTER)?, Socket::new(NETLINK_NETFILTER)?);
     let request = raw_netlink::request(IPCTNL_MSG_CT_GET, NLM_F_DUMP, 0, &ALL_FAMILIES);
     let mut deleted = Ok(0);

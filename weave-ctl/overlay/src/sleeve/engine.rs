@@ -106,15 +106,19 @@ impl Engine {
         let port = config.port;
         let socket_error = |error| EngineError::Socket { port, error };
         let sockets = (0..config.workers.max(1))
-            .map(|_| {
+            .map(|worker| {
                 Ok(Arc::new(Sockets {
-                    df: DualSocket::shared(config.host, port, true)?,
-                    fragmenting: DualSocket::shared(config.host, port, false)?,
+                    df: DualSocket::shared(config.host, port, 2 * worker, true)?,
+                    fragmenting: DualSocket::shared(config.host, port, 2 * worker + 1, false)?,
                     vxlan: DualSocket::vxlan()?,
                 }))
             })
             .collect::<io::Result<Vec<_>>>()
             .map_err(socket_error)?;
+        // The previous daemon may have had more workers, whose sockets would get a share of the packets.
+        weave_sockets::release(
+            |key, _| matches!(key, weave_sockets::Key::Udp(address, _) if address.port() == port),
+        );
         let first = sockets
             .first()
             .ok_or(io::ErrorKind::InvalidInput)

@@ -16,6 +16,7 @@ use nix::{getsockopt_impl, sockopt_impl};
 use quinn_udp::{RecvMeta, UdpSocketState};
 use socket2::{Domain, Protocol, SockAddr, Socket as RawSocket, Type};
 use weave_paths::esp::IN_UDP;
+use weave_sockets::{Claim, Key};
 use weave_types::sockopt::{self, set};
 
 /// Maximum number of packets in one message that all kernels support.
@@ -29,6 +30,7 @@ const SOCKET_BUFFER_SIZE: usize = 4 << 20;
 pub(crate) struct Socket {
     socket: RawSocket,
     state: UdpSocketState,
+    _claim: Claim,
 }
 
 /// UDP sockets for IPv4 and IPv6 with the same options. One of them may be missing.
@@ -57,8 +59,8 @@ pub(crate) struct Message<'a> {
 /// Purpose of a socket.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Purpose {
-    /// Sleeve packets, which are never fragmented if `df`. Several sockets share the port.
-    Sleeve { df: bool },
+    /// Sleeve packets, which are never fragmented if `df`. Several sockets share the port, and each has its `index`.
+    Sleeve { df: bool, index: usize },
     /// Sending VXLAN: any source port, DF set, no checksum (wire.md 8.1).
     Vxlan,
 }
@@ -66,8 +68,8 @@ enum Purpose {
 impl DualSocket {
     /// Opens one of several pairs of sockets on the same port, for all addresses or for `host` only. `df`: packets are
     /// never fragmented.
-    pub(crate) fn shared(host: Option<IpAddr>, port: u16, df: bool) -> io::Result<Self> {
-        Self::open(host, port, Purpose::Sleeve { df })
+    pub(crate) fn shared(host: Option<IpAddr>, port: u16, index: usize, df: bool) -> io::Result<Self> {
+        Self::open(host, port, Purpose::Sleeve { df, index })
     }
 
     /// Opens sockets for sending VXLAN.
@@ -200,22 +202,11 @@ impl DualSocket {
 
 impl Socket {
     fn open(address: SocketAddr, purpose: Purpose) -> io::Result<Self> {
-        let socket = RawSocket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
-        let df = match purpose {
-            Purpose::Sleeve { df } => {
-                socket.set_reuse_port(true)?;
-                df
-            }
-            Purpose::Vxlan => {
-                sockopt::omit_checksum(&socket, address.ip())?;
-                true
-            }
+        let (df, index) = match purpose {
+            Purpose::Sleeve { df, index } => (df, index),
+            Purpose::Vxlan => (true, 0),
         };
-        if address.is_ipv6() {
-            socket.set_only_v6(true)?;
-        }
-        sockopt::set_freebind(&socket)?;
-        socket.bind(&address.into())?;
+        let (socket, claim) = weave_sockets::open(Key::Udp(address, index), || Self::bind(address, purpose))?;
         let state = UdpSocketState::new((&socket).into())?;
         // `UdpSocketState::new` has set these options to other values.
         sockopt::set_df(&socket, address.ip(), df)?;
@@ -229,7 +220,25 @@ impl Socket {
                 set(&socket, libc::SOL_SOCKET, plain, size)?;
             }
         }
-        Ok(Self { socket, state })
+        Ok(Self {
+            socket,
+            state,
+            _claim: claim,
+        })
+    }
+
+    fn bind(address: SocketAddr, purpose: Purpose) -> io::Result<RawSocket> {
+        let socket = RawSocket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
+        match purpose {
+            Purpose::Sleeve { .. } => socket.set_reuse_port(true)?,
+            Purpose::Vxlan => sockopt::omit_checksum(&socket, address.ip())?,
+        }
+        if address.is_ipv6() {
+            socket.set_only_v6(true)?;
+        }
+        sockopt::set_freebind(&socket)?;
+        socket.bind(&address.into())?;
+        Ok(socket)
     }
 
     /// Receives pending messages without waiting, each into a buffer of its own. Returns their number.

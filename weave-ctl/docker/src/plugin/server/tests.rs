@@ -12,6 +12,7 @@ use hyper_util::service::TowerToHyperService;
 use weave_types::address::{Address, Cidr};
 
 use super::*;
+use crate::plugin::backlog::Backlog;
 use crate::plugin::container_dns::ContainerDns;
 use crate::plugin::driver::Scope;
 use crate::plugin::options::Networks;
@@ -50,20 +51,22 @@ impl Backend for RecordingBackend {
         Err(Refusal::NoAllocation)
     }
 
-    async fn delete_port(&self, _: &str) -> Result<(), weave_endpoints::Error> {
+    async fn delete_endpoint(&self, _: &str) -> Result<(), weave_endpoints::Error> {
         Ok(())
     }
 }
 
-fn plugin(backend: RecordingBackend) -> Arc<Plugin<RecordingBackend>> {
-    Arc::new(Plugin {
+fn plugin(backend: RecordingBackend) -> impl Fn() -> Arc<Plugin<RecordingBackend>> + Clone {
+    let plugin = Arc::new(Plugin {
         backend,
+        backlog: Backlog::new("/nonexistent".as_ref()),
         docker: String::new(),
         drivers: vec!["weave".to_owned(), "weavemesh".to_owned()],
         networks: Networks::default(),
         v2_multicast: None,
         container_dns: ContainerDns::default(),
-    })
+    });
+    move || plugin.clone()
 }
 
 /// Returns the router of the weavemesh drivers.

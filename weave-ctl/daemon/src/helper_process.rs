@@ -8,11 +8,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
-use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 
 /// Time that a process has to end after each signal.
-const SIGNAL_TIMEOUT: Duration = Duration::from_secs(2);
+const SIGNAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Kind of auxiliary process. A host runs at most one of each kind.
 pub struct HelperProcess {
@@ -42,26 +41,32 @@ impl HelperProcess {
 
     fn has_process_name(&self, pid: i32) -> bool {
         let name = fs::read(format!("/proc/{pid}/comm"));
-        name.is_ok_and(|name| name.trim_ascii_end() == self.process.to_bytes())
+        // An ended process keeps its name until it is reaped, but has no command line.
+        let is_alive = fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty())
+            || crate::exiting::is_exiting(pid);
+        is_alive && name.is_ok_and(|name| name.trim_ascii_end() == self.process.to_bytes())
     }
 
     /// Terminates the running process, if any, and removes the PID file.
     pub fn end(&self, run_dir: &Path) {
         if let Some(pid) = self.pid(run_dir) {
-            for signal in [Signal::SIGTERM, Signal::SIGKILL] {
-                let until = Instant::now() + SIGNAL_TIMEOUT;
-                if self.has_process_name(pid) {
-                    // The process may have ended since the check.
-                    let _ = kill(Pid::from_raw(pid), signal);
-                }
-                while self.has_process_name(pid) && Instant::now() < until {
-                    // Reaps the process if it is a child of this one.
-                    let _ = waitpid(Pid::from_raw(pid), Some(WaitPidFlag::WNOHANG));
-                    std::thread::sleep(Duration::from_millis(5));
-                }
-            }
+            self.terminate(pid);
         }
         let _ = fs::remove_file(run_dir.join(self.pid_file));
+    }
+
+    /// Terminates the process with this ID if it is of this kind, and waits until it has ended.
+    pub fn terminate(&self, pid: i32) {
+        for signal in [Signal::SIGTERM, Signal::SIGKILL] {
+            let until = Instant::now() + SIGNAL_TIMEOUT;
+            if self.has_process_name(pid) {
+                // The process may have ended since the check.
+                let _ = kill(Pid::from_raw(pid), signal);
+            }
+            while self.has_process_name(pid) && Instant::now() < until {
+                std::thread::sleep(Duration::from_millis(5));
+            }
+        }
     }
 }
 

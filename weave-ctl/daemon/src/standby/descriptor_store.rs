@@ -1,0 +1,60 @@
+//! systemd's file descriptor store (sd_notify(3)), in which the sockets survive even if the daemon and the standby
+//! process are killed together. Without systemd, these functions do nothing.
+
+use std::io;
+use std::os::fd::{AsFd as _, FromRawFd as _, OwnedFd};
+
+use data_encoding::BASE64URL_NOPAD;
+use sd_notify::NotifyState;
+use weave_sockets::Key;
+
+/// Sockets that systemd has passed to this process.
+#[derive(Default)]
+pub(super) struct Passed {
+    /// Those that an earlier standby process has stored.
+    pub(super) stored: Vec<(Key, OwnedFd)>,
+    /// Those of `weave-plugin.socket`.
+    pub(super) activated: Vec<OwnedFd>,
+}
+
+/// Takes the passed sockets. Must be called only once.
+pub(super) fn take_passed() -> io::Result<Passed> {
+    let mut passed = Passed::default();
+    for (descriptor, name) in sd_notify::listen_fds_with_names()? {
+        // SAFETY: systemd has opened this descriptor for this process, and nothing else takes it.
+        let socket = unsafe { OwnedFd::from_raw_fd(descriptor) };
+        match decode(&name) {
+            Some(key) => passed.stored.push((key, socket)),
+            None => passed.activated.push(socket),
+        }
+    }
+    Ok(passed)
+}
+
+pub(super) fn add(key: &Key, socket: &OwnedFd) {
+    let name = encode(key);
+    // systemd would otherwise close a UDP socket when an ICMP error arrives for it.
+    let message = [
+        NotifyState::FdStore,
+        NotifyState::FdName(&name),
+        NotifyState::Custom("FDPOLL=0"),
+    ];
+    if let Err(error) = sd_notify::notify_with_fds(&message, &[socket.as_fd()]) {
+        tracing::warn!("cannot store a socket in systemd: {error}");
+    }
+}
+
+pub(super) fn remove(key: &Key) {
+    if let Err(error) = sd_notify::notify(&[NotifyState::FdStoreRemove, NotifyState::FdName(&encode(key))]) {
+        tracing::warn!("cannot remove a socket from systemd's store: {error}");
+    }
+}
+
+/// Returns the name of a socket in the store, which must not contain a colon.
+fn encode(key: &Key) -> String {
+    BASE64URL_NOPAD.encode(&serde_json::to_vec(key).unwrap_or_default())
+}
+
+fn decode(name: &str) -> Option<Key> {
+    serde_json::from_slice(&BASE64URL_NOPAD.decode(name.as_bytes()).ok()?).ok()
+}

@@ -1,0 +1,304 @@
+//! The daemon's side of the standby process: a thread that mirrors the table of [`weave_sockets`] to it, passes
+//! heartbeats on, and replaces the process if it ends, hangs, or runs another version.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::mpsc::{self, Receiver, Sender};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use tokio::sync::{oneshot, watch};
+use weave_sockets::Key;
+use weave_types::paths::Paths;
+
+use super::channel::{Channel, FileId, Reply, Request, Supervision};
+
+/// How long a socket stays open although no part of the running daemon claims it. Some parts start late.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
+/// Pause between attempts to start a standby process.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// How long the start and the stop of the daemon wait for the thread.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Message to the thread. The thread drops a `done` sender once the standby process has acted.
+enum Event {
+    TableChanged,
+    Heartbeat,
+    StartedServing {
+        done: oneshot::Sender<()>,
+    },
+    StoppedServing,
+    Exiting {
+        expects_restart: bool,
+        done: oneshot::Sender<()>,
+    },
+}
+
+/// Handle of the thread.
+#[derive(Clone)]
+pub(crate) struct Link {
+    events: Sender<Event>,
+    failure: watch::Receiver<Option<String>>,
+}
+
+/// While this exists, the standby process leaves the claimed sockets to the daemon.
+pub(crate) struct Serving(Sender<Event>);
+
+impl Drop for Serving {
+    fn drop(&mut self) {
+        let _ = self.0.send(Event::StoppedServing);
+    }
+}
+
+impl Link {
+    /// Returns a link that does nothing, for a daemon in a container, which no process can outlive.
+    pub(crate) fn disabled() -> Self {
+        Self {
+            events: mpsc::channel().0,
+            failure: watch::channel(None).1,
+        }
+    }
+
+    /// Takes over the sockets of the standby process, or starts one. The daemon also runs without it.
+    pub(crate) fn start(paths: Paths, supervision: Supervision) -> io::Result<Self> {
+        let (events, inbox) = mpsc::channel();
+        let (failure_sender, failure) = watch::channel(None);
+        let mut mirror = Mirror {
+            paths,
+            supervision,
+            connection: None,
+            serving_since: None,
+            next_attempt: Instant::now(),
+            failure: failure_sender,
+        };
+        let inherited = mirror.connect(Channel::connect(&mirror.paths.run_dir));
+        let changes = events.clone();
+        weave_sockets::enable(inherited, move || drop(changes.send(Event::TableChanged)));
+        std::thread::Builder::new()
+            .name("standby".to_owned())
+            .spawn(move || mirror.run(&inbox))?;
+        Ok(Self { events, failure })
+    }
+
+    /// Returns why there is no standby process, for the report.
+    pub(crate) fn failure(&self) -> Option<String> {
+        self.failure.borrow().clone()
+    }
+
+    pub(crate) fn heartbeat(&self) {
+        let _ = self.events.send(Event::Heartbeat);
+    }
+
+    /// Waits until the standby process has stopped answering in the daemon's place.
+    pub(crate) async fn start_serving(&self) -> Serving {
+        self.send_and_wait(|done| Event::StartedServing { done }).await;
+        Serving(self.events.clone())
+    }
+
+    /// Tells the standby process whether to keep the host's ports for another daemon.
+    pub(crate) async fn exit(&self, expects_restart: bool) {
+        self.send_and_wait(|done| Event::Exiting {
+            expects_restart,
+            done,
+        })
+        .await;
+    }
+
+    async fn send_and_wait(&self, event: impl FnOnce(oneshot::Sender<()>) -> Event) {
+        let (done, acted) = oneshot::channel();
+        let _ = self.events.send(event(done));
+        let _ = tokio::time::timeout(WAIT_TIMEOUT, acted).await;
+    }
+}
+
+/// State of the thread.
+struct Mirror {
+    paths: Paths,
+    supervision: Supervision,
+    connection: Option<Connection>,
+    serving_since: Option<Instant>,
+    next_attempt: Instant,
+    failure: watch::Sender<Option<String>>,
+}
+
+struct Connection {
+    channel: Channel,
+    /// What the standby process holds.
+    mirrored: BTreeMap<Key, Mirrored>,
+    is_service: bool,
+    /// Whether it runs another program than this daemon, as after an upgrade.
+    is_outdated: bool,
+}
+
+#[derive(Default)]
+struct Mirrored {
+    socket: Weak<OwnedFd>,
+    is_served: bool,
+}
+
+impl Mirror {
+    fn run(mut self, inbox: &Receiver<Event>) {
+        while let Ok(first) = inbox.recv() {
+            let mut has_heartbeat = false;
+            let mut waiters = Vec::new();
+            for event in std::iter::once(first).chain(inbox.try_iter()) {
+                match event {
+                    Event::TableChanged => {}
+                    Event::Heartbeat => has_heartbeat = true,
+                    Event::StartedServing { done } => {
+                        self.serving_since = Some(Instant::now());
+                        waiters.push(done);
+                    }
+                    Event::StoppedServing => self.serving_since = None,
+                    Event::Exiting {
+                        expects_restart,
+                        done,
+                    } => {
+                        self.exit(expects_restart);
+                        return drop(done);
+                    }
+                }
+            }
+            self.release_unclaimed();
+            self.update(has_heartbeat);
+        }
+    }
+
+    fn release_unclaimed(&self) {
+        if self
+            .serving_since
+            .is_some_and(|since| since.elapsed() >= CLAIM_TIMEOUT)
+        {
+            // A container's sockets can be claimed only when Docker answers, so its adapter releases them itself.
+            weave_sockets::release(|key, unclaimed| {
+                unclaimed >= CLAIM_TIMEOUT && !matches!(key, Key::Container(..))
+            });
+        }
+    }
+
+    fn update(&mut self, has_heartbeat: bool) {
+        let is_serving = self.serving_since.is_some();
+        if let Some(connection) = &mut self.connection {
+            match connection.update(is_serving, has_heartbeat) {
+                // The old process stays until the new program has shown that it can start.
+                Ok(()) if connection.is_outdated && is_serving => {
+                    tracing::info!("upgrading the standby process")
+                }
+                Ok(()) => return,
+                Err(error) => tracing::warn!("the standby process does not answer, and is replaced: {error}"),
+            }
+        } else if Instant::now() < self.next_attempt {
+            return;
+        }
+        self.replace();
+        if let Some(connection) = &mut self.connection {
+            // systemd may be set up to run another program, and would only start that again.
+            connection.is_outdated = false;
+            // The next update finds the same error.
+            let _ = connection.update(is_serving, has_heartbeat);
+        }
+    }
+
+    fn replace(&mut self) {
+        let run_dir = &self.paths.run_dir;
+        // The old process must end while it's connected, or it would clean up as if the daemon had gone.
+        let old = self.connection.take();
+        if let Some(pid) = old.as_ref().and_then(|old| old.channel.peer()) {
+            super::STANDBY.terminate(pid.as_raw());
+        }
+        let is_service = old.is_some_and(|old| old.is_service);
+        self.connect(super::wait_for_start(run_dir, || !is_service));
+    }
+
+    /// Greets an existing standby process, or else a new one. Returns its sockets.
+    fn connect(&mut self, existing: io::Result<Channel>) -> Vec<(Key, OwnedFd)> {
+        let greeted = existing.and_then(|channel| self.greet(channel));
+        match greeted.or_else(|_| self.greet(super::start(&self.paths)?)) {
+            Ok((connection, sockets)) => {
+                self.connection = Some(connection);
+                self.failure.send_replace(None);
+                sockets
+            }
+            Err(error) => {
+                let text = format!(
+                    "cannot start the standby process, so a restart would interrupt DNS and Docker: {error}"
+                );
+                tracing::warn!("{text}");
+                self.failure.send_replace(Some(text));
+                self.next_attempt = Instant::now() + RETRY_INTERVAL;
+                Vec::new()
+            }
+        }
+    }
+
+    fn greet(&self, channel: Channel) -> io::Result<(Connection, Vec<(Key, OwnedFd)>)> {
+        let hello = Request::Hello {
+            supervision: self.supervision,
+            data_dir: self.paths.data_dir.clone(),
+        };
+        channel.send(&hello, None)?;
+        let mut sockets = Vec::new();
+        let mut mirrored = BTreeMap::new();
+        loop {
+            match channel.receive()? {
+                (Reply::Socket(key), socket) => {
+                    mirrored.insert(key.clone(), Mirrored::default());
+                    sockets.extend(socket.map(|socket| (key, socket)));
+                }
+                (Reply::Welcome { program, is_service }, _) => {
+                    let is_outdated = program != FileId::of_this_program();
+                    return Ok((
+                        Connection {
+                            channel,
+                            mirrored,
+                            is_service,
+                            is_outdated,
+                        },
+                        sockets,
+                    ));
+                }
+                (Reply::Synced, _) => return Err(io::ErrorKind::InvalidData.into()),
+            }
+        }
+    }
+
+    fn exit(self, expects_restart: bool) {
+        if let Some(mut connection) = self.connection {
+            let _ = connection.send_changes(self.serving_since.is_some());
+            let _ = connection
+                .channel
+                .send(&Request::ExpectRestart(expects_restart), None);
+            connection.channel.close();
+        }
+    }
+}
+
+impl Connection {
+    fn update(&mut self, is_serving: bool, has_heartbeat: bool) -> io::Result<()> {
+        self.send_changes(is_serving)?;
+        if has_heartbeat {
+            self.channel.send(&Request::Heartbeat, None)?;
+        }
+        self.channel.send(&Request::Sync, None)?;
+        self.channel.receive::<Reply>().map(drop)
+    }
+
+    fn send_changes(&mut self, is_serving: bool) -> io::Result<()> {
+        let table = weave_sockets::snapshot();
+        for (key, _) in self.mirrored.extract_if(.., |key, _| !table.contains_key(key)) {
+            self.channel.send(&Request::Release(key), None)?;
+        }
+        for (key, entry) in table {
+            let socket = Arc::downgrade(&entry.socket);
+            let is_served = is_serving && entry.unclaimed_since.is_none();
+            let mirrored = self.mirrored.entry(key.clone()).or_default();
+            if !mirrored.socket.ptr_eq(&socket) || mirrored.is_served != is_served {
+                *mirrored = Mirrored { socket, is_served };
+                self.channel
+                    .send(&Request::Hold { key, is_served }, Some(&entry.socket))?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,211 @@
+//! Main function of the standby process. One thread talks to the daemon; the other keeps time and answers requests.
+
+use std::io::{self, Write as _};
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use anyhow::Context as _;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use socket2::{SockRef, Socket};
+use tokio::signal::unix::{SignalKind, signal};
+use tracing::level_filters::LevelFilter;
+use weave_docker::service::standby as docker;
+use weave_types::calendar::log_time;
+use weave_types::paths::Paths;
+
+use super::channel::{self, Channel, FileId, Reply, Request};
+use super::holder::{Creator, Holder};
+use super::schedule::Daemon;
+use super::{STANDBY, Supervision, descriptor_store};
+use crate::watchdog;
+
+const TICK: Duration = Duration::from_millis(500);
+
+struct Standby {
+    paths: Paths,
+    /// Whether systemd runs this process, and decides when it ends.
+    is_service: bool,
+    holder: Mutex<Holder>,
+    daemon_pid: Mutex<Option<Pid>>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Runs the standby process. `plugin_dir` is the directory in which Docker looks for plugins.
+///
+/// # Errors
+/// If the process can't listen in the run directory.
+pub fn run(paths: Paths, plugin_dir: &Path) -> anyhow::Result<()> {
+    crate::logging::init(LevelFilter::INFO);
+    crate::raise_file_limit()?;
+    STANDBY.end(&paths.run_dir);
+    STANDBY.set_process_name();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    let _context = runtime.enter();
+    let mut terminated = signal(SignalKind::terminate())?;
+    let standby = Arc::new(Standby {
+        holder: Mutex::new(initial_sockets(&paths, plugin_dir)?),
+        is_service: weave_docker::service::is_awaited(),
+        daemon_pid: Mutex::default(),
+        paths,
+    });
+    let run_dir = &standby.paths.run_dir;
+    std::fs::create_dir_all(run_dir)?;
+    STANDBY.write_pid_file(run_dir, std::process::id())?;
+    let listener =
+        channel::listen(run_dir).with_context(|| format!("cannot listen in {}", run_dir.display()))?;
+    let address = channel::path(run_dir);
+    let own_file = FileId::of(&address);
+
+    let acceptor = Arc::clone(&standby);
+    let handle = runtime.handle().clone();
+    std::thread::Builder::new().spawn(move || {
+        let _context = handle.enter();
+        acceptor.accept(&listener);
+    })?;
+    let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
+    runtime.block_on(async {
+        // Without its socket file no daemon can find this process, which would then block that daemon's ports.
+        while FileId::of(&address) == own_file {
+            tokio::select! {
+                () = tokio::time::sleep(TICK) => standby.tick(),
+                _ = terminated.recv() => standby.exit(&mut lock(&standby.holder)),
+            }
+        }
+    });
+    Ok(())
+}
+
+/// Collects the sockets from systemd, and opens those that Docker needs even if no daemon ever starts.
+fn initial_sockets(paths: &Paths, plugin_dir: &Path) -> io::Result<Holder> {
+    let mut holder = Holder::new(paths.data_dir.clone());
+    let passed = descriptor_store::take_passed()?;
+    for socket in passed.activated {
+        if let Some(path) = SockRef::from(&socket).local_addr()?.as_pathname() {
+            holder.hold(docker::default_key(path), socket, Creator::Systemd);
+        }
+    }
+    for (key, socket) in passed.stored {
+        holder.hold(key, socket, Creator::Weave);
+    }
+    if docker::has_networks(&paths.data_dir) {
+        for (key, socket) in docker::open_missing_sockets(plugin_dir) {
+            holder.hold(key, socket, Creator::Weave);
+        }
+    }
+    Ok(holder)
+}
+
+impl Standby {
+    fn tick(&self) {
+        let mut holder = lock(&self.holder);
+        holder.advance(TICK);
+        if holder.daemon.must_be_killed() {
+            self.kill_daemon();
+        }
+        self.exit_if_finished(&mut holder);
+    }
+
+    fn kill_daemon(&self) {
+        let Some(pid) = lock(&self.daemon_pid).take() else {
+            return;
+        };
+        let _ = kill(pid, Signal::SIGKILL);
+        if let Ok(mut log) = std::fs::File::options().append(true).open(self.paths.log()) {
+            let time = log_time(SystemTime::now());
+            let seconds = watchdog::TIMEOUT.as_secs();
+            let line = format!(
+                "WARN: {time} the watchdog killed the daemon, which was unresponsive for {seconds} s\n"
+            );
+            let _ = log.write_all(line.as_bytes());
+        }
+    }
+
+    fn exit_if_finished(&self, holder: &mut Holder) {
+        if !self.is_service && holder.is_finished() {
+            self.exit(holder);
+        }
+    }
+
+    fn exit(&self, holder: &mut Holder) -> ! {
+        // A connected daemon keeps using the sockets, and gives them to the next standby process.
+        if !holder.daemon.is_connected() {
+            holder.close_all();
+        }
+        let _ = std::fs::remove_file(self.paths.run_dir.join(STANDBY.pid_file));
+        let _ = std::fs::remove_file(channel::path(&self.paths.run_dir));
+        std::process::exit(0)
+    }
+
+    /// Serves one connection at a time, so that the end of a daemon is handled before the start of the next.
+    fn accept(&self, listener: &Socket) {
+        loop {
+            let Ok((socket, _)) = listener.accept() else {
+                std::thread::sleep(TICK);
+                continue;
+            };
+            let channel = Channel(socket);
+            let mut expects_restart = true;
+            while self.handle_request(&channel, &mut expects_restart).is_ok() {}
+            let mut holder = lock(&self.holder);
+            holder.disconnect(if expects_restart {
+                Daemon::EXPECTED
+            } else {
+                Daemon::Stopped
+            });
+            self.exit_if_finished(&mut holder);
+        }
+    }
+
+    fn handle_request(&self, channel: &Channel, expects_restart: &mut bool) -> io::Result<()> {
+        let (request, socket) = channel.receive()?;
+        match request {
+            Request::Hello {
+                supervision,
+                data_dir,
+            } => {
+                *expects_restart = supervision != Supervision::None;
+                *lock(&self.daemon_pid) = channel.peer();
+                let mut holder = lock(&self.holder);
+                holder.daemon = Daemon::Connected {
+                    supervision,
+                    silence: Duration::ZERO,
+                };
+                holder.data_dir = data_dir;
+                drop(holder);
+                self.welcome(channel)?;
+            }
+            Request::Hold { key, is_served } => {
+                let mut holder = lock(&self.holder);
+                if let Some(socket) = socket {
+                    holder.hold(key.clone(), socket, Creator::Weave);
+                }
+                holder.set_served(&key, is_served);
+            }
+            Request::Release(key) => lock(&self.holder).release(&key),
+            Request::Heartbeat => lock(&self.holder).heartbeat(),
+            Request::ExpectRestart(expected) => *expects_restart = expected,
+            Request::Sync => channel.send(&Reply::Synced, None)?,
+        }
+        Ok(())
+    }
+
+    /// Passes all sockets to a daemon. The lock is free meanwhile, because the daemon may hang.
+    fn welcome(&self, channel: &Channel) -> io::Result<()> {
+        let sockets = lock(&self.holder).sockets();
+        for (key, socket) in sockets {
+            channel.send(&Reply::Socket(key), Some(&socket))?;
+        }
+        let welcome = Reply::Welcome {
+            program: FileId::of_this_program(),
+            is_service: self.is_service,
+        };
+        channel.send(&welcome, None)
+    }
+}

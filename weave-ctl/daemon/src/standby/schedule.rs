@@ -1,0 +1,128 @@
+//! Decides what the standby process does with each socket.
+//!
+//! A daemon is *expected* when the process starts, *connected* from its first message on, and expected again or
+//! *stopped* when its connection ends. A daemon that is expected for too long counts as stopped.
+//!
+//! Durations are sums of the standby process's own ticks. Time in which the whole host stood still doesn't count.
+
+use std::time::Duration;
+
+use weave_sockets::{DnsPart, Key};
+
+use super::Supervision;
+use crate::watchdog;
+
+/// How long Docker's calls wait for a daemon. With one tick added, this stays below 5 s.
+const DOCKER_DELAY: Duration = Duration::from_secs(4);
+/// How long other clients wait for a daemon. Resolvers give up after about this time anyway.
+const CLIENT_DELAY: Duration = Duration::from_secs(10);
+/// How long the host's ports stay reserved without any attempt to start a daemon.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// What the standby process knows of the daemon.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Daemon {
+    Expected {
+        absence: Duration,
+    },
+    Connected {
+        supervision: Supervision,
+        silence: Duration,
+    },
+    Stopped,
+}
+
+/// What to do with a socket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Duty {
+    /// Leave its requests to the daemon, or to the next one.
+    Hold,
+    /// Answer its requests in the daemon's place.
+    Answer,
+    Close,
+}
+
+impl Daemon {
+    pub(super) const EXPECTED: Self = Self::Expected {
+        absence: Duration::ZERO,
+    };
+
+    pub(super) fn advance(&mut self, elapsed: Duration) {
+        match self {
+            Self::Expected { absence } if *absence >= RESTART_TIMEOUT => *self = Self::Stopped,
+            Self::Expected { absence } => *absence += elapsed,
+            Self::Connected { silence, .. } => *silence += elapsed,
+            Self::Stopped => {}
+        }
+    }
+
+    pub(super) fn is_connected(self) -> bool {
+        matches!(self, Self::Connected { .. })
+    }
+
+    /// Returns whether the daemon hangs, and will be restarted only if the standby process kills it.
+    pub(super) fn must_be_killed(self) -> bool {
+        matches!(self, Self::Connected { supervision: Supervision::RestartOnly, silence } if silence >= watchdog::TIMEOUT)
+    }
+
+    /// Returns the duty for a socket that no daemon has served for the time `unserved`.
+    pub(super) fn duty(self, key: &Key, unserved: Duration) -> Duty {
+        let is_stopped = self == Self::Stopped;
+        let is_overdue = !self.is_connected() && unserved >= CLIENT_DELAY;
+        match key {
+            Key::Container(_, DnsPart::Redirect) => Duty::Hold,
+            Key::Container(..) if is_stopped || unserved >= CLIENT_DELAY => Duty::Answer,
+            Key::Plugin { .. } if is_stopped || unserved >= DOCKER_DELAY => Duty::Answer,
+            Key::Tcp(_) | Key::Udp(..) | Key::Unix(_) if is_stopped => Duty::Close,
+            Key::Tcp(_) | Key::Unix(_) if is_overdue => Duty::Answer,
+            // A resolver moves on to its next server at once if this port is closed, and only root can take it.
+            Key::Udp(address, _) if is_overdue && address.port() == weave_dns::server::PORT => Duty::Close,
+            _ => Duty::Hold,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn connected(supervision: Supervision) -> Daemon {
+        Daemon::Connected {
+            supervision,
+            silence: Duration::ZERO,
+        }
+    }
+
+    #[test]
+    fn docker_is_answered_in_time_in_every_state() {
+        let key = Key::Plugin {
+            path: "/p".into(),
+            has_ipam: true,
+        };
+        for daemon in [Daemon::EXPECTED, connected(Supervision::None), Daemon::Stopped] {
+            assert_eq!(daemon.duty(&key, Duration::from_millis(4500)), Duty::Answer);
+        }
+        assert_eq!(Daemon::EXPECTED.duty(&key, Duration::from_secs(3)), Duty::Hold);
+    }
+
+    #[test]
+    fn ports_are_freed_if_no_daemon_comes() {
+        let key = Key::Udp(([0, 0, 0, 0], 6783).into(), 0);
+        let mut daemon = Daemon::EXPECTED;
+        daemon.advance(RESTART_TIMEOUT);
+        assert_eq!(daemon.duty(&key, RESTART_TIMEOUT), Duty::Hold);
+        daemon.advance(Duration::from_secs(1));
+        assert_eq!(daemon.duty(&key, RESTART_TIMEOUT), Duty::Close);
+    }
+
+    #[test]
+    fn only_a_silent_daemon_that_will_be_restarted_is_killed() {
+        for supervision in [Supervision::None, Supervision::RestartOnly, Supervision::Watchdog] {
+            let mut daemon = connected(supervision);
+            daemon.advance(watchdog::TIMEOUT / 2);
+            assert!(!daemon.must_be_killed());
+            daemon.advance(watchdog::TIMEOUT / 2);
+            assert_eq!(daemon.must_be_killed(), supervision == Supervision::RestartOnly);
+        }
+    }
+}

@@ -1,0 +1,256 @@
+//! Listening sockets that stay open across restarts of the daemon (control.md 8.7).
+//!
+//! Every part of the daemon gets its listening sockets from [`open`], which returns the previous daemon's socket if
+//! there is one. Requests that arrived in between are still queued in it, and no other program could take its port.
+//!
+//! This crate is only the table of those sockets. Like the descriptors in it, the table belongs to the process. The
+//! daemon mirrors it to the standby process, which outlives the daemon. Until [`enable`] is called, nothing is held.
+//!
+//! A socket is *claimed* while its [`Claim`] exists. Dropping the claim doesn't close the socket, because a daemon that
+//! exits drops all of them; [`release`] does.
+
+pub mod ports;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{SocketAddr, TcpListener};
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+
+/// How long the other holders of a released socket may take to close it.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+static TABLE: Mutex<BTreeMap<Key, Entry>> = Mutex::new(BTreeMap::new());
+static ON_CHANGE: OnceLock<Box<dyn Fn() + Send + Sync>> = OnceLock::new();
+
+/// What a socket is for. The next daemon finds the socket by this key.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Key {
+    /// TCP listener on the host.
+    Tcp(SocketAddr),
+    /// UDP socket on the host, and its index among the sockets that share the port.
+    Udp(SocketAddr, usize),
+    /// Unix stream listener.
+    Unix(PathBuf),
+    /// Unix stream listener of a Docker network driver.
+    Plugin { path: PathBuf, has_ipam: bool },
+    /// Part of the DNS server inside a container, by the inode number of its network namespace. The number can't be
+    /// reused while the socket keeps the namespace alive.
+    Container(u64, DnsPart),
+}
+
+/// One of the sockets of the DNS server inside a container.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum DnsPart {
+    Udp,
+    Tcp,
+    /// Netlink socket that owns the rule which redirects queries to the other two.
+    Redirect,
+}
+
+impl Key {
+    /// Returns the file of a Unix socket.
+    #[must_use]
+    pub fn path(&self) -> Option<&Path> {
+        match self {
+            Self::Unix(path) | Self::Plugin { path, .. } => Some(path),
+            Self::Tcp(_) | Self::Udp(..) | Self::Container(..) => None,
+        }
+    }
+
+    fn shares_port_with(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Tcp(a), Self::Tcp(b)) | (Self::Udp(a, _), Self::Udp(b, _)) => a.port() == b.port(),
+            _ => false,
+        }
+    }
+
+    /// Returns whether the kernel chooses the port, so that the key doesn't identify one socket.
+    fn is_ephemeral(&self) -> bool {
+        matches!(self, Self::Tcp(address) | Self::Udp(address, _) if address.port() == 0)
+    }
+}
+
+/// A held socket.
+#[derive(Clone, Debug)]
+pub struct Entry {
+    pub socket: Arc<OwnedFd>,
+    /// When the socket was inherited or its claim was dropped; `None` while it's claimed.
+    pub unclaimed_since: Option<Instant>,
+}
+
+/// Proof that a part of the daemon serves a socket. Keep it as long as the socket.
+#[derive(Debug)]
+#[must_use]
+pub struct Claim {
+    key: Key,
+    /// The table's copy; `None` if the socket isn't held.
+    held: Option<Arc<OwnedFd>>,
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        let Some(held) = &self.held else {
+            if let Some(path) = self.key.path() {
+                let _ = std::fs::remove_file(path);
+            }
+            return;
+        };
+        if let Some(entry) = table().get_mut(&self.key)
+            && Arc::ptr_eq(&entry.socket, held)
+        {
+            entry.unclaimed_since = Some(Instant::now());
+        }
+        changed();
+    }
+}
+
+fn table() -> MutexGuard<'static, BTreeMap<Key, Entry>> {
+    TABLE.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn changed() {
+    if let Some(on_change) = ON_CHANGE.get() {
+        on_change();
+    }
+}
+
+/// Starts to hold sockets, beginning with those of the previous daemon. `on_change` must not block.
+pub fn enable(inherited: Vec<(Key, OwnedFd)>, on_change: impl Fn() + Send + Sync + 'static) {
+    for (key, socket) in inherited {
+        let entry = Entry {
+            socket: Arc::new(socket),
+            unclaimed_since: Some(Instant::now()),
+        };
+        table().insert(key, entry);
+    }
+    ON_CHANGE.get_or_init(|| Box::new(on_change));
+}
+
+/// Returns a copy of the table.
+#[must_use]
+pub fn snapshot() -> BTreeMap<Key, Entry> {
+    table().clone()
+}
+
+/// Claims the held socket with this key, or creates one with `bind`.
+///
+/// # Errors
+/// The error of `bind`, or that the process has no free descriptor.
+pub fn open<S>(key: Key, bind: impl Fn() -> io::Result<S>) -> io::Result<(S, Claim)>
+where
+    S: From<OwnedFd> + Into<OwnedFd>,
+{
+    if ON_CHANGE.get().is_none() || key.is_ephemeral() {
+        return Ok((bind()?, Claim { key, held: None }));
+    }
+    let held = match claim(&key) {
+        Some(held) => held,
+        None => {
+            let held = Arc::new(bind_in_place_of_unclaimed(&key, bind)?.into());
+            let entry = Entry {
+                socket: Arc::clone(&held),
+                unclaimed_since: None,
+            };
+            table().insert(key.clone(), entry);
+            held
+        }
+    };
+    changed();
+    let copy = held.try_clone();
+    let claim = Claim {
+        key,
+        held: Some(held),
+    };
+    Ok((copy?.into(), claim))
+}
+
+/// Like [`open`], for a non-blocking TCP listener without further options.
+///
+/// # Errors
+/// If the address is not available.
+pub fn listen_tcp(address: SocketAddr) -> io::Result<(TcpListener, Claim)> {
+    open(Key::Tcp(address), || {
+        let listener = TcpListener::bind(address)?;
+        listener.set_nonblocking(true)?;
+        Ok(listener)
+    })
+}
+
+fn claim(key: &Key) -> Option<Arc<OwnedFd>> {
+    // Nobody can connect to a Unix socket whose file was deleted.
+    if key.path().is_some_and(|path| !path.exists()) {
+        return None;
+    }
+    let mut table = table();
+    let entry = table.get_mut(key)?;
+    entry.unclaimed_since.take()?;
+    Some(Arc::clone(&entry.socket))
+}
+
+/// Binds a socket. After a change of options, a held socket with another address may still occupy the port.
+fn bind_in_place_of_unclaimed<S>(key: &Key, bind: impl Fn() -> io::Result<S>) -> io::Result<S> {
+    let mut deadline = Instant::now();
+    loop {
+        let error = match bind() {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => error,
+            result => return result,
+        };
+        if !release(|other, _| key.shares_port_with(other)).is_empty() {
+            deadline = Instant::now() + CLOSE_TIMEOUT;
+        }
+        if Instant::now() >= deadline {
+            return Err(error);
+        }
+        std::thread::sleep(CLOSE_POLL_INTERVAL);
+    }
+}
+
+/// Stops holding the unclaimed sockets that `is_obsolete` selects, and returns them. Its second argument is how long
+/// the socket has been unclaimed.
+pub fn release(is_obsolete: impl Fn(&Key, Duration) -> bool) -> Vec<(Key, Entry)> {
+    let is_selected = |key: &Key, entry: &mut Entry| {
+        entry
+            .unclaimed_since
+            .is_some_and(|since| is_obsolete(key, since.elapsed()))
+    };
+    let released = Vec::from_iter(table().extract_if(.., is_selected));
+    if !released.is_empty() {
+        changed();
+    }
+    released
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::net::TcpStream;
+
+    use super::*;
+
+    #[test]
+    fn a_socket_keeps_its_port_and_its_queue_until_it_is_released() {
+        let inherited = TcpListener::bind("127.77.0.1:0").unwrap();
+        let address = inherited.local_addr().unwrap();
+        enable(vec![(Key::Tcp(address), inherited.into())], || {});
+        let listen = || listen_tcp(address);
+
+        let first = listen().unwrap();
+        assert_eq!(listen().unwrap_err().kind(), io::ErrorKind::AddrInUse);
+        assert!(release(|_, _| true).is_empty(), "a claimed socket stays");
+        drop(first);
+
+        let client = TcpStream::connect(address).unwrap();
+        let second = listen().unwrap();
+        assert_eq!(second.0.accept().unwrap().1, client.local_addr().unwrap());
+        drop(second);
+
+        release(|_, _| true);
+        assert!(TcpStream::connect(address).is_err());
+    }
+}
