@@ -254,7 +254,7 @@ fn a_local_user_neither_poses_as_the_daemon_nor_keeps_it_from_starting() {
             ensure!(printed.trim() == "ready", "{printed}");
             Ok(Some(()))
         })?;
-        let refusal = host.weave(&["status"])?.fails_with(7)?;
+        let refusal = host.weave(&["status"])?.fails_with(1)?;
         ensure!(refusal.contains("user 65534"), "{refusal}");
         for command in ["env", "config", "dns-args", "invite", "doctor", "lock"] {
             let output = host.weave(&[command])?;

@@ -1,95 +1,190 @@
-//! DNS inside a container while no daemon runs (control.md 8.7).
+//! DNS inside a container while the daemon doesn't answer (control.md 8.7).
 //!
 //! Queries go to Docker's server, which knows outside names and this host's containers. It doesn't know the containers
-//! of other hosts, so its "no such name" may be wrong. That answer becomes SERVFAIL, which resolvers treat as temporary.
+//! of other hosts, so its denials and its answers for short names may be wrong. Those queries wait for the daemon for a
+//! limited time. After that, Docker's answer is passed on, but a denial becomes SERVFAIL, which resolvers treat as
+//! temporary.
 
 use std::io;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
 use socket2::Type;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
+use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::answer::put_servfail;
 use super::socket_pool::open_beside;
 use super::upstream::DOCKER_DNS;
-use super::wire::{RCODE, rcode};
+use super::wire::{HEADER, RCODE, rcode};
 
-/// Maximum number of queries, or TCP connections, of one container that wait for Docker.
-const MAX_PENDING: usize = 64;
-/// Maximum lifetime of a query or a TCP connection.
+/// Maximum number of unanswered queries, or of TCP connections, of one container.
+const MAX_PENDING: usize = 256;
+/// Maximum number of those that wait for the daemon. Further ones are dropped, which leaves room for outside names.
+const MAX_WAITING: usize = 192;
+/// How long a server may take to answer, and a TCP client to send or receive.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum length of a datagram, in bytes.
 const MAX_DATAGRAM: usize = 4096;
 
-/// Answers on a container's UDP socket until `stop` completes.
+/// Answers on a container's UDP socket until `stop` completes, which means that the daemon reads the socket again.
+/// The daemon is expected back within `expected_within`.
 ///
 /// # Errors
 /// If the socket fails.
-pub async fn serve_udp(socket: std::net::UdpSocket, stop: impl Future<Output = ()>) -> io::Result<()> {
+pub async fn serve_udp(
+    socket: std::net::UdpSocket,
+    expected_within: Duration,
+    stop: impl Future<Output = ()>,
+) -> io::Result<()> {
     socket.set_nonblocking(true)?;
+    let relay = Relay::new(socket.as_fd().try_clone_to_owned()?, expected_within)?;
     let socket = Arc::new(UdpSocket::from_std(socket)?);
     let next = || async {
         let mut query = Vec::with_capacity(MAX_DATAGRAM);
         let (_, client) = socket.recv_buf_from(&mut query).await?;
         let socket = Arc::clone(&socket);
+        let relay = Arc::clone(&relay);
         Ok(async move {
-            let docker = UdpSocket::from_std(open_beside(&socket, Type::DGRAM).await?.into())?;
-            docker.connect(DOCKER_DNS).await?;
-            docker.send(&query).await?;
-            let mut response = Vec::with_capacity(MAX_DATAGRAM);
-            docker.recv_buf(&mut response).await?;
-            replace_denial(&query, &mut response);
-            socket.send_to(&response, client).await.map(drop)
+            socket
+                .send_to(&relay.resolve(&query).await?, client)
+                .await
+                .map(drop)
         })
     };
-    serve(next, stop).await
+    relay.serve(next, stop).await
 }
 
-/// Answers on a container's TCP listener until `stop` completes.
+/// Like [`serve_udp`], for a container's TCP listener.
 ///
 /// # Errors
 /// If the socket fails.
-pub async fn serve_tcp(listener: std::net::TcpListener, stop: impl Future<Output = ()>) -> io::Result<()> {
+pub async fn serve_tcp(
+    listener: std::net::TcpListener,
+    expected_within: Duration,
+    stop: impl Future<Output = ()>,
+) -> io::Result<()> {
+    let relay = Relay::new(listener.as_fd().try_clone_to_owned()?, expected_within)?;
     let listener = TcpListener::from_std(listener)?;
-    let next = || async { Ok(relay_connection(listener.accept().await?.0)) };
-    serve(next, stop).await
+    let next = || async { Ok(serve_connection(listener.accept().await?.0, Arc::clone(&relay))) };
+    relay.serve(next, stop).await
 }
 
-/// Runs the jobs that `next` yields, a limited number at a time.
-async fn serve<Next, Job>(next: impl Fn() -> Next, stop: impl Future<Output = ()>) -> io::Result<()>
-where
-    Next: Future<Output = io::Result<Job>>,
-    Job: Future<Output = io::Result<()>> + Send + 'static,
-{
-    let mut stop = std::pin::pin!(stop);
-    let mut jobs = JoinSet::new();
-    loop {
-        tokio::select! {
-            biased;
-            () = &mut stop => break,
-            Some(_) = jobs.join_next() => {}
-            job = next(), if jobs.len() < MAX_PENDING => drop(jobs.spawn(timeout(TIMEOUT, job?))),
-        }
+async fn serve_connection(mut client: TcpStream, relay: Arc<Relay>) -> io::Result<()> {
+    while !*relay.daemon_is_back.borrow() {
+        let query = timeout(TIMEOUT, read_frame(&mut client)).await??;
+        let response = relay.resolve(&query).await?;
+        timeout(TIMEOUT, write_frame(&mut client, &response)).await??;
     }
-    // The daemon will never see the queries that were read already.
-    jobs.detach_all();
     Ok(())
 }
 
-async fn relay_connection(mut client: TcpStream) -> io::Result<()> {
-    let socket = TcpSocket::from_std_stream(open_beside(&client, Type::STREAM).await?.into());
-    let mut docker = socket.connect(DOCKER_DNS.into()).await?;
-    loop {
-        let query = read_frame(&mut client).await?;
-        write_frame(&mut docker, &query).await?;
-        let mut response = read_frame(&mut docker).await?;
-        replace_denial(&query, &mut response);
-        write_frame(&mut client, &response).await?;
+/// State that the queries on one socket share.
+struct Relay {
+    socket: socket2::Socket,
+    address: SocketAddr,
+    /// Time after which queries no longer wait for the daemon.
+    deadline: Instant,
+    daemon_is_back: watch::Sender<bool>,
+    waiting: Semaphore,
+}
+
+impl Relay {
+    fn new(socket: OwnedFd, expected_within: Duration) -> io::Result<Arc<Self>> {
+        let socket = socket2::Socket::from(socket);
+        Ok(Arc::new(Self {
+            address: socket
+                .local_addr()?
+                .as_socket()
+                .ok_or(io::ErrorKind::InvalidInput)?,
+            socket,
+            deadline: Instant::now() + expected_within,
+            daemon_is_back: watch::Sender::new(false),
+            waiting: Semaphore::new(MAX_WAITING),
+        }))
     }
+
+    /// Runs the jobs that `next` yields, a limited number at a time.
+    async fn serve<Next, Job>(
+        &self,
+        next: impl Fn() -> Next,
+        stop: impl Future<Output = ()>,
+    ) -> io::Result<()>
+    where
+        Next: Future<Output = io::Result<Job>>,
+        Job: Future<Output = io::Result<()>> + Send + 'static,
+    {
+        let mut stop = std::pin::pin!(stop);
+        let mut jobs = JoinSet::new();
+        loop {
+            tokio::select! {
+                biased;
+                () = &mut stop => break,
+                Some(_) = jobs.join_next() => {}
+                job = next(), if jobs.len() < MAX_PENDING => drop(jobs.spawn(job?)),
+            }
+        }
+        self.daemon_is_back.send_replace(true);
+        jobs.detach_all();
+        Ok(())
+    }
+
+    async fn resolve(&self, query: &[u8]) -> io::Result<Vec<u8>> {
+        if has_single_label(query) && self.wait_for_daemon().await? {
+            return self.ask(self.address, query).await;
+        }
+        let mut response = self.ask(DOCKER_DNS.into(), query).await?;
+        let code = response.get(3).map(|flags| u16::from(*flags) & RCODE);
+        if code == Some(rcode::OK) {
+            return Ok(response);
+        }
+        if self.wait_for_daemon().await? {
+            return self.ask(self.address, query).await;
+        }
+        put_servfail(query, &mut response);
+        Ok(response)
+    }
+
+    /// Returns whether the daemon has come back in time.
+    async fn wait_for_daemon(&self) -> io::Result<bool> {
+        let _place = self.waiting.try_acquire().map_err(io::Error::other)?;
+        let mut is_back = self.daemon_is_back.subscribe();
+        Ok(timeout_at(self.deadline, is_back.wait_for(|is_back| *is_back))
+            .await
+            .is_ok())
+    }
+
+    /// Sends a query to a server in the container, over the transport on which it arrived.
+    async fn ask(&self, server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
+        let kind = self.socket.r#type()?;
+        let socket = open_beside(&self.socket, kind).await?;
+        let exchange = async {
+            if kind == Type::STREAM {
+                let mut stream = TcpSocket::from_std_stream(socket.into()).connect(server).await?;
+                write_frame(&mut stream, query).await?;
+                return read_frame(&mut stream).await;
+            }
+            let socket = UdpSocket::from_std(socket.into())?;
+            socket.connect(server).await?;
+            socket.send(query).await?;
+            let mut response = Vec::with_capacity(MAX_DATAGRAM);
+            socket.recv_buf(&mut response).await?;
+            Ok(response)
+        };
+        timeout(TIMEOUT, exchange).await?
+    }
+}
+
+fn has_single_label(query: &[u8]) -> bool {
+    let after_first = query
+        .get(HEADER)
+        .and_then(|length| query.get(HEADER + 1 + usize::from(*length)));
+    after_first == Some(&0)
 }
 
 /// Reads a message with its length prefix (RFC 1035, 4.2.2).
@@ -102,13 +197,6 @@ async fn read_frame(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
 async fn write_frame(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
     let length = u16::try_from(message.len()).map_err(io::Error::other)?;
     stream.write_all(&[&length.to_be_bytes(), message].concat()).await
-}
-
-fn replace_denial(query: &[u8], response: &mut Vec<u8>) {
-    let code = response.get(3).map(|flags| u16::from(*flags) & RCODE);
-    if code == Some(rcode::NXDOMAIN) {
-        put_servfail(query, response);
-    }
 }
 
 #[cfg(test)]
@@ -128,10 +216,12 @@ mod tests {
         let address = "127.0.0.12:5353";
         tokio::spawn(serve_udp(
             std::net::UdpSocket::bind(address)?,
+            Duration::ZERO,
             std::future::pending(),
         ));
         tokio::spawn(serve_tcp(
             TcpListener::bind(address).await?.into_std()?,
+            Duration::ZERO,
             std::future::pending(),
         ));
         let docker_udp = UdpSocket::bind(DOCKER_DNS).await?;
@@ -155,14 +245,31 @@ mod tests {
         Ok(())
     }
 
+    /// Short names are not passed to Docker's server, which doesn't even exist here.
+    async fn check_wait_for_daemon() -> io::Result<()> {
+        let socket = std::net::UdpSocket::bind("127.0.0.12:0")?;
+        socket.set_nonblocking(true)?;
+        let relay = Relay::new(socket.try_clone()?.into(), Duration::from_secs(600))?;
+        let daemon = async {
+            relay.daemon_is_back.send_replace(true);
+            let socket = UdpSocket::from_std(socket)?;
+            let (_, client) = socket.recv_from(&mut [0; 512]).await?;
+            socket.send_to(&response(rcode::NXDOMAIN), client).await
+        };
+        let (answer, _) = tokio::try_join!(relay.resolve(QUERY), daemon)?;
+        assert_eq!(answer, response(rcode::NXDOMAIN));
+        Ok(())
+    }
+
     #[test]
-    fn dockers_answers_are_relayed_but_no_name_is_denied() {
+    fn dockers_answers_are_relayed_but_only_the_daemon_denies_a_name() {
         in_new_netns(|| {
             run("ip", "link set lo up");
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
                 .unwrap();
+            runtime.block_on(check_wait_for_daemon()).unwrap();
             runtime.block_on(check_both_transports()).unwrap();
         });
     }

@@ -150,7 +150,7 @@ impl Holder {
             held.unserved += elapsed;
             match self.daemon.duty(key, held.unserved) {
                 Duty::Hold => held.responder = None,
-                Duty::Answer => held.answer(key, &self.data_dir),
+                Duty::Answer => held.answer(key, self.daemon, &self.data_dir),
                 Duty::Close => obsolete.push(key.clone()),
             }
         }
@@ -168,7 +168,7 @@ impl Held {
         }
     }
 
-    fn answer(&mut self, key: &Key, data_dir: &Path) {
+    fn answer(&mut self, key: &Key, daemon: Daemon, data_dir: &Path) {
         if matches!(key, Key::Tcp(_) | Key::Unix(_)) {
             return self.refuse_connections();
         }
@@ -180,6 +180,7 @@ impl Held {
         let responder = respond(
             key.clone(),
             Arc::clone(&self.socket),
+            daemon,
             data_dir.to_owned(),
             stopped,
         );
@@ -203,6 +204,7 @@ impl Held {
 async fn respond(
     key: Key,
     socket: Arc<OwnedFd>,
+    daemon: Daemon,
     data_dir: PathBuf,
     stopped: oneshot::Receiver<()>,
 ) -> io::Result<()> {
@@ -212,8 +214,12 @@ async fn respond(
         Key::Plugin { path, has_ipam } => {
             docker::serve(socket.into(), &path, has_ipam, &data_dir, stopped).await
         }
-        Key::Container(_, DnsPart::Udp) => fallback::serve_udp(socket.into(), stopped).await,
-        Key::Container(_, DnsPart::Tcp) => fallback::serve_tcp(socket.into(), stopped).await,
+        Key::Container(_, DnsPart::Udp) => {
+            fallback::serve_udp(socket.into(), daemon.expected_within(), stopped).await
+        }
+        Key::Container(_, DnsPart::Tcp) => {
+            fallback::serve_tcp(socket.into(), daemon.expected_within(), stopped).await
+        }
         _ => Ok(()),
     }
 }

@@ -14,7 +14,11 @@ use crate::watchdog;
 
 /// How long Docker's calls wait for a daemon. With one tick added, this stays below 5 s.
 const DOCKER_DELAY: Duration = Duration::from_secs(4);
-/// How long other clients wait for a daemon. Resolvers give up after about this time anyway.
+/// How long all of a container's DNS queries wait for a daemon. Resolvers repeat a query after 5 s.
+const DNS_DELAY: Duration = Duration::from_secs(3);
+/// How long the watchdog needs to replace a hung daemon.
+const RECOVERY_TIME: Duration = Duration::from_secs(25);
+/// How long other clients wait for a daemon.
 const CLIENT_DELAY: Duration = Duration::from_secs(10);
 /// How long the host's ports stay reserved without any attempt to start a daemon.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
@@ -60,6 +64,15 @@ impl Daemon {
         matches!(self, Self::Connected { .. })
     }
 
+    /// Returns how long it's worth waiting for a daemon that has just stopped answering.
+    pub(super) fn expected_within(self) -> Duration {
+        if self == Self::Stopped {
+            Duration::ZERO
+        } else {
+            RECOVERY_TIME
+        }
+    }
+
     /// Returns whether the daemon hangs, and will be restarted only if the standby process kills it.
     pub(super) fn must_be_killed(self) -> bool {
         matches!(self, Self::Connected { supervision: Supervision::RestartOnly, silence } if silence >= watchdog::TIMEOUT)
@@ -71,7 +84,7 @@ impl Daemon {
         let is_overdue = !self.is_connected() && unserved >= CLIENT_DELAY;
         match key {
             Key::Container(_, DnsPart::Redirect) => Duty::Hold,
-            Key::Container(..) if is_stopped || unserved >= CLIENT_DELAY => Duty::Answer,
+            Key::Container(..) if is_stopped || unserved >= DNS_DELAY => Duty::Answer,
             Key::Plugin { .. } if is_stopped || unserved >= DOCKER_DELAY => Duty::Answer,
             Key::Tcp(_) | Key::Udp(..) | Key::Unix(_) if is_stopped => Duty::Close,
             Key::Tcp(_) | Key::Unix(_) if is_overdue => Duty::Answer,
