@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use weave_daemon::lock::Lock;
-use weave_daemon::saved_password;
+use weave_daemon::saved_password::{self, SavedPassword};
 use weave_kube::api::Api;
 use weave_kube::secret::Shared;
 use weave_kube::settings::Settings;
@@ -30,7 +30,7 @@ const SYSCTLS: [&str; 4] = [
 /// File in the data directory that exists if the password of the last run only authenticated the nodes.
 const UNENCRYPTED: &str = "pods-unencrypted";
 const OPEN: &str = "WARNING: this network has no password, so everyone who reaches TCP 6783 can join. Once no node runs Weave \
-    Net, run: kubectl -n kube-system create secret generic weave-net --from-literal=password=\"$(openssl rand -hex 32)\"";
+    Net, run: kubectl -n kube-system patch secret weave-net -p \"stringData: {password: '$(openssl rand -hex 32)'}\"";
 
 /// Run the daemon of a Kubernetes node, with the other nodes as its peers
 #[derive(Debug, clap::Args)]
@@ -60,13 +60,24 @@ pub(super) fn kube(args: KubeArgs, env: &Env) -> Outcome {
     };
     let source = match env.password.clone() {
         _ if settings.flags.iter().chain(&args.options).any(names_password) => Source::Options,
-        none if none.is_empty() => Source::Secret,
+        none if none.is_empty() => Source::Secret {
+            saved: last_secret(&env),
+        },
         given => Source::Given(given),
     };
     let start = block_on(prepare(&settings, &env, bridge, &source))?;
     let protection = protect(&settings, &source, start.shared, &mut env);
     words.extend([settings.flags, start.flags, protection, args.options, start.peers].concat());
     super::run(&words, env)
+}
+
+/// Returns the content of the Secret with which this node has last run.
+fn last_secret(env: &Env) -> Option<Shared> {
+    let folders = vec![env.paths.data_dir.clone()];
+    Some(Shared {
+        password: SavedPassword { folders }.load()?.current,
+        encrypts: !env.paths.data_dir.join(UNENCRYPTED).exists(),
+    })
 }
 
 /// Sets the password, and returns the options that say what it protects.
@@ -77,8 +88,8 @@ fn protect(settings: &Settings, source: &Source, shared: Option<Shared>, env: &m
     let encrypts = match (source, &shared) {
         (Source::Options, _) => return Vec::new(),
         (Source::Given(_), _) => true,
-        (Source::Secret, Some(shared)) => settings.encrypts.unwrap_or(shared.encrypts),
-        (Source::Secret, None) => settings.encrypts.unwrap_or(has_saved && !marker.exists()),
+        (Source::Secret { .. }, Some(shared)) => settings.encrypts.unwrap_or(shared.encrypts),
+        (Source::Secret { .. }, None) => settings.encrypts.unwrap_or(has_saved && !marker.exists()),
     };
     match shared {
         Some(shared) => env.password = shared.password,

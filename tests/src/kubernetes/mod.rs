@@ -24,6 +24,8 @@ use crate::process::{self, wait_for};
 pub const TIMEOUT: Duration = Duration::from_secs(300);
 /// Address of the nodes' router, from which clients outside the cluster connect: see [`Lab::underlay`].
 pub const OUTSIDE: &str = "172.30.0.254";
+/// Kind of the object that limits what weave may change in nodes.
+const ADMISSION_POLICY: &str = "ValidatingAdmissionPolicy";
 /// Shell function that runs a program in the background and restarts it, like a service manager.
 const SUPERVISOR_FUNCTION: &str = "keep() { while :; do \"$@\" >>\"$1.log\" 2>&1 || :; sleep 1; done & }\n";
 
@@ -207,12 +209,38 @@ impl<'a> Cluster<'a> {
             .map(drop)
     }
 
+    /// Returns whether the cluster has admission policies, which came with Kubernetes 1.30.
+    ///
+    /// # Errors
+    /// If the API server does not answer.
+    pub fn has_admission_policies(&self) -> Result<bool> {
+        let kinds = self.kubectl("get --raw=/apis/admissionregistration.k8s.io/v1")?;
+        Ok(kinds.contains(ADMISSION_POLICY))
+    }
+
+    /// Returns a file with weave's manifest, without the objects for which the cluster is too old.
+    ///
+    /// # Errors
+    /// If the API server does not answer, or the file cannot be written.
+    pub fn manifest(&self) -> Result<PathBuf> {
+        if self.has_admission_policies()? {
+            return Ok(contrib("weave.yaml"));
+        }
+        let text = fs::read_to_string(contrib("weave.yaml"))?;
+        let known = text
+            .split("---\n")
+            .filter(|object| !object.contains(ADMISSION_POLICY));
+        let file = self.folder.join("weave.yaml");
+        fs::write(&file, Vec::from_iter(known).join("---\n"))?;
+        Ok(file)
+    }
+
     /// Applies weave's manifest and waits for the network.
     ///
     /// # Errors
     /// As [`Cluster::wait_network`].
     pub fn install_weave(&self) -> Result<()> {
-        self.apply_file(&contrib("weave.yaml"))?;
+        self.apply_file(&self.manifest()?)?;
         self.wait_network()
     }
 

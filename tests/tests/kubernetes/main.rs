@@ -1,6 +1,7 @@
 //! weave as the network of a real Kubernetes cluster: `cargo xtask test --kubernetes`. A cluster takes long to start,
 //! so each test checks several things in turn.
 
+mod account;
 mod migration;
 mod nodes;
 mod policy;

@@ -4,7 +4,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use weave_tests::kubernetes::{BOX, Cluster, contrib, eventually, network_policy, pod_spec};
+use weave_tests::kubernetes::{BOX, Cluster, eventually, network_policy, pod_spec};
 use weave_tests::process::{self, LIMIT};
 
 use super::policy::{check_blocked, pods};
@@ -119,12 +119,13 @@ fn the_manifest_replaces_the_daemon_set_of_weave_net() {
 fn install_old(cluster: &Cluster) -> Result<()> {
     let mut read = cluster.client("kubectl")?;
     read.args(["create", "--dry-run=client", "--output=json", "-f"])
-        .arg(contrib("weave.yaml"));
+        .arg(cluster.manifest()?);
     let text = process::run(&mut read, LIMIT)?.ok()?;
     let mut objects: Vec<Value> = serde_json::Deserializer::from_str(&text)
         .into_iter()
         .collect::<Result<_, _>>()?;
-    let mut daemons = objects.pop().context("the manifest is empty")?;
+    let position = objects.iter().position(|object| object["kind"] == "DaemonSet");
+    let mut daemons = objects.remove(position.context("the manifest has no DaemonSet")?);
     for (list, item) in [
         ("containers", json!({"name": "weave-npc", "image": BOX})),
         ("containers/0/env", json!({"name": "EXPECT_NPC", "value": "0"})),

@@ -21,11 +21,21 @@ fn addresses_of_removed_nodes_are_given_out_again() {
         step("drain a node", || {
             cluster.kubectl("drain h3 --force --ignore-daemonsets")
         })?;
-        step("restart the API server and delete the peer list", || {
-            restart_api_server(cluster, h1)?;
-            cluster.kubectl("--namespace=kube-system delete configmap/weave-net")?;
-            wait_one_ring(cluster, &[h1, h2, h3])
-        })?;
+        step(
+            "restart the API server and delete the peer list and the Secret",
+            || {
+                restart_api_server(cluster, h1)?;
+                let secret = || Ok(cluster.get("--namespace=kube-system secret/weave-net")?["data"].take());
+                let before: serde_json::Value = eventually("the Secret", secret)?;
+                cluster.kubectl("--namespace=kube-system delete configmap/weave-net secret/weave-net")?;
+                cluster.apply_file(&cluster.manifest()?)?;
+                eventually("the password to be put back", || {
+                    ensure!(before["password"].is_string() && secret()? == before);
+                    Ok(())
+                })?;
+                wait_one_ring(cluster, &[h1, h2, h3])
+            },
+        )?;
         step("remove the node", || {
             remove(cluster, &[h3])?;
             wait_one_ring(cluster, &[h1, h2])?;

@@ -3,6 +3,7 @@
 use anyhow::{Result, ensure};
 use serde_json::json;
 use weave_tests::kubernetes::{Cluster, eventually, pod_spec};
+use weave_tests::process::{self, LIMIT};
 
 use super::traffic::without_loss;
 use super::{ping, step, with_cluster};
@@ -12,8 +13,10 @@ fn weave(cluster: &Cluster, line: &str) -> Result<String> {
 }
 
 fn set_password(cluster: &Cluster, password: &str) -> Result<()> {
-    let metadata = json!({"name": "weave-net", "namespace": "kube-system"});
-    cluster.apply(&[json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": {"password": password}})])
+    let mut patch = cluster.client("kubectl")?;
+    patch.args(["--namespace=kube-system", "patch", "secret", "weave-net", "-p"]);
+    patch.arg(format!("stringData: {{password: '{password}'}}"));
+    process::run(&mut patch, LIMIT)?.ok().map(drop)
 }
 
 /// Waits until all nodes use only this password, and are connected.
@@ -55,11 +58,14 @@ fn passwords_change_at_once_and_bad_rollouts_stop() {
     with_cluster("rollouts", 2, |cluster| {
         // The peer list of an earlier installation, whose only node is gone.
         let peers = json!({"Peers": [{"PeerName": "02:00:00:00:00:09", "NodeName": "h9"}]}).to_string();
-        let metadata = json!({"name": "weave-net", "namespace": "kube-system", "annotations": {"kube-peers.weave.works/peers": peers}});
-        cluster.apply(&[json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata})])?;
+        weave(cluster, "create configmap weave-net")?;
+        weave(
+            cluster,
+            &format!("annotate configmap weave-net kube-peers.weave.works/peers={peers}"),
+        )?;
         step("install weave", || cluster.install_weave())?;
         ensure!(
-            weave(cluster, "get secret/weave-net").is_err(),
+            cluster.get("--namespace=kube-system secret/weave-net")?["data"].is_null(),
             "an earlier installation has got a password"
         );
         let [client, web] = cluster.run_pods([pod_spec("client", "h1"), pod_spec("web", "h2")])?;

@@ -37,6 +37,9 @@ fn only_real_destinations_and_the_api_server_count() {
     with_cluster("tenants", 2, |cluster| {
         let (h1, h2) = (cluster.lab().host(1)?, cluster.lab().host(2)?);
         step("install weave", || cluster.install_weave())?;
+        step("weave's account gains no rights", || {
+            super::account::check_gains_no_rights(cluster)
+        })?;
         step("random policies agree with the model", || {
             reachability::cluster::check(cluster, 36, 6)
         })?;

@@ -22,7 +22,7 @@ fn pods_and_services_work_through_updates_and_crashes() {
     with_cluster("traffic", 3, |cluster| {
         step("install weave", || cluster.install_weave())?;
         // A new cluster is closed to strangers.
-        cluster.kubectl("--namespace=kube-system get secret/weave-net")?;
+        ensure!(cluster.get("--namespace=kube-system secret/weave-net")?["data"]["password"].is_string());
         ensure!(cluster.lab().host(1)?.report()?.router.encryption);
         let mut web = pod_spec("web", "h2");
         web["spec"]["containers"][0]["ports"][0]["hostPort"] = HOST_PORT.into();

@@ -103,6 +103,7 @@ pub(super) async fn run(parts: Parts) {
     let following = secret
         .as_ref()
         .map(|(current, restart)| password::follow(&api, &node, current.clone(), restart));
+    let refilling = secret.is_some().then(|| password::keep_filled(&api));
     let events = health::report_events(&api, &settings.node, &status);
     tokio::join!(
         bridge,
@@ -111,6 +112,7 @@ pub(super) async fn run(parts: Parts) {
         policies,
         publishing,
         OptionFuture::from(following),
+        OptionFuture::from(refilling),
         events
     );
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{GetParams, ListParams, Patch, PatchParams, PostParams};
@@ -91,8 +91,14 @@ impl Api {
 
     /// Writes the peer list. Fails with [`CONFLICT`] if another node has changed the list since it was read.
     pub(crate) async fn save(&self, list: &PeerList) -> Result<PeerList> {
-        let saved = self.put(&self.config_maps(), &list.config_map()).await?;
-        Ok(PeerList::new(Some(saved)))
+        match self.put(&self.config_maps(), &list.config_map()).await {
+            // Only the manifest of Weave Net lets a node create it.
+            Err(error) if status(&error) == Some(FORBIDDEN) => bail!(
+                "cannot write the ConfigMap {CONFIG_MAP} ({}): apply weave's manifest or chart again",
+                cause(&error)
+            ),
+            saved => Ok(PeerList::new(Some(saved?))),
+        }
     }
 
     /// Creates an object at `path`, or replaces the version that it was read as.

@@ -1,5 +1,7 @@
 //! The Secret in which the nodes share the password of the network (control.md 5.6). All nodes follow it, so a change reaches
 //! them at one moment, however long a rollout takes.
+//!
+//! The manifest creates it empty. Nodes may only fill it: whoever can create a Secret can get the token of another account.
 
 use anyhow::Result;
 use futures_util::stream::{BoxStream, StreamExt as _};
@@ -22,6 +24,25 @@ pub struct Shared {
     pub password: Password,
     /// Whether the key `encrypt` is `true`: the password was given, and also protects the traffic of pods.
     pub encrypts: bool,
+}
+
+/// What a node finds in place of the Secret.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Found {
+    /// The manifest does not let weave read it, like that of Weave Net.
+    Forbidden,
+    /// It was deleted.
+    Missing,
+    /// It has no password.
+    Empty,
+    /// It has this content.
+    Filled(Shared),
+}
+
+impl Found {
+    fn read(object: &Value) -> Self {
+        Shared::read(object).map_or(Self::Empty, Self::Filled)
+    }
 }
 
 impl Shared {
@@ -48,54 +69,44 @@ impl Api {
         format!("/api/v1/namespaces/{}/secrets", self.0.default_namespace())
     }
 
-    /// Reads [`SECRET`], and changes or creates it if `update` returns another content. Returns the content, or `None` if
-    /// there is none, also with a manifest that does not let weave read it.
+    /// Reads [`SECRET`], and changes it if it exists and `update` returns another content. Returns its state afterwards.
     ///
     /// # Errors
     /// If the API server does not answer, or another node was faster.
-    pub async fn share(
-        &self,
-        update: impl FnOnce(Option<&Shared>) -> Option<Shared>,
-    ) -> Result<Option<Shared>> {
+    pub async fn share(&self, update: impl FnOnce(Option<&Shared>) -> Option<Shared>) -> Result<Found> {
         let object = match self.get(&self.secrets(), SECRET).await {
-            Err(error) if status(&error) == Some(FORBIDDEN) => return Ok(None),
+            Err(error) if status(&error) == Some(FORBIDDEN) => return Ok(Found::Forbidden),
             found => found?,
         };
-        let found = object.as_ref().and_then(Shared::read);
-        let Some(new) = update(found.as_ref()).filter(|new| found.as_ref() != Some(new)) else {
-            return Ok(found);
+        let Some(mut object) = object.filter(Value::is_object) else {
+            return Ok(Found::Missing);
         };
-        let empty = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": SECRET}});
-        let mut object = object.filter(Value::is_object).unwrap_or(empty);
+        let found = Shared::read(&object);
+        let Some(new) = update(found.as_ref()).filter(|new| found.as_ref() != Some(new)) else {
+            return Ok(Found::read(&object));
+        };
         object["data"] = json!({
             "password": ByteString(new.password.as_bytes().to_vec()),
             "encrypt": ByteString(new.encrypts.to_string().into_bytes()),
         });
         self.put(&self.secrets(), &object).await?;
-        Ok(Some(new))
+        Ok(Found::Filled(new))
     }
 
-    /// Returns the password in the Secret with this name, at first and after each change. A deleted one has none.
+    /// Returns the state of the Secret with this name, at first and after each change.
     #[must_use]
-    pub fn passwords(&self, name: &str) -> BoxStream<'static, Password> {
+    pub fn watch_secret(&self, name: &str) -> BoxStream<'static, Found> {
         let changes = self.watch(Resource {
             fields: format!("metadata.name={name}"),
             optional: true,
             may_be_forbidden: name == SECRET,
             ..Resource::at(&self.secrets())
         });
-        let password = |change| match change {
-            Change::ReplaceAll(objects) => Some(Shared::read(objects.first()?)?.password),
-            Change::Upsert(object) => Some(Shared::read(&object)?.password),
-            Change::Delete(_) => {
-                tracing::warn!(
-                    "the Secret with the password was deleted: running nodes keep it, but new ones cannot join. Create it again"
-                );
-                None
-            }
+        let state = |change| match change {
+            Change::ReplaceAll(objects) => objects.first().map_or(Found::Missing, Found::read),
+            Change::Upsert(object) => Found::read(&object),
+            Change::Delete(_) => Found::Missing,
         };
-        changes
-            .filter_map(move |change| std::future::ready(password(change)))
-            .boxed()
+        changes.map(state).boxed()
     }
 }

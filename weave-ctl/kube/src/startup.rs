@@ -3,14 +3,14 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use tokio::time::Instant;
 use weave_mesh::crypto::Password;
 
 use crate::api::{Api, NODES, cause};
 use crate::nodes::Nodes;
 use crate::peer_list::PeerList;
-use crate::secret::Shared;
+use crate::secret::{Found, SECRET, Shared};
 use crate::settings::Settings;
 
 /// Time after which a node with running pods starts without the API server.
@@ -47,8 +47,11 @@ pub enum Source {
     Options,
     /// `WEAVE_PASSWORD`, which replaces the password in the Secret.
     Given(Password),
-    /// The Secret. A new cluster gets one.
-    Secret,
+    /// The Secret, which a new cluster fills.
+    Secret {
+        /// Content with which this node has last run.
+        saved: Option<Shared>,
+    },
 }
 
 /// Asks the API server how to start. A node without pods waits until the server responds. `warn` receives each error.
@@ -90,28 +93,54 @@ async fn attempt(api: &Api, settings: &Settings, local: LocalState, password: &S
         nodes.contains(own),
         "there is no node {own}; HOSTNAME must be the name of this node"
     );
-    // A node that has made the Secret is listed only afterwards. So with peers and no Secret, the network has no password.
-    let is_new = before.is_new() && !local.has_data && !local.has_pods;
-    let shared = match password.clone() {
-        Source::Options => None,
-        Source::Given(password) => {
-            let given = Shared {
-                password,
-                encrypts: true,
-            };
-            api.share(|_| Some(given)).await?
-        }
-        Source::Secret => {
-            api.share(|found| (found.is_none() && is_new).then(Shared::generate))
-                .await?
-        }
-    };
+    let shared = share_password(api, password, &before, local).await?;
     let mut list = before.clone();
     let start = decide(&mut list, &nodes, settings, local);
     if list != before {
         api.save(&list).await?;
     }
     Ok(Start { shared, ..start })
+}
+
+/// Fills the Secret if that is up to this node, and returns its content.
+async fn share_password(
+    api: &Api,
+    source: &Source,
+    list: &PeerList,
+    local: LocalState,
+) -> Result<Option<Shared>> {
+    // A node that has filled the Secret is listed only afterwards. So with peers and an empty one, the network has no password.
+    let is_new = list.is_new() && !local.has_data && !local.has_pods;
+    let found = match source {
+        Source::Options => return Ok(None),
+        Source::Given(password) => {
+            let given = Shared {
+                password: password.clone(),
+                encrypts: true,
+            };
+            api.share(|_| Some(given)).await?
+        }
+        Source::Secret { saved } => {
+            let fill = |found: Option<&Shared>| match found {
+                None if is_new => Some(Shared::generate()),
+                // The manifest was deleted and applied again.
+                None if list.is_new() => saved.clone(),
+                _ => None,
+            };
+            api.share(fill).await?
+        }
+    };
+    match found {
+        Found::Filled(shared) => Ok(Some(shared)),
+        Found::Empty => Ok(None),
+        Found::Forbidden if !is_new => Ok(None),
+        Found::Forbidden | Found::Missing if matches!(source, Source::Secret { saved: None }) => {
+            bail!(
+                "cannot read the Secret {SECRET}, without which the network would be open: apply weave's manifest or chart"
+            )
+        }
+        Found::Forbidden | Found::Missing => Ok(None),
+    }
 }
 
 fn decide(list: &mut PeerList, nodes: &Nodes, settings: &Settings, local: LocalState) -> Start {

@@ -12,13 +12,32 @@ metadata:
   namespace: {{ .Release.Namespace }}
   labels: {name: weave-net}
 ---
+# The first node of a new cluster puts a random password here.
+apiVersion: v1
+kind: Secret
+metadata:
+  name: weave-net
+  namespace: {{ .Release.Namespace }}
+  labels: {name: weave-net}
+  annotations: {helm.sh/resource-policy: keep}
+type: Opaque
+---
+# The nodes keep the list of peers here.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: weave-net
+  namespace: {{ .Release.Namespace }}
+  labels: {name: weave-net}
+  annotations: {helm.sh/resource-policy: keep}
+---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: weave-net
   labels: {name: weave-net}
 rules:
-  # Peers, and the condition NetworkUnavailable.
+  # Peers, and the condition NetworkUnavailable. The admission policy below limits `patch`.
   - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
   - {apiGroups: [""], resources: [nodes/status], verbs: [patch]}
   # Problems of nodes and pods.
@@ -47,9 +66,9 @@ metadata:
   namespace: {{ .Release.Namespace }}
   labels: {name: weave-net}
 rules:
-  # The list of peers, and the password. Kubernetes cannot limit `create` to one name.
+  # The list of peers, and the password. No `create`: it cannot be limited to one name or type, and a new Secret
+  # can be the token of any account of this namespace.
   - {apiGroups: [""], resources: [configmaps, secrets], resourceNames: [weave-net], verbs: [get, list, watch, update]}
-  - {apiGroups: [""], resources: [configmaps, secrets], verbs: [create]}
   {{- with .Values.passwordSecret }}
   - {apiGroups: [""], resources: [secrets], resourceNames: [{{ quote . }}], verbs: [list, watch]}
   {{- end }}
@@ -161,3 +180,38 @@ spec:
         - {name: bpf, hostPath: {path: /sys/fs/bpf, type: Directory}}
         - {name: machine-id, hostPath: {path: /etc/machine-id, type: FileOrCreate}}
         - {name: xtables-lock, hostPath: {path: /run/xtables.lock, type: FileOrCreate}}
+{{- if semverCompare ">=1.30-0" .Capabilities.KubeVersion.Version }}
+---
+# Needs Kubernetes 1.30. With the status of other nodes, or with labels, one node could draw any pod and its token to itself.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: weave-net
+  labels: {name: weave-net}
+spec:
+  matchConstraints:
+    resourceRules:
+      - {apiGroups: [""], apiVersions: [v1], resources: [nodes/status], operations: [UPDATE]}
+  matchConditions:
+    - name: weave
+      expression: request.userInfo.username == 'system:serviceaccount:{{ .Release.Namespace }}:weave-net'
+  validations:
+    - message: weave may change only the node on which it runs
+      expression: object.metadata.name in request.userInfo.?extra[?'authentication.kubernetes.io/node-name'].orValue([])
+    - message: weave may not change the labels, owners, finalizers or addresses of a node
+      expression: >-
+        object.metadata.?labels == oldObject.metadata.?labels &&
+        object.metadata.?ownerReferences == oldObject.metadata.?ownerReferences &&
+        object.metadata.?finalizers == oldObject.metadata.?finalizers &&
+        object.status.?addresses == oldObject.status.?addresses &&
+        object.status.?daemonEndpoints == oldObject.status.?daemonEndpoints
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: weave-net
+  labels: {name: weave-net}
+spec:
+  policyName: weave-net
+  validationActions: [Deny]
+{{- end }}

@@ -5,7 +5,7 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 use weave_handle::NodeHandle;
 use weave_kube::api::Api;
-use weave_kube::secret::{SECRET, Shared};
+use weave_kube::secret::{Found, SECRET, Shared};
 use weave_mesh::crypto::Password;
 use weave_node::Request;
 
@@ -13,13 +13,40 @@ use super::{RETRY_DELAY, retry};
 
 /// Copies the password in the operator's own Secret to that of the cluster, whenever it changes.
 pub(super) async fn publish(api: &Api, name: &str) {
-    let mut passwords = api.passwords(name);
-    while let Some(password) = passwords.next().await {
+    let mut states = api.watch_secret(name);
+    while let Some(state) = states.next().await {
+        let Found::Filled(Shared { password, .. }) = state else {
+            tracing::warn!(
+                "the Secret {name} has no password, so new pods of weave cannot start. Create it again"
+            );
+            continue;
+        };
         let shared = Shared {
             password,
             encrypts: true,
         };
         retry("share the new password", || api.share(|_| Some(shared.clone()))).await;
+    }
+}
+
+/// Puts the last content back into the Secret whenever it is emptied, as by `kubectl replace`, or deleted and applied again.
+/// New nodes would otherwise start without a password.
+pub(super) async fn keep_filled(api: &Api) {
+    let mut states = api.watch_secret(SECRET);
+    let mut last = None;
+    while let Some(state) = states.next().await {
+        match (state, &last) {
+            (Found::Filled(shared), _) => last = Some(shared),
+            (Found::Empty, Some(last)) => {
+                let refill = || api.share(|found| Some(found.unwrap_or(last).clone()));
+                retry("put the password back into its Secret", refill).await;
+            }
+            (Found::Missing, Some(_)) => tracing::warn!(
+                "the Secret {SECRET} was deleted: running nodes keep the password, but new ones cannot join. Apply weave's \
+                 manifest or chart again"
+            ),
+            _ => {}
+        }
     }
 }
 
@@ -30,7 +57,12 @@ pub(super) async fn follow(
     current: Option<Password>,
     restart: &mpsc::Sender<Password>,
 ) {
-    let mut passwords = api.passwords(SECRET);
+    let mut passwords = api.watch_secret(SECRET).filter_map(|state| {
+        std::future::ready(match state {
+            Found::Filled(shared) => Some(shared.password),
+            _ => None,
+        })
+    });
     let Some(mut current) = current else {
         if let Some(first) = passwords.next().await {
             let _stops_anyway = restart.send(first).await;
