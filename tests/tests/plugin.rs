@@ -204,6 +204,57 @@ fn docker_networks_have_subnets_and_options() {
     });
 }
 
+#[test]
+fn stopped_containers_start_whatever_happens_to_the_network() {
+    Plan::mesh(1).test("pluginkept", |lab: &Lab| {
+        let host = lab.host(1)?;
+        let engine = Engine::start(host)?;
+        let network = |field: &str| host.sh(&format!("docker network inspect --format '{{{{{field}}}}}' weave"));
+        let relaunch = |args: &[&str]| {
+            engine.weave(&["stop"])?.ok()?;
+            engine.launch(args)
+        };
+        let start = || {
+            wait_for("the start of db", LIMIT, || host.sh("docker start db").map(Some))?;
+            wait_resolved(host, "alias", &[Ipv4Addr::new(10, 32, 0, 77)])
+        };
+        engine.launch(&[])?;
+        let first = wait_for("the network", LIMIT, || network(".Id").map(Some))?;
+        host.sh("docker create --net=weave --name=db --ip=10.32.0.77 --network-alias=alias --stop-signal=KILL box sleep 100000")?;
+        for state in ["created", "stopped"] {
+            relaunch(&[])?;
+            ensure!(network(".Id")? == first, "a {state} container has lost its network");
+            host.sh("docker start db; docker stop db")?;
+        }
+
+        ensure!(host.sh("docker network prune --force")?.contains("weave"));
+        start()?;
+
+        // Another default subnet applies once no container runs, or has a fixed address outside it.
+        let wait_kept = || {
+            wait_for("the finding", LIMIT, || Ok(engine.weave(&["doctor"])?.stdout.contains("docker-network").then_some(())))
+        };
+        relaunch(&["--ipalloc-default-subnet=10.32.0.0/24"])?;
+        wait_kept()?;
+        host.sh("docker stop db")?;
+        relaunch(&["--ipalloc-default-subnet=10.33.0.0/24"])?;
+        wait_kept()?;
+        relaunch(&["--ipalloc-default-subnet=10.32.0.0/24"])?;
+        wait_for("the new subnet", LIMIT, || Ok(network(".IPAM.Config")?.contains("10.32.0.0/24").then_some(())))?;
+        start()?;
+
+        // Docker would wait at each start for a plugin that is gone for good.
+        for command in [&["stop", "--for-uninstall"][..], &["reset"]] {
+            host.sh("docker stop db")?;
+            engine.weave(command)?.ok()?;
+            ensure!(network(".Id").is_err(), "{command:?} has left the network");
+            engine.launch(&[])?;
+            start()?;
+        }
+        Ok(())
+    });
+}
+
 const DAEMON: &str = "$(cat $WEAVE_RUN_DIR/weave.lock)";
 const STANDBY: &str = "$(cat $WEAVE_RUN_DIR/weave-standby.pid)";
 /// Response codes of DNS.
@@ -360,7 +411,7 @@ fn docker_does_not_block_while_no_daemon_runs() {
         engine.docker(&["network", "inspect", "weave"])?.ok()?;
         engine.docker(&["rm", "--force", "first"])?.ok()?;
         let refused = engine
-            .docker(&["run", "--net=weave", "box", "true"])?
+            .docker(&["run", "--rm", "--net=weave", "box", "true"])?
             .fails_with(125)?;
         ensure!(refused.contains("weave is not running on this host"), "{refused}");
 

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use weave_daemon::lock::Lock;
 use weave_daemon::standby;
+use weave_docker::plugin::network::KeepFor;
 use weave_docker::plugin::record::{PluginRecord, is_in_use};
 use weave_docker::wait_folders::WaitFolders;
 use weave_net::xfrm::Xfrm;
@@ -65,11 +66,13 @@ pub(super) async fn reset(args: &ResetArgs, env: &Env) -> Outcome {
             "WARNING: this host's addresses cannot be handed over ({why}): run 'weave rmpeer' for this host on another one"
         ));
     }
+    let mut network_lock = None;
     // Docker removes the network only if its plugin answers.
     if running || standby::is_running(&paths.run_dir) {
-        stop::remove_network(env).await;
+        network_lock = stop::remove_network(env, KeepFor::RunningContainers).await;
     }
     stop::stop_daemon(paths, STOP_TIMEOUT).await?;
+    drop(network_lock);
     super::restart::end_standby(&paths.run_dir);
     let recorded = PluginRecord::read(&paths.run_dir).map_or_else(Vec::new, |record| record.sockets);
     for socket in recorded.into_iter().chain(stop::plugin_sockets(env)) {

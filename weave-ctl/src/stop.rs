@@ -8,8 +8,9 @@ use nix::unistd::Pid;
 use tokio::time::Instant;
 use weave_daemon::exiting::is_exiting;
 use weave_daemon::lock::Lock;
+use weave_daemon::standby;
 use weave_docker::options::{MESH_SOCKET, SOCKET};
-use weave_docker::plugin::network::{self, NAME};
+use weave_docker::plugin::network::{self, KeepFor, NAME, NetworkLock};
 use weave_docker::plugin::record::PluginRecord;
 use weave_docker::{DEFAULT_HOST, DockerError};
 use weave_doctor::{HostFacts, joining};
@@ -53,6 +54,9 @@ pub(crate) struct StopArgs {
     /// Write the state for Weave Net 2 to PREFIXdata.db instead of its container weavedb
     #[arg(long, value_name = "PREFIX", requires = "for_weave_net")]
     db_prefix: Option<String>,
+    /// For the scripts of packages: remove Docker's network even if stopped containers refer to it
+    #[arg(long, hide = true, conflicts_with_all = ["keep_traffic", "for_weave_net"])]
+    for_uninstall: bool,
 }
 
 pub(super) async fn stop(args: &StopArgs, env: &Env) -> Outcome {
@@ -61,8 +65,13 @@ pub(super) async fn stop(args: &StopArgs, env: &Env) -> Outcome {
         true => Some(Destination::find(env, args.db_prefix.as_deref()).await?),
         false => None,
     };
-    if !args.keep_traffic && Lock::holder(&env.paths.run_dir).is_some() {
-        remove_network(env).await;
+    let mut network_lock = None;
+    let is_running = Lock::holder(&env.paths.run_dir).is_some();
+    // Docker removes the network only if its plugin answers.
+    if args.for_uninstall && (is_running || standby::is_running(&env.paths.run_dir)) {
+        network_lock = remove_network(env, KeepFor::RunningContainers).await;
+    } else if !args.keep_traffic && is_running {
+        network_lock = remove_network(env, KeepFor::AnyContainer).await;
         warn_of_proxy(env).await;
     }
     let ended = match args.keep_traffic {
@@ -80,6 +89,7 @@ pub(super) async fn stop(args: &StopArgs, env: &Env) -> Outcome {
             ended
         }
     };
+    drop(network_lock);
     if !ended {
         note(wording(
             "Weave is not running (ignore on Kubernetes).",
@@ -159,23 +169,40 @@ pub(super) fn plugin_record(env: &Env) -> PluginRecord {
     })
 }
 
-/// Removes Docker's network `weave`, and warns of containers that are still attached.
-pub(super) async fn remove_network(env: &Env) {
+/// Removes Docker's network `weave` unless containers need it. The daemon does not create it again while the returned lock
+/// is held.
+pub(super) async fn remove_network(env: &Env, keep_for: KeepFor) -> Option<NetworkLock> {
     let record = plugin_record(env);
     if record.docker.is_empty() || record.driver.is_empty() {
-        return;
+        return None;
     }
-    let removing = network::remove(&record.docker, &record.driver);
-    let removed = tokio::time::timeout(STOP_TIMEOUT, removing).await;
-    let attached = match removed.unwrap_or_else(|_| Err(DockerError::Refused("no answer".to_owned()))) {
-        Ok(attached) if attached.is_empty() => return,
-        Ok(attached) => attached,
-        Err(why) => {
-            return note(&format!(
-                "WARNING: cannot remove Docker's network \"{NAME}\": {why}"
-            ));
-        }
+    let mut lock = None;
+    let removing = async {
+        lock = lock_network(&env.paths.run_dir).await;
+        network::remove(&record.docker, &record.driver, keep_for).await
     };
+    let removed = tokio::time::timeout(STOP_TIMEOUT, removing).await;
+    match removed.unwrap_or_else(|_| Err(DockerError::Refused("no answer".to_owned()))) {
+        Ok(attached) if attached.is_empty() => {}
+        Ok(attached) => warn_of_attached(&attached),
+        Err(why) => note(&format!(
+            "WARNING: cannot remove Docker's network \"{NAME}\": {why}"
+        )),
+    }
+    lock
+}
+
+/// Waits until the daemon does not work on Docker's network. Returns `None` if the lock's file cannot be opened.
+async fn lock_network(run_dir: &Path) -> Option<NetworkLock> {
+    loop {
+        if let Some(lock) = NetworkLock::try_acquire(run_dir).ok()? {
+            return Some(lock);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn warn_of_attached(attached: &[String]) {
     note(&format!(
         "WARNING: the following containers are still attached to network \"{NAME}\":"
     ));

@@ -35,6 +35,8 @@ pub enum ContainerEvent {
     Changed(String),
     /// The container with this ID has joined or left another network, as it also does when it starts or ends.
     Rewired(String),
+    /// A network was removed, to which stopped containers may still refer.
+    NetworkRemoved,
 }
 
 #[derive(Deserialize)]
@@ -148,6 +150,7 @@ fn convert(event: EngineEvent) -> Option<ContainerEvent> {
         ("container", "rename") => ContainerEvent::Changed(id),
         ("network", "connect") if !is_built_in => ContainerEvent::Changed(attributes.remove("container")?),
         ("network", "connect" | "disconnect") => ContainerEvent::Rewired(attributes.remove("container")?),
+        ("network", "destroy") => ContainerEvent::NetworkRemoved,
         _ => return None,
     })
 }

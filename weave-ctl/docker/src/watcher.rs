@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::Method;
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::{Mutex, Notify, Semaphore};
 use weave_dns::containers::{self, Asker};
 use weave_endpoints::{Endpoints, Error, Record, Request, Runtime, Slot, Wanted, qualify};
 use weave_net::container::Container;
@@ -18,11 +17,11 @@ use crate::inspect::{DockerContainer, NetworkEndpoint};
 use crate::lookup::{self, ContainerState};
 use crate::options::ProxyOptions;
 use crate::plugin::container_dns::ContainerDns;
-use crate::plugin::network;
+use crate::plugin::network::{self, Keeper, Problem};
 use crate::proxy::rules::{WeaveCidr, WeaveCidrError};
 use crate::service::Settings;
 use crate::tracker::{Tracker, Turn};
-use crate::{client, process};
+use crate::{DockerError, process};
 
 /// Maximum number of containers that are inspected at the same time.
 const MAX_CONCURRENT: usize = 16;
@@ -33,7 +32,7 @@ const OVERTIME: Duration = Duration::from_secs(1);
 /// First and longest delay before containers are tried again.
 const FIRST_DELAY: Duration = Duration::from_secs(2);
 const MAX_DELAY: Duration = Duration::from_secs(60);
-/// Pause between checks whether the engine answers.
+/// Pause between checks whether the engine answers, and has the network `weave`.
 const PING_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Watcher of one Docker engine.
@@ -44,8 +43,9 @@ pub(crate) struct Watcher {
     proxy: ProxyOptions,
     pub(crate) tracker: Tracker,
     container_dns: ContainerDns,
-    /// Driver of the Docker network `weave`; empty if that is not to be created. Locked during the creation.
-    driver: Mutex<String>,
+    /// Keeper of the Docker network `weave`; `None` if that is not to be created.
+    network: Option<Mutex<Keeper>>,
+    network_removed: Notify,
     permits: Semaphore,
     /// Containers to try again.
     failed: Mutex<BTreeSet<String>>,
@@ -64,13 +64,21 @@ enum Trouble {
 
 impl Watcher {
     pub(crate) fn new(endpoints: Endpoints, settings: &Settings, dns: ContainerDns, driver: String) -> Self {
+        let network = match endpoints.settings().default_subnet {
+            Some(subnet) if !driver.is_empty() => {
+                let run_dir = settings.paths.run_dir.clone();
+                Some(Keeper::new(settings.api.clone(), driver, subnet, run_dir))
+            }
+            _ => None,
+        };
         Self {
             endpoints,
             docker: settings.api.clone(),
             proxy: settings.proxy.clone(),
             tracker: Tracker::default(),
             container_dns: dns,
-            driver: Mutex::new(driver),
+            network: network.map(Mutex::new),
+            network_removed: Notify::new(),
             permits: Semaphore::new(MAX_CONCURRENT),
             failed: Mutex::default(),
             running: Mutex::default(),
@@ -102,8 +110,8 @@ impl Watcher {
         // A silent stream of events does not show that Docker hangs, but the time limit of a request does.
         let pings = async {
             loop {
-                tokio::time::sleep(PING_INTERVAL).await;
-                let _ = client::send(&self.docker, Method::GET, "/_ping", None).await;
+                let _ = tokio::time::timeout(PING_INTERVAL, self.network_removed.notified()).await;
+                self.ensure_network().await;
             }
         };
         tokio::join!(events, turns, retries, pings);
@@ -116,6 +124,7 @@ impl Watcher {
                 return self.tracker.ask(&id, false);
             }
             ContainerEvent::Rewired(_) => return,
+            ContainerEvent::NetworkRemoved => return self.network_removed.notify_one(),
             ContainerEvent::ContainerLife(life) => life,
         };
         self.follow_running(&life).await;
@@ -159,15 +168,22 @@ impl Watcher {
         zone.write().containers.set(&client_key(id), client);
     }
 
-    /// Creates the Docker network `weave` if the engine answers. That is tried again at each connection to it.
+    /// Checks that the engine answers, and brings the Docker network `weave` up to date if so.
     pub(crate) async fn ensure_network(&self) {
-        let driver = self.driver.lock().await;
-        if !driver.is_empty()
-            && let Some(subnet) = self.endpoints.settings().default_subnet
-            && network::check(&self.docker).await.is_ok()
-            && let Err(error) = network::ensure(&self.docker, &driver, subnet).await
-        {
-            tracing::warn!("cannot create the Docker network \"{}\": {error}", network::NAME);
+        let (Ok(()), Some(keeper)) = (network::check(&self.docker).await, &self.network) else {
+            return;
+        };
+        let mut keeper = keeper.lock().await;
+        match keeper.reconcile().await {
+            Ok(()) => crate::notices::set(network::NAME, None),
+            Err(Problem::Docker(DockerError::Unreachable(error))) => tracing::debug!("{error}"),
+            Err(problem) => {
+                let notice = weave_report::Notice::DockerNetwork(problem.to_string());
+                if !crate::notices::all().contains(&notice) {
+                    tracing::warn!("{problem}");
+                }
+                crate::notices::set(network::NAME, Some(notice));
+            }
         }
     }
 

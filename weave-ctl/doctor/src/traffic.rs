@@ -55,6 +55,9 @@ fn noticed(notice: &Notice) -> Finding {
         Notice::NotIsolated(text) => Finding::warning("subnet-not-isolated", text)
             .why("containers that ask for no subnet may get an address in this one, and then reach its containers")
             .run("use a subnet outside the default subnet, or launch all hosts with a smaller --ipalloc-default-subnet: see docs/isolation.md"),
+        Notice::DockerNetwork(text) => Finding::warning("docker-network", text)
+            .why("containers with --net=weave may not reach those of other hosts")
+            .run("if the network exists, stop its containers and run 'docker network rm weave'; the daemon creates it again"),
         Notice::NotAttached(text) => Finding::problem("container-not-attached", text)
             .why("the container runs without its interface, its names or its labels")
             .run("fix the error above; the daemon keeps trying"),

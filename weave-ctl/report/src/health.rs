@@ -135,6 +135,8 @@ pub struct RisingDrops {
 pub enum Notice {
     /// A running Docker container cannot be attached.
     NotAttached(String),
+    /// Docker's network `weave` is missing, or not as the options say.
+    DockerNetwork(String),
     /// A subnet overlaps the default subnet.
     NotIsolated(String),
     /// The Docker API proxy has left a container alone, because it is on a network of Docker.

@@ -1,24 +1,91 @@
-//! Docker network `weave`, which the daemon creates (control.md 4.9, cli.md 4.15).
+//! Docker network `weave`, which the daemon creates and keeps (control.md 4.9, cli.md 4.15).
+//!
+//! A container refers to its network by the ID, but Docker removes a network as soon as none of its containers runs. They
+//! then cannot start, even with a new network of the same name. So `weave stop` leaves a network that any container refers
+//! to, and the daemon connects stopped containers to the network that has replaced theirs.
 
 use std::collections::BTreeMap;
+use std::fs::{File, TryLockError};
+use std::io;
+use std::net::IpAddr;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
 
+use hyper::Method;
 use serde::Deserialize;
-use serde_json::{Value, json};
-use weave_types::address::Cidr;
+use serde_json::{Map, Value, json};
+use weave_types::address::{Cidr, IpNetwork};
 
 use super::options::{self, MULTICAST};
 use crate::client::{self, DockerError};
 
 /// Name of the network.
 pub const NAME: &str = "weave";
+/// Label with the subnet for which the daemon has created the network. A network without it is never replaced.
+const SUBNET_LABEL: &str = "works.weave.default-subnet";
+/// File in the run directory for [`NetworkLock`].
+const LOCK_FILE: &str = "weave-network.lock";
+/// Settings of a container's endpoint that its user has chosen.
+const CHOSEN: [&str; 6] = [
+    "IPAMConfig",
+    "Links",
+    "Aliases",
+    "DriverOpts",
+    "MacAddress",
+    "GwPriority",
+];
 
 /// Docker network, as the engine describes it.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct Network {
+struct Network {
+    id: String,
     driver: String,
     options: Option<BTreeMap<String, String>>,
+    labels: Option<BTreeMap<String, String>>,
+    /// Running containers by their IDs.
     containers: Option<BTreeMap<String, Value>>,
+}
+
+impl Network {
+    fn running(&self) -> Vec<String> {
+        self.containers.iter().flat_map(BTreeMap::keys).cloned().collect()
+    }
+}
+
+/// Container, as the engine lists or describes it.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Container {
+    id: String,
+    network_settings: Value,
+}
+
+impl Container {
+    /// Returns the settings for `network`, or for an earlier one with its name. Until its first start, a container has them
+    /// under the name or the part of the ID that its user has given.
+    fn endpoint(&self, network: &Network) -> Option<&Value> {
+        let all = self.network_settings["Networks"].as_object()?;
+        let is_by_id = |key: &str, endpoint: &Value| {
+            network.id.starts_with(key) && network_id(endpoint).is_none_or(|id| id == network.id)
+        };
+        let found = all
+            .iter()
+            .find(|(key, endpoint)| *key == NAME || is_by_id(key, endpoint));
+        found.map(|(_, endpoint)| endpoint)
+    }
+
+    /// Returns the address that was given with `--ip`.
+    fn fixed_address(&self, network: &Network) -> Option<IpAddr> {
+        self.endpoint(network)?["IPAMConfig"]["IPv4Address"]
+            .as_str()?
+            .parse()
+            .ok()
+    }
+}
+
+fn network_id(endpoint: &Value) -> Option<&str> {
+    endpoint["NetworkID"].as_str().filter(|id| !id.is_empty())
 }
 
 /// Checks that the engine answers.
@@ -46,46 +113,212 @@ pub(crate) async fn multicast(host: &str, id: &str, weave_drivers: &[String]) ->
         .map_err(|error| DockerError::Refused(error.to_string()))
 }
 
-/// Creates the network `weave` unless it exists. `driver` is both its network driver and its IPAM driver.
-///
-/// # Errors
-/// Fails if a network of that name has another driver, or a request to the engine fails.
-pub(crate) async fn ensure(host: &str, driver: &str, subnet: Cidr) -> Result<(), DockerError> {
-    match client::get::<Network>(host, &format!("/networks/{NAME}")).await {
-        Ok(found) if found.driver == driver => return Ok(()),
-        Ok(Network { driver, .. }) => {
-            let why = format!("there is one already, with the driver {driver}");
-            return Err(DockerError::Refused(why));
-        }
-        Err(DockerError::NotFound(_)) => {}
-        Err(failure) => return Err(failure),
+async fn find(host: &str) -> Result<Option<Network>, DockerError> {
+    match client::get(host, &format!("/networks/{NAME}")).await {
+        Err(DockerError::NotFound(_)) => Ok(None),
+        found => found.map(Some),
     }
-    let network = json!({
-        "Name": NAME,
-        "CheckDuplicate": true,
-        "Driver": driver,
-        "IPAM": {"Driver": driver, "Config": [{"Subnet": subnet.to_string()}]},
-        "Options": {MULTICAST: "true"},
-    });
-    client::send(host, hyper::Method::POST, "/networks/create", Some(&network)).await
 }
 
-/// Removes the network `weave` if it belongs to `driver`. Returns the full IDs of the containers that prevent the
+async fn delete(host: &str, network: &Network) -> Result<(), DockerError> {
+    client::send(host, Method::DELETE, &format!("/networks/{}", network.id), None).await
+}
+
+/// Returns the containers that refer to the network, running or not.
+async fn users(host: &str, network: &Network) -> Result<Vec<Container>, DockerError> {
+    let mut all: Vec<Container> = client::get(host, "/containers/json?all=true").await?;
+    all.retain(|container| container.endpoint(network).is_some());
+    Ok(all)
+}
+
+/// Right to create or remove the network. `weave stop` holds it until the daemon has ended, which would otherwise create the
+/// network again.
+#[derive(Debug)]
+pub struct NetworkLock(File);
+
+impl NetworkLock {
+    /// Takes the lock; `None` while another process has it.
+    ///
+    /// # Errors
+    /// If its file cannot be opened.
+    pub fn try_acquire(run_dir: &Path) -> io::Result<Option<Self>> {
+        // Whoever can open the file can lock it.
+        let file = File::options()
+            .create(true)
+            .append(true)
+            .mode(0o600)
+            .open(run_dir.join(LOCK_FILE))?;
+        match file.try_lock() {
+            Ok(()) => Ok(Some(Self(file))),
+            Err(TryLockError::WouldBlock) => Ok(None),
+            Err(TryLockError::Error(error)) => Err(error),
+        }
+    }
+}
+
+impl Drop for NetworkLock {
+    fn drop(&mut self) {
+        // A child process shares the file until it runs its program.
+        let _ = self.0.unlock();
+    }
+}
+
+/// Reason why the network is not as the options say.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Problem {
+    #[error("Docker's network \"{NAME}\" has the driver {0}, which is not this daemon's")]
+    Driver(String),
+    #[error(
+        "Docker's network \"{NAME}\" keeps the former default subnet {0}, because containers have addresses in it"
+    )]
+    Subnet(String),
+    #[error("cannot set up Docker's network \"{NAME}\": {0}")]
+    Docker(#[from] DockerError),
+}
+
+/// Keeps the network as the daemon's options say.
+pub(crate) struct Keeper {
+    /// Address of the engine.
+    host: String,
+    /// Network driver and IPAM driver.
+    driver: String,
+    subnet: Cidr,
+    run_dir: PathBuf,
+    /// ID of the network to which the stopped containers have been connected.
+    known: Option<String>,
+}
+
+impl Keeper {
+    pub(crate) fn new(host: String, driver: String, subnet: Cidr, run_dir: PathBuf) -> Self {
+        Self {
+            host,
+            driver,
+            subnet,
+            run_dir,
+            known: None,
+        }
+    }
+
+    /// Creates the network if it is missing, and connects the containers of an earlier one to it.
+    pub(crate) async fn reconcile(&mut self) -> Result<(), Problem> {
+        // A full run directory must not leave Docker without the network.
+        let lock = NetworkLock::try_acquire(&self.run_dir);
+        if matches!(lock, Ok(None)) {
+            return Ok(());
+        }
+        let network = match find(&self.host).await? {
+            Some(found) if found.driver != self.driver => return Err(Problem::Driver(found.driver)),
+            Some(found) if self.should_replace(&found).await? => {
+                delete(&self.host, &found).await?;
+                self.create().await?
+            }
+            Some(found) => found,
+            None => self.create().await?,
+        };
+        if self.known.as_ref() != Some(&network.id) {
+            self.reconnect_all(&network).await?;
+            self.known = Some(network.id.clone());
+        }
+        self.former_subnet(&network)
+            .map_or(Ok(()), |subnet| Err(Problem::Subnet(subnet)))
+    }
+
+    fn former_subnet(&self, network: &Network) -> Option<String> {
+        let subnet = network.labels.as_ref()?.get(SUBNET_LABEL)?;
+        (*subnet != self.subnet.to_string()).then(|| subnet.clone())
+    }
+
+    /// Only a starting daemon replaces the network: at other times a container may be just restarting.
+    async fn should_replace(&self, network: &Network) -> Result<bool, DockerError> {
+        if self.known.is_some() || self.former_subnet(network).is_none() || !network.running().is_empty() {
+            return Ok(false);
+        }
+        let users = users(&self.host, network).await?;
+        let mut fixed = users.iter().filter_map(|user| user.fixed_address(network));
+        Ok(fixed.all(|address| IpNetwork::from(self.subnet).contains(address)))
+    }
+
+    async fn create(&self) -> Result<Network, DockerError> {
+        let subnet = self.subnet.to_string();
+        let network = json!({
+            "Name": NAME,
+            "CheckDuplicate": true,
+            "Driver": self.driver,
+            "IPAM": {"Driver": self.driver, "Config": [{"Subnet": subnet}]},
+            "Options": {MULTICAST: "true"},
+            "Labels": {SUBNET_LABEL: subnet},
+        });
+        client::send(&self.host, Method::POST, "/networks/create", Some(&network)).await?;
+        tracing::info!("created Docker's network \"{NAME}\" with the subnet {subnet}");
+        client::get(&self.host, &format!("/networks/{NAME}")).await
+    }
+
+    async fn reconnect_all(&self, network: &Network) -> Result<(), DockerError> {
+        for user in users(&self.host, network).await? {
+            if user
+                .endpoint(network)
+                .and_then(network_id)
+                .is_none_or(|id| id == network.id)
+            {
+                continue;
+            }
+            let id = &user.id;
+            match self.reconnect(id, network).await {
+                Ok(()) => tracing::info!("connected container {id:.12} to Docker's new network \"{NAME}\""),
+                Err(DockerError::NotFound(_)) => {}
+                Err(DockerError::Refused(why)) => tracing::warn!(
+                    "container {id:.12} does not fit Docker's new network \"{NAME}\": {why}. Create the container again"
+                ),
+                Err(unreachable) => return Err(unreachable),
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces the settings of a stopped container in one request, so that an interruption loses none.
+    async fn reconnect(&self, id: &str, network: &Network) -> Result<(), DockerError> {
+        // The list of containers has no aliases.
+        let container: Container = client::get(&self.host, &format!("/containers/{id}/json")).await?;
+        let Some(endpoint) = container.endpoint(network) else {
+            return Ok(());
+        };
+        let chosen = Map::from_iter(CHOSEN.map(|key| (key.to_owned(), endpoint[key].clone())));
+        let request = json!({"Container": id, "EndpointConfig": chosen});
+        client::send(
+            &self.host,
+            Method::POST,
+            &format!("/networks/{NAME}/connect"),
+            Some(&request),
+        )
+        .await
+    }
+}
+
+/// Containers for which [`remove`] leaves the network in place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeepFor {
+    /// Also those that are stopped, or have never run.
+    AnyContainer,
+    /// Only running ones. For when the plugin goes for good: Docker would wait for it at each start.
+    RunningContainers,
+}
+
+/// Removes the network `weave` if it belongs to `driver`. Returns the full IDs of the running containers that prevent the
 /// removal. Does nothing if the engine does not answer.
 ///
 /// # Errors
 /// The engine's message.
-pub async fn remove(host: &str, driver: &str) -> Result<Vec<String>, DockerError> {
-    match client::get::<Network>(host, &format!("/networks/{NAME}")).await {
-        Ok(found) if found.driver == driver => {
-            let attached: Vec<String> = found.containers.into_iter().flatten().map(|(id, _)| id).collect();
-            if !attached.is_empty() {
-                return Ok(attached);
-            }
-        }
-        Ok(_) | Err(DockerError::NotFound(_) | DockerError::Unreachable(_)) => return Ok(Vec::new()),
+pub async fn remove(host: &str, driver: &str, keep_for: KeepFor) -> Result<Vec<String>, DockerError> {
+    let network = match find(host).await {
+        Ok(Some(found)) if found.driver == driver => found,
+        Ok(_) | Err(DockerError::Unreachable(_)) => return Ok(Vec::new()),
         Err(refused) => return Err(refused),
+    };
+    let running = network.running();
+    if running.is_empty()
+        && (keep_for == KeepFor::RunningContainers || users(host, &network).await?.is_empty())
+    {
+        delete(host, &network).await?;
     }
-    let removed = client::send(host, hyper::Method::DELETE, &format!("/networks/{NAME}"), None).await;
-    removed.map(|()| Vec::new())
+    Ok(running)
 }
