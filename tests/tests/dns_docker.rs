@@ -1,10 +1,10 @@
 //! WeaveDNS for Docker containers: names of attached containers, their resolv.conf, and their hosts files.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, UdpSocket};
 
 use anyhow::{Context, Result, ensure};
 use weave_tests::engine::{Engine, GATEWAY, folder, need};
-use weave_tests::lab::{Host, Lab, Plan, Underlay};
+use weave_tests::lab::{Host, Lab, Plan, Underlay, netns};
 use weave_tests::process::{self, LIMIT, wait_for};
 
 /// Script that creates the image `names`: the image `box` with the program `getent` of glibc, and a program that
@@ -109,6 +109,96 @@ impl<'a> World<'a> {
 fn launch(host: &Host, args: &[&str]) -> Result<()> {
     let listen = format!("--dns-listen-address={GATEWAY}:53");
     host.launch(&[&[listen.as_str(), "--resolv-conf=/dev/null"][..], args].concat())
+}
+
+/// Options of a container that is the DNS server of its host.
+const PUBLISH_53: [&str; 3] = ["--publish=53:53/udp", "--publish=53:53/tcp", "--stop-signal=KILL"];
+
+/// Waits until `doctor` prints a text.
+fn wait_finding(engine: &Engine<'_>, text: &str) -> Result<()> {
+    wait_for(text, LIMIT, || {
+        let shown = engine.weave(&["doctor"])?.stdout;
+        ensure!(
+            Vec::from_iter(shown.split_whitespace()).join(" ").contains(text),
+            "{shown}"
+        );
+        Ok(Some(()))
+    })
+}
+
+#[test]
+fn port_53_stays_free_after_init_and_conflicts_are_named() {
+    Plan::mesh(1).test("port53", |lab: &Lab| {
+        let host = lab.host(1)?;
+        let world = World::start(host)?;
+        let weave = |args: &[&str]| world.engine.weave(args)?.ok();
+
+        // `launch` binds the port, as Weave Net does.
+        world.engine.launch(&[])?;
+        ensure!(world.run("pihole", &PUBLISH_53).is_err());
+        wait_finding(&world.engine, "pihole cannot start")?;
+        weave(&["reset"])?;
+
+        weave(&["init", "--no-restart", "--resolv-conf=/dev/null"])?;
+        let exposed = weave(&["expose"])?;
+        let bound = host.sh("ss -Hltun 'sport < 1024'")?;
+        ensure!(bound.is_empty(), "{bound}");
+        let (namespace, db) = host.attached("db")?;
+        weave(&["dns-add", &db.to_string(), "-h", "db.weave.local"])?;
+        world.run("plugin", &["--net=weave"])?;
+        world.run("args", &Vec::from_iter(weave(&["dns-args"])?.split_whitespace()))?;
+        world.run("attached", &[])?;
+        world.attach("attached")?;
+        let wait_answer = |from: &str, server: &str| {
+            wait_for(&format!("an answer from {server}"), LIMIT, || {
+                for transport in ["+notcp", "+tcp"] {
+                    let dig = [
+                        "dig",
+                        "+short",
+                        "+tries=1",
+                        transport,
+                        &format!("@{server}"),
+                        "db.weave.local",
+                    ];
+                    ensure!(netns::run_in(from, &dig)?.ok()?.trim() == db.to_string());
+                }
+                Ok(Some(()))
+            })
+        };
+        let wait_names = |containers: &[&str]| {
+            ensure!(weave(&["dns-lookup", "db"])?.trim() == db.to_string());
+            // This is also the way of podman and CNI.
+            wait_answer(namespace.netns(), exposed.trim())?;
+            containers
+                .iter()
+                .try_for_each(|name| world.wait_resolved(name, "db", &[db]))
+        };
+        wait_names(&["plugin", "args", "attached"])?;
+
+        // Another server gets the address of Docker's bridge, but not that of the weave bridge.
+        host.sh("docker start pihole")?;
+        host.sh(&format!("! dig +tries=1 +time=1 @{GATEWAY} db.weave.local"))?;
+        world.run("later", &Vec::from_iter(weave(&["dns-args"])?.split_whitespace()))?;
+        world.engine.attach("later")?;
+        wait_names(&["plugin", "later"])?;
+        wait_finding(&world.engine, "WeaveDNS does not answer args")?;
+
+        host.sh("docker stop pihole; nft delete table ip weave-dns")?;
+        wait_answer(host.netns(), GATEWAY)?;
+
+        // Whoever takes the port of a stopped daemon gets no query, and does not keep the next one from answering.
+        weave(&["stop"])?;
+        let _squatter = wait_for("the port", LIMIT, || {
+            netns::inside(host.netns(), || Ok(Some(UdpSocket::bind("0.0.0.0:6753")?)))
+        })?;
+        let refused = host.exec(&["dig", "+tries=1", &format!("@{GATEWAY}"), "db.weave.local"])?;
+        ensure!(refused.stdout.contains("connection refused"), "{refused}");
+        weave(&["launch", "--resume"])?;
+        wait_answer(host.netns(), GATEWAY)?;
+        weave(&["reset"])?;
+        ensure!(!host.sh("nft list tables")?.contains("weave"));
+        Ok(())
+    });
 }
 
 #[test]

@@ -81,6 +81,7 @@ pub fn start(config: Config) -> Control {
             .as_ref()
             .map(|addresses| addresses.default_subnet),
         domain: config.domain.clone(),
+        dns_lookup_address: Some(Arc::new(|| "172.17.0.1:53".parse().unwrap())),
         dns_address: Some(Arc::new(|| "172.17.0.1:53".parse().unwrap())),
         has_ended: Arc::new(|id| std::future::ready(id == ENDED).boxed()),
     };

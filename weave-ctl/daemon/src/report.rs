@@ -39,6 +39,8 @@ impl Reporter {
         if let (Some(dns), Some(server), Some(options)) = (&mut report.dns, &self.dns, &self.options.dns) {
             (dns.upstream, dns.address, dns.ttl) =
                 (server.upstream(), server.address().to_string(), options.ttl);
+            dns.sockets = server.addresses();
+            dns.taken = server.taken_addresses();
             let counts = server.counts().named();
             dns.queries = counts.map(|(how, count)| (how.to_owned(), count)).into();
         }

@@ -27,6 +27,8 @@ pub mod fuzzing;
 mod gossip;
 pub mod names;
 #[cfg(feature = "server")]
+mod other_servers;
+#[cfg(feature = "server")]
 mod quota;
 #[cfg(feature = "server")]
 mod resolv;

@@ -2,9 +2,11 @@
 
 use std::fs::File;
 use std::io::Read as _;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+
+use crate::other_servers;
 
 /// Interval between two checks of the file.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -47,6 +49,7 @@ pub(crate) struct ResolvConf {
     path: Option<PathBuf>,
     port: u16,
     own: Vec<IpAddr>,
+    redirected: Vec<Ipv4Addr>,
     servers: Vec<SocketAddr>,
     last_check: Option<Instant>,
 }
@@ -58,6 +61,7 @@ impl ResolvConf {
             path,
             port,
             own: Vec::new(),
+            redirected: Vec::new(),
             servers: Vec::new(),
 
             last_check: None,
@@ -76,6 +80,14 @@ impl ResolvConf {
     pub(crate) fn set_own_addresses(&mut self, own: Vec<IpAddr>) {
         if own != self.own {
             self.own = own;
+            self.last_check = None;
+        }
+    }
+
+    /// Sets the addresses that are this server's only while no other server listens there.
+    pub(crate) fn set_redirected_addresses(&mut self, redirected: Vec<Ipv4Addr>) {
+        if redirected != self.redirected {
+            self.redirected = redirected;
             self.last_check = None;
         }
     }
@@ -99,7 +111,12 @@ impl ResolvConf {
         let all = self.own.iter().any(IpAddr::is_unspecified);
         let host = if all { host_addresses() } else { Vec::new() };
         let is_own = |ip: IpAddr| self.own.contains(&ip) || host.contains(&ip) || all && ip.is_loopback();
-        let servers = parse(&text, self.port, is_own);
+        let leads_here = |ip: IpAddr| {
+            self.redirected
+                .iter()
+                .any(|own| ip == *own && !other_servers::listen_at(*own))
+        };
+        let servers = parse(&text, self.port, |ip| is_own(ip) || leads_here(ip));
         let changed = servers != self.servers;
         self.servers = servers;
         changed

@@ -11,6 +11,7 @@ use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use weave_sockets::{Claim, DnsPart, Key};
+use weave_types::sockopt;
 
 use super::answer::{Access, Client, LocalDomain};
 use super::containers::Asker;
@@ -19,10 +20,12 @@ use super::quota::Quota;
 use super::udp::Responder;
 use super::upstream::{IN_CONTAINER_ADDRESS, ServerSource, Upstream, lock};
 use super::zone::SharedZone;
-use super::{tcp, udp};
+use super::{other_servers, tcp, udp};
 
 /// Port of DNS.
 pub const PORT: u16 = 53;
+/// Port of a server with [`Listen::Redirected`].
+pub const REDIRECTED_PORT: u16 = 6753;
 /// Maximum number of queries that wait for upstream servers. Each may take several sockets.
 const MAX_PENDING: usize = 256;
 
@@ -37,6 +40,16 @@ pub enum Listen {
     /// This port on the addresses passed to [`Handle::set_addresses`], as far as the port is free there. Listening on
     /// 0.0.0.0 instead would keep other DNS servers from running on this host.
     Follow(u16),
+    /// [`REDIRECTED_PORT`] on the same addresses, to which firewall rules bring the queries for port 53 that no other server
+    /// takes; and on the loopback address, where it is asked directly.
+    Redirected,
+}
+
+impl Listen {
+    /// Returns whether the firewall brings queries for port 53 to the sockets at this address.
+    fn redirects_to(self, address: SocketAddrV4) -> bool {
+        self == Self::Redirected && address.port() == REDIRECTED_PORT && !address.ip().is_loopback()
+    }
 }
 
 /// Configuration of the server.
@@ -203,25 +216,52 @@ impl Handle {
             .unwrap_or_default()
     }
 
-    /// Returns the address for the status. With [`Listen::Follow`] that is the address of Docker's bridge if the
-    /// server listens there, otherwise 0.0.0.0.
+    /// Returns the address for the status and for containers. Unless it was given, that is the address of Docker's bridge
+    /// if the server answers there, otherwise 0.0.0.0.
     #[must_use]
     pub fn address(&self) -> SocketAddrV4 {
-        match self.0.listen {
-            Listen::At(given) => self.addresses().first().copied().unwrap_or(given),
-            Listen::Follow(port) => {
-                let listeners = lock(&self.0.listeners);
-                let docker = listeners
-                    .docker
-                    .filter(|docker| listeners.all.contains_key(docker));
-                SocketAddrV4::new(docker.unwrap_or(Ipv4Addr::UNSPECIFIED), port)
-            }
+        let port = match self.0.listen {
+            Listen::At(given) => return self.addresses().first().copied().unwrap_or(given),
+            Listen::Follow(port) => port,
+            Listen::Redirected => PORT,
+        };
+        let docker = lock(&self.0.listeners).docker;
+        let docker = docker.filter(|docker| self.answers_at(*docker));
+        SocketAddrV4::new(docker.unwrap_or(Ipv4Addr::UNSPECIFIED), port)
+    }
+
+    /// Returns the address for queries of this host.
+    #[must_use]
+    pub fn lookup_address(&self) -> SocketAddrV4 {
+        let direct = SocketAddrV4::new(Ipv4Addr::LOCALHOST, REDIRECTED_PORT);
+        if self.addresses().contains(&direct) {
+            direct
+        } else {
+            self.address()
         }
+    }
+
+    /// Returns the addresses for containers at which another program has the port.
+    #[must_use]
+    pub fn taken_addresses(&self) -> Vec<Ipv4Addr> {
+        let listeners = lock(&self.0.listeners);
+        let mut taken = listeners.refused.clone();
+        taken.extend(listeners.docker);
+        drop(listeners);
+        taken.retain(|ip| !ip.is_loopback() && !self.answers_at(*ip));
+        Vec::from_iter(taken)
+    }
+
+    fn answers_at(&self, ip: Ipv4Addr) -> bool {
+        let gives_way = |address| self.0.listen.redirects_to(address) && other_servers::listen_at(ip);
+        self.addresses()
+            .into_iter()
+            .any(|address| *address.ip() == ip && !gives_way(address))
     }
 
     /// Returns all addresses on which the server listens now.
     #[must_use]
-    pub(crate) fn addresses(&self) -> Vec<SocketAddrV4> {
+    pub fn addresses(&self) -> Vec<SocketAddrV4> {
         let listeners = lock(&self.0.listeners);
         listeners.all.values().map(|listener| listener.address).collect()
     }
@@ -273,24 +313,30 @@ impl Handle {
     }
 
     /// Sets the address of Docker's bridge, the addresses of the weave bridge, and the subnets of other clients.
-    /// Clients in a subnet of the weave bridge get addresses of the same subnet first. With [`Listen::Follow`], starts
+    /// Clients in a subnet of the weave bridge get addresses of the same subnet first. Except with [`Listen::At`], starts
     /// and stops listeners to match the addresses of both bridges; without Docker, the loopback address takes the place
     /// of its bridge. Must be called inside a tokio runtime.
     pub async fn set_addresses(&self, docker: Option<Ipv4Addr>, bridge: Vec<Subnet>, others: Vec<Subnet>) {
         let wanted = bridge.iter().map(|(address, _)| *address);
-        let wanted = wanted.chain([docker.unwrap_or(Ipv4Addr::LOCALHOST)]).collect();
+        let mut wanted: BTreeSet<_> = wanted.chain([docker.unwrap_or(Ipv4Addr::LOCALHOST)]).collect();
         *self.0.networks.write().unwrap_or_else(PoisonError::into_inner) = ClientNetworks {
             bridge,
             others,
             open: matches!(self.0.listen, Listen::At(_)),
         };
-        if let Listen::Follow(port) = self.0.listen {
-            lock(&self.0.listeners).docker = docker;
-            for listener in self.0.remove_unwanted(&wanted) {
-                listener.stop().await;
+        let port = match self.0.listen {
+            Listen::At(_) => return,
+            Listen::Follow(port) => port,
+            Listen::Redirected => {
+                wanted.insert(Ipv4Addr::LOCALHOST);
+                REDIRECTED_PORT
             }
-            self.0.start_listeners(wanted, port);
+        };
+        lock(&self.0.listeners).docker = docker;
+        for listener in self.0.remove_unwanted(&wanted) {
+            listener.stop().await;
         }
+        self.0.start_listeners(wanted, port);
     }
 }
 
@@ -323,7 +369,12 @@ impl Shared {
                 continue;
             }
             let address = SocketAddrV4::new(ip, port);
-            match Listener::start(self, address) {
+            let mut started = Listener::start(self, address);
+            if started.is_err() && self.listen.redirects_to(address) {
+                // Any local user can occupy that port, which must not leave containers without names.
+                started = Listener::start(self, SocketAddrV4::new(ip, PORT));
+            }
+            match started {
                 Ok(listener) => {
                     listeners.refused.remove(&ip);
                     listeners.all.insert(ip, listener);
@@ -335,8 +386,16 @@ impl Shared {
             }
         }
         // The server must not send queries to itself.
-        self.upstream
-            .set_own_addresses(listeners.all.keys().map(|ip| IpAddr::V4(*ip)).collect());
+        let (mut own, mut redirected) = (Vec::new(), Vec::new());
+        for (ip, listener) in &listeners.all {
+            if self.listen.redirects_to(listener.address) {
+                redirected.push(*ip);
+            } else if listener.address.port() != REDIRECTED_PORT {
+                own.push(IpAddr::V4(*ip));
+            }
+        }
+        self.upstream.set_own_addresses(own);
+        self.upstream.set_redirected_addresses(redirected);
     }
 }
 
@@ -413,6 +472,11 @@ impl Listener {
             address,
             claims,
         } = Sockets::on_host(listen)?;
+        if shared.listen.redirects_to(address) {
+            // The firewall rules know the sockets by this option.
+            sockopt::set(&udp, libc::IPPROTO_IP, libc::IP_TRANSPARENT, 1).map_err(failed("UDP"))?;
+            sockopt::set(&tcp, libc::IPPROTO_IP, libc::IP_TRANSPARENT, 1).map_err(failed("TCP"))?;
+        }
         let tcp = TcpListener::from_std(tcp).map_err(failed("TCP"))?;
         let udp = Arc::new(udp);
         let (stopped, stop) = io::pipe().map_err(failed("UDP"))?;

@@ -98,6 +98,11 @@ impl Upstream {
         lock(&self.resolv).set_own_addresses(own);
     }
 
+    /// See [`ResolvConf::set_redirected_addresses`].
+    pub(crate) fn set_redirected_addresses(&self, redirected: Vec<Ipv4Addr>) {
+        lock(&self.resolv).set_redirected_addresses(redirected);
+    }
+
     /// Returns the current servers in the order of the file. Clears the cache if they have changed.
     pub(crate) fn servers(&self) -> Vec<SocketAddr> {
         let mut resolv = lock(&self.resolv);

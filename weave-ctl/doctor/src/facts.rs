@@ -51,6 +51,8 @@ pub struct HostFacts {
     pub off_bridge: Vec<String>,
     /// Running containers that cannot reach one of their subnets.
     pub cut_off: Vec<CutOff>,
+    /// Docker containers that need a port of WeaveDNS.
+    pub dns_conflicts: DnsConflicts,
     /// Firewall rules that protect the daemon's ports from containers and users.
     pub port_rules: PortRules,
     /// Firewall tables of other programs that drop traffic of containers.
@@ -84,6 +86,15 @@ pub struct CutOff {
     pub subnet: String,
     /// Host end of its interface.
     pub port: String,
+}
+
+/// Names of the Docker containers that suffer from a conflict about the port of WeaveDNS.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DnsConflicts {
+    /// Those that have failed to start, and publish a port that WeaveDNS has bound.
+    pub blocked: Vec<String>,
+    /// Those that run, and look for WeaveDNS where another program answers.
+    pub misled: Vec<String>,
 }
 
 /// Response from the control address.

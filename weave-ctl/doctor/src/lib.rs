@@ -7,6 +7,7 @@ mod clocks;
 mod connections;
 mod containers;
 mod daemon;
+mod dns_port;
 pub mod facts;
 pub(crate) mod finding;
 mod host;
@@ -78,6 +79,7 @@ pub fn findings(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
             traffic::check,
             versions::check,
             containers::check,
+            dns_port::check,
         ] {
             found.extend(check(&view));
             // All else follows from this, and its advice would be wrong.

@@ -71,6 +71,8 @@ pub struct Config {
     pub ipv6: Option<Ipv6Range>,
     /// Container traffic that the host's firewall must let pass, as far as the options determine it.
     pub traffic: Traffic,
+    /// Port of WeaveDNS to which queries for port 53 are redirected; `None` if it needs no such rules.
+    pub dns_redirect: Option<u16>,
     pub datapath: Choice,
     pub xdp: XdpPolicy,
     pub no_fastdp: bool,

@@ -525,6 +525,12 @@ pub struct Dns {
     /// Extension: number of queries since the start, by result.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub queries: BTreeMap<String, u64>,
+    /// Extension: addresses of the server's sockets on the host.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sockets: Vec<std::net::SocketAddrV4>,
+    /// Extension: addresses for containers at which another program has port 53.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub taken: Vec<std::net::Ipv4Addr>,
 }
 
 /// Entry of WeaveDNS.

@@ -63,6 +63,9 @@ pub(super) async fn collect(env: &Env) -> Observations {
         resolved: resolve(report.as_ref()).await,
         ..HostFacts::default()
     };
+    if let Some(dns) = report.as_ref().and_then(|report| report.dns.as_ref()) {
+        facts.dns_conflicts = super::dns_conflicts::find(dns).await;
+    }
     if no_daemon && root {
         facts.data = data(&env.paths.data_dir);
     }

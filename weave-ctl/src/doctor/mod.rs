@@ -1,6 +1,7 @@
 //! `weave doctor`: finds problems on this host and in its cluster, suggests commands, and applies safe repairs.
 
 pub(super) mod collect;
+mod dns_conflicts;
 mod fix;
 mod listeners;
 

@@ -48,6 +48,7 @@ pub(super) fn checked(args: &LaunchArgs) -> Result<Option<DnsOptions>, Failure> 
     Ok(Some(DnsOptions {
         domain,
         listen,
+        is_redirected: false,
         ttl: args.dns_ttl.unwrap_or(TTL),
         // As in Weave Net, 0 stands for a default.
         fallback_timeout: timeout.unwrap_or(FALLBACK_TIMEOUT),

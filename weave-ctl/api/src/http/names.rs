@@ -130,5 +130,5 @@ async fn address(State(control): State<Control>) -> Response {
 }
 
 async fn address_and_port(State(control): State<Control>) -> Response {
-    reply::optional(control.dns_address.map(|address| address()))
+    reply::optional(control.dns_lookup_address.map(|address| address()))
 }

@@ -44,7 +44,10 @@ pub struct Control {
     pub default_subnet: Option<Cidr>,
     /// Domain of WeaveDNS; `None` if that is disabled.
     pub domain: Option<String>,
+    /// Address of WeaveDNS for containers.
     pub dns_address: Option<DnsAddress>,
+    /// Address of WeaveDNS for `weave dns-lookup`.
+    pub dns_lookup_address: Option<DnsAddress>,
     pub has_ended: HasEnded,
 }
 

@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use weave_dns::server::{PORT, REDIRECTED_PORT};
 use weave_sockets::{DnsPart, Key};
 
 use super::Supervision;
@@ -75,8 +76,10 @@ impl Daemon {
             Key::Plugin { .. } if is_stopped || unserved >= DOCKER_DELAY => Duty::Answer,
             Key::Tcp(_) | Key::Udp(..) | Key::Unix(_) if is_stopped => Duty::Close,
             Key::Tcp(_) | Key::Unix(_) if is_overdue => Duty::Answer,
-            // A resolver moves on to its next server at once if this port is closed, and only root can take it.
-            Key::Udp(address, _) if is_overdue && address.port() == weave_dns::server::PORT => Duty::Close,
+            // A resolver moves on to its next server at once if this port is closed, and only root can get its queries.
+            Key::Udp(address, _) if is_overdue && matches!(address.port(), PORT | REDIRECTED_PORT) => {
+                Duty::Close
+            }
             _ => Duty::Hold,
         }
     }

@@ -13,9 +13,11 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use weave_api::http::{CONTROL_SOCKET, Guard, Listener};
 use weave_dns::answer::LocalDomain;
-use weave_dns::server::{Config, Listen, PORT, Server};
+use weave_dns::server::{Config, Listen, PORT, REDIRECTED_PORT, Server};
 use weave_handle::NodeHandle;
 use weave_mesh::transport;
+use weave_net::Netlink;
+use weave_net::firewall::dns_redirect;
 use weave_sockets::{Claim, Key, ports};
 
 use crate::options::LaunchOptions;
@@ -170,13 +172,32 @@ pub(super) fn start_dns(options: &LaunchOptions, node: &NodeHandle) -> anyhow::R
     let Some(dns) = &options.dns else { return Ok(None) };
     let config = Config {
         local: LocalDomain::new(&dns.domain, dns.ttl)?,
-        listen: dns.listen.map_or(Listen::Follow(PORT), Listen::At),
+        listen: match dns.listen {
+            Some(address) => Listen::At(address),
+            None if dns.is_redirected => Listen::Redirected,
+            None => Listen::Follow(PORT),
+        },
         fallback_timeout: dns.fallback_timeout,
         resolv_conf: dns.resolv_conf.clone(),
         upstream_port: PORT,
     };
     let started = Server::start(config, node.zone().clone());
     started.map(Some).context("Unable to start dns server")
+}
+
+/// Keeps WeaveDNS from binding port 53, unless the user has chosen its address. For hosts with a key, which need not behave
+/// like Weave Net.
+pub(super) async fn leave_dns_port_free(options: &mut LaunchOptions, nl: &Netlink) {
+    let traffic = options.traffic();
+    let Some(dns) = options.dns.as_mut().filter(|dns| dns.listen.is_none()) else {
+        return;
+    };
+    match dns_redirect::check_support(nl.ns(), &traffic, REDIRECTED_PORT).await {
+        Ok(()) => dns.is_redirected = true,
+        Err(error) => tracing::warn!(
+            "WeaveDNS binds port {PORT}. To leave it free, install nftables and the kernel module nft_socket: {error}"
+        ),
+    }
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use futures_util::FutureExt as _;
 use weave_api::http::{Control, DnsAddress, HasEnded};
+use weave_dns::server::REDIRECTED_PORT;
 use weave_handle::NodeHandle;
 use weave_mesh::passwords::Passwords;
 use weave_node::{AddressConfig, HostKey};
@@ -28,6 +29,10 @@ pub(super) fn host(options: &LaunchOptions, name: PeerName, is_encrypted: bool) 
         range: options.ipam.as_ref().map(|ipam| ipam.range),
         ipv6: options.ipv6(),
         traffic: options.traffic(),
+        dns_redirect: options
+            .dns
+            .as_ref()
+            .and_then(|dns| dns.is_redirected.then_some(REDIRECTED_PORT)),
         datapath: options.datapath,
         xdp: options.xdp,
         no_fastdp: options.no_fastdp,
@@ -98,6 +103,9 @@ pub(super) fn control(
         port: options.port,
         default_subnet: options.ipam.as_ref().map(|ipam| ipam.default_subnet),
         domain: options.dns.as_ref().map(|dns| dns.domain.clone()),
+        dns_lookup_address: dns
+            .clone()
+            .map(|server| -> DnsAddress { Arc::new(move || server.lookup_address()) }),
         dns_address: dns.map(|server| -> DnsAddress { Arc::new(move || server.address()) }),
         has_ended,
     }

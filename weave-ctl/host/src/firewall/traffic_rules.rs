@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tokio::sync::Mutex;
+use weave_net::firewall::dns_redirect::DnsRedirect;
 use weave_net::firewall::iptables::{self, Chains};
 use weave_net::firewall::{Traffic, blocking_chains, firewalld};
 use weave_net::gateway::Subnet;
@@ -25,6 +26,7 @@ pub struct TrafficRules {
 struct State {
     traffic: Traffic,
     chains: Chains,
+    dns: DnsRedirect,
     /// Whether the failure to install the rules has been logged.
     failure_logged: bool,
 }
@@ -39,6 +41,7 @@ impl TrafficRules {
                 ..config.traffic.clone()
             },
             chains: Chains::default(),
+            dns: DnsRedirect::new(config.dns_redirect),
             failure_logged: false,
         };
         let rules = Self {
@@ -114,11 +117,12 @@ impl State {
     /// Installs missing rules. Returns whether another program had changed existing ones.
     async fn update(&mut self, nl: &Netlink, legacy_only: bool) -> Result<bool, NetError> {
         let chains = self.chains.reconcile(nl.ns(), &self.traffic, legacy_only).await;
-        let zone = match legacy_only {
-            true => Ok(false),
-            false => firewalld::add_bridge(nl.ns(), &self.traffic.bridge).await,
-        };
-        Ok(chains? | zone?)
+        if legacy_only {
+            return chains;
+        }
+        let dns = self.dns.reconcile(nl.ns(), &self.traffic).await;
+        let zone = firewalld::add_bridge(nl.ns(), &self.traffic.bridge).await;
+        Ok(chains? | dns? | zone?)
     }
 
     fn log_failure(&mut self, error: Option<NetError>) {

@@ -8,6 +8,7 @@
 
 pub mod blocking_chains;
 pub mod clear_vxlan;
+pub mod dns_redirect;
 pub mod firewalld;
 pub mod iptables;
 pub mod mesh_ports;
@@ -64,7 +65,7 @@ impl Traffic {
     }
 }
 
-/// Removes the tables of [`mesh_ports`] and [`policy_table`], the chains of [`iptables`] and the zone of [`firewalld`]. The rules of other
+/// Removes the tables of [`mesh_ports`], [`dns_redirect`] and [`policy_table`], the chains of [`iptables`] and the zone of [`firewalld`]. The rules of other
 /// modules, such as [`super::gateway`] and [`super::service`], stay.
 ///
 /// # Errors
@@ -74,5 +75,6 @@ pub async fn clear(ns: &Netns, bridge: &str) -> Result<(), NetError> {
     let chains = iptables::clear(ns).await;
     let zone = firewalld::remove_bridge(ns, bridge).await;
     let policy = policy_table::apply(ns, None).await;
-    mesh_ports.and(policy).and(chains).and(zone)
+    let dns = dns_redirect::clear(ns).await;
+    mesh_ports.and(policy).and(dns).and(chains).and(zone)
 }
