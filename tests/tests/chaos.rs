@@ -1,19 +1,40 @@
-//! Short chaos test: random actions on a cluster, then checks that it recovers. `cargo xtask soak --only chaos` runs
-//! the long version.
+//! Short chaos test: random actions on a cluster, then checks that it recovers. `cargo xtask soak --only chaos` and
+//! `--only packaged` run the long versions.
 
 use std::io::Write as _;
 use std::time::Duration;
 
 use weave_tests::chaos::Chaos;
+use weave_tests::chaos::packaged::PackagedChaos;
 
 /// Default seed: it leads to 28 actions of 20 kinds.
 const DEFAULT_SEED: u64 = 61392;
 
 /// The environment variable `WEAVE_CHAOS_SEED` selects another seed.
+fn seed() -> u64 {
+    let chosen = std::env::var("WEAVE_CHAOS_SEED").ok();
+    chosen.and_then(|seed| seed.parse().ok()).unwrap_or(DEFAULT_SEED)
+}
+
+#[test]
+fn clients_live_through_the_faults_of_a_packaged_daemon() {
+    let seed = seed();
+    let chaos = PackagedChaos {
+        seed,
+        time: Duration::ZERO,
+        strict: false,
+        replay: format!("WEAVE_CHAOS_SEED={seed} cargo xtask test chaos"),
+    };
+    PackagedChaos::plan().test("packaged", |lab| {
+        let events = chaos.run(lab)?;
+        let _ignored = write!(std::io::stderr(), "{events}");
+        Ok(())
+    });
+}
+
 #[test]
 fn cluster_recovers_from_random_actions() {
-    let chosen = std::env::var("WEAVE_CHAOS_SEED").ok();
-    let seed = chosen.and_then(|seed| seed.parse().ok()).unwrap_or(DEFAULT_SEED);
+    let seed = seed();
     let chaos = Chaos {
         seed,
         hosts: 5,

@@ -40,13 +40,15 @@ pub const DOCKER: [(&str, &str); 4] = [
     ("busybox", "busybox-static"),
 ];
 /// Programs that single tests need. If Debian lacks a package, those tests are skipped.
-const TESTS: [(&str, &str); 10] = [
+const TESTS: [(&str, &str); 12] = [
     ("chromium", "chromium"),
     ("firewalld", "firewalld"),
     ("/lib/systemd/systemd", "systemd"),
     ("musl-gcc", "musl-tools"),
     ("docker-compose", "docker-compose"),
     ("keepalived", "keepalived"),
+    ("nginx", "nginx"),
+    ("redis-server", "redis-server"),
     ("podman", "podman"),
     (
         "/usr/lib/python3/dist-packages/docker/__init__.py",
@@ -70,10 +72,12 @@ pub const CNI: [(&str, &str); 3] = [
 /// Programs that only measurements need, installed by `cargo xtask setup --bench`.
 pub const BENCH: [(&str, &str); 2] = [("dnsperf", "dnsperf"), ("dnsmasq", "dnsmasq-base")];
 /// Services contained in these packages. They stay disabled, as the user has not asked for them.
-const SERVICES: [(&str, &[&str]); 4] = [
+const SERVICES: [(&str, &[&str]); 6] = [
     ("docker.io", &["docker.service", "docker.socket"]),
     ("containerd", &["containerd.service"]),
     ("firewalld", &["firewalld.service"]),
+    ("nginx", &["nginx.service"]),
+    ("redis-server", &["redis-server.service"]),
     (
         "podman",
         &[

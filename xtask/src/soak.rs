@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Result, anyhow, ensure};
 use weave_tests::chaos::Chaos;
+use weave_tests::chaos::packaged::PackagedChaos;
 use weave_tests::hostile::Hostile;
 use weave_tests::lab::{Options, Plan};
 use weave_tests::soak::Soak;
@@ -26,7 +27,7 @@ pub struct Args {
     /// Number of configurations in the reachability test, which takes as long as they need
     #[arg(long, default_value_t = 200)]
     configurations: usize,
-    /// Seed of the chaos or reachability test, to repeat a run
+    /// Seed of the chaos, packaged or reachability test, to repeat a run
     #[arg(long)]
     seed: Option<u64>,
     /// Only test an attacker on the hosts' network against a cluster without a password
@@ -42,6 +43,8 @@ enum Part {
     Sleeve,
     /// Real daemons: processes are killed, links cut, hosts added and removed
     Chaos,
+    /// The .deb with systemd and Docker: nginx and Redis live through restarts, upgrades, crashes and hangs
+    Packaged,
     /// Simulated clusters, one seed after another
     Sim,
     /// Network policy: a million connections, and a thousand containers that send as they start
@@ -59,13 +62,18 @@ pub fn run(args: &Args) -> Result<()> {
         "between a quarter of a minute and a week"
     );
     ensure!((3..=30).contains(&args.hosts), "between 3 and 30 hosts");
+    let wanted = |part| args.only.is_none_or(|only| only == part);
+    if wanted(Part::Packaged) && !args.hostile && !args.built {
+        crate::setup::install_test_programs();
+        // This program makes the package.
+        xtask::build::program("xtask")?;
+    }
     if !ensure_release_build_as_root(args.built)? {
         return Ok(());
     }
     if args.hostile {
         return hostile(args);
     }
-    let wanted = |part| args.only.is_none_or(|only| only == part);
     let sleeve = if wanted(Part::Sleeve) {
         sleeve(minutes)
     } else {
@@ -76,6 +84,9 @@ pub fn run(args: &Args) -> Result<()> {
     }
     if wanted(Part::Chaos) {
         chaos(args)?;
+    }
+    if wanted(Part::Packaged) {
+        packaged(args)?;
     }
     if wanted(Part::Policy) {
         let plan = || Plan::mesh(2);
@@ -128,6 +139,22 @@ fn chaos(args: &Args) -> Result<()> {
             return Err(error);
         }
     }
+    Ok(())
+}
+
+fn packaged(args: &Args) -> Result<()> {
+    let minutes = args.minutes;
+    let seed = args.seed.unwrap_or_else(seed_from_clock);
+    heading(&format!(
+        "Chaos for {minutes} minutes with the package, systemd and Docker, seed {seed}"
+    ));
+    let chaos = PackagedChaos {
+        seed,
+        time: Duration::from_secs_f64(minutes * 60.0),
+        strict: true,
+        replay: format!("cargo xtask soak --only packaged --minutes {minutes} --seed {seed}"),
+    };
+    print!("{}", chaos.run(&PackagedChaos::plan().build("packaged")?)?);
     Ok(())
 }
 

@@ -2,7 +2,9 @@
 //! allocations continue. Afterwards, the cluster must recover completely.
 
 pub mod check;
+mod clients;
 pub mod http;
+pub mod packaged;
 pub mod pings;
 pub mod plan;
 pub mod world;
