@@ -213,7 +213,7 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
     let token = Token {
         network: network.fingerprint.parse().map_err(Failure::error)?,
         issuer: issuer?.fingerprint(),
-        secret: Hex(rand::random()),
+        secret: Hex(weave_mesh::secrets::fresh()),
         addresses,
     };
     let (id, uses, is_admin) = (token.secret.fingerprint(), args.uses, args.admin);

@@ -6,6 +6,7 @@
 mod failure;
 
 mod address;
+mod allocator;
 mod attach;
 mod bridges;
 pub mod client;

@@ -233,6 +233,7 @@ impl World<Daemon> {
     }
 
     fn config(&mut self, node: usize, to: &[usize], saved: &Saved) -> Config {
+        let seed: u64 = self.rng.random();
         let host = &self.nodes[node];
         let credentials = host.saved_credentials();
         let (launch, sealed) = (&host.launch, host.launch.has_password || credentials.is_some());
@@ -283,8 +284,8 @@ impl World<Daemon> {
                 ),
                 inherited: host.data_path.next_hops.clone(),
             },
-            seed: self.rng.random(),
-            secret: SessionKey::new(rand::random()),
+            seed,
+            secrets: weave_mesh::secrets::SecretSource::simulated(!seed),
         }
     }
 

@@ -55,7 +55,7 @@ pub fn config() -> Config {
             inherited: BTreeMap::new(),
         },
         seed: 1,
-        secret: weave_mesh::crypto::SessionKey::new([1; 32]),
+        secrets: weave_mesh::secrets::SecretSource::simulated(1),
     }
 }
 

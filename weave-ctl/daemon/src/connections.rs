@@ -244,8 +244,8 @@ impl Shared {
     /// Returns the greeting for one connection.
     fn greeting_for(&self, remote: SocketAddr) -> Greeting {
         let mut greeting = self.greeting.borrow().clone();
-        (greeting.features.conn_id, greeting.features.trusted) =
-            (rand::random(), self.trusted_subnets.contains(remote.ip()));
+        greeting.features.conn_id = u64::from_ne_bytes(weave_mesh::secrets::fresh());
+        greeting.features.trusted = self.trusted_subnets.contains(remote.ip());
         greeting
     }
 

@@ -22,7 +22,7 @@ pub(crate) const HAS_KEY: &str = "has-key";
 /// Returns a new random key.
 #[must_use]
 pub fn generate() -> SecretKey {
-    Hex(rand::random()).into()
+    Hex(weave_mesh::secrets::fresh()).into()
 }
 
 /// Returns the first copy that can be read; `None` if there is no copy.

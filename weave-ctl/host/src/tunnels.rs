@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use weave_mesh::ConnId;
 use weave_mesh::crypto::SessionKey;
+use weave_mesh::secrets;
 use weave_net::xfrm::{Direction, LANES, Packets, Policy, State, Xfrm};
 use weave_net::{NetError, Netns};
 use weave_overlay::fastdp::esp::{KeyLifetime, States, derive_key};
@@ -271,7 +272,7 @@ impl Session {
     fn add_inbound(&self, xfrm: &Xfrm, remote: SocketAddr) -> Result<(Vec<State>, Message), NetError> {
         let add = || {
             let key = KeyParameters {
-                nonce: rand::random(),
+                nonce: secrets::fresh(),
                 spi: rand::random_range(self.udp.map_or(MIN_SPI, |_| IN_UDP)..=u32::MAX),
             };
             Ok((self.add_state(xfrm, Direction::In, remote, &key)?, key))
@@ -310,8 +311,10 @@ impl Session {
             spi: key.spi,
         };
         let refused = || NetError::kernel("derive a key for ESP", std::io::ErrorKind::InvalidInput);
-        let secret = derive_key(key, &self.key, receiver).ok_or_else(refused)?;
-        xfrm.add_state(state, &secret, self.udp.map(|(port, outer)| [port, outer.port()]))?;
+        secrets::with_wiped_stack(|| {
+            let secret = derive_key(key, &self.key, receiver).ok_or_else(refused)?;
+            xfrm.add_state(state, &secret, self.udp.map(|(port, outer)| [port, outer.port()]))
+        })?;
         Ok(state)
     }
 }

@@ -35,7 +35,7 @@ impl Shared {
 
     /// Returns a random password of 256 bits, which only authenticates.
     pub(crate) fn generate() -> Self {
-        let digits = rand::random::<[u8; 32]>().map(|byte| format!("{byte:02x}"));
+        let digits = weave_mesh::secrets::fresh::<32>().map(|byte| format!("{byte:02x}"));
         Self {
             password: Password::new(digits.concat().into_bytes()),
             encrypts: false,

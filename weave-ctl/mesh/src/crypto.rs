@@ -4,6 +4,7 @@
 
 use std::convert::Infallible;
 use std::str::FromStr;
+use std::sync::Arc;
 
 use crypto_secretbox::aead::AeadInPlace;
 use crypto_secretbox::{KeyInit, XSalsa20Poly1305};
@@ -11,6 +12,8 @@ use salsa20::cipher::consts::U10;
 use sha2::{Digest, Sha256};
 use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
+
+use crate::secrets::{SecretSource, with_wiped_stack};
 
 /// Size of the authentication tag in front of the ciphertext, in bytes.
 pub(crate) const TAG: usize = 16;
@@ -61,19 +64,25 @@ impl std::fmt::Debug for Password {
 pub struct LowOrderKey;
 
 /// Key pair of this peer for one connection.
-pub struct KeyPair(StaticSecret);
+pub struct KeyPair(Box<StaticSecret>);
 
 impl KeyPair {
+    /// Creates a new key pair.
+    #[must_use]
+    pub fn generate(source: &mut SecretSource) -> Self {
+        with_wiped_stack(|| Self::new(Zeroizing::new(source.bytes())))
+    }
+
     /// Creates a key pair from 32 random bytes.
     #[must_use]
-    pub fn new(private: Zeroizing<[u8; 32]>) -> Self {
-        Self(StaticSecret::from(*private))
+    pub(crate) fn new(private: Zeroizing<[u8; 32]>) -> Self {
+        Self(Box::new(StaticSecret::from(*private)))
     }
 
     /// Returns the public key, which is sent to the remote.
     #[must_use]
     pub fn public(&self) -> [u8; PUBLIC_KEY] {
-        PublicKey::from(&self.0).to_bytes()
+        with_wiped_stack(|| PublicKey::from(&*self.0).to_bytes())
     }
 }
 
@@ -83,9 +92,9 @@ impl std::fmt::Debug for KeyPair {
     }
 }
 
-/// Symmetric key of one connection, wiped from memory when dropped.
-#[derive(Clone, PartialEq, Eq, Zeroize, ZeroizeOnDrop)]
-pub struct SessionKey([u8; 32]);
+/// Symmetric key of one connection. Clones share one copy, which is wiped when the last of them is dropped.
+#[derive(Clone, PartialEq, Eq)]
+pub struct SessionKey(Arc<Zeroizing<[u8; 32]>>);
 
 impl SessionKey {
     /// Derives the session key, which is equal at both ends if their passwords are equal: SHA-256 of NaCl's
@@ -95,22 +104,23 @@ impl SessionKey {
         theirs: [u8; PUBLIC_KEY],
         password: &Password,
     ) -> Result<Self, LowOrderKey> {
-        let raw = ours.0.diffie_hellman(&PublicKey::from(theirs));
-        if !raw.was_contributory() {
-            return Err(LowOrderKey);
-        }
-        let mut shared = salsa20::hsalsa::<U10>(raw.as_bytes().into(), &[0; 16].into());
-        let session = Sha256::new()
-            .chain_update(shared.as_slice())
-            .chain_update(password.as_bytes())
-            .finalize();
-        shared.as_mut_slice().zeroize();
-        Ok(Self(session.into()))
+        with_wiped_stack(|| {
+            let raw = ours.0.diffie_hellman(&PublicKey::from(theirs));
+            if !raw.was_contributory() {
+                return Err(LowOrderKey);
+            }
+            let shared = salsa20::hsalsa::<U10>(raw.as_bytes().into(), &[0; 16].into());
+            let session = Sha256::new()
+                .chain_update(shared.as_slice())
+                .chain_update(password.as_bytes())
+                .finalize();
+            Ok(Self::new(session.into()))
+        })
     }
 
     #[must_use]
     pub fn new(bytes: [u8; 32]) -> Self {
-        Self(bytes)
+        Self(Arc::new(Zeroizing::new(bytes)))
     }
 
     #[must_use]
@@ -140,7 +150,7 @@ pub struct Exhausted;
 /// Nonce: byte 0 is 0xc0 if the sender dialled and 0x40 otherwise; bytes 1 to 15 are zero; bytes 16 to 23 are
 /// the number of the message, big-endian.
 pub(crate) struct TcpCipher {
-    secretbox: XSalsa20Poly1305,
+    key: SessionKey,
     first: u8,
     /// Number of the next message; `None` if the numbers are used up.
     next: Option<u64>,
@@ -151,10 +161,14 @@ impl TcpCipher {
     #[must_use]
     pub(crate) fn new(key: &SessionKey, sender_outbound: bool) -> Self {
         Self {
-            secretbox: XSalsa20Poly1305::new(key.as_bytes().into()),
+            key: key.clone(),
             first: if sender_outbound { 0xc0 } else { 0x40 },
             next: Some(0),
         }
+    }
+
+    fn secretbox(&self) -> XSalsa20Poly1305 {
+        XSalsa20Poly1305::new(self.key.as_bytes().into())
     }
 
     fn nonce(&self, number: u64) -> [u8; 24] {
@@ -168,9 +182,7 @@ impl TcpCipher {
     pub(crate) fn seal(&mut self, message: &mut [u8]) -> Result<[u8; TAG], Exhausted> {
         let number = self.next.ok_or(Exhausted)?;
         let nonce = self.nonce(number).into();
-        let tag = self
-            .secretbox
-            .encrypt_in_place_detached(&nonce, b"", message)
+        let tag = with_wiped_stack(|| self.secretbox().encrypt_in_place_detached(&nonce, b"", message))
             .map_err(|_| Exhausted)?;
         self.next = number.checked_add(1);
         Ok(tag.into())
@@ -180,9 +192,11 @@ impl TcpCipher {
     pub(crate) fn open(&mut self, tag: &[u8; TAG], message: &mut [u8]) -> Result<(), Undecryptable> {
         let number = self.next.ok_or(Undecryptable)?;
         let nonce = self.nonce(number).into();
-        self.secretbox
-            .decrypt_in_place_detached(&nonce, b"", message, tag.into())
-            .map_err(|_| Undecryptable)?;
+        with_wiped_stack(|| {
+            self.secretbox()
+                .decrypt_in_place_detached(&nonce, b"", message, tag.into())
+        })
+        .map_err(|_| Undecryptable)?;
         self.next = number.checked_add(1);
         Ok(())
     }

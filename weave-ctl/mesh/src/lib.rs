@@ -1,7 +1,7 @@
 //! Peer protocol of weave: connections, topology, routes and gossip (wire.md 1 to 5).
 //!
-//! All modules except `transport` are pure state machines: they use no sockets, clocks, tasks or randomness of their
-//! own.
+//! All modules except `transport` and `secrets` are pure state machines: they use no sockets, clocks, tasks or
+//! randomness of their own.
 
 pub mod address_book;
 pub mod channel;
@@ -33,6 +33,7 @@ pub(crate) mod relayed_channels;
 pub mod roster;
 pub mod routes;
 pub mod sanitize;
+pub mod secrets;
 pub mod serial;
 pub(crate) mod short_ids;
 pub(crate) mod sizes;

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::crypto::{Password, SessionKey};
 use super::roster::{Hex, PublicKey, Purpose, SecretKey};
+use crate::secrets::with_wiped_stack;
 
 /// Passwords with which a host accepts connections.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,7 +69,7 @@ impl Proof {
             session.as_bytes().as_slice(),
             end(by_dialler),
         ];
-        Self(hmac_sha256(password.as_bytes(), &parts))
+        Self(with_wiped_stack(|| hmac_sha256(password.as_bytes(), &parts)))
     }
 }
 
@@ -131,10 +132,9 @@ impl Proofs {
 
     fn end(&self, is_dialler: bool) -> End {
         End {
-            connection: Hex(hmac_sha256(
-                self.session.as_bytes(),
-                &[b"weave key\0", end(is_dialler)],
-            )),
+            connection: Hex(with_wiped_stack(|| {
+                hmac_sha256(self.session.as_bytes(), &[b"weave key\0", end(is_dialler)])
+            })),
         }
     }
 

@@ -73,8 +73,8 @@ pub struct Config {
     pub paths: weave_paths::Config,
     /// Seed of all random numbers. None of them is a secret.
     pub seed: u64,
-    /// Seed of the keys of sessions with distant peers, and of tickets.
-    pub secret: weave_mesh::crypto::SessionKey,
+    /// Source of the keys of sessions with distant peers, and of tickets.
+    pub secrets: weave_mesh::secrets::SecretSource,
 }
 
 /// Settings of address allocation.
@@ -200,7 +200,12 @@ impl Node {
                 delayed: Vec::new(),
             },
             out: Vec::from_iter(config.addresses.is_some().then_some(Output::FindAttached)),
-            paths: Paths::new(time.now, config.paths.clone(), &config.secret, config.discovery),
+            paths: Paths::new(
+                time.now,
+                config.paths.clone(),
+                config.secrets.clone(),
+                config.discovery,
+            ),
             keyring: Keyring::new(config.passwords.take()),
             config,
             identity,

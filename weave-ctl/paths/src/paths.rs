@@ -9,6 +9,7 @@ use weave_mesh::ConnId;
 use weave_mesh::core::Mesh;
 use weave_mesh::crypto::SessionKey;
 use weave_mesh::handshake::Features;
+use weave_mesh::secrets::SecretSource;
 use weave_types::Now;
 use weave_types::name::{PeerName, ShortId};
 
@@ -107,11 +108,11 @@ pub struct Paths {
 }
 
 impl Paths {
-    /// Creates the paths of a host. `secret` is random, and seeds keys and tickets. `discovery`: direct paths are sought.
+    /// Creates the paths of a host. `secrets` provides keys and tickets. `discovery`: direct paths are sought.
     #[must_use]
-    pub fn new(now: Now, mut config: Config, secret: &SessionKey, discovery: bool) -> Self {
+    pub fn new(now: Now, mut config: Config, secrets: SecretSource, discovery: bool) -> Self {
         Self {
-            distant: Distant::new(&config, secret, !discovery),
+            distant: Distant::new(&config, secrets, !discovery),
             is_end_to_end: false,
             is_signed: false,
             recheck_at: None,

@@ -77,7 +77,7 @@ pub(super) fn node(
         },
         paths: paths.clone(),
         seed: rand::random(),
-        secret: weave_mesh::crypto::SessionKey::new(rand::random()),
+        secrets: weave_mesh::secrets::SecretSource::System,
     }
 }
 

@@ -14,7 +14,6 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
-use zeroize::Zeroizing;
 
 use super::budget::MessageMemory;
 use super::tls::{self, Remote};
@@ -26,6 +25,7 @@ use crate::handshake::{
 };
 use crate::passwords::Proofs;
 use crate::roster::{Applicant, Credentials, Hex, PublicKey, Refusal};
+use crate::secrets::SecretSource;
 
 /// Timeout of the header exchange.
 pub(super) const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -237,7 +237,7 @@ pub(super) struct HandshakeParameters<'a> {
 
 impl<'a> HandshakeParameters<'a> {
     fn new(ours: &'a Features, password: Option<&'a Password>, outbound: bool) -> Self {
-        let private = || KeyPair::new(Zeroizing::new(rand::random()));
+        let private = || KeyPair::generate(&mut SecretSource::System);
         Self {
             ours,
             secret: password.map(|password| (private(), password)),

@@ -14,7 +14,8 @@ use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifie
 use tokio_rustls::rustls::sign::CertifiedKey;
 use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{
-    ClientConfig, DigitallySignedStruct, DistinguishedName, Error, ServerConfig, SignatureScheme,
+    ClientConfig, ConnectionCommon, DigitallySignedStruct, DistinguishedName, Error, ServerConfig,
+    SignatureScheme,
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use zeroize::Zeroizing;
@@ -26,6 +27,7 @@ use crate::handshake::{KEYS, MAX_FEATURES};
 use crate::message::MAX_BODY;
 use crate::roster::token::Token;
 use crate::roster::{Applicant, Credentials, Hex, PublicKey, Purpose, Refusal, Role, Roster, SecretKey};
+use crate::secrets::with_wiped_stack;
 
 /// DER before the 32 bytes of an Ed25519 key: of a private one in PKCS #8, and of a public one (RFC 8410).
 const PRIVATE_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
@@ -122,6 +124,14 @@ impl ClientCertVerifier for AnyKey {
     }
 }
 
+/// Derives the key of the overlays.
+fn export_key<Side>(tls: &ConnectionCommon<Side>) -> Result<SessionKey, Error> {
+    with_wiped_stack(|| {
+        tls.export_keying_material([0; 32], EXPORTER, None)
+            .map(SessionKey::new)
+    })
+}
+
 /// Runs the handshake of TLS. Returns the remote's key and the key of the overlays.
 async fn start_tls(
     link: &mut Connected,
@@ -148,7 +158,7 @@ async fn start_tls(
         let tls = TlsConnector::from(Arc::new(config))
             .connect(link.remote.ip().into(), tcp)
             .await?;
-        let secret = tls.get_ref().1.export_keying_material([0; 32], EXPORTER, None)?;
+        let secret = export_key(tls.get_ref().1)?;
         (secret, tls.into())
     } else {
         let mut config = ServerConfig::builder_with_provider(provider)
@@ -157,7 +167,7 @@ async fn start_tls(
             .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(ours)));
         config.send_tls13_tickets = 0;
         let tls = TlsAcceptor::from(Arc::new(config)).accept(tcp).await?;
-        let secret = tls.get_ref().1.export_keying_material([0; 32], EXPORTER, None)?;
+        let secret = export_key(tls.get_ref().1)?;
         (secret, tls.into())
     };
     let theirs = tls.get_ref().1.peer_certificates().and_then(<[_]>::first);
@@ -165,7 +175,7 @@ async fn start_tls(
     let (read, write) = tokio::io::split(tls);
     (link.reader.half, link.writer.half) = (Box::new(read), Box::new(write));
     let theirs = theirs.ok_or("its key is not Ed25519")?;
-    Ok((Hex(theirs), SessionKey::new(secret)))
+    Ok((Hex(theirs), secret))
 }
 
 /// Encrypts a connection after the headers, within the reader's deadline. Returns the remote's key.

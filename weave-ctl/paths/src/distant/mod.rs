@@ -12,11 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use rand::rngs::StdRng;
-use rand::{RngExt as _, SeedableRng as _};
 use weave_mesh::ConnId;
-use weave_mesh::crypto::{KeyPair, SessionKey};
+use weave_mesh::crypto::KeyPair;
 use weave_mesh::roster::Hex;
+use weave_mesh::secrets::SecretSource;
 use weave_mesh::token_bucket::{Rate, TokenBucket};
 use weave_types::Now;
 use weave_types::name::PeerName;
@@ -30,7 +29,7 @@ use crate::{PathCommand, PathOutput, SleeveCommand};
 
 /// Lowest number of a session. Those of TCP connections are lower.
 pub const FIRST_SESSION: ConnId = 1 << 62;
-/// Time for which the session of a peer is kept that is a neighbour or unreachable.
+/// Time for which a session is kept that has been replaced, or whose peer is a neighbour or unreachable.
 const LINGER: Duration = Duration::from_secs(30);
 /// Time after which an offer or an answer is first repeated. It doubles [`MAX_DOUBLINGS`] times.
 const RETRY: Duration = Duration::from_millis(250);
@@ -55,6 +54,8 @@ struct Peer {
     current: Option<Session>,
     /// Session before that, in which frames may still arrive.
     previous: Option<Session>,
+    /// Time at which the previous session ends, so that its key does not stay in memory.
+    previous_ends: Now,
     /// Session that this host has answered, and the peer has not confirmed.
     answered: Option<Session>,
     /// Key of an offer that has not been answered.
@@ -74,7 +75,7 @@ pub(crate) struct Distant {
     /// Terms of this host, but for the key.
     pub(crate) terms: Terms,
     pub(crate) locator: Locator,
-    rng: StdRng,
+    secrets: SecretSource,
     peers: BTreeMap<PeerName, Peer>,
     /// Next deadline of each peer that has one.
     timers: BTreeSet<(Now, PeerName)>,
@@ -88,8 +89,8 @@ pub(crate) struct Distant {
 }
 
 impl Distant {
-    /// `secret` seeds keys and tokens. `is_hidden`: see [`Nat::Hidden`].
-    pub(crate) fn new(config: &crate::Config, secret: &SessionKey, is_hidden: bool) -> Self {
+    /// `secrets` provides keys and tokens. `is_hidden`: see [`Nat::Hidden`].
+    pub(crate) fn new(config: &crate::Config, secrets: SecretSource, is_hidden: bool) -> Self {
         let mtu = u16::try_from(config.mtu.bytes()).unwrap_or(u16::MAX);
         Self {
             name: config.name,
@@ -104,7 +105,7 @@ impl Distant {
                 is_hidden,
                 ..Locator::default()
             },
-            rng: StdRng::from_seed(*secret.as_bytes()),
+            secrets,
             peers: BTreeMap::new(),
             timers: BTreeSet::new(),
             sessions: BTreeMap::new(),
@@ -117,7 +118,7 @@ impl Distant {
 
     /// Returns a number that nobody can guess.
     pub(crate) fn random(&mut self) -> u64 {
-        self.rng.random()
+        self.secrets.number()
     }
 
     /// Returns the number and the MTU of the session in which frames are sent to a peer.
@@ -213,6 +214,7 @@ impl Distant {
         let timers = [
             peer.retry.map(|(at, _)| at),
             peer.expires,
+            peer.previous.is_some().then_some(peer.previous_ends),
             peer.direct.next_deadline(),
         ];
         if let Some(at) = std::mem::replace(&mut peer.deadline, timers.into_iter().flatten().min()) {
@@ -224,6 +226,12 @@ impl Distant {
     pub(crate) fn tick(&mut self, now: Now) {
         let due = self.timers.iter().take_while(|(at, _)| *at <= now);
         for name in Vec::from_iter(due.map(|(_, name)| *name)) {
+            if let Some(peer) = self.peers.get_mut(&name)
+                && peer.previous_ends <= now
+            {
+                let ended = peer.previous.take();
+                self.close(ended);
+            }
             self.drive(now, name, |direct| direct.tick(now));
             let Some(peer) = self.peers.get_mut(&name) else {
                 continue;
@@ -258,7 +266,7 @@ impl Distant {
         };
         let key = Hex(peer
             .offer
-            .get_or_insert_with(|| KeyPair::new(self.rng.random::<[u8; 32]>().into()))
+            .get_or_insert_with(|| KeyPair::generate(&mut self.secrets))
             .public());
         self.out.push(PathOutput::Mail(
             name,
@@ -286,7 +294,7 @@ impl Distant {
                 self.offer(now, name, count);
             }
             Message::Offer(theirs) => {
-                let pair = KeyPair::new(self.rng.random::<[u8; 32]>().into());
+                let pair = KeyPair::generate(&mut self.secrets);
                 let Some((session, peer)) = self
                     .open(name, &pair, theirs, false)
                     .zip(self.peers.get_mut(&name))
@@ -303,7 +311,7 @@ impl Distant {
             Message::Answer(ours, theirs) => {
                 if let Some(pair) = peer.offer.take_if(|pair| pair.public() == ours.0) {
                     let session = self.open(name, &pair, theirs, true);
-                    self.adopt(name, session);
+                    self.adopt(now, name, session);
                 }
                 if self
                     .peers
@@ -316,13 +324,13 @@ impl Distant {
             }
             Message::Confirm(ours) => {
                 let session = peer.answered.take_if(|session| session.ours.key == ours);
-                self.adopt(name, session);
+                self.adopt(now, name, session);
             }
             Message::Candidates(turn, mut theirs) => {
                 theirs.addresses.retain(|one| self.locator.may_probe(one));
                 let actions = peer
                     .direct
-                    .on_candidates(now, turn, &theirs, || self.rng.random());
+                    .on_candidates(now, turn, &theirs, || self.secrets.number());
                 self.drive(now, name, |_| actions);
             }
         }
@@ -345,13 +353,15 @@ impl Distant {
     }
 
     /// Sends frames in a session from now on.
-    fn adopt(&mut self, name: PeerName, session: Option<Session>) {
+    fn adopt(&mut self, now: Now, name: PeerName, session: Option<Session>) {
         let Some((session, peer)) = session.zip(self.peers.get_mut(&name)) else {
             return;
         };
         let update = SleeveCommand::Update(session.conn, session.state(peer.direct.path()));
         let oldest = std::mem::replace(&mut peer.previous, peer.current.replace(session));
-        (peer.retry, self.is_changed) = (None, true);
+        peer.previous_ends = now + LINGER;
+        peer.retry = None;
+        self.is_changed = true;
         self.close(oldest);
         self.sleeve(update);
     }
@@ -451,6 +461,7 @@ impl Peer {
         Self {
             current: None,
             previous: None,
+            previous_ends: now,
             answered: None,
             offer: None,
             retry: None,

@@ -26,7 +26,7 @@ fn host(number: usize, seed: u8) -> Distant {
         mtu: Mtu::fixed(1412),
         inherited: BTreeMap::new(),
     };
-    let mut host = Distant::new(&config, &SessionKey::new([seed; 32]), false);
+    let mut host = Distant::new(&config, SecretSource::simulated(seed.into()), false);
     host.locator.addresses = vec![address(number).ip()];
     host
 }
@@ -116,6 +116,17 @@ fn traffic_opens_a_path_and_idleness_closes_it() {
     pair.run(60);
     assert_eq!(pair.direct(), [None; 2]);
     assert_eq!(pair.hosts.each_ref().map(Distant::next_deadline), [None; 2]);
+}
+
+#[test]
+fn the_key_of_a_replaced_session_is_dropped() {
+    let mut pair = Pair::new();
+    pair.run(5);
+    pair.hosts[0].renew(pair.now);
+    pair.run(5);
+    assert_eq!(pair.hosts.each_ref().map(|host| host.sessions.len()), [2; 2]);
+    pair.run(30);
+    assert_eq!(pair.hosts.each_ref().map(|host| host.sessions.len()), [1; 2]);
 }
 
 #[test]

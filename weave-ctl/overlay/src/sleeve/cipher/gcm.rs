@@ -6,6 +6,7 @@ use std::sync::{PoisonError, RwLock};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use weave_mesh::crypto::SessionKey;
+use weave_mesh::secrets::with_wiped_stack;
 
 use super::TAG_LEN;
 
@@ -25,12 +26,15 @@ pub fn has_aes_instructions() -> bool {
     }
 }
 
+/// An epoch and its key. The library does not wipe the key; the allocator of the program does.
+type EpochKey = (u64, Box<LessSafeKey>);
+
 /// Encrypts or decrypts the packets of one direction.
 pub(crate) struct Gcm {
     session: SessionKey,
     sender_outbound: bool,
     /// Latest epoch and its key, for each value of the packet number's highest bit (DF).
-    latest: [RwLock<Option<(u64, LessSafeKey)>>; 2],
+    latest: [RwLock<Option<EpochKey>>; 2],
 }
 
 impl Gcm {
@@ -61,6 +65,13 @@ impl Gcm {
         })
     }
 
+    fn derive(&self, epoch: u64) -> Option<Box<LessSafeKey>> {
+        let secret = Salt::new(HKDF_SHA256, SALT).extract(self.session.as_bytes());
+        let info: [&[u8]; 2] = [&[self.sender_outbound.into()], &epoch.to_be_bytes()];
+        let key = secret.expand(&info, &AES_256_GCM).ok()?;
+        Some(Box::new(LessSafeKey::new(key.into())))
+    }
+
     /// Calls `apply` with key and nonce of a packet. Neither forged nor replayed packets displace the latest key.
     fn with_key<T>(&self, number: u64, apply: impl FnOnce(&LessSafeKey, Nonce) -> Option<T>) -> Option<T> {
         let [_, _, _, _, nonce @ ..] = u128::from(number).to_be_bytes();
@@ -71,9 +82,7 @@ impl Gcm {
         {
             return apply(key, nonce);
         }
-        let secret = Salt::new(HKDF_SHA256, SALT).extract(self.session.as_bytes());
-        let info: [&[u8]; 2] = [&[self.sender_outbound.into()], &epoch.to_be_bytes()];
-        let key = LessSafeKey::new(secret.expand(&info, &AES_256_GCM).ok()?.into());
+        let key = with_wiped_stack(|| self.derive(epoch))?;
         let result = apply(&key, nonce)?;
         let mut latest = latest.write().unwrap_or_else(PoisonError::into_inner);
         if latest.as_ref().is_none_or(|(known, _)| *known < epoch) {

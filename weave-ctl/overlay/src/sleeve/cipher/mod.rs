@@ -5,13 +5,14 @@ pub(crate) mod gcm;
 use crypto_secretbox::aead::AeadInPlace;
 use crypto_secretbox::{KeyInit, Nonce, XSalsa20Poly1305};
 use weave_mesh::crypto::SessionKey;
+use weave_mesh::secrets::with_wiped_stack;
 
 /// Length of the tag in front of the ciphertext, in bytes.
 pub(crate) const TAG_LEN: usize = 16;
 
 /// Encrypts or decrypts the packets of one direction.
 pub(crate) struct Cipher {
-    secretbox: XSalsa20Poly1305,
+    secretbox: Box<XSalsa20Poly1305>,
     sender_outbound: bool,
 }
 
@@ -19,7 +20,7 @@ impl Cipher {
     /// Creates the cipher. `sender_outbound`: the sender of the packets has dialled the connection.
     pub(crate) fn new(key: &SessionKey, sender_outbound: bool) -> Self {
         Self {
-            secretbox: XSalsa20Poly1305::new(key.as_bytes().into()),
+            secretbox: with_wiped_stack(|| Box::new(XSalsa20Poly1305::new(key.as_bytes().into()))),
             sender_outbound,
         }
     }

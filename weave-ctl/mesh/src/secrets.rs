@@ -1,0 +1,68 @@
+//! Creation and wiping of secrets.
+//!
+//! A generator in this process, such as that of `rand::random`, must never produce a secret: its state stays in memory, and
+//! gives away all its earlier output. A secret is kept on the heap, because each move of a value leaves a copy behind.
+
+use rand::rngs::SmallRng;
+use rand::{RngExt as _, SeedableRng as _};
+use ring::rand::{SecureRandom as _, SystemRandom};
+
+/// Upper bound of the stack that one cryptographic operation uses, in bytes.
+const USED_STACK: usize = 16 << 10;
+
+/// Source of secrets for a state machine.
+#[derive(Clone, Debug)]
+pub enum SecretSource {
+    /// The operating system, which is asked for each secret.
+    System,
+    /// Repeatable numbers, which protect nothing.
+    Simulated(SmallRng),
+}
+
+impl SecretSource {
+    /// Returns a repeatable source for the simulator and for tests.
+    #[must_use]
+    pub fn simulated(seed: u64) -> Self {
+        Self::Simulated(SmallRng::seed_from_u64(seed))
+    }
+
+    /// Returns a new secret.
+    pub fn bytes<const N: usize>(&mut self) -> [u8; N] {
+        match self {
+            Self::System => fresh(),
+            Self::Simulated(rng) => rng.random(),
+        }
+    }
+
+    /// Returns a number that nobody can guess.
+    pub fn number(&mut self) -> u64 {
+        u64::from_le_bytes(self.bytes())
+    }
+}
+
+/// Returns a new secret from the operating system.
+///
+/// # Panics
+/// If the process may use neither getrandom(2) nor `/dev/urandom`. There is no safe substitute.
+#[must_use]
+pub fn fresh<const N: usize>() -> [u8; N] {
+    let mut secret = [0; N];
+    let filled = SystemRandom::new().fill(&mut secret);
+    assert!(
+        filled.is_ok(),
+        "cannot get random numbers: allow the system call getrandom"
+    );
+    secret
+}
+
+/// Runs a cryptographic operation, and wipes the copies of keys that it has left on the stack.
+pub fn with_wiped_stack<T>(operation: impl FnOnce() -> T) -> T {
+    // Only frames below that of the caller can be wiped.
+    #[inline(never)]
+    fn call<T>(operation: impl FnOnce() -> T) -> T {
+        operation()
+    }
+    let result = call(operation);
+    zeroize::zeroize_stack::<USED_STACK>();
+    result
+}
