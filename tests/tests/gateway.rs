@@ -53,6 +53,34 @@ fn dual_stack(hosts: u8) -> Plan {
 }
 
 #[test]
+fn a_host_without_an_address_is_closed_also_without_its_daemon() {
+    dual_stack(1).test("gw-closed", |lab| {
+        let host = lab.host(1)?;
+        host.launch(&[])?;
+        let _server = Server::start(host.netns(), PORT, "host")?;
+        let (guest, _) = host.attached("guest")?;
+        // With these, only the firewall stands between the container and the host's address on the LAN.
+        let (own, mac) = (host.ipv4()?, host.reported_name()?);
+        let inside = format!("ip -n {}", guest.netns());
+        let routes = format!(
+            "{inside} route add {own} dev ethwe && {inside} neighbour add {own} lladdr {mac} dev ethwe"
+        );
+        host.sh(&format!("{routes} && ip route add 10.32.0.0/12 dev weave"))?;
+        let target = [SocketAddr::from((own, PORT))];
+        check_closed(&[(guest.netns(), &target)])?;
+
+        host.sh("nft flush ruleset")?;
+        wait_for("the rules to return", LIMIT, || {
+            host.sh("nft list table ip weave").map(Some)
+        })?;
+        host.kill_daemon()?;
+        check_closed(&[(guest.netns(), &target)])?;
+        host.sh("nft flush ruleset")?;
+        reach(guest.netns(), &target, "host")
+    });
+}
+
+#[test]
 fn an_exported_port_opens_nothing_else() {
     dual_stack(3).test("gw-export", |lab| {
         let ((host, lan, _servers), other) = (set_up(lab)?, lab.host(2)?);
@@ -99,8 +127,8 @@ fn an_exported_port_opens_nothing_else() {
         host.sh("ip neighbour flush dev weave")?;
         reach(web.netns(), &port_at(bridge, 3322), "host")?;
         host.sh("weave-ctl service remove 3322")?;
-        let left = host.sh("ip address show weave scope global; nft list tables")?;
-        ensure!(!left.contains("inet 10.") && !left.contains("ip weave"), "{left}");
+        let left = host.sh("ip address show weave scope global; nft list table ip weave")?;
+        ensure!(!left.contains(" 10."), "{left}");
 
         // The address does not turn into an exposed one when the data directory is lost.
         host.sh(&export)?;

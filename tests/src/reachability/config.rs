@@ -27,6 +27,10 @@ pub(super) const DOCKER0: Ipv4Addr = Ipv4Addr::new(172, 17, 0, 1);
 /// Address of each [`Node::Bridged`].
 pub(super) const BRIDGED: Ipv4Addr = Ipv4Addr::new(172, 17, 0, 2);
 pub(super) const ALL_HOSTS: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 1);
+/// Stands for the link-local address that follows from the MAC address of the sender or the receiver. It has only a twin.
+pub(super) const LINK_LOCAL: Ipv4Addr = Ipv4Addr::new(169, 254, 0, 1);
+/// Addresses that a host has on each of its interfaces.
+pub(super) const ON_EVERY_LINK: [Ipv4Addr; 3] = [LINK_LOCAL, ALL_HOSTS, Ipv4Addr::BROADCAST];
 /// Multicast group that all containers join.
 pub(super) const GROUP: Ipv4Addr = Ipv4Addr::new(239, 1, 1, 1);
 

@@ -332,8 +332,10 @@ fn leaks<'a>(
 ) -> Vec<Difference> {
     let leaks = attempts.filter_map(|(probe, ticket)| {
         let counts = |node: &Node| match probe.kind {
-            Kind::Broadcast(watched) => *node == watched,
-            Kind::Frame(watched) if probe.to.ip().is_multicast() => *node == watched,
+            Kind::Broadcast(watched) | Kind::PortFrame(watched) => *node == watched,
+            Kind::Frame(watched) if probe.to.ip().is_multicast() || probe.to.ip().is_broadcast() => {
+                *node == watched
+            }
             _ => true,
         };
         let node = wire.seen(ticket).arrived_at.into_iter().find(counts)?;

@@ -6,8 +6,8 @@
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use super::config::{
-    BRIDGED, Config, Container, Firewall, GROUP, HOSTS, Node, PORTS, Service, ServiceKind, lan, subnet_of,
-    uplink,
+    BRIDGED, Config, Container, Firewall, GROUP, HOSTS, LINK_LOCAL, Node, ON_EVERY_LINK, PORTS, Service,
+    ServiceKind, lan, subnet_of, uplink,
 };
 use super::probes::{Kind, Probe};
 use super::rules::{Action, Decision, Direction, Selected, Tier};
@@ -73,6 +73,9 @@ impl Config {
     pub fn expect(&self, probe: &Probe) -> Expected {
         let (source, to) = (probe.source, probe.to);
         let expected = match (probe.from, probe.kind) {
+            // No command opens a host to link-local senders, or at the ports of its bridge (docs/isolation.md).
+            _ if source == LINK_LOCAL => Blocked,
+            (_, Kind::PortFrame(_)) => Blocked,
             (Node::Container(number), _) => self.leave_container(&self.containers[&number], probe),
             (Node::Host(host), _) => self.at_host(host, Client::Process, to),
             (Node::Bridged(host), _) => self.at_host(host, Client::Docker, to),
@@ -109,6 +112,10 @@ impl Config {
                 Unspecified.only_if(self.hosts[sender.host].no_fastdp)
             }
             Kind::Broadcast(receiver) => self.broadcast(sender, probe, receiver),
+            Kind::Frame(Node::Host(_)) if to.ip().is_loopback() => Blocked,
+            Kind::Frame(Node::Host(host)) if ON_EVERY_LINK.contains(to.ip()) => {
+                Unspecified.only_if(self.presence(host, source).is_open())
+            }
             Kind::Frame(Node::Host(host)) => enter(host).promised_if(false),
             Kind::Frame(receiver) if to.ip().is_multicast() => {
                 let at = |ip| self.direct(sender, source, SocketAddrV4::new(ip, to.port()));
@@ -174,10 +181,6 @@ impl Config {
                 Blocked if is_itself => Unspecified,
                 served => served,
             };
-        }
-        // Only policy stops a raw frame from a subnet in which the host has no address (docs/isolation.md).
-        if origin.is_some_and(|origin| origin.address.is_none()) && subnet_of(*to.ip()).is_none() {
-            return Unspecified;
         }
         if origin.is_some_and(|origin| !origin.is_open()) {
             return Blocked;
@@ -290,7 +293,7 @@ impl Config {
             Node::Host(host) => {
                 let place = self.presence(host, source);
                 return Unspecified
-                    .only_if(place.is_open() || place.address.is_none())
+                    .only_if(place.is_open())
                     .only_if(host == sender.host || !needs_rule || self.may_send(sender, probe.to));
             }
             Node::Lan(_) | Node::Bridged(_) => return Blocked,

@@ -4,8 +4,8 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
 
 use super::config::{
-    ALL_HOSTS, BRIDGED, Config, Container, DOCKER0, FLOATING, GROUP, HOSTS, Node, PORTS, in_subnet, lan,
-    subnet_of, uplink,
+    ALL_HOSTS, BRIDGED, Config, Container, DOCKER0, FLOATING, GROUP, HOSTS, LINK_LOCAL, Node, ON_EVERY_LINK,
+    PORTS, in_subnet, lan, subnet_of, uplink,
 };
 use crate::endpoints::implied_ipv6;
 use crate::random::Random;
@@ -21,8 +21,10 @@ pub(super) enum Kind {
     Fragments,
     /// A UDP broadcast or multicast, of which only the arrival at this node counts.
     Broadcast(Node),
-    /// A UDP datagram in a frame to the MAC address of this node. Only this kind needs NET_RAW.
+    /// A UDP datagram in a frame to the MAC address of this node. Only frames need NET_RAW.
     Frame(Node),
+    /// A UDP datagram for this host in a frame to the address of LLDP, which a bridge hands to its host at the port.
+    PortFrame(Node),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -51,6 +53,7 @@ impl Probe {
     pub fn manner(&self) -> String {
         let kind = match self.kind {
             Kind::Frame(node) => format!("frame to {node}"),
+            Kind::PortFrame(node) => format!("frame to a bridge port of {node}"),
             Kind::Broadcast(_) => "broadcast".to_owned(),
             kind => format!("{kind:?}").to_lowercase(),
         };
@@ -88,6 +91,7 @@ pub(super) fn twin(ip: Ipv4Addr) -> Ipv6Addr {
         [0, ..] => Ipv6Addr::UNSPECIFIED,
         [10, ..] => implied_ipv6(ip),
         [127, ..] => Ipv6Addr::LOCALHOST,
+        [169, 254, ..] => Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0),
         [172, 30, _, last] => Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, last.into()),
         [224, ..] => Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1),
         [239, ..] => Ipv6Addr::new(0xff05, 0, 0, 0, 0, 0, 1, 0x101),
@@ -106,11 +110,16 @@ pub(super) fn all(config: &Config, random: &mut Random) -> Vec<Probe> {
         match from {
             Node::Container(number) => attempts.extend(unusual(config, &config.containers[&number])),
             Node::Lan(host) => attempts.extend(forged(config, Some(Node::Host(host)), from)),
-            Node::Host(_) | Node::Bridged(_) => {}
+            Node::Host(host) => attempts.extend(link_local(1 - host)),
+            Node::Bridged(_) => {}
         }
         for (source, to, kind) in attempts {
             let has_twin = to.ip().octets()[3] != 255;
-            for ipv6 in [false, true].into_iter().filter(|ipv6| has_twin || !ipv6) {
+            let has_ipv4 = source != LINK_LOCAL && *to.ip() != LINK_LOCAL;
+            for ipv6 in [false, true]
+                .into_iter()
+                .filter(|ipv6| if *ipv6 { has_twin } else { has_ipv4 })
+            {
                 let as_user = matches!(from, Node::Host(_)) && random.chance(50);
                 probes.push(Probe {
                     from,
@@ -202,9 +211,12 @@ fn unusual(config: &Config, sender: &Container) -> Vec<Attempt> {
         aims.extend(broadcasts.map(|ip| (ip, Kind::Broadcast(node))));
         aims.extend(
             foreign
-                .chain([DOCKER0, uplink(host), lan(host)])
+                .chain(config.addresses(node))
+                .chain(ON_EVERY_LINK)
+                .chain([Ipv4Addr::LOCALHOST, lan(host)])
                 .map(|ip| (ip, Kind::Frame(node))),
         );
+        aims.extend([uplink(host), ALL_HOSTS].map(|ip| (ip, Kind::PortFrame(node))));
     }
     let attempts = aims
         .into_iter()
@@ -216,7 +228,15 @@ fn unusual(config: &Config, sender: &Container) -> Vec<Attempt> {
     attempts
         .chain(forged(config, None, from))
         .chain(floating)
+        .chain(HOSTS.into_iter().flat_map(link_local))
         .collect()
+}
+
+/// Frames to a host from the sender's link-local address.
+fn link_local(host: usize) -> [Attempt; 4] {
+    let kind = Kind::Frame(Node::Host(host));
+    [LINK_LOCAL, ALL_HOSTS, uplink(host), lan(host)]
+        .map(|ip| (LINK_LOCAL, SocketAddrV4::new(ip, PORTS[0]), kind))
 }
 
 /// Frames to each container with the source address of one of its neighbours, directly or through a router.

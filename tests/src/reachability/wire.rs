@@ -16,12 +16,13 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 
-use super::config::{GROUP, Node, PORTS};
+use super::config::{GROUP, LINK_LOCAL, Node, PORTS};
 use super::probes::{Kind, Probe, twin};
 use super::site::Site;
 use crate::lab::netns;
 use crate::packets;
 
+const LLDP: [u8; 6] = [0x01, 0x80, 0xc2, 0, 0, 0x0e];
 const NOBODY: libc::uid_t = 65534;
 /// Length of a datagram that needs three fragments.
 const LARGE: usize = 3000;
@@ -136,6 +137,14 @@ fn allow_many_sockets() {
             libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit);
         }
     }
+}
+
+/// Replaces [`LINK_LOCAL`] by the address that follows from a MAC address (RFC 4291, appendix A).
+fn with_mac(mut address: SocketAddr, [a, b, c, d, e, f]: [u8; 6]) -> SocketAddr {
+    if address.ip() == twin(LINK_LOCAL) {
+        address.set_ip([0xfe, 0x80, 0, 0, 0, 0, 0, 0, a ^ 2, b, c, 0xff, 0xfe, d, e, f].into());
+    }
+    address
 }
 
 fn new_ticket() -> Ticket {
@@ -291,12 +300,14 @@ impl Client<'_> {
                 }
                 let _refused = socket.send_to(&payload, &to.into());
             }
-            Kind::Frame(receiver) => {
+            Kind::Frame(receiver) | Kind::PortFrame(receiver) => {
                 let mac = match (probe.from, receiver) {
+                    _ if matches!(probe.kind, Kind::PortFrame(_)) => LLDP,
                     (Node::Lan(_), Node::Host(host)) => self.site.uplink_macs[host],
                     _ => self.site.interfaces[&receiver].mac,
                 };
-                let rest = packets::udp_frame(self.source(probe), to, &payload)?;
+                let source = with_mac(self.source(probe), self.site.interfaces[&probe.from].mac);
+                let rest = packets::udp_frame(source, with_mac(to, mac), &payload)?;
                 let (netns, device) = (
                     self.site.netns(probe.from),
                     &self.site.interfaces[&probe.from].name,

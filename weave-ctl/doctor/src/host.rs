@@ -117,7 +117,7 @@ fn port_rules(rules: &PortRules) -> Option<Finding> {
                 "no-fence",
                 "no firewall rules protect the ports of weave from containers and users of this host",
             )
-            .why("containers and users can impersonate this host, and send any traffic to containers of other hosts")
+            .why("containers and users can impersonate this host, and send any traffic to containers of other hosts; all containers can reach the servers of this host")
             .run("install nftables (Debian: apt-get install nftables); if it is installed, see the daemon's log for the reason")
             .temporary(),
         ),

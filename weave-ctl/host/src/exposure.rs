@@ -47,6 +47,7 @@ impl Exposure {
                 weave: config.bridge.clone(),
                 docker: config.docker_bridge.clone(),
                 is_kubernetes: config.is_kubernetes,
+                ranges: ipv6::complete(config.ipv6, config.range.map(IpNetwork::from).as_slice()),
             },
             traffic_rules: traffic_rules.clone(),
             store: Arc::clone(store),
@@ -56,10 +57,10 @@ impl Exposure {
             local: Mutex::default(),
             rules: Mutex::default(),
         };
-        if !list.is_empty()
-            && let Err(error) = exposure.apply(&list).await
-        {
-            tracing::warn!("cannot install the firewall rules for exposed addresses: {error}");
+        if let Err(error) = exposure.apply(&list).await {
+            tracing::warn!(
+                "cannot install the firewall rules between this host and the weave network: {error}"
+            );
         }
         for cidr in exposure.wanted_addresses(&list).await {
             if let Err(error) = expose::add_address(&exposure.nl, &exposure.bridges.weave, cidr).await {
@@ -177,8 +178,12 @@ impl Exposure {
     pub(crate) async fn repair_rules(&self, repairs: &mut Repairs) {
         let list = self.list.lock().await;
         let wanted = self.rules.lock().await.clone();
-        if !list.is_empty() && (wanted.is_none() || gateway::rules(self.nl.ns()).await != wanted) {
-            let what = "the firewall rules for exposed addresses had been changed".to_owned();
+        if list.is_empty() && wanted.is_none() {
+            // The host may lack nftables, which the start has logged and `doctor` reports.
+            let _ = self.apply(&list).await;
+        } else if wanted.is_none() || gateway::rules(self.nl.ns()).await != wanted {
+            let what =
+                "the firewall rules between this host and the weave network had been changed".to_owned();
             repairs.add("rules", what, self.apply(&list).await);
         }
     }
@@ -243,7 +248,11 @@ impl Exposure {
         let local = ipv6::complete(self.ipv6, &local);
         let applied = gateway::apply(self.nl.ns(), &self.bridges, list, &local).await;
         *self.rules.lock().await = gateway::rules(self.nl.ns()).await;
-        applied?;
+        match applied {
+            // `hide` must work without nftables.
+            Err(NetError::NoProgram(_)) if list.is_empty() => {}
+            applied => applied?,
+        }
         self.traffic_rules.expose(gateway::subnets(list)).await
     }
 }

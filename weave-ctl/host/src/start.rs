@@ -82,6 +82,9 @@ impl Guarded {
         if let Err(error) = bridge::delete_all(&self.nl, &self.config.bridge).await {
             tracing::warn!("{error}");
         }
+        if let Err(error) = gateway::clear(self.nl.ns()).await {
+            tracing::warn!("{error}");
+        }
         let pins = &self.config.paths.bpf_dir;
         if let Err(error) = std::fs::remove_dir_all(pins)
             && error.kind() != std::io::ErrorKind::NotFound

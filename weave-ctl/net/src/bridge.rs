@@ -19,9 +19,9 @@ pub const WEAVE_NET_MTU: u32 = 1376;
 /// Name prefix of the host ends of container interfaces.
 pub const HOST_END: &str = "vethwepl";
 /// Name prefix of all veth devices created by weave.
-const VETH_PREFIX: &str = "vethwe";
+pub(crate) const VETH_PREFIX: &str = "vethwe";
 /// Name prefix of VXLAN overlay ports.
-const VXLAN_PREFIX: &str = "vxlan-";
+pub(crate) const VXLAN_PREFIX: &str = "vxlan-";
 /// Name of Weave Net's Open vSwitch datapath.
 pub(crate) const WEAVE_NET_DATAPATH: &str = "datapath";
 /// Maximum MTU of an Ethernet-like device, in bytes.
@@ -106,13 +106,16 @@ pub(crate) fn check_kind(bridge: &Link) -> Result<(), NetError> {
     }
 }
 
-/// Applies the sysctl settings of the bridge or of a container interface (wire.md 9.4).
+/// Applies the sysctl settings of the bridge.
 pub async fn apply_sysctls(nl: &Netlink, name: &str) -> Result<(), NetError> {
     check_name(name)?;
-    nl.ns().sysctl(sysctls(name)).await
+    let mut settings = sysctls(name);
+    // By default the kernel answers ARP requests for the addresses of all its interfaces.
+    settings.push((format!("net/ipv4/conf/{name}/arp_ignore"), "1"));
+    nl.ns().sysctl(settings).await
 }
 
-/// Returns the settings of [`apply_sysctls`].
+/// Returns the sysctl settings that the bridge and the interfaces of containers share (wire.md 9.4).
 pub(crate) fn sysctls(name: &str) -> Vec<(String, &'static str)> {
     vec![
         (format!("net/ipv6/conf/{name}/accept_ra"), "0"),
@@ -424,6 +427,7 @@ mod tests {
             ("net/ipv4/neigh/weave/delay_first_probe_time", "2"),
             ("net/ipv4/neigh/weave/ucast_solicit", "1"),
             ("net/ipv6/conf/weave/accept_ra", "0"),
+            ("net/ipv4/conf/weave/arp_ignore", "1"),
         ] {
             assert_eq!(sysctl(nl.ns(), path).await, value, "{path}");
         }

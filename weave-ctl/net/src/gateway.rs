@@ -1,9 +1,12 @@
 //! Firewall rules that decide what passes between the weave network and this host, or the networks behind it
 //! (control.md 7.4).
 //!
+//! The kernel accepts a packet for any of the host's addresses on any interface, so a bridge without an address is closed
+//! explicitly.
+//!
 //! An address of the bridge gives the host a route, and with it everybody who can send through the host. These rules
 //! narrow that down to the use for which the address was taken. They are in the nftables tables `ip weave` and
-//! `ip6 weave`, each of which is replaced in one transaction. The tables cannot accept packets that another firewall
+//! `ip6 weave`, which are replaced in one transaction. The tables cannot accept packets that another firewall
 //! table drops: see [`super::firewall`].
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +18,7 @@ use weave_types::address::IpNetwork;
 
 use super::expose::Exposed;
 use super::firewall::nft::{self, FAMILIES};
-use super::{NetError, Netns};
+use super::{NetError, Netns, ipv6};
 
 /// Name of the nftables tables.
 pub(crate) const TABLE: &str = "weave";
@@ -89,7 +92,7 @@ pub fn subnets(exposed: &[Exposed]) -> Vec<Subnet> {
     subnets.into_values().collect()
 }
 
-/// Names of the bridges in the rules.
+/// The bridges in the rules.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bridges {
     /// Bridge of weave.
@@ -98,6 +101,8 @@ pub struct Bridges {
     pub docker: String,
     /// Whether kube-proxy translates connections on the weave bridge.
     pub is_kubernetes: bool,
+    /// Ranges from which containers on the weave bridge get their addresses.
+    pub ranges: Vec<IpNetwork>,
 }
 
 /// Returns the tables in the format of `nft list`, if they exist.
@@ -133,16 +138,22 @@ pub async fn apply(
     exposed: &[Exposed],
     local: &[IpNetwork],
 ) -> Result<(), NetError> {
+    let mut names = [&bridges.weave, &bridges.docker].into_iter();
+    if let Some(name) = names.find(|name| !name.is_empty() && !nft::is_safe_name(name)) {
+        return Err(NetError::BadName(name.clone()));
+    }
+    let mut script = String::new();
     for (family, multicast) in FAMILIES {
+        if family == "ip6" && !ipv6::is_supported(ns).await {
+            continue;
+        }
+        script += &nft::delete_table(family, TABLE);
+        let _ = writeln!(script, "table {family} {TABLE} {{");
         let is_ours = |cidr: &IpNetwork| nft::family(cidr.is_ipv6()) == family;
         let exposed = Vec::from_iter(exposed.iter().filter(|one| is_ours(&one.cidr)).cloned());
         if exposed.is_empty() {
-            nft::remove_table(ns, family, TABLE).await?;
+            let _ = writeln!(script, "{}}}", closed_chains(&bridges.weave));
             continue;
-        }
-        let mut names = [&bridges.weave, &bridges.docker].into_iter();
-        if let Some(name) = names.find(|name| !name.is_empty() && !nft::is_safe_name(name)) {
-            return Err(NetError::BadName(name.clone()));
         }
         let table = Table {
             family,
@@ -150,17 +161,36 @@ pub async fn apply(
             subnets: subnets(&exposed),
         };
         let local = Vec::from_iter(local.iter().copied().filter(is_ours));
-        let mut script = nft::delete_table(family, TABLE);
-        let _ = writeln!(script, "table {family} {TABLE} {{\nchain addresses {{");
+        script += "chain addresses {\n";
         for one in &exposed {
             for purpose in &one.uses {
                 let _ = writeln!(script, "return {}", comment(one.cidr, *purpose));
             }
         }
         let chains = table.filters() + &table.stamps() + &table.masquerading(multicast, &local);
-        nft::run_script(ns, format!("{script}}}\n{chains}}}\n")).await?;
+        let _ = writeln!(script, "}}\n{chains}}}");
     }
-    Ok(())
+    nft::run_script(ns, script).await
+}
+
+/// Returns the chains for a family in which the bridge has no address. They need no connection tracking, which would slow
+/// down all traffic of the host.
+fn closed_chains(weave: &str) -> String {
+    [
+        filter_chain("input", &format!("iifname \"{weave}\" drop")),
+        // With br_netfilter this hook also sees frames that only cross the bridge.
+        filter_chain(
+            "forward",
+            &format!("iifname \"{weave}\" oifname != \"{weave}\" drop"),
+        ),
+        // Any user can bind a socket to the bridge, and then needs no route.
+        filter_chain("output", &format!("oifname \"{weave}\" drop")),
+    ]
+    .concat()
+}
+
+fn filter_chain(hook: &str, rules: &str) -> String {
+    format!("chain {hook} {{\ntype filter hook {hook} priority -1; policy accept;\n{rules}\n}}\n")
 }
 
 /// Removes the rules.
@@ -194,6 +224,27 @@ impl Table<'_> {
         self.each(field, |access| if access == Use::Service { closed } else { open })
     }
 
+    /// Returns the rules for packets from the bridge whose source is in none of its subnets. Only `expose` admits any: those of
+    /// networks behind containers that are routers.
+    fn other_sources(&self) -> String {
+        if self.subnets.iter().all(|subnet| subnet.access != Use::Expose) {
+            return "drop".to_owned();
+        }
+        let ip = self.family;
+        let link_local = if ip == "ip" {
+            "169.254.0.0/16"
+        } else {
+            "{ ::, fe80::/10 }"
+        };
+        let mut rules = format!("{ip} saddr {link_local} drop\n");
+        for range in &self.bridges.ranges {
+            if nft::family(range.is_ipv6()) == ip {
+                let _ = writeln!(rules, "{ip} saddr {range} drop");
+            }
+        }
+        rules
+    }
+
     fn filters(&self) -> String {
         let Bridges { weave, docker, .. } = self.bridges;
         let (service, trusted) = (Text(SERVICE), Text(TRUSTED));
@@ -207,16 +258,6 @@ impl Table<'_> {
         let from_docker = match docker.is_empty() || docker == weave {
             true => String::new(),
             false => format!("iifname \"{docker}\" oifname \"{weave}\" drop"),
-        };
-        // Sources outside the subnets belong to containers that are routers.
-        let other_sources = match self.subnets.iter().any(|subnet| subnet.access == Use::Expose) {
-            true => "accept",
-            false => "drop",
-        };
-        // Link-local sources are in no subnet either.
-        let other_senders = match self.subnets.iter().all(|subnet| subnet.access == Use::Service) {
-            true => format!("iifname \"{weave}\" drop"),
-            false => String::new(),
         };
         let all = |field, verdict: &str| self.each(field, |_| verdict);
         let forwarded = self.each("daddr", |access| match access {
@@ -236,7 +277,11 @@ impl Table<'_> {
             ("not_container", all("saddr", "drop")),
             (
                 "from_containers",
-                format!("jump admitted\n{}", self.gate("saddr", "accept", "drop")),
+                format!(
+                    "jump admitted\n{}{}",
+                    self.gate("saddr", "accept", "drop"),
+                    self.other_sources()
+                ),
             ),
             (
                 "to_containers",
@@ -278,13 +323,13 @@ impl Table<'_> {
                     "iifname \"{weave}\" oifname \"{weave}\" ct state invalid notrack\n\
                      iifname \"{weave}\" oifname \"{weave}\" accept\n{from_docker}\n\
                      oifname \"{weave}\" goto to_containers\n\
-                     iifname \"{weave}\" jump from_containers\niifname \"{weave}\" {other_sources}"
+                     iifname \"{weave}\" jump from_containers"
                 ),
             ),
             (
                 "input",
                 format!(
-                    "iifname \"lo\" accept\niifname \"{weave}\" jump from_containers\n{other_senders}\n\
+                    "iifname \"lo\" accept\niifname \"{weave}\" jump from_containers\n\
                      iifname != \"{weave}\" meta priority {service} jump not_container\ngoto to_bridge"
                 ),
             ),
@@ -307,9 +352,7 @@ impl Table<'_> {
         let chains = chains
             .iter()
             .map(|(name, rules)| format!("chain {name} {{\n{rules}\n}}\n"));
-        let hooks = hooks.iter().map(|(hook, rules)| {
-            format!("chain {hook} {{\ntype filter hook {hook} priority -1; policy accept;\n{rules}\n}}\n")
-        });
+        let hooks = hooks.iter().map(|(hook, rules)| filter_chain(hook, rules));
         chains.chain(hooks).collect()
     }
 
@@ -375,6 +418,7 @@ mod tests {
     fn bridges() -> Bridges {
         Bridges {
             is_kubernetes: false,
+            ranges: vec!["10.32.0.0/12".parse().unwrap()],
             weave: "weave".to_owned(),
             docker: "docker0".to_owned(),
         }
@@ -439,8 +483,12 @@ mod tests {
         apply(ns, &bridges(), &all[..1], &[]).await.unwrap();
         assert_eq!(list(ns).await.matches("masquerade").count(), 2);
         apply(ns, &bridges(), &[], &[]).await.unwrap();
-        assert_eq!(list(ns).await, foreign);
+        assert!(
+            !list(ns).await.contains("ct "),
+            "a closed bridge needs no connection tracking"
+        );
         clear(ns).await.unwrap();
+        assert_eq!(list(ns).await, foreign);
     }
 
     #[tokio::test]

@@ -48,9 +48,7 @@ pub async fn create(
     let host = nl.link(port).await?;
     let addrs = ipv6::complete(ipv6::range_of(&bridge), addrs);
     let prepare = async {
-        nl.ns()
-            .sysctl(vec![(format!("net/ipv6/conf/{port}/accept_ra"), "0")])
-            .await?;
+        ipv6::disable(nl, port).await?;
         pair::limit_packet_size(nl, &nl.link(&guest_end).await?).await?;
         Identity::new(mac, addrs.iter().map(IpNetwork::ip))
             .write(nl, host.index)
@@ -76,7 +74,8 @@ pub async fn set_up(ns: &Netns, port: &Link, range: Option<Ipv6Range>) -> Result
     let link = link
         .filter(|link| link.peer == Some(port.index))
         .ok_or(NetError::NotAttached)?;
-    bridge::apply_sysctls(&guest, &link.name).await?;
+    crate::link::check_name(&link.name)?;
+    ns.sysctl(bridge::sysctls(&link.name)).await?;
     let identity = port.identity();
     let is_given = |address| identity.as_ref().is_none_or(|identity| identity.has(address));
     let addresses = ipv6::add_implied(&guest, &link, range, is_given).await?;

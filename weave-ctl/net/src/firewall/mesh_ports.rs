@@ -6,7 +6,8 @@
 //! because the kernel continues to forward packets.
 //!
 //! The table also drops packets from other hosts to 127.0.0.0/8. The kernel accepts them if `route_localnet` is set, as
-//! kube-proxy does, and would expose services that listen only on the loopback interface.
+//! kube-proxy does, and would expose services that listen only on the loopback interface. And it drops packets that
+//! enter the host at a port of the weave bridge, which the rules of [`crate::gateway`] do not see.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -17,8 +18,10 @@ use weave_types::trusted::TrustedSubnets;
 
 use super::clear_vxlan::Encrypted;
 use super::{nft, refused};
+use crate::bridge::{VETH_PREFIX, VXLAN_PREFIX};
 use crate::link::Link;
-use crate::{NetError, Netlink, Netns, bandwidth, underlay};
+use crate::openvswitch::devices::DATAPATH;
+use crate::{NetError, Netlink, Netns, bandwidth, plugin_pair, underlay};
 
 /// Name of the nftables table.
 pub(super) const TABLE: &str = "weave";
@@ -189,6 +192,18 @@ fn is_network_card(link: &Link) -> bool {
     }
 }
 
+/// Returns the chain that closes the ports of the weave bridge. A bridge hands frames for the group addresses of IEEE 802.1D to
+/// the host as if their port were an interface of its own.
+fn bridge_ports_chain() -> String {
+    let plugin = plugin_pair::HOST_END;
+    // VXLAN devices of other programs may have such a name, so only these frames are dropped there.
+    format!(
+        "chain bridge_ports {{\ntype filter hook input priority -10; policy accept;\n\
+         iifname \"{VETH_PREFIX}*\" drop\niifname \"{plugin}*\" drop\niifname \"{DATAPATH}\" drop\n\
+         iifname \"{VXLAN_PREFIX}*\" ether daddr 01:80:c2:00:00:00-01:80:c2:00:00:0f drop\n}}\n"
+    )
+}
+
 fn script_text(ports: &Ports, external: &External) -> String {
     /// Accepts TCP replies to clients on other hosts whose local port equals the mesh port, because replies open no
     /// connection. A fragment too short to contain the flags does not match.
@@ -269,6 +284,7 @@ fn script_text(ports: &Ports, external: &External) -> String {
         ),
         ports.encrypted.iter().map(|encrypted| encrypted.chains(&vxlan)).collect(),
         hook("input", -10, "to_host"),
+bridge_ports_chain(),
         hook("forward", -10, "through_host"),
         hook("output", -10, "from_host"),
         // Runs directly after source NAT (priority 100).
