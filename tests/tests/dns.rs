@@ -181,6 +181,46 @@ fn all_hosts_answer_queries_alike() {
     });
 }
 
+#[test]
+fn a_restart_delays_answers_but_does_not_change_them() {
+    plan(2).test("dnsrestart", |lab: &Lab| {
+        need("dig")?;
+        lab.launch_all(&["--resolv-conf=/dev/null"])?;
+        let (host, other) = (lab.host(1)?, lab.host(2)?);
+        weave_silently(other, "dns-add 192.0.2.2 -h far.weave.local")?;
+        wait_short(host, "far", &["192.0.2.2".to_owned()])?;
+        let queries = [
+            ("far", "192.0.2.2"),
+            ("+tcp far", "192.0.2.2"),
+            ("-x 192.0.2.2", "far.weave.local."),
+        ];
+        let check = |(query, expected): (&str, &str)| {
+            let found = short(host, &format!("+tries=1 +time=30 {query}"))?;
+            ensure!(found == [expected], "{query}: {found:?}");
+            Ok(())
+        };
+
+        other.kill_daemon()?;
+        wait_for("the other host to vanish", LIMIT, || {
+            Ok((!weave(host, "status dns")?.contains("far")).then_some(()))
+        })?;
+        queries.into_iter().try_for_each(check)?;
+
+        weave(host, "stop")?;
+        host.launch(&["--resolv-conf=/dev/null", "--resume"])?;
+        std::thread::scope(|scope| {
+            let clients = queries.map(|query| scope.spawn(move || check(query)));
+            other.launch(&["--resolv-conf=/dev/null", "--resume"])?;
+            for client in clients {
+                client
+                    .join()
+                    .map_err(|_| anyhow::anyhow!("a client has panicked"))??;
+            }
+            Ok(())
+        })
+    });
+}
+
 /// Returns only the answers to a query, in the order received.
 fn short_in_order(host: &Host, args: &str) -> Result<Vec<String>> {
     let text = dig(host, &format!("+short {args}"))?;

@@ -102,7 +102,9 @@ impl Daemon {
     }
 
     /// Returns what the host's DNS server answers.
-    pub(crate) fn zone(&self) -> &SharedZone {
+    /// Returns the table from which the DNS server answers.
+    #[must_use]
+    pub fn zone(&self) -> &SharedZone {
         &self.memory().zone
     }
 

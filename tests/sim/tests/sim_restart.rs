@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use weave_ipam::mode::InitMode;
-use weave_sim::{Launch, Settings, World, name};
+use weave_sim::{ClientRequest, Launch, Settings, World, name};
 
 const SEEDS: u64 = 40;
 /// Interval at which the kernels' tables are checked.
@@ -41,4 +41,68 @@ fn frames_are_forwarded_throughout_a_restart_however_slow_the_kernels_are() {
         }
         world.run_until("a connection", 0, |world| world.full_mesh());
     }
+}
+
+/// Peer 0 is the relay of the other two, and cannot dial them.
+#[test]
+fn restarts_change_no_answer_and_the_names_of_dead_hosts_expire() {
+    const DOMAIN: &str = "weave.local.";
+    let settings = Settings {
+        seed: 1,
+        peers: 3,
+        discovery: false,
+        conn_limit: 0,
+        same_short_id: false,
+    };
+    let mut world = World::with_daemons(settings, |_| Launch {
+        range: "10.32.0.0/24".parse().unwrap(),
+        init: InitMode::Seed(vec![name(0)]),
+        has_password: true,
+        has_fast_path: true,
+    });
+    let launch = |world: &mut World, node: usize| world.launch(node, if node == 0 { &[] } else { &[0] });
+    // Whether each address counts as reachable; `None` while the query is held back.
+    let answer = |world: &World, node: usize| {
+        let zone = world.nodes[node].zone();
+        let answers = zone.lookup("web", DOMAIN).unwrap();
+        (!zone.expects("web", DOMAIN)).then(|| Vec::from_iter(answers.iter().map(|one| one.reachable)))
+    };
+    let watch = |world: &mut World, seconds: u32| {
+        for _ in 0..seconds * 200 {
+            for node in world.running_nodes() {
+                let answer = answer(world, node);
+                assert!(
+                    answer.iter().all(|all| *all == [true; 3]),
+                    "peer {node}: {answer:?}"
+                );
+            }
+            world.run_for(STEP * 5);
+        }
+    };
+    for node in 0..3 {
+        launch(&mut world, node);
+        world.send_request(node, ClientRequest::Name("web".to_owned(), true));
+    }
+    world.run(40);
+    for restarted in [&[0][..], &[1], &[0, 2], &[0, 1, 2]] {
+        for node in restarted {
+            world.crash(*node);
+        }
+        for node in restarted {
+            watch(&mut world, 2);
+            launch(&mut world, *node);
+        }
+        watch(&mut world, 12);
+        assert!((0..3).all(|node| answer(&world, node).is_some()));
+        watch(&mut world, 70);
+    }
+
+    world.crash(1);
+    world.crash(2);
+    launch(&mut world, 1);
+    world.run(30);
+    assert_eq!(answer(&world, 0), Some(vec![true, true, false]));
+    assert_eq!(answer(&world, 1), Some(vec![true; 2]));
+    world.run(50);
+    assert_eq!(answer(&world, 0), Some(vec![true; 2]));
 }

@@ -9,6 +9,7 @@ use weave_types::name::PeerName;
 
 use super::containers::Asker;
 use super::entry::Scope;
+use super::gaps::Gaps;
 use super::wire::{self, Header, Query, Question, rcode};
 use super::zone::{Answer, MAX_NAME, Wanted, Zone, wire as wire_name};
 
@@ -117,6 +118,8 @@ pub(crate) enum Verdict {
     Refused,
     /// Not answered: upstream servers must be asked.
     Forward,
+    /// Not answered: the daemon has just started, and does not know the answer yet.
+    Hold,
     /// Not answered: the message is not a query.
     Ignore,
     /// Another server has answered the query, after the verdict `Forward`.
@@ -125,6 +128,14 @@ pub(crate) enum Verdict {
     Cached,
     /// No other server has answered, after the verdict `Forward`. This variant must stay the last.
     Failed,
+}
+
+/// Source of the answer for a name.
+enum Source {
+    Zone,
+    OtherServer,
+    /// It depends on what the zone still lacks.
+    Undecided,
 }
 
 /// Generator of responses; reuses its buffers.
@@ -148,7 +159,7 @@ impl<R: Rng> ResponseBuilder<R> {
         }
     }
 
-    /// Writes the response to `out`, replacing its content. `out` stays empty for `Forward` and `Ignore`.
+    /// Writes the response to `out`, replacing its content. `out` stays empty for `Forward`, `Hold` and `Ignore`.
     pub(crate) fn answer(
         &mut self,
         request: &[u8],
@@ -168,6 +179,8 @@ impl<R: Rng> ResponseBuilder<R> {
             return verdict;
         }
         match Query::read(request) {
+            // The networks of the clients are not known yet either.
+            Ok(_) if matches!(zone.gaps, Gaps::Everything) => Verdict::Hold,
             Ok(query) if query.header.flags & wire::QR == 0 => {
                 put_head(out, query.header, query.question, rcode::REFUSED);
                 Verdict::Refused
@@ -194,8 +207,10 @@ impl<R: Rng> ResponseBuilder<R> {
             *to = from.to_ascii_lowercase();
         }
         let name = buffer.get(..question.name.len()).unwrap_or_default();
-        if self.find(name, zone, client.asker) {
-            return self.answer_local_name(&query, question, client, out);
+        match self.find(name, zone, client.asker) {
+            Source::Zone => return self.answer_local_name(&query, question, client, out),
+            Source::Undecided => return Verdict::Hold,
+            Source::OtherServer => {}
         }
         if ends_with(name, REVERSE) || ends_with(name, REVERSE_IPV6) {
             return self.answer_reverse(&query, question, name, zone, out);
@@ -207,19 +222,22 @@ impl<R: Rng> ResponseBuilder<R> {
         Verdict::Forward
     }
 
-    /// Collects the answers for a lower-cased name (control.md 2.9). Returns false if it is for another server to answer.
-    fn find(&mut self, name: &[u8], zone: &Zone, asker: Asker) -> bool {
+    /// Collects the answers for a lower-cased name (control.md 2.9).
+    fn find(&mut self, name: &[u8], zone: &Zone, asker: Asker) -> Source {
         let (domain, beside_docker) = (&self.local.domain, self.local.beside_docker);
         let (is_inside, container) = (ends_with(name, domain), zone.containers.find(asker));
         let is_bare = matches!(name, [label, _, ..] if usize::from(*label) + 2 == name.len());
+        if zone.awaits_docker && (is_inside || is_bare) {
+            return Source::Undecided;
+        }
         if let Some(container) = container.filter(|_| beside_docker) {
             if container.has_link(name) {
-                return false;
+                return Source::OtherServer;
             }
             // Docker cannot be asked for these: it would answer from the first network that has the name, be it weave's.
             if !is_inside && let Some(private) = zone.containers.private_addresses(container, name) {
                 self.chosen.extend(private.into_iter().map(private_answer));
-                return true;
+                return Source::Zone;
             }
         }
         let is_ours = is_inside || is_bare && !beside_docker;
@@ -227,7 +245,11 @@ impl<R: Rng> ResponseBuilder<R> {
         let head = name.len() - if is_inside { domain.len() } else { 1 };
         let full = buffer.get_mut(..head + domain.len());
         let Some(full) = full.filter(|_| is_ours || beside_docker) else {
-            return is_ours;
+            return if is_ours {
+                Source::Zone
+            } else {
+                Source::OtherServer
+            };
         };
         let letters = name.iter().take(head).chain(&**domain);
         full.iter_mut().zip(letters).for_each(|(to, from)| *to = *from);
@@ -245,17 +267,27 @@ impl<R: Rng> ResponseBuilder<R> {
             (None, Asker::Unknown) => None,
         };
         let is_ambiguous = zone.resolve(wanted, scope, &mut self.chosen).is_err();
+        // Other names with dots are those of the Internet, unless a container is known to have them.
+        let may_appear = !wanted.is_outside && self.chosen.is_empty() && !matches!(zone.gaps, Gaps::Nothing);
+        let needs_scope = zone.awaits_docker && !zone.answers(full).is_empty();
+        if may_appear || needs_scope || zone.gaps.expects(full) {
+            return Source::Undecided;
+        }
         // A private service that is being recreated must not give way to a stranger.
         if is_bare
             && !self.chosen.is_empty()
             && container.is_some_and(|own| zone.containers.was_private(own, name))
         {
             self.chosen.retain(|answer| Some(&answer.scope) == scope);
-            return true;
+            return Source::Zone;
         }
         let is_known_to_docker = |answer: &Answer| answer.local && !wanted.names_project(&answer.scope);
         self.bypasses_docker = wanted.is_outside && zone.answers(full).iter().any(is_known_to_docker);
-        is_ours || is_ambiguous || !self.chosen.is_empty()
+        if is_ours || is_ambiguous || !self.chosen.is_empty() {
+            Source::Zone
+        } else {
+            Source::OtherServer
+        }
     }
 
     fn answer_local_name(
@@ -318,7 +350,11 @@ impl<R: Rng> ResponseBuilder<R> {
             return put_nxdomain(query, question, out);
         };
         let Some((hostname, _)) = zone.reverse(address) else {
-            return Verdict::Forward;
+            return if zone.gaps.may_name(address) {
+                Verdict::Hold
+            } else {
+                Verdict::Forward
+            };
         };
         put_head(out, query.header, Some(question), rcode::OK);
         put_record(out, wire::PTR, self.local.ttl, hostname);

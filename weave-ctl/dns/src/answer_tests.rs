@@ -16,6 +16,7 @@ use super::answer::{Access, Client, LocalDomain, ResponseBuilder, Verdict, put_s
 use super::cache::put_answer;
 use super::containers::{Asker, Container, Membership};
 use super::entry::Scope;
+use super::gaps::{Expected, Gaps};
 use super::zone::{Answer, Zone};
 
 const UDP: Client = Client {
@@ -619,4 +620,39 @@ fn access_limits_the_names_a_client_may_resolve() {
         Verdict::Ignore
     );
     assert!(out.is_empty());
+}
+
+#[test]
+fn only_queries_that_depend_on_missing_names_are_held() {
+    let mut zone = zone();
+    let subjects = ["many.weave.local.", "db.example.com.weave.local.", "192.0.2.1"];
+    let ranges = vec!["10.32.0.0/12".parse().unwrap()];
+    zone.gaps = Gaps::OtherPeers(Expected::new(subjects.into_iter(), ranges));
+    let local = LocalDomain::new("weave.local", 1).unwrap().beside_docker();
+    let mut builder = ResponseBuilder::new(local, StdRng::seed_from_u64(1));
+    let mut verdict = |zone: &Zone, name: &str| {
+        let kind = if name.ends_with(".arpa.") {
+            RecordType::PTR
+        } else {
+            RecordType::A
+        };
+        builder.answer(&query(name, kind).to_vec().unwrap(), zone, UDP, &mut Vec::new())
+    };
+    for (name, expected) in [
+        ("seven.", Verdict::Local),
+        ("Many.", Verdict::Hold),
+        ("new.", Verdict::Hold),
+        ("new.weave.local.", Verdict::Hold),
+        ("db.example.com.", Verdict::Hold),
+        ("www.example.com.", Verdict::Forward),
+        ("7.0.32.10.in-addr.arpa.", Verdict::Reverse),
+        ("9.0.32.10.in-addr.arpa.", Verdict::Hold),
+        ("1.2.0.192.in-addr.arpa.", Verdict::Hold),
+        ("2.2.0.192.in-addr.arpa.", Verdict::Forward),
+    ] {
+        assert_eq!(verdict(&zone, name), expected, "{name}");
+    }
+    zone.awaits_docker = true;
+    assert_eq!(verdict(&zone, "seven."), Verdict::Hold);
+    assert_eq!(verdict(&zone, "www.example.com."), Verdict::Forward);
 }

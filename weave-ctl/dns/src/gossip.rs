@@ -238,8 +238,8 @@ impl Channel for Names {
         Some(self)
     }
 
-    fn on_peer_removed(&mut self, _: &mut dyn ChannelContext, peer: PeerName, _: &str) {
-        self.forget(peer);
+    fn on_peer_removed(&mut self, out: &mut dyn ChannelContext, peer: PeerName, _: &str) {
+        self.forget(out.now(), peer);
     }
 }
 

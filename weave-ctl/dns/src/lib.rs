@@ -22,7 +22,10 @@ pub mod entry;
 #[doc(hidden)]
 #[cfg(feature = "server")]
 pub mod fuzzing;
+pub mod gaps;
 mod gossip;
+#[cfg(feature = "server")]
+mod held;
 pub mod names;
 #[cfg(feature = "server")]
 mod quota;

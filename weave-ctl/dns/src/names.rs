@@ -5,6 +5,7 @@
 //! clock, minus its age at the time of reception, so that clocks of different hosts need not agree.
 
 mod ipv6;
+mod retained;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,6 +19,7 @@ use weave_types::hostname::{Hostname, InvalidHostname, strip_domain};
 use weave_types::name::PeerName;
 
 use self::ipv6::{IPV4_ONLY_NAME, RANGE_NAME, is_internal};
+use self::retained::Retained;
 use super::entry::{Id, MAX_VERSION, Scope, State};
 
 /// Name of the mesh channel.
@@ -128,7 +130,12 @@ pub struct Names {
     domain: String,
     entries: BTreeMap<Arc<Id>, Stored>,
     by_key: BTreeMap<u64, Arc<Id>>,
+    /// Index of `entries` and `retained`.
     by_addr: BTreeMap<IpAddr, Ids>,
+    /// Entries of peers that have vanished lately. None of them is in `entries`.
+    retained: BTreeMap<Arc<Id>, Retained>,
+    /// Peers in the topology that are leaving for good.
+    departing: BTreeSet<PeerName>,
     shares: Shares,
     /// Entries of peers that are not in the topology yet.
     pending: BTreeMap<Arc<Id>, Pending>,
@@ -164,6 +171,8 @@ impl Names {
             entries: BTreeMap::new(),
             by_key: BTreeMap::new(),
             by_addr: BTreeMap::new(),
+            retained: BTreeMap::new(),
+            departing: BTreeSet::new(),
             shares: Shares::new(local_peer, LIMITS),
             pending: BTreeMap::new(),
             changed: BTreeSet::new(),
@@ -194,10 +203,12 @@ impl Names {
         self.entries.iter().map(|(id, stored)| (&**id, stored.state))
     }
 
-    /// Returns the entries of a lower-cased hostname in storage order, tombstones included.
+    /// Returns the entries of a lower-cased hostname in storage order, tombstones included, and then the retained ones.
     fn named<'a>(&'a self, lower: &'a str) -> impl Iterator<Item = (&'a Id, State)> {
         let from = self.entries.range::<Id, _>(Id::lower_bound(lower)..);
-        from.map_while(move |(id, stored)| (**id.lower() == *lower).then_some((&**id, stored.state)))
+        let current =
+            from.map_while(move |(id, stored)| (**id.lower() == *lower).then_some((&**id, stored.state)));
+        current.chain(self.retained_named(lower))
     }
 
     /// Returns the live entries of a lower-cased hostname in storage order.
@@ -216,11 +227,13 @@ impl Names {
         Vec::from_iter(BTreeSet::from_iter(projects))
     }
 
-    /// Returns the first live entry with this address in storage order.
+    /// Returns the first live entry with this address in storage order, or else a retained one.
     #[must_use]
     pub fn reverse(&self, addr: IpAddr) -> Option<&Id> {
-        let mut ids = self.by_addr.get(&addr)?.iter().map(|id| &**id);
-        ids.find(|id| !is_internal(id) && self.is_live(id))
+        let ids = self.by_addr.get(&addr)?.iter().map(|id| &**id);
+        let mut live = ids.filter(|id| !is_internal(id) && self.is_live(id));
+        let current = live.clone().find(|id| self.entries.contains_key(*id));
+        current.or_else(|| live.next())
     }
 
     /// Returns the number of received entries and messages that were unusable.
@@ -247,7 +260,8 @@ impl Names {
 
     /// Marks the names of these peers as changed, because the peers have become reachable or unreachable.
     pub fn update_origins(&mut self, origins: &BTreeSet<PeerName>) {
-        let theirs = self.entries.keys().filter(|id| origins.contains(&id.origin()));
+        let all = self.entries.keys().chain(self.retained.keys());
+        let theirs = all.filter(|id| origins.contains(&id.origin()));
         self.changed_answers
             .names
             .extend(theirs.map(|id| Arc::clone(id.lower())));
@@ -433,7 +447,8 @@ impl Names {
     }
 
     fn is_live(&self, id: &Id) -> bool {
-        self.state(id).is_some_and(State::is_live)
+        let state = self.state(id).or_else(|| self.retained_state(id));
+        state.is_some_and(State::is_live)
     }
 
     pub(super) fn id_of_key(&self, key: u64) -> Option<&Arc<Id>> {
@@ -464,6 +479,9 @@ impl Names {
     }
 
     fn set(&mut self, id: &Arc<Id>, state: State, expires: Now) {
+        if self.retained.remove(id).is_some() {
+            self.mark_answer_changed(id);
+        }
         let before = self.entries.insert(Arc::clone(id), Stored { state, expires });
         if before.is_none() {
             self.by_key.insert(id.key(), Arc::clone(id));
@@ -489,6 +507,15 @@ impl Names {
         }
     }
 
+    fn unindex_address(&mut self, id: &Id) {
+        if let Some(ids) = self.by_addr.get_mut(&id.ip()) {
+            ids.remove(id);
+            if ids.is_empty() {
+                self.by_addr.remove(&id.ip());
+            }
+        }
+    }
+
     fn remove_where(&mut self, predicate: impl Fn(&Id, Stored) -> bool) {
         let gone = self.entries.extract_if(.., |id, stored| predicate(id, *stored));
         for (id, stored) in Vec::from_iter(gone) {
@@ -496,12 +523,7 @@ impl Names {
                 self.by_key.remove(&id.key());
             }
             self.changed.remove(&id.key());
-            if let Some(ids) = self.by_addr.get_mut(&id.ip()) {
-                ids.remove(&id);
-                if ids.is_empty() {
-                    self.by_addr.remove(&id.ip());
-                }
-            }
+            self.unindex_address(&id);
             self.shares.remove(id.origin(), 1);
             if stored.state.is_live() || id.scope().project().is_some() {
                 self.mark_answer_changed(&id);
@@ -615,21 +637,16 @@ impl Names {
         self.announce(out, result.corrected);
     }
 
-    /// Periodic task: merges pending entries and removes expired tombstones.
+    /// Periodic task: merges pending entries and removes expired tombstones and retained entries.
     pub fn tick(&mut self, out: &mut dyn ChannelContext) {
         self.merge_pending(out);
         let now = out.now();
         self.latest = now;
+        self.expire_retained(now);
         if now >= self.next_sweep {
             self.next_sweep = now + SWEEP_INTERVAL;
             self.remove_where(|_, stored| !stored.state.is_live() && stored.expires <= now);
         }
-    }
-
-    /// Removes the entries of a peer that has left, without tombstones.
-    pub(super) fn forget(&mut self, peer: PeerName) {
-        self.remove_where(|id, _| id.origin() == peer);
-        self.pending.retain(|id, _| id.origin() != peer);
     }
 }
 

@@ -177,7 +177,12 @@ fn deleted_names_are_not_answered() {
         },
     );
     assert_eq!(names.reverse(ip(1)).map(Id::hostname), Some("One.weave.local."));
+    let before = origins(&names);
     names.on_peer_removed(&mut out, peer(1), "");
+    assert_eq!(origins(&names), before, "the peer may only be restarting");
+    assert!(names.reverse(ip(2)).is_some());
+    assert!(names.entries().all(|(id, _)| id.origin() != peer(1)));
+    names.mark_departed(&out, peer(1));
     assert_eq!(origins(&names), []);
     assert_eq!(names.reverse(ip(1)).map(Id::hostname), Some("zwei.weave.local."));
     assert_eq!(names.reverse(ip(2)), None);
@@ -386,5 +391,7 @@ fn peers_know_the_ipv6_ranges_of_each_other() {
     assert!(theirs.take_changes().is_empty());
     assert_eq!(theirs.remove(&mut out, &Filter::default()), 0);
     ours.on_peer_removed(&mut out, peer(1), "");
+    assert_eq!(ours.ipv6_ranges(), known);
+    ours.mark_departed(&out, peer(1));
     assert!(ours.ipv6_ranges().is_empty());
 }

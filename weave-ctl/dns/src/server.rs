@@ -15,6 +15,7 @@ use tokio::task::JoinHandle;
 use super::answer::{Access, Client, LocalDomain};
 use super::containers::Asker;
 use super::counters::{Counters, Counts};
+use super::held::MAX_HELD;
 use super::quota::Quota;
 use super::udp::Responder;
 use super::upstream::{ServerSource, Upstream, lock};
@@ -93,6 +94,8 @@ pub(crate) struct Shared {
     pub(super) counters: Arc<Counters>,
     /// Quota of queries that wait for upstream servers.
     pub(super) pending: Arc<Quota>,
+    /// Quota of queries that wait for the zone.
+    pub(super) held: Arc<Quota>,
     /// Buffers shared by all servers inside containers.
     pub(super) responder: Arc<Mutex<Responder>>,
     networks: RwLock<ClientNetworks>,
@@ -384,7 +387,7 @@ impl Listener {
         let tcp = TcpListener::from_std(tcp).map_err(failed("TCP"))?;
         let udp = Arc::new(udp);
         let stopped = Arc::new(AtomicBool::new(false));
-        let (jobs, waiting) = mpsc::channel(MAX_PENDING);
+        let (jobs, waiting) = mpsc::channel(MAX_PENDING + MAX_HELD);
         let ours = (shared.clone(), udp.clone(), stopped.clone());
         let handle = std::thread::Builder::new()
             .name("dns".to_owned())
@@ -407,7 +410,7 @@ impl Listener {
         tcp: TcpListener,
         address: SocketAddrV4,
     ) -> Self {
-        let (jobs, waiting) = mpsc::channel(MAX_PENDING);
+        let (jobs, waiting) = mpsc::channel(MAX_PENDING + MAX_HELD);
         let answers = udp::serve_task(shared.clone(), udp.clone(), *address.ip(), jobs);
         tracing::debug!("Listening for DNS queries on {address} in a container");
         Self {
@@ -481,6 +484,7 @@ impl Server {
             inside,
             counters,
             pending: Quota::new(MAX_PENDING),
+            held: Quota::new(MAX_HELD),
             responder,
             networks: RwLock::new(ClientNetworks {
                 open: matches!(listen, Listen::At(_)),

@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener as StdLis
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::Either;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
@@ -18,9 +19,11 @@ use weave_types::sockopt;
 
 use super::answer::{ResponseBuilder, Verdict, put_servfail};
 use super::cache::{put_answer, put_key};
+use super::held::{self, Request};
 use super::quota::Quota;
 use super::server::Shared;
 use super::udp::forward_one;
+use super::upstream::Upstream;
 
 /// Maximum number of connections, of which one client gets at most half. Further connections are closed at once.
 const MAX_CONNECTIONS: usize = 256;
@@ -78,7 +81,6 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
         IpAddr::V6(_) => None,
     };
     shared.wait_until_identified().await;
-    let client = shared.identify(shared.networks().client(true, from, local_address));
     let mut builder = ResponseBuilder::new(shared.local.clone(), StdRng::seed_from_u64(rand::random()));
     let mut waiting = FuturesUnordered::new();
     let (mut read, mut is_open) = (Vec::new(), true);
@@ -90,12 +92,21 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
         {
             until = Instant::now() + IDLE_TIMEOUT;
             let mut out = Vec::new();
+            let client = shared.identify(shared.networks().client(true, from, local_address));
             let verdict = builder.answer(&request, &shared.zone.read(), client, &mut out);
             shared.counters.count(verdict);
+            let request = Request {
+                message: request,
+                from,
+                to: local_address,
+                tcp: true,
+            };
             match verdict {
                 Verdict::Forward => {
-                    waiting.push(resolve_upstream(shared, builder.bypasses_docker, request, from))
+                    let upstream = shared.upstream(builder.bypasses_docker);
+                    waiting.push(Either::Left(resolve_upstream(shared, upstream, request)));
                 }
+                Verdict::Hold => waiting.push(Either::Right(held::answer(shared, request))),
                 Verdict::Ignore => return Ok(()),
                 _ => ready.push_back(out),
             }
@@ -117,15 +128,16 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
     }
 }
 
-async fn resolve_upstream(
-    shared: &Shared,
-    bypasses_docker: bool,
-    request: Vec<u8>,
-    from: Ipv4Addr,
-) -> Vec<u8> {
-    let upstream = shared.upstream(bypasses_docker);
+/// Returns the response of the cache or of an upstream server.
+pub(crate) async fn resolve_upstream(shared: &Shared, upstream: &Arc<Upstream>, request: Request) -> Vec<u8> {
+    let Request {
+        message: request,
+        from,
+        tcp,
+        ..
+    } = request;
     let (mut key, mut out) = (Vec::new(), Vec::new());
-    if !put_key(&request, true, &mut key) {
+    if !put_key(&request, tcp, &mut key) {
         return out;
     }
     match upstream.cached(&key) {
@@ -134,7 +146,7 @@ async fn resolve_upstream(
             shared.counters.count(Verdict::Cached);
         }
         None => match shared.pending.acquire(from) {
-            Some(slot) => forward_one((shared, upstream), key.into(), &request, slot, true, &mut out).await,
+            Some(slot) => forward_one((shared, upstream), key.into(), &request, slot, tcp, &mut out).await,
             None => {
                 put_servfail(&request, &mut out);
                 shared.counters.count(Verdict::Refused);

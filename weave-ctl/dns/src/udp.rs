@@ -19,6 +19,7 @@ use weave_types::sockopt;
 use super::answer::{LocalDomain, ResponseBuilder, Verdict, put_servfail};
 use super::batch::{Batch, Endpoints, MAX_BATCH, send};
 use super::cache::{put_answer, put_key};
+use super::held::{self, Request};
 use super::quota::Slot;
 use super::server::Shared;
 use super::upstream::{Upstream, lock};
@@ -28,6 +29,12 @@ use super::upstream::{Upstream, lock};
 const MAX_REFUSALS: u32 = 100;
 /// Pause after a socket error, in case the error is permanent.
 const PAUSE: Duration = Duration::from_millis(20);
+
+/// Query that cannot be answered at once.
+pub(crate) enum Job {
+    Forward(ForwardedQuery),
+    Hold(Endpoints, Request, Slot),
+}
 
 /// Query that upstream servers have to answer.
 pub(crate) struct ForwardedQuery {
@@ -55,7 +62,7 @@ pub(crate) fn serve(
     socket: &UdpSocket,
     address: Ipv4Addr,
     stopped: &AtomicBool,
-    jobs: &mpsc::Sender<ForwardedQuery>,
+    jobs: &mpsc::Sender<Job>,
 ) {
     let mut responder = Responder::new(shared.local.clone());
     loop {
@@ -78,7 +85,7 @@ pub(crate) async fn serve_task(
     shared: Arc<Shared>,
     socket: Arc<tokio::net::UdpSocket>,
     address: Ipv4Addr,
-    jobs: mpsc::Sender<ForwardedQuery>,
+    jobs: mpsc::Sender<Job>,
 ) {
     loop {
         if socket.readable().await.is_ok() {
@@ -127,7 +134,7 @@ impl Responder {
         shared: &Shared,
         socket: &impl AsRawFd,
         address: Ipv4Addr,
-        jobs: &mpsc::Sender<ForwardedQuery>,
+        jobs: &mpsc::Sender<Job>,
     ) {
         let Self {
             builder,
@@ -152,6 +159,19 @@ impl Responder {
             if verdict == Verdict::Refused && !may_refuse(refusals) {
                 out.clear();
             }
+            if verdict == Verdict::Hold {
+                let request = Request {
+                    message: request.into(),
+                    from: *from.client.ip(),
+                    to: Some(own),
+                    tcp: false,
+                };
+                match shared.held.acquire(request.from) {
+                    // The queue has room for all slots.
+                    Some(slot) => drop(jobs.try_send(Job::Hold(from, request, slot))),
+                    None => shared.counters.count(Verdict::Refused),
+                }
+            }
             if verdict == Verdict::Forward && put_key(request, false, key) {
                 let bypasses_docker = builder.bypasses_docker;
                 match shared.upstream(bypasses_docker).cached(key) {
@@ -168,7 +188,7 @@ impl Responder {
                             slot,
                             bypasses_docker,
                         });
-                        if job.is_none_or(|job| jobs.try_send(job).is_err()) {
+                        if job.is_none_or(|job| jobs.try_send(Job::Forward(job)).is_err()) {
                             put_servfail(request, out);
                             shared.counters.count(Verdict::Refused);
                         }
@@ -194,11 +214,34 @@ fn may_refuse((since, count): &mut (Instant, u32)) -> bool {
     *count <= MAX_REFUSALS
 }
 
-/// Resolves queries through upstream servers and sends the responses.
+impl Job {
+    /// Returns the ends of the query, and its response.
+    async fn run(self, shared: &Shared) -> (Endpoints, Vec<u8>) {
+        match self {
+            Self::Hold(endpoints, request, _slot) => (endpoints, held::answer(shared, request).await),
+            Self::Forward(query) => {
+                let mut out = Vec::new();
+                let upstream = shared.upstream(query.bypasses_docker);
+                forward_one(
+                    (shared, upstream),
+                    query.key,
+                    &query.request,
+                    query.slot,
+                    false,
+                    &mut out,
+                )
+                .await;
+                (query.endpoints, out)
+            }
+        }
+    }
+}
+
+/// Resolves the queries that have to wait, and sends the responses.
 pub async fn forward<S: AsRawFd + Send + Sync + 'static>(
     shared: Arc<Shared>,
     socket: Arc<S>,
-    mut jobs: mpsc::Receiver<ForwardedQuery>,
+    mut jobs: mpsc::Receiver<Job>,
 ) {
     let mut waiting = JoinSet::new();
     loop {
@@ -207,10 +250,10 @@ pub async fn forward<S: AsRawFd + Send + Sync + 'static>(
                 let Some(job) = job else { return };
                 let (shared, socket) = (shared.clone(), socket.clone());
                 waiting.spawn(async move {
-                    let mut out = Vec::new();
-                    let upstream = shared.upstream(job.bypasses_docker);
-                    forward_one((&shared, upstream), job.key, &job.request, job.slot, false, &mut out).await;
-                    send(&*socket, &[job.endpoints], &[out]);
+                    let (endpoints, out) = job.run(&shared).await;
+                    if !out.is_empty() {
+                        send(&*socket, &[endpoints], &[out]);
+                    }
                 });
             }
             Some(_) = waiting.join_next() => {}

@@ -13,6 +13,7 @@ use weave_types::name::PeerName;
 use crate::containers::Container;
 use crate::containers::Containers;
 use crate::entry::Scope;
+use crate::gaps::Gaps;
 
 /// Maximum length of a name in wire format, with its final zero (RFC 1035, 2.3.4).
 pub(crate) const MAX_NAME: usize = 255;
@@ -92,6 +93,10 @@ pub struct Zone {
     projects: HashMap<Arc<str>, usize>,
     /// Containers of this host.
     pub containers: Containers,
+    /// Whether Docker has yet to describe the containers that ran at the start. Their scopes and private names are unknown.
+    pub awaits_docker: bool,
+    /// Names that may still be missing after the start.
+    pub gaps: Gaps,
 }
 
 impl Zone {
@@ -237,8 +242,8 @@ impl SharedZone {
     /// # Errors
     /// If several projects have the name.
     pub fn lookup(&self, name: &str, domain: &str) -> Result<Vec<Answer>, Ambiguous> {
+        let full = in_domain(name, domain);
         let (name, head) = (name.trim_end_matches('.'), strip_domain(name, domain));
-        let full = format!("{}.{domain}", head.unwrap_or(name)).to_ascii_lowercase();
         let mut answers = Vec::new();
         if let Some((full, domain)) = wire(&full).zip(wire(domain)) {
             let wanted = Wanted {
@@ -251,10 +256,22 @@ impl SharedZone {
         Ok(answers)
     }
 
+    /// Returns whether the result of [`Self::lookup`] would lack answers that are expected after a start.
+    #[must_use]
+    pub fn expects(&self, name: &str, domain: &str) -> bool {
+        wire(&in_domain(name, domain)).is_some_and(|full| self.read().gaps.expects(&full))
+    }
+
     /// Locks the zone for writing. Changes under one lock become visible together.
     pub fn write(&self) -> RwLockWriteGuard<'_, Zone> {
         self.0.write().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Returns a name in lower case, and with the domain at its end.
+fn in_domain(name: &str, domain: &str) -> String {
+    let head = strip_domain(name, domain).unwrap_or(name.trim_end_matches('.'));
+    format!("{head}.{domain}").to_ascii_lowercase()
 }
 
 /// Converts a name from text to wire format. `\X` and `\DDD` stand for a byte; the trailing dot is optional. Returns

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::Method;
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::{Mutex, Semaphore, watch};
 use weave_dns::containers::{self, Asker};
 use weave_endpoints::{Endpoints, Error, Record, Request, Runtime, Slot, Wanted, qualify};
 use weave_net::container::Container;
@@ -35,6 +35,8 @@ const FIRST_DELAY: Duration = Duration::from_secs(2);
 const MAX_DELAY: Duration = Duration::from_secs(60);
 /// Pause between checks whether the engine answers.
 const PING_INTERVAL: Duration = Duration::from_secs(20);
+/// Time for which DNS queries wait after a start until Docker has described its containers.
+const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Watcher of one Docker engine.
 pub(crate) struct Watcher {
@@ -51,6 +53,8 @@ pub(crate) struct Watcher {
     failed: Mutex<BTreeSet<String>>,
     /// Containers that run.
     running: Mutex<BTreeSet<String>>,
+    /// Containers of Docker's first list that WeaveDNS does not know yet; `None` before that list.
+    undescribed: watch::Sender<Option<BTreeSet<String>>>,
 }
 
 /// Reason why a container's interfaces are not up to date.
@@ -74,6 +78,7 @@ impl Watcher {
             permits: Semaphore::new(MAX_CONCURRENT),
             failed: Mutex::default(),
             running: Mutex::default(),
+            undescribed: watch::Sender::default(),
         }
     }
 
@@ -106,7 +111,21 @@ impl Watcher {
                 let _ = client::send(&self.docker, Method::GET, "/_ping", None).await;
             }
         };
-        tokio::join!(events, turns, retries, pings);
+        tokio::join!(events, turns, retries, pings, self.release_queries());
+    }
+
+    /// Lets WeaveDNS answer once it knows the running containers, or Docker turns out to be away.
+    async fn release_queries(&self) {
+        let described = async {
+            if network::check(&self.docker).await.is_ok() {
+                let mut undescribed = self.undescribed.subscribe();
+                let _ = undescribed
+                    .wait_for(|ids| ids.as_ref().is_some_and(BTreeSet::is_empty))
+                    .await;
+            }
+        };
+        let _ = tokio::time::timeout(DESCRIPTION_TIMEOUT, described).await;
+        self.endpoints.control().node.zone().write().awaits_docker = false;
     }
 
     async fn on_event(self: Arc<Self>, event: ContainerEvent) {
@@ -128,7 +147,10 @@ impl Watcher {
                 self.tracker.ask_if_busy(&id);
                 tokio::spawn(async move { self.endpoints.lock(&id).await.forget().await });
             }
-            ContainerLife::Running { ids, .. } => {
+            ContainerLife::Running { ids, first } => {
+                if first {
+                    self.undescribed.send_replace(Some(ids.iter().cloned().collect()));
+                }
                 ids.iter().for_each(|id| self.tracker.ask(id, false));
                 tokio::spawn(async move {
                     self.ensure_network().await;
@@ -157,6 +179,11 @@ impl Watcher {
     fn set_client(&self, id: &str, client: Option<containers::Container>) {
         let zone = self.endpoints.control().node.zone();
         zone.write().containers.set(&client_key(id), client);
+        self.undescribed.send_modify(|ids| {
+            if let Some(ids) = ids {
+                ids.remove(id);
+            }
+        });
     }
 
     /// Creates the Docker network `weave` if the engine answers. That is tried again at each connection to it.

@@ -1,18 +1,23 @@
 //! WeaveDNS names (control.md 2.3): their registration, the answers that follow from them, and their keys in the store. A
 //! name lasts until the user removes it, or until its container ends.
 
+pub(crate) mod remote;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde_json::Value;
-use weave_dns::entry::Scope;
+use weave_dns::entry::{Id, Scope};
+use weave_dns::gaps::Gaps;
 use weave_dns::names::{ChangedAnswers, Filter, Names};
 use weave_dns::zone::{Answer, Zone};
 use weave_mesh::channel::ChannelContext;
+use weave_types::Now;
 use weave_types::address::Cidr;
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
 
+use self::remote::RemoteNames;
 use crate::{ContainerLife, RequestError, Updates, is_docker_id};
 
 /// Prefix of the keys of names. The value is `true`, or `false` for a name that the user has removed.
@@ -56,11 +61,16 @@ pub struct ZoneUpdate {
     names: Vec<(String, Vec<Answer>, Vec<Scope>)>,
     /// Host names by address, for reverse lookups.
     addresses: Vec<(IpAddr, Option<(String, Scope)>)>,
+    /// What the zone lacks from now on, if that has changed.
+    gaps: Option<Gaps>,
 }
 
 impl ZoneUpdate {
     /// Writes the changes into the server's table.
     pub fn apply(self, zone: &mut Zone) {
+        if let Some(gaps) = self.gaps {
+            zone.gaps = gaps;
+        }
         for (name, answers, former) in self.names {
             zone.set(&name, answers);
             zone.set_former(&name, former);
@@ -78,8 +88,8 @@ pub(crate) struct NameTable {
     own: PeerName,
     /// IPv6 range of this host's containers.
     ipv6: Option<Ipv6Range>,
-    /// Peers with a unicast route, including this host; answers prefer their names.
-    reachable: BTreeSet<PeerName>,
+    /// Reachable peers, whose names answers prefer, and the names that are expected from them.
+    pub(crate) remote: RemoteNames,
     /// IPv6 range of each peer, from which the answers in the zone were derived.
     ipv6_ranges: BTreeMap<PeerName, Ipv6Range>,
     /// Keys of names of Docker containers that the user removed; they are not registered automatically again.
@@ -90,12 +100,12 @@ pub(crate) struct NameTable {
 }
 
 impl NameTable {
-    pub(crate) fn new(own: PeerName, domain: &str, ipv6: Option<Ipv6Range>) -> Self {
+    pub(crate) fn new(own: PeerName, domain: &str, ipv6: Option<Ipv6Range>, remote: RemoteNames) -> Self {
         Self {
             names: Names::new(own, domain),
             own,
             ipv6,
-            reachable: BTreeSet::from([own]),
+            remote,
             ipv6_ranges: BTreeMap::new(),
             removed: BTreeSet::new(),
             restored: BTreeSet::new(),
@@ -210,10 +220,11 @@ impl NameTable {
         self.names.mark_ipv4_only(out, lacks);
     }
 
-    /// Updates the names of peers that have become reachable or unreachable.
-    pub(crate) fn set_reachable(&mut self, out: &mut dyn ChannelContext, reachable: BTreeSet<PeerName>) {
-        self.names.update_origins(&(&reachable ^ &self.reachable));
-        self.reachable = reachable;
+    /// Sets the peers to which a route leads.
+    pub(crate) fn set_reachable(&mut self, out: &mut dyn ChannelContext, mut routed: BTreeSet<PeerName>) {
+        routed.remove(&self.own);
+        let new = self.remote.set_routed(out.now(), routed);
+        self.names.update_origins(&new);
         self.names.merge_pending(out);
     }
 
@@ -234,10 +245,25 @@ impl NameTable {
     }
 
     /// Returns the answers that have changed since the last call.
-    pub(crate) fn take_zone_update(&mut self) -> Option<ZoneUpdate> {
+    pub(crate) fn take_zone_update(&mut self, now: Now) -> Option<ZoneUpdate> {
         let names = &mut self.names;
+        let unreachable = self.remote.expire(now);
+        if !unreachable.is_empty() {
+            names.update_origins(&unreachable);
+        }
         let mut changed = names.take_changed_answers();
-        if changed == ChangedAnswers::default() {
+        let is_remote = |peer: &PeerName| *peer != self.own;
+        for name in &changed.names {
+            let origins = names.answers(name).map(Id::origin).filter(is_remote);
+            self.remote.set_origins(now, name, origins.collect());
+        }
+        for addr in &changed.addrs {
+            let origin = names.reverse(*addr).map(Id::origin).filter(is_remote);
+            self.remote
+                .set_origins(now, &addr.to_string(), BTreeSet::from_iter(origin));
+        }
+        let gaps = self.remote.take_gaps(now);
+        if changed == ChangedAnswers::default() && gaps.is_none() {
             return None;
         }
         if changed.has_ipv6_ranges() {
@@ -248,7 +274,10 @@ impl NameTable {
             changed.names.append(&mut names.take_changed_answers().names);
             self.ipv6_ranges = ranges;
         }
-        let mut update = ZoneUpdate::default();
+        let mut update = ZoneUpdate {
+            gaps,
+            ..ZoneUpdate::default()
+        };
         for name in &changed.names {
             let answers = names.answers(name).map(|id| {
                 let origin = id.origin();
@@ -263,7 +292,7 @@ impl NameTable {
                     ipv6,
                     origin,
                     local,
-                    reachable: local || self.reachable.contains(&origin),
+                    reachable: local || self.remote.is_reachable(origin),
                     scope: id.scope(),
                 }
             });

@@ -22,7 +22,7 @@ use weave_mesh::roster::Applicant;
 use weave_paths::heartbeat_timing::next_multiple;
 use weave_paths::{KernelCommand, NewConnection, PathCommand, PathOutput, Paths, SleeveCommand};
 use weave_types::Now;
-use weave_types::address::Cidr;
+use weave_types::address::{Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
 
 pub(crate) use self::members::Waiting;
@@ -30,6 +30,7 @@ use crate::addresses::Addresses;
 use crate::links::Links;
 use crate::mailbox::{self, Mailbox};
 use crate::multicast::Multicast;
+use crate::names::remote::{self, RemoteNames};
 use crate::names::{self, NameTable};
 use crate::parts::{Gossip, Parts};
 use crate::passwords::Keyring;
@@ -178,11 +179,14 @@ impl Node {
             Addresses::new(allocator, addresses.range)
         });
         let domain = config.domain.as_ref();
+        let mut ranges = Vec::from_iter(config.addresses.iter().map(|addresses| addresses.range.into()));
+        ranges.extend(config.ipv6.map(|range| IpNetwork::V6(range.prefix())));
+        let remote = RemoteNames::restore(time.now, saved.prefixed(remote::PREFIX)?, ranges);
         let nickname = config.nickname.clone();
         let parts = Parts {
             addresses,
             takeovers: Default::default(),
-            names: domain.map(|domain| NameTable::new(name, domain, config.ipv6)),
+            names: domain.map(|domain| NameTable::new(name, domain, config.ipv6, remote)),
             policy: Policy::restore(time, (name, uid), config.policy, &saved)?,
             multicast: Multicast::new(name, uid),
             mailbox: Mailbox::new(mailbox::MAX_MESSAGE, false),
@@ -269,6 +273,11 @@ impl Node {
             self.gossip.mesh.next_deadline(),
             self.gossip.allocator().and_then(Allocator::next_deadline),
             Some(self.gossip.parts.policy.next_deadline()),
+            self.gossip
+                .parts
+                .names
+                .as_ref()
+                .and_then(|names| names.remote.next_deadline()),
             self.paths.next_deadline(),
             self.saving.next_deadline(),
         ];
@@ -353,7 +362,9 @@ impl Node {
                 self.out.push(Output::Mail(from, message));
             }
             if let Some(names) = &mut parts.names {
-                self.out.extend(names.take_zone_update().map(Output::Zone));
+                self.out
+                    .extend(names.take_zone_update(time.now).map(Output::Zone));
+                self.saving.update(names.remote.take_due(time.now));
                 self.saving.update(names.take_unsaved());
             }
             let is_started = matches!(self.stage, Stage::Running);
@@ -579,6 +590,7 @@ impl Node {
         self.save_known_peers(time);
         self.save_credentials();
         if let Some(names) = &mut self.gossip.parts.names {
+            self.saving.update(names.remote.take_unsaved());
             self.saving.update(names.take_unsaved());
         }
         self.saving.update(self.gossip.parts.policy.take_unsaved(time));

@@ -249,6 +249,7 @@ impl Gossip {
     fn forget_departed(&mut self, time: Time, message: &TakeoverMessage) {
         if let TakeoverMessage::Left { peer } = message {
             self.mesh.mark_left(&peer.to_string());
+            self.names(time, |names, out| names.channel().mark_departed(out, *peer));
             // With host keys, labels are not withdrawn on another host's word while their own host is there.
             if self.parts.trust.locked().is_none() {
                 self.parts.policy.forget_host(time, *peer);

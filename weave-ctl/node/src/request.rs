@@ -1,6 +1,5 @@
 //! Requests of clients, and their answers.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -14,7 +13,6 @@ use weave_mesh::crypto::Password;
 use weave_mesh::targets::ResolvedPeer;
 use weave_policy::records::Endpoint;
 use weave_types::address::{Address, Cidr};
-use weave_types::name::PeerName;
 
 use crate::policy::{PolicyRequest, PolicyView};
 use crate::{Detail, NodeReport, TrustRequest};
@@ -101,8 +99,6 @@ pub enum Request {
     RemoveNames(Filter),
     /// Returns the DNS names of all hosts: [`Reply::Names`].
     Names,
-    /// Returns the peers to which a route leads, and this host: [`Reply::Peers`].
-    Reachable,
     Policy(PolicyRequest),
     /// Saves a value of another part of the daemon together with the node's own; `None` removes the key.
     Save {
@@ -232,7 +228,6 @@ replies! {
     /// Text for the user.
     Text(String),
     Names(Vec<(Id, State)>),
-    Peers(BTreeSet<PeerName>),
     /// Warnings for the user.
     Warnings(Vec<String>),
     Policy(Box<PolicyView>),

@@ -9,7 +9,6 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-use weave_dns::entry::Scope;
 use weave_dns::zone::{Ambiguous, Answer};
 use weave_endpoints::Endpoints;
 use weave_handle::NodeHandle;
@@ -17,7 +16,6 @@ use weave_host::HostHandle;
 use weave_net::service::{Kind, Service, Target};
 use weave_net::{NetError, container, ps};
 use weave_node::Request;
-use weave_types::name::PeerName;
 
 use super::probe::{self, Health};
 
@@ -27,9 +25,6 @@ const INTERVAL: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(20);
 /// Time for which a command waits for the first probes.
 const FIRST_PROBES_TIMEOUT: Duration = Duration::from_millis(300);
-/// Time for which the names of a disconnected peer are still used: its kernel keeps forwarding for that long, and
-/// most daemons restart sooner.
-const PEER_GRACE: Duration = Duration::from_secs(60);
 /// Maximum number of addresses of one target.
 const MAX_ADDRESSES: usize = 128;
 
@@ -138,10 +133,10 @@ impl Resolver {
             return publish(Ok(vec![ip]));
         }
         let mut zone_changed = self.node.zone_changes();
-        let (mut answers, mut fallback, mut due) = (Vec::new(), Err(String::new()), Instant::now());
+        let (mut fallback, mut due) = (Err(String::new()), Instant::now());
         loop {
-            let found = self.lookup_in_weave_dns(&target.host, answers).await;
-            answers = found.clone().unwrap_or_default();
+            let found = self.lookup_in_weave_dns(&target.host).await;
+            let answers = found.clone().unwrap_or_default();
             if let Err(ambiguous) = found {
                 publish(Err(ambiguous.to_string()));
             } else if answers.is_empty() {
@@ -155,7 +150,7 @@ impl Resolver {
             } else {
                 let ips = answers
                     .iter()
-                    .flat_map(|(answer, _)| [answer.addr.map(IpAddr::V4), answer.ipv6.map(IpAddr::V6)]);
+                    .flat_map(|answer| [answer.addr.map(IpAddr::V4), answer.ipv6.map(IpAddr::V6)]);
                 publish(Ok(ips.flatten().collect()));
                 (fallback, due) = (Err(String::new()), Instant::now());
             }
@@ -164,34 +159,19 @@ impl Resolver {
         }
     }
 
-    /// Returns the answers for a name, each with the time at which it was last seen. `known`: the previous result.
-    async fn lookup_in_weave_dns(
-        &self,
-        host: &str,
-        mut known: Vec<(Answer, Instant)>,
-    ) -> Result<Vec<(Answer, Instant)>, Ambiguous> {
+    /// Returns the answers for a name. After a start, it waits for those that other hosts have yet to send.
+    async fn lookup_in_weave_dns(&self, host: &str) -> Result<Vec<Answer>, Ambiguous> {
         let Some(domain) = &self.domain else {
             return Ok(Vec::new());
         };
-        let Ok(reachable) = self.node.ask::<BTreeSet<PeerName>>(Request::Reachable).await else {
+        if self.node.ask::<()>(Request::Started).await.is_err() {
             // The daemon is stopping, and the rules must stay as they are.
             return std::future::pending().await;
-        };
-        let current = self.node.zone().lookup(host, domain)?;
-        known.retain(|(old, seen)| {
-            !reachable.contains(&old.origin)
-                && seen.elapsed() < PEER_GRACE
-                && current.iter().all(|new| new.origin != old.origin)
-        });
-        // A project whose host is away for a moment must not lose its clients to another one.
-        let is_same_scope = |new: &Answer| {
-            known.iter().all(|(old, _)| {
-                old.scope == new.scope || [old, new].iter().any(|one| one.scope == Scope::WeaveNet)
-            })
-        };
-        let current = Vec::from_iter(current.into_iter().filter(is_same_scope));
-        known.extend(current.into_iter().map(|answer| (answer, Instant::now())));
-        Ok(known)
+        }
+        while self.node.zone().expects(host, domain) {
+            sleep(PAUSE).await;
+        }
+        self.node.zone().lookup(host, domain)
     }
 
     /// Looks up a name that WeaveDNS lacks. The outer error means that no reliable answer is available now; the inner

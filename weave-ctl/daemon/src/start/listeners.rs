@@ -68,6 +68,9 @@ pub(super) fn start_dns(options: &LaunchOptions, node: &NodeHandle) -> anyhow::R
         resolv_conf: dns.resolv_conf.clone(),
         upstream_port: PORT,
     };
+    // Queries may arrive before the node runs.
+    node.zone().write().gaps = weave_dns::gaps::Gaps::Everything;
+    node.zone().write().awaits_docker = !options.docker_api.is_empty();
     let started = Server::start(config, node.zone().clone());
     started.map(Some).context("Unable to start dns server")
 }

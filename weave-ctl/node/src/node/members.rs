@@ -95,6 +95,8 @@ impl Node {
                 self.saving.retarget(INTERNAL, TargetChange::Forget(targets));
             }
             self.paths.expel(name, &known);
+            self.gossip
+                .names(time, |names, out| names.channel().mark_departed(out, name));
         }
         if self.effects.expelled != expelled {
             self.effects.expelled.clone_from(&expelled);

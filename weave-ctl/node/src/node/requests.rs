@@ -168,9 +168,6 @@ impl Node {
                 let all = all.map(|(id, state)| (id.clone(), state));
                 Ok(When::Now(Reply::Names(all.collect())))
             }
-            Request::Reachable => Ok(When::Now(Reply::Peers(
-                self.mesh().unicast_routes().map(|(peer, _)| peer).collect(),
-            ))),
             Request::Policy(request) => {
                 let (policy, context) = self.gossip.policy(time);
                 let reply = policy.request(&context, id, request)?;

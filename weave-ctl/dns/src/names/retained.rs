@@ -1,0 +1,73 @@
+//! Entries of peers that have vanished from the topology (control.md 2.2). Usually only a daemon restarts, that of the peer or
+//! of a relay, and the containers keep running. Such entries are therefore *retained*: they are answered, but not gossiped,
+//! until the peer sends them again, leaves for good, or stays away for too long.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use weave_mesh::channel::ChannelContext;
+use weave_types::Now;
+use weave_types::name::PeerName;
+
+use super::{MAX_ENTRIES, Names};
+use crate::entry::{Id, State};
+
+/// Time for which entries are retained: as long as the kernel keeps forwarding to a disconnected peer.
+const RETENTION: Duration = Duration::from_secs(60);
+
+#[derive(Debug)]
+pub(super) struct Retained {
+    state: State,
+    until: Now,
+}
+
+impl Names {
+    /// Takes the entries of a peer that has vanished out of the gossip, without tombstones.
+    pub(crate) fn forget(&mut self, now: Now, peer: PeerName) {
+        let theirs = self.entries.iter().filter(|(id, _)| id.origin() == peer);
+        let theirs = Vec::from_iter(theirs.map(|(id, stored)| (Arc::clone(id), stored.state)));
+        self.remove_where(|id, _| id.origin() == peer);
+        self.pending.retain(|id, _| id.origin() != peer);
+        if self.departing.remove(&peer) {
+            return;
+        }
+        let room = MAX_ENTRIES.saturating_sub(self.retained.len());
+        let until = now + RETENTION;
+        for (id, state) in theirs.into_iter().take(room) {
+            self.by_addr.entry(id.ip()).or_default().insert(Arc::clone(&id));
+            self.retained.insert(id, Retained { state, until });
+        }
+    }
+
+    /// Notes that a peer has left for good, or is about to. Its entries are not retained.
+    pub fn mark_departed(&mut self, out: &dyn ChannelContext, peer: PeerName) {
+        if out.is_known(peer) {
+            self.departing.insert(peer);
+        }
+        self.release_where(|id, _| id.origin() == peer);
+    }
+
+    pub(super) fn expire_retained(&mut self, now: Now) {
+        self.release_where(|_, retained| retained.until <= now);
+    }
+
+    fn release_where(&mut self, predicate: impl Fn(&Id, &Retained) -> bool) {
+        let gone = self
+            .retained
+            .extract_if(.., |id, retained| predicate(id, retained));
+        for (id, _) in Vec::from_iter(gone) {
+            self.unindex_address(&id);
+            self.mark_answer_changed(&id);
+        }
+    }
+
+    pub(super) fn retained_state(&self, id: &Id) -> Option<State> {
+        self.retained.get(id).map(|retained| retained.state)
+    }
+
+    /// Returns the retained entries of a lower-cased hostname, tombstones included.
+    pub(super) fn retained_named<'a>(&'a self, lower: &'a str) -> impl Iterator<Item = (&'a Id, State)> {
+        let from = self.retained.range::<Id, _>(Id::lower_bound(lower)..);
+        from.map_while(move |(id, retained)| (**id.lower() == *lower).then_some((&**id, retained.state)))
+    }
+}
