@@ -102,7 +102,9 @@ impl Daemon {
     }
 
     /// Returns what the host's DNS server answers.
-    pub(crate) fn zone(&self) -> &SharedZone {
+    /// Returns the table from which the DNS server answers.
+    #[must_use]
+    pub fn zone(&self) -> &SharedZone {
         &self.memory().zone
     }
 
@@ -233,6 +235,7 @@ impl World<Daemon> {
     }
 
     fn config(&mut self, node: usize, to: &[usize], saved: &Saved) -> Config {
+        let seed: u64 = self.rng.random();
         let host = &self.nodes[node];
         let credentials = host.saved_credentials();
         let (launch, sealed) = (&host.launch, host.launch.has_password || credentials.is_some());
@@ -283,8 +286,8 @@ impl World<Daemon> {
                 ),
                 inherited: host.data_path.next_hops.clone(),
             },
-            seed: self.rng.random(),
-            secret: SessionKey::new(rand::random()),
+            seed,
+            secrets: weave_mesh::secrets::SecretSource::simulated(!seed),
         }
     }
 

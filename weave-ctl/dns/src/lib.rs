@@ -24,7 +24,10 @@ pub mod fallback;
 #[doc(hidden)]
 #[cfg(feature = "server")]
 pub mod fuzzing;
+pub mod gaps;
 mod gossip;
+#[cfg(feature = "server")]
+mod held;
 pub mod names;
 #[cfg(feature = "server")]
 mod other_servers;

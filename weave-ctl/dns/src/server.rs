@@ -16,6 +16,7 @@ use weave_types::sockopt;
 use super::answer::{Access, Client, LocalDomain};
 use super::containers::Asker;
 use super::counters::{Counters, Counts};
+use super::held::MAX_HELD;
 use super::quota::Quota;
 use super::udp::Responder;
 use super::upstream::{IN_CONTAINER_ADDRESS, ServerSource, Upstream, lock};
@@ -106,6 +107,8 @@ pub(crate) struct Shared {
     pub(super) counters: Arc<Counters>,
     /// Quota of queries that wait for upstream servers.
     pub(super) pending: Arc<Quota>,
+    /// Quota of queries that wait for the zone.
+    pub(super) held: Arc<Quota>,
     /// Buffers shared by all servers inside containers.
     pub(super) responder: Arc<Mutex<Responder>>,
     networks: RwLock<ClientNetworks>,
@@ -480,7 +483,7 @@ impl Listener {
         let tcp = TcpListener::from_std(tcp).map_err(failed("TCP"))?;
         let udp = Arc::new(udp);
         let (stopped, stop) = io::pipe().map_err(failed("UDP"))?;
-        let (jobs, waiting) = mpsc::channel(MAX_PENDING);
+        let (jobs, waiting) = mpsc::channel(MAX_PENDING + MAX_HELD);
         let ours = (shared.clone(), udp.clone(), stopped);
         let handle = std::thread::Builder::new()
             .name("dns".to_owned())
@@ -505,7 +508,7 @@ impl Listener {
         address: SocketAddrV4,
         claims: [Claim; 2],
     ) -> Self {
-        let (jobs, waiting) = mpsc::channel(MAX_PENDING);
+        let (jobs, waiting) = mpsc::channel(MAX_PENDING + MAX_HELD);
         let answers = udp::serve_task(shared.clone(), udp.clone(), *address.ip(), jobs);
         tracing::debug!("Listening for DNS queries on {address} in a container");
         Self {
@@ -577,6 +580,7 @@ impl Server {
             inside,
             counters,
             pending: Quota::new(MAX_PENDING),
+            held: Quota::new(MAX_HELD),
             responder,
             networks: RwLock::new(ClientNetworks {
                 open: matches!(listen, Listen::At(_)),
