@@ -6,6 +6,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use weave_mesh::roster::setting::Setting;
 use weave_mesh::roster::token::Token;
 use weave_mesh::roster::{Credentials, Hex, Roster};
 use weave_tests::endpoints::{answered, longest_ping_gap};
@@ -35,9 +36,7 @@ fn invite(admin: &Host, options: &[&str]) -> Result<String> {
     Ok(admin
         .weave(&[&["invite", "--token-only"], options].concat())?
         .ok()?
-        .split_whitespace()
-        .last()
-        .context("no token")?
+        .trim()
         .to_owned())
 }
 
@@ -134,16 +133,9 @@ fn a_token_admits_one_host_and_a_bad_one_changes_nothing() {
         );
         let file = member.run_dir().with_extension("token");
         fs::write(&file, &used)?;
-        enter(
-            member,
-            "join",
-            &[
-                "--ipalloc-range=10.40.0.0/16",
-                "--token-file",
-                &file.to_string_lossy(),
-            ],
-        )?;
+        enter(member, "join", &["--token-file", &file.to_string_lossy()])?;
         member.wait_connection_to(admin, &[ENCRYPTED])?;
+        wait_output(member, "weave-ctl status", &["Range: 10.40.0.0/16"])?;
         admin.weave(&["invite", "--withdraw", &withdrawn])?.ok()?;
         wait_output(
             admin,
@@ -156,6 +148,16 @@ fn a_token_admits_one_host_and_a_bad_one_changes_nothing() {
             secret: Hex([0; 16]),
             ..token.clone()
         };
+        let unencrypted = Token {
+            settings: vec![Setting::TrustedSubnets("0.0.0.0/0".parse()?)],
+            ..token.clone()
+        };
+        let with_option = format!("--http-addr=0.0.0.0:6784 {valid}");
+        fs::write(&file, &with_option)?;
+        refused(
+            enter(guest, "join", &["--token-file", &file.to_string_lossy()])?,
+            "is one word",
+        )?;
         let diverted = Token {
             addresses: vec![other.address().to_string()],
             ..token
@@ -165,6 +167,8 @@ fn a_token_admits_one_host_and_a_bad_one_changes_nothing() {
             (expiring, "has expired"),
             (withdrawn, "was withdrawn"),
             (wrong.encode(), "is unknown"),
+            (unencrypted.encode(), "is unknown"),
+            (with_option, "is one word"),
             (diverted.encode(), "not the one that has issued the token"),
             (valid[..valid.len() - 2].to_owned(), "not a complete token"),
         ] {
@@ -208,7 +212,7 @@ fn a_token_admits_one_host_and_a_bad_one_changes_nothing() {
         for host in [admin, member] {
             ensure!(
                 !host.log().contains(&used[20..])
-                    && !host.log().contains(&used.parse::<Token>()?.secret.to_string())
+                    && !host.log().contains(&used.parse::<Token>()?.proof().to_string())
             );
         }
         Ok(())

@@ -21,15 +21,6 @@ use crate::{Env, Failure, Outcome, note, out};
 
 /// Beginning of a recovery key.
 const RECOVERY_PREFIX: &str = "WEAVE-RECOVERY-";
-/// Options that must be the same on all hosts. The line that `invite` prints repeats them.
-const SHARED_OPTIONS: [&str; 6] = [
-    "--port",
-    "--ipalloc-range",
-    "--ipalloc-default-subnet",
-    saved::IPV6_PREFIX,
-    "--dns-domain",
-    "--trusted-subnets",
-];
 
 /// Print a line with which another host joins
 #[derive(Debug, clap::Args)]
@@ -51,7 +42,7 @@ pub(crate) struct InviteArgs {
     /// Address or name at which the other host reaches this one; can be repeated [default: this host's addresses]
     #[arg(long, value_name = "HOST[:PORT]")]
     address: Vec<String>,
-    /// Print only the token and the options that all hosts share, for 'weave join --token-file'
+    /// Print only the token, for 'weave join --token-file'
     #[arg(long)]
     token_only: bool,
     /// List the valid tokens that this host has issued
@@ -187,7 +178,7 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
         let id = match words.find(|word| word.starts_with(TOKEN_PREFIX)) {
             Some(token) => {
                 let token: Token = token.parse().map_err(Failure::error)?;
-                token.secret.fingerprint().to_string()
+                token.id().to_string()
             }
             None => text,
         };
@@ -196,7 +187,7 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
         return execute(TrustRequest::Invitations, env).await;
     }
     let (network, port) = network(&client).await?;
-    let options = saved::read(&env.paths).ok().flatten().unwrap_or_default();
+    let options = saved::read(&env.paths)?.unwrap_or_default();
     let addresses = match args.address.is_empty() {
         true => own_addresses(env, &options, port).await?,
         false => args.address,
@@ -215,8 +206,9 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
         issuer: issuer?.fingerprint(),
         secret: Hex(rand::random()),
         addresses,
+        settings: saved::shared(&options),
     };
-    let (id, uses, is_admin) = (token.secret.fingerprint(), args.uses, args.admin);
+    let (id, uses, is_admin) = (token.id(), args.uses, args.admin);
     let request = TrustRequest::Invite {
         id,
         uses,
@@ -224,13 +216,8 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
         is_admin,
     };
     send(&client, &request).await?;
-    let option = |name: &&str| {
-        let value = options.get(*name)?.last()?;
-        (value != saved::NO_PREFIX).then(|| format!("{name}={value} "))
-    };
-    let shared = String::from_iter(SHARED_OPTIONS.iter().filter_map(option));
     let command = if args.token_only { "" } else { "weave join " };
-    out(&format!("{command}{shared}{}\n", token.encode()));
+    out(&format!("{command}{}\n", token.encode()));
     let hosts = match uses {
         1 => "one host".to_owned(),
         _ => format!("{uses} hosts"),

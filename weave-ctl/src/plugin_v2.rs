@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use weave_docker::service::RESTART_SENTINEL;
+use weave_mesh::roster::token::is_address;
 use weave_net::{Netlink, overlap};
 use weave_types::address::Cidr;
 
@@ -49,7 +50,7 @@ impl Info {
         let managers = self.swarm.remote_managers.iter().flatten();
         let hosts = managers.filter_map(|manager| manager.addr.rsplit_once(':').map(|(host, _)| host));
         let hosts = hosts.map(|host| host.trim_matches(['[', ']']));
-        let others = hosts.filter(|host| *host != self.swarm.node_addr && !host.is_empty());
+        let others = hosts.filter(|host| *host != self.swarm.node_addr && is_address(host));
         others.map(str::to_owned).collect()
     }
 }

@@ -14,6 +14,7 @@ use super::handshake::Features;
 use super::message::{Envelope, Message};
 use super::reconcile::Stamp;
 use super::reconcile::wire::{Body, List, Packet};
+use super::roster::setting::Setting;
 use super::roster::token::Token;
 use super::roster::{Applicant, Hex, Purpose, Roster, SecretKey, Statement};
 use super::summary::{decode_topology, encode_topology};
@@ -118,6 +119,7 @@ pub fn roster_inputs() -> Vec<Vec<u8>> {
         issuer: hash,
         secret: hash,
         addresses: vec!["host1:6783".to_owned()],
+        settings: vec![Setting::Port(7000), Setting::Range(None)],
     };
     let hello = format!(r#"{{"join":["{hash}",{}]}}"#, serde_json::json!(applicant(2)));
     vec![lines.concat().into(), token.encode().into(), hello.into()]

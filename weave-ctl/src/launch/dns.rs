@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use weave_daemon::options::DnsOptions;
 use weave_dns::answer::LocalDomain;
+use weave_types::hostname::Hostname;
 use weave_types::paths::absolute;
 
 use super::flags::LaunchArgs;
@@ -29,6 +30,8 @@ pub(super) fn checked(args: &LaunchArgs) -> Result<Option<DnsOptions>, Failure> 
         domain.push('.');
     }
     LocalDomain::new(&domain, TTL).map_err(|e| failed(e.to_string()))?;
+    // The domain is passed on in tokens, and by `dns-args` to the command line of Docker.
+    domain.parse::<Hostname>().map_err(|e| failed(e.to_string()))?;
     let listen = args.dns_listen_address.as_deref().filter(|text| !text.is_empty());
     let listen = listen.map(|text| address(text).ok_or(text)).transpose();
     let listen = listen.map_err(|text| {

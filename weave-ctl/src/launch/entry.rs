@@ -12,6 +12,7 @@ use weave_mesh::roster::{Applicant, Credentials, Roster, SecretKey};
 use weave_mesh::transport::{self, Issuer};
 use weave_node::TrustRequest;
 
+use super::saved;
 use crate::hosts::{read_secret, recovery_text, send};
 use crate::terminal::wording;
 use crate::{Command, Env, Failure, Outcome, block_on, need_root, note, out};
@@ -76,7 +77,10 @@ pub(crate) fn join(args: JoinArgs, env: &Env) -> Outcome {
         let text = "weave is already running. 'weave hosts' shows its network; to join with a token, run 'weave stop' first.";
         return Err(Failure::new(super::RUNNING, text));
     }
-    let (mut options, mut file, mut words) = (Vec::new(), None, args.launch_options.into_iter());
+    let mut options = Vec::new();
+    let mut file = None;
+    let mut token = None;
+    let mut words = args.launch_options.into_iter();
     while let Some(word) = words.next() {
         match word.strip_prefix("--token-file=") {
             Some(path) => file = Some(PathBuf::from(path)),
@@ -85,30 +89,45 @@ pub(crate) fn join(args: JoinArgs, env: &Env) -> Outcome {
                 None => bail!("--token-file needs the name of a file."),
             },
             None if word == "-" => {}
-            // All that `invite --token-only` prints may be one argument.
-            None if word.contains(TOKEN_PREFIX) => options.extend(word.split_whitespace().map(str::to_owned)),
+            None if word.contains(TOKEN_PREFIX) && token.is_some() => bail!("Give only one token."),
+            None if word.contains(TOKEN_PREFIX) => token = Some(parse_invitation(&word)?),
             None => options.push(word),
         }
     }
-    let is_token = |word: &mut String| word.starts_with(TOKEN_PREFIX);
-    if !options.iter_mut().any(is_token) {
-        // A word that is left over is a damaged token. The input may be the whole line that `invite` prints.
-        parse(&options)?;
-        let text = read_secret(file.as_deref(), "token")?;
-        let given = Vec::from_iter(options.iter().filter_map(|word| word.split('=').next()));
-        let is_needed = |word: &&str| {
-            !["sudo", "weave", "join"].contains(word)
-                && !word.split('=').next().is_some_and(|name| given.contains(&name))
-        };
-        let read = Vec::from_iter(text.split_whitespace().filter(is_needed).map(str::to_owned));
-        options.extend(read);
-    }
-    let tokens = Vec::from_iter(options.extract_if(.., is_token));
-    let [token] = tokens.as_slice() else {
-        return Err(Failure::error(DamagedToken));
+    // A word that is left over is a damaged token, which is reported before the command waits for input.
+    let (own, _) = parse(&options)?;
+    let token = match token {
+        Some(token) => token,
+        None => parse_invitation(&read_secret(file.as_deref(), "token")?)?,
     };
-    let token = token.parse().map_err(Failure::error)?;
-    launch(options, env, &Entry::Join(token))
+    // A host with a key does not show the token to its issuer, so nobody would vouch for the settings in it.
+    let directories = saved::folders(&env.paths, own.data_dir.as_deref());
+    let mut settings = match host_key::load(&directories) {
+        Ok(Some(credentials)) if credentials.own().is_some() => {
+            saved::shared(&saved::read(&env.paths)?.unwrap_or_default())
+        }
+        _ => token.settings.clone(),
+    };
+    settings.retain(|setting| !own.given.contains_key(&format!("--{}", setting.name())));
+    let shared = Vec::from_iter(settings.iter().map(|setting| format!("--{setting}")));
+    if !shared.is_empty() {
+        note(&format!("NOTE: this network uses {}", shared.join(" ")));
+    }
+    launch([shared, options].concat(), env, &Entry::Join(token))
+}
+
+/// Parses a token, or the whole line that `invite` prints.
+fn parse_invitation(text: &str) -> Result<Token, Failure> {
+    let words = text.split_whitespace();
+    let mut words = words.skip_while(|word| ["sudo", "weave", "join"].contains(word));
+    match (words.next(), words.next()) {
+        (Some(token), None) => token.parse().map_err(Failure::error),
+        (None, _) => Err(Failure::error(DamagedToken)),
+        (Some(_), Some(_)) => bail!(
+            "An invitation is one word, which begins with {TOKEN_PREFIX}, but this one has more. Ask for a new one, and give \
+             your own options as arguments of 'weave join'."
+        ),
+    }
 }
 
 /// Parses options of `launch`, and returns them with its command line.

@@ -9,6 +9,7 @@ use clap::parser::ValueSource;
 use weave_daemon::host_key;
 use weave_daemon::options::LaunchOptions;
 use weave_daemon::saved_password::{self, SavedPassword};
+use weave_mesh::roster::setting::Setting;
 use weave_net::{Netlink, ipv6};
 use weave_types::file::replace_private;
 use weave_types::ipv6_range::DEFAULT_PREFIX;
@@ -229,6 +230,14 @@ fn earlier_prefix(saved: Option<&Values>, bridge: &str) -> String {
 /// Returns the saved options; `None` if there are none.
 pub(crate) fn read(paths: &Paths) -> Result<Option<Values>, Failure> {
     load(&folders(paths, None))
+}
+
+/// Returns the options that all hosts of a network share.
+pub(crate) fn shared(values: &Values) -> Vec<Setting> {
+    let options = values.iter();
+    options
+        .filter_map(|(name, values)| Setting::parse(name.strip_prefix("--")?, values.last()?))
+        .collect()
 }
 
 /// Replaces all copies of the saved options.

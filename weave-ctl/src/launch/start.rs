@@ -149,6 +149,12 @@ pub(crate) fn launch(args: LaunchArgs, env: &Env, given_words: &[String], entry:
     let absent = absent.chain(absent_resolv_conf(&options));
     absent.for_each(|line| note(&format!("WARNING: {line}")));
     enter(&mut options)?;
+    if entry.is_some()
+        && let Some(completed) = &completed
+    {
+        // The token is used up, so the network's settings must outlast a start that fails.
+        completed.save(&options);
+    }
     let restarts_service = replaces && !once && restart::systemd::has_options();
     if replaces {
         block_on(stop::before_restart(env, restarts_service))?;
@@ -165,9 +171,7 @@ pub(crate) fn launch(args: LaunchArgs, env: &Env, given_words: &[String], entry:
         Err(_) => drop(start()),
     }
     if ready.is_err() && entry.is_some() {
-        note(
-            "This host has got its key. Once the cause below is mended, start it with 'weave launch' and the same options.",
-        );
+        note("This host has got its key. Fix the cause below, and run the same command again.");
     }
     ready?;
     if let Some(completed) = completed {

@@ -38,7 +38,7 @@ pub(super) async fn receive(env: &Env) -> Outcome {
     if restored.is_err() {
         // A partly restored container would stop the source from claiming the addresses again.
         // Only the first error is reported.
-        let _ = podman(&["rm", "--force", "--time=0", &manifest.id]).await;
+        let _ = podman(&["rm", "--force", "--time=0", "--", &manifest.id]).await;
     }
     restored
 }
@@ -54,7 +54,7 @@ async fn check(manifest: &Manifest, env: &Env) -> Outcome {
     }
     podman(&["--version"]).await?;
     podman::check_criu().await?;
-    let exists = async |kind, name| podman(&[kind, "exists", name]).await.is_ok();
+    let exists = async |kind, name| podman(&[kind, "exists", "--", name]).await.is_ok();
     if !exists("image", &manifest.image).await {
         let image = &manifest.image_name;
         bail!("the destination lacks the same image: podman save {image} | ssh HOST podman load");

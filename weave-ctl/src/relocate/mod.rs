@@ -88,6 +88,9 @@ pub(super) async fn relocate(args: MoveArgs, env: &Env) -> Outcome {
     let (Some(name), Some(host)) = (&args.container, &args.host) else {
         return destination::receive(env).await;
     };
+    if host.starts_with('-') {
+        bail!("{host} is not a host: give options for ssh with --ssh");
+    }
     let manifest = describe(name, env).await?;
     podman::check_criu().await?;
     note(&format!("Checking {host} ..."));

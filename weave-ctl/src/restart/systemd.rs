@@ -191,6 +191,8 @@ fn options(
     }
     let words: Vec<String> = words.map(|word| quoted(&word, true)).collect();
     let folder = folder.display().to_string().replace('%', "%%");
+    // This setting cannot be quoted, and another user may have named the directory.
+    let folder = folder.replace(['\n', '\r', '\\'], "?");
     text += &format!("WorkingDirectory=-{folder}\nProtectHome=no\nPrivateTmp=no\n");
     for path in [&paths.data_dir, &paths.run_dir] {
         let optional = quoted(&format!("-{}", path.display()), false);
@@ -208,6 +210,7 @@ fn quoted(word: &str, in_command: bool) -> String {
             '%' => quoted.push_str("%%"),
             '$' if in_command => quoted.push_str("$$"),
             '\n' => quoted.push_str("\\n"),
+            '\r' => quoted.push_str("\\r"),
             c => quoted.push(c),
         }
     }
@@ -330,11 +333,11 @@ mod tests {
         };
         let words = ["/weave-ctl", "launch", "host 1"].map(str::to_owned);
         let variables = vec![("WEAVE_MTU".to_owned(), "1300".to_owned())];
-        let text = options(words.into_iter(), variables, Path::new("/f"), &paths);
+        let text = options(words.into_iter(), variables, Path::new("/f\nUser=x"), &paths);
         for line in [
             "EnvironmentFile=",
             "Environment=\"WEAVE_MTU=1300\"",
-            "WorkingDirectory=-/f",
+            "WorkingDirectory=-/f?User=x",
             "ReadWritePaths=\"-/d\"",
             "ExecStart=",
             "ExecStart=\"/weave-ctl\" \"launch\" \"host 1\"",

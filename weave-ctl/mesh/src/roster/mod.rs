@@ -2,6 +2,7 @@
 //! them (wire.md 13). The result depends on the set of records alone, not on their order or on any clock.
 
 mod key;
+pub mod setting;
 #[cfg(test)]
 mod tests;
 pub mod token;

@@ -277,11 +277,35 @@ fn a_token_is_refused_unless_it_is_complete() {
         issuer: hash,
         secret: hash,
         addresses: vec![address.to_owned(), "[::1]:1".to_owned()],
+        settings: Vec::new(),
     };
     let text = token("host1").encode();
     assert!(text.parse() == Ok(token("host1")));
     assert!((0..text.len()).all(|length| text[..length].parse::<Token>().is_err()));
     assert!(token("--no-password").encode().parse::<Token>().is_err());
+
+    // Settings follow the last address.
+    let with = |settings: &str| {
+        let mut forged = token("host1");
+        forged.addresses.push(format!("host2 {settings}"));
+        forged.encode().parse::<Token>()
+    };
+    let all = "port=7000 ipalloc-range=10.2.0.0/16 ipalloc-default-subnet=10.2.1.0/24 ipalloc-range6=fd00::/64 \
+               dns-domain=a.test. trusted-subnets=10.0.0.0/8,fd01::/64";
+    let settings = with(all).unwrap().settings;
+    assert_eq!(
+        Vec::from_iter(settings.iter().map(ToString::to_string)).join(" "),
+        all
+    );
+    for forged in [
+        "-H=tcp://:1",
+        "http-addr=:1",
+        "port=1\n-H",
+        "dns-domain=$(id)",
+        "port",
+    ] {
+        assert!(with(forged).is_err(), "{forged}");
+    }
 }
 
 #[test]

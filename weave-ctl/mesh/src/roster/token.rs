@@ -5,6 +5,7 @@ use std::str::FromStr;
 use data_encoding::BASE64URL_NOPAD;
 use serde::{Deserialize, Serialize};
 
+use super::setting::Setting;
 use super::{Fingerprint, Hex, Refusal, Role, Roster};
 
 /// Beginning of every token.
@@ -19,11 +20,13 @@ const MAX_INVITATIONS: usize = 256;
 pub struct Token {
     /// Fingerprint of the network's recovery key.
     pub network: Fingerprint,
-    /// Fingerprint of the issuer's key. The secret is told to nobody else.
+    /// Fingerprint of the issuer's key. The [proof](Self::proof) is told to nobody else.
     pub issuer: Fingerprint,
     pub secret: Hex<16>,
     /// Addresses or names of the issuer, each as `HOST` or `HOST:PORT`.
     pub addresses: Vec<String>,
+    /// Shared settings that the issuer was given; the others have their defaults.
+    pub settings: Vec<Setting>,
 }
 
 /// A text is not a token.
@@ -32,10 +35,31 @@ pub struct Token {
 pub struct DamagedToken;
 
 impl Token {
+    /// Returns what a joining host tells the issuer. It covers the settings, so the issuer refuses a token in which they
+    /// were changed.
+    #[must_use]
+    pub fn proof(&self) -> Hex<16> {
+        Hex::hash_of(&[&self.secret.0, self.settings_text().as_bytes()].concat())
+    }
+
+    /// Returns the ID of this token's [`Invitation`].
+    #[must_use]
+    pub fn id(&self) -> Fingerprint {
+        self.proof().fingerprint()
+    }
+
+    fn settings_text(&self) -> String {
+        self.settings
+            .iter()
+            .map(|setting| format!(" {setting}"))
+            .collect()
+    }
+
     #[must_use]
     pub fn encode(&self) -> String {
         let mut body = [self.network.0, self.issuer.0, self.secret.0].concat();
         body.extend(self.addresses.join(",").bytes());
+        body.extend(self.settings_text().bytes());
         let checksum = Hex::<3>::hash_of(&body).0;
         TOKEN_PREFIX.to_owned() + &BASE64URL_NOPAD.encode(&[&checksum, body.as_slice()].concat())
     }
@@ -47,14 +71,20 @@ impl Token {
         let (checksum, body) = bytes.split_first_chunk::<3>()?;
         let (network, rest) = body.split_first_chunk()?;
         let (issuer, rest) = rest.split_first_chunk()?;
-        let (secret, addresses) = rest.split_first_chunk()?;
-        let addresses = Vec::from_iter(str::from_utf8(addresses).ok()?.split(',').map(str::to_owned));
+        let (secret, rest) = rest.split_first_chunk()?;
+        let mut fields = str::from_utf8(rest).ok()?.split(' ');
+        let addresses = Vec::from_iter(fields.next()?.split(',').map(str::to_owned));
+        let settings = fields.map(|field| {
+            let (name, value) = field.split_once('=')?;
+            Setting::parse(name, value)
+        });
         let is_valid = addresses.len() <= MAX_ADDRESSES && addresses.iter().all(|one| is_address(one));
         (is_valid && Hex::hash_of(body).0 == *checksum).then_some(Self {
             network: Hex(*network),
             issuer: Hex(*issuer),
             secret: Hex(*secret),
             addresses,
+            settings: settings.collect::<Option<_>>()?,
         })
     }
 }
@@ -77,7 +107,7 @@ impl FromStr for Token {
 /// Token as its issuer keeps it: without the secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
-    /// Fingerprint of the secret.
+    /// See [`Token::id`].
     pub id: Fingerprint,
     /// Number of hosts that may join. The roster tells how many have, also to an issuer that was restored from a backup.
     pub uses: u32,

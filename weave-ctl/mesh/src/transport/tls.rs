@@ -290,7 +290,7 @@ impl Issuer {
         } = self.0;
         reader.deadline = None;
         reader.authenticated().store(true, Ordering::Relaxed);
-        send(&mut writer, &Hello::Join(token.secret, host)).await?;
+        send(&mut writer, &Hello::Join(token.proof(), host)).await?;
         match receive(&mut reader, MAX_BODY).await? {
             Hello::Refused(why, records) => Err(HandshakeFailure::Refused { remote, why, records }),
             Hello::Joined(lines) => Roster::try_from(lines)
