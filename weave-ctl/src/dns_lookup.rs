@@ -8,7 +8,7 @@ use weave_report::Report;
 use weave_types::hostname::{Hostname, strip_domain};
 
 use super::client::DISABLED;
-use super::{Env, Failure, Ignored, Outcome, note, out};
+use super::{Env, Failure, Ignored, Outcome, note, out, shell};
 
 /// Port of WeaveDNS if only an address is given.
 const PORT: u16 = 53;
@@ -85,7 +85,11 @@ pub(super) async fn dns_args(env: &Env) -> Outcome {
     match both.await {
         Ok((address, domain)) => {
             match reachable(address.trim(), env).await {
-                Some(address) => out(&format!("--dns={address} --dns-search={}", domain.trim())),
+                Some(address) => {
+                    let address = shell::word(&address)?;
+                    let domain = shell::word(domain.trim())?;
+                    out(&format!("--dns={address} --dns-search={domain}"));
+                }
                 None => note(
                     "Containers cannot reach WeaveDNS, because this host has no address on the weave network: run 'weave expose'",
                 ),

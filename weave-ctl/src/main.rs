@@ -39,6 +39,7 @@ mod reset;
 mod restart;
 mod run;
 mod service;
+mod shell;
 mod stop;
 mod targets;
 mod terminal;

@@ -1,7 +1,7 @@
 //! `weave env` and `weave config`: settings that make Docker's client use the proxy (cli.md 4.5).
 
 use super::env::DockerEnv;
-use super::{Env, Failure, Outcome, note, out};
+use super::{Env, Failure, Outcome, note, out, shell};
 
 /// Attach new Docker containers automatically: eval "$(weave env)"
 #[derive(Debug, clap::Args)]
@@ -27,7 +27,7 @@ pub(super) async fn env(args: EnvArgs, env: &Env) -> Outcome {
                 "Nothing to restore. This is most likely because there was no preceding invocation of 'eval $(weave env)' in this shell."
             );
         };
-        out(&format!("DOCKER_HOST={original}\n"));
+        out(&format!("DOCKER_HOST={}\n", shell::quote(original)));
         return Ok(());
     }
     match address(env).await {
@@ -58,16 +58,21 @@ fn note_compose_file() {
 
 pub(super) async fn config(env: &Env) -> Outcome {
     let address = address(env).await.map_err(|failure| failure.with_code(1))?;
-    out(&format!("-H={}\n", address.ok_or(Failure::silent(1))?));
+    let address = address.ok_or(Failure::silent(1))?;
+    out(&format!("-H={}\n", shell::word(&address)?));
     Ok(())
 }
 
 /// Shell commands for `weave env`. The previous `DOCKER_HOST` is saved, unless that is the proxy already.
 fn exports(address: &str, current: &str) -> String {
-    match current == address {
-        true => format!("export DOCKER_HOST={address} \n"),
-        false => format!("export DOCKER_HOST={address} ORIG_DOCKER_HOST={current}\n"),
+    let proxy = shell::quote(address);
+    if current == address {
+        return format!("export DOCKER_HOST={proxy} \n");
     }
+    format!(
+        "export DOCKER_HOST={proxy} ORIG_DOCKER_HOST={}\n",
+        shell::quote(current)
+    )
 }
 
 /// First address of the proxy; `None` if the proxy is not running.
@@ -101,6 +106,32 @@ mod tests {
         );
         assert_eq!(exports(a, ""), "export DOCKER_HOST=unix:///a ORIG_DOCKER_HOST=\n");
         assert_eq!(exports(a, a), "export DOCKER_HOST=unix:///a \n");
+    }
+
+    #[test]
+    fn a_shell_takes_no_value_for_a_command() -> std::io::Result<()> {
+        for value in [
+            "a;echo b",
+            "$(echo a)",
+            "`echo a`",
+            "a'b\"c\\",
+            "a\necho b",
+            "~",
+            "a PATH=b",
+            "a * b",
+        ] {
+            let script = r#"eval "$0"; printf %s "$DOCKER_HOST|$ORIG_DOCKER_HOST""#;
+            let printed = exports(value, &format!("x{value}"));
+            let output = std::process::Command::new("sh")
+                .args(["-c", script, &printed])
+                .output()?;
+            assert_eq!(
+                String::from_utf8_lossy(&output.stdout),
+                format!("{value}|x{value}")
+            );
+            assert!(shell::word(value).is_err(), "{value}");
+        }
+        Ok(())
     }
 
     #[test]
