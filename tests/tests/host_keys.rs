@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
+use std::net::{TcpStream, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -552,6 +552,42 @@ fn a_stranger_learns_only_that_it_is_weave_and_a_public_key() {
                 "{received:?}"
             );
         }
+        Ok(())
+    });
+}
+
+#[test]
+fn strangers_cannot_fill_the_log() {
+    Plan::mesh(2).test("logflood", |lab: &Lab| {
+        let (host, stranger) = (lab.host(1)?, lab.host(2)?);
+        init(host, &[])?;
+        let before = host.log().lines().count();
+        netns::inside(stranger.netns(), || {
+            let mut handshakes = 0;
+            wait_for("100 failed handshakes", LIMIT, || {
+                for _ in 0..10 {
+                    let junk = format!("{handshakes} is not a header");
+                    let mut stream = TcpStream::connect((host.address(), 6783))?;
+                    stream.set_read_timeout(Some(LIMIT))?;
+                    stream.read_exact(&mut [0; 7])?;
+                    stream.write_all(junk.as_bytes())?;
+                    let _may_be_reset = stream.read_to_end(&mut Vec::new());
+                    handshakes += 1;
+                    let socket = UdpSocket::bind((stream.local_addr()?.ip(), 0))?;
+                    for port in [53, 6783, 6784] {
+                        socket.send_to(junk.as_bytes(), (host.address(), port))?;
+                    }
+                }
+                Ok((handshakes >= 100).then_some(()))
+            })
+        })?;
+        host.sh("curl -s '127.0.0.1:6784/report?format=%7B%7Bjunk[1-100]%7D%7D'")?;
+        let log = host.log();
+        ensure!(log.lines().count() < before + 60, "{log}");
+
+        // The flood hides nothing else.
+        join(stranger, host, &[])?;
+        ensure!(host.log().contains("has joined"));
         Ok(())
     });
 }

@@ -15,6 +15,7 @@ use weave_mesh::ConnId;
 use weave_mesh::core::{CompletedHandshake, Input as MeshInput};
 use weave_mesh::crypto::Password;
 use weave_mesh::passwords::Passwords;
+use weave_mesh::sanitize::STRANGER;
 use weave_mesh::transport::{
     self, Accepted, Connected, HandshakeFailure, Reader, Reservation, Stream, Writer,
 };
@@ -403,7 +404,7 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener) {
                     {
                         logged_at = Some(Instant::now());
                         let count = admission.take_rejected();
-                        tracing::warn!("too many connection attempts: rejected {count}; the latest attempt came from {source}");
+                        tracing::warn!(target: STRANGER, "too many connection attempts: rejected {count}; the latest attempt came from {source}");
                     }
                     let Some(Admitted { ticket, .. }) = admitted else { continue };
                     active.insert(ticket, handshakes.spawn(Arc::clone(&shared).answer(stream, remote)));

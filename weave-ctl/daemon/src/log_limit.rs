@@ -1,8 +1,21 @@
-//! Limits how often an identical log line is repeated.
+//! Limits of the log: how often an identical line is repeated, and how many lines one log statement writes. The second
+//! limit holds however the addresses and texts in the lines vary, and lets no flood hide the lines of other statements.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use weave_mesh::token_bucket::{Rate, TokenBucket};
+
+/// Lines of a statement that anybody can trigger.
+pub(crate) const STRANGER_RATE: Rate = Rate {
+    burst: 20,
+    every: Duration::from_secs(300),
+};
+/// Lines of any other statement. The burst has room for a line about each connection or container of a host.
+pub(crate) const RATE: Rate = Rate {
+    burst: 300,
+    every: Duration::from_secs(10),
+};
 /// Time after which a repeated line counts as new.
 const FORGET_AFTER: Duration = Duration::from_secs(3600);
 /// Maximum number of remembered lines.
@@ -32,9 +45,36 @@ impl LogLimiter {
     }
 }
 
+/// Lines that one log statement may still write.
+#[derive(Debug, Default)]
+pub(crate) struct Budget {
+    bucket: TokenBucket,
+    suppressed: u64,
+}
+
+impl Budget {
+    /// Counts a line. If it is to be logged, returns the number of lines that were suppressed since the last one.
+    pub(crate) fn take(&mut self, now: Duration, rate: Rate) -> Option<u64> {
+        if self.bucket.take(now, rate) {
+            return Some(std::mem::take(&mut self.suppressed));
+        }
+        self.suppressed += 1;
+        None
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_flood_for_a_day_leaves_few_lines_and_is_counted() {
+        let mut budget = Budget::default();
+        let seconds = (0..=86_400).map(Duration::from_secs);
+        let logged = Vec::from_iter(seconds.filter_map(|now| budget.take(now, STRANGER_RATE)));
+        assert_eq!(logged.len(), 308);
+        assert_eq!(logged.iter().sum::<u64>(), 86_401 - 308);
+    }
 
     #[test]
     fn repeated_lines_are_logged_less_often() {

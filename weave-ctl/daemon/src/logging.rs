@@ -1,25 +1,59 @@
 //! Log format of Weave Net: `INFO: 2026/01/31 12:00:00.000000 message` (cli.md 5).
 
+use std::collections::HashMap;
 use std::fmt;
 use std::io;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Instant, SystemTime};
 
+use tracing::callsite::Identifier;
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
-use tracing::{Event, Subscriber};
+use tracing::{Event, Metadata, Subscriber};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
+use weave_mesh::sanitize::{STRANGER, printable};
 use weave_types::calendar;
 
-use super::log_limit::LogLimiter;
+use super::log_limit::{Budget, LogLimiter, RATE, STRANGER_RATE};
 
-/// Formatter that suppresses frequently repeated lines, so that they do not fill the disk. Debug lines are never
-/// suppressed.
+/// Maximum length of a message, in bytes.
+const MAX_LENGTH: usize = 2048;
+
+/// Formatter that suppresses frequent lines, so that they do not fill the disk. Debug lines are never suppressed.
 struct LineFormatter {
     limiter: Mutex<LogLimiter>,
+    /// Budget of each log statement of the program.
+    budgets: Mutex<HashMap<Identifier, Budget>>,
     started: Instant,
+}
+
+impl LineFormatter {
+    /// Returns the remarks to append to a line; `None` if the line is suppressed.
+    fn admit(&self, statement: &Metadata<'_>, line: &str) -> Option<String> {
+        let mut remarks = String::new();
+        if *statement.level() > tracing::Level::INFO {
+            return Some(remarks);
+        }
+        let now = self.started.elapsed();
+        let mut limiter = self.limiter.lock().unwrap_or_else(PoisonError::into_inner);
+        let times = limiter.count(now, line)?;
+        if times > LogLimiter::ALWAYS_LOGGED {
+            remarks += &format!(" ({times} times so far)");
+        }
+        let rate = if statement.target() == STRANGER {
+            STRANGER_RATE
+        } else {
+            RATE
+        };
+        let mut budgets = self.budgets.lock().unwrap_or_else(PoisonError::into_inner);
+        let suppressed = budgets.entry(statement.callsite()).or_default().take(now, rate)?;
+        if suppressed > 0 {
+            remarks += &format!(" ({suppressed} similar lines were suppressed)");
+        }
+        Some(remarks)
+    }
 }
 
 impl<S, N> FormatEvent<S, N> for LineFormatter
@@ -43,19 +77,13 @@ where
         event.record(&mut fields);
         // Keeps each event on one line, even if a peer sent a text with line breaks.
         let line = format!(" {}{}", fields.message, fields.others).replace(['\n', '\r'], " | ");
-        let is_debug = *event.metadata().level() > tracing::Level::INFO;
-        let mut limiter = self.limiter.lock().unwrap_or_else(PoisonError::into_inner);
-        let times = limiter.count(self.started.elapsed(), &line);
-        let Some(times) = times.or(is_debug.then_some(1)) else {
+        let mut line = printable(line.as_bytes()).into_owned();
+        line.truncate(line.floor_char_boundary(MAX_LENGTH));
+        let Some(remarks) = self.admit(event.metadata(), &line) else {
             return Ok(());
         };
-        let again = if times > LogLimiter::ALWAYS_LOGGED {
-            format!(" ({times} times so far)")
-        } else {
-            String::new()
-        };
         let time = calendar::log_time(SystemTime::now());
-        writeln!(writer, "{level}: {time}{line}{again}")
+        writeln!(writer, "{level}: {time}{line}{remarks}")
     }
 }
 
@@ -82,6 +110,7 @@ pub(crate) fn init(level: LevelFilter) {
         .log_internal_errors(false)
         .event_format(LineFormatter {
             limiter: Mutex::default(),
+            budgets: Mutex::default(),
             started: Instant::now(),
         })
         .with_writer(io::stderr)

@@ -212,7 +212,7 @@ impl Mesh {
     }
 
     fn refuse(&mut self, now: Now, conn: ConnId, dialled: Option<SocketAddr>, refusal: &Refusal) {
-        tracing::info!(%refusal, "connection refused");
+        tracing::info!(target: crate::sanitize::STRANGER, %refusal, "connection refused");
         let outcome = match refusal {
             Refusal::Ourself => AttemptEnd::Permanent,
             Refusal::Collision(..) if !self.collision_may_end() => AttemptEnd::Permanent,

@@ -204,7 +204,7 @@ impl Mesh {
             } => self.dial_failed(call, target, error, connected),
             Input::AcceptFailed { remote, error } => {
                 let remote = remote.ip();
-                tracing::info!(%remote, %error, "connection shutting down due to error during handshake");
+                tracing::info!(target: crate::sanitize::STRANGER, %remote, %error, "connection shutting down due to error during handshake");
                 self.statistics.terminations += 1;
             }
             Input::Connect { peers, replace } => self.connect(call.now, peers, replace),

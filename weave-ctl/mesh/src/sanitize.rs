@@ -2,6 +2,9 @@
 
 use std::borrow::Cow;
 
+/// Target of log events that anybody who reaches a port can cause. The daemon logs only a few of them.
+pub const STRANGER: &str = "stranger";
+
 /// Decodes UTF-8 and replaces every character that a terminal would interpret or hide by U+FFFD: control characters,
 /// line and paragraph separators, bidirectional marks, invisible spaces. Invalid bytes are replaced likewise.
 #[must_use]

@@ -103,7 +103,7 @@ async fn report(State(source): State<Status>, headers: HeaderMap, params: Params
         Ok(text) => reply::text(text),
         Err(e @ (TemplateError::Parse { .. } | TemplateError::Lex { .. })) => reply::bad_request(e),
         Err(e) => {
-            tracing::info!("cannot render the report template: {e}");
+            tracing::debug!("cannot render the report template: {e}");
             template_failed()
         }
     })
