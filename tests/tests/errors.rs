@@ -144,6 +144,70 @@ fn launch_refuses_a_default_range_that_overlaps_a_route() {
 }
 
 #[test]
+fn checks_for_newcomers_do_not_stop_a_member() {
+    Plan::mesh(1).test("member", |lab: &Lab| {
+        let host = lab.host(1)?;
+        let clash = ["includes 10.40.0.9, the address of a host"];
+        check_refused(host, host.weave(&["launch", "10.40.0.9"])?, &clash)?;
+        host.sh("ip address add 10.40.0.9/32 dev lo")?;
+        check_refused(
+            host,
+            host.weave(&["init", "--ipalloc-range=10.40.0.0/16"])?,
+            &clash,
+        )?;
+        host.sh("ip address del 10.40.0.9/32 dev lo")?;
+
+        host.weave(&["init", "--no-restart"])?.ok()?;
+        host.sh("ip route add 10.0.0.0/8 dev eth0")?;
+        let output = host.weave(&["restart"])?;
+        ensure!(
+            output.success() && output.stderr.contains("WARNING: Network"),
+            "{output}"
+        );
+        // There is no Docker for the proxy.
+        host.sh("weave-ctl stop && weave-ctl launch --resume --proxy && weave-ctl restart")?;
+        Ok(())
+    });
+}
+
+#[test]
+fn no_command_cuts_a_host_off_from_its_peers() {
+    Plan::mesh(2).test("cutoff", |lab: &Lab| {
+        let (host, other) = (lab.host(1)?, lab.host(2)?);
+        lab.launch_all(&[])?;
+        host.endpoint("a")?.container.wait_ping(other.endpoint("b")?.ip)?;
+        host.weave(&["connect", "10.40.0.9"])?.ok()?;
+        let status = host.weave(&["status"])?.ok()?;
+        ensure!(
+            status.contains("includes addresses of hosts: 10.40.0.9"),
+            "{status}"
+        );
+        let length = if other.address().to_string().contains(':') {
+            128
+        } else {
+            32
+        };
+        let taken = format!("{}/{length}", other.address());
+        for command in [
+            &["expose"][..],
+            &["expose", &taken],
+            &["service", "import", "80", "192.0.2.1:80"],
+        ] {
+            let refusal = host.weave(command)?.fails_with(1)?;
+            ensure!(refusal.contains("would cut this host off"), "{refusal}");
+        }
+        // A narrower route keeps the peer reachable.
+        host.sh("ip route add 10.40.0.9/32 dev eth0 && weave-ctl expose")?;
+
+        let refusal = host
+            .weave(&["options", "set", "--host=127.0.0.1"])?
+            .fails_with(1)?;
+        ensure!(refusal.contains("this host loses the peer"), "{refusal}");
+        host.wait_connection_to(other, &["established"]).map(drop)
+    });
+}
+
+#[test]
 fn too_few_open_files_are_refused_and_the_minimum_is_enough_for_a_policy() {
     Plan::mesh(1).test("few-files", |lab: &Lab| {
         let host = lab.host(1)?;

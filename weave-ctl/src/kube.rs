@@ -16,7 +16,8 @@ use weave_net::bridge::is_port;
 use weave_types::paths::absolute;
 
 use super::launch::DEFAULT_RANGE;
-use super::{Env, Failure, Outcome, block_on, need_root, note, plugin_v2, reset};
+use super::launch::range::{Standing, check_routes};
+use super::{Env, Failure, Outcome, block_on, need_root, note, reset};
 
 /// Kernel settings that kube-proxy's Services need, below `/proc/sys/net`. Each is set to 1 if it exists.
 const SYSCTLS: [&str; 4] = [
@@ -97,7 +98,11 @@ fn protect(settings: &Settings, source: &Source, shared: Option<Shared>, env: &m
 async fn prepare(settings: &Settings, env: &Env, bridge: &str, source: &Source) -> Result<Start, Failure> {
     let api = Api::new().await.map_err(failed)?;
     let range = crate::env::variable("IPALLOC_RANGE");
-    plugin_v2::check_range(range.as_deref().unwrap_or(DEFAULT_RANGE)).await?;
+    check_routes(
+        range.as_deref().unwrap_or(DEFAULT_RANGE),
+        Standing::of(&env.paths),
+    )
+    .await?;
     prepare_kernel()?;
     let links = Netlink::current().await?.links().await?;
     let local = LocalState {

@@ -1,15 +1,28 @@
 //! `weave options` (cli.md 4.15): shows and changes the options that `weave launch` has saved.
 
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use weave_daemon::options::LaunchOptions;
+use weave_docker::options::Run;
+use weave_report::Report;
+
 use super::launch::saved::{self, IPV6_PREFIX, NO_PREFIX, NOT_SAVED, Values};
 use super::restart::{self, Running};
 use super::terminal::Terminal;
-use super::{Command, Env, Failure, Outcome, launch, need_root, note, out};
+use super::{Command, Env, Failure, Outcome, block_on, launch, need_root, note, out};
+
+/// Time within which everything must work again after a change, and the interval between two checks.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+const RECOVERY_POLL: Duration = Duration::from_millis(200);
+/// Time limit for one report of the daemon.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Show and change the options with which this host was launched
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Without a command, the saved options are printed, one per line. A change restarts the daemon like\n\
-    'weave restart'. If the daemon does not start with the new options, it gets the old ones again.\n\n\
+    'weave restart'. If the daemon does not start, or loses other hosts, it gets the old options again.\n\n\
     Examples:\n  weave options\n  weave options set --log-level=debug --ipv6\n  weave options unset --log-level"
 )]
 pub(crate) struct OptionsArgs {
@@ -49,6 +62,7 @@ pub(super) fn options(args: OptionsArgs, env: &Env) -> Outcome {
     if let Some((_, why)) = unusable.find(|(flag, _)| new.get(*flag) != old.get(*flag)) {
         return Err(Failure::error(why));
     }
+    launch::check_tls(&checked.proxy, &checked.docker_api)?;
     let running = Running::find(env)?;
     if matches!(running, Running::Service) {
         bail!("the options of this host are in /etc/default/weave: edit that file, and run 'weave restart'");
@@ -57,7 +71,8 @@ pub(super) fn options(args: OptionsArgs, env: &Env) -> Outcome {
         saved::write(paths, values).map_err(|error| failure!("cannot save the options: {error}"))?;
         running.replace(env, &lock)
     };
-    if let Err(failure) = apply(&new) {
+    let needed = working(env, &checked).unwrap_or_default();
+    if let Err(failure) = apply(&new).and_then(|()| wait_until_working(&needed, env, &checked)) {
         failure.print();
         note("Going back to the previous options...");
         apply(&old)?;
@@ -66,6 +81,51 @@ pub(super) fn options(args: OptionsArgs, env: &Env) -> Outcome {
     if Terminal::from_process().is_terminal {
         let words = Vec::from_iter(words(&new)).join(" ");
         out(&format!("weave has restarted with {words}\n"));
+    }
+    Ok(())
+}
+
+/// Returns what a change must not break: the hosts that this one reaches, and Docker's proxy and plugin unless `options` turn
+/// them off. `None` if the daemon does not answer.
+fn working(env: &Env, options: &LaunchOptions) -> Option<BTreeSet<String>> {
+    // The change may have moved the control address.
+    let mut env = env.clone();
+    env.follow_daemon();
+    let client = env.client().without_waiting();
+    let report: Report = block_on(async {
+        let report = tokio::time::timeout(REPORT_TIMEOUT, client.report()).await;
+        report.map_err(Failure::error)?
+    })
+    .ok()?;
+    // A host has a route only while the connections to it carry traffic.
+    let routes = report.router.unicast_routes.iter();
+    let others = routes.filter(|route| route.dest != report.router.name);
+    let mut working = BTreeSet::from_iter(others.map(|route| format!("the peer {}", route.dest)));
+    if report.proxy.is_some() && options.proxy.run != Run::Off {
+        working.insert("the Docker API proxy".to_owned());
+    }
+    if report.plugin.is_some() && options.plugin.is_some() {
+        working.insert("the Docker plugin".to_owned());
+    }
+    Some(working)
+}
+
+/// Waits until all that is `needed` is [`working`] again.
+fn wait_until_working(needed: &BTreeSet<String>, env: &Env, options: &LaunchOptions) -> Outcome {
+    let deadline = Instant::now() + RECOVERY_TIMEOUT;
+    while let Some(working) = working(env, options) {
+        let lost = Vec::from_iter(needed.difference(&working).map(String::as_str));
+        if lost.is_empty() {
+            break;
+        }
+        if Instant::now() > deadline {
+            bail!(
+                "With these options, this host loses {}. If you intend that, run 'weave stop', and \
+                 'weave launch --resume' with the options.",
+                lost.join(", ")
+            );
+        }
+        std::thread::sleep(RECOVERY_POLL);
     }
     Ok(())
 }

@@ -9,17 +9,18 @@ use std::time::Duration;
 use serde::Deserialize;
 use weave_docker::service::RESTART_SENTINEL;
 use weave_mesh::roster::token::is_address;
-use weave_net::{Netlink, overlap};
-use weave_types::address::Cidr;
 
 use super::launch::DEFAULT_RANGE;
-use super::{Failure, Outcome, block_on, need_root, note};
+use super::launch::range::{Standing, check_routes};
+use super::{Env, Outcome, block_on, need_root, note};
 
 /// Name of the command. Only the plugin's entry point uses it, so the help does not mention it.
 pub(super) const COMMAND: &str = "plugin-v2-launch";
 /// File that marks a restart: the daemon has already run with the swarm's hosts as its peers. It then uses the saved
 /// peers, because Docker does not answer while it restarts.
 const SENTINEL: &str = "/restart.sentinel";
+/// Data directory, below the root of the host.
+const DATA_DIR: &str = "var/lib/weave";
 /// Time limit for Docker's information about the swarm.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -62,8 +63,10 @@ pub(crate) fn launch() -> Outcome {
     let range = lookup("IPALLOC_RANGE").unwrap_or_else(|| DEFAULT_RANGE.to_owned());
     mount_proc_sys(&root);
     let is_restart = Path::new(SENTINEL).exists();
+    let mut paths = Env::from_process().paths;
+    paths.data_dir = root.join(DATA_DIR);
     let info = block_on(async {
-        check_range(&range).await?;
+        check_routes(&range, Standing::of(&paths)).await?;
         match is_restart {
             true => Ok(Some(Info::default())),
             false => Ok(info().await),
@@ -88,13 +91,6 @@ fn mount_proc_sys(root: &Path) {
         let from = from.display();
         note(&format!("WARNING: cannot mount {from} over /proc/sys: {error}"));
     }
-}
-
-/// Fails if the address range overlaps a route of the host.
-pub(super) async fn check_range(range: &str) -> Outcome {
-    let range = Cidr::parse_subnet(range).map_err(Failure::error)?;
-    let nl = Netlink::current().await?;
-    Ok(overlap::check_network(&nl, range.into(), &["weave"]).await?)
 }
 
 async fn info() -> Option<Info> {
@@ -129,7 +125,7 @@ fn arguments(
     set("status-addr", &or("WEAVE_STATUS_ADDR", "0.0.0.0:6782"));
     set("log-level", &or("LOG_LEVEL", "info"));
     set("ipalloc-range", range);
-    set("data-dir", &root.join("var/lib/weave").display().to_string());
+    set("data-dir", &root.join(DATA_DIR).display().to_string());
     set("docker-api", "");
     set("plugin-v2", "true");
     set("plugin-mesh-socket", "");

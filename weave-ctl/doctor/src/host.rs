@@ -80,8 +80,27 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
                 .run("free some disk space, or move the data and launch with a different --data-dir"),
         );
     }
+    found.extend(report.and_then(peers_in_range));
     found.extend(file_limit(report, facts));
     found
+}
+
+/// Checks whether other hosts have addresses that containers may get.
+fn peers_in_range(report: &Report) -> Option<Finding> {
+    let ipam = report.ipam.as_ref()?;
+    let ranges = ipam.ipv6_prefix.iter().chain([&ipam.range]);
+    let ranges = Vec::from_iter(ranges.filter_map(|range| weave_types::address::network(range)));
+    let mut peers = report.peer_addresses();
+    peers.retain(|peer| ranges.iter().any(|range| range.contains(*peer)));
+    if peers.is_empty() {
+        return None;
+    }
+    let peers = super::list(&Vec::from_iter(peers.iter().map(ToString::to_string)));
+    Some(
+        Finding::warning("peer-in-range", format!("the containers' range includes addresses of hosts: {peers}"))
+            .why("containers cannot reach these hosts, and neither can a host that has an address on the weave network")
+            .run("connect the hosts at addresses outside the range, or choose a different range on all hosts"),
+    )
 }
 
 /// Checks how near the daemon is to its limit on open files.

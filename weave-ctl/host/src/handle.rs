@@ -9,9 +9,9 @@ use weave_handle::NodeHandle;
 use weave_net::firewall::refused;
 use weave_net::gateway::Use;
 use weave_net::link::Link;
-use weave_net::{Netlink, time_limit};
+use weave_net::{Netlink, ipv6, overlap, time_limit};
 use weave_node::policy::PolicyRequest;
-use weave_node::{NodeReport, RequestError};
+use weave_node::{Detail, NodeReport, RequestError};
 use weave_report::Report;
 use weave_types::address::IpNetwork;
 
@@ -130,13 +130,15 @@ impl HostHandle {
     /// Gives the bridge addresses for a use (`weave expose`).
     ///
     /// # Errors
-    /// Fails if the kernel or the disk refuses the change, which is then undone.
+    /// Fails if an address would cut this host off from a peer, or if the kernel or the disk refuses the change, which is
+    /// then undone.
     pub async fn expose(
         &self,
         cidrs: &[IpNetwork],
         purpose: Use,
         masquerade: bool,
     ) -> Result<(), RequestError> {
+        self.check_peers_stay_reachable(cidrs).await?;
         if self.0.exposure.expose(cidrs, purpose, masquerade).await? {
             self.settle().await?;
             // `status` and `doctor` report the warnings.
@@ -144,6 +146,26 @@ impl HostHandle {
                 .node
                 .policy::<Vec<String>>(PolicyRequest::EnforceAgain)
                 .await?;
+        }
+        Ok(())
+    }
+
+    async fn check_peers_stay_reachable(&self, cidrs: &[IpNetwork]) -> Result<(), RequestError> {
+        // Each container asks for its gateway again, which must not cost a report.
+        let present = self.addresses(Use::Service);
+        let new = Vec::from_iter(cidrs.iter().copied().filter(|cidr| !present.contains(cidr)));
+        if new.is_empty() {
+            return Ok(());
+        }
+        let peers = self.0.node.report(Detail::All).await?.report.peer_addresses();
+        for address in ipv6::complete(self.config().ipv6, &new) {
+            let found = overlap::cut_off_peer(self.netlink(), &self.config().bridge, address, &peers).await;
+            if let Some(peer) = found.map_err(RequestError::internal)? {
+                return Err(RequestError::BadRequest(format!(
+                    "the address {address} would cut this host off from its peer at {peer}: choose a subnet that \
+                     includes neither that peer nor the router to it"
+                )));
+            }
         }
         Ok(())
     }

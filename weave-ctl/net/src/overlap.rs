@@ -1,5 +1,8 @@
 //! Detects overlaps between weave networks and the routes of the host (control.md 7.5).
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteType};
 use weave_types::address::IpNetwork;
@@ -59,6 +62,36 @@ pub async fn check_address(nl: &Netlink, given: IpNetwork, ignore: &[&str]) -> R
         Some(route) => Err(NetError::AddressOverlap { address, route }),
         None => Ok(()),
     }
+}
+
+/// Returns a peer that this host would no longer reach if the bridge had the address `given`.
+///
+/// # Errors
+/// Fails if the routes cannot be read.
+pub async fn cut_off_peer(
+    nl: &Netlink,
+    bridge: &str,
+    given: IpNetwork,
+    peers: &BTreeSet<IpAddr>,
+) -> Result<Option<IpAddr>, NetError> {
+    let mut narrower = host_routes(nl, given, &[bridge]).await?;
+    narrower.retain(|route| route.prefix() > given.prefix());
+    for &peer in peers {
+        let path = underlay::path_to(nl, peer).await.ok();
+        if path
+            .as_ref()
+            .is_some_and(|path| path.local || path.device == bridge)
+        {
+            continue;
+        }
+        // The router counts too: with reverse-path filtering, its ARP requests are dropped once its route is diverted.
+        let is_diverted =
+            |ip| ip == given.ip() || (given.contains(ip) && !narrower.iter().any(|route| route.contains(ip)));
+        if is_diverted(peer) || path.and_then(|path| path.gateway).is_some_and(is_diverted) {
+            return Ok(Some(peer));
+        }
+    }
+    Ok(None)
 }
 
 #[cfg(test)]

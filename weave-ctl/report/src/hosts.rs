@@ -1,6 +1,33 @@
 //! Hosts of a network with host keys, as `weave hosts` shows them.
 
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+
 use serde::{Deserialize, Serialize};
+
+use crate::Report;
+
+impl Report {
+    /// Returns the addresses at which this host reaches other hosts, or expects those that are down.
+    #[must_use]
+    pub fn peer_addresses(&self) -> BTreeSet<IpAddr> {
+        let connected = self.router.remotes().map(|(connection, _)| &connection.address);
+        let hosts = self.network.iter().flat_map(|network| &network.hosts);
+        let members = hosts.filter(|host| ["admin", "member"].contains(&host.role.as_str()));
+        let latest = members.filter_map(|host| host.addresses.first());
+        let parse = |text: &String| match text.parse::<SocketAddr>() {
+            Ok(address) => Some(address.ip()),
+            Err(_) => text.parse().ok(),
+        };
+        let direct = self
+            .router
+            .distant_peers
+            .iter()
+            .filter_map(|peer| Some(peer.address?.ip()));
+        let texts = connected.chain(&self.router.targets).chain(latest);
+        texts.filter_map(parse).chain(direct).collect()
+    }
+}
 
 /// Network with host keys, as one host knows it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -12,7 +12,7 @@ use weave_mesh::roster::{Applicant, Credentials, Roster, SecretKey};
 use weave_mesh::transport::{self, Issuer};
 use weave_node::TrustRequest;
 
-use super::saved;
+use super::{range, saved};
 use crate::hosts::{read_secret, recovery_text, send};
 use crate::terminal::wording;
 use crate::{Command, Env, Failure, Outcome, block_on, need_root, note, out};
@@ -239,7 +239,9 @@ async fn redeem(
     let errors = std::cell::RefCell::new(Vec::new());
     let meet = async |address: &String| -> anyhow::Result<_> {
         let peer = peer_names::resolve(address, options.port, options.host).await?;
+        range::check_host(options, peer.addr.ip())?;
         let stream = transport::dial(peer.addr, options.host).await?;
+        range::check_host(options, stream.local_addr()?.ip())?;
         Ok((Issuer::meet(stream, token, key).await?, address.clone()))
     };
     let failed = |error| errors.borrow_mut().push(format!("  {error}\n"));

@@ -144,12 +144,12 @@ pub(super) fn checked(
 }
 
 /// Checks the certificates for the proxy's clients and for Docker before anything is changed.
-pub(super) fn check_tls(options: &ProxyOptions, docker_api: &str) -> Result<(), Failure> {
+pub(crate) fn check_tls(options: &ProxyOptions, docker_api: &str) -> Result<(), Failure> {
     if let Some(tls) = options.tls.as_ref().filter(|_| options.run != Run::Off) {
         tls::acceptor(tls).map_err(|error| {
             fatal(format!(
                 "{error}\nGive the proxy's certificate with --tlscert, its key with --tlskey and, for --tlsverify, \
-                 the clients' CA certificate with --tlscacert; or launch with --tls=false."
+                 the clients' CA certificate with --tlscacert; or give --tls=false."
             ))
         })?;
     }

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use weave_daemon::lock::{Lock, LockError};
 use weave_daemon::options::LaunchOptions;
 use weave_daemon::{absent_addresses, absent_resolv_conf, host_key, store, unusable_values};
+use weave_net::Netlink;
 use weave_net::firewall::blocking_chains;
-use weave_net::{NetError, Netlink, overlap};
 use weave_report::fastdp::UNCHECKED;
 
 use super::entry::Entry;
@@ -18,6 +18,7 @@ use super::flags::LaunchArgs;
 use super::options::{checked, fatal};
 use super::password;
 use super::proxy;
+use super::range::{self, Standing};
 use super::saved::{self, Completed};
 use super::spawn::{self, Starting};
 use super::summary;
@@ -87,8 +88,13 @@ pub(crate) fn launch(args: LaunchArgs, env: &Env, given_words: &[String], entry:
     need_root()?;
     // The daemon inherits the limit, so a restart must fail here, before the old daemon ends.
     weave_daemon::raise_file_limit().map_err(fatal)?;
-    if !options.managed {
-        proxy::check_tls(&options.proxy, &options.docker_api)?;
+    if !options.managed
+        && let Err(failure) = proxy::check_tls(&options.proxy, &options.docker_api)
+    {
+        if !options.resume {
+            return Err(failure);
+        }
+        notes.push(format!("{}\nThe network starts nevertheless.", failure.text));
     }
     // Other users can see a password in the arguments or the environment, so the process replaces itself by one that
     // reads it from a pipe.
@@ -99,6 +105,11 @@ pub(crate) fn launch(args: LaunchArgs, env: &Env, given_words: &[String], entry:
     let credentials = match host_key::load(&options.saved_password.folders) {
         Err(error) if options.host_key != Some(false) => return Err(fatal(format!("{error:#}"))),
         loaded => loaded.unwrap_or_default(),
+    };
+    let standing = if replaces || credentials.is_some() {
+        Standing::Member
+    } else {
+        Standing::of(&options.paths)
     };
     let has_key = entry.is_some() || credentials.is_some();
     if has_key && options.host_key.is_none() {
@@ -134,6 +145,9 @@ pub(crate) fn launch(args: LaunchArgs, env: &Env, given_words: &[String], entry:
         Ok(())
     };
     if foreground {
+        if entry.is_some() {
+            block_on(range::check(&options, standing, entry))?;
+        }
         enter(&mut options)?;
         return run_in_foreground(options, completed);
     }
@@ -143,7 +157,7 @@ pub(crate) fn launch(args: LaunchArgs, env: &Env, given_words: &[String], entry:
             check_no_daemon(&options, &client).await?;
         }
         check_bridge(&options).await?;
-        check_range(&options).await
+        range::check(&options, standing, entry).await
     })?;
     let absent = absent_addresses(&options).into_iter();
     let absent = absent.chain(absent_resolv_conf(&options));
@@ -271,51 +285,6 @@ async fn check_bridge(options: &LaunchOptions) -> Outcome {
     Err(failure!(
         "The containers of this host are attached to the bridge {before}, which the last launch used. Launch with --weave-bridge {before}, or run 'weave reset' first."
     ))
-}
-
-/// Checks the allocation range for overlaps with the host's routes (cli.md 4.3, step 7).
-async fn check_range(options: &LaunchOptions) -> Outcome {
-    let Some(ipam) = &options.ipam else { return Ok(()) };
-    let checked = async {
-        let nl = Netlink::current().await?;
-        // An overlap of the IPv6 prefix is only a warning, even for the default prefix: a host that needs no IPv6 must
-        // still start after an upgrade.
-        if let Some(range) = ipam.ipv6
-            && let Err(overlap @ NetError::NetworkOverlap { .. }) =
-                overlap::check_network(&nl, range.prefix().into(), &[&options.bridge]).await
-        {
-            note(&format!("WARNING: {overlap}."));
-            note(
-                "Unless this is deliberate, you must pick another --ipalloc-range6 and set it on all hosts.",
-            );
-        }
-        overlap::check_network(&nl, ipam.range.into(), &[&options.bridge]).await
-    };
-    let range = ipam.range.to_string();
-    range_outcome(checked.await, ipam.range_is_default, &range, note)
-}
-
-pub(super) fn range_outcome(
-    checked: Result<(), NetError>,
-    is_default: bool,
-    range: &str,
-    warn: impl Fn(&str),
-) -> Outcome {
-    match checked {
-        Ok(()) => Ok(()),
-        Err(e @ NetError::NetworkOverlap { .. }) if is_default => Err(failure!(
-            "{e}\nERROR: Default --ipalloc-range {range} overlaps with existing route on host.\n\
-                 You must pick another range and set it on all hosts."
-        )),
-        Err(NetError::NetworkOverlap { .. }) => {
-            warn(&format!(
-                "WARNING: Specified --ipalloc-range {range} overlaps with existing route on host."
-            ));
-            warn("Unless this is deliberate, you must pick another range and set it on all hosts.");
-            Ok(())
-        }
-        Err(e) => Err(e.into()),
-    }
 }
 
 async fn wait_until_ready(starting: &mut Starting, options: &LaunchOptions, client: &Client) -> Outcome {

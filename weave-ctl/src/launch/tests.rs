@@ -6,12 +6,10 @@ use std::path::Path;
 use weave_daemon::options::{LaunchOptions, Mtu};
 use weave_ipam::mode::InitMode;
 use weave_mesh::crypto::Password;
-use weave_net::NetError;
 use weave_overlay::fastdp::xdp::XdpPolicy;
 
 use super::super::tests::{env, words};
 use super::super::{Command, parse};
-use super::start::range_outcome;
 use super::*;
 use crate::Failure;
 
@@ -451,37 +449,5 @@ fn environment() {
     assert_eq!(
         options_with("", &[("WEAVE_PORT", "x")]).err().map(|f| f.code),
         Some(1)
-    );
-}
-
-#[test]
-fn overlapping_ranges() {
-    let overlap = || {
-        let cidr = |t: &str| t.parse().unwrap_or_else(|e| panic!("{e}"));
-        Err(NetError::NetworkOverlap {
-            network: cidr("10.32.0.0/12"),
-            route: cidr("10.40.0.0/16"),
-        })
-    };
-    let never = |line: &str| panic!("{line}");
-    assert_eq!(range_outcome(Ok(()), true, "10.32.0.0/12", never), Ok(()));
-    assert_eq!(
-        range_outcome(overlap(), true, "10.32.0.0/12", never),
-        Err(Failure::new(
-            1,
-            "Network 10.32.0.0/12 overlaps with existing route 10.40.0.0/16 on host\n\
-             ERROR: Default --ipalloc-range 10.32.0.0/12 overlaps with existing route on host.\n\
-             You must pick another range and set it on all hosts."
-        ))
-    );
-    let printed = std::cell::RefCell::new(Vec::new());
-    let warn = |line: &str| printed.borrow_mut().push(line.to_owned());
-    assert_eq!(range_outcome(overlap(), false, "10.32.0.0/12", warn), Ok(()));
-    assert_eq!(
-        *printed.borrow(),
-        [
-            "WARNING: Specified --ipalloc-range 10.32.0.0/12 overlaps with existing route on host.",
-            "Unless this is deliberate, you must pick another range and set it on all hosts.",
-        ]
     );
 }

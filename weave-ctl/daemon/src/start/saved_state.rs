@@ -268,6 +268,8 @@ impl InitialPeers {
         let launch = options.launch.clone().unwrap_or_default();
         // The first start by `weave launch` itself is not a restart.
         options.managed &= launch.is_empty() || flag(LAUNCH) == Some(&launch);
+        // A member must come back although Docker is down, or another program has taken the address of the proxy.
+        options.managed |= options.resume;
         let crashed = flag(STOPPED) == Some("no");
         let restarts = match flag(RESTARTS).and_then(|count| count.parse::<u32>().ok()) {
             before if crashed => before.unwrap_or(0).saturating_add(1),
