@@ -50,7 +50,7 @@ fn launch_says_what_came_of_it() {
             &[
                 "has not joined",
                 "refuses connections",
-                "To do: launch weave on that host",
+                "To do: start weave on that host",
             ],
         )?;
         first.launch(&[])?;
@@ -274,5 +274,29 @@ fn a_daemon_in_another_pid_namespace_is_not_signalled() {
         let refused = host.exec(&["unshare", "--pid", "--fork", "--mount-proc", "weave-ctl", "stop"])?;
         contains_all(&refused.fails_with(1)?, &["another PID namespace"])?;
         host.report().map(drop)
+    });
+}
+
+#[test]
+fn only_an_explicit_launch_opens_a_network() {
+    plan(1).test("advice", |lab: &Lab| {
+        let host = lab.host(1)?;
+        for command in ["status", "invite", "doctor", "options", "setup", "start", "attach-bridge"] {
+            let shown = host.at_terminal(&format!("weave-ctl {command}"))?.stdout;
+            contains_all(&shown, &["weave init", "weave join"])?;
+            ensure!(!shown.contains("launch"), "{shown}");
+        }
+        let starts = [&["launch", "--resume"][..], &["launch", "--foreground", "--service", "--log-level=debug"]];
+        for start in starts {
+            contains_all(&host.weave(start)?.fails_with(78)?, &["weave init"])?;
+        }
+
+        // After a reboot, only the options of a member are left.
+        host.sh("weave-ctl init && weave-ctl stop && ip link delete weave")?;
+        host.sh("rm $WEAVE_DATA_DIR/weave.redb $WEAVE_DATA_DIR/weave-credentials.json $WEAVE_RUN_DIR/weave-*.json")?;
+        for start in starts {
+            contains_all(&host.weave(start)?.fails_with(1)?, &["the key of this host is lost"])?;
+        }
+        Ok(())
     });
 }

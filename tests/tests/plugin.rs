@@ -299,7 +299,7 @@ fn docker_does_not_block_while_no_daemon_runs() {
             .docker(&["run", "--net=weave", "box", "true"])?
             .fails_with(125)?;
         ensure!(
-            refused.contains("weave is not running on this host; start it with 'weave launch'"),
+            refused.contains("weave is not running on this host; 'weave status' says how to start it"),
             "{refused}"
         );
 

@@ -17,6 +17,13 @@ fn docker(systemd: &Systemd<'_>, args: &[&str]) -> Result<Output> {
     systemd.run(&[&["docker"], args].concat())
 }
 
+/// Lets the service start a network without `weave init`.
+fn configure(systemd: &Systemd<'_>) -> Result<()> {
+    systemd
+        .sh("echo WEAVE_ARGS=--no-password > /etc/default/weave")
+        .map(drop)
+}
+
 fn service_state(systemd: &Systemd<'_>) -> Result<String> {
     let shown = systemd.property("weave", "ActiveState")?;
     Ok(shown)
@@ -217,6 +224,7 @@ fn the_systemd_service_starts_restarts_and_stops() {
     Plan::mesh(1).test("systemd", |lab: &Lab| {
         let systemd = Systemd::boot(lab.host(1)?)?;
         systemd.start_docker()?;
+        configure(&systemd)?;
         // Unlike after a boot, Docker runs before the service and its sockets are started.
         systemd.systemctl(&["start", "weave-plugin.socket"])?;
         systemd.systemctl(&["start", "weave"])?;
@@ -349,6 +357,28 @@ fn weave_launch_starts_the_systemd_service() {
     });
 }
 
+#[test]
+fn the_service_resumes_a_member_and_opens_no_network() {
+    Plan::mesh(1).test("unconfigured", |lab: &Lab| {
+        let systemd = Systemd::boot(lab.host(1)?)?;
+        let started = systemd.run(&["systemctl", "start", "weave"])?;
+        ensure!(!started.success(), "{started}");
+        wait_for("the advice", LIMIT, || {
+            Ok(systemd.log()?.contains("'weave init'").then_some(()))
+        })?;
+
+        systemd.sh(
+            "weave-ctl stop && weave-ctl init --nickname=kept && weave-ctl stop && systemctl start weave",
+        )?;
+        systemd.weave(&["options", "set", "--dns-ttl=7"])?.ok()?;
+        let status = systemd.weave(&["status"])?.ok()?;
+        for part in ["(kept)", "Encryption: enabled", "TTL: 7"] {
+            ensure!(status.contains(part), "{status}");
+        }
+        Ok(())
+    });
+}
+
 /// Programs that the daemon runs, directly or indirectly. Each must work within the restrictions of the service. The
 /// last one allocates memory in the way that some versions of Python's FFI library do for callbacks.
 const PROGRAMS: [&str; 7] = [
@@ -399,6 +429,7 @@ fn the_systemd_service_works_with_firewalld() {
         ensure!(probed.success(), "{probed}\n{printed}");
 
         // The service puts the bridge into its own firewalld zone, without warnings.
+        configure(&systemd)?;
         systemd.systemctl(&["start", "weave"])?;
         let zone = systemd
             .run(&["firewall-cmd", "--get-zone-of-interface=weave"])?

@@ -6,6 +6,8 @@ use std::io::IsTerminal as _;
 
 use weave_net::{NetError, Netlink, bridge, interconnect};
 
+use super::advice::how_to_start;
+use super::terminal::wording;
 use super::{Env, Failure, Ignored, Outcome, need_root, note, out};
 
 /// Do nothing: 'weave launch' needs no preparation
@@ -13,7 +15,7 @@ use super::{Env, Failure, Ignored, Outcome, need_root, note, out};
 #[command(
     disable_help_flag = true,
     after_help = "In Weave Net 2.8 this command fetched container images. It remains for existing scripts.\n\nExample:\n  \
-    weave setup && weave launch host2"
+    weave setup && weave init"
 )]
 pub(crate) struct SetupArgs {
     #[command(flatten)]
@@ -66,7 +68,7 @@ pub(crate) struct AttachBridgeArgs {
 
 pub(super) fn setup() -> Outcome {
     if std::io::stderr().is_terminal() {
-        note("No setup is needed: run 'weave launch'.");
+        note(&format!("No setup is needed. {}", how_to_start()));
     }
     Ok(())
 }
@@ -100,7 +102,8 @@ pub(super) async fn attach_bridge(args: AttachBridgeArgs, env: &Env) -> Outcome 
     let nl = Netlink::current().await?;
     match interconnect::connect(&nl, &env.bridge, other).await {
         Err(NetError::NoBridge(_)) => {
-            bail!("Weave bridge not found. Please run 'weave launch' and try again")
+            let advice = wording("Please run 'weave launch' and try again", how_to_start());
+            bail!("Weave bridge not found. {advice}")
         }
         joined => Ok(joined?),
     }

@@ -16,6 +16,7 @@ use weave_daemon::lock::Lock;
 use weave_docker::http;
 use weave_types::stream::Stream;
 
+use super::advice::how_to_start;
 use super::failure::Failure;
 use super::restart;
 use super::terminal::wording;
@@ -36,7 +37,7 @@ const BODY_LIMIT: usize = 64 * 1024 * 1024;
 const JSON: &str = "application/json";
 const FORM: &str = "application/x-www-form-urlencoded";
 /// Message for people if there is no daemon.
-pub const NOT_RUNNING: &str = "weave is not running on this host. Start it with 'weave launch', or as last time with 'weave launch --resume'.";
+pub const NOT_RUNNING: &str = "weave is not running on this host. 'weave status' says how to start it.";
 /// Time after which a command says what it waits for: at a terminal, and in a script.
 const MESSAGE_AFTER: Duration = Duration::from_secs(1);
 const SCRIPT_MESSAGE_AFTER: Duration = Duration::from_secs(10);
@@ -323,8 +324,11 @@ impl Client {
                 "weave has crashed and is about to start again. 'weave logs' shows why.".to_owned(),
             ),
             None => wording(
-                format!("weave container is not present. Have you launched it?\n({e})"),
-                NOT_RUNNING.to_owned(),
+                format!(
+                    "weave container is not present. Have you launched it?\n({e})\n{}",
+                    how_to_start()
+                ),
+                format!("weave is not running on this host. {}", how_to_start()),
             ),
             Some(_) => match self.other_address().as_deref() {
                 None => e.to_string(),

@@ -6,6 +6,7 @@
 mod failure;
 
 mod address;
+mod advice;
 mod attach;
 mod bridges;
 pub mod client;
@@ -238,8 +239,12 @@ fn removed(name: &str) -> Failure {
          Please see release notes for further information"
     );
     let is_stop = name.starts_with("stop");
-    let instead = if is_stop { "stop" } else { "launch" };
-    let for_people = format!("There is no 'weave {name}'. Did you mean 'weave {instead}'?");
+    let instead = if is_stop {
+        "Did you mean 'weave stop'?"
+    } else {
+        advice::how_to_start()
+    };
+    let for_people = format!("There is no 'weave {name}'. {instead}");
     Failure::error(terminal::wording(text, for_people))
 }
 

@@ -50,8 +50,12 @@ pub(super) fn options(args: OptionsArgs, env: &Env) -> Outcome {
     need_root()?;
     let paths = &env.paths;
     let lock = args.change.as_ref().map(|_| restart::lock(env)).transpose()?;
-    let old = saved::read(paths)?
-        .ok_or_else(|| Failure::error("no options are saved, because this host has not been launched"))?;
+    let old = saved::read(paths)?.ok_or_else(|| {
+        failure!(
+            "no options are saved on this host. {}",
+            crate::advice::how_to_start()
+        )
+    })?;
     let Some((change, lock)) = args.change.zip(lock) else {
         out(&words(&old).map(|word| word + "\n").collect::<String>());
         return Ok(());
@@ -64,7 +68,7 @@ pub(super) fn options(args: OptionsArgs, env: &Env) -> Outcome {
     }
     launch::check_tls(&checked.proxy, &checked.docker_api)?;
     let running = Running::find(env)?;
-    if matches!(running, Running::Service) {
+    if matches!(running, Running::Service) && !launch::service::uses_saved_options(&paths.run_dir) {
         bail!("the options of this host are in /etc/default/weave: edit that file, and run 'weave restart'");
     }
     let apply = |values| {
@@ -164,10 +168,12 @@ fn changed(mut values: Values, change: Change) -> Result<Values, Failure> {
 
 fn check_changeable(name: &str) -> Outcome {
     let why = match name {
-        _ if name.contains("password") => "use 'weave password change', or 'weave stop' and 'weave launch'",
-        "--host-key" => "use 'weave stop' and 'weave launch'",
+        _ if name.contains("password") => {
+            "use 'weave password change', or 'weave stop' and 'weave launch --resume'"
+        }
+        "--host-key" => "use 'weave stop' and 'weave launch --resume'",
         "--data-dir" | "--name" | "--ipalloc-range" | "--iprange" => {
-            "this host would lose its addresses; run 'weave reset' and launch anew"
+            "this host would lose its addresses; run 'weave reset', and give it to 'weave init' or 'weave join'"
         }
         _ if NOT_SAVED.contains(&name) => "it concerns one launch only",
         _ => return Ok(()),
@@ -182,9 +188,10 @@ fn parse(options: Vec<String>) -> Result<launch::LaunchArgs, Failure> {
     }
 }
 
-/// Returns the options as arguments of `weave launch`.
+/// Returns the options that the user has chosen, as arguments of `weave launch`.
 fn words(values: &Values) -> impl Iterator<Item = String> {
     values
         .iter()
+        .filter(|(name, values)| !saved::requires_key(name, values))
         .flat_map(|(name, values)| values.iter().map(move |value| format!("{name}={value}")))
 }

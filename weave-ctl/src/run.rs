@@ -103,7 +103,7 @@ async fn proxy(env: &Env) -> Result<String, Failure> {
     let socket = addresses.iter().find(|address| address.starts_with("unix://"));
     let found = socket.or(addresses.first());
     found.cloned().ok_or_else(|| {
-        let text = "'weave run' needs the Docker API proxy, which is not running: see 'weave status'. 'weave launch' starts it, unless --proxy=false or an empty --docker-api is given. Without the proxy, use 'docker run', then 'weave attach'.";
+        let text = "'weave run' needs the Docker API proxy, which is not running: see 'weave status'. The daemon starts it, unless --proxy=false or an empty --docker-api is given. Without the proxy, use 'docker run', then 'weave attach'.";
         Failure::new(DOCKER_FAILED, text)
     })
 }

@@ -47,7 +47,7 @@ pub(crate) struct ForgetArgs {
 
 /// Wait until addresses can be allocated
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  weave launch host2 && weave prime")]
+#[command(after_help = "Example:\n  weave join --token-file token && weave prime")]
 pub(crate) struct PrimeArgs {}
 
 /// Take over the addresses of peers that will not return

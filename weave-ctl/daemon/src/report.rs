@@ -49,7 +49,9 @@ impl Reporter {
         process.trouble.extend(absent_addresses(&self.options));
         for (flag, why) in unusable_values(&self.options) {
             let remedy = match flag {
-                "--ipalloc-range" => "Run 'weave reset' on all hosts, and launch with another range",
+                "--ipalloc-range" => {
+                    "Run 'weave reset' on all hosts, then 'weave init' with another range, and 'weave join'"
+                }
                 _ => "Change it with 'weave options set'",
             };
             process.trouble.push(format!("{why}. {remedy}"));

@@ -101,8 +101,8 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     for (error, targets) in unreached {
         found.push(
             Finding::warning("target-unreachable", format!("{}: {error}", list(&targets)))
-                .why("this host cannot connect to a peer that was given to 'weave launch' or 'weave connect'")
-                .run("launch weave on that host, or allow TCP connections to it in the firewalls")
+                .why("this host cannot connect to a peer that was given at its start or to 'weave connect'")
+                .run("start weave on that host, or allow TCP connections to it in the firewalls")
                 .run("weave forget TARGET, if it will not return"),
         );
     }

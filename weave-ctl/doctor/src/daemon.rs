@@ -26,7 +26,8 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
         found.push(
             Finding::problem("data-damaged", why.clone())
                 .why("the data file holds the peer name of this host, its part of the address range, and the addresses in use")
-                .run("weave reset --force && weave launch ... (or restore the file from a backup)"),
+                .run("restore the file from a backup or move it away, then: weave launch --resume. The host keeps its key or password")
+                .run("or, to start anew: weave reset --force, then weave join with a new token"),
         );
     }
     found
@@ -82,7 +83,7 @@ fn check_with_report(report: &Report, facts: &HostFacts) -> Vec<Finding> {
             Finding::warning("host-trouble", trouble.clone())
                 .why("the daemon runs without this feature, and retries from time to time")
                 .run("weave status, to see whether the problem persists")
-                .run("fix the error above, or launch with other options"),
+                .run("fix the error above, or change the options with 'weave options set'"),
         );
     }
     found
@@ -95,7 +96,7 @@ fn check_without_report(facts: &HostFacts) -> Vec<Finding> {
         found.push(
             Finding::problem("port-taken", format!("{} is in use by {who}", user.port))
                 .why("the daemon cannot start while another program uses its port")
-                .run("stop that process, or launch with a different --port, --http-addr or --status-addr"),
+                .run("stop that process, or choose a different --port, --http-addr or --status-addr"),
         );
     }
     if !facts.stale_pins.is_empty() {
@@ -143,7 +144,7 @@ fn no_report(facts: &HostFacts) -> Option<Finding> {
             let what = format!("the program that answers at {address} is not a weave daemon: {why}");
             Finding::problem("not-weave", what)
                 .why("commands reach another program, and a weave daemon cannot use this address")
-                .run("weave launch --http-addr 127.0.0.1:OTHER ..., and set WEAVE_HTTP_ADDR to that address for all commands")
+                .run("stop that program, or set WEAVE_HTTP_ADDR=127.0.0.1:OTHER for all commands")
         }
     })
 }
@@ -155,7 +156,7 @@ fn last_error(facts: &HostFacts) -> String {
 
 fn not_running(facts: &HostFacts) -> Finding {
     let mut what = "no weave daemon is running on this host".to_owned();
-    let never_launched = matches!(facts.data, Data::Absent) && facts.bridge.is_none();
+    let never_launched = !facts.is_set_up && facts.bridge.is_none();
     if never_launched {
         what.push_str(", and none has run here before");
     } else if let Some(bridge) = &facts.bridge {
@@ -164,8 +165,10 @@ fn not_running(facts: &HostFacts) -> Finding {
     }
     what.push_str(&last_error(facts));
     let finding = Finding::problem("daemon-not-running", what).why(NO_DAEMON);
-    finding.run(match never_launched {
-        true => "weave launch PEER ...",
-        false => "weave launch --resume",
-    })
+    if never_launched {
+        return finding
+            .run("weave init, to create a network")
+            .run("or: weave join, with a token from 'weave invite' on another host");
+    }
+    finding.run("weave launch --resume")
 }

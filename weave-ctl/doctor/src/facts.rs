@@ -27,6 +27,8 @@ pub struct HostFacts {
     pub restarting: bool,
     /// Latest error in the daemon's log.
     pub last_error: Option<String>,
+    /// Whether the host has data, options, a password or a key of a network.
+    pub is_set_up: bool,
     /// State of the data file.
     pub data: Data,
     /// Other programs that use the daemon's ports.

@@ -77,7 +77,7 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
         found.push(
             finding
                 .why("addresses can be allocated only if they can be saved")
-                .run("free some disk space, or move the data and launch with a different --data-dir"),
+                .run("free some disk space, or stop weave, move the data, and run 'weave launch --resume --data-dir DIRECTORY'"),
         );
     }
     found.extend(report.and_then(peers_in_range));
@@ -115,8 +115,11 @@ fn file_limit(report: Option<&Report>, facts: &HostFacts) -> Option<Finding> {
             let raised = open.saturating_mul(2).max(RAISED_FILE_LIMIT);
             Finding::problem("out-of-files", what).run(format!("prlimit --pid {pid} --nofile={raised}"))
         }
-        _ if limit > 0 && open.saturating_mul(10) >= limit.saturating_mul(8) => Finding::warning("file-limit", what)
-            .run("raise the limit (ulimit -n 65536, or LimitNOFILE= in the systemd unit), then stop and launch weave"),
+        _ if limit > 0 && open.saturating_mul(10) >= limit.saturating_mul(8) => {
+            Finding::warning("file-limit", what).run(
+                "raise the limit (ulimit -n 65536, or LimitNOFILE= in the systemd unit), then: weave restart",
+            )
+        }
         _ => return None,
     };
     Some(finding.why("at the limit the daemon accepts no new connections, commands fail, and new policies are not enforced"))
@@ -146,7 +149,7 @@ fn port_rules(rules: &PortRules) -> Option<Finding> {
                 format!("weave dropped {packets} packets sent to its ports by containers, users or networks behind this host"),
             )
             .why("only root and other hosts may use these ports")
-            .run("if a peer sent the packets: launch with --peers-behind and the peer's address"),
+            .run("if a peer sent the packets: weave options set --peers-behind ADDRESS/32"),
         ),
     }
 }

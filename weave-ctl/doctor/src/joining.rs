@@ -52,16 +52,16 @@ pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
         lines.extend(why.map(|why| format!("              {why}")));
         lines.extend(problem.run.first().map(|step| format!("  To do:      {step}")));
     }
-    let password = match router.encryption {
-        true => ", with the same password",
-        false => "",
-    };
     lines.push(match established.len() {
         _ if !problems.is_empty() => "Next: 'weave doctor' checks again, and lists all problems.".to_owned(),
         0 if report.network.is_some() => {
             "Next: 'weave invite' prints a line with which another host joins.".to_owned()
         }
-        0 => format!("Next: on another host, run 'weave launch ADDRESS_OF_THIS_HOST'{password}."),
+        0 if router.encryption => {
+            "Next: on another host, run 'weave launch --password-file FILE ADDRESS_OF_THIS_HOST'.".to_owned()
+        }
+        0 => "Next: everyone can join this network. For a closed one, run 'weave stop' and 'weave init'."
+            .to_owned(),
         // The proxy runs only where Docker does.
         _ if report.plugin.is_some() && report.proxy.is_some() => {
             "Next: docker run --net=weave --name NAME IMAGE".to_owned()
@@ -127,7 +127,7 @@ fn unreached(connection: &Connection) -> Option<Finding> {
     let (what, step) = if error.contains("connection refused") {
         (
             format!("{host} refuses connections at TCP port {port}"),
-            format!("launch weave on that host, or allow TCP {port} in its firewall"),
+            format!("start weave on that host, or allow TCP {port} in its firewall"),
         )
     } else if error.starts_with("dial ") || connection.state == State::Connecting {
         (

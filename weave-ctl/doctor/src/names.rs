@@ -129,5 +129,5 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
 fn name_collision(what: String) -> Finding {
     Finding::problem("name-collision", what)
         .why("two peers with the same name cannot connect to each other")
-        .run("on one of the two hosts, which may be a clone of the other: weave reset --force && weave launch --name NEW_NAME ...")
+        .run("on one of the two hosts, which may be a clone of the other: weave reset --force && weave launch --name NEW_NAME --password-file FILE ...")
 }

@@ -61,7 +61,7 @@ fn conflicts(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
             Some(_) => finding,
             None if view.is_weave_net(&conflict.peer) => finding
                 .run(format!(
-                    "on {nick}, which runs Weave Net 2: weave reset, then launch it again"
+                    "on {nick}, which runs Weave Net 2: weave reset, then launch it again with its password and options"
                 ))
                 .run(format!(
                     "or, on each host of this side, to adopt the other ring and keep the addresses in use: \
@@ -177,7 +177,7 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
         );
         found.push(Finding::warning("owner-unreachable", what).why("other hosts cannot use these addresses until the peer returns or is removed")
             .run(remove(name))
-            .run("or launch all hosts with --reclaim-after DURATION, which removes such peers automatically"),
+            .run("or on all hosts: weave options set --reclaim-after DURATION, which removes such peers automatically"),
         );
     }
 }
@@ -199,8 +199,8 @@ fn consensus(paxos: &Paxos) -> Finding {
         let what = format!("{undivided}: {quorum} peers must agree, and {known} are known");
         Finding::problem("no-quorum", what)
             .why("no addresses can be allocated until enough peers are connected")
-            .run("launch or connect the missing peers (weave status connections shows why a connection fails)")
-            .run("or, if the cluster is smaller: weave stop, then launch with --ipalloc-init consensus=COUNT and the real number of hosts")
+            .run("start or connect the missing peers (weave status connections shows why a connection fails)")
+            .run("or, if the cluster is smaller: weave options set --ipalloc-init consensus=COUNT, with the real number of hosts")
     } else {
         let what = format!("{known} peers are negotiating how to divide the address range");
         Finding::note("voting", what).why("no addresses can be allocated until they agree")

@@ -383,7 +383,7 @@ fn without_a_daemon_the_host_is_still_checked() {
         &findings(None, &fresh),
         "daemon-not-running",
         Severity::Problem,
-        &["none has run here before", "weave launch PEER"],
+        &["none has run here before", "weave init", "weave join"],
     );
     let all = HostFacts {
         last_error: Some("FATA: it hurts".to_owned()),

@@ -154,7 +154,7 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
                 "allow TCP {} in the firewalls between these hosts",
                 router.port
             ))
-            .run("if the hosts cannot reach each other by design: launch with --no-discovery")
+            .run("if the hosts cannot reach each other by design: weave options set --no-discovery")
             .temporary(),
         );
     }

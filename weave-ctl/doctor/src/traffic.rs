@@ -54,7 +54,7 @@ fn noticed(notice: &Notice) -> Finding {
     match notice {
         Notice::NotIsolated(text) => Finding::warning("subnet-not-isolated", text)
             .why("containers that ask for no subnet may get an address in this one, and then reach its containers")
-            .run("use a subnet outside the default subnet, or launch all hosts with a smaller --ipalloc-default-subnet: see docs/isolation.md"),
+            .run("use a subnet outside the default subnet, or give all hosts a smaller --ipalloc-default-subnet: see docs/isolation.md"),
         Notice::NotAttached(text) => Finding::problem("container-not-attached", text)
             .why("the container runs without its interface, its names or its labels")
             .run("fix the error above; the daemon keeps trying"),

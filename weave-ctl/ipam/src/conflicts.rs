@@ -72,7 +72,7 @@ impl Conflict {
     pub(crate) fn remedy(&self) -> String {
         match self.kind {
             Kind::Range => "both sides need the same --ipalloc-range: on the side that is to change, \
-                            'weave reset' and launch or join again with the other's range"
+                            'weave reset' and 'weave join'; without host keys, launch with the password and the other's range"
                 .to_owned(),
             Kind::Seeds | Kind::Entries | Kind::Refused => {
                 "'weave doctor' tells which side is to give up its address ring, and how".to_owned()

@@ -53,6 +53,7 @@ pub(super) async fn collect(env: &Env) -> Observations {
         open_files: lock_holder.and_then(open_files),
         restarting: no_daemon && restart::is_pending(&env.paths.run_dir),
         last_error: last_error(&env.paths.log()),
+        is_set_up: crate::advice::is_set_up(&env.paths),
         kernel: kernel(),
         no_bpffs: (!in_bpffs(&env.paths.bpf_dir)).then(|| env.paths.bpf_dir.display().to_string()),
         no_tun: !Path::new("/dev/net/tun").exists(),

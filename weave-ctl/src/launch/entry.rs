@@ -192,7 +192,9 @@ impl Entry {
                     true => "is a member of a network already: 'weave launch --resume' starts it",
                     false => "was revoked",
                 };
-                bail!("This host {state}. To begin anew, run 'weave reset --force' first.");
+                bail!(
+                    "This host {state}. To begin anew, run 'weave reset --force', and then this command again."
+                );
             }
             (Self::Found, None) if options.password.is_some() => {
                 bail!(

@@ -10,12 +10,12 @@ use weave_mesh::roster::token::TOKEN_PREFIX;
 use super::duration::duration;
 use crate::Failure;
 
-/// Start the daemon and connect to peers
+/// Start again (--resume), or start a network without host keys
 #[derive(Debug, Clone, Default, clap::Args)]
 #[command(
-    after_help = "Options come before peers. The command waits until the daemon is ready. At a terminal it then says\nwhether the host has joined; for scripts it prints the process ID.\n\n\
-    Examples:\n  weave launch\n  weave launch --ipalloc-range 10.2.0.0/16 host2 host3:6783\n  \
-    weave launch --nickname edge --no-discovery 192.0.2.7\n  \
+    after_help = "On a new host, use 'weave init' or 'weave join': without a key or a password, everyone can join.\n\n\
+    Options come before peers. The command waits until the daemon is ready. At a terminal it then says\nwhether the host has joined; for scripts it prints the process ID.\n\n\
+    Examples:\n  weave launch --resume\n  weave launch --password-file /etc/weave/password host2 host3:6783\n  \
     weave launch --password-file /etc/weave/password --trusted-subnets 10.0.1.0/24 host2"
 )]
 pub struct LaunchArgs {
@@ -194,6 +194,9 @@ pub struct LaunchArgs {
     /// Replace the running daemon once all checks have passed; set by 'weave restart'
     #[arg(long, hide = true)]
     pub(super) replace: bool,
+    /// Resume unless peers or a password are given; set by the systemd unit
+    #[arg(long, hide = true)]
+    pub(super) service: bool,
     /// Run the daemon in the foreground
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     pub(super) foreground: Option<bool>,
@@ -212,6 +215,19 @@ impl LaunchArgs {
     /// Returns whether the command line names peers.
     pub(crate) fn has_peers(&self) -> bool {
         !self.peers.is_empty()
+    }
+
+    /// Returns whether a password is given, or `--no-password`.
+    pub(super) fn decides_on_password(&self, env: &crate::Env) -> bool {
+        self.password.is_some()
+            || self.password_file.is_some()
+            || self.no_password == Some(true)
+            || !env.password.is_empty()
+    }
+
+    /// Returns whether Kubernetes or Docker keeps the settings of this daemon.
+    pub(super) fn is_configured_elsewhere(&self) -> bool {
+        self.kubernetes || self.given.contains_key("--plugin-v2")
     }
 
     /// Returns whether a token stands in the place of a peer, where it would be logged and looked up in DNS.

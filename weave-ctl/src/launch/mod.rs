@@ -11,6 +11,7 @@ pub(super) mod plugin;
 mod proxy;
 pub(super) mod range;
 pub(super) mod saved;
+pub(super) mod service;
 mod spawn;
 mod start;
 mod summary;

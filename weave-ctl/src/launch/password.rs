@@ -123,8 +123,8 @@ pub(super) fn check_earlier_version(options: &LaunchOptions, resumes: bool) -> O
 
 fn refusal(why: &str) -> Failure {
     fatal(format!(
-        "this host {why}. Give the current password with --password-file or WEAVE_PASSWORD, or launch with \
-         --no-password to let everyone join."
+        "this host {why}. Give the current password with --password-file or WEAVE_PASSWORD. If its network \
+         has host keys, run 'weave join' with a new token. --no-password would let everyone join."
     ))
 }
 

@@ -20,18 +20,20 @@ use super::options::fatal;
 use crate::{Env, Failure, Paths, note};
 
 const FILE: &str = "weave-options.json";
+const HOST_KEY: &str = "--host-key";
 const PASSWORD_FILE: &str = "--password-file";
 /// Option that is saved in place of `--ipv6`, and its value without IPv6. Every launch keeps it, and passes it on.
 pub(crate) const IPV6_PREFIX: &str = "--ipalloc-range6";
 pub(crate) const NO_PREFIX: &str = "none";
 /// Options that concern one launch only.
-pub(crate) const NOT_SAVED: [&str; 6] = [
+pub(crate) const NOT_SAVED: [&str; 7] = [
     "--follow-secret",
     "--foreground",
     "--kubernetes",
     "--no-password",
     "--replace",
     "--resume",
+    "--service",
 ];
 /// Options without which a host is less protected, or loses its addresses. Every launch keeps them until it is given
 /// another value.
@@ -133,6 +135,8 @@ pub(super) struct Completed {
     pub(super) notes: Vec<String>,
     /// Whether options of an earlier launch were found.
     pub(super) has_record: bool,
+    /// Whether the last launch had a key.
+    pub(super) had_key: bool,
     /// Options to save.
     all: Values,
 }
@@ -150,12 +154,12 @@ pub(super) fn complete(args: &LaunchArgs, env: &Env) -> Result<Completed, Failur
         all.entry(option.to_owned()).or_insert(vec![value]);
     }
     // Kubernetes and Docker keep the settings of their daemons: one that was removed there must not come back.
-    let is_configured = args.kubernetes || all.contains_key("--plugin-v2");
+    let is_configured = args.is_configured_elsewhere();
     let resumes = args.resume == Some(true) && !is_configured;
     let saved = match load(&folders(&env.paths, args.data_dir.as_deref())) {
         Err(Failure { text: why, .. }) if resumes => {
             return Err(fatal(format!(
-                "{why}. Launch with all options and peers, without --resume."
+                "{why}. Launch with all options and peers, without --resume; the host keeps its key or password."
             )));
         }
         Err(Failure { text: why, .. }) => {
@@ -169,10 +173,14 @@ pub(super) fn complete(args: &LaunchArgs, env: &Env) -> Result<Completed, Failur
     let prefix = all.entry(IPV6_PREFIX.to_owned());
     let prefix = prefix.or_insert_with(|| vec![earlier_prefix()]).last();
     let prefix = format!("{IPV6_PREFIX}={}", prefix.map_or(NO_PREFIX, String::as_str));
-    let names_password =
-        args.password.is_some() || args.no_password == Some(true) || !env.password.is_empty();
+    let names_password = args.decides_on_password(env);
     let mut dropped = Vec::new();
+    let mut had_key = false;
     for (name, values) in saved.unwrap_or_default() {
+        if requires_key(&name, &values) {
+            had_key = true;
+            continue;
+        }
         let is_wanted = match name.as_str() {
             // The saved copy of the password replaces a file that is lost.
             PASSWORD_FILE => !names_password && values.iter().all(|path| is_lasting(path)),
@@ -209,6 +217,7 @@ pub(super) fn complete(args: &LaunchArgs, env: &Env) -> Result<Completed, Failur
         restored,
         notes,
         has_record,
+        had_key,
         all,
     })
 }
@@ -230,6 +239,11 @@ fn earlier_prefix(saved: Option<&Values>, bridge: &str) -> String {
 /// Returns the saved options; `None` if there are none.
 pub(crate) fn read(paths: &Paths) -> Result<Option<Values>, Failure> {
     load(&folders(paths, None))
+}
+
+/// Returns whether a saved option is the one of [`Completed::require_key`].
+pub(crate) fn requires_key(name: &str, values: &[String]) -> bool {
+    name == HOST_KEY && values == ["true"]
 }
 
 /// Returns the options that all hosts of a network share.
@@ -258,12 +272,17 @@ fn is_lasting(path: &str) -> bool {
 }
 
 impl Completed {
+    /// Records that the host has a key, so that its options alone never start an open network.
+    pub(super) fn require_key(&mut self) {
+        self.all.insert(HOST_KEY.to_owned(), vec!["true".to_owned()]);
+    }
+
     /// Checks a `--resume` that has found no options, because they were lost or an earlier version did not save them.
     /// Returns a warning if the user has given options, which may be all that are needed.
     pub(super) fn check_unrecorded_resume(&self) -> Result<String, Failure> {
         let why = "the options of the last launch were not saved, or are lost";
         let is_implicit = |name: &String| {
-            [PASSWORD_FILE, IPV6_PREFIX].contains(&name.as_str())
+            [HOST_KEY, PASSWORD_FILE, IPV6_PREFIX].contains(&name.as_str())
                 || VARIABLES.iter().any(|(_, option)| option == name)
         };
         match self.all.keys().all(is_implicit) {

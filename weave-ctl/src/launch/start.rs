@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use weave_daemon::lock::{Lock, LockError};
 use weave_daemon::options::LaunchOptions;
-use weave_daemon::{absent_addresses, absent_resolv_conf, host_key, store, unusable_values};
+use weave_daemon::{absent_addresses, absent_resolv_conf, host_key, legacy, store, unusable_values};
 use weave_net::Netlink;
 use weave_net::firewall::blocking_chains;
 use weave_report::fastdp::UNCHECKED;
@@ -20,6 +20,7 @@ use super::password;
 use super::proxy;
 use super::range::{self, Standing};
 use super::saved::{self, Completed};
+use super::service;
 use super::spawn::{self, Starting};
 use super::summary;
 use crate::client::Client;
@@ -42,7 +43,12 @@ const MESSAGE_AFTER: Duration = Duration::from_secs(1);
 
 /// Runs `weave launch`. `given_words` are the arguments, beginning with `launch`. With `entry` the host gets a key, after all
 /// checks have passed.
-pub(crate) fn launch(args: LaunchArgs, env: &Env, given_words: &[String], entry: Option<&Entry>) -> Outcome {
+pub(crate) fn launch(
+    mut args: LaunchArgs,
+    env: &Env,
+    given_words: &[String],
+    entry: Option<&Entry>,
+) -> Outcome {
     if args.has_token() {
         return Err(fatal("a token is not a peer: run 'weave join' with it."));
     }
@@ -50,14 +56,20 @@ pub(crate) fn launch(args: LaunchArgs, env: &Env, given_words: &[String], entry:
     // combination of flags makes it spawn another daemon.
     let detached_value = std::env::var(DETACHED).ok();
     let detached = detached_value.is_some();
+    let mut words = given_words.to_vec();
+    words.retain(|word| word != "--replace");
+    let resumes_service = service::resumes(&args, env);
+    if resumes_service {
+        args.resume = Some(true);
+        words.insert(1, "--resume".to_owned());
+    }
+    let may_open = args.resume != Some(true) || args.is_configured_elsewhere();
     // The options of a spawned daemon are complete. Other users than root cannot read the saved ones.
-    let completed = match !detached && need_root().is_ok() {
+    let mut completed = match !detached && need_root().is_ok() {
         true => Some(saved::complete(&args, env)?),
         false => None,
     };
     let (replaces, given) = (args.replace, args.given.clone());
-    let mut words = given_words.to_vec();
-    words.retain(|word| word != "--replace");
     if let Some(completed) = &completed {
         words.splice(1..1, completed.restored.clone());
     }
@@ -111,10 +123,15 @@ pub(crate) fn launch(args: LaunchArgs, env: &Env, given_words: &[String], entry:
     } else {
         Standing::of(&options.paths)
     };
-    let has_key = entry.is_some() || credentials.is_some();
+    let had_key = completed.as_ref().is_some_and(|completed| completed.had_key);
+    let has_key = entry.is_some() || credentials.is_some() || had_key || options.host_key == Some(true);
     if has_key && options.host_key.is_none() {
         // Restarts get this option too, so that they do not open the host if its files are lost.
         words.insert(1, "--host-key".to_owned());
+        options.host_key = Some(true);
+        if let Some(completed) = &mut completed {
+            completed.require_key();
+        }
     }
     match (no_password, has_key) {
         (true, _) => None,
@@ -127,6 +144,10 @@ pub(crate) fn launch(args: LaunchArgs, env: &Env, given_words: &[String], entry:
     if let Some(completed) = &completed {
         if !no_password && !has_key && options.password.is_none() && !completed.has_record {
             password::check_earlier_version(&options, options.resume && !foreground)?;
+            // Nothing shows that this host's network was open. A user may resume that of Weave Net, which saved no options.
+            if resumes_service || !(may_open || legacy::has_data(&options.paths.data_dir)) {
+                return Err(service::not_configured());
+            }
         }
         let has_run = options.paths.data_dir.join(store::FILE_NAME).exists();
         if options.resume && !foreground && has_run && !completed.has_record {
@@ -149,6 +170,10 @@ pub(crate) fn launch(args: LaunchArgs, env: &Env, given_words: &[String], entry:
             block_on(range::check(&options, standing, entry))?;
         }
         enter(&mut options)?;
+        if resumes_service {
+            // An option that is removed from /etc/default/weave must not come back.
+            completed = None;
+        }
         return run_in_foreground(options, completed);
     }
     let client = Client::new(&options.http_addr, &options.paths.run_dir).without_waiting();

@@ -148,6 +148,12 @@ fn cidr(value: &Value<'_>) -> Result<Cidr, Reason> {
     })
 }
 
+/// Returns whether the directory has a data file of Weave Net.
+#[must_use]
+pub fn has_data(data_dir: &Path) -> bool {
+    FILE_NAMES.iter().any(|name| data_dir.join(name).exists())
+}
+
 /// Reads the state file in the data directory, if there is one. `ours` is the peer name of this host.
 ///
 /// # Errors

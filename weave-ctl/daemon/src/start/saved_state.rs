@@ -146,7 +146,7 @@ fn refuse_contradiction(options: &LaunchOptions, stored: &Stored) -> anyhow::Res
         ),
         None => (
             "--ipalloc-range",
-            "run 'weave reset --force' first, which removes the containers of this host from the network",
+            "run 'weave reset --force' first, which removes this host and its containers from the network, and then 'weave init' or 'weave join'",
         ),
     };
     let was_renamed = stored.identity.iter().any(|known| known.renamed.is_some());

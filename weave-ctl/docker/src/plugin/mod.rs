@@ -25,7 +25,7 @@ use weave_types::ipv6_range::PrefixError;
 /// Reason why a request of Docker is refused. Docker shows the text to the user.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Refusal {
-    #[error("weave is not running on this host; start it with 'weave launch'")]
+    #[error("weave is not running on this host; 'weave status' says how to start it")]
     NotRunning,
     #[error("IP address allocation is disabled")]
     NoAllocation,
