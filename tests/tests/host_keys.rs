@@ -591,3 +591,44 @@ fn strangers_cannot_fill_the_log() {
         Ok(())
     });
 }
+
+#[test]
+fn losses_are_named_before_a_reset_and_after_damage() {
+    Plan::mesh(2).test("losses", |lab: &Lab| {
+        let (admin, member) = (lab.host(1)?, lab.host(2)?);
+        init(admin, &[])?;
+        join(member, admin, &[])?;
+        let ends = [admin.endpoint("web")?, member.endpoint("client")?];
+        let set_up = "weave-ctl dns-add 192.0.2.7 -h db && weave-ctl service import 5432 192.0.2.7:5432";
+        let items = [
+            "the name db.weave.local (192.0.2.7)",
+            "the service 'import 5432 192.0.2.7:5432'",
+        ];
+        admin.sh(set_up)?;
+        let reset = |answer: &str| format!("echo {answer} | script -qec 'weave-ctl reset --force' /dev/null");
+        let warnings = ["running container", "the only admin", "Nothing was changed"];
+        wait_output(admin, &reset("n"), &[&items[..], &warnings].concat())?;
+
+        // The advice for a damaged file keeps the key.
+        admin.sh("weave-ctl stop && echo damaged > $WEAVE_DATA_DIR/weave.redb")?;
+        wait_output(
+            admin,
+            "weave-ctl doctor",
+            &["move it away, then: weave launch --resume"],
+        )?;
+        admin.sh("rm $WEAVE_DATA_DIR/weave.redb && weave-ctl launch --resume")?;
+        admin.wait_connection_to(member, &[ENCRYPTED])?;
+        ends[1].container.wait_ping(ends[0].ip)?;
+        wait_output(admin, "weave-ctl status", &items)?;
+        admin.sh(set_up)?;
+        wait_output(
+            admin,
+            "echo $(weave-ctl status | grep -c 'was lost') losses",
+            &["0 losses"],
+        )?;
+
+        admin.sh(&reset("y"))?;
+        ensure!(!admin.data_dir().join(FILE).exists());
+        Ok(())
+    });
+}

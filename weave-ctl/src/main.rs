@@ -25,6 +25,7 @@ mod inspect;
 mod kube;
 pub mod launch;
 mod logs;
+mod losses;
 mod names;
 mod options;
 mod owner;

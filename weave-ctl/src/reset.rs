@@ -1,5 +1,6 @@
 //! `weave reset` (cli.md 4.16): leaves the cluster and removes everything that weave created.
 
+use std::io::{self, IsTerminal as _};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -14,7 +15,7 @@ use weave_overlay::fastdp::datapath::vxlan_name;
 
 use super::client::Client;
 use super::launch::saved;
-use super::{Env, Failure, Outcome, Paths, need_root, note, stop};
+use super::{Env, Failure, Outcome, Paths, losses, need_root, note, stop};
 
 /// Maximum wait until another host confirms that it has the addresses, and the interval between two checks.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,13 +26,17 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Leave the cluster, and remove all that weave has made on this host
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Running containers are disconnected. Another peer takes over the addresses of this host.\n\n\
+    after_help = "Running containers are disconnected. Another peer takes over the addresses of this host.\n\
+    At a terminal, the command first lists what will be lost, and asks.\n\n\
     Examples:\n  weave reset\n  weave reset --force"
 )]
 pub(crate) struct ResetArgs {
     /// Reset even if the daemon is not running; its addresses are then not handed over to another peer
     #[arg(long)]
     force: bool,
+    /// Do not ask for confirmation at a terminal
+    #[arg(long, short)]
+    yes: bool,
 }
 
 pub(super) async fn reset(args: &ResetArgs, env: &Env) -> Outcome {
@@ -44,6 +49,11 @@ pub(super) async fn reset(args: &ResetArgs, env: &Env) -> Outcome {
         let for_people = "weave is not running, so it cannot hand this host's addresses to another one.\n\
             Run 'weave launch --resume' first; or 'weave reset --force', and then 'weave rmpeer' on another host.";
         return Err(Failure::error(super::terminal::wording(text, for_people)));
+    }
+    if !args.yes && io::stdin().is_terminal() && io::stderr().is_terminal() {
+        losses::confirm(env).await?;
+    } else {
+        losses::report(env);
     }
     let client = env.client().without_waiting();
     let limit = if running { STOP_TIMEOUT } else { Duration::ZERO };
@@ -164,17 +174,16 @@ pub(super) fn warn_on_error(removed: Result<(), impl std::fmt::Display>) {
     }
 }
 
-pub(super) fn remove(path: &Path) -> std::io::Result<()> {
+pub(super) fn remove(path: &Path) -> io::Result<()> {
     let removed = match std::fs::symlink_metadata(path) {
         Ok(found) if found.is_dir() => std::fs::remove_dir_all(path),
         Ok(_) => std::fs::remove_file(path),
         Err(e) => Err(e),
     };
     match removed {
-        Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(std::io::Error::other(format!(
-            "cannot remove {}: {e}",
-            path.display()
-        ))),
+        Err(e) if e.kind() != io::ErrorKind::NotFound => {
+            Err(io::Error::other(format!("cannot remove {}: {e}", path.display())))
+        }
         _ => Ok(()),
     }
 }

@@ -9,6 +9,7 @@ mod data_loss;
 mod endpoints;
 pub mod exiting;
 pub mod host_key;
+pub mod inventory;
 mod known_addresses;
 #[cfg(feature = "kubernetes")]
 mod kubernetes;

@@ -1,5 +1,6 @@
 //! Report for `/report`, `/status` and `/metrics`: that of the node, to which each other part adds its own.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use nix::sys::resource::{Resource, getrlimit};
@@ -10,6 +11,7 @@ use weave_node::{Detail, RequestError};
 use weave_report::{Notice, Report};
 use weave_services::Services;
 
+use crate::inventory::Keeper;
 use crate::option_warnings::{absent_addresses, unusable_values};
 use crate::options::LaunchOptions;
 
@@ -21,6 +23,7 @@ pub(crate) struct Reporter {
     pub(crate) restarts: u32,
     pub(crate) node: NodeHandle,
     pub(crate) host: HostHandle,
+    pub(crate) inventory: Arc<Keeper>,
     pub(crate) services: Services,
     pub(crate) endpoints: weave_endpoints::Endpoints,
     pub(crate) docker: weave_docker::service::Status,
@@ -32,6 +35,9 @@ impl Reporter {
         let mut report = self.host.complete(self.node.report(detail).await?).await?;
         report.services = self.services.status();
         self.docker.fill(&mut report);
+        report
+            .notices
+            .extend(self.inventory.lost().into_iter().map(Notice::Lost));
         let not_isolated = self.endpoints.not_isolated().into_iter();
         report.notices.extend(not_isolated.map(Notice::NotIsolated));
         if let (Some(dns), Some(server), Some(options)) = (&mut report.dns, &self.dns, &self.options.dns) {

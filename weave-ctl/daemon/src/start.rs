@@ -299,7 +299,10 @@ async fn run_once(
     let endpoints = containers.endpoints.clone();
     let (services, task) = Services::new(&handle, &host, store, endpoints, domain, saved.stored.services);
     tasks.spawn(task);
+    let inventory = crate::inventory::Keeper::new(store, &options.paths)?;
+    tasks.spawn(Arc::clone(&inventory).run());
     let reporter = Reporter {
+        inventory: Arc::clone(&inventory),
         options: options.clone(),
         started,
         restarts: initial.restarts,
@@ -377,6 +380,7 @@ async fn run_once(
     }
     // Last attempt to save delayed changes.
     store.recover();
+    inventory.update();
     let host_stopped = host_tasks.stop(reason == ExitReason::HandOver).await;
     servers.join_all().await;
     if let Some((docker, _tasks)) = docker {

@@ -55,6 +55,10 @@ fn noticed(notice: &Notice) -> Finding {
         Notice::NotIsolated(text) => Finding::warning("subnet-not-isolated", text)
             .why("containers that ask for no subnet may get an address in this one, and then reach its containers")
             .run("use a subnet outside the default subnet, or give all hosts a smaller --ipalloc-default-subnet: see docs/isolation.md"),
+        Notice::Lost(item) => Finding::warning("configuration-lost", format!("{item} was lost with this host's data"))
+            .why("the data file was missing, or is an older backup, and no other host keeps a copy")
+            .run("add it again with 'weave service', 'weave dns-add' or 'weave expose'")
+            .run("if it is no longer needed: weave restart"),
         Notice::NotAttached(text) => Finding::problem("container-not-attached", text)
             .why("the container runs without its interface, its names or its labels")
             .run("fix the error above; the daemon keeps trying"),

@@ -29,7 +29,9 @@ pub fn key(container: &str, addr: IpAddr, hostname: &str) -> String {
     format!("{PREFIX}{addr} {hostname} {container}")
 }
 
-fn decode(key: &str) -> Option<(&str, IpAddr, &str)> {
+/// Returns the container, the address and the host name in a [`key`].
+#[must_use]
+pub fn decode(key: &str) -> Option<(&str, IpAddr, &str)> {
     let mut parts = key.strip_prefix(PREFIX)?.splitn(3, ' ');
     let digits = parts.next()?;
     let addr = match digits.len() {

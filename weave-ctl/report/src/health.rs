@@ -133,6 +133,8 @@ pub struct RisingDrops {
 /// Container or network that is not as its user expects, with a text for people.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Notice {
+    /// A service, name or exposed subnet was lost with the saved data.
+    Lost(String),
     /// A running Docker container cannot be attached.
     NotAttached(String),
     /// A subnet overlaps the default subnet.

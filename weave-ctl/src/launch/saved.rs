@@ -88,7 +88,7 @@ pub(crate) fn given(command: &clap::Command, matches: &clap::ArgMatches) -> Valu
 
 /// Returns the folders that hold a copy of the options and the password. The run directory is first, because it can be
 /// written when the disk cannot. The data directory of the environment is where a launch without options looks.
-pub(super) fn folders(paths: &Paths, data_dir: Option<&Path>) -> Vec<PathBuf> {
+pub(crate) fn folders(paths: &Paths, data_dir: Option<&Path>) -> Vec<PathBuf> {
     let mut folders = vec![paths.run_dir.clone()];
     folders.extend(data_dir.map(absolute));
     folders.push(paths.data_dir.clone());

@@ -70,6 +70,7 @@ pub struct Store {
     memory: Mutex<Memory>,
     /// Whether changes that cannot be saved are refused instead of delayed.
     strict: AtomicBool,
+    changed: tokio::sync::Notify,
 }
 
 /// Cached content, including changes that are not saved yet.
@@ -139,6 +140,7 @@ impl Store {
                 ..Memory::default()
             }),
             strict: AtomicBool::new(false),
+            changed: tokio::sync::Notify::new(),
         };
         if let Some(error) = write_failure {
             store.memory().set_write_failure(&error);
@@ -150,6 +152,11 @@ impl Store {
     /// Sets whether changes that cannot be saved are refused (`true`) or delayed.
     pub fn set_strict(&self, strict: bool) {
         self.strict.store(strict, Ordering::Release);
+    }
+
+    /// Waits until a change has been saved since the last call. For one caller only.
+    pub async fn changed(&self) {
+        self.changed.notified().await;
     }
 
     /// Returns the reason why nothing can be saved; `None` while the disk works.
@@ -411,6 +418,7 @@ impl Store {
         memory.record(&result);
         if result.is_ok() {
             memory.apply(effective);
+            self.changed.notify_one();
         }
         result
     }

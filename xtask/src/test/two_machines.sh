@@ -85,7 +85,7 @@ check_no_loss() {
 }
 
 reset() {
-    weave-ctl reset --force
+    weave-ctl reset --force --yes
     ip netns delete c
     for program in iptables ip6tables; do $program -F INPUT; done
 }
