@@ -95,7 +95,7 @@ fn peers_in_range(report: &Report) -> Option<Finding> {
     if peers.is_empty() {
         return None;
     }
-    let peers = super::list(&Vec::from_iter(peers.iter().map(ToString::to_string)));
+    let peers = list(&Vec::from_iter(peers.iter().map(ToString::to_string)));
     Some(
         Finding::warning("peer-in-range", format!("the containers' range includes addresses of hosts: {peers}"))
             .why("containers cannot reach these hosts, and neither can a host that has an address on the weave network")

@@ -54,12 +54,14 @@ pub(super) async fn prepare(
         }
         return Ok(None);
     }
-    let tls = settings.proxy.tls.as_ref().map(acceptor).transpose()?;
+    // At a restart or a boot, the network must come back even if the proxy cannot.
+    let is_required = is_requested && !settings.managed;
+    let tls = settings.proxy.tls.as_ref().map(acceptor).transpose();
     let engine = Engine::parse(api).with_context(|| format!("{api} is not a unix:// or tcp:// address"));
     let folders = folders.map_err(|error| anyhow!("Could not find the weavewait volume: {error}"));
-    let (engine, folders) = match engine.and_then(|engine| Ok((engine, folders?))) {
-        Ok(both) => both,
-        Err(why) if is_requested => bail!("Could not start proxy: {why}"),
+    let (engine, folders, tls) = match engine.and_then(|engine| Ok((engine, folders?, tls?))) {
+        Ok(all) => all,
+        Err(why) if is_required => bail!("Could not start proxy: {why}"),
         Err(why) => {
             tracing::warn!("the Docker API proxy is disabled: {why}");
             return Ok(None);
@@ -73,7 +75,7 @@ pub(super) async fn prepare(
         Ok(()) if is_requested => Some(listen(settings, &engine, &inherited).await?),
         Ok(()) => listen(settings, &engine, &inherited).await.ok(),
         // A service manager may start the daemon before Docker; the proxy then starts later.
-        Err(why) if is_requested && !settings.managed => {
+        Err(why) if is_required => {
             bail!("Could not start proxy: no Docker at {api}: {why}")
         }
         Err(why) => {
