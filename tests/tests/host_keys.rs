@@ -2,10 +2,11 @@
 
 use std::fs;
 use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
+use std::net::{TcpStream, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use weave_mesh::roster::setting::Setting;
 use weave_mesh::roster::token::Token;
 use weave_mesh::roster::{Credentials, Hex, Roster};
 use weave_tests::endpoints::{answered, longest_ping_gap};
@@ -35,9 +36,7 @@ fn invite(admin: &Host, options: &[&str]) -> Result<String> {
     Ok(admin
         .weave(&[&["invite", "--token-only"], options].concat())?
         .ok()?
-        .split_whitespace()
-        .last()
-        .context("no token")?
+        .trim()
         .to_owned())
 }
 
@@ -134,16 +133,9 @@ fn a_token_admits_one_host_and_a_bad_one_changes_nothing() {
         );
         let file = member.run_dir().with_extension("token");
         fs::write(&file, &used)?;
-        enter(
-            member,
-            "join",
-            &[
-                "--ipalloc-range=10.40.0.0/16",
-                "--token-file",
-                &file.to_string_lossy(),
-            ],
-        )?;
+        enter(member, "join", &["--token-file", &file.to_string_lossy()])?;
         member.wait_connection_to(admin, &[ENCRYPTED])?;
+        wait_output(member, "weave-ctl status", &["Range: 10.40.0.0/16"])?;
         admin.weave(&["invite", "--withdraw", &withdrawn])?.ok()?;
         wait_output(
             admin,
@@ -156,6 +148,16 @@ fn a_token_admits_one_host_and_a_bad_one_changes_nothing() {
             secret: Hex([0; 16]),
             ..token.clone()
         };
+        let unencrypted = Token {
+            settings: vec![Setting::TrustedSubnets("0.0.0.0/0".parse()?)],
+            ..token.clone()
+        };
+        let with_option = format!("--http-addr=0.0.0.0:6784 {valid}");
+        fs::write(&file, &with_option)?;
+        refused(
+            enter(guest, "join", &["--token-file", &file.to_string_lossy()])?,
+            "is one word",
+        )?;
         let diverted = Token {
             addresses: vec![other.address().to_string()],
             ..token
@@ -165,6 +167,8 @@ fn a_token_admits_one_host_and_a_bad_one_changes_nothing() {
             (expiring, "has expired"),
             (withdrawn, "was withdrawn"),
             (wrong.encode(), "is unknown"),
+            (unencrypted.encode(), "is unknown"),
+            (with_option, "is one word"),
             (diverted.encode(), "not the one that has issued the token"),
             (valid[..valid.len() - 2].to_owned(), "not a complete token"),
         ] {
@@ -208,7 +212,7 @@ fn a_token_admits_one_host_and_a_bad_one_changes_nothing() {
         for host in [admin, member] {
             ensure!(
                 !host.log().contains(&used[20..])
-                    && !host.log().contains(&used.parse::<Token>()?.secret.to_string())
+                    && !host.log().contains(&used.parse::<Token>()?.proof().to_string())
             );
         }
         Ok(())
@@ -548,6 +552,83 @@ fn a_stranger_learns_only_that_it_is_weave_and_a_public_key() {
                 "{received:?}"
             );
         }
+        Ok(())
+    });
+}
+
+#[test]
+fn strangers_cannot_fill_the_log() {
+    Plan::mesh(2).test("logflood", |lab: &Lab| {
+        let (host, stranger) = (lab.host(1)?, lab.host(2)?);
+        init(host, &[])?;
+        let before = host.log().lines().count();
+        netns::inside(stranger.netns(), || {
+            let mut handshakes = 0;
+            wait_for("100 failed handshakes", LIMIT, || {
+                for _ in 0..10 {
+                    let junk = format!("{handshakes} is not a header");
+                    let mut stream = TcpStream::connect((host.address(), 6783))?;
+                    stream.set_read_timeout(Some(LIMIT))?;
+                    stream.read_exact(&mut [0; 7])?;
+                    stream.write_all(junk.as_bytes())?;
+                    let _may_be_reset = stream.read_to_end(&mut Vec::new());
+                    handshakes += 1;
+                    let socket = UdpSocket::bind((stream.local_addr()?.ip(), 0))?;
+                    for port in [53, 6783, 6784] {
+                        socket.send_to(junk.as_bytes(), (host.address(), port))?;
+                    }
+                }
+                Ok((handshakes >= 100).then_some(()))
+            })
+        })?;
+        host.sh("curl -s '127.0.0.1:6784/report?format=%7B%7Bjunk[1-100]%7D%7D'")?;
+        let log = host.log();
+        ensure!(log.lines().count() < before + 60, "{log}");
+
+        // The flood hides nothing else.
+        join(stranger, host, &[])?;
+        ensure!(host.log().contains("has joined"));
+        Ok(())
+    });
+}
+
+#[test]
+fn losses_are_named_before_a_reset_and_after_damage() {
+    Plan::mesh(2).test("losses", |lab: &Lab| {
+        let (admin, member) = (lab.host(1)?, lab.host(2)?);
+        init(admin, &[])?;
+        join(member, admin, &[])?;
+        let ends = [admin.endpoint("web")?, member.endpoint("client")?];
+        let set_up = "weave-ctl dns-add 192.0.2.7 -h db && weave-ctl service import 5432 192.0.2.7:5432";
+        let items = [
+            "the name db.weave.local (192.0.2.7)",
+            "the service 'import 5432 192.0.2.7:5432'",
+        ];
+        admin.sh(set_up)?;
+        let reset = |answer: &str| format!("echo {answer} | script -qec 'weave-ctl reset --force' /dev/null");
+        let warnings = ["running container", "the only admin", "Nothing was changed"];
+        wait_output(admin, &reset("n"), &[&items[..], &warnings].concat())?;
+
+        // The advice for a damaged file keeps the key.
+        admin.sh("weave-ctl stop && echo damaged > $WEAVE_DATA_DIR/weave.redb")?;
+        wait_output(
+            admin,
+            "weave-ctl doctor",
+            &["move it away, then: weave launch --resume"],
+        )?;
+        admin.sh("rm $WEAVE_DATA_DIR/weave.redb && weave-ctl launch --resume")?;
+        admin.wait_connection_to(member, &[ENCRYPTED])?;
+        ends[1].container.wait_ping(ends[0].ip)?;
+        wait_output(admin, "weave-ctl status", &items)?;
+        admin.sh(set_up)?;
+        wait_output(
+            admin,
+            "echo $(weave-ctl status | grep -c 'was lost') losses",
+            &["0 losses"],
+        )?;
+
+        admin.sh(&reset("y"))?;
+        ensure!(!admin.data_dir().join(FILE).exists());
         Ok(())
     });
 }

@@ -6,6 +6,7 @@
 mod failure;
 
 mod address;
+mod advice;
 mod allocator;
 mod attach;
 mod bridges;
@@ -25,6 +26,7 @@ mod inspect;
 mod kube;
 pub mod launch;
 mod logs;
+mod losses;
 mod names;
 mod options;
 mod owner;
@@ -40,6 +42,7 @@ mod reset;
 mod restart;
 mod run;
 mod service;
+mod shell;
 mod stop;
 mod targets;
 mod terminal;
@@ -238,8 +241,12 @@ fn removed(name: &str) -> Failure {
          Please see release notes for further information"
     );
     let is_stop = name.starts_with("stop");
-    let instead = if is_stop { "stop" } else { "launch" };
-    let for_people = format!("There is no 'weave {name}'. Did you mean 'weave {instead}'?");
+    let instead = if is_stop {
+        "Did you mean 'weave stop'?"
+    } else {
+        advice::how_to_start()
+    };
+    let for_people = format!("There is no 'weave {name}'. {instead}");
     Failure::error(terminal::wording(text, for_people))
 }
 

@@ -10,6 +10,7 @@ mod endpoints;
 pub mod exiting;
 pub mod helper_process;
 pub mod host_key;
+pub mod inventory;
 mod known_addresses;
 #[cfg(feature = "kubernetes")]
 mod kubernetes;

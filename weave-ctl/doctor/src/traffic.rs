@@ -54,7 +54,11 @@ fn noticed(notice: &Notice) -> Finding {
     match notice {
         Notice::NotIsolated(text) => Finding::warning("subnet-not-isolated", text)
             .why("containers that ask for no subnet may get an address in this one, and then reach its containers")
-            .run("use a subnet outside the default subnet, or launch all hosts with a smaller --ipalloc-default-subnet: see docs/isolation.md"),
+            .run("use a subnet outside the default subnet, or give all hosts a smaller --ipalloc-default-subnet: see docs/isolation.md"),
+        Notice::Lost(item) => Finding::warning("configuration-lost", format!("{item} was lost with this host's data"))
+            .why("the data file was missing, or is an older backup, and no other host keeps a copy")
+            .run("add it again with 'weave service', 'weave dns-add' or 'weave expose'")
+            .run("if it is no longer needed: weave restart"),
         Notice::DockerNetwork(text) => Finding::warning("docker-network", text)
             .why("containers with --net=weave may not reach those of other hosts")
             .run("if the network exists, stop its containers and run 'docker network rm weave'; the daemon creates it again"),

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use weave_daemon::lock::{Lock, LockError};
 use weave_daemon::options::LaunchOptions;
-use weave_daemon::{absent_addresses, absent_resolv_conf, host_key, store, unusable_values};
+use weave_daemon::{absent_addresses, absent_resolv_conf, host_key, legacy, store, unusable_values};
+use weave_net::Netlink;
 use weave_net::firewall::blocking_chains;
-use weave_net::{NetError, Netlink, overlap};
 use weave_report::fastdp::UNCHECKED;
 
 use super::entry::Entry;
@@ -18,7 +18,9 @@ use super::flags::LaunchArgs;
 use super::options::{checked, fatal};
 use super::password;
 use super::proxy;
+use super::range::{self, Standing};
 use super::saved::{self, Completed};
+use super::service;
 use super::spawn::{self, Starting};
 use super::summary;
 use crate::client::Client;
@@ -41,7 +43,12 @@ const MESSAGE_AFTER: Duration = Duration::from_secs(1);
 
 /// Runs `weave launch`. `given_words` are the arguments, beginning with `launch`. With `entry` the host gets a key, after all
 /// checks have passed.
-pub(crate) fn launch(args: LaunchArgs, env: &Env, given_words: &[String], entry: Option<&Entry>) -> Outcome {
+pub(crate) fn launch(
+    mut args: LaunchArgs,
+    env: &Env,
+    given_words: &[String],
+    entry: Option<&Entry>,
+) -> Outcome {
     if args.has_token() {
         return Err(fatal("a token is not a peer: run 'weave join' with it."));
     }
@@ -49,14 +56,20 @@ pub(crate) fn launch(args: LaunchArgs, env: &Env, given_words: &[String], entry:
     // combination of flags makes it spawn another daemon.
     let detached_value = std::env::var(DETACHED).ok();
     let detached = detached_value.is_some();
+    let mut words = given_words.to_vec();
+    words.retain(|word| word != "--replace");
+    let resumes_service = service::resumes(&args, env);
+    if resumes_service {
+        args.resume = Some(true);
+        words.insert(1, "--resume".to_owned());
+    }
+    let may_open = args.resume != Some(true) || args.is_configured_elsewhere();
     // The options of a spawned daemon are complete. Other users than root cannot read the saved ones.
-    let completed = match !detached && need_root().is_ok() {
+    let mut completed = match !detached && need_root().is_ok() {
         true => Some(saved::complete(&args, env)?),
         false => None,
     };
     let (replaces, given) = (args.replace, args.given.clone());
-    let mut words = given_words.to_vec();
-    words.retain(|word| word != "--replace");
     if let Some(completed) = &completed {
         words.splice(1..1, completed.restored.clone());
     }
@@ -87,8 +100,13 @@ pub(crate) fn launch(args: LaunchArgs, env: &Env, given_words: &[String], entry:
     need_root()?;
     // The daemon inherits the limit, so a restart must fail here, before the old daemon ends.
     weave_daemon::raise_file_limit().map_err(fatal)?;
-    if !options.managed {
-        proxy::check_tls(&options.proxy, &options.docker_api)?;
+    if !options.managed
+        && let Err(failure) = proxy::check_tls(&options.proxy, &options.docker_api)
+    {
+        if !options.resume {
+            return Err(failure);
+        }
+        notes.push(format!("{}\nThe network starts nevertheless.", failure.text));
     }
     // Other users can see a password in the arguments or the environment, so the process replaces itself by one that
     // reads it from a pipe.
@@ -100,10 +118,20 @@ pub(crate) fn launch(args: LaunchArgs, env: &Env, given_words: &[String], entry:
         Err(error) if options.host_key != Some(false) => return Err(fatal(format!("{error:#}"))),
         loaded => loaded.unwrap_or_default(),
     };
-    let has_key = entry.is_some() || credentials.is_some();
+    let standing = if replaces || credentials.is_some() {
+        Standing::Member
+    } else {
+        Standing::of(&options.paths)
+    };
+    let had_key = completed.as_ref().is_some_and(|completed| completed.had_key);
+    let has_key = entry.is_some() || credentials.is_some() || had_key || options.host_key == Some(true);
     if has_key && options.host_key.is_none() {
         // Restarts get this option too, so that they do not open the host if its files are lost.
         words.insert(1, "--host-key".to_owned());
+        options.host_key = Some(true);
+        if let Some(completed) = &mut completed {
+            completed.require_key();
+        }
     }
     match (no_password, has_key) {
         (true, _) => None,
@@ -116,6 +144,10 @@ pub(crate) fn launch(args: LaunchArgs, env: &Env, given_words: &[String], entry:
     if let Some(completed) = &completed {
         if !no_password && !has_key && options.password.is_none() && !completed.has_record {
             password::check_earlier_version(&options, options.resume && !foreground)?;
+            // Nothing shows that this host's network was open. A user may resume that of Weave Net, which saved no options.
+            if resumes_service || !(may_open || legacy::has_data(&options.paths.data_dir)) {
+                return Err(service::not_configured());
+            }
         }
         let has_run = options.paths.data_dir.join(store::FILE_NAME).exists();
         if options.resume && !foreground && has_run && !completed.has_record {
@@ -134,7 +166,14 @@ pub(crate) fn launch(args: LaunchArgs, env: &Env, given_words: &[String], entry:
         Ok(())
     };
     if foreground {
+        if entry.is_some() {
+            block_on(range::check(&options, standing, entry))?;
+        }
         enter(&mut options)?;
+        if resumes_service {
+            // An option that is removed from /etc/default/weave must not come back.
+            completed = None;
+        }
         return run_in_foreground(options, completed);
     }
     let client = Client::new(&options.http_addr, &options.paths.run_dir).without_waiting();
@@ -143,12 +182,18 @@ pub(crate) fn launch(args: LaunchArgs, env: &Env, given_words: &[String], entry:
             check_no_daemon(&options, &client).await?;
         }
         check_bridge(&options).await?;
-        check_range(&options).await
+        range::check(&options, standing, entry).await
     })?;
     let absent = absent_addresses(&options).into_iter();
     let absent = absent.chain(absent_resolv_conf(&options));
     absent.for_each(|line| note(&format!("WARNING: {line}")));
     enter(&mut options)?;
+    if entry.is_some()
+        && let Some(completed) = &completed
+    {
+        // The token is used up, so the network's settings must outlast a start that fails.
+        completed.save(&options);
+    }
     let restarts_service = replaces && !once && restart::systemd::has_options();
     if replaces {
         block_on(stop::before_restart(env, restarts_service))?;
@@ -165,9 +210,7 @@ pub(crate) fn launch(args: LaunchArgs, env: &Env, given_words: &[String], entry:
         Err(_) => drop(start()),
     }
     if ready.is_err() && entry.is_some() {
-        note(
-            "This host has got its key. Once the cause below is mended, start it with 'weave launch' and the same options.",
-        );
+        note("This host has got its key. Fix the cause below, and run the same command again.");
     }
     ready?;
     if let Some(completed) = completed {
@@ -267,51 +310,6 @@ async fn check_bridge(options: &LaunchOptions) -> Outcome {
     Err(failure!(
         "The containers of this host are attached to the bridge {before}, which the last launch used. Launch with --weave-bridge {before}, or run 'weave reset' first."
     ))
-}
-
-/// Checks the allocation range for overlaps with the host's routes (cli.md 4.3, step 7).
-async fn check_range(options: &LaunchOptions) -> Outcome {
-    let Some(ipam) = &options.ipam else { return Ok(()) };
-    let checked = async {
-        let nl = Netlink::current().await?;
-        // An overlap of the IPv6 prefix is only a warning, even for the default prefix: a host that needs no IPv6 must
-        // still start after an upgrade.
-        if let Some(range) = ipam.ipv6
-            && let Err(overlap @ NetError::NetworkOverlap { .. }) =
-                overlap::check_network(&nl, range.prefix().into(), &[&options.bridge]).await
-        {
-            note(&format!("WARNING: {overlap}."));
-            note(
-                "Unless this is deliberate, you must pick another --ipalloc-range6 and set it on all hosts.",
-            );
-        }
-        overlap::check_network(&nl, ipam.range.into(), &[&options.bridge]).await
-    };
-    let range = ipam.range.to_string();
-    range_outcome(checked.await, ipam.range_is_default, &range, note)
-}
-
-pub(super) fn range_outcome(
-    checked: Result<(), NetError>,
-    is_default: bool,
-    range: &str,
-    warn: impl Fn(&str),
-) -> Outcome {
-    match checked {
-        Ok(()) => Ok(()),
-        Err(e @ NetError::NetworkOverlap { .. }) if is_default => Err(failure!(
-            "{e}\nERROR: Default --ipalloc-range {range} overlaps with existing route on host.\n\
-                 You must pick another range and set it on all hosts."
-        )),
-        Err(NetError::NetworkOverlap { .. }) => {
-            warn(&format!(
-                "WARNING: Specified --ipalloc-range {range} overlaps with existing route on host."
-            ));
-            warn("Unless this is deliberate, you must pick another range and set it on all hosts.");
-            Ok(())
-        }
-        Err(e) => Err(e.into()),
-    }
 }
 
 async fn wait_until_ready(starting: &mut Starting, options: &LaunchOptions, client: &Client) -> Outcome {

@@ -235,6 +235,8 @@ fn options(
         text += &format!("Environment={}\n", quoted(&format!("{name}={value}"), false));
     }
     let folder = folder.display().to_string().replace('%', "%%");
+    // This setting cannot be quoted, and another user may have named the directory.
+    let folder = folder.replace(['\n', '\r', '\\'], "?");
     text += &format!("WorkingDirectory=-{folder}\n");
     text + &command_lines(words, paths)
 }
@@ -260,6 +262,7 @@ fn quoted(word: &str, in_command: bool) -> String {
             '%' => quoted.push_str("%%"),
             '$' if in_command => quoted.push_str("$$"),
             '\n' => quoted.push_str("\\n"),
+            '\r' => quoted.push_str("\\r"),
             c => quoted.push(c),
         }
     }
@@ -389,11 +392,11 @@ mod tests {
         };
         let words = ["/weave-ctl", "launch", "host 1"].map(str::to_owned);
         let variables = vec![("WEAVE_MTU".to_owned(), "1300".to_owned())];
-        let text = options(words.into_iter(), variables, Path::new("/f"), &paths);
+        let text = options(words.into_iter(), variables, Path::new("/f\nUser=x"), &paths);
         for line in [
             "EnvironmentFile=",
             "Environment=\"WEAVE_MTU=1300\"",
-            "WorkingDirectory=-/f",
+            "WorkingDirectory=-/f?User=x",
             "ReadWritePaths=\"-/d\"",
             "ExecStart=",
             "ExecStart=\"/weave-ctl\" \"launch\" \"host 1\"",
