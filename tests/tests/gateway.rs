@@ -76,7 +76,7 @@ fn a_host_without_an_address_is_closed_also_without_its_daemon() {
         host.kill_daemon()?;
         check_closed(&[(guest.netns(), &target)])?;
         host.sh("nft flush ruleset")?;
-        reach(guest.netns(), &target, "host")
+        reach(guest.netns(), &target, "host").map(drop)
     });
 }
 

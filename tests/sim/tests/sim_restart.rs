@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use weave_ipam::mode::InitMode;
-use weave_sim::{ClientRequest, Launch, Settings, World, name};
+use weave_sim::{ClientRequest, Daemon, Launch, Settings, World, name};
 
 const SEEDS: u64 = 40;
 /// Interval at which the kernels' tables are checked.
@@ -60,14 +60,15 @@ fn restarts_change_no_answer_and_the_names_of_dead_hosts_expire() {
         has_password: true,
         has_fast_path: true,
     });
-    let launch = |world: &mut World, node: usize| world.launch(node, if node == 0 { &[] } else { &[0] });
+    let launch =
+        |world: &mut World<Daemon>, node: usize| world.launch(node, if node == 0 { &[] } else { &[0] });
     // Whether each address counts as reachable; `None` while the query is held back.
-    let answer = |world: &World, node: usize| {
+    let answer = |world: &World<Daemon>, node: usize| {
         let zone = world.nodes[node].zone();
         let answers = zone.lookup("web", DOMAIN).unwrap();
         (!zone.expects("web", DOMAIN)).then(|| Vec::from_iter(answers.iter().map(|one| one.reachable)))
     };
-    let watch = |world: &mut World, seconds: u32| {
+    let watch = |world: &mut World<Daemon>, seconds: u32| {
         for _ in 0..seconds * 200 {
             for node in world.running_nodes() {
                 let answer = answer(world, node);
@@ -99,6 +100,7 @@ fn restarts_change_no_answer_and_the_names_of_dead_hosts_expire() {
 
     world.crash(1);
     world.crash(2);
+    world.run(12);
     launch(&mut world, 1);
     world.run(30);
     assert_eq!(answer(&world, 0), Some(vec![true, true, false]));

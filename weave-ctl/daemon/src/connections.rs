@@ -463,7 +463,7 @@ mod tests {
         );
         let (listener, mut tasks) = (transport::listen(None, 0).unwrap(), JoinSet::new());
         let address = SocketAddr::from(([127, 0, 0, 1], listener.local_addr().unwrap().port()));
-        tasks.spawn(connections.accept(listener));
+        tasks.spawn(accept(Arc::clone(&connections.shared), listener));
         (connections, address, tasks)
     }
 
