@@ -2,8 +2,11 @@
 
 use std::fs;
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
+use std::os::unix::fs::FileExt as _;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, Result, ensure};
+use weave_mesh::handshake::Features;
+use weave_mesh::transport;
 use weave_tests::engine::need;
 use weave_tests::lab::{Lab, Options, Plan, Underlay, netns};
 use weave_tests::process::{LIMIT, wait_for};
@@ -33,6 +36,81 @@ fn whoever_can_join_can_claim_names_and_addresses_and_read_their_traffic() {
             client.wait_ping(address)
         });
     }
+}
+
+/// Returns the writable mappings of a process that contain these bytes.
+fn mappings_with(pid: i32, bytes: &[u8]) -> Result<Vec<String>> {
+    let memory = fs::File::open(format!("/proc/{pid}/mem"))?;
+    let mut found = Vec::new();
+    let mappings = fs::read_to_string(format!("/proc/{pid}/maps"))?;
+    for line in mappings.lines() {
+        let Some((range, _)) = line.split_once(" rw-p ") else {
+            continue;
+        };
+        let (start, end) = range.split_once('-').context("no range")?;
+        let start = u64::from_str_radix(start, 16)?;
+        let mut content = vec![0; usize::try_from(u64::from_str_radix(end, 16)? - start)?];
+        // A mapping may have gone meanwhile.
+        let _ = memory.read_exact_at(&mut content, start);
+        // SAFETY: both pointers are valid for their lengths.
+        let at = unsafe {
+            libc::memmem(
+                content.as_ptr().cast(),
+                content.len(),
+                bytes.as_ptr().cast(),
+                bytes.len(),
+            )
+        };
+        if !at.is_null() {
+            found.push(line.to_owned());
+        }
+    }
+    Ok(found)
+}
+
+#[test]
+fn the_key_of_an_ended_connection_is_not_in_memory() {
+    const PASSWORD: &str = "correct horse battery staple";
+    Plan::mesh(2).test("wiped", |lab: &Lab| {
+        let host = lab.host(1)?;
+        host.launch(&["--password", PASSWORD])?;
+        let lock = fs::read_to_string(host.run_dir().join("weave.lock"))?;
+        let pid = lock.lines().next().context("no PID")?.parse()?;
+        let features = Features {
+            name: "02:00:00:00:99:99".parse()?,
+            nickname: "visitor".to_owned(),
+            uid: 7,
+            conn_id: 7,
+            short_id: None,
+            trusted: false,
+            overlays: Some(vec!["sleeve".to_owned()]),
+            extra: [].into(),
+        };
+        let visit = async || {
+            let stream = transport::dial((host.address(), 6783).into(), None).await?;
+            let password = PASSWORD.parse()?;
+            let (mut link, _) =
+                transport::perform_handshake(stream, &features, Some(&password), true).await?;
+            link.reader.next().await?;
+            let key = *link.session.as_ref().context("no key")?.as_bytes();
+            ensure!(
+                !mappings_with(pid, &key)?.is_empty(),
+                "the key in use was not found"
+            );
+            Ok(key)
+        };
+        let key = netns::inside(lab.host(2)?.netns(), || {
+            tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()?
+                .block_on(visit())
+        })?;
+        wait_for("the key to be wiped", LIMIT, || {
+            let found = mappings_with(pid, &key)?;
+            ensure!(found.is_empty(), "{found:?}");
+            Ok(Some(()))
+        })
+    });
 }
 
 #[test]

@@ -316,9 +316,10 @@ fn check_api_access(underlay: Underlay, any: &str, [exposed, foreign, near1, nea
                 "--no-spoof-check",
             ])?;
             let (container, _) = first.attached("inside")?;
-            // The host has an address on the bridge, as after `expose`, and is the container's default gateway.
+            // The host has an address on the bridge, and is the container's default gateway.
             let (bridge, host) = (address_of(exposed)?, first.address());
-            ip(first.netns(), format!("address add {exposed} dev weave nodad"))?;
+            // The IPv6 address follows from the IPv4 address.
+            first.weave(&["expose", "10.32.7.7/12"])?.ok()?;
             ip(container.netns(), format!("route replace default via {bridge}"))?;
             // The container also uses an address outside the range, to which the host has a route.
             ip(

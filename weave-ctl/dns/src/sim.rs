@@ -319,7 +319,10 @@ impl World {
             if is_reachable {
                 self.peers[n].known.insert(peer(other));
             } else if self.peers[n].known.remove(&peer(other)) {
-                self.run_step(n, None, |names, out| names.on_peer_removed(out, peer(other), ""));
+                self.run_step(n, None, |names, out| {
+                    names.on_peer_removed(out, peer(other), "");
+                    names.mark_departed(out, peer(other));
+                });
             }
         }
     }
