@@ -266,3 +266,22 @@ fn as_nobody<T: Send>(host: &Host, work: impl FnOnce() -> Result<T> + Send) -> R
         work()
     })
 }
+
+#[test]
+fn a_services_address_does_not_open_the_host_after_data_and_rules_are_lost() {
+    Plan::mesh(1).test("lost-uses", |lab| {
+        let host = lab.host(1)?;
+        host.sh("weave-ctl init --no-restart")?;
+        let (_web, address) = host.attached("web")?;
+        host.sh(&format!("weave-ctl service export 8080 {address}:80"))?;
+        let addresses = || host.sh("ip -4 -o address show dev weave");
+        wait_for("the service's address", LIMIT, || {
+            Ok((!addresses()?.is_empty()).then_some(()))
+        })?;
+        host.sh(
+            "weave-ctl stop; nft flush ruleset; rm $WEAVE_DATA_DIR/weave.redb; weave-ctl launch --resume",
+        )?;
+        ensure!(addresses()?.is_empty(), "{}", addresses()?);
+        Ok(())
+    });
+}

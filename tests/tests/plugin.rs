@@ -251,6 +251,15 @@ fn stopped_containers_start_whatever_happens_to_the_network() {
             engine.launch(&[])?;
             start()?;
         }
+
+        // A running container keeps the network through a reset, so Docker still needs answers.
+        host.sh("docker network create --driver=weavemesh own")?;
+        engine.weave(&["reset"])?.ok()?;
+        let refused = engine.docker(&["run", "--rm", "--net=weave", "box", "true"])?.fails_with(125)?;
+        ensure!(refused.contains("weave is not running"), "{refused}");
+        let removed = engine.weave(&["stop", "--for-uninstall"])?.ok()?;
+        ensure!(removed.contains("the container db"), "{removed}");
+        ensure!(!host.sh("docker network ls")?.contains("weave"), "{removed}");
         Ok(())
     });
 }

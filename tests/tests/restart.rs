@@ -185,6 +185,7 @@ fn a_hung_daemon_is_replaced() {
         host.launch(&["--no-restart=false"])?;
         let hung = daemon_pid(host)?;
         signal(hung, libc::SIGSTOP);
+        host.sh("kill -KILL $(cat $WEAVE_RUN_DIR/weave-standby.pid)")?;
         wait_for("the watchdog to replace the daemon", LIMIT, || {
             Ok((daemon_pid(host)? != hung).then_some(()))
         })?;
@@ -193,7 +194,12 @@ fn a_hung_daemon_is_replaced() {
             "{}",
             host.log()
         );
-        Ok(())
+
+        signal(supervisor(host).context("no supervisor runs")?, libc::SIGKILL);
+        wait_for("doctor to miss the supervisor", LIMIT, || {
+            let findings = host.weave(&["doctor"])?.stdout;
+            Ok(findings.contains("weave-supervise has ended").then_some(()))
+        })
     });
 }
 

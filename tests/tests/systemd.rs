@@ -272,6 +272,7 @@ fn docker_starts_although_weave_cannot() {
             ];
             docker(&systemd, &[&run[..], &SLEEP].concat())?.ok()?;
         }
+        systemd.sh("docker run -d --restart=always --stop-signal=KILL --net=container:weave --name=sidecar box sleep 100000")?;
         let running = || systemd.sh("docker ps --format '{{.Names}}' | sort | xargs");
 
         // The units stop and start as in a reboot, in which the data file is damaged.
@@ -280,10 +281,10 @@ fn docker_starts_although_weave_cannot() {
         systemd.sh("systemctl start --no-block weave; systemctl start docker")?;
         ensure!(running()? == "bridge\n", "{}", running()?);
 
-        // Once weave runs, it starts the container that Docker has given up on.
-        systemd.sh("cd /var/lib/weave; mv backup weave.redb")?;
-        wait_for("both containers to run", LIMIT, || {
-            Ok((running()? == "bridge weave\n").then_some(()))
+        // Once weave runs, it starts the containers that Docker has given up on. A hung standby process doesn't prevent that.
+        systemd.sh("kill -STOP $(cat /run/weave/weave-standby.pid); cd /var/lib/weave; mv backup weave.redb")?;
+        wait_for("all containers to run", LIMIT, || {
+            Ok((running()? == "bridge sidecar weave\n").then_some(()))
         })
     });
 }

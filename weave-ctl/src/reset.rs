@@ -83,10 +83,18 @@ pub(super) async fn reset(args: &ResetArgs, env: &Env) -> Outcome {
     }
     stop::stop_daemon(paths, STOP_TIMEOUT).await?;
     drop(network_lock);
-    super::restart::end_standby(&paths.run_dir);
+    // In a container, no process outlives this command.
+    if standby::is_needed_by_docker(paths) && !env.foreground {
+        note(
+            "NOTE: Docker still has a weave network, so the process weave-standby keeps answering it. \
+             Remove the network with 'docker network rm', and run 'weave reset' again.",
+        );
+    } else {
+        super::restart::end_standby(&paths.run_dir);
+    }
     let recorded = PluginRecord::read(&paths.run_dir).map_or_else(Vec::new, |record| record.sockets);
     for socket in recorded.into_iter().chain(stop::plugin_sockets(env)) {
-        // Sockets on which systemd listens belong to systemd.
+        // Sockets on which systemd or the standby process listens are theirs.
         if !is_in_use(&socket) {
             warn_on_error(remove(&socket));
         }
@@ -163,8 +171,12 @@ fn remove_files(paths: &Paths) {
     warn_on_error(remove(&paths.bpf_dir));
     warn_on_error(remove(&WaitFolders::root(&paths.data_dir)));
     warn_on_error(remove(&paths.saved_requests()));
+    let has_standby = standby::is_running(&paths.run_dir);
     for dir in [&paths.data_dir, &paths.run_dir] {
         for file in our_files(dir) {
+            if has_standby && standby::owns_file(&file) {
+                continue;
+            }
             warn_on_error(remove(&file));
         }
     }
@@ -193,7 +205,9 @@ pub(super) fn remove(path: &Path) -> io::Result<()> {
 
 /// Returns whether a daemon has left saved state, in which case this host may still own addresses.
 pub(super) fn has_data(paths: &Paths) -> bool {
-    !our_files(&paths.data_dir).is_empty()
+    our_files(&paths.data_dir)
+        .iter()
+        .any(|file| !standby::owns_file(file))
 }
 
 /// Files of weave in a folder: data, log, lock and sockets all have names that begin with `weave`. The saved options and

@@ -10,7 +10,8 @@ use weave_daemon::exiting::is_exiting;
 use weave_daemon::lock::Lock;
 use weave_daemon::standby;
 use weave_docker::options::{MESH_SOCKET, SOCKET};
-use weave_docker::plugin::network::{self, KeepFor, NAME, NetworkLock};
+use weave_docker::plugin::network::{self, KeepFor, NAME, NetworkLock, Removed};
+use weave_docker::plugin::options::{FILE_NAME, Networks};
 use weave_docker::plugin::record::PluginRecord;
 use weave_docker::{DEFAULT_HOST, DockerError};
 use weave_doctor::{HostFacts, joining};
@@ -54,7 +55,7 @@ pub(crate) struct StopArgs {
     /// Write the state for Weave Net 2 to PREFIXdata.db instead of its container weavedb
     #[arg(long, value_name = "PREFIX", requires = "for_weave_net")]
     db_prefix: Option<String>,
-    /// For the scripts of packages: remove Docker's network even if stopped containers refer to it
+    /// For the scripts of packages: disconnect all containers, and remove all of Docker's weave networks
     #[arg(long, hide = true, conflicts_with_all = ["keep_traffic", "for_weave_net"])]
     for_uninstall: bool,
 }
@@ -69,7 +70,7 @@ pub(super) async fn stop(args: &StopArgs, env: &Env) -> Outcome {
     let is_running = Lock::holder(&env.paths.run_dir).is_some();
     // Docker removes the network only if its plugin answers.
     if args.for_uninstall && (is_running || standby::is_running(&env.paths.run_dir)) {
-        network_lock = remove_network(env, KeepFor::RunningContainers).await;
+        network_lock = remove_all_networks(env).await;
     } else if !args.keep_traffic && is_running {
         network_lock = remove_network(env, KeepFor::AnyContainer).await;
         warn_of_proxy(env).await;
@@ -90,6 +91,9 @@ pub(super) async fn stop(args: &StopArgs, env: &Env) -> Outcome {
         }
     };
     drop(network_lock);
+    if args.for_uninstall {
+        restart::end_standby(&env.paths.run_dir);
+    }
     if !ended {
         note(wording(
             "Weave is not running (ignore on Kubernetes).",
@@ -190,6 +194,35 @@ pub(super) async fn remove_network(env: &Env, keep_for: KeepFor) -> Option<Netwo
         )),
     }
     lock
+}
+
+/// Removes all networks of weave's drivers. Without the plugin, Docker would wait for them at each start, and delay all
+/// other containers. Returns the lock like [`remove_network`].
+async fn remove_all_networks(env: &Env) -> Option<NetworkLock> {
+    let record = plugin_record(env);
+    if record.docker.is_empty() || !standby::is_needed_by_docker(&env.paths) {
+        return None;
+    }
+    let lock = tokio::time::timeout(STOP_TIMEOUT, lock_network(&env.paths.run_dir)).await;
+    let networks = Networks::load(env.paths.data_dir.join(FILE_NAME));
+    for id in networks.ids() {
+        // Packages discard standard error.
+        match network::remove_by_force(&record.docker, &id).await {
+            Ok(Some(Removed { name, disconnected })) => {
+                for container in disconnected {
+                    out(&format!(
+                        "Disconnected the container {container} from the network {name}.\n"
+                    ));
+                }
+                out(&format!("Removed Docker's network {name}.\n"));
+            }
+            Ok(None) => {}
+            Err(error) => out(&format!(
+                "WARNING: Docker will start slowly until you run 'docker network rm {id:.12}': {error}\n"
+            )),
+        }
+    }
+    lock.ok().flatten()
 }
 
 /// Waits until the daemon does not work on Docker's network. Returns `None` if the lock's file cannot be opened.

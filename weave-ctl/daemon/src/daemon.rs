@@ -12,7 +12,7 @@ use weave_store::Store;
 
 use crate::connections::{Connections, Event};
 use crate::saver::{Saver, Storage};
-use crate::watchdog::{self, Phase, Watchdog};
+use crate::watchdog::{self, Watchdog};
 
 /// Maximum number of events of one queue in one turn, so that saving and answering are not delayed for long.
 const BATCH: usize = 256;
@@ -112,7 +112,7 @@ impl Daemon {
                     self.check_disk();
                     self.handle(Input::Saved(result?));
                 }
-                _ = heartbeat.tick() => watchdog.feed(Phase::Loop),
+                _ = heartbeat.tick() => watchdog.feed(),
                 () = &mut timer, if deadline.is_some() => {}
             }
         }

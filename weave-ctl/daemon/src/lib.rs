@@ -28,7 +28,7 @@ pub mod saved_password;
 mod saver;
 pub mod standby;
 mod start;
-mod watchdog;
+pub mod watchdog;
 
 pub use option_warnings::{absent_addresses, absent_resolv_conf, unusable_values};
 pub use start::{STOP_FILE, check_options, raise_file_limit, run};

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use nix::sys::resource::{Resource, getrlimit};
+use weave_dns::server::{PORT, REDIRECTED_PORT};
 use weave_handle::NodeHandle;
 use weave_host::HostHandle;
 use weave_net::time_limit;
@@ -22,6 +23,7 @@ pub(crate) struct Reporter {
     /// Number of consecutive starts after a crash.
     pub(crate) restarts: u32,
     pub(crate) standby: crate::standby::Link,
+    pub(crate) watchdog: crate::watchdog::Watchdog,
     pub(crate) port_conflicts: crate::start::PortConflicts,
     pub(crate) node: NodeHandle,
     pub(crate) host: HostHandle,
@@ -33,6 +35,22 @@ pub(crate) struct Reporter {
 }
 
 impl Reporter {
+    /// Returns why WeaveDNS has port 53, although it should leave that free.
+    fn dns_port_fallback(&self) -> Option<String> {
+        if !self.options.dns.as_ref()?.is_redirected {
+            return None;
+        }
+        let address = self
+            .dns
+            .as_ref()?
+            .addresses()
+            .into_iter()
+            .find(|address| address.port() == PORT)?;
+        Some(format!(
+            "WeaveDNS has bound {address}, because another process had port {REDIRECTED_PORT}. Stop that process, and run 'weave restart'"
+        ))
+    }
+
     pub(crate) async fn report(&self, detail: Detail) -> Result<Report, RequestError> {
         let mut report = self.host.complete(self.node.report(detail).await?).await?;
         report.services = self.services.status();
@@ -58,6 +76,8 @@ impl Reporter {
         process.open_files_limit = getrlimit(Resource::RLIMIT_NOFILE).unwrap_or_default().0;
         process.trouble.extend(absent_addresses(&self.options));
         process.trouble.extend(self.standby.failure());
+        process.trouble.extend(self.watchdog.failure());
+        process.trouble.extend(self.dns_port_fallback());
         process.trouble.extend(self.port_conflicts.describe());
         for (flag, why) in unusable_values(&self.options) {
             let remedy = match flag {

@@ -41,7 +41,7 @@ use crate::option_warnings::{absent_addresses, absent_resolv_conf};
 use crate::options::LaunchOptions;
 use crate::report::Reporter;
 use crate::saver::Storage;
-use crate::standby::{Link, Supervision};
+use crate::standby::Link;
 use crate::watchdog::Watchdog;
 
 /// Limit of open files for this process.
@@ -59,28 +59,32 @@ pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
         .enable_all()
         .build()
         .context("cannot start")?;
-    let supervision = supervision(&options);
+    let is_service = std::env::var_os("INVOCATION_ID").is_some() && std::os::unix::process::parent_id() == 1;
+    let is_supervised = is_service || options.launch.is_some();
     let ended = runtime.block_on(async {
         let mut signals = Signals::new(&options)?;
-        let standby = if options.standby {
-            Link::start(options.paths.clone(), supervision)?
-        } else {
-            Link::disabled()
-        };
+        let (standby, connect) = Link::new(options.paths.clone(), is_supervised);
         let watchdog = Watchdog::start(standby.clone())?;
+        if options.standby {
+            watchdog
+                .cover_start(tokio::task::spawn_blocking(connect))
+                .await??;
+        } else {
+            drop(connect);
+        }
         let store = Arc::new(Store::open(options.paths.data_dir.join(weave_store::FILE_NAME))?);
         let mut passwords = take_passwords(&mut options);
         // A new peer name or a first password ends the daemon, and starts another one in this process.
         loop {
-            let reason = run_once(
+            let daemon = run_once(
                 options.clone(),
                 &mut passwords,
                 &store,
                 &mut signals,
                 &standby,
                 &watchdog,
-            )
-            .await?;
+            );
+            let reason = watchdog.cover_start(Box::pin(daemon)).await?;
             options.password = signals.first_password.take();
             if options.password.is_some() {
                 tracing::info!("=== restarting with a password ===");
@@ -88,7 +92,7 @@ pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
             } else if reason == ExitReason::Renamed {
                 tracing::info!("=== restarting with another peer name ===");
             } else {
-                let is_restarted = signals.is_terminated && supervision != Supervision::None;
+                let is_restarted = signals.is_terminated && is_supervised;
                 standby.exit(is_restarted || reason == ExitReason::HandOver).await;
                 return anyhow::Ok(is_restarted);
             }
@@ -107,18 +111,6 @@ pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
         }
     }
     Ok(())
-}
-
-/// Returns who restarts this daemon.
-fn supervision(options: &LaunchOptions) -> Supervision {
-    let is_service = std::env::var_os("INVOCATION_ID").is_some() && std::os::unix::process::parent_id() == 1;
-    if sd_notify::watchdog_enabled().is_some() {
-        Supervision::Watchdog
-    } else if is_service || options.launch.is_some() {
-        Supervision::RestartOnly
-    } else {
-        Supervision::None
-    }
 }
 
 /// Takes the password out of the options, because it may change at run time, and saves it for the next start. Without
@@ -275,22 +267,13 @@ async fn run_once(
     let port_conflicts = PortConflicts::default();
     let mut config = settings::host(&options, saved.identity.name, is_encrypted);
     config.udp_port_user = port_conflicts.check_udp(options.port);
-    let guarded = watchdog.during(Guarded::new(config, nl, bridge)).await;
+    let guarded = Guarded::new(config, nl, bridge).await;
     let Resources {
         listeners,
         docker,
         host: prepared,
         dns,
-    } = watchdog
-        .during(Resources::open(
-            &options,
-            &guarded,
-            &handle,
-            store,
-            &saved,
-            &port_conflicts,
-        ))
-        .await?;
+    } = Resources::open(&options, &guarded, &handle, store, &saved, &port_conflicts).await?;
     let (host, dns_handle) = (prepared.handle().clone(), dns.as_ref().map(Server::handle));
     if let Some(ipam) = &mut options.ipam {
         ipam.ipv6 = host.config().ipv6;
@@ -315,7 +298,7 @@ async fn run_once(
     let starting = prepared.run(started, dns_handle.clone(), move |port| {
         endpoints.port_vanished(port)
     });
-    let mut starting = std::pin::pin!(watchdog.during(starting));
+    let mut starting = std::pin::pin!(starting);
     let (mut host_tasks, paths) = loop {
         tokio::select! {
             running = &mut starting => break running?,
@@ -353,6 +336,7 @@ async fn run_once(
         started,
         restarts: initial.restarts,
         standby: standby.clone(),
+        watchdog: watchdog.clone(),
         port_conflicts,
         node: handle.clone(),
         host: host.clone(),

@@ -12,8 +12,9 @@ use crate::launch::{in_own_session, saved};
 use crate::terminal::{Terminal, wording};
 use crate::{Env, Failure, Outcome, block_on, need_root, note, out, stop};
 
-/// Variables through which systemd talks to one process.
-const OF_SYSTEMD: [&str; 7] = [
+/// Variables through which systemd or the supervisor talks to one process.
+const OF_PARENT: [&str; 8] = [
+    weave_daemon::watchdog::SUPERVISOR_VARIABLE,
     "WATCHDOG_PID",
     "WATCHDOG_USEC",
     "NOTIFY_SOCKET",
@@ -136,7 +137,7 @@ fn resume(environment: &[(OsString, OsString)], lock: &fs::File) -> Outcome {
     // These variables are among the saved options, which may have been changed since.
     let is_option = |name: &OsString| saved::VARIABLES.iter().any(|(variable, _)| name == variable);
     let is_kept = |name: &OsString| {
-        name != DETACHED && !is_option(name) && !OF_SYSTEMD.iter().any(|other| name == other)
+        name != DETACHED && !is_option(name) && !OF_PARENT.iter().any(|other| name == other)
     };
     let status = std::env::current_exe().and_then(|program| {
         let mut launch = Command::new(program);

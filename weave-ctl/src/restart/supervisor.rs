@@ -1,20 +1,24 @@
-//! `weave supervise`: starts the daemon and restarts it after a crash, on hosts without systemd.
+//! `weave supervise`: starts the daemon and restarts it after a crash or a hang, on hosts without systemd.
 //!
 //! `weave launch` starts the supervisor, which ends when the daemon ends without an error.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
+use std::os::fd::OwnedFd;
 use std::path::Path;
-use std::process::{ExitStatus, Stdio};
+use std::process::ExitStatus;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use tokio::io::AsyncReadExt as _;
+use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use weave_daemon::helper_process::HelperProcess;
+use weave_daemon::watchdog;
 use weave_types::calendar::log_time;
 
 use crate::launch::RUNNING;
@@ -99,10 +103,16 @@ async fn supervise(words: &[String], folder: &Path, paths: &Paths, launched: &At
         let started = Instant::now();
         let mut stopping = false;
         let ended = match start(&program, words, folder, &paths.log()) {
-            Ok(mut daemon) => loop {
+            Ok((mut daemon, mut heartbeats)) => loop {
                 tokio::select! {
                     status = daemon.wait() => break status,
                     _ = terminated.recv() => stopping = true,
+                    () = wait_for_silence(&mut heartbeats) => {
+                        // The daemon may have ended meanwhile.
+                        let _ = daemon.start_kill();
+                        let timeout = watchdog::TIMEOUT;
+                        warn(&paths.log(), &format!("the watchdog killed the daemon, which was unresponsive for {timeout:?}"));
+                    }
                 }
             },
             Err(error) => Err(error),
@@ -119,7 +129,10 @@ async fn supervise(words: &[String], folder: &Path, paths: &Paths, launched: &At
         failures = if was_stable { 1 } else { failures + 1 };
         let backoff = backoff(failures);
         let why = ended.map_or_else(|error| error.to_string(), |status| status.to_string());
-        log_restart(&paths.log(), &why, backoff);
+        warn(
+            &paths.log(),
+            &format!("the daemon has ended unexpectedly ({why}); it restarts in {backoff:?}"),
+        );
         tokio::select! {
             () = tokio::time::sleep(backoff) => {}
             _ = terminated.recv() => return Ok(0),
@@ -127,15 +140,39 @@ async fn supervise(words: &[String], folder: &Path, paths: &Paths, launched: &At
     }
 }
 
-fn start(program: &Path, words: &[String], folder: &Path, log_path: &Path) -> io::Result<Child> {
+/// Completes when the daemon has sent no heartbeat for the watchdog's timeout. That is counted in intervals, so that
+/// time in which the whole host stood still counts only once.
+async fn wait_for_silence(heartbeats: &mut UnixStream) {
+    let mut silence = Duration::ZERO;
+    let mut received = [0; 64];
+    while silence < watchdog::TIMEOUT {
+        tokio::select! {
+            Ok(1..) = heartbeats.read(&mut received) => silence = Duration::ZERO,
+            () = tokio::time::sleep(watchdog::INTERVAL) => silence += watchdog::INTERVAL,
+        }
+    }
+}
+
+/// Starts the daemon, and returns it with the socket on which its heartbeats arrive.
+fn start(
+    program: &Path,
+    words: &[String],
+    folder: &Path,
+    log_path: &Path,
+) -> io::Result<(Child, UnixStream)> {
     let (stdout, stderr) = log(log_path)?;
     let mut daemon = Command::new(program);
     daemon.args(words);
-    daemon.stdin(Stdio::null()).stdout(stdout).stderr(stderr);
+    let (heartbeats, sender) = UnixStream::pair()?;
+    daemon.env(watchdog::SUPERVISOR_VARIABLE, "1");
+    daemon
+        .stdin(OwnedFd::from(sender.into_std()?))
+        .stdout(stdout)
+        .stderr(stderr);
     if folder.exists() {
         daemon.current_dir(folder);
     }
-    daemon.spawn()
+    Ok((daemon.spawn()?, heartbeats))
 }
 
 /// Delay before the next start after this number of consecutive failures.
@@ -152,10 +189,9 @@ pub(crate) fn log(path: &Path) -> io::Result<(File, File)> {
     Ok((log.try_clone()?, log))
 }
 
-fn log_restart(path: &Path, why: &str, backoff: Duration) {
+fn warn(path: &Path, message: &str) {
     let time = log_time(SystemTime::now());
-    let text =
-        format!("WARN: {time} the daemon has ended unexpectedly ({why}); it restarts in {backoff:?}\n");
+    let text = format!("WARN: {time} {message}\n");
     // A full disk must not end the supervisor.
     let _ = log(path).and_then(|(mut log, _)| log.write_all(text.as_bytes()));
 }

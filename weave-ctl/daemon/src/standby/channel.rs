@@ -18,28 +18,20 @@ use serde::{Deserialize, Serialize};
 use socket2::{Domain, SockAddr, Socket, Type};
 use weave_sockets::Key;
 
+/// Name of the socket in the run directory.
+pub(super) const FILE_NAME: &str = "weave-standby.sock";
 /// How long a client waits for the standby process.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum length of a message, in bytes. A message has at most one path.
 const MAX_MESSAGE: usize = 8192;
-
-/// Who restarts the daemon after a crash.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Supervision {
-    /// Nobody, as far as weave knows.
-    None,
-    /// A process without a watchdog. The standby process kills the daemon if it hangs.
-    RestartOnly,
-    /// systemd, whose watchdog is enabled.
-    Watchdog,
-}
 
 /// Message to the standby process.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Request {
     /// A daemon's first message. The answer is a [`Reply::Socket`] for each held socket, then [`Reply::Welcome`].
     Hello {
-        supervision: Supervision,
+        /// Whether another daemon follows if this one crashes.
+        is_supervised: bool,
         data_dir: PathBuf,
     },
     /// Hold the attached socket. `is_served`: the daemon answers its requests.
@@ -92,7 +84,7 @@ impl FileId {
 
 /// Returns the path at which the standby process listens.
 pub(super) fn path(run_dir: &Path) -> PathBuf {
-    run_dir.join("weave-standby.sock")
+    run_dir.join(FILE_NAME)
 }
 
 /// Opens the listening socket of the standby process.

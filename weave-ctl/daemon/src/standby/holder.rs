@@ -122,9 +122,6 @@ impl Holder {
     }
 
     pub(super) fn heartbeat(&mut self) {
-        if let Daemon::Connected { silence, .. } = &mut self.daemon {
-            *silence = Duration::ZERO;
-        }
         self.sockets.values_mut().for_each(Held::heartbeat);
     }
 

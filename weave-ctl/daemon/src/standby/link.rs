@@ -12,7 +12,7 @@ use tokio::sync::{oneshot, watch};
 use weave_sockets::Key;
 use weave_types::paths::Paths;
 
-use super::channel::{Channel, FileId, Reply, Request, Supervision};
+use super::channel::{Channel, FileId, Reply, Request};
 
 /// How long a socket stays open although no part of the running daemon claims it. Some parts start late.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -52,33 +52,28 @@ impl Drop for Serving {
 }
 
 impl Link {
-    /// Returns a link that does nothing, for a daemon in a container, which no process can outlive.
-    pub(crate) fn disabled() -> Self {
-        Self {
-            events: mpsc::channel().0,
-            failure: watch::channel(None).1,
-        }
-    }
-
-    /// Takes over the sockets of the standby process, or starts one. The daemon also runs without it.
-    pub(crate) fn start(paths: Paths, supervision: Supervision) -> io::Result<Self> {
+    /// Returns the link, and a blocking function that takes over the sockets of the standby process, or starts one.
+    /// If that function is dropped, the link does nothing, as in a container, which no process can outlive.
+    pub(crate) fn new(paths: Paths, is_supervised: bool) -> (Self, impl FnOnce() -> io::Result<()>) {
         let (events, inbox) = mpsc::channel();
         let (failure_sender, failure) = watch::channel(None);
         let mut mirror = Mirror {
             paths,
-            supervision,
+            is_supervised,
+            // The unit that has the watchdog also starts the standby service.
+            is_service: sd_notify::watchdog_enabled().is_some(),
             connection: None,
             serving_since: None,
             next_attempt: Instant::now(),
             failure: failure_sender,
         };
-        let inherited = mirror.connect(Channel::connect(&mirror.paths.run_dir));
         let changes = events.clone();
-        weave_sockets::enable(inherited, move || drop(changes.send(Event::TableChanged)));
-        std::thread::Builder::new()
-            .name("standby".to_owned())
-            .spawn(move || mirror.run(&inbox))?;
-        Ok(Self { events, failure })
+        let connect = move || {
+            weave_sockets::enable(mirror.connect(), move || drop(changes.send(Event::TableChanged)));
+            let thread = std::thread::Builder::new().name("standby".to_owned());
+            thread.spawn(move || mirror.run(&inbox)).map(drop)
+        };
+        (Self { events, failure }, connect)
     }
 
     /// Returns why there is no standby process, for the report.
@@ -115,7 +110,9 @@ impl Link {
 /// State of the thread.
 struct Mirror {
     paths: Paths,
-    supervision: Supervision,
+    is_supervised: bool,
+    /// Whether systemd starts the standby process. Only that one has the sockets of `weave-plugin.socket`.
+    is_service: bool,
     connection: Option<Connection>,
     serving_since: Option<Instant>,
     next_attempt: Instant,
@@ -126,7 +123,6 @@ struct Connection {
     channel: Channel,
     /// What the standby process holds.
     mirrored: BTreeMap<Key, Mirrored>,
-    is_service: bool,
     /// Whether it runs another program than this daemon, as after an upgrade.
     is_outdated: bool,
 }
@@ -201,20 +197,20 @@ impl Mirror {
     }
 
     fn replace(&mut self) {
-        let run_dir = &self.paths.run_dir;
-        // The old process must end while it's connected, or it would clean up as if the daemon had gone.
-        let old = self.connection.take();
-        if let Some(pid) = old.as_ref().and_then(|old| old.channel.peer()) {
-            super::STANDBY.terminate(pid.as_raw());
+        if let Some(old) = self.connection.take() {
+            terminate(old.channel);
         }
-        let is_service = old.is_some_and(|old| old.is_service);
-        self.connect(super::wait_for_start(run_dir, || !is_service));
+        self.connect();
     }
 
-    /// Greets an existing standby process, or else a new one. Returns its sockets.
-    fn connect(&mut self, existing: io::Result<Channel>) -> Vec<(Key, OwnedFd)> {
-        let greeted = existing.and_then(|channel| self.greet(channel));
-        match greeted.or_else(|_| self.greet(super::start(&self.paths)?)) {
+    /// Connects to the running standby process, or to a new one.
+    fn open_channel(&self) -> io::Result<Channel> {
+        super::wait_for_start(&self.paths.run_dir, || !self.is_service).or_else(|_| super::start(&self.paths))
+    }
+
+    /// Greets the standby process, or its successor if it doesn't answer. Returns its sockets.
+    fn connect(&mut self) -> Vec<(Key, OwnedFd)> {
+        match self.greet().or_else(|_| self.greet()) {
             Ok((connection, sockets)) => {
                 self.connection = Some(connection);
                 self.failure.send_replace(None);
@@ -232,31 +228,38 @@ impl Mirror {
         }
     }
 
-    fn greet(&self, channel: Channel) -> io::Result<(Connection, Vec<(Key, OwnedFd)>)> {
+    fn greet(&mut self) -> io::Result<(Connection, Vec<(Key, OwnedFd)>)> {
+        let mut connection = Connection {
+            channel: self.open_channel()?,
+            mirrored: BTreeMap::new(),
+            is_outdated: false,
+        };
+        match self.fetch_sockets(&mut connection) {
+            Ok(sockets) => Ok((connection, sockets)),
+            Err(error) => {
+                terminate(connection.channel);
+                Err(error)
+            }
+        }
+    }
+
+    fn fetch_sockets(&mut self, connection: &mut Connection) -> io::Result<Vec<(Key, OwnedFd)>> {
         let hello = Request::Hello {
-            supervision: self.supervision,
+            is_supervised: self.is_supervised,
             data_dir: self.paths.data_dir.clone(),
         };
-        channel.send(&hello, None)?;
+        connection.channel.send(&hello, None)?;
         let mut sockets = Vec::new();
-        let mut mirrored = BTreeMap::new();
         loop {
-            match channel.receive()? {
+            match connection.channel.receive()? {
                 (Reply::Socket(key), socket) => {
-                    mirrored.insert(key.clone(), Mirrored::default());
+                    connection.mirrored.insert(key.clone(), Mirrored::default());
                     sockets.extend(socket.map(|socket| (key, socket)));
                 }
                 (Reply::Welcome { program, is_service }, _) => {
-                    let is_outdated = program != FileId::of_this_program();
-                    return Ok((
-                        Connection {
-                            channel,
-                            mirrored,
-                            is_service,
-                            is_outdated,
-                        },
-                        sockets,
-                    ));
+                    connection.is_outdated = program != FileId::of_this_program();
+                    self.is_service = is_service;
+                    return Ok(sockets);
                 }
                 (Reply::Synced, _) => return Err(io::ErrorKind::InvalidData.into()),
             }
@@ -271,6 +274,13 @@ impl Mirror {
                 .send(&Request::ExpectRestart(expects_restart), None);
             connection.channel.close();
         }
+    }
+}
+
+/// Ends a standby process while it's still connected. It would otherwise clean up as if the daemon had gone.
+fn terminate(channel: Channel) {
+    if let Some(pid) = channel.peer() {
+        super::STANDBY.terminate(pid.as_raw());
     }
 }
 

@@ -22,7 +22,6 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-pub(crate) use channel::Supervision;
 use channel::{Channel, Request};
 pub(crate) use link::Link;
 pub use process::run;
@@ -56,6 +55,15 @@ pub fn pid(run_dir: &Path) -> Option<i32> {
 /// Ends the standby process, if there is one. Docker's calls to weave get no answer afterwards.
 pub fn end(run_dir: &Path) {
     STANDBY.end(run_dir);
+}
+
+/// Returns whether a file in the data or run directory belongs to the standby process.
+#[must_use]
+pub fn owns_file(path: &Path) -> bool {
+    let mut names = [STANDBY.pid_file, channel::FILE_NAME]
+        .into_iter()
+        .chain(weave_docker::service::standby::FILES);
+    names.any(|name| path.ends_with(name))
 }
 
 /// Returns whether Docker has networks of weave's drivers, and may call them at any time.

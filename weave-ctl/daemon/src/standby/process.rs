@@ -1,25 +1,21 @@
 //! Main function of the standby process. One thread talks to the daemon; the other keeps time and answers requests.
 
-use std::io::{self, Write as _};
+use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use anyhow::Context as _;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use socket2::{SockRef, Socket};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing::level_filters::LevelFilter;
 use weave_docker::service::standby as docker;
-use weave_types::calendar::log_time;
 use weave_types::paths::Paths;
 
 use super::channel::{self, Channel, FileId, Reply, Request};
 use super::holder::{Creator, Holder};
 use super::schedule::Daemon;
-use super::{STANDBY, Supervision, descriptor_store};
-use crate::watchdog;
+use super::{STANDBY, descriptor_store};
 
 const TICK: Duration = Duration::from_millis(500);
 
@@ -28,7 +24,6 @@ struct Standby {
     /// Whether systemd runs this process, and decides when it ends.
     is_service: bool,
     holder: Mutex<Holder>,
-    daemon_pid: Mutex<Option<Pid>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -52,7 +47,6 @@ pub fn run(paths: Paths, plugin_dir: &Path) -> anyhow::Result<()> {
     let standby = Arc::new(Standby {
         holder: Mutex::new(initial_sockets(&paths, plugin_dir)?),
         is_service: weave_docker::service::is_awaited(),
-        daemon_pid: Mutex::default(),
         paths,
     });
     let run_dir = &standby.paths.run_dir;
@@ -106,25 +100,7 @@ impl Standby {
     fn tick(&self) {
         let mut holder = lock(&self.holder);
         holder.advance(TICK);
-        if holder.daemon.must_be_killed() {
-            self.kill_daemon();
-        }
         self.exit_if_finished(&mut holder);
-    }
-
-    fn kill_daemon(&self) {
-        let Some(pid) = lock(&self.daemon_pid).take() else {
-            return;
-        };
-        let _ = kill(pid, Signal::SIGKILL);
-        if let Ok(mut log) = std::fs::File::options().append(true).open(self.paths.log()) {
-            let time = log_time(SystemTime::now());
-            let seconds = watchdog::TIMEOUT.as_secs();
-            let line = format!(
-                "WARN: {time} the watchdog killed the daemon, which was unresponsive for {seconds} s\n"
-            );
-            let _ = log.write_all(line.as_bytes());
-        }
     }
 
     fn exit_if_finished(&self, holder: &mut Holder) {
@@ -167,16 +143,12 @@ impl Standby {
         let (request, socket) = channel.receive()?;
         match request {
             Request::Hello {
-                supervision,
+                is_supervised,
                 data_dir,
             } => {
-                *expects_restart = supervision != Supervision::None;
-                *lock(&self.daemon_pid) = channel.peer();
+                *expects_restart = is_supervised;
                 let mut holder = lock(&self.holder);
-                holder.daemon = Daemon::Connected {
-                    supervision,
-                    silence: Duration::ZERO,
-                };
+                holder.daemon = Daemon::Connected;
                 holder.data_dir = data_dir;
                 drop(holder);
                 self.welcome(channel)?;

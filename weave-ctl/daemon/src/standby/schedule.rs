@@ -10,9 +10,6 @@ use std::time::Duration;
 use weave_dns::server::{PORT, REDIRECTED_PORT};
 use weave_sockets::{DnsPart, Key};
 
-use super::Supervision;
-use crate::watchdog;
-
 /// How long Docker's calls wait for a daemon. With one tick added, this stays below 5 s.
 const DOCKER_DELAY: Duration = Duration::from_secs(4);
 /// How long all of a container's DNS queries wait for a daemon. Resolvers repeat a query after 5 s.
@@ -27,13 +24,8 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 /// What the standby process knows of the daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Daemon {
-    Expected {
-        absence: Duration,
-    },
-    Connected {
-        supervision: Supervision,
-        silence: Duration,
-    },
+    Expected { absence: Duration },
+    Connected,
     Stopped,
 }
 
@@ -56,13 +48,12 @@ impl Daemon {
         match self {
             Self::Expected { absence } if *absence >= RESTART_TIMEOUT => *self = Self::Stopped,
             Self::Expected { absence } => *absence += elapsed,
-            Self::Connected { silence, .. } => *silence += elapsed,
-            Self::Stopped => {}
+            Self::Connected | Self::Stopped => {}
         }
     }
 
     pub(super) fn is_connected(self) -> bool {
-        matches!(self, Self::Connected { .. })
+        self == Self::Connected
     }
 
     /// Returns how long it's worth waiting for a daemon that has just stopped answering.
@@ -72,11 +63,6 @@ impl Daemon {
         } else {
             RECOVERY_TIME
         }
-    }
-
-    /// Returns whether the daemon hangs, and will be restarted only if the standby process kills it.
-    pub(super) fn must_be_killed(self) -> bool {
-        matches!(self, Self::Connected { supervision: Supervision::RestartOnly, silence } if silence >= watchdog::TIMEOUT)
     }
 
     /// Returns the duty for a socket that no daemon has served for the time `unserved`.
@@ -102,20 +88,13 @@ impl Daemon {
 mod tests {
     use super::*;
 
-    fn connected(supervision: Supervision) -> Daemon {
-        Daemon::Connected {
-            supervision,
-            silence: Duration::ZERO,
-        }
-    }
-
     #[test]
     fn docker_is_answered_in_time_in_every_state() {
         let key = Key::Plugin {
             path: "/p".into(),
             has_ipam: true,
         };
-        for daemon in [Daemon::EXPECTED, connected(Supervision::None), Daemon::Stopped] {
+        for daemon in [Daemon::EXPECTED, Daemon::Connected, Daemon::Stopped] {
             assert_eq!(daemon.duty(&key, Duration::from_millis(4500)), Duty::Answer);
         }
         assert_eq!(Daemon::EXPECTED.duty(&key, Duration::from_secs(3)), Duty::Hold);
@@ -129,16 +108,5 @@ mod tests {
         assert_eq!(daemon.duty(&key, RESTART_TIMEOUT), Duty::Hold);
         daemon.advance(Duration::from_secs(1));
         assert_eq!(daemon.duty(&key, RESTART_TIMEOUT), Duty::Close);
-    }
-
-    #[test]
-    fn only_a_silent_daemon_that_will_be_restarted_is_killed() {
-        for supervision in [Supervision::None, Supervision::RestartOnly, Supervision::Watchdog] {
-            let mut daemon = connected(supervision);
-            daemon.advance(watchdog::TIMEOUT / 2);
-            assert!(!daemon.must_be_killed());
-            daemon.advance(watchdog::TIMEOUT / 2);
-            assert_eq!(daemon.must_be_killed(), supervision == Supervision::RestartOnly);
-        }
     }
 }

@@ -109,6 +109,11 @@ impl SavedState {
         if let Some(previous) = previous.filter(|_| stored.ipam.is_none()) {
             previous.warn(&data_dir.join(store::FILE_NAME));
             identity.had_ring = true;
+            if options.host_key == Some(true)
+                && let Some(bridge) = bridge
+            {
+                remove_unexplained_addresses(nl, bridge).await?;
+            }
             let peers = data_loss::read_peers(&options.paths, is_encrypted);
             store.save_updates(&[(KNOWN_PEERS_KEY.to_owned(), peers)].into());
         }
@@ -210,6 +215,19 @@ async fn import_legacy(
         store.set_flag(&flag, &value)?;
     }
     import_legacy_names(store, data_dir, name);
+    Ok(())
+}
+
+/// Removes the bridge's addresses whose purpose was lost with both the data and the firewall rules. They would otherwise
+/// count as exposed, like those that Weave Net leaves, and open the host.
+async fn remove_unexplained_addresses(nl: &Netlink, bridge: &Link) -> anyhow::Result<()> {
+    let rules = weave_net::gateway::rules(nl.ns()).await.unwrap_or_default();
+    for address in expose::addresses(nl, bridge).await? {
+        if weave_net::gateway::listed_uses(&rules, address).is_empty() {
+            tracing::warn!("removing {address} from the bridge, because nothing shows what it was for");
+            expose::remove_address(nl, &bridge.name, address).await?;
+        }
+    }
     Ok(())
 }
 

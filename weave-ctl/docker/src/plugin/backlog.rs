@@ -1,5 +1,6 @@
 //! Work that Docker's calls have left for the daemon while it was unavailable (control.md 4.9).
 
+use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -12,9 +13,12 @@ use crate::client::{self, DockerError};
 use crate::lookup;
 
 /// File in the data directory with one [`Removal`] per line.
-const REMOVALS: &str = "weave-released";
+pub(crate) const REMOVALS: &str = "weave-released";
 /// File in the data directory that exists if a container could not start because the daemon was unavailable.
-const REFUSED: &str = "weave-refused";
+pub(crate) const REFUSED: &str = "weave-refused";
+
+/// How often the start of a refused container is tried. An attempt may wait a minute for an address.
+const MAX_ATTEMPTS: u32 = 30;
 
 /// Something that Docker has removed.
 #[derive(Debug, PartialEq, Eq)]
@@ -88,13 +92,67 @@ impl Backlog {
 
 /// Starts the containers with a restart policy that are down only because the daemon was unavailable. Docker tries
 /// such a container once, at boot or after its crash, and then leaves it stopped.
-///
-/// # Errors
-/// If the engine at `host` doesn't answer.
-pub(crate) async fn start_refused_containers(host: &str) -> Result<(), DockerError> {
+#[derive(Default)]
+pub(crate) struct Restarter {
+    /// Number of attempts, by container ID. A failed attempt replaces the error by which the container was found.
+    attempts: BTreeMap<String, u32>,
+}
+
+/// Container with a restart policy whose last start has failed.
+struct Failed {
+    id: String,
+    name: String,
+    was_refused: bool,
+    /// ID of the container whose network namespace it shares.
+    parent: Option<String>,
+}
+
+impl Restarter {
+    /// Tries each container once. Returns whether there was none left to try.
+    ///
+    /// # Errors
+    /// If the engine at `host` doesn't answer.
+    pub(crate) async fn run(&mut self, host: &str) -> Result<bool, DockerError> {
+        let mut failed = list_failed(host).await?;
+        // A sidecar can start only after its parent.
+        failed.sort_by_key(|container| container.parent.is_some());
+        let mut is_done = true;
+        for Failed {
+            id,
+            name,
+            was_refused,
+            parent,
+        } in failed
+        {
+            let is_known = |id: &String| self.attempts.contains_key(id);
+            if !(was_refused || is_known(&id) || parent.as_ref().is_some_and(is_known)) {
+                continue;
+            }
+            let path = format!("/containers/{id}/start");
+            let attempts = self.attempts.entry(id).or_default();
+            if *attempts == MAX_ATTEMPTS {
+                continue;
+            }
+            *attempts += 1;
+            is_done = false;
+            match client::send(host, Method::POST, &path, None).await {
+                Ok(()) => {
+                    tracing::info!("started container {name}, which Docker could not start without weave")
+                }
+                Err(error) => tracing::warn!("cannot start container {name}: {error}"),
+            }
+        }
+        if is_done {
+            self.attempts.clear();
+        }
+        Ok(is_done)
+    }
+}
+
+async fn list_failed(host: &str) -> Result<Vec<Failed>, DockerError> {
+    let mut failed = Vec::new();
     for container in lookup::list_stopped(host).await? {
-        let path = format!("/containers/{}", container.id);
-        let details: Value = match client::get(host, &format!("{path}/json")).await {
+        let details: Value = match client::get(host, &format!("/containers/{}/json", container.id)).await {
             Err(DockerError::NotFound(_) | DockerError::Refused(_)) => continue,
             details => details?,
         };
@@ -104,20 +162,21 @@ pub(crate) async fn start_refused_containers(host: &str) -> Result<(), DockerErr
                 .and_then(Value::as_str)
                 .unwrap_or_default()
         };
-        // Docker's calls don't name the container, and it keeps nothing of a refusal but the text.
-        let was_refused = field("/State/Error").contains(UNAVAILABLE_ADVICE);
         let has_policy = !matches!(field("/HostConfig/RestartPolicy/Name"), "" | "no");
-        if was_refused && has_policy && field("/State/Status") == "exited" {
-            let name = &container.name;
-            match client::send(host, Method::POST, &format!("{path}/start"), None).await {
-                Ok(()) => {
-                    tracing::info!("started container {name}, which Docker could not start without weave")
-                }
-                Err(error) => tracing::warn!("cannot start container {name}: {error}"),
-            }
+        let error = field("/State/Error");
+        if has_policy && field("/State/Status") == "exited" && !error.is_empty() {
+            failed.push(Failed {
+                id: container.id,
+                name: container.name,
+                // Docker's calls don't name the container, and it keeps nothing of a refusal but the text.
+                was_refused: error.contains(UNAVAILABLE_ADVICE),
+                parent: field("/HostConfig/NetworkMode")
+                    .strip_prefix("container:")
+                    .map(str::to_owned),
+            });
         }
     }
-    Ok(())
+    Ok(failed)
 }
 
 #[cfg(test)]

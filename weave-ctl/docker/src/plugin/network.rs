@@ -40,6 +40,7 @@ const CHOSEN: [&str; 6] = [
 #[serde(rename_all = "PascalCase", default)]
 struct Network {
     id: String,
+    name: String,
     driver: String,
     options: Option<BTreeMap<String, String>>,
     labels: Option<BTreeMap<String, String>>,
@@ -299,7 +300,7 @@ impl Keeper {
 pub enum KeepFor {
     /// Also those that are stopped, or have never run.
     AnyContainer,
-    /// Only running ones. For when the plugin goes for good: Docker would wait for it at each start.
+    /// Only running ones.
     RunningContainers,
 }
 
@@ -321,4 +322,41 @@ pub async fn remove(host: &str, driver: &str, keep_for: KeepFor) -> Result<Vec<S
         delete(host, &network).await?;
     }
     Ok(running)
+}
+
+/// Network that [`remove_by_force`] has removed.
+#[derive(Debug)]
+pub struct Removed {
+    pub name: String,
+    /// Names of the containers that were running on it.
+    pub disconnected: Vec<String>,
+}
+
+/// Disconnects the running containers of a network, and removes it. Returns `None` if there is no such network.
+///
+/// # Errors
+/// The engine's message.
+pub async fn remove_by_force(host: &str, id: &str) -> Result<Option<Removed>, DockerError> {
+    let network: Network = match client::get(host, &format!("/networks/{id}")).await {
+        Err(DockerError::NotFound(_)) => return Ok(None),
+        found => found?,
+    };
+    let mut disconnected = Vec::new();
+    for (container, endpoint) in network.containers.iter().flatten() {
+        let name = endpoint["Name"].as_str().unwrap_or(container);
+        let request = json!({"Container": name, "Force": true});
+        client::send(
+            host,
+            Method::POST,
+            &format!("/networks/{id}/disconnect"),
+            Some(&request),
+        )
+        .await?;
+        disconnected.push(name.to_owned());
+    }
+    delete(host, &network).await?;
+    Ok(Some(Removed {
+        name: network.name,
+        disconnected,
+    }))
 }

@@ -42,6 +42,12 @@ impl Networks {
         self.networks.borrow().is_empty()
     }
 
+    /// Returns the IDs of all networks.
+    #[must_use]
+    pub fn ids(&self) -> Vec<String> {
+        self.networks.borrow().keys().cloned().collect()
+    }
+
     /// Adds a network.
     pub(crate) fn add(&self, id: &str, multicast: bool) {
         self.update(|networks| networks.insert(id.to_owned(), multicast) != Some(multicast));

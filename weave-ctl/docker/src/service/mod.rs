@@ -59,6 +59,8 @@ pub struct Status {
     /// Listen addresses of the proxy; `None` while it is not running.
     proxy: watch::Sender<Option<Vec<String>>>,
     plugin: watch::Sender<Option<weave_report::Plugin>>,
+    /// Why the plugins could not start.
+    failure: Option<String>,
 }
 
 /// Running services.
@@ -119,7 +121,10 @@ impl Prepared {
         };
         match plugin::bind(options) {
             Err(error) if !options.asked => {
-                tracing::warn!("the Docker plugin is disabled: {error:#}");
+                let text =
+                    format!("the Docker plugin is disabled: {error:#}. Fix that, and run 'weave restart'");
+                tracing::warn!("{text}");
+                self.status.failure = Some(text);
                 self.settings.plugin = None;
             }
             bound => self.sockets = bound?,
@@ -193,6 +198,11 @@ impl Status {
         let addresses = self.proxy_addresses();
         report.proxy = addresses.map(|addresses| weave_report::Proxy { addresses });
         report.plugin.clone_from(&self.plugin.borrow());
+        report
+            .process
+            .get_or_insert_default()
+            .trouble
+            .extend(self.failure.clone());
         report.notices.extend(crate::notices::all());
     }
 }

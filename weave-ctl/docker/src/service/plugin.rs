@@ -18,7 +18,7 @@ use weave_types::unix_socket::{self, Access};
 
 use super::{DOCKER_TIMEOUT, Settings, check_docker, inherited, stopped, until};
 use crate::options::{PluginOptions, driver_name};
-use crate::plugin::backlog::{self, Backlog};
+use crate::plugin::backlog::{Backlog, Restarter};
 use crate::plugin::container_dns::ContainerDns;
 use crate::plugin::driver::{Driver, Plugin, Scope};
 use crate::plugin::options::{FILE_NAME, Networks};
@@ -174,11 +174,12 @@ pub(super) async fn start(
 async fn follow_backlog(plugin: Arc<Plugin<Endpoints>>) {
     // A full or broken disk may have kept the standby process from recording a refusal.
     let mut has_refused = true;
+    let mut restarter = Restarter::default();
     loop {
         tokio::time::sleep(BACKLOG_INTERVAL).await;
         plugin.catch_up().await;
         if has_refused && !plugin.docker.is_empty() && !plugin.networks.is_empty() {
-            has_refused = backlog::start_refused_containers(&plugin.docker).await.is_err();
+            has_refused = !restarter.run(&plugin.docker).await.unwrap_or(false);
         }
         // This comes last, so that Docker has time to record the container's failure.
         has_refused |= plugin.backlog.take_refusal().await;

@@ -10,13 +10,16 @@ use weave_api::http::{self, Listener};
 use weave_sockets::Key;
 
 use crate::options::{MESH_SOCKET, SOCKET};
-use crate::plugin::backlog::Backlog;
+use crate::plugin::backlog::{Backlog, REFUSED, REMOVALS};
 use crate::plugin::container_dns::ContainerDns;
 pub use crate::plugin::container_dns::end_redirect;
 use crate::plugin::driver::{Driver, Plugin};
 use crate::plugin::options::{FILE_NAME, Networks};
 use crate::plugin::server;
 use crate::plugin::standby::StandbyBackend;
+
+/// Files in the data directory that describe Docker rather than this host's membership.
+pub const FILES: [&str; 3] = [FILE_NAME, REMOVALS, REFUSED];
 
 /// Returns whether Docker has networks of weave's drivers. If the list is damaged, it may have.
 #[must_use]
