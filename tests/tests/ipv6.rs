@@ -221,14 +221,18 @@ fn hosts_reach_containers_of_both_families() {
         })?;
         a.wait_ping(implied_ipv6(exposed))?;
 
-        // An explicit IPv6 address can be exposed, too. `hide` removes the addresses and the nftables table.
+        // An explicit IPv6 address can be exposed, too. `hide` removes the addresses and their rules.
         weave(one, "expose fd00:9::1/64")?;
         ensure!(weave(one, "ps weave:expose")?.contains("fd00:9::1/64"));
         weave(one, "hide fd00:9::1/64")?;
         weave(one, "hide")?;
         let listed = weave(one, "ps weave:expose")?;
         ensure!(!listed.contains("::"), "{listed}");
-        ensure!(!one.exec(&["nft", "list", "table", "ip6", "weave"])?.success());
+        let rules = one.sh("nft list table ip6 weave")?;
+        ensure!(
+            !rules.contains("fd77") && rules.contains("iifname \"weave\" drop"),
+            "{rules}"
+        );
         Ok(())
     });
 }

@@ -115,7 +115,9 @@ fn relay(reports: &Receiver<()>, state: &watch::Sender<State>, standby: &Link) {
         }
         // systemd's watchdog begins when the service is ready; until then its start timeout has the same role.
         let extension = NotifyState::ExtendTimeoutUsec(TIMEOUT.as_micros() as u32);
-        let _ = sd_notify::notify(&[NotifyState::Watchdog, extension]);
+        if sd_notify::watchdog_enabled().is_some() {
+            let _ = sd_notify::notify(&[NotifyState::Watchdog, extension]);
+        }
     }
 }
 

@@ -98,6 +98,7 @@ fn initial_sockets(paths: &Paths, plugin_dir: &Path) -> io::Result<Holder> {
 
 impl Standby {
     fn tick(&self) {
+        let _ = sd_notify::notify(&[sd_notify::NotifyState::Watchdog]);
         let mut holder = lock(&self.holder);
         holder.advance(TICK);
         self.exit_if_finished(&mut holder);

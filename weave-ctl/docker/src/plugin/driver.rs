@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use weave_net::time_limit::within;
 use weave_net::{Mac, mac_text, plugin_pair};
 use weave_report::Notice;
 use weave_types::address::{IpNetwork, ipv4, network};
@@ -23,7 +22,7 @@ use crate::DockerError;
 
 /// Time limit for Docker to describe a network that was created before this daemon started. Docker waits for the
 /// response meanwhile.
-const TIMEOUT: Duration = Duration::from_secs(4);
+const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Network driver, as registered at Docker.
 #[derive(Clone, Debug)]
@@ -210,7 +209,8 @@ impl<B: Backend> Plugin<B> {
             return Err(DockerError::Refused("Docker cannot be asked".to_owned()));
         }
         let asked = network::multicast(&self.docker, network, &self.drivers);
-        let multicast = within(TIMEOUT, "Docker", asked).await??;
+        // Docker is silent while it starts. A needless route does less harm than a container that stays down.
+        let multicast = tokio::time::timeout(TIMEOUT, asked).await.unwrap_or(Ok(true))?;
         self.networks.add(network, multicast);
         Ok(multicast)
     }
