@@ -116,15 +116,17 @@ pub(crate) async fn repair(host: Arc<Shared>) {
             host.exposure.repair_rules(&mut repairs).await;
             host.firewall.port_rules.repair(&mut repairs).await;
         }
-        let mut pause = (began.elapsed() * PAUSE_FACTOR).clamp(PAUSE, MAX_PAUSE);
+        let mut pause = (began.elapsed() * PAUSE_FACTOR).min(MAX_PAUSE);
         if !repairs.is_empty() {
             pause = pause.max(REPAIR_DELAY);
             host.repairs.record(&repairs);
         }
+        // The pause begins now: after a flush the host is open, so a quiet host must repair it without a long wait.
+        let checked = Instant::now();
         if wait_for_change(subscription.as_ref(), traffic_rules).await {
             subscription = None;
         }
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(pause.saturating_sub(checked.elapsed()).max(PAUSE)).await;
     }
 }
 
