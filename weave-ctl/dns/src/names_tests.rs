@@ -14,7 +14,10 @@ impl Names {
     pub(crate) fn size(&self) -> usize {
         let all = self.entries.len();
         assert_eq!(self.by_key.len(), all);
-        assert_eq!(self.by_addr.values().map(BTreeSet::len).sum::<usize>(), all);
+        assert_eq!(
+            self.by_addr.values().map(BTreeSet::len).sum::<usize>(),
+            all + self.retained.len()
+        );
         assert_eq!(self.shares.used(), all);
         all + self.pending.len()
     }
@@ -180,7 +183,11 @@ fn deleted_names_are_not_answered() {
     let before = origins(&names);
     names.on_peer_removed(&mut out, peer(1), "");
     assert_eq!(origins(&names), before, "the peer may only be restarting");
-    assert!(names.reverse(ip(2)).is_some());
+    assert_eq!(
+        names.reverse(ip(1)).map(Id::hostname),
+        Some("zwei.weave.local."),
+        "current entries come first"
+    );
     assert!(names.entries().all(|(id, _)| id.origin() != peer(1)));
     names.mark_departed(&out, peer(1));
     assert_eq!(origins(&names), []);

@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
@@ -76,6 +77,34 @@ impl Key {
     }
 }
 
+/// File of a Unix socket.
+#[derive(Debug)]
+pub struct SocketFile {
+    path: PathBuf,
+    inode: u64,
+}
+
+impl SocketFile {
+    /// Returns the file that is at the key's path now.
+    #[must_use]
+    pub fn of(key: &Key) -> Option<Self> {
+        let path = key.path()?.to_owned();
+        let inode = path.symlink_metadata().ok()?.ino();
+        Some(Self { path, inode })
+    }
+
+    /// Removes the file, unless another process has replaced it.
+    pub fn remove(&self) {
+        if self
+            .path
+            .symlink_metadata()
+            .is_ok_and(|file| file.ino() == self.inode)
+        {
+            let _ = std::fs::remove_file(&self.path);
+        }
+    }
+}
+
 /// A held socket.
 #[derive(Clone, Debug)]
 pub struct Entry {
@@ -91,16 +120,16 @@ pub struct Claim {
     key: Key,
     /// The table's copy; `None` if the socket isn't held.
     held: Option<Arc<OwnedFd>>,
+    /// File to remove at the end. The standby process removes those of held sockets.
+    file: Option<SocketFile>,
 }
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        let Some(held) = &self.held else {
-            if let Some(path) = self.key.path() {
-                let _ = std::fs::remove_file(path);
-            }
-            return;
-        };
+        if let Some(file) = &self.file {
+            file.remove();
+        }
+        let Some(held) = &self.held else { return };
         if let Some(entry) = table().get_mut(&self.key)
             && Arc::ptr_eq(&entry.socket, held)
         {
@@ -147,7 +176,16 @@ where
     S: From<OwnedFd> + Into<OwnedFd>,
 {
     if ON_CHANGE.get().is_none() || key.is_ephemeral() {
-        return Ok((bind()?, Claim { key, held: None }));
+        let socket = bind()?;
+        let file = SocketFile::of(&key);
+        return Ok((
+            socket,
+            Claim {
+                key,
+                held: None,
+                file,
+            },
+        ));
     }
     let held = match claim(&key) {
         Some(held) => held,
@@ -166,6 +204,7 @@ where
     let claim = Claim {
         key,
         held: Some(held),
+        file: None,
     };
     Ok((copy?.into(), claim))
 }

@@ -13,7 +13,7 @@ use socket2::SockRef;
 use tokio::sync::oneshot;
 use weave_dns::fallback;
 use weave_docker::service::standby as docker;
-use weave_sockets::{DnsPart, Key};
+use weave_sockets::{DnsPart, Key, SocketFile};
 
 use super::descriptor_store;
 use super::schedule::{Daemon, Duty};
@@ -31,6 +31,7 @@ pub(super) enum Creator {
 
 struct Held {
     socket: Arc<OwnedFd>,
+    file: Option<SocketFile>,
     creator: Creator,
     /// Whether the connected daemon answers on this socket.
     is_served: bool,
@@ -74,6 +75,7 @@ impl Holder {
         }
         let held = Held {
             socket: Arc::new(socket),
+            file: SocketFile::of(&key),
             creator,
             is_served: false,
             unserved: Duration::ZERO,
@@ -106,10 +108,9 @@ impl Holder {
         {
             return;
         }
-        self.sockets.remove(key);
         descriptor_store::remove(key);
-        if let Some(path) = key.path() {
-            let _ = std::fs::remove_file(path);
+        if let Some(file) = self.sockets.remove(key).and_then(|held| held.file) {
+            file.remove();
         }
     }
 
