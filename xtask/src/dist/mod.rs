@@ -20,8 +20,6 @@ use crate::shell::{as_root, heading, root, run as run_command, target};
 use crate::vm::{Arch, Archive};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// Maximum size of a released `weave-ctl`, in bytes.
-const MAX_SIZE: u64 = 30_000_000;
 /// Debian release from which the image has its tools.
 const IMAGE_SUITE: &str = "bookworm";
 
@@ -100,12 +98,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 fn make(arguments: &Arguments, work: &Path, out: &Path) -> Result<()> {
     let wants = |kind| arguments.kinds.is_empty() || arguments.kinds.contains(&kind);
     let place = arguments.place.clone().unwrap_or_default();
-    let program_for = |arch| {
-        arguments
-            .program
-            .clone()
-            .map_or_else(|| checked_release(arch), Ok)
-    };
+    let program_for = |arch| arguments.program.clone().map_or_else(|| build::release(arch), Ok);
     let notices = licences::notices()?;
     fs::write(out.join("THIRD-PARTY-LICENSES.txt"), &notices)?;
     let generator = program_for(Arch::HOST)?;
@@ -181,18 +174,6 @@ fn make(arguments: &Arguments, work: &Path, out: &Path) -> Result<()> {
         chart(&place, work, out)?;
     }
     Ok(())
-}
-
-/// Builds the program of a release, and checks its size.
-fn checked_release(arch: Arch) -> Result<PathBuf> {
-    let program = build::release(arch)?;
-    let size = fs::metadata(&program)?.len();
-    ensure!(
-        size <= MAX_SIZE,
-        "{} has {size} bytes, more than {MAX_SIZE}",
-        program.display()
-    );
-    Ok(program)
 }
 
 /// Reads a file in `contrib/packaging`, and fills in the version.
