@@ -45,7 +45,7 @@ END
 tar -c . | docker import --change 'CMD ["nginx", "-c", "/nginx.conf"]' - servers
 docker run --detach --name=bystander --publish=8080:80 servers"#;
 
-/// What happens to the daemon of one host.
+/// Fault that is injected into the daemon of one host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
     Restart,

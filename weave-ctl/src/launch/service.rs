@@ -1,4 +1,4 @@
-//! Starts that must not open a network: that of the systemd unit, which a boot or a call from Docker triggers, and
+//! Starts that must not open a network: that of the systemd unit, which a boot triggers, and
 //! `launch --resume`.
 
 use std::path::Path;

@@ -20,7 +20,7 @@ use weave_sockets::Key;
 
 /// Name of the socket in the run directory.
 pub(super) const FILE_NAME: &str = "weave-standby.sock";
-/// How long a client waits for the standby process.
+/// Timeout for a client's reads and writes.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum length of a message, in bytes. A message has at most one path.
 const MAX_MESSAGE: usize = 8192;

@@ -21,7 +21,7 @@ use super::schedule::{Daemon, Duty};
 /// Maximum number of waiting connections that are closed in one step, so that a flood doesn't delay other duties.
 const MAX_REFUSED: usize = 256;
 
-/// Who has created a socket.
+/// Creator of a socket.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Creator {
     Weave,

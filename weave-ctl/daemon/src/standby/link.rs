@@ -14,11 +14,11 @@ use weave_types::paths::Paths;
 
 use super::channel::{Channel, FileId, Reply, Request};
 
-/// How long a socket stays open although no part of the running daemon claims it. Some parts start late.
+/// Grace period before an unclaimed socket is closed. Some parts start late.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between attempts to start a standby process.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// How long the start and the stop of the daemon wait for the thread.
+/// Timeout for the thread's acknowledgement when the daemon starts or stops.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Message to the thread. The thread drops a `done` sender once the standby process has acted.
@@ -121,7 +121,7 @@ struct Mirror {
 
 struct Connection {
     channel: Channel,
-    /// What the standby process holds.
+    /// Sockets that the standby process holds.
     mirrored: BTreeMap<Key, Mirrored>,
     /// Whether it runs another program than this daemon, as after an upgrade.
     is_outdated: bool,

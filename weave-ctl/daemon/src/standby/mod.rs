@@ -36,7 +36,7 @@ const STANDBY: HelperProcess = HelperProcess {
     process: c"weave-standby",
     pid_file: "weave-standby.pid",
 };
-/// How long a new standby process may take to listen.
+/// Timeout for a new standby process to listen.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(5);
 

@@ -10,18 +10,18 @@ use std::time::Duration;
 use weave_dns::server::{PORT, REDIRECTED_PORT};
 use weave_sockets::{DnsPart, Key};
 
-/// How long Docker's calls wait for a daemon. With one tick added, this stays below 5 s.
+/// Failover delay for Docker's calls. With one tick added, this stays below 5 s.
 const DOCKER_DELAY: Duration = Duration::from_secs(4);
-/// How long all of a container's DNS queries wait for a daemon. Resolvers repeat a query after 5 s.
+/// Failover delay for a container's DNS queries. Resolvers repeat a query after 5 s.
 const DNS_DELAY: Duration = Duration::from_secs(3);
-/// How long the watchdog needs to replace a hung daemon.
+/// Time that the watchdog needs to replace a hung daemon.
 const RECOVERY_TIME: Duration = Duration::from_secs(25);
-/// How long other clients wait for a daemon.
+/// Delay before other clients are refused.
 const CLIENT_DELAY: Duration = Duration::from_secs(10);
-/// How long the host's ports stay reserved without any attempt to start a daemon.
+/// Timeout after which the host's ports are freed if no daemon has tried to start.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What the standby process knows of the daemon.
+/// State of the daemon, as the standby process sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Daemon {
     Expected { absence: Duration },
@@ -29,7 +29,7 @@ pub(super) enum Daemon {
     Stopped,
 }
 
-/// What to do with a socket.
+/// Action for a socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Duty {
     /// Leave its requests to the daemon, or to the next one.
