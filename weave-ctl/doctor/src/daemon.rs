@@ -26,7 +26,7 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
         found.push(
             Finding::problem("data-damaged", why.clone())
                 .why("the data file holds the peer name of this host, its part of the address range, and the addresses in use")
-                .run("restore the file from a backup or move it away, then: weave launch --resume. The host keeps its key or password")
+                .run("weave stop; restore the file from a backup or move it away, then: weave launch --resume. The host keeps its key or password")
                 .run("or, to start anew: weave reset --force, then weave join with a new token"),
         );
     }

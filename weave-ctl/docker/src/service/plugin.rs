@@ -166,19 +166,19 @@ pub(super) async fn start(
     if let Err(error) = record.write(&paths.run_dir) {
         tracing::warn!("cannot write the record of plugin sockets, which 'weave reset' needs: {error}");
     }
-    tasks.spawn(until(stopped(stop), follow_backlog(plugin)));
+    // A full or broken disk may have kept the standby process from recording a refusal.
+    let may_have_refused = super::standby::has_networks(&paths.data_dir);
+    tasks.spawn(until(stopped(stop), follow_backlog(plugin, may_have_refused)));
     Ok(Running(tasks))
 }
 
 /// Does the work that was left while the daemon was unavailable, which also happens when it is only slow.
-async fn follow_backlog(plugin: Arc<Plugin<Endpoints>>) {
-    // A full or broken disk may have kept the standby process from recording a refusal.
-    let mut has_refused = true;
+async fn follow_backlog(plugin: Arc<Plugin<Endpoints>>, mut has_refused: bool) {
     let mut restarter = Restarter::default();
     loop {
         tokio::time::sleep(BACKLOG_INTERVAL).await;
         plugin.catch_up().await;
-        if has_refused && !plugin.docker.is_empty() && !plugin.networks.is_empty() {
+        if has_refused && !plugin.docker.is_empty() {
             has_refused = !restarter.run(&plugin.docker).await.unwrap_or(false);
         }
         // This comes last, so that Docker has time to record the container's failure.
