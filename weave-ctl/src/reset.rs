@@ -159,6 +159,7 @@ pub(super) async fn withdraw(nl: &Netlink, bridge: &str) -> Result<(), NetError>
         attach::remove_filter(&link.name);
         weave_overlay::policy::remove_filters(&link.name);
     }
+    warn_on_error(weave_net::barrier::remove(nl, bridge).await);
     let rules = gateway::clear(nl.ns()).await;
     let others = firewall::clear(nl.ns(), bridge).await;
     let joined = interconnect::clear(nl.ns()).await;

@@ -1,11 +1,12 @@
 //! Addresses of the weave bridge (`weave expose`): saved, restored at start, and changed on request (control.md 7.4).
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::{Mutex, watch};
 use weave_net::expose::{self, Exposed};
 use weave_net::gateway::{self, Bridges, Use};
-use weave_net::{NetError, Netlink, ipv6};
+use weave_net::{NetError, Netlink, barrier, ipv6};
 use weave_node::RequestError;
 use weave_report::service::HostAddress;
 use weave_store::Store;
@@ -30,6 +31,8 @@ pub(crate) struct Exposure {
     local: Mutex<Vec<Cidr>>,
     /// Firewall rules as the kernel listed them after they were installed.
     rules: Mutex<Option<String>>,
+    /// Whether the kernel has accepted the [`barrier`].
+    has_barrier: AtomicBool,
 }
 
 impl Exposure {
@@ -56,6 +59,7 @@ impl Exposure {
             published: watch::Sender::new(list.clone()),
             local: Mutex::default(),
             rules: Mutex::default(),
+            has_barrier: AtomicBool::new(false),
         };
         if let Err(error) = exposure.apply(&list).await {
             tracing::warn!(
@@ -70,15 +74,13 @@ impl Exposure {
         exposure
     }
 
-    /// Returns the addresses that the bridge should have. Without its rules, an address would admit everybody.
+    /// Returns the addresses that the bridge should have.
     async fn wanted_addresses(&self, list: &[Exposed]) -> Vec<IpNetwork> {
         let rules = self.rules.lock().await.clone().unwrap_or_default();
         let all = expose::complete(list, self.ipv6).into_iter();
-        all.filter(|one| {
-            one.uses.contains(&Use::Expose) || !gateway::listed_uses(&rules, one.cidr).is_empty()
-        })
-        .map(|one| one.cidr)
-        .collect()
+        all.filter(|one| may_exist(one, &rules))
+            .map(|one| one.cidr)
+            .collect()
     }
 
     /// Returns the addresses that have this use or a wider one.
@@ -145,6 +147,7 @@ impl Exposure {
     pub(crate) async fn repair_addresses(&self, repairs: &mut Repairs) {
         // The lock may be held by a call that waits for the firewall, and updates the bridge itself.
         let Ok(list) = self.list.try_lock() else { return };
+        self.repair_barrier(&list, repairs).await;
         if list.is_empty() {
             return;
         }
@@ -172,6 +175,28 @@ impl Exposure {
                 repairs.add("exposed", what, restored.map(drop));
             }
         }
+    }
+
+    async fn repair_barrier(&self, list: &[Exposed], repairs: &mut Repairs) {
+        let name = &self.bridges.weave;
+        if self.has_barrier.load(Ordering::Relaxed)
+            && matches!(barrier::exists(&self.nl, name).await, Ok(false))
+        {
+            let restored = barrier::apply(&self.nl, name, &expose::complete(list, self.ipv6)).await;
+            repairs.add("rules", format!("{name} had lost its filter"), restored);
+        }
+    }
+
+    /// Updates the barrier. On a kernel that has never accepted it, the rules of nftables have to do.
+    async fn apply_barrier(&self, list: &[Exposed]) -> Result<(), NetError> {
+        match barrier::apply(&self.nl, &self.bridges.weave, list).await {
+            Ok(()) => self.has_barrier.store(true, Ordering::Relaxed),
+            Err(error) if self.has_barrier.load(Ordering::Relaxed) => return Err(error),
+            Err(error) => {
+                tracing::warn!("a flush of the firewall would open this host to the weave network: {error}")
+            }
+        }
+        Ok(())
     }
 
     /// Reinstalls the rules if another program has changed or deleted them.
@@ -248,6 +273,10 @@ impl Exposure {
         let local = ipv6::complete(self.ipv6, &local);
         let applied = gateway::apply(self.nl.ns(), &self.bridges, list, &local).await;
         *self.rules.lock().await = gateway::rules(self.nl.ns()).await;
+        let rules = self.rules.lock().await.clone().unwrap_or_default();
+        let mut open = list.clone();
+        open.retain(|one| may_exist(one, &rules));
+        self.apply_barrier(&open).await?;
         match applied {
             // `hide` must work without nftables.
             Err(NetError::NoProgram(_)) if list.is_empty() => {}
@@ -255,4 +284,9 @@ impl Exposure {
         }
         self.traffic_rules.expose(gateway::subnets(list)).await
     }
+}
+
+/// Returns whether the bridge may have an address. Without its `rules`, the address would admit everybody.
+fn may_exist(address: &Exposed, rules: &str) -> bool {
+    address.uses.contains(&Use::Expose) || !gateway::listed_uses(rules, address.cidr).is_empty()
 }

@@ -1,12 +1,37 @@
-//! Lookup of traffic control filters at the clsact qdisc of a device.
+//! Traffic control filters at the clsact qdisc of a device.
 
 use netlink_packet_route::RouteNetlinkMessage as Message;
-use netlink_packet_route::tc::{TcHandle, TcMessage};
+use netlink_packet_route::tc::{TcAttribute, TcHandle, TcMessage};
 
-use super::bandwidth::tc::clsact;
+use super::link::Link;
 use super::{NetError, Netlink};
 
+/// Returns a handle of the clsact qdisc: its own for 0, and otherwise that of the filters of one direction.
+fn clsact(minor: u16) -> TcHandle {
+    let major = TcHandle::CLSACT.major;
+    TcHandle { major, minor }
+}
+
+/// Returns a message about the filter with this priority, for all frames that arrive at a device.
+pub(crate) fn ingress_filter(link: &Link, priority: u16) -> TcMessage {
+    let mut filter = TcMessage::with_index(link.index.cast_signed());
+    filter.header.parent = clsact(TcHandle::MIN_INGRESS);
+    filter.header.info = u32::from(priority) << 16 | u32::from((libc::ETH_P_ALL as u16).to_be());
+    filter
+}
+
 impl Netlink {
+    /// Gives a device the clsact qdisc, unless it has it. `action` names the purpose in an error.
+    pub(crate) async fn add_clsact(&self, action: &str, link: &Link) -> Result<(), NetError> {
+        let mut qdisc = TcMessage::with_index(link.index.cast_signed());
+        qdisc.header.parent = TcHandle::CLSACT;
+        qdisc.header.handle = clsact(0);
+        qdisc.attributes.push(TcAttribute::Kind("clsact".to_owned()));
+        self.create(action, Message::NewQueueDiscipline(qdisc))
+            .await
+            .map(drop)
+    }
+
     /// Returns whether the device has a filter of this priority, for outgoing (`egress`) or for incoming packets.
     pub async fn has_filter(&self, ifindex: u32, egress: bool, priority: u16) -> Result<bool, NetError> {
         Ok(self.filter_priorities(ifindex, egress).await?.contains(&priority))

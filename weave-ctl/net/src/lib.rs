@@ -6,6 +6,7 @@
 pub mod arp;
 pub mod attach;
 pub mod bandwidth;
+pub mod barrier;
 pub mod bridge;
 pub mod bridge_check;
 pub mod connections;

@@ -10,6 +10,7 @@ use netlink_packet_route::tc::{
 };
 
 use super::Limit;
+use crate::filter::ingress_filter;
 use crate::link::Link;
 use crate::{NetError, Netlink};
 
@@ -99,18 +100,6 @@ pub(super) async fn devices_with_bucket(nl: &Netlink) -> Result<Vec<u32>, NetErr
     Ok(ours.collect())
 }
 
-/// Returns a handle of the clsact qdisc: its own for 0, and otherwise that of the filters of one direction.
-pub(crate) fn clsact(minor: u16) -> TcHandle {
-    let major = TcHandle::CLSACT.major;
-    TcHandle { major, minor }
-}
-
-fn filter(port: &Link) -> TcMessage {
-    let mut filter = message(port, clsact(TcHandle::MIN_INGRESS), TcHandle::UNSPEC);
-    filter.header.info = u32::from(PRIORITY) << 16 | u32::from((libc::ETH_P_ALL as u16).to_be());
-    filter
-}
-
 /// Returns whether the frames that arrive at `port` are redirected.
 pub(super) async fn has_redirection(nl: &Netlink, port: &Link) -> Result<bool, NetError> {
     nl.has_filter(port.index, false, PRIORITY).await
@@ -122,9 +111,7 @@ pub(super) async fn redirect(nl: &Netlink, port: &Link, to: &Link) -> Result<(),
         "redirect the frames of {} (needs the kernel modules cls_u32 and act_mirred)",
         port.name
     );
-    let mut qdisc = message(port, TcHandle::CLSACT, clsact(0));
-    qdisc.attributes.push(TcAttribute::Kind("clsact".to_owned()));
-    nl.create(&action, Message::NewQueueDiscipline(qdisc)).await?;
+    nl.add_clsact(&action, port).await?;
 
     let mut match_all = TcU32Selector::default();
     match_all.flags = TcU32SelectorFlags::Terminal;
@@ -143,7 +130,7 @@ pub(super) async fn redirect(nl: &Netlink, port: &Link, to: &Link) -> Result<(),
         TcFilterU32Option::Selector(match_all),
         TcFilterU32Option::Action(vec![mirred]),
     ];
-    let mut filter = filter(port);
+    let mut filter = ingress_filter(port, PRIORITY);
     filter.attributes = vec![
         TcAttribute::Kind(TcFilterU32::KIND.to_owned()),
         TcAttribute::Options(options.map(TcOption::U32).into()),
@@ -157,5 +144,6 @@ pub(super) async fn remove_redirection(nl: &Netlink, port: &Link) -> Result<(), 
         return Ok(());
     }
     let action = format!("remove the redirection of {}", port.name);
-    nl.change(&action, Message::DelTrafficFilter(filter(port))).await
+    nl.change(&action, Message::DelTrafficFilter(ingress_filter(port, PRIORITY)))
+        .await
 }
