@@ -5,6 +5,9 @@ on:
     branches: [main]
     tags: ["v*"]
   pull_request:
+  # Advisories appear without a commit.
+  schedule:
+    - cron: "17 5 * * 1"
 
 permissions:
   contents: read
@@ -13,7 +16,11 @@ permissions:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        stages: [test, fuzz linux-5.10 linux-6.12]
     container:
       image: rust:1.95.0-bookworm
       # Docker's storage driver needs a /tmp that is not itself an overlay.
@@ -22,7 +29,21 @@ jobs:
       - uses: actions/checkout@v4
       - uses: mamba-org/setup-micromamba@v2
       - run: git config --global --add safe.directory "$PWD"
-      - run: .ci/run
+      - run: .ci/run ${{ matrix.stages }}
+      - uses: actions/upload-artifact@v4
+        if: ${{ !cancelled() && matrix.stages == 'test' }}
+        with:
+          name: test-reports
+          path: target/reports
+
+  audit:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    container: rust:1.95.0-bookworm
+    steps:
+      - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2
+      - run: cargo xtask audit --advisories
 
   dist:
     runs-on: ubuntu-24.04
@@ -32,7 +53,6 @@ jobs:
       - uses: actions/checkout@v4
       - uses: mamba-org/setup-micromamba@v2
       - run: git config --global --add safe.directory "$PWD"
-      - run: cargo xtask audit
       - run: cargo xtask dist --place "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY"
       - uses: actions/upload-artifact@v4
         with:

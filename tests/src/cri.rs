@@ -62,7 +62,7 @@ impl<'a> Containerd<'a> {
     /// Starts containerd with the CNI plugins in `bin` and the network configuration in `conf`.
     ///
     /// # Errors
-    /// With [`Unsupported`](crate::case::Unsupported) if a program is missing, otherwise if containerd does not start.
+    /// If a program is missing, or containerd does not start.
     pub fn start(host: &'a Host, bin: &Path, conf: &Path) -> Result<Self> {
         need("curl")?;
         let (engine, folder) = (namespaces(host)?, engine::folder(host)?);

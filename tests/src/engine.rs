@@ -15,7 +15,6 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::case::Unsupported;
 use crate::certificates::Certificates;
 use crate::lab::{Host, netns};
 use crate::process::{self, Background, LIMIT, Output, wait_for};
@@ -81,7 +80,7 @@ impl<'a> Engine<'a> {
     /// `box`.
     ///
     /// # Errors
-    /// With [`Unsupported`] if a program is not installed, otherwise if the engine does not start.
+    /// If a program is not installed, or the engine does not start.
     pub fn start(host: &'a Host) -> Result<Self> {
         Self::start_with_args(host, &[])
     }
@@ -376,7 +375,7 @@ pub(crate) fn owned(host: &Host) -> Result<String> {
 /// Checks that a program is installed.
 ///
 /// # Errors
-/// With [`Unsupported`] if it is not.
+/// If it is not.
 pub fn need(program: &str) -> Result<()> {
     let found = process::run(
         Command::new("sh").args(["-c", &format!("command -v {program}")]),
@@ -385,7 +384,7 @@ pub fn need(program: &str) -> Result<()> {
     if found.success() {
         Ok(())
     } else {
-        Err(Unsupported::new(format!("needs {program}")).into())
+        anyhow::bail!("needs {program}")
     }
 }
 

@@ -70,7 +70,7 @@ impl Hostile {
     /// Returns the lab's configuration. No daemon runs on the last host.
     #[must_use]
     pub fn plan() -> Plan {
-        Plan::mesh(MEMBERS + 1)
+        Plan::mesh(MEMBERS + 1).without_keys().dual_stack()
     }
 
     /// Runs the test in a new lab of [`Hostile::plan`].

@@ -10,7 +10,6 @@ use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
 use weave_report::Peer;
 
-use crate::case::Unsupported;
 use crate::lab::Host;
 use crate::process::{self, LIMIT, wait_for};
 
@@ -96,7 +95,7 @@ impl MeshPeer {
     /// Starts the program on a host that runs no weave daemon, with the host's peer name and nickname.
     ///
     /// # Errors
-    /// With [`Unsupported`] if Go or the library is not installed, otherwise if the program cannot be built or started.
+    /// If Go or the library is not installed, or the program cannot be built or started.
     pub fn start(host: &Host, args: &[&str]) -> Result<Self> {
         let mut command = host.command(&build()?.to_string_lossy())?;
         let (name, nickname) = (host.peer_name(), host.name());
@@ -222,7 +221,7 @@ fn build() -> Result<PathBuf> {
     static BUILT: OnceLock<Result<PathBuf, String>> = OnceLock::new();
     if !can_be_built() {
         let what = format!("has no Go compiler with the mesh library (Debian: golang-go, {PACKAGE})");
-        return Err(Unsupported::new(what).into());
+        anyhow::bail!(what);
     }
     let built = BUILT.get_or_init(|| compile().map_err(|error| format!("{error:#}")));
     built.clone().map_err(anyhow::Error::msg)

@@ -14,6 +14,23 @@ use anyhow::{Context, Result, bail, ensure};
 /// Default time limit. No step takes as long, not even on a slow and busy machine.
 pub const LIMIT: Duration = Duration::from_secs(120);
 
+/// Text with which a Rust program reports a panic.
+pub(crate) const PANIC: &str = " panicked at ";
+/// Exit status of a shell that does not find a program.
+const NOT_FOUND: i32 = 127;
+
+/// Error that waiting must not hide: a program is missing or has crashed. It ends [`wait_for`] at once.
+#[derive(Debug)]
+pub struct Fatal(pub String);
+
+impl fmt::Display for Fatal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Fatal {}
+
 /// Output and exit status of a finished program.
 #[derive(Debug, Clone)]
 pub struct Output {
@@ -33,6 +50,11 @@ impl Output {
         self.code == 0
     }
 
+    fn has_crashed(&self) -> bool {
+        let signals = [libc::SIGABRT, libc::SIGBUS, libc::SIGILL, libc::SIGSEGV];
+        self.stderr.contains(PANIC) || signals.contains(&(self.code - 128))
+    }
+
     /// Returns the standard output if the program succeeded.
     ///
     /// # Errors
@@ -40,6 +62,8 @@ impl Output {
     pub fn ok(self) -> Result<String> {
         if self.success() {
             Ok(self.stdout)
+        } else if self.code == NOT_FOUND {
+            bail!(Fatal(self.to_string()))
         } else {
             bail!("{self}")
         }
@@ -76,15 +100,19 @@ impl fmt::Display for Output {
 /// function would not return.
 ///
 /// # Errors
-/// If the program cannot be started, or still runs after `limit`; then it is killed.
+/// With [`Fatal`] if the program cannot be started or crashes. Also if it still runs after `limit`; then it is killed.
 pub fn run(command: &mut Command, limit: Duration) -> Result<Output> {
     let line = line(command);
     let (out, err) = (memory_file()?, memory_file()?);
+    // Cargo sets this for tests. Each of thousands of programs would search the build for its libraries.
+    command.env_remove("LD_LIBRARY_PATH");
     command
         .stdin(Stdio::null())
         .stdout(out.try_clone()?)
         .stderr(err.try_clone()?);
-    let mut child = command.spawn().with_context(|| format!("cannot run `{line}`"))?;
+    let mut child = command
+        .spawn()
+        .with_context(|| Fatal(format!("cannot run `{line}`")))?;
     let status = wait(&mut child, limit)?;
     let output = Output {
         command: line,
@@ -95,6 +123,7 @@ pub fn run(command: &mut Command, limit: Duration) -> Result<Output> {
     if status.is_none() {
         bail!("still running after {} s and killed: {output}", limit.as_secs());
     }
+    ensure!(!output.has_crashed(), Fatal(output.to_string()));
     Ok(output)
 }
 
@@ -148,6 +177,14 @@ impl Background {
         self.child.id()
     }
 
+    /// Returns whether the program still runs.
+    ///
+    /// # Errors
+    /// If the kernel refuses to tell.
+    pub fn is_running(&mut self) -> Result<bool> {
+        Ok(self.child.try_wait()?.is_none())
+    }
+
     /// Returns the output so far, standard error included.
     ///
     /// # Errors
@@ -195,10 +232,12 @@ impl Drop for Background {
 /// wait.
 pub(crate) static USE_BACKOFF: AtomicBool = AtomicBool::new(false);
 
-/// Calls `probe` repeatedly until it returns a value. `what` names the awaited event in the error message.
+/// Calls `probe` repeatedly until it returns a value. `what` names the awaited event in the error message. An error
+/// of `probe` describes the state so far, unless it is [`Fatal`] or says that JSON has the wrong shape.
 ///
 /// # Errors
-/// If there is no value within `limit`. The error includes the last error of `probe`.
+/// If there is no value within `limit`. The error includes the last error of `probe`. Also with the first error that
+/// waiting cannot cure.
 pub fn wait_for<T>(what: &str, limit: Duration, probe: impl FnMut() -> Result<Option<T>>) -> Result<T> {
     poll(what, limit, USE_BACKOFF.load(Ordering::Relaxed), probe)
 }
@@ -227,6 +266,7 @@ fn poll<T>(
         let last = match probe() {
             Ok(Some(value)) => return Ok(value),
             Ok(None) => None,
+            Err(error) if is_fatal(&error) => return Err(error.context(format!("while waiting for {what}"))),
             Err(error) => Some(error),
         };
         if start.elapsed() > limit {
@@ -240,6 +280,10 @@ fn poll<T>(
         }
         std::thread::sleep(pause.min(Duration::from_millis(600)));
     }
+}
+
+fn is_fatal(error: &anyhow::Error) -> bool {
+    error.is::<Fatal>() || error.downcast_ref().is_some_and(serde_json::Error::is_data)
 }
 
 /// Sends the signal `number` to the process `pid`. A process that has ended is not an error.
@@ -374,6 +418,26 @@ mod tests {
     fn run_kills_a_program_after_its_time_limit() {
         let error = run(Command::new("sleep").arg("300"), Duration::from_millis(50)).unwrap_err();
         assert!(error.to_string().contains("killed: `sleep 300`"), "{error}");
+    }
+
+    #[test]
+    fn wait_for_hides_neither_a_crash_nor_a_missing_program_nor_wrong_json() {
+        for (program, script, is_hidden) in [
+            ("sh", "exit 1", true),
+            ("sh", "ulimit -c 0; kill -SEGV $$", false),
+            ("sh", "echo thread main panicked at main.rs >&2; exit 101", false),
+            ("sh", "/no/such/program", false),
+            ("/no/such/program", "", false),
+            ("sh", "echo []", false),
+        ] {
+            let mut commands = vec![("sh", "echo 1"), (program, script)];
+            let result = wait_for("a number", LIMIT, || {
+                let (program, script) = commands.pop().unwrap();
+                let text = run(Command::new(program).args(["-c", script]), LIMIT)?.ok()?;
+                Ok(Some(serde_json::from_str::<u8>(&text)?))
+            });
+            assert_eq!(result.is_ok(), is_hidden, "{program} {script}");
+        }
     }
 
     #[test]

@@ -7,7 +7,6 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use tempfile::TempDir;
 
-use crate::case::Unsupported;
 use crate::lab::{Host, target_dir};
 use crate::process::{self, LIMIT};
 
@@ -19,10 +18,10 @@ impl Release {
     /// Makes files of one kind. `revision` is that of a package, and also makes the program differ from others.
     ///
     /// # Errors
-    /// With [`Unsupported`] if a .deb is wanted on another system than Debian, otherwise if `dist` fails.
+    /// If a .deb is wanted on another system than Debian, or `dist` fails.
     pub fn make(host: &Host, kind: &str, revision: u32) -> Result<Self> {
         if kind == "deb" && !Path::new("/var/lib/dpkg/status").exists() {
-            return Err(Unsupported::new("needs dpkg").into());
+            anyhow::bail!("needs dpkg");
         }
         let release = Self(tempfile::tempdir()?);
         let program = release.0.path().join("weave-ctl");
@@ -48,8 +47,7 @@ impl Release {
             .arg(program)
             .arg("--out")
             .arg(release.folder());
-        // The first call may have to build cargo-deb.
-        process::run(&mut dist, 8 * LIMIT)?.ok()?;
+        process::run(&mut dist, 2 * LIMIT)?.ok()?;
         Ok(release)
     }
 

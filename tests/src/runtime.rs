@@ -10,7 +10,6 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
-use crate::case::Unsupported;
 use crate::lab::{Container, Host, netns};
 
 /// Runtime on one host.
@@ -82,7 +81,7 @@ impl<'a> Runtime<'a> {
     /// Adds plugins of the CNI project to the folder with the plugins.
     ///
     /// # Errors
-    /// With [`Unsupported`] if they are not installed.
+    /// If they are not installed.
     pub fn add_reference_plugins(&self) -> Result<()> {
         let folder = reference_plugins()?;
         for name in ["bridge", "host-local", "loopback", "portmap"] {
@@ -229,7 +228,7 @@ fn reference_plugins() -> Result<PathBuf> {
         .map(PathBuf::from)
         .filter(|folder| folder.join("portmap").exists());
     let missing = "has no plugin portmap: apt-get install containernetworking-plugins";
-    Ok(found.next().ok_or(Unsupported::new(missing))?)
+    found.next().ok_or_else(|| anyhow::anyhow!(missing))
 }
 
 /// Calls `work` for all items at the same moment, each on a thread of its own.

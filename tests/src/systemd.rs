@@ -9,7 +9,6 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::case::Unsupported;
 use crate::engine::{IMPORT, RUNTIME, need};
 use crate::lab::Host;
 use crate::process::{self, Background, LIMIT, Output, wait_for};
@@ -106,7 +105,7 @@ impl<'a> Systemd<'a> {
     /// Boots systemd without starting services. weave is installed in /usr/local.
     ///
     /// # Errors
-    /// With [`Unsupported`] if a program is not installed, otherwise if systemd does not start.
+    /// If a program is not installed, or systemd does not start.
     pub fn boot(host: &'a Host) -> Result<Self> {
         Self::boot_with(host, host.binary())
     }
@@ -121,7 +120,7 @@ impl<'a> Systemd<'a> {
 
     fn boot_with(host: &'a Host, program: &Path) -> Result<Self> {
         if !Path::new(PROGRAM).exists() {
-            return Err(Unsupported::new("needs systemd").into());
+            anyhow::bail!("needs systemd");
         }
         for program in ["dockerd", "containerd", "runc", "docker", "busybox"] {
             need(program)?;

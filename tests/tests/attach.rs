@@ -28,8 +28,9 @@ fn interface_addresses(container: &Container) -> Result<Vec<String>> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn attach_accepts_all_forms_of_addresses() {
-    Plan::mesh(1).test("forms", |lab: &Lab| {
+    Plan::mesh(1).dual_stack().test("forms", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&[
             "--ipalloc-range",
@@ -101,6 +102,7 @@ fn attach_accepts_all_forms_of_addresses() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn containers_in_different_subnets_are_separate() {
     Plan::mesh(2).test("subnets", |lab: &Lab| {
         lab.launch_all(&[])?;
@@ -124,6 +126,7 @@ fn containers_in_different_subnets_are_separate() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn attach_refuses_invalid_addresses_and_unknown_containers() {
     Plan::mesh(1).test("refused", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -163,6 +166,7 @@ fn attach_refuses_invalid_addresses_and_unknown_containers() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn detach_ignores_addresses_that_a_container_does_not_have() {
     Plan::mesh(1).test("detach", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -181,6 +185,7 @@ fn detach_ignores_addresses_that_a_container_does_not_have() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn attach_waits_for_a_free_address_if_the_range_is_full() {
     Plan::mesh(1).test("full", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -218,6 +223,7 @@ fn attach_waits_for_a_free_address_if_the_range_is_full() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn ps_finds_containers_among_more_namespaces_than_it_may_open() {
     const OPEN_FILES: usize = 40;
     Plan::mesh(1).test("many-netns", |lab: &Lab| {

@@ -53,6 +53,7 @@ fn check_distinct(addresses: &[Ipv4Addr]) -> Result<()> {
 
 /// Host 1 runs already. On hosts 2 and 3, scripts try to attach containers from before the launch of the daemon.
 #[test]
+#[ignore = "needs root"]
 fn containers_get_distinct_addresses_while_hosts_start() {
     Plan::mesh(3).test("boot-storm", |lab: &Lab| {
         let first = lab.host(1)?;
@@ -81,6 +82,7 @@ fn containers_get_distinct_addresses_while_hosts_start() {
 
 /// The first and the last host know no peer. The host between them connects to both.
 #[test]
+#[ignore = "needs root"]
 fn containers_get_distinct_addresses_when_a_third_host_connects_two() {
     Plan::line(3).test("boot-line", |lab: &Lab| {
         let (left, middle, right) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
@@ -117,8 +119,9 @@ fn launch_clone(host: &Host, args: &[&str]) -> Result<()> {
 /// The cloned host has run alone and attached a container before it joins. The host that the cluster knows must keep
 /// its peer name.
 #[test]
+#[ignore = "needs root"]
 fn a_cloned_host_gets_a_new_peer_name_when_it_joins() {
-    Plan::mesh(3).test("boot-clone", |lab: &Lab| {
+    Plan::mesh(3).without_keys().test("boot-clone", |lab: &Lab| {
         let (known, member, clone) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
         // Two separate hosts have the same peer name, and allocate the same address.
         launch_clone(clone, &[])?;

@@ -17,6 +17,7 @@ fn seed() -> u64 {
 }
 
 #[test]
+#[ignore = "needs root, dpkg"]
 fn clients_live_through_the_faults_of_a_packaged_daemon() {
     let seed = seed();
     let chaos = PackagedChaos {
@@ -33,6 +34,7 @@ fn clients_live_through_the_faults_of_a_packaged_daemon() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn cluster_recovers_from_random_actions() {
     let seed = seed();
     let chaos = Chaos {

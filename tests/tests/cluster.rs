@@ -17,8 +17,9 @@ fn status_lines(host: &Host, page: &str) -> Result<Vec<String>> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn connect_replace_and_forget() {
-    Plan::mesh(3).test("connect", |lab: &Lab| {
+    Plan::mesh(3).without_keys().test("connect", |lab: &Lab| {
         let [first, second, third] = lab.hosts() else {
             anyhow::bail!("the lab does not have three hosts")
         };
@@ -64,8 +65,9 @@ fn connect_replace_and_forget() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn connection_to_a_peer_that_starts_later_is_retried() {
-    Plan::mesh(2).test("absent", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("absent", |lab: &Lab| {
         let [first, second] = lab.hosts() else {
             anyhow::bail!("the lab does not have two hosts")
         };
@@ -93,6 +95,7 @@ fn connection_to_a_peer_that_starts_later_is_retried() {
 
 /// `weave prime` blocks until the address ring (the division of the range among peers) exists, which needs two peers.
 #[test]
+#[ignore = "needs root"]
 fn prime_waits_for_the_ring() {
     Plan::mesh(2).test("prime", |lab: &Lab| {
         let [first, second] = lab.hosts() else {
@@ -100,7 +103,7 @@ fn prime_waits_for_the_ring() {
         };
         let mode = ["--ipalloc-init", "consensus=2"];
         first.launch(&mode)?;
-        let prime = first.spawn(&["weave-ctl", "prime"])?;
+        let mut prime = first.spawn(&["weave-ctl", "prime"])?;
         wait_for(
             "the allocator to wait for other peers",
             Duration::from_secs(60),
@@ -114,6 +117,7 @@ fn prime_waits_for_the_ring() {
             status_lines(first, "ipam")?.is_empty(),
             "an address ring exists without a quorum"
         );
+        ensure!(prime.is_running()?, "prime has ended without a ring");
 
         // The second peer completes the quorum, and `prime` returns.
         let address = first.address().to_string();
@@ -129,8 +133,9 @@ fn prime_waits_for_the_ring() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn rmpeer_takes_over_the_addresses_of_a_lost_peer() {
-    Plan::mesh(2).test("rmpeer", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("rmpeer", |lab: &Lab| {
         let [first, second] = lab.hosts() else {
             anyhow::bail!("the lab does not have two hosts")
         };
@@ -172,8 +177,9 @@ fn rmpeer_takes_over_the_addresses_of_a_lost_peer() {
 /// For some time, the other peers still regard a failed host as connected. `rmpeer` waits until they have noticed the
 /// failure.
 #[test]
+#[ignore = "needs root"]
 fn rmpeer_waits_until_a_failed_host_is_disconnected() {
-    Plan::mesh(3).test("rmdead", |lab: &Lab| {
+    Plan::mesh(3).without_keys().test("rmdead", |lab: &Lab| {
         let [first, second, dead] = lab.hosts() else {
             anyhow::bail!("the lab does not have three hosts")
         };

@@ -22,8 +22,9 @@ fn addresses_of(container: &Container, ifname: &str) -> Result<Vec<String>> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn results_have_the_form_of_their_version() {
-    Plan::mesh(1).test("cni-versions", |lab: &Lab| {
+    Plan::mesh(1).dual_stack().test("cni-versions", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&["--ipalloc-range", "10.40.0.0/16"])?;
         let runtime = Runtime::new(host)?;
@@ -114,45 +115,50 @@ fn set_and_clone(config: &mut Value, key: &str, value: Value) -> Value {
 
 /// A single UDP datagram, sent as soon as ADD returns and never repeated, must arrive and be answered.
 #[test]
+#[ignore = "needs root"]
 fn the_first_packet_reaches_another_host() {
-    Plan::mesh(2).test("cni-first-packet", |lab: &Lab| {
-        lab.launch_all(&[])?;
-        let (here, there) = (Runtime::new(lab.host(1)?)?, Runtime::new(lab.host(2)?)?);
-        let (target, target_address) = there.attached("target")?;
-        let (first, _) = here.attached("first")?;
-        first.wait_ping(target_address)?;
-        for host in lab.hosts() {
-            host.wait_connections(1, "established fastdp")?;
-        }
-        let open = |container: &Container| {
-            netns::inside(container.netns(), || {
-                let socket = UdpSocket::bind(("::", 7))?;
-                socket.set_nonblocking(true)?;
-                Ok(socket)
-            })
-        };
-        let server = open(&target)?;
-        // Each container reuses the addresses of the previous one with a new MAC address, so the target's neighbour
-        // cache is stale.
-        for (n, to) in both_families(target_address).repeat(4).into_iter().enumerate() {
-            let container = lab.host(1)?.container(&format!("c{n}"))?;
-            let client = open(&container)?;
-            here.call("ADD", &container, "eth0", &config("1.0.0"))?.ok()?;
-            client.send_to(b"first", (to, 7))?;
-            let receive = |socket: &UdpSocket, what: &str| {
-                wait_for(&format!("{what} between c{n} and {to}"), LIMIT, || {
-                    Ok(Some(socket.recv_from(&mut [0; 8])?.1))
+    Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
+        .test("cni-first-packet", |lab: &Lab| {
+            lab.launch_all(&[])?;
+            let (here, there) = (Runtime::new(lab.host(1)?)?, Runtime::new(lab.host(2)?)?);
+            let (target, target_address) = there.attached("target")?;
+            let (first, _) = here.attached("first")?;
+            first.wait_ping(target_address)?;
+            for host in lab.hosts() {
+                host.wait_connections(1, "established fastdp")?;
+            }
+            let open = |container: &Container| {
+                netns::inside(container.netns(), || {
+                    let socket = UdpSocket::bind(("::", 7))?;
+                    socket.set_nonblocking(true)?;
+                    Ok(socket)
                 })
             };
-            server.send_to(b"answer", receive(&server, "the first packet")?)?;
-            receive(&client, "the first answer")?;
-            here.call("DEL", &container, "eth0", &config("1.0.0"))?.ok()?;
-        }
-        Ok(())
-    });
+            let server = open(&target)?;
+            // Each container reuses the addresses of the previous one with a new MAC address, so the target's neighbour
+            // cache is stale.
+            for (n, to) in both_families(target_address).repeat(4).into_iter().enumerate() {
+                let container = lab.host(1)?.container(&format!("c{n}"))?;
+                let client = open(&container)?;
+                here.call("ADD", &container, "eth0", &config("1.0.0"))?.ok()?;
+                client.send_to(b"first", (to, 7))?;
+                let receive = |socket: &UdpSocket, what: &str| {
+                    wait_for(&format!("{what} between c{n} and {to}"), LIMIT, || {
+                        Ok(Some(socket.recv_from(&mut [0; 8])?.1))
+                    })
+                };
+                server.send_to(b"answer", receive(&server, "the first packet")?)?;
+                receive(&client, "the first answer")?;
+                here.call("DEL", &container, "eth0", &config("1.0.0"))?.ok()?;
+            }
+            Ok(())
+        });
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_configuration_selects_addresses_subnets_and_interfaces() {
     Plan::mesh(1).test("cni-choice", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -216,6 +222,7 @@ fn the_configuration_selects_addresses_subnets_and_interfaces() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn failures_leave_nothing_behind() {
     Plan::mesh(1).test("cni-failures", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -282,6 +289,7 @@ fn failures_leave_nothing_behind() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn cni_requests_are_refused_or_saved_without_a_daemon() {
     Plan::mesh(1).test("cni-away", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -329,6 +337,7 @@ fn cni_requests_are_refused_or_saved_without_a_daemon() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn garbage_is_collected_in_its_own_network_only() {
     Plan::mesh(1).test("cni-gc", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -387,6 +396,7 @@ fn garbage_is_collected_in_its_own_network_only() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn killing_the_daemon_while_containers_start_leaks_nothing() {
     Plan::mesh(1).test("cni-killed", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -430,6 +440,7 @@ fn killing_the_daemon_while_containers_start_leaks_nothing() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn fifty_containers_at_once_leave_nothing_behind() {
     Plan::mesh(1).test("cni-fifty", |lab: &Lab| {
         let host = lab.host(1)?;

@@ -8,7 +8,7 @@ use weave_tests::runtime::{Runtime, address, at_once, config};
 
 /// Runs a test on one host, with a container that is not attached yet.
 fn test(name: &str, body: impl FnOnce(&Runtime<'_>, &Container) -> Result<()>) {
-    Plan::mesh(1).test(name, |lab: &Lab| {
+    Plan::mesh(1).dual_stack().test(name, |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&["--ip-annotation"])?;
         body(&Runtime::new(host)?, &host.container("c")?)
@@ -23,6 +23,7 @@ fn config_with(key: &str, value: Value) -> Value {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn del_after_a_refused_add_succeeds_and_harms_no_other_attachment() {
     test("cni-refused", |runtime, container| {
         // ADD refuses each invalid configuration and leaves nothing behind. DEL with the same configuration succeeds.
@@ -72,6 +73,7 @@ fn del_after_a_refused_add_succeeds_and_harms_no_other_attachment() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn scripts_find_addresses_and_ports_by_the_id_of_the_container() {
     test("cni-id", |runtime, container| {
         let (host, id) = (runtime.host(), container.netns());
@@ -96,6 +98,7 @@ fn scripts_find_addresses_and_ports_by_the_id_of_the_container() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn further_interfaces_of_a_container_work() {
     test("cni-further", |runtime, container| {
         let (client, _) = runtime.attached("client")?;
@@ -131,6 +134,7 @@ fn further_interfaces_of_a_container_work() {
 
 /// The reference plugin `bridge` creates the interface, and uses `weave-ipam` only to allocate its address.
 #[test]
+#[ignore = "needs root"]
 fn another_plugin_gets_addresses_from_weave_ipam() {
     test("cni-ipam", |runtime, container| {
         runtime.add_reference_plugins()?;

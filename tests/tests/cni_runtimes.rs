@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use weave_tests::case::Unsupported;
 use weave_tests::cri::{self, Containerd};
 use weave_tests::endpoints::{Endpoint, both_families};
 use weave_tests::engine::{self, need};
@@ -20,17 +19,20 @@ const CHOSEN: Ipv4Addr = Ipv4Addr::new(10, 32, 0, 77);
 
 /// Runs a test with the plugins on one host. The other arguments of `body` are a second host and a container there.
 fn test(name: &str, body: impl FnOnce(&Runtime<'_>, &Host, &Endpoint) -> Result<()>) {
-    Plan::mesh(2).underlay(Underlay::Both).test(name, |lab: &Lab| {
-        let (host, other) = (lab.host(1)?, lab.host(2)?);
-        let runtime = Runtime::new(host)?;
-        runtime.add_reference_plugins()?;
-        host.enable_forwarding()?;
-        lab.launch_all(&["--ip-annotation"])?;
-        body(&runtime, other, &other.endpoint("far")?)?;
-        wait_for("the release of all containers", LIMIT, || {
-            runtime.check_empty().map(Some)
-        })
-    });
+    Plan::mesh(2)
+        .dual_stack()
+        .underlay(Underlay::Both)
+        .test(name, |lab: &Lab| {
+            let (host, other) = (lab.host(1)?, lab.host(2)?);
+            let runtime = Runtime::new(host)?;
+            runtime.add_reference_plugins()?;
+            host.enable_forwarding()?;
+            lab.launch_all(&["--ip-annotation"])?;
+            body(&runtime, other, &other.endpoint("far")?)?;
+            wait_for("the release of all containers", LIMIT, || {
+                runtime.check_empty().map(Some)
+            })
+        });
 }
 
 /// Waits until a network namespace can connect to port 8080 of a host, over IPv4 and IPv6.
@@ -50,13 +52,14 @@ fn wait_published(client: &str, host: &Host) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root, cnitool"]
 fn cnitool_adds_checks_and_deletes() {
     test("cnitool", |runtime, _, Endpoint { container: far, .. }| {
         let host = runtime.host();
         let program = weave_tests::lab::target_dir().join("tools/cnitool");
         ensure!(
             program.exists(),
-            Unsupported::new("has no cnitool: a complete `cargo xtask test` builds it")
+            "has no cnitool: a complete `cargo xtask test` builds it"
         );
         let pod = host.container("pod")?;
         let cnitool = |verb: &str| {
@@ -97,6 +100,7 @@ fn cnitool_adds_checks_and_deletes() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn containerd_attaches_pods() {
     test("cri", |runtime, _, Endpoint { container: far, .. }| {
         let host = runtime.host();
@@ -128,6 +132,7 @@ fn containerd_attaches_pods() {
 }
 
 #[test]
+#[ignore = "needs root, podman 4"]
 fn podman_attaches_containers() {
     test(
         "podman",
@@ -154,7 +159,7 @@ fn podman_attaches_containers() {
             };
             ensure!(
                 podman("--version")?.contains("version 4."),
-                Unsupported::new("has no podman 4; later ones have no CNI")
+                "has no podman 4; later ones have no CNI"
             );
 
             // A container has the chosen address, which podman reports, and a published port. `rest` holds the arguments
@@ -191,6 +196,7 @@ fn podman_attaches_containers() {
 /// Nomad calls the plugins through go-cni (client/allocrunner/networking_cni.go): the container ID is that of the
 /// allocation, each port is mapped for TCP and UDP, and the keys of a mapping start with capitals.
 #[test]
+#[ignore = "needs root"]
 fn calls_of_nomad_are_replayed() {
     test("nomad", |runtime, other, Endpoint { container: far, .. }| {
         let host = runtime.host();

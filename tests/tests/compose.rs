@@ -96,6 +96,7 @@ impl<'a> Server<'a> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn services_on_three_servers_find_each_other() {
     Plan::mesh(3).test("compose", |lab: &Lab| {
         need("docker-compose")?;

@@ -22,8 +22,9 @@ fn ip_commands(container: &Container, script: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn detach_works_after_a_container_changed_its_interfaces() {
-    Plan::mesh(2).test("hiding", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("hiding", |lab: &Lab| {
         let (one, two) = (lab.host(1)?, lab.host(2)?);
         one.launch(&[])?;
         two.launch(&[&one.address().to_string()])?;
@@ -77,41 +78,46 @@ fn dig(from: &str, server: &str, name: &str) -> Result<String> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn other_machines_cannot_query_weave_dns() {
-    Plan::mesh(2).without_firewall().test("strangers", |lab: &Lab| {
-        need("dig")?;
-        let (one, two) = (lab.host(1)?, lab.host(2)?);
-        one.launch(&["--resolv-conf=/dev/null"])?;
-        two.launch(&["--resolv-conf=/dev/null", &one.address().to_string()])?;
-        let (container, _) = two.attached("asking")?;
-        let server = one.weave(&["expose", "-h", "one.weave.local"])?.ok()?;
-        let server = server.trim();
-        container.wait_ping(server.parse::<Ipv4Addr>()?)?;
+    Plan::mesh(2)
+        .without_keys()
+        .without_firewall()
+        .test("strangers", |lab: &Lab| {
+            need("dig")?;
+            let (one, two) = (lab.host(1)?, lab.host(2)?);
+            one.launch(&["--resolv-conf=/dev/null"])?;
+            two.launch(&["--resolv-conf=/dev/null", &one.address().to_string()])?;
+            let (container, _) = two.attached("asking")?;
+            let server = one.weave(&["expose", "-h", "one.weave.local"])?.ok()?;
+            let server = server.trim();
+            container.wait_ping(server.parse::<Ipv4Addr>()?)?;
 
-        // WeaveDNS answers a container of the cluster and its own host.
-        for near in [container.netns(), one.netns()] {
-            let answer = wait_for("a response from WeaveDNS", LIMIT, || {
-                Ok(dig(near, server, "one.weave.local")
-                    .ok()
-                    .filter(|printed| printed.contains("NOERROR")))
-            })?;
-            ensure!(answer.contains(server), "{answer}");
-        }
+            // WeaveDNS answers a container of the cluster and its own host.
+            for near in [container.netns(), one.netns()] {
+                let answer = wait_for("a response from WeaveDNS", LIMIT, || {
+                    Ok(dig(near, server, "one.weave.local")
+                        .ok()
+                        .filter(|printed| printed.contains("NOERROR")))
+                })?;
+                ensure!(answer.contains(server), "{answer}");
+            }
 
-        // WeaveDNS refuses queries that arrive through the underlay instead of the overlay, for any domain.
-        let via = one.address().to_string();
-        netns::ip(&["-n", two.netns(), "route", "add", server, "via", &via])?;
-        for name in ["one.weave.local", "www.example"] {
-            let answer = dig(two.netns(), server, name)?;
-            ensure!(answer.contains("status: REFUSED"), "{answer}");
-        }
-        Ok(())
-    });
+            // WeaveDNS refuses queries that arrive through the underlay instead of the overlay, for any domain.
+            let via = one.address().to_string();
+            netns::ip(&["-n", two.netns(), "route", "add", server, "via", &via])?;
+            for name in ["one.weave.local", "www.example"] {
+                let answer = dig(two.netns(), server, name)?;
+                ensure!(answer.contains("status: REFUSED"), "{answer}");
+            }
+            Ok(())
+        });
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_host_that_lost_its_data_creates_no_second_address_ring() {
-    Plan::mesh(2).test("lost", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("lost", |lab: &Lab| {
         let (one, two) = (lab.host(1)?, lab.host(2)?);
         one.launch(&[])?;
         two.launch(&[&one.address().to_string()])?;
@@ -144,8 +150,9 @@ fn a_host_that_lost_its_data_creates_no_second_address_ring() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn hosts_that_all_lost_their_data_create_a_ring_once_all_are_connected() {
-    Plan::mesh(3).test("all-lost", |lab: &Lab| {
+    Plan::mesh(3).without_keys().test("all-lost", |lab: &Lab| {
         let (one, two, three) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
         let first = one.address().to_string();
         one.launch(&[])?;
@@ -186,8 +193,9 @@ fn hosts_that_all_lost_their_data_create_a_ring_once_all_are_connected() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_single_host_that_lost_its_data_names_the_way_out() {
-    Plan::mesh(1).test("alone-lost", |lab: &Lab| {
+    Plan::mesh(1).without_keys().test("alone-lost", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&[])?;
         let (old, kept) = host.attached("old")?;

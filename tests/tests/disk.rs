@@ -86,6 +86,7 @@ fn wait_allocated(host: &Host, id: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_full_disk_refuses_only_requests_that_must_be_saved() {
     Plan::mesh(2).test("full", |lab: &Lab| {
         let (one, two) = (lab.host(1)?, lab.host(2)?);
@@ -146,6 +147,7 @@ fn a_full_disk_refuses_only_requests_that_must_be_saved() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn allocations_resume_after_a_read_only_or_emptied_disk() {
     Plan::mesh(1).test("read-only", |lab: &Lab| {
         let host = lab.host(1)?;

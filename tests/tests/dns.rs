@@ -12,7 +12,7 @@ use weave_tests::process::{LIMIT, wait_for};
 const LISTEN: &str = "--dns-listen-address=127.0.0.1:53";
 
 fn plan(hosts: u8) -> Plan {
-    Plan::mesh(hosts).options(Options::new().arg(LISTEN))
+    Plan::mesh(hosts).dual_stack().options(Options::new().arg(LISTEN))
 }
 
 /// Returns the complete output of `dig` for a query to the host's WeaveDNS.
@@ -71,6 +71,7 @@ fn status(answer: &str) -> &str {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn all_hosts_answer_queries_alike() {
     plan(3).test("dnsnames", |lab: &Lab| {
         need("dig")?;
@@ -182,6 +183,7 @@ fn all_hosts_answer_queries_alike() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_restart_delays_answers_but_does_not_change_them() {
     plan(2).test("dnsrestart", |lab: &Lab| {
         need("dig")?;
@@ -228,6 +230,7 @@ fn short_in_order(host: &Host, args: &str) -> Result<Vec<String>> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn dns_options_commands_and_response_sizes() {
     plan(2).test("dnsshapes", |lab: &Lab| {
         need("dig")?;
@@ -421,6 +424,7 @@ fn with_upstream<T>(host: &Host, body: impl FnOnce() -> Result<T>) -> Result<T> 
 }
 
 #[test]
+#[ignore = "needs root"]
 fn queries_for_other_domains_are_forwarded() {
     plan(2).test("dnsoutside", |lab: &Lab| {
         need("dig")?;

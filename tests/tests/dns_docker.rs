@@ -127,8 +127,9 @@ fn wait_finding(engine: &Engine<'_>, text: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn port_53_stays_free_after_init_and_conflicts_are_named() {
-    Plan::mesh(1).test("port53", |lab: &Lab| {
+    Plan::mesh(1).without_keys().test("port53", |lab: &Lab| {
         let host = lab.host(1)?;
         let world = World::start(host)?;
         let weave = |args: &[&str]| world.engine.weave(args)?.ok();
@@ -195,6 +196,7 @@ fn port_53_stays_free_after_init_and_conflicts_are_named() {
         ensure!(refused.stdout.contains("connection refused"), "{refused}");
         weave(&["launch", "--resume"])?;
         wait_answer(host.netns(), GATEWAY)?;
+        wait_finding(&world.engine, "6753")?;
         weave(&["reset"])?;
         ensure!(!host.sh("nft list tables")?.contains("weave"));
         Ok(())
@@ -202,6 +204,7 @@ fn port_53_stays_free_after_init_and_conflicts_are_named() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn attached_docker_containers_have_dns_names() {
     Plan::mesh(2).test("dnsdocker", |lab: &Lab| {
         let (host, other) = (lab.host(1)?, lab.host(2)?);
@@ -305,6 +308,7 @@ fn attached_docker_containers_have_dns_names() {
 
 /// Cases of cli.md 8.3: another domain, containers that start and stop, and a stopped daemon.
 #[test]
+#[ignore = "needs root"]
 fn names_follow_starts_and_stops_of_containers() {
     Plan::mesh(1).test("dnsrounds", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -384,8 +388,9 @@ fn names_follow_starts_and_stops_of_containers() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn containers_keep_their_own_hosts_entries_and_name_servers() {
-    Plan::mesh(1).test("dnsfiles", |lab: &Lab| {
+    Plan::mesh(1).without_keys().test("dnsfiles", |lab: &Lab| {
         let host = lab.host(1)?;
         let world = World::start(host)?;
         launch(host, &[])?;
@@ -498,6 +503,7 @@ fn lookup_addresses(host: &Host, name: &str) -> Result<Vec<Ipv4Addr>> {
 
 /// Docker's masquerading rule gives the host's own queries to the address of Docker's bridge another source address.
 #[test]
+#[ignore = "needs root"]
 fn a_docker_host_resolves_names_and_its_neighbours_do_not() {
     Plan::mesh(2)
         .underlay(Underlay::Ipv4)

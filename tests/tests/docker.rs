@@ -8,8 +8,9 @@ use weave_tests::lab::{Lab, Plan};
 use weave_tests::process::{LIMIT, wait_for};
 
 #[test]
+#[ignore = "needs root"]
 fn attach_refuses_docker_containers_with_a_clear_error() {
-    Plan::mesh(1).test("nodocker", |lab: &Lab| {
+    Plan::mesh(1).without_keys().test("nodocker", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&[])?;
         // Docker does not run yet.
@@ -51,6 +52,7 @@ fn attach_refuses_docker_containers_with_a_clear_error() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_address_of_a_removed_container_is_released() {
     Plan::mesh(1).test("removed", |lab: &Lab| {
         let host = lab.host(1)?;

@@ -279,8 +279,9 @@ fn check_weave_run(engine: &Engine<'_>) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn containers_are_attached_before_their_command_starts() {
-    Plan::mesh(1).test("dockerlife", |lab: &Lab| {
+    Plan::mesh(1).dual_stack().test("dockerlife", |lab: &Lab| {
         let host = lab.host(1)?;
         let mut engine = Engine::start(host)?;
         import_bare(host)?;

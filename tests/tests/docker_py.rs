@@ -4,7 +4,6 @@
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use weave_tests::case::Unsupported;
 use weave_tests::lab::{Host, Lab, Plan};
 use weave_tests::process::{self, LIMIT};
 use weave_tests::proxied::World;
@@ -25,10 +24,11 @@ fn outcomes(host: &Host, socket: &Path, more: &[&str]) -> Result<String> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn docker_py_works_through_the_proxy() {
     Plan::mesh(1).test("dockerpy", |lab: &Lab| {
         if ![PYTHON, LIBRARY].iter().all(|file| Path::new(file).exists()) {
-            return Err(Unsupported::new("needs python3-docker").into());
+            anyhow::bail!("needs python3-docker");
         }
         let host = lab.host(1)?;
         let world = World::start(host)?;

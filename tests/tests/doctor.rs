@@ -67,8 +67,9 @@ fn wait_healthy(host: &Host) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn doctor_finds_an_unreachable_owner_of_addresses() {
-    Plan::mesh(3).test("doctor-owner", |lab: &Lab| {
+    Plan::mesh(3).without_keys().test("doctor-owner", |lab: &Lab| {
         let [first, second, third] = lab.hosts() else {
             anyhow::bail!("the lab does not have three hosts")
         };
@@ -102,8 +103,9 @@ fn doctor_finds_an_unreachable_owner_of_addresses() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn doctor_explains_why_the_fast_path_is_not_used() {
-    Plan::mesh(2).test("doctor-sleeve", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("doctor-sleeve", |lab: &Lab| {
         let [first, second] = lab.hosts() else {
             anyhow::bail!("the lab does not have two hosts")
         };
@@ -132,6 +134,7 @@ fn serve_unrelated_response(listener: &TcpListener) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn doctor_finds_a_daemon_without_free_descriptors() {
     Plan::mesh(1).test("doctor-files", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -148,6 +151,7 @@ fn doctor_finds_a_daemon_without_free_descriptors() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn doctor_explains_why_no_daemon_runs() {
     Plan::mesh(1).test("doctor-stopped", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -203,6 +207,7 @@ fn doctor_explains_why_no_daemon_runs() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn fix_repairs_a_bridge_port_and_removes_a_useless_target() {
     Plan::mesh(1).test("doctor-fix", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -262,6 +267,7 @@ fn fix_repairs_a_bridge_port_and_removes_a_useless_target() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn fix_merges_address_rings_with_different_seeds() {
     Plan::mesh(2).test("doctor-seeds", |lab: &Lab| {
         let [first, second] = lab.hosts() else {
@@ -323,6 +329,7 @@ fn wait_in_both(host: &Host, id: &str, words: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn status_and_doctor_show_the_same_faults() {
     Plan::mesh(1).test("doctor-status", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -353,6 +360,7 @@ fn status_and_doctor_show_the_same_faults() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn doctor_finds_containers_that_are_cut_off() {
     Plan::mesh(1).test("doctor-cut", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -393,6 +401,7 @@ fn doctor_finds_containers_that_are_cut_off() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn users_of_docker_learn_what_is_not_attached_or_not_isolated() {
     Plan::mesh(1).test("doctor-docker", |lab: &Lab| {
         need("docker-compose")?;

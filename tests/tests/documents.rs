@@ -150,6 +150,7 @@ fn run(hosts: &[Systemd<'_>; 2], step: &Step, invitation: &mut String) -> Result
 }
 
 #[test]
+#[ignore = "needs root, dpkg"]
 fn the_sessions_of_readme_and_getting_started_print_what_they_show() {
     Plan::mesh(2).test("documents", |lab: &Lab| {
         let (short, long) = (steps("README.md")?, steps("docs/getting-started.md")?);
@@ -174,6 +175,7 @@ fn the_sessions_of_readme_and_getting_started_print_what_they_show() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_line_for_developers_launches_the_fast_path() {
     Plan::mesh(1).test("fromsource", |lab: &Lab| {
         let (host, script) = (lab.host(1)?, blocks("README.md", "sh")?.concat());

@@ -69,6 +69,7 @@ fn owned(host: &Host) -> Result<BTreeMap<String, Vec<String>>> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn confirmed_allocations_survive_sigkill() {
     Plan::mesh(1).test("durable", |lab: &Lab| {
         let host = lab.host(1)?;

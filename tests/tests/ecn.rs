@@ -8,7 +8,6 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use socket2::SockRef;
 use weave_common::ecn::{CE, ECT_0, ECT_1, NOT_ECT};
-use weave_tests::case::Unsupported;
 use weave_tests::endpoints::{Endpoint, attach_all, both_families, first_and_last, wait_all_pings};
 use weave_tests::lab::{Host, Lab, Options, Plan, Underlay, netns};
 use weave_tests::process::{LIMIT, wait_for};
@@ -175,78 +174,96 @@ fn check_pair(lab: &Lab, state: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn marks_pass_the_direct_way() {
     for underlay in [Underlay::Ipv4, Underlay::Ipv6] {
         Plan::mesh(2)
+            .without_keys()
+            .dual_stack()
             .underlay(underlay)
             .test("ecn-direct", |lab| check_pair(lab, "fastdp"));
     }
 }
 
 #[test]
+#[ignore = "needs root"]
 fn marks_pass_sleeve() {
     let cases = sleeve::cases("ecn-sleeve").into_iter();
     for ((name, options, _), underlay) in cases.zip([Underlay::Ipv6, Underlay::Ipv4]) {
-        let plan = Plan::mesh(2).underlay(underlay).options(options);
+        let plan = Plan::mesh(2)
+            .without_keys()
+            .dual_stack()
+            .underlay(underlay)
+            .options(options);
         plan.test(&name, |lab| check_pair(lab, "sleeve"));
     }
 }
 
 #[test]
+#[ignore = "needs root"]
 fn marks_pass_a_relay() {
     for xdp in ["--xdp=off", "--xdp=native"] {
-        let plan = Plan::line(3).options(Options::new().arg(xdp));
+        let plan = Plan::line(3)
+            .without_keys()
+            .dual_stack()
+            .options(Options::new().arg(xdp));
         plan.test("ecn-relay", |lab| check_marks(lab, &["fastdp"; 2]).map(drop));
     }
 }
 
 #[test]
+#[ignore = "needs root"]
 fn marks_pass_between_the_overlays() {
     for (host, states) in [(1, ["sleeve", "fastdp"]), (3, ["fastdp", "sleeve"])] {
-        let plan = Plan::line(3).host_options(host, Options::new().no_fastdp());
+        let plan = Plan::line(3)
+            .without_keys()
+            .dual_stack()
+            .host_options(host, Options::new().no_fastdp());
         plan.test("ecn-mixed", |lab| check_marks(lab, &states).map(drop));
     }
 }
 
 #[test]
+#[ignore = "needs root, ESP"]
 fn marks_pass_esp() {
-    let plan = Plan::mesh(2).options(Options::new().password(sleeve::PASSWORD));
-    plan.test("ecn-esp", |lab| {
-        let lacking = Unsupported::new("needs ESP: cargo xtask test --kernel 6.12 datapaths");
-        ensure!(lab.host(1)?.has_esp()?, lacking);
-        check_marks(lab, &["encrypted fastdp"]).map(drop)
-    });
+    let plan = Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
+        .options(Options::new().password(sleeve::PASSWORD));
+    plan.test("ecn-esp", |lab| check_marks(lab, &["encrypted fastdp"]).map(drop));
 }
 
 #[test]
+#[ignore = "needs root, Open vSwitch"]
 fn marks_pass_open_vswitch() {
-    let plan = Plan::mesh(2).options(Options::new().arg("--datapath=ovs"));
-    plan.test("ecn-ovs", |lab| {
-        let lacking = Unsupported::new("needs Open vSwitch: cargo xtask test --kernel 6.12 datapaths");
-        ensure!(
-            lab.host(1)?.sh("genl ctrl get name ovs_datapath").is_ok(),
-            lacking
-        );
-        check_marks(lab, &["fastdp"]).map(drop)
-    });
+    let plan = Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
+        .options(Options::new().arg("--datapath=ovs"));
+    plan.test("ecn-ovs", |lab| check_marks(lab, &["fastdp"]).map(drop));
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_dscp_is_copied_on_request() {
     let copying = Options::new().arg("--copy-dscp");
     for (options, state) in [(copying.clone(), "fastdp"), (copying.no_fastdp(), "sleeve")] {
-        Plan::mesh(2).options(options).test("dscp", |lab| {
-            let ends = launch(lab, &[state])?;
-            check_rule(
-                lab,
-                &ends,
-                lab.hosts(),
-                "IP dscp ef IP ecn set ce",
-                &[EF | ECT_0],
-                EF | CE,
-            )?;
-            // The network between the hosts does not change the DSCP that containers see.
-            check_rule(lab, &ends, lab.hosts(), "IP dscp set cs1", &[EF], EF)
-        });
+        Plan::mesh(2)
+            .without_keys()
+            .dual_stack()
+            .options(options)
+            .test("dscp", |lab| {
+                let ends = launch(lab, &[state])?;
+                check_rule(
+                    lab,
+                    &ends,
+                    lab.hosts(),
+                    "IP dscp ef IP ecn set ce",
+                    &[EF | ECT_0],
+                    EF | CE,
+                )?;
+                // The network between the hosts does not change the DSCP that containers see.
+                check_rule(lab, &ends, lab.hosts(), "IP dscp set cs1", &[EF], EF)
+            });
     }
 }

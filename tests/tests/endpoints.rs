@@ -435,9 +435,10 @@ fn choices_outlast_restart(site: &Site<'_>, subject: &Subject) -> Result<()> {
     }
     wait_for("the choices", LIMIT, || {
         let (names, links) = (site.dns_names_at(subject.address)?, site.host().sh("ip -o link")?);
-        let port = links
-            .lines()
-            .find(|line| line.split(' ').any(|word| word == subject.address.to_string()));
+        let port = links.lines().find(|line| {
+            line.split([' ', '\\'])
+                .any(|word| word == subject.address.to_string())
+        });
         ensure!(port.is_some_and(|port| port.contains("+192.0.2.0/24")), "{links}");
         ensure!(names.contains(&"kept".to_owned()), "{names:?}");
         Ok(Some(()))
@@ -474,6 +475,7 @@ fn removal_leaves_nothing(site: &Site<'_>, subject: &Subject) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn every_way_of_attaching_passes_the_same_cases() {
     Plan::mesh(1).test("ways", |lab: &Lab| {
         let host = lab.host(1)?;

@@ -26,8 +26,9 @@ fn check_refused(host: &Host, output: Output, parts: &[&str]) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_second_launch_is_refused() {
-    Plan::mesh(1).test("twice", |lab: &Lab| {
+    Plan::mesh(1).without_keys().test("twice", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&[])?;
         let message = host.weave(&["launch"])?.fails_with(3)?;
@@ -41,23 +42,28 @@ fn a_second_launch_is_refused() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn launch_fails_if_a_port_is_in_use() {
-    Plan::mesh(1).test("port", |lab: &Lab| {
-        let host = lab.host(1)?;
-        // These are the ports for peers and for the HTTP API. `::1` is a peer name in short form, not an IPv6 address.
-        for (bind, port) in [("0.0.0.0:6783", "6783"), ("127.0.0.1:6784", "6784")] {
-            let taken = netns::inside(host.netns(), || Ok(TcpListener::bind(bind)?))?;
-            check_refused(host, host.weave(&["launch", "--name", "::1"])?, &[port])?;
-            drop(taken);
-        }
-        host.launch(&[])
-    });
+    Plan::mesh(1)
+        .without_keys()
+        .dual_stack()
+        .test("port", |lab: &Lab| {
+            let host = lab.host(1)?;
+            // These are the ports for peers and for the HTTP API. `::1` is a peer name in short form, not an IPv6 address.
+            for (bind, port) in [("0.0.0.0:6783", "6783"), ("127.0.0.1:6784", "6784")] {
+                let taken = netns::inside(host.netns(), || Ok(TcpListener::bind(bind)?))?;
+                check_refused(host, host.weave(&["launch", "--name", "::1"])?, &[port])?;
+                drop(taken);
+            }
+            host.launch(&[])
+        });
 }
 
 /// Another name server uses port 53, as on many hosts. The launch fails only if `--dns-listen-address` was given.
 #[test]
+#[ignore = "needs root"]
 fn launch_succeeds_beside_another_name_server() {
-    Plan::mesh(1).test("dnsport", |lab: &Lab| {
+    Plan::mesh(1).without_keys().test("dnsport", |lab: &Lab| {
         let host = lab.host(1)?;
         let taken = netns::inside(host.netns(), || Ok(TcpListener::bind("0.0.0.0:53")?))?;
 
@@ -83,6 +89,7 @@ fn launch_succeeds_beside_another_name_server() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn launch_refuses_invalid_options() {
     Plan::mesh(1).test("options", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -108,6 +115,7 @@ fn launch_refuses_invalid_options() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn launch_fails_if_the_password_file_is_missing_or_empty() {
     Plan::mesh(1).test("password", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -125,6 +133,7 @@ fn launch_fails_if_the_password_file_is_missing_or_empty() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn launch_refuses_a_default_range_that_overlaps_a_route() {
     Plan::mesh(1).test("overlap", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -144,6 +153,7 @@ fn launch_refuses_a_default_range_that_overlaps_a_route() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn checks_for_newcomers_do_not_stop_a_member() {
     Plan::mesh(1).test("member", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -171,6 +181,7 @@ fn checks_for_newcomers_do_not_stop_a_member() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn no_command_cuts_a_host_off_from_its_peers() {
     Plan::mesh(2).test("cutoff", |lab: &Lab| {
         let (host, other) = (lab.host(1)?, lab.host(2)?);
@@ -208,6 +219,7 @@ fn no_command_cuts_a_host_off_from_its_peers() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn too_few_open_files_are_refused_and_the_minimum_is_enough_for_a_policy() {
     Plan::mesh(1).test("few-files", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -236,6 +248,7 @@ fn too_few_open_files_are_refused_and_the_minimum_is_enough_for_a_policy() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn launch_requires_root() {
     Plan::mesh(1).test("not-root", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -258,6 +271,7 @@ fn launch_requires_root() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn commands_fail_without_a_daemon() {
     Plan::mesh(1).test("no-daemon", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -282,6 +296,7 @@ fn commands_fail_without_a_daemon() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn invalid_commands_print_the_usage() {
     Plan::mesh(1).test("usage", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -324,8 +339,9 @@ fn check_unusable(host: &Host, lines: &[impl AsRef<str>]) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn values_without_a_meaning_are_refused_with_the_reason() {
-    Plan::mesh(1).test("values", |lab: &Lab| {
+    Plan::mesh(1).without_keys().test("values", |lab: &Lab| {
         weave_tests::engine::need("curl")?;
         let host = lab.host(1)?;
         let options = [

@@ -6,7 +6,6 @@ use std::net::{Ipv4Addr, UdpSocket};
 
 use anyhow::{Context, Result, ensure};
 use weave_overlay::fastdp::maps::Maps;
-use weave_tests::case::Unsupported;
 use weave_tests::endpoints::{
     Endpoint, attach_all, bulk_tcp_both_ways, check_no_loss, first_and_last, implied_ipv6, wait_answers,
     wait_broadcast_answers, wait_large_ping,
@@ -31,13 +30,9 @@ fn with_password() -> Options {
     Options::new().password(PASSWORD)
 }
 
-/// Skips the test without ESP, and otherwise starts to capture the last host's packets.
+/// Starts to capture the last host's packets.
 fn start_wiretap(lab: &Lab) -> Result<Wiretap> {
     let last = lab.host(lab.hosts().len())?;
-    ensure!(
-        last.has_esp()?,
-        Unsupported::new("needs ESP: cargo xtask test --kernel 6.1 esp")
-    );
     Wiretap::start(lab, last)
 }
 
@@ -131,13 +126,21 @@ fn check_traffic(lab: &Lab) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root, ESP"]
 fn traffic_is_esp_in_all_lanes() {
-    Plan::mesh(2).options(with_password()).test("esp", check_traffic);
+    Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
+        .options(with_password())
+        .test("esp", check_traffic);
 }
 
 #[test]
+#[ignore = "needs root, ESP"]
 fn traffic_is_esp_over_ipv6() {
     Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
         .underlay(Underlay::Ipv6)
         .options(with_password())
         .test("esp6", check_traffic);
@@ -163,16 +166,22 @@ fn check_low_short_id(lab: &Lab) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root, ESP"]
 fn no_gso_packet_is_dropped_on_the_way_to_a_low_short_id() {
     Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
         .options(with_password())
         .test("esp-low-id", check_low_short_id);
 }
 
 /// Host 1 changes its keys by age, host 2 by packet count. The password is changed while pings run.
 #[test]
+#[ignore = "needs root, ESP"]
 fn keys_and_the_password_change_without_a_lost_packet() {
     let plan = Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
         .host_options(1, with_password().arg("--rekey-after=4s"))
         .host_options(2, with_password().arg("--rekey-packets=100"));
     plan.test("esp-keys", |lab: &Lab| {
@@ -206,8 +215,11 @@ fn keys_and_the_password_change_without_a_lost_packet() {
 }
 
 #[test]
+#[ignore = "needs root, ESP"]
 fn a_crash_and_an_upgrade_lose_no_packet_and_leave_no_state() {
     Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
         .options(with_password())
         .test("esp-crash", |lab: &Lab| {
             let tap = start_wiretap(lab)?;
@@ -241,8 +253,12 @@ fn a_crash_and_an_upgrade_lose_no_packet_and_leave_no_state() {
 }
 
 #[test]
+#[ignore = "needs root, ESP"]
 fn nothing_is_in_clear_from_launch_to_reset() {
-    let plan = Plan::mesh(2).options(with_password().arg("--rekey-after=4s"));
+    let plan = Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
+        .options(with_password().arg("--rekey-after=4s"));
     plan.test("esp-life", |lab: &Lab| {
         let tap = start_wiretap(lab)?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
@@ -288,10 +304,13 @@ fn nothing_is_in_clear_from_launch_to_reset() {
 }
 
 #[test]
+#[ignore = "needs root, ESP"]
 fn other_programs_cannot_turn_the_encryption_off() {
     // The first host trusts the second, but not the other way round.
     let trusting = with_password().trusted_subnets("172.30.0.0/16");
     Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
         .options(with_password())
         .host_options(1, trusting)
         .test("esp-flush", |lab: &Lab| {
@@ -336,8 +355,11 @@ fn other_programs_cannot_turn_the_encryption_off() {
 }
 
 #[test]
+#[ignore = "needs root, ESP"]
 fn deleted_states_are_replaced_while_an_ike_daemon_listens() {
     Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
         .options(with_password())
         .test("esp-ike", |lab: &Lab| {
             let tap = start_wiretap(lab)?;
@@ -379,8 +401,13 @@ fn vxlan(from: (&Host, &Endpoint), to: (&Host, &Endpoint), text: &str) -> Result
 }
 
 #[test]
+#[ignore = "needs root, ESP"]
 fn unencrypted_packets_from_the_address_of_a_neighbour_are_refused() {
-    let plan = Plan::mesh(2).underlay(Underlay::Ipv4).options(with_password());
+    let plan = Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
+        .underlay(Underlay::Ipv4)
+        .options(with_password());
     plan.test("esp-forged", |lab: &Lab| {
         let tap = start_wiretap(lab)?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
@@ -420,10 +447,10 @@ fn unencrypted_packets_from_the_address_of_a_neighbour_are_refused() {
 }
 
 #[test]
+#[ignore = "needs root, ESP"]
 fn esp_passes_nat_for_two_hosts_behind_one_address() {
-    Plan::mesh(3).options(with_password().arg("--no-discovery")).test("esp-nat", |lab: &Lab| {
+    Plan::mesh(3).without_keys().dual_stack().options(with_password().arg("--no-discovery")).test("esp-nat", |lab: &Lab| {
         let [public, left, right] = lab.hosts() else { unreachable!() };
-        ensure!(public.has_esp()?, Unsupported::new("needs ESP: cargo xtask test --kernel 6.1 esp"));
         let internet = lab.internet(&[Place::Public, Place::Filtering, Place::SameLan])?;
         internet.at_router(left, "nft add rule inet nat passing udp dport 6784 drop")?;
         let address = internet.address(public);
@@ -497,13 +524,18 @@ fn esp_passes_nat_for_two_hosts_behind_one_address() {
 /// Host 2 relays between hosts 1 and 3. The first hop is either trusted and unencrypted, or uses sleeve. The second hop
 /// is outside the trusted subnet and must be encrypted.
 #[test]
+#[ignore = "needs root, ESP"]
 fn relayed_packets_are_encrypted() {
     let trusting = with_password().trusted_subnets("172.30.0.0/24");
     for (first, state) in [
         (trusting.clone(), "unencrypted fastdp"),
         (with_password().arg("--no-esp"), SLEEVE),
     ] {
-        let plan = Plan::line(3).underlay(Underlay::Ipv4).options(trusting.clone());
+        let plan = Plan::line(3)
+            .without_keys()
+            .dual_stack()
+            .underlay(Underlay::Ipv4)
+            .options(trusting.clone());
         plan.host_options(1, first).test("esp-relay", |lab: &Lab| {
             let tap = start_wiretap(lab)?;
             let (one, two, pings) = launch(lab)?;
@@ -517,39 +549,43 @@ fn relayed_packets_are_encrypted() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_launch_with_a_password_ends_unencrypted_traffic() {
-    Plan::mesh(2).test("esp-new-password", |lab: &Lab| {
-        let (first, second) = (lab.host(1)?, lab.host(2)?);
-        let relaunch = |host: &Host, other: &Host, options: &[&str]| {
-            host.weave(&["stop", "--keep-traffic"])?.ok()?;
-            host.launch(&[options, &[&other.address().to_string()]].concat())
-        };
-        lab.launch_all(&[])?;
-        let ends = attach_all(lab)?;
-        let (one, two) = first_and_last(&ends)?;
-        one.container.wait_ping(two.ip)?;
-        wait_both(first, second, "established fastdp")?;
+    Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
+        .test("esp-new-password", |lab: &Lab| {
+            let (first, second) = (lab.host(1)?, lab.host(2)?);
+            let relaunch = |host: &Host, other: &Host, options: &[&str]| {
+                host.weave(&["stop", "--keep-traffic"])?.ok()?;
+                host.launch(&[options, &[&other.address().to_string()]].concat())
+            };
+            lab.launch_all(&[])?;
+            let ends = attach_all(lab)?;
+            let (one, two) = first_and_last(&ends)?;
+            one.container.wait_ping(two.ip)?;
+            wait_both(first, second, "established fastdp")?;
 
-        // Once one host has a password, the unencrypted path that its previous daemon left must stop working.
-        relaunch(first, second, &["--password", PASSWORD])?;
-        one.container
-            .no_ping(two.ip)
-            .context("the next hop of the earlier daemon is still in use")?;
+            // Once one host has a password, the unencrypted path that its previous daemon left must stop working.
+            relaunch(first, second, &["--password", PASSWORD])?;
+            one.container
+                .no_ping(two.ip)
+                .context("the next hop of the earlier daemon is still in use")?;
 
-        // With the password on both hosts, traffic resumes over ESP, or over sleeve if the kernel lacks ESP.
-        relaunch(second, first, &["--password", PASSWORD])?;
-        let fallback_reason = "reason=\"fastdp cannot encrypt: the kernel of this host lacks ESP";
-        wait_both(
-            first,
-            second,
-            if first.has_esp()? { ESP } else { fallback_reason },
-        )?;
-        one.container.wait_ping(two.ip)?;
+            // With the password on both hosts, traffic resumes over ESP, or over sleeve if the kernel lacks ESP.
+            relaunch(second, first, &["--password", PASSWORD])?;
+            let fallback_reason = "reason=\"fastdp cannot encrypt: the kernel of this host lacks ESP";
+            wait_both(
+                first,
+                second,
+                if first.has_esp()? { ESP } else { fallback_reason },
+            )?;
+            one.container.wait_ping(two.ip)?;
 
-        // Without a password, both hosts return to the unencrypted fast path.
-        relaunch(first, second, &["--no-password"])?;
-        relaunch(second, first, &["--no-password"])?;
-        wait_both(first, second, "established fastdp")?;
-        one.container.wait_ping(two.ip)
-    });
+            // Without a password, both hosts return to the unencrypted fast path.
+            relaunch(first, second, &["--no-password"])?;
+            relaunch(second, first, &["--no-password"])?;
+            wait_both(first, second, "established fastdp")?;
+            one.container.wait_ping(two.ip)
+        });
 }

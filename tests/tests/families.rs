@@ -19,26 +19,31 @@ const ENCRYPTED: &str = "established encrypted";
 const PASSWORD: &str = "a long and random one";
 
 #[test]
+#[ignore = "needs root"]
 fn fast_path_over_ipv4() {
     check("fast4", Underlay::Ipv4, Options::new(), FAST);
 }
 
 #[test]
+#[ignore = "needs root"]
 fn fast_path_over_ipv6() {
     check("fast6", Underlay::Ipv6, Options::new(), FAST);
 }
 
 #[test]
+#[ignore = "needs root"]
 fn sleeve_over_ipv4() {
     check("sleeve4", Underlay::Ipv4, Options::new().no_fastdp(), SLEEVE);
 }
 
 #[test]
+#[ignore = "needs root"]
 fn sleeve_over_ipv6() {
     check("sleeve6", Underlay::Ipv6, Options::new().no_fastdp(), SLEEVE);
 }
 
 #[test]
+#[ignore = "needs root"]
 fn password_over_ipv4() {
     check(
         "password4",
@@ -49,6 +54,7 @@ fn password_over_ipv4() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn password_over_ipv6() {
     check(
         "password6",
@@ -64,7 +70,11 @@ fn check(name: &str, underlay: Underlay, options: Options, state: &str) {
     let options = options
         .arg("--dns-listen-address=127.0.0.1:53")
         .arg("--resolv-conf=/dev/null");
-    let plan = Plan::line(3).underlay(underlay).options(options);
+    let plan = Plan::line(3)
+        .without_keys()
+        .dual_stack()
+        .underlay(underlay)
+        .options(options);
     plan.test(name, |lab: &Lab| {
         need("dig")?;
         lab.launch_all(&[])?;

@@ -181,42 +181,49 @@ impl Containers {
 /// Runs all checks on two hosts with the typical firewall. `connection` is part of the expected line in
 /// `status connections`.
 fn check_typical_firewall(name: &str, options: Options, connection: &str) {
-    Plan::mesh(2).options(options).test(name, |lab: &Lab| {
-        let host = lab.host(1)?;
-        let before = rules(host)?;
-        let site = Containers::launch(lab)?;
-        host.wait_connection_to(lab.host(2)?, &["established", connection])?;
-        site.check("after launch")?;
+    Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
+        .options(options)
+        .test(name, |lab: &Lab| {
+            let host = lab.host(1)?;
+            let before = rules(host)?;
+            let site = Containers::launch(lab)?;
+            host.wait_connection_to(lab.host(2)?, &["established", connection])?;
+            site.check("after launch")?;
 
-        // The daemon restores its rules after a reload of the firewall.
-        host_firewall::load(host.netns())?;
-        site.check("after a reload of the firewall")?;
+            // The daemon restores its rules after a reload of the firewall.
+            host_firewall::load(host.netns())?;
+            site.check("after a reload of the firewall")?;
 
-        // It also restores them after a complete flush. The loop retries because `-X` fails if the daemon has restored
-        // a rule since `-F`.
-        host.sh("until iptables -F && iptables -X; do :; done; nft flush ruleset")?;
-        host_firewall::load(host.netns())?;
-        site.check("after a flush")?;
+            // It also restores them after a complete flush. The loop retries because `-X` fails if the daemon has restored
+            // a rule since `-F`.
+            host.sh("until iptables -F && iptables -X; do :; done; nft flush ruleset")?;
+            host_firewall::load(host.netns())?;
+            site.check("after a flush")?;
 
-        // `reset` leaves the rules as they were before the launch.
-        host.weave(&["reset"])?.ok()?;
-        let after = rules(host)?;
-        ensure!(after == before, "before: {before}\nafter: {after}");
-        Ok(())
-    });
+            // `reset` leaves the rules as they were before the launch.
+            host.weave(&["reset"])?.ok()?;
+            let after = rules(host)?;
+            ensure!(after == before, "before: {before}\nafter: {after}");
+            Ok(())
+        });
 }
 
 #[test]
+#[ignore = "needs root"]
 fn typical_firewall_with_the_fast_path() {
     check_typical_firewall("wallfast", Options::new(), "fastdp");
 }
 
 #[test]
+#[ignore = "needs root"]
 fn typical_firewall_with_sleeve() {
     check_typical_firewall("wallslow", Options::new().no_fastdp(), "sleeve");
 }
 
 #[test]
+#[ignore = "needs root"]
 fn typical_firewall_with_encryption() {
     check_typical_firewall(
         "wallseal",
@@ -226,8 +233,9 @@ fn typical_firewall_with_encryption() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn firewall_with_legacy_iptables() {
-    Plan::mesh(2).without_firewall().test("walllegacy", |lab: &Lab| {
+    Plan::mesh(2).without_keys().dual_stack().without_firewall().test("walllegacy", |lab: &Lab| {
         let host = lab.host(1)?;
         need("iptables-legacy")?;
         let site = Containers::launch(lab)?;
@@ -256,6 +264,7 @@ fn firewall_with_legacy_iptables() {
 /// The first host has its own nftables table, which drops weave's traffic. The third host does not run weave, and
 /// reaches the containers through the first.
 #[test]
+#[ignore = "needs root"]
 fn doctor_suggests_rules_for_nftables_tables_of_the_administrator() {
     const TABLE: &str = "table inet f {
         chain i { type filter hook input priority 0; policy drop; iif lo accept; ct state established,related accept;
@@ -263,7 +272,11 @@ fn doctor_suggests_rules_for_nftables_tables_of_the_administrator() {
         chain f { type filter hook forward priority 0; ct state established accept; jump others; reject; }
         chain others { oifname \"eth1\" accept; }
     }";
-    let plan = Plan::mesh(3).underlay(Underlay::Both).without_firewall();
+    let plan = Plan::mesh(3)
+        .without_keys()
+        .dual_stack()
+        .underlay(Underlay::Both)
+        .without_firewall();
     plan.test("wallnative", |lab: &Lab| {
         let (host, machine) = (lab.host(1)?, lab.host(3)?);
         host.exec(&["nft", TABLE])?.ok()?;
@@ -324,8 +337,13 @@ fn open(firewalld: &Firewalld<'_>, options: &[&str]) -> Result<()> {
 
 /// Two hosts run weave and firewalld. The third runs neither, and reaches the containers through the first.
 #[test]
+#[ignore = "needs root"]
 fn firewall_with_firewalld() {
-    let plan = Plan::mesh(3).underlay(Underlay::Both).without_firewall();
+    let plan = Plan::mesh(3)
+        .without_keys()
+        .dual_stack()
+        .underlay(Underlay::Both)
+        .without_firewall();
     plan.test("walld", |lab: &Lab| {
         let (host, other, machine) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
         let (first, second) = (Firewalld::start(host)?, Firewalld::start(other)?);

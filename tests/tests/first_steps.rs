@@ -5,14 +5,14 @@ use std::net::TcpListener;
 
 use anyhow::{Result, ensure};
 use weave_tests::engine::Engine;
-use weave_tests::lab::{Block, Host, Lab, Options, Plan, netns};
+use weave_tests::lab::{Block, Host, Lab, Plan, netns};
 use weave_tests::process::{LIMIT, wait_for};
 
 /// Address on the hosts' network that nobody has.
 const NOBODY: &str = "172.30.0.99";
 
 fn plan(hosts: u8) -> Plan {
-    Plan::mesh(hosts).options(Options::new().ipv4_only())
+    Plan::mesh(hosts).without_keys()
 }
 
 fn contains_all(text: &str, parts: &[&str]) -> Result<()> {
@@ -24,22 +24,20 @@ fn contains_all(text: &str, parts: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Launches at a terminal until the output has all `parts`: on a busy machine, the command may end before the outcome
-/// is known. Leaves the host stopped.
+/// Launches at a terminal, and checks that the output has all `parts`. Leaves the host stopped.
 fn launch_shows(host: &Host, args: &str, parts: &[&str]) -> Result<()> {
     let line = format!(
         "weave-ctl launch --name {} --nickname {} {args}",
         host.peer_name(),
         host.name()
     );
-    wait_for("the summary of launch", LIMIT, || {
-        let shown = host.at_terminal(&line)?.ok()?;
-        host.weave(&["reset"])?.ok()?;
-        contains_all(&shown, parts).map(Some)
-    })
+    let shown = host.at_terminal(&line)?.ok()?;
+    contains_all(&shown, parts)?;
+    host.weave(&["reset"])?.ok().map(drop)
 }
 
 #[test]
+#[ignore = "needs root"]
 fn launch_says_what_came_of_it() {
     plan(3).test("summary", |lab: &Lab| {
         let (first, second, new) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
@@ -55,6 +53,7 @@ fn launch_says_what_came_of_it() {
         )?;
         first.launch(&[])?;
         second.launch(&[&peer])?;
+        first.wait_connection_to(second, &["established fastdp"])?;
         launch_shows(
             new,
             &peer,
@@ -84,6 +83,7 @@ fn launch_says_what_came_of_it() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn attach_and_docker_run_end_with_the_reason_for_their_wait() {
     plan(1).test("waits", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -121,6 +121,7 @@ fn attach_and_docker_run_end_with_the_reason_for_their_wait() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_terminal_gets_names_and_a_script_gets_the_output_of_weave_net() {
     plan(2).test("terminal", |lab: &Lab| {
         let (host, other) = (lab.host(1)?, lab.host(2)?);
@@ -159,6 +160,7 @@ fn a_terminal_gets_names_and_a_script_gets_the_output_of_weave_net() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn options_are_changed_and_a_change_that_fails_is_undone() {
     plan(2).test("options", |lab: &Lab| {
         let (host, other) = (lab.host(1)?, lab.host(2)?);
@@ -212,6 +214,7 @@ fn options_are_changed_and_a_change_that_fails_is_undone() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_plain_launch_keeps_the_range_and_names_the_options_that_it_drops() {
     plan(1).test("dropped", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -222,6 +225,7 @@ fn a_plain_launch_keeps_the_range_and_names_the_options_that_it_drops() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_restart_that_is_interrupted_or_fails_leaves_a_daemon() {
     plan(1).test("restarts", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -266,6 +270,7 @@ fn a_restart_that_is_interrupted_or_fails_leaves_a_daemon() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_daemon_in_another_pid_namespace_is_not_signalled() {
     plan(1).test("pidns", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -278,6 +283,7 @@ fn a_daemon_in_another_pid_namespace_is_not_signalled() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn only_an_explicit_launch_opens_a_network() {
     plan(1).test("advice", |lab: &Lab| {
         let host = lab.host(1)?;

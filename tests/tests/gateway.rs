@@ -49,10 +49,15 @@ fn check_status(host: &Host, part: &str) -> Result<()> {
 }
 
 fn dual_stack(hosts: u8) -> Plan {
-    Plan::mesh(hosts).underlay(Underlay::Both).without_firewall()
+    Plan::mesh(hosts)
+        .without_keys()
+        .dual_stack()
+        .underlay(Underlay::Both)
+        .without_firewall()
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_host_without_an_address_is_closed_also_without_its_daemon() {
     dual_stack(1).test("gw-closed", |lab| {
         let host = lab.host(1)?;
@@ -69,18 +74,22 @@ fn a_host_without_an_address_is_closed_also_without_its_daemon() {
         let target = [SocketAddr::from((own, PORT))];
         check_closed(&[(guest.netns(), &target)])?;
 
-        host.sh("nft flush ruleset")?;
-        wait_for("the rules to return", LIMIT, || {
-            host.sh("nft list table ip weave").map(Some)
+        host.sh("nft flush ruleset; tc qdisc delete dev weave clsact")?;
+        wait_for("the rules and the filter to return", LIMIT, || {
+            host.sh("nft list table ip weave; tc filter show dev weave ingress | grep bpf")
+                .map(Some)
         })?;
         host.kill_daemon()?;
         check_closed(&[(guest.netns(), &target)])?;
         host.sh("nft flush ruleset")?;
+        check_closed(&[(guest.netns(), &target)])?;
+        host.sh("tc qdisc delete dev weave clsact")?;
         reach(guest.netns(), &target, "host").map(drop)
     });
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_exported_port_opens_nothing_else() {
     dual_stack(3).test("gw-export", |lab| {
         let ((host, lan, _servers), other) = (set_up(lab)?, lab.host(2)?);
@@ -142,47 +151,53 @@ fn an_exported_port_opens_nothing_else() {
 
 /// The hosts have the firewall of Docker and ufw, whose rules weave must not open either.
 #[test]
+#[ignore = "needs root"]
 fn a_gateway_admits_outgoing_traffic_the_host_and_published_ports() {
-    Plan::mesh(2).underlay(Underlay::Both).test("gw-cni", |lab| {
-        let (host, lan, _servers) = set_up(lab)?;
-        lan.open_port("udp", PORT)?;
-        let pod = host.container("pod")?;
-        let ip = address(
-            &Runtime::new(host)?
-                .call("ADD", &pod, "eth0", &config("1.0.0"))?
-                .ok()?,
-        )?;
-        let _server = Server::start(pod.netns(), PORT, "pod")?;
-        host.sh(&format!(
-            "iptables -t nat -A PREROUTING -p tcp --dport 8080 -j DNAT --to {ip}:{PORT}"
-        ))?;
-        host.sh(&format!(
-            "iptables -t nat -A PREROUTING -p udp --dport 8080 -j DNAT --to {ip}:{PORT}"
-        ))?;
-        check_status(host, "(gateway)")?;
-        // Each of weave's two rule sets keeps the machine out by itself.
-        for change in [
-            "true",
-            "iptables -P FORWARD ACCEPT && ip6tables -P FORWARD ACCEPT",
-        ] {
-            host.sh(change)?;
-            reach(pod.netns(), &on_lan(lan, PORT)?, "lan")?;
-            reach(host.netns(), &port_at(ip, PORT), "pod")?;
-            reach(lan.netns(), &on_lan(host, 8080)?[..1], "pod")?;
-            check_closed(&[(lan.netns(), &port_at(ip, PORT))])?;
-        }
-        let accepted = host.sh("iptables -S WEAVE-EXPOSE")?;
-        ensure!(accepted.contains("--ctstate DNAT -j ACCEPT"), "{accepted}");
+    Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
+        .underlay(Underlay::Both)
+        .test("gw-cni", |lab| {
+            let (host, lan, _servers) = set_up(lab)?;
+            lan.open_port("udp", PORT)?;
+            let pod = host.container("pod")?;
+            let ip = address(
+                &Runtime::new(host)?
+                    .call("ADD", &pod, "eth0", &config("1.0.0"))?
+                    .ok()?,
+            )?;
+            let _server = Server::start(pod.netns(), PORT, "pod")?;
+            host.sh(&format!(
+                "iptables -t nat -A PREROUTING -p tcp --dport 8080 -j DNAT --to {ip}:{PORT}"
+            ))?;
+            host.sh(&format!(
+                "iptables -t nat -A PREROUTING -p udp --dport 8080 -j DNAT --to {ip}:{PORT}"
+            ))?;
+            check_status(host, "(gateway)")?;
+            // Each of weave's two rule sets keeps the machine out by itself.
+            for change in [
+                "true",
+                "iptables -P FORWARD ACCEPT && ip6tables -P FORWARD ACCEPT",
+            ] {
+                host.sh(change)?;
+                reach(pod.netns(), &on_lan(lan, PORT)?, "lan")?;
+                reach(host.netns(), &port_at(ip, PORT), "pod")?;
+                reach(lan.netns(), &on_lan(host, 8080)?[..1], "pod")?;
+                check_closed(&[(lan.netns(), &port_at(ip, PORT))])?;
+            }
+            let accepted = host.sh("iptables -S WEAVE-EXPOSE")?;
+            ensure!(accepted.contains("--ctstate DNAT -j ACCEPT"), "{accepted}");
 
-        // The pod goes on sending to a hidden gateway, so nobody else may get that address.
-        let (gateway, other) = (host.weave(&["hide"])?.ok()?, host.container("other")?);
-        host.weave(&["attach", &format!("{}/12", gateway.trim()), &other.id()])?
-            .fails_with(1)?;
-        Ok(())
-    });
+            // The pod goes on sending to a hidden gateway, so nobody else may get that address.
+            let (gateway, other) = (host.weave(&["hide"])?.ok()?, host.container("other")?);
+            host.weave(&["attach", &format!("{}/12", gateway.trim()), &other.id()])?
+                .fails_with(1)?;
+            Ok(())
+        });
 }
 
 #[test]
+#[ignore = "needs root"]
 fn no_host_routes_between_subnets() {
     dual_stack(2).test("gw-subnets", |lab| {
         let (host, lan, _servers) = set_up(lab)?;
@@ -207,35 +222,40 @@ fn no_host_routes_between_subnets() {
 
 /// The exporting host is in the middle of a line, with a machine at each of its two interfaces.
 #[test]
+#[ignore = "needs root"]
 fn an_export_serves_only_its_interface_and_only_through_root() {
-    Plan::line(3).underlay(Underlay::Both).test("gw-named", |lab| {
-        let [near, host, far] = lab.hosts() else {
-            unreachable!()
-        };
-        host.sh("sysctl -qw net.ipv4.ip_forward=0")?;
-        host.launch(&[])?;
-        let (_web, ip, _server) = serve(host, "web", &[])?;
-        host.sh(&format!("weave-ctl service export eth0:443 {ip}:{PORT}"))?;
-        let exported = [SocketAddr::new(host.ipv4()?.into(), 443)];
-        let towards_far =
-            host.sh("ip -4 -o address show eth1 | awk '{ sub(\"/.*\", \"\", $4); print $4 }'")?;
-        far.sh(&format!("ip route add {} via {towards_far}", host.ipv4()?))?;
-        let _control = Server::start(host.netns(), PORT, "host")?;
-        Client::reach(far.netns(), Protocol::Tcp, (host.ipv4()?, PORT).into(), "host")?;
-        reach(near.netns(), &exported, "web")?;
-        check_closed(&[(far.netns(), &exported)])?;
+    Plan::line(3)
+        .without_keys()
+        .underlay(Underlay::Both)
+        .test("gw-named", |lab| {
+            let [near, host, far] = lab.hosts() else {
+                unreachable!()
+            };
+            host.sh("sysctl -qw net.ipv4.ip_forward=0")?;
+            host.launch(&[])?;
+            let (_web, ip, _server) = serve(host, "web", &[])?;
+            host.sh(&format!("weave-ctl service export eth0:443 {ip}:{PORT}"))?;
+            let exported = [SocketAddr::new(host.ipv4()?.into(), 443)];
+            let towards_far =
+                host.sh("ip -4 -o address show eth1 | awk '{ sub(\"/.*\", \"\", $4); print $4 }'")?;
+            far.sh(&format!("ip route add {} via {towards_far}", host.ipv4()?))?;
+            let _control = Server::start(host.netns(), PORT, "host")?;
+            Client::reach(far.netns(), Protocol::Tcp, (host.ipv4()?, PORT).into(), "host")?;
+            reach(near.netns(), &exported, "web")?;
+            check_closed(&[(far.netns(), &exported)])?;
 
-        // The rules still lead to the relay's port when the daemon is gone.
-        host.kill_daemon()?;
-        let _impostor = wait_for("the relay's port", LIMIT, || {
-            as_nobody(host, || Ok(Some(TcpListener::bind("0.0.0.0:61443")?)))
-        })?;
-        ensure!(Client::connect(near.netns(), Protocol::Tcp, exported[0]).is_err());
-        Ok(())
-    });
+            // The rules still lead to the relay's port when the daemon is gone.
+            host.kill_daemon()?;
+            let _impostor = wait_for("the relay's port", LIMIT, || {
+                as_nobody(host, || Ok(Some(TcpListener::bind("0.0.0.0:61443")?)))
+            })?;
+            ensure!(Client::connect(near.netns(), Protocol::Tcp, exported[0]).is_err());
+            Ok(())
+        });
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_local_user_cannot_send_from_the_address_of_a_container() {
     dual_stack(1).test("gw-freebind", |lab| {
         let host = lab.host(1)?;
@@ -268,8 +288,9 @@ fn as_nobody<T: Send>(host: &Host, work: impl FnOnce() -> Result<T> + Send) -> R
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_services_address_does_not_open_the_host_after_data_and_rules_are_lost() {
-    Plan::mesh(1).test("lost-uses", |lab| {
+    Plan::mesh(1).without_keys().test("lost-uses", |lab| {
         let host = lab.host(1)?;
         host.sh("weave-ctl init --no-restart")?;
         let (_web, address) = host.attached("web")?;

@@ -18,12 +18,32 @@ PATH=${PATH#*:} exec "${0##*/}" "$@"
 "#;
 
 #[test]
+#[ignore = "needs root"]
 fn the_daemon_works_while_firewall_programs_hang() -> Result<()> {
     with_wrappers("hanging", hang)
 }
 
+#[test]
+#[ignore = "needs root"]
+fn the_watchdog_spares_a_start_that_waits_for_a_hanging_program() -> Result<()> {
+    with_wrappers("slow-start", |lab, dir| {
+        let host = lab.host(1)?;
+        host.launch(&["--no-restart=false"])?;
+        fs::write(dir.join("hang"), "")?;
+        host.sh("kill -KILL $(cat $WEAVE_RUN_DIR/weave.lock)")?;
+        wait_for("the new daemon to give up on the program", LIMIT, || {
+            Ok(host.log().contains("has not answered within 30 s").then_some(()))
+        })?;
+        fs::remove_file(dir.join("hang"))?;
+        wait_for("the new daemon to answer", LIMIT, || host.report().map(Some))?;
+        ensure!(!host.log().contains("the watchdog killed"), "{}", host.log());
+        Ok(())
+    })
+}
+
 /// The multicast filter is the last step before the interface comes up, so a hanging `nft` stops the attachment there.
 #[test]
+#[ignore = "needs root"]
 fn an_attachment_that_a_crash_interrupts_is_not_left_half_done() -> Result<()> {
     with_wrappers("halfway", |lab, dir| {
         let host = lab.host(1)?;
@@ -44,6 +64,7 @@ fn an_attachment_that_a_crash_interrupts_is_not_left_half_done() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_status_names_a_docker_that_hangs() {
     Plan::mesh(1).test("hung-docker", |lab| {
         let host = lab.host(1)?;

@@ -119,6 +119,7 @@ fn tamper(host: &Host, change: impl FnOnce(&mut Credentials) -> Result<()>) -> R
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_token_admits_one_host_and_a_bad_one_changes_nothing() {
     Plan::mesh(4).test("tokens", |lab: &Lab| {
         let [admin, member, guest, other] = lab.hosts() else {
@@ -220,6 +221,7 @@ fn a_token_admits_one_host_and_a_bad_one_changes_nothing() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_revoked_host_passes_no_packet_and_the_others_lose_none() {
     // Unencrypted packets take the fast path on every kernel. It goes on without a daemon, unless it is told otherwise.
     Plan::mesh(4).test("revoke", |lab: &Lab| {
@@ -228,6 +230,7 @@ fn a_revoked_host_passes_no_packet_and_the_others_lose_none() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_revoked_host_loses_its_keys_for_encrypted_traffic() {
     Plan::mesh(4).test("revokesealed", |lab: &Lab| revoke(lab, &[]));
 }
@@ -311,6 +314,7 @@ fn revoke(lab: &Lab, options: &[&str]) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_a_revoked_admin_has_done_in_a_partition_is_undone() {
     Plan::mesh(4).test("backdate", |lab: &Lab| {
         let [admin, rogue, member, friend] = lab.hosts() else {
@@ -355,6 +359,7 @@ fn what_a_revoked_admin_has_done_in_a_partition_is_undone() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_recovery_key_frees_a_host_that_a_revoked_admin_has_captured() {
     Plan::mesh(3).test("capture", |lab: &Lab| {
         let [admin, rogue, member] = lab.hosts() else {
@@ -390,6 +395,7 @@ fn the_recovery_key_frees_a_host_that_a_revoked_admin_has_captured() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_member_that_takes_itself_for_an_admin_or_for_another_host_convinces_nobody() {
     Plan::mesh(2).test("pretend", |lab: &Lab| {
         let (admin, member) = (lab.host(1)?, lab.host(2)?);
@@ -437,8 +443,10 @@ fn a_member_that_takes_itself_for_an_admin_or_for_another_host_convinces_nobody(
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_network_moves_from_its_password_to_keys_without_a_lost_packet() {
     Plan::mesh(4)
+        .without_keys()
         .options(Options::new().password(PASSWORD))
         .test("lock", |lab: &Lab| {
             let [first, second, third, left] = lab.hosts() else {
@@ -505,6 +513,7 @@ fn a_network_moves_from_its_password_to_keys_without_a_lost_packet() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_clone_is_told_to_join_anew_and_the_original_stays() {
     Plan::mesh(3).test("clone", |lab: &Lab| {
         let [admin, original, clone] = lab.hosts() else {
@@ -529,6 +538,7 @@ fn a_clone_is_told_to_join_anew_and_the_original_stays() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_stranger_learns_only_that_it_is_weave_and_a_public_key() {
     Plan::mesh(2).test("stranger", |lab: &Lab| {
         let (host, stranger) = (lab.host(1)?, lab.host(2)?);
@@ -557,6 +567,7 @@ fn a_stranger_learns_only_that_it_is_weave_and_a_public_key() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn strangers_cannot_fill_the_log() {
     Plan::mesh(2).test("logflood", |lab: &Lab| {
         let (host, stranger) = (lab.host(1)?, lab.host(2)?);
@@ -593,6 +604,7 @@ fn strangers_cannot_fill_the_log() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn losses_are_named_before_a_reset_and_after_damage() {
     Plan::mesh(2).test("losses", |lab: &Lab| {
         let (admin, member) = (lab.host(1)?, lab.host(2)?);

@@ -12,6 +12,7 @@ use weave_tests::policy::{self, App, apply, network_policy, only_between};
 use weave_tests::process::{LIMIT, wait_for};
 
 #[test]
+#[ignore = "needs root"]
 fn cluster_recovers_from_an_attack() {
     let hostile = Hostile {
         seed: 1,
@@ -28,8 +29,9 @@ fn cluster_recovers_from_an_attack() {
 /// The stranger swaps the labels of two containers, in the name of their host and of one that does not exist. A full
 /// store is tested in the simulator (sim_forged.rs).
 #[test]
+#[ignore = "needs root"]
 fn forged_policy_records_do_not_last() {
-    Plan::mesh(3).test("forged-policy", |lab| {
+    Plan::mesh(3).without_keys().test("forged-policy", |lab| {
         let (one, two, stranger) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
         one.launch(&[])?;
         two.launch(&[&one.address().to_string()])?;

@@ -33,8 +33,9 @@ fn wait_renamed(host: &Host, from: &str) -> Result<String> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_cloned_host_without_containers_is_renamed() {
-    Plan::mesh(2).test("clones", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("clones", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         launch_with_default_name(first, &[])?;
         let shared = first.reported_name()?;
@@ -71,8 +72,9 @@ fn the_cloned_host_without_containers_is_renamed() {
 
 /// Two hosts have the same peer name and state. With `--no-discovery`, each connects only to the third host.
 #[test]
+#[ignore = "needs root"]
 fn a_third_peer_detects_a_copied_data_directory() {
-    Plan::mesh(3).test("copied", |lab: &Lab| {
+    Plan::mesh(3).without_keys().test("copied", |lab: &Lab| {
         let (first, second, third) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
         let target = third.address().to_string();
         let options = ["--no-discovery", &target];
@@ -117,8 +119,9 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
 /// The connection is idle, so no data is sent whose missing acknowledgement could reveal the failure. TCP keepalives
 /// must do so.
 #[test]
+#[ignore = "needs root"]
 fn tcp_keepalives_detect_a_disconnected_host() {
-    Plan::mesh(2).test("cut-off", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("cut-off", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         lab.launch_all(&[])?;
         first.wait_connections(1, "established fastdp")?;
@@ -140,8 +143,9 @@ fn tcp_keepalives_detect_a_disconnected_host() {
 
 /// The first host resolves the peer's name through its own hosts file, which changes during the test.
 #[test]
+#[ignore = "needs root"]
 fn a_peer_given_by_name_is_found_at_its_new_address() {
-    Plan::mesh(2).test("moved", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("moved", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         second.launch(&[])?;
         let [a, b, c, _] = second.ipv4()?.octets();

@@ -62,108 +62,116 @@ fn edges<'a>(flows: &'a Value, from: &str, to: &str, denied: bool) -> Vec<&'a Va
 }
 
 #[test]
+#[ignore = "needs root"]
 fn ping_names_faults_of_containers() {
-    Plan::line(3).options(closed()).test("ping", |lab: &Lab| {
-        let ([client, stranger, server], host) = (App::launch_trio(lab)?, lab.host(2)?);
-        let (_listener, _socket) = (server.listen(80)?, server.udp(53)?);
-        let _local = server.inside(|| Ok(TcpListener::bind("127.0.0.1:81")?))?;
-        let hops = [
-            "hop h1 -> h2: fast path, not encrypted, MTU",
-            "hop h2 -> h3",
-            "bytes arrive",
-            "answers on 80/tcp in",
-        ];
-        wait_text(host, "ping client server:80", &hops)?;
-        wait_text(host, "ping client server:53/udp", &["OK", "listens on 53/udp"])?;
-        wait_text(
-            host,
-            "ls",
-            &[
-                &format!("default h1 {}", client.ip),
-                &format!("default h3 {}", server.ip),
-            ],
-        )?;
-        wait_cause(host, "client nobody:80", "unknown-name", "nobody")?;
-        wait_cause(host, "client server:82", "nothing-listens", "listens: 80")?;
-        wait_cause(
-            host,
-            "client server:81",
-            "nothing-listens",
-            "only on 127.0.0.1:81",
-        )?;
-        wait_cause(host, "client server:54/udp", "nothing-listens", "54/udp")?;
-        host.weave(&["ping", "client", "server:82"])?.fails_with(2)?;
+    Plan::line(3)
+        .without_keys()
+        .options(closed())
+        .test("ping", |lab: &Lab| {
+            let ([client, stranger, server], host) = (App::launch_trio(lab)?, lab.host(2)?);
+            let (_listener, _socket) = (server.listen(80)?, server.udp(53)?);
+            let _local = server.inside(|| Ok(TcpListener::bind("127.0.0.1:81")?))?;
+            let hops = [
+                "hop h1 -> h2: fast path, not encrypted, MTU",
+                "hop h2 -> h3",
+                "bytes arrive",
+                "answers on 80/tcp in",
+            ];
+            wait_text(host, "ping client server:80", &hops)?;
+            wait_text(host, "ping client server:53/udp", &["OK", "listens on 53/udp"])?;
+            wait_text(
+                host,
+                "ls",
+                &[
+                    &format!("default h1 {}", client.ip),
+                    &format!("default h3 {}", server.ip),
+                ],
+            )?;
+            wait_cause(host, "client nobody:80", "unknown-name", "nobody")?;
+            wait_cause(host, "client server:82", "nothing-listens", "listens: 80")?;
+            wait_cause(
+                host,
+                "client server:81",
+                "nothing-listens",
+                "only on 127.0.0.1:81",
+            )?;
+            wait_cause(host, "client server:54/udp", "nothing-listens", "54/udp")?;
+            host.weave(&["ping", "client", "server:82"])?.fails_with(2)?;
 
-        let apart = host.container("apart")?;
-        host.attach(&apart, &["--label=app=apart", "10.99.0.1/24"])?;
-        wait_cause(host, "apart server:80", "other-subnet", "another subnet")?;
+            let apart = host.container("apart")?;
+            host.attach(&apart, &["--label=app=apart", "10.99.0.1/24"])?;
+            wait_cause(host, "apart server:80", "other-subnet", "another subnet")?;
 
-        let forge = format!(
-            "ip address add 10.47.9.9/32 dev ethwe && ip route add {} dev ethwe src 10.47.9.9",
-            server.ip
-        );
-        stranger.container.exec(&["sh", "-c", &forge])?.ok()?;
-        wait_cause(host, "stranger server:80", "forged-source", "10.47.9.9")?;
+            let forge = format!(
+                "ip address add 10.47.9.9/32 dev ethwe && ip route add {} dev ethwe src 10.47.9.9",
+                server.ip
+            );
+            stranger.container.exec(&["sh", "-c", &forge])?.ok()?;
+            wait_cause(host, "stranger server:80", "forged-source", "10.47.9.9")?;
 
-        let ingress = json!({"ingress": [{"from": [{"podSelector": {}}], "ports": [{"port": 8080}]}]});
-        apply(host, &[network_policy("only", "server", ingress)])?;
-        wait_cause(
-            host,
-            "client server:80",
-            "ingress-denied",
-            "if the port were 8080",
-        )?;
-        apply(host, &[deny_egress("client", "server")])?;
-        wait_cause(
-            host,
-            "client server:8080",
-            "egress-denied",
-            "ClusterNetworkPolicy deny",
-        )
-    });
+            let ingress = json!({"ingress": [{"from": [{"podSelector": {}}], "ports": [{"port": 8080}]}]});
+            apply(host, &[network_policy("only", "server", ingress)])?;
+            wait_cause(
+                host,
+                "client server:80",
+                "ingress-denied",
+                "if the port were 8080",
+            )?;
+            apply(host, &[deny_egress("client", "server")])?;
+            wait_cause(
+                host,
+                "client server:8080",
+                "egress-denied",
+                "ClusterNetworkPolicy deny",
+            )
+        });
 }
 
 #[test]
+#[ignore = "needs root"]
 fn ping_and_doctor_name_faults_of_hosts() {
-    Plan::mesh(2).options(closed()).test("faults", |lab: &Lab| {
-        let ([_client, _, _server], first, second) = (App::launch_trio(lab)?, lab.host(1)?, lab.host(2)?);
-        wait_text(
-            first,
-            "doctor --all",
-            &["1 h1 · D 2 h2 D ·", "nothing to repair; 2 of 2"],
-        )?;
-        let (_streams, blocked) = (lab.block_streams()?, second.drop_incoming("udp dport 6783-6784")?);
-        wait_cause(first, "client server", "udp-blocked", "allow UDP")?;
-        wait_json(first, "doctor --all", |found| {
-            found["paths"]["h1"]["h2"] == "down" && found["findings"].to_string().contains("path-broken")
-        })?;
-        blocked.unblock()?;
-        wait_text(first, "ping client server", &["OK"])?;
+    Plan::mesh(2)
+        .without_keys()
+        .options(closed())
+        .test("faults", |lab: &Lab| {
+            let ([_client, _, _server], first, second) = (App::launch_trio(lab)?, lab.host(1)?, lab.host(2)?);
+            wait_text(
+                first,
+                "doctor --all",
+                &["1 h1 · D 2 h2 D ·", "nothing to repair; 2 of 2"],
+            )?;
+            let (_streams, blocked) = (lab.block_streams()?, second.drop_incoming("udp dport 6783-6784")?);
+            wait_cause(first, "client server", "udp-blocked", "allow UDP")?;
+            wait_json(first, "doctor --all", |found| {
+                found["paths"]["h1"]["h2"] == "down" && found["findings"].to_string().contains("path-broken")
+            })?;
+            blocked.unblock()?;
+            wait_text(first, "ping client server", &["OK"])?;
 
-        lab.disable_offloads()?;
-        let narrow = lab.drop_longer_than(1340)?;
-        wait_json(first, "ping client server", |found| {
-            found["fault"]["cause"] == "narrow-path"
-                || found["steps"].to_string().contains("narrow: the path")
-        })?;
-        narrow.unblock()?;
+            lab.disable_offloads()?;
+            let narrow = lab.drop_longer_than(1340)?;
+            wait_json(first, "ping client server", |found| {
+                found["fault"]["cause"] == "narrow-path"
+                    || found["steps"].to_string().contains("narrow: the path")
+            })?;
+            narrow.unblock()?;
 
-        second.kill_daemon()?;
-        lab.link(second, false)?;
-        wait_cause(first, "client server", "host-down", "h2 is not reachable")?;
-        let listed = first.weave(&["ls"])?;
-        ensure!(
-            listed.stdout.contains("h2") && listed.stderr.contains("h2: it is not reachable"),
-            "{listed}"
-        );
-        lab.link(second, true)?;
-        second.launch(&[
-            "--password=the password of another network",
-            &first.address().to_string(),
-        ])?;
-        first.weave(&["connect", &second.address().to_string()])?;
-        wait_cause(first, "client server", "wrong-password", "password")
-    });
+            second.kill_daemon()?;
+            lab.link(second, false)?;
+            wait_cause(first, "client server", "host-down", "h2 is not reachable")?;
+            let listed = first.weave(&["ls"])?;
+            ensure!(
+                listed.stdout.contains("h2") && listed.stderr.contains("h2: it is not reachable"),
+                "{listed}"
+            );
+            lab.link(second, true)?;
+            second.launch(&[
+                "--password=the password of another network",
+                &first.address().to_string(),
+            ])?;
+            first.weave(&["connect", &second.address().to_string()])?;
+            wait_cause(first, "client server", "wrong-password", "password")
+        });
 }
 
 /// `WEAVE_CONNECTIONS=1000000` makes more connections.
@@ -256,22 +264,27 @@ fn check_counts(lab: &Lab, overlay: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn connections_on_the_fast_path_are_counted_exactly() {
     Plan::mesh(2)
+        .without_keys()
         .options(closed())
         .test("count", |lab: &Lab| check_counts(lab, "fastdp"));
 }
 
 #[test]
+#[ignore = "needs root"]
 fn connections_on_sleeve_are_counted_exactly() {
     Plan::mesh(2)
+        .without_keys()
         .options(closed())
         .test("count-sleeve", |lab: &Lab| check_counts(lab, "sleeve"));
 }
 
 #[test]
+#[ignore = "needs root"]
 fn flows_and_probes_need_a_password_or_consent_and_root() {
-    Plan::mesh(2).test("consent", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("consent", |lab: &Lab| {
         let ([_client, _, _server], first, second) = (App::launch_trio(lab)?, lab.host(1)?, lab.host(2)?);
         wait_json(second, "flows", |flows| {
             flows["gaps"].to_string().contains("h1: it answers this only")
@@ -297,47 +310,52 @@ fn flows_and_probes_need_a_password_or_consent_and_root() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_suggested_policy_allows_what_was_seen_and_nothing_else() {
-    Plan::mesh(2).options(closed()).test("suggest", |lab: &Lab| {
-        let ([client, stranger, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
-        let (used, unused) = (server.listen(5432)?, server.listen(22)?);
-        let lasting = client.connect(&used)?;
-        // A refused connection is no reason for a rule.
-        ensure!(
-            stranger
-                .inside(|| Ok(TcpStream::connect((server.ip, 23))?))
-                .is_err()
-        );
-        wait_text(host, "flows", &["5432/tcp allowed", "23/tcp no reply"])?;
-        let text = wait_for("a suggestion for which all hosts have answered", LIMIT, || {
-            let text = host.weave(&["policy", "suggest", "default"])?.ok()?;
-            Ok((!text.contains("may be missing")).then_some(text))
-        })?;
-        ensure!(
-            text.matches("kind: NetworkPolicy").count() == 3
-                && text.contains("port: 5432")
-                && !text.contains("port: 23")
-                && !text.contains("ipBlock"),
-            "{text}"
-        );
-        run_with_file(host, &["apply", "--audit"], &text)?.ok()?;
-        stranger.connect(&used)?;
-        wait_text(host, "flows stranger", &["5432/tcp audit", "seen-"])?;
-        run_with_file(host, &["apply"], &text)?.ok()?;
-        exchange(&lasting)?;
-        // A new replica is allowed by its labels.
-        App::attach(lab.host(2)?, "client2")?.connect(&used)?;
-        stranger.cannot_connect(&used)?;
-        client.cannot_connect(&unused)?;
-        server.cannot_connect(&client.listen(5432)?)
-    });
+    Plan::mesh(2)
+        .without_keys()
+        .options(closed())
+        .test("suggest", |lab: &Lab| {
+            let ([client, stranger, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
+            let (used, unused) = (server.listen(5432)?, server.listen(22)?);
+            let lasting = client.connect(&used)?;
+            // A refused connection is no reason for a rule.
+            ensure!(
+                stranger
+                    .inside(|| Ok(TcpStream::connect((server.ip, 23))?))
+                    .is_err()
+            );
+            wait_text(host, "flows", &["5432/tcp allowed", "23/tcp no reply"])?;
+            let text = wait_for("a suggestion for which all hosts have answered", LIMIT, || {
+                let text = host.weave(&["policy", "suggest", "default"])?.ok()?;
+                Ok((!text.contains("may be missing")).then_some(text))
+            })?;
+            ensure!(
+                text.matches("kind: NetworkPolicy").count() == 3
+                    && text.contains("port: 5432")
+                    && !text.contains("port: 23")
+                    && !text.contains("ipBlock"),
+                "{text}"
+            );
+            run_with_file(host, &["apply", "--audit"], &text)?.ok()?;
+            stranger.connect(&used)?;
+            wait_text(host, "flows stranger", &["5432/tcp audit", "seen-"])?;
+            run_with_file(host, &["apply"], &text)?.ok()?;
+            exchange(&lasting)?;
+            // A new replica is allowed by its labels.
+            App::attach(lab.host(2)?, "client2")?.connect(&used)?;
+            stranger.cannot_connect(&used)?;
+            client.cannot_connect(&unused)?;
+            server.cannot_connect(&client.listen(5432)?)
+        });
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_browser_shows_the_map_and_takes_names_for_text() {
     const HOSTILE: &str = "</script><img src=x>";
     let hostile = closed().arg(&format!("--nickname={HOSTILE}"));
-    Plan::mesh(2).options(closed()).host_options(2, hostile).test("map", |lab: &Lab| {
+    Plan::mesh(2).without_keys().options(closed()).host_options(2, hostile).test("map", |lab: &Lab| {
         need("chromium")?;
         let ([client, _, server], host, folder) = (App::launch_trio(lab)?, lab.host(1)?, tempfile::tempdir()?);
         apply(host, &[deny_egress("client", "server")])?;

@@ -28,8 +28,9 @@ fn daemon(host: &Systemd<'_>) -> Result<String> {
 }
 
 #[test]
+#[ignore = "needs root, dpkg"]
 fn the_package_is_installed_upgraded_without_loss_downgraded_and_purged() {
-    Plan::mesh(2).test("deb", |lab: &Lab| {
+    Plan::mesh(2).without_keys().dual_stack().test("deb", |lab: &Lab| {
         let (host, other) = (Systemd::boot_without_weave(lab.host(1)?)?, lab.host(2)?);
         for revision in [1, 2] {
             let release = Release::make(other, "deb", revision)?;
@@ -114,6 +115,7 @@ fn the_package_is_installed_upgraded_without_loss_downgraded_and_purged() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_script_installs_a_download_and_refuses_a_changed_one() {
     Plan::mesh(1).test("installsh", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -166,33 +168,37 @@ fn copy_program(host: &Host) -> Result<String> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_replaced_program_is_used_after_a_restart_and_after_a_crash() {
-    Plan::mesh(2).test("replaced", |lab: &Lab| {
-        let (host, other) = (lab.host(1)?, lab.host(2)?);
-        let program = copy_program(host)?;
-        let replace = format!("cp {program} {program}.new; mv {program}.new {program}");
-        other.launch(&["--ipv6=false"])?;
-        host.sh(&format!("{program} launch {}", other.address()))?;
-        let ((near, _), (far, address)) = (host.attached("near")?, other.attached("far")?);
-        other.wait_connections(1, "established fastdp")?;
-        near.wait_ping(address)?;
-        let is_current = || {
-            let pid = host.report()?.process.unwrap_or_default().pid;
-            let running = fs::read_link(format!("/proc/{pid}/exe"))?;
-            ensure!(running.as_os_str() == program.as_str(), "{}", running.display());
-            Ok(Some(()))
-        };
+    Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
+        .test("replaced", |lab: &Lab| {
+            let (host, other) = (lab.host(1)?, lab.host(2)?);
+            let program = copy_program(host)?;
+            let replace = format!("cp {program} {program}.new; mv {program}.new {program}");
+            other.launch(&["--ipv6=false"])?;
+            host.sh(&format!("{program} launch {}", other.address()))?;
+            let ((near, _), (far, address)) = (host.attached("near")?, other.attached("far")?);
+            other.wait_connections(1, "established fastdp")?;
+            near.wait_ping(address)?;
+            let is_current = || {
+                let pid = host.report()?.process.unwrap_or_default().pid;
+                let running = fs::read_link(format!("/proc/{pid}/exe"))?;
+                ensure!(running.as_os_str() == program.as_str(), "{}", running.display());
+                Ok(Some(()))
+            };
 
-        let stream = Stream::start(near.netns(), far.netns(), address)?;
-        stream.wait_more(50)?;
-        let restarted = host.sh(&format!("{replace}; {program} restart"))?;
-        ensure!(restarted.is_empty(), "{restarted}");
-        is_current()?;
-        stream.wait_more(50)?;
-        stream.finish()?;
-        other.wait_connections(1, "established fastdp")?;
+            let stream = Stream::start(near.netns(), far.netns(), address)?;
+            stream.wait_more(50)?;
+            let restarted = host.sh(&format!("{replace}; {program} restart"))?;
+            ensure!(restarted.is_empty(), "{restarted}");
+            is_current()?;
+            stream.wait_more(50)?;
+            stream.finish()?;
+            other.wait_connections(1, "established fastdp")?;
 
-        host.sh(&format!("{replace}; kill -KILL $(cat $WEAVE_RUN_DIR/weave.lock)"))?;
-        wait_for("the supervisor to start the new program", LIMIT, is_current)
-    });
+            host.sh(&format!("{replace}; kill -KILL $(cat $WEAVE_RUN_DIR/weave.lock)"))?;
+            wait_for("the supervisor to start the new program", LIMIT, is_current)
+        });
 }

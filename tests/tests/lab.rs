@@ -24,6 +24,7 @@ fn wait_reaches(from: &Host, address: IpAddr) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn hosts_on_one_segment_reach_each_other() {
     Plan::mesh(3).without_firewall().test("lab-mesh", |lab: &Lab| {
         wait_reaches(lab.host(1)?, lab.host(3)?.address())?;
@@ -38,6 +39,7 @@ fn hosts_on_one_segment_reach_each_other() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn hosts_in_a_line_reach_their_neighbours_only() {
     Plan::line(3).without_firewall().test("lab-line", |lab: &Lab| {
         let (first, middle, last) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
@@ -56,6 +58,7 @@ fn hosts_in_a_line_reach_their_neighbours_only() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_link_that_is_down_carries_no_packets() {
     Plan::mesh(2).test("lab-link", |lab: &Lab| {
         lab.link(lab.host(2)?, false)?;
@@ -69,6 +72,7 @@ fn a_link_that_is_down_carries_no_packets() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn removing_a_lab_kills_its_processes() {
     Plan::mesh(1).test("lab-outer", |_| {
         let inner = Plan::mesh(1).build("lab-inner")?;
@@ -111,6 +115,7 @@ fn udp_reaches(from: &Host, to: &Host, port: u16, length: usize) -> Result<bool>
 }
 
 #[test]
+#[ignore = "needs root"]
 fn blocks_drop_only_matching_packets_until_they_are_lifted() {
     Plan::mesh(3)
         .without_firewall()
@@ -182,6 +187,7 @@ fn blocks_drop_only_matching_packets_until_they_are_lifted() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn size_limits_of_paths() {
     Plan::mesh(2).without_firewall().test("lab-narrow", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
@@ -225,6 +231,7 @@ fn size_limits_of_paths() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_relay_loses_reorders_and_duplicates_packets() {
     Plan::mesh(2).without_firewall().test("lab-relay", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
@@ -301,6 +308,7 @@ fn seen_source(from: &Host, to: &Host, address: IpAddr) -> Result<IpAddr> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_site_is_rewired_under_traffic() {
     let plan = Plan::mesh(2).underlay(Underlay::Both).without_firewall();
     plan.test("lab-site", |lab: &Lab| {
@@ -328,8 +336,12 @@ fn a_site_is_rewired_under_traffic() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn hosts_behind_nat_share_an_address() {
-    let plan = Plan::mesh(3).underlay(Underlay::Both).without_firewall();
+    let plan = Plan::mesh(3)
+        .dual_stack()
+        .underlay(Underlay::Both)
+        .without_firewall();
     plan.test("lab-nat", |lab: &Lab| {
         let (outside, first, second) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
         let site = lab.site(&[first, second], Wiring::default().nat(Nat::ForwardsPorts))?;
@@ -351,6 +363,7 @@ fn hosts_behind_nat_share_an_address() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_site_has_a_narrow_path_and_its_host_a_firewall() {
     let plan = Plan::mesh(2).underlay(Underlay::Both).without_firewall();
     plan.test("lab-narrow", |lab: &Lab| {

@@ -62,8 +62,9 @@ fn check_repairs<const KEY: usize, const VALUE: usize>(host: &Host, name: &'stat
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_daemon_repairs_its_bpf_maps() {
-    Plan::mesh(2).test("maps", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("maps", |lab: &Lab| {
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;

@@ -84,11 +84,13 @@ fn add_outdated_entries(host: &Host, old: &Container, far: &Container, there: &s
 }
 
 #[test]
+#[ignore = "needs root"]
 fn launch_takes_over_from_weave_net() {
     check_takeover(Underlay::Ipv4);
 }
 
 #[test]
+#[ignore = "needs root"]
 fn launch_takes_over_from_weave_net_and_connects_over_ipv6() {
     check_takeover(Underlay::Ipv6);
 }
@@ -96,7 +98,7 @@ fn launch_takes_over_from_weave_net_and_connects_over_ipv6() {
 /// Launches the first host on the interfaces, state file and report of Weave Net. The second host already runs weave.
 fn check_takeover(underlay: Underlay) {
     let name = format!("migrate-{underlay:?}");
-    Plan::mesh(2).underlay(underlay).test(&name, |lab| {
+    Plan::mesh(2).without_keys().dual_stack().underlay(underlay).test(&name, |lab| {
         let [first, second] = lab.hosts() else {
             anyhow::bail!("the lab does not have two hosts")
         };
@@ -208,95 +210,104 @@ fn check_takeover(underlay: Underlay) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn launch_refuses_an_unusable_state_file_of_weave_net() {
-    Plan::mesh(1).test("migrate-not", |lab| {
-        let host = lab.host(1)?;
-        let file = host.data_dir().join("weavedata.db");
-        let source = Path::new(env!("CARGO_MANIFEST_DIR"))
-            .join("../weave-ctl/daemon/src/legacy/testdata/weavedata.db");
-        fs::copy(&source, &file)?;
+    Plan::mesh(1)
+        .without_keys()
+        .dual_stack()
+        .test("migrate-not", |lab| {
+            let host = lab.host(1)?;
+            let file = host.data_dir().join("weavedata.db");
+            let source = Path::new(env!("CARGO_MANIFEST_DIR"))
+                .join("../weave-ctl/daemon/src/legacy/testdata/weavedata.db");
+            fs::copy(&source, &file)?;
 
-        // A state file of another peer is refused, and the error names that peer.
-        let other = host.weave(&["launch", "--name", "::9"])?.fails_with(1)?;
-        ensure!(other.contains("launch with --name 7a:00:00:00:00:01"), "{other}");
+            // A state file of another peer is refused, and the error names that peer.
+            let other = host.weave(&["launch", "--name", "::9"])?.fails_with(1)?;
+            ensure!(other.contains("launch with --name 7a:00:00:00:00:01"), "{other}");
 
-        // A damaged state file is refused.
-        fs::write(&file, b"half of it")?;
-        let damaged = host.weave(&["launch", "--name", "::9"])?.fails_with(1)?;
-        ensure!(
-            damaged.contains("weavedata.db") && damaged.contains("not a BoltDB file"),
-            "{damaged}"
-        );
+            // A damaged state file is refused.
+            fs::write(&file, b"half of it")?;
+            let damaged = host.weave(&["launch", "--name", "::9"])?.fails_with(1)?;
+            ensure!(
+                damaged.contains("weavedata.db") && damaged.contains("not a BoltDB file"),
+                "{damaged}"
+            );
 
-        // After the file is moved away, as the message suggests, the daemon starts without it.
-        fs::rename(&file, host.data_dir().join("old.db"))?;
-        host.weave(&["launch", "--name", "::9"])?.ok().map(drop)
-    });
+            // After the file is moved away, as the message suggests, the daemon starts without it.
+            fs::rename(&file, host.data_dir().join("old.db"))?;
+            host.weave(&["launch", "--name", "::9"])?.ok().map(drop)
+        });
 }
 
 #[test]
+#[ignore = "needs root"]
 fn stop_for_weave_net_prepares_the_host_for_weave_net() {
     // With a firewall that drops packets, containers would be disconnected until Weave Net adds its own rules.
-    Plan::mesh(1).without_firewall().test("migrate-back", |lab| {
-        let host = lab.host(1)?;
-        host.launch(&[])?;
-        let (one, here) = host.attached("one")?;
-        let (two, there) = host.attached("two")?;
-        host.weave(&["expose"])?.ok()?;
-        one.wait_ping(there)?;
+    Plan::mesh(1)
+        .without_keys()
+        .dual_stack()
+        .without_firewall()
+        .test("migrate-back", |lab| {
+            let host = lab.host(1)?;
+            host.launch(&[])?;
+            let (one, here) = host.attached("one")?;
+            let (two, there) = host.attached("two")?;
+            host.weave(&["expose"])?.ok()?;
+            one.wait_ping(there)?;
 
-        // `WEAVE_NO_FASTDP` says that Weave Net will run without its fast datapath.
-        let stop_for_weave_net = || {
-            let mut stop = host.command("weave-ctl")?;
-            stop.env("WEAVE_NO_FASTDP", "1").args(["stop", "--for-weave-net"]);
-            let done = process::run(&mut stop, LIMIT)?;
-            ensure!(done.success(), "{done}");
-            // Without Docker, the state is left in the data directory.
-            let file = host.data_dir().join("weavedata.db");
-            ensure!(
-                done.stderr.contains(&file.display().to_string()) && done.stderr.contains("Ready"),
-                "{done}"
-            );
-            ensure!(
-                String::from_utf8_lossy(&fs::read(file)?).contains(&two.id()),
-                "{} is missing",
-                two.id()
-            );
-            // The UDP port is free, no BPF programs are attached, and Weave Net's veth pair for packet capture exists.
+            // `WEAVE_NO_FASTDP` says that Weave Net will run without its fast datapath.
+            let stop_for_weave_net = || {
+                let mut stop = host.command("weave-ctl")?;
+                stop.env("WEAVE_NO_FASTDP", "1").args(["stop", "--for-weave-net"]);
+                let done = process::run(&mut stop, LIMIT)?;
+                ensure!(done.success(), "{done}");
+                // Without Docker, the state is left in the data directory.
+                let file = host.data_dir().join("weavedata.db");
+                ensure!(
+                    done.stderr.contains(&file.display().to_string()) && done.stderr.contains("Ready"),
+                    "{done}"
+                );
+                ensure!(
+                    String::from_utf8_lossy(&fs::read(file)?).contains(&two.id()),
+                    "{} is missing",
+                    two.id()
+                );
+                // The UDP port is free, no BPF programs are attached, and Weave Net's veth pair for packet capture exists.
+                let links = host.exec(&["ip", "-o", "link"])?.ok()?;
+                ensure!(
+                    !links.contains("vxlan") && !links.contains("vethwe-sleeve"),
+                    "{links}"
+                );
+                ensure!(links.contains("vethwe-bridge"), "{links}");
+                ensure!(!host.bpf_dir().exists(), "the folder of BPF pins still exists");
+                let rules = host.exec(&["nft", "list", "ruleset"])?.ok()?;
+                ensure!(
+                    !rules.contains("table inet weave") && !rules.contains("table ip weave"),
+                    "{rules}"
+                );
+                netns::inside(host.netns(), || Ok(UdpSocket::bind("0.0.0.0:6784").map(drop)?))?;
+                // Containers keep their addresses and reach each other. The host reaches them, too.
+                one.wait_ping(there)?;
+                two.wait_ping(here)?;
+                host.exec(&["ping", "-c1", "-W5", &here.to_string()])?
+                    .ok()
+                    .map(drop)
+            };
+            stop_for_weave_net()?;
+            // The command also works without a daemon.
+            stop_for_weave_net()?;
+
+            // Another launch takes the host over again, and can be handed back again.
+            host.launch(&[])?;
             let links = host.exec(&["ip", "-o", "link"])?.ok()?;
             ensure!(
-                !links.contains("vxlan") && !links.contains("vethwe-sleeve"),
+                links.contains("vxlan-6784") && !links.contains("vethwe-bridge"),
                 "{links}"
             );
-            ensure!(links.contains("vethwe-bridge"), "{links}");
-            ensure!(!host.bpf_dir().exists(), "the folder of BPF pins still exists");
-            let rules = host.exec(&["nft", "list", "ruleset"])?.ok()?;
-            ensure!(
-                !rules.contains("table inet weave") && !rules.contains("table ip weave"),
-                "{rules}"
-            );
-            netns::inside(host.netns(), || Ok(UdpSocket::bind("0.0.0.0:6784").map(drop)?))?;
-            // Containers keep their addresses and reach each other. The host reaches them, too.
             one.wait_ping(there)?;
-            two.wait_ping(here)?;
-            host.exec(&["ping", "-c1", "-W5", &here.to_string()])?
-                .ok()
-                .map(drop)
-        };
-        stop_for_weave_net()?;
-        // The command also works without a daemon.
-        stop_for_weave_net()?;
-
-        // Another launch takes the host over again, and can be handed back again.
-        host.launch(&[])?;
-        let links = host.exec(&["ip", "-o", "link"])?.ok()?;
-        ensure!(
-            links.contains("vxlan-6784") && !links.contains("vethwe-bridge"),
-            "{links}"
-        );
-        one.wait_ping(there)?;
-        stop_for_weave_net()
-    });
+            stop_for_weave_net()
+        });
 }
 
 /// Returns the ranges of the address ring with their owners.
@@ -309,139 +320,147 @@ fn ring(host: &Host) -> Result<Vec<(String, String)>> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn going_back_puts_the_current_state_into_weavedb() {
-    Plan::mesh(2).test("migrate-db", |lab| {
-        let (first, second) = (lab.host(1)?, lab.host(2)?);
-        let engine = Engine::start(first)?;
-        first.launch(&[])?;
-        second.launch(&[&first.address().to_string()])?;
-        first.wait_connections(1, "established")?;
-        let ((kept, _), (ended, _)) = (first.attached("kept")?, first.attached("ended")?);
-        first
-            .weave(&["dns-add", &ended.id(), "-h", "ended.weave.local"])?
-            .ok()?;
-        first.weave(&["expose"])?.ok()?;
-        let (pod, _) = Runtime::new(first)?.attached("pod")?;
-        // The first host gives a part of its share away.
-        second.attach(&second.container("far")?, &["net:10.32.5.0/24"])?;
-        let divided = ring(first)?;
-        ensure!(divided.len() > 2, "{divided:?}");
-
-        // Without a place for the state the command fails, and leaves the daemon running.
-        let refused = first.weave(&["stop", "--for-weave-net"])?.fails_with(1)?;
-        ensure!(
-            refused.contains("docker create") && !refused.contains("Ready"),
-            "{refused}"
-        );
-        first.weave(&["status"])?.ok()?;
-
-        engine
-            .docker(&["create", "--name", "weavedb", "-v", "/weavedb", "box", "true"])?
-            .ok()?;
-        let (file, inside) = (
-            first.data_dir().join("weavedata.db"),
-            "weavedb:/weavedb/weavedata.db",
-        );
-        let path = file.display().to_string();
-        let stop_and_fetch = || -> Result<Vec<u8>> {
-            let done = first.weave(&["stop", "--for-weave-net"])?;
-            ensure!(done.success() && done.stderr.contains("Ready"), "{done}");
-            engine.docker(&["cp", inside, &path])?.ok()?;
-            Ok(fs::read(&file)?)
-        };
-        let written = stop_and_fetch()?;
-        let text = String::from_utf8_lossy(&written);
-        // Weave Net's CNI plugin releases addresses by the container's ID.
-        ensure!(text.contains(&kept.id()) && text.contains(pod.netns()) && !text.contains("cni:"));
-
-        // Weave Net runs: it changes its file, detaches a container, and hides the host. Another `stop` keeps its file.
-        let newer = [written, vec![0; 4096]].concat();
-        fs::write(&file, &newer)?;
-        engine.docker(&["cp", &path, inside])?.ok()?;
-        ended.exec(&["ip", "link", "delete", "ethwe"])?.ok()?;
-        first.exec(&["ip", "address", "flush", "dev", "weave"])?.ok()?;
-        ensure!(
-            stop_and_fetch()? == newer,
-            "the newer state of Weave Net was overwritten"
-        );
-
-        // The next migration reads the ring from that file, and restores nothing that has ended.
-        second.weave(&["stop"])?.ok()?;
-        first.launch(&[])?;
-        ensure!(
-            first.log().contains("Weave Net was here") && ring(first)? == divided,
-            "{}",
-            first.log()
-        );
-        ensure!(
+    Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
+        .test("migrate-db", |lab| {
+            let (first, second) = (lab.host(1)?, lab.host(2)?);
+            let engine = Engine::start(first)?;
+            first.launch(&[])?;
+            second.launch(&[&first.address().to_string()])?;
+            first.wait_connections(1, "established")?;
+            let ((kept, _), (ended, _)) = (first.attached("kept")?, first.attached("ended")?);
             first
-                .page("/ip")?
-                .contains(&format!("cni:weave:{}:eth0", pod.netns()))
-        );
-        kept.exec(&["ip", "link", "delete", "ethwe"])?.ok()?;
-        let has_interface =
-            |container: &Container| Ok(container.exec(&["ip", "link", "show", "ethwe"])?.success());
-        wait_for("the repair of a recorded interface", LIMIT, || {
-            has_interface(&kept).map(|has| has.then_some(()))
-        })?;
-        ensure!(!has_interface(&ended)?, "a detached container was attached again");
-        ensure!(first.weave(&["dns-lookup", "ended"])?.stdout.is_empty());
-        let addresses = first.exec(&["ip", "-4", "address", "show", "weave"])?.ok()?;
-        ensure!(!addresses.contains("inet"), "{addresses}");
-        Ok(())
-    });
+                .weave(&["dns-add", &ended.id(), "-h", "ended.weave.local"])?
+                .ok()?;
+            first.weave(&["expose"])?.ok()?;
+            let (pod, _) = Runtime::new(first)?.attached("pod")?;
+            // The first host gives a part of its share away.
+            second.attach(&second.container("far")?, &["net:10.32.5.0/24"])?;
+            let divided = ring(first)?;
+            ensure!(divided.len() > 2, "{divided:?}");
+
+            // Without a place for the state the command fails, and leaves the daemon running.
+            let refused = first.weave(&["stop", "--for-weave-net"])?.fails_with(1)?;
+            ensure!(
+                refused.contains("docker create") && !refused.contains("Ready"),
+                "{refused}"
+            );
+            first.weave(&["status"])?.ok()?;
+
+            engine
+                .docker(&["create", "--name", "weavedb", "-v", "/weavedb", "box", "true"])?
+                .ok()?;
+            let (file, inside) = (
+                first.data_dir().join("weavedata.db"),
+                "weavedb:/weavedb/weavedata.db",
+            );
+            let path = file.display().to_string();
+            let stop_and_fetch = || -> Result<Vec<u8>> {
+                let done = first.weave(&["stop", "--for-weave-net"])?;
+                ensure!(done.success() && done.stderr.contains("Ready"), "{done}");
+                engine.docker(&["cp", inside, &path])?.ok()?;
+                Ok(fs::read(&file)?)
+            };
+            let written = stop_and_fetch()?;
+            let text = String::from_utf8_lossy(&written);
+            // Weave Net's CNI plugin releases addresses by the container's ID.
+            ensure!(text.contains(&kept.id()) && text.contains(pod.netns()) && !text.contains("cni:"));
+
+            // Weave Net runs: it changes its file, detaches a container, and hides the host. Another `stop` keeps its file.
+            let newer = [written, vec![0; 4096]].concat();
+            fs::write(&file, &newer)?;
+            engine.docker(&["cp", &path, inside])?.ok()?;
+            ended.exec(&["ip", "link", "delete", "ethwe"])?.ok()?;
+            first.exec(&["ip", "address", "flush", "dev", "weave"])?.ok()?;
+            ensure!(
+                stop_and_fetch()? == newer,
+                "the newer state of Weave Net was overwritten"
+            );
+
+            // The next migration reads the ring from that file, and restores nothing that has ended.
+            second.weave(&["stop"])?.ok()?;
+            first.launch(&[])?;
+            ensure!(
+                first.log().contains("Weave Net was here") && ring(first)? == divided,
+                "{}",
+                first.log()
+            );
+            ensure!(
+                first
+                    .page("/ip")?
+                    .contains(&format!("cni:weave:{}:eth0", pod.netns()))
+            );
+            kept.exec(&["ip", "link", "delete", "ethwe"])?.ok()?;
+            let has_interface =
+                |container: &Container| Ok(container.exec(&["ip", "link", "show", "ethwe"])?.success());
+            wait_for("the repair of a recorded interface", LIMIT, || {
+                has_interface(&kept).map(|has| has.then_some(()))
+            })?;
+            ensure!(!has_interface(&ended)?, "a detached container was attached again");
+            ensure!(first.weave(&["dns-lookup", "ended"])?.stdout.is_empty());
+            let addresses = first.exec(&["ip", "-4", "address", "show", "weave"])?.ok()?;
+            ensure!(!addresses.contains("inet"), "{addresses}");
+            Ok(())
+        });
 }
 
 #[test]
+#[ignore = "needs root, Weave Net's mesh library"]
 fn labels_end_when_their_host_runs_weave_net_again_or_leaves() {
-    Plan::mesh(4).test("migrate-labels", |lab| {
-        let (first, mut clients) = (lab.host(1)?, Vec::new());
-        let (returning, leaving, removed) = (lab.host(2)?, lab.host(3)?, lab.host(4)?);
-        let peer = first.address().to_string();
-        first.launch(&[])?;
-        let server = App::attach(first, "server")?;
-        // Hosts without address space leave no trace in the ring.
-        for (number, host) in (1..).zip([returning, leaving, removed]) {
-            host.launch(&["--ipalloc-range=", &peer])?;
-            let client = host.container("client")?;
-            host.attach(&client, &["--label=app=client", &format!("10.2.0.{number}/24")])?;
-            clients.push(client);
-        }
-        policy::apply(first, &policy::only_between("client", "server", 80))?;
-        let wait_verdict = |number: u8, is_allowed: bool| {
-            wait_for(
-                &format!("client {number} to be allowed: {is_allowed}"),
-                LIMIT,
-                || {
-                    let check = first.weave(&[
-                        "policy",
-                        "check",
-                        &format!("10.2.0.{number}"),
-                        &format!("{}:80", server.ip),
-                    ])?;
-                    ensure!(
-                        check
-                            .stdout
-                            .starts_with(if is_allowed { "allowed" } else { "denied" }),
-                        "{check}"
-                    );
-                    Ok(Some(()))
-                },
-            )
-        };
-        (1..=3).try_for_each(|number| wait_verdict(number, true))?;
+    Plan::mesh(4)
+        .without_keys()
+        .dual_stack()
+        .test("migrate-labels", |lab| {
+            let (first, mut clients) = (lab.host(1)?, Vec::new());
+            let (returning, leaving, removed) = (lab.host(2)?, lab.host(3)?, lab.host(4)?);
+            let peer = first.address().to_string();
+            first.launch(&[])?;
+            let server = App::attach(first, "server")?;
+            // Hosts without address space leave no trace in the ring.
+            for (number, host) in (1..).zip([returning, leaving, removed]) {
+                host.launch(&["--ipalloc-range=", &peer])?;
+                let client = host.container("client")?;
+                host.attach(&client, &["--label=app=client", &format!("10.2.0.{number}/24")])?;
+                clients.push(client);
+            }
+            policy::apply(first, &policy::only_between("client", "server", 80))?;
+            let wait_verdict = |number: u8, is_allowed: bool| {
+                wait_for(
+                    &format!("client {number} to be allowed: {is_allowed}"),
+                    LIMIT,
+                    || {
+                        let check = first.weave(&[
+                            "policy",
+                            "check",
+                            &format!("10.2.0.{number}"),
+                            &format!("{}:80", server.ip),
+                        ])?;
+                        ensure!(
+                            check
+                                .stdout
+                                .starts_with(if is_allowed { "allowed" } else { "denied" }),
+                            "{check}"
+                        );
+                        Ok(Some(()))
+                    },
+                )
+            };
+            (1..=3).try_for_each(|number| wait_verdict(number, true))?;
 
-        removed.weave(&["stop"])?.ok()?;
-        leaving.weave(&["reset"])?.ok()?;
-        wait_verdict(2, false)?;
-        returning.weave(&["stop", "--for-weave-net"])?.ok()?;
-        let _weave_net = MeshPeer::start(returning, &[&peer])?;
-        wait_verdict(1, false)?;
-        // This fails if a host does not confirm the change.
-        policy::apply(first, &policy::only_between("other", "another", 80))?;
-        // The containers of a host that is only stopped keep their rights.
-        wait_verdict(3, true)?;
-        first.weave(&["rmpeer", &removed.name()])?.ok()?;
-        wait_verdict(3, false)
-    });
+            removed.weave(&["stop"])?.ok()?;
+            leaving.weave(&["reset"])?.ok()?;
+            wait_verdict(2, false)?;
+            returning.weave(&["stop", "--for-weave-net"])?.ok()?;
+            let _weave_net = MeshPeer::start(returning, &[&peer])?;
+            wait_verdict(1, false)?;
+            // This fails if a host does not confirm the change.
+            policy::apply(first, &policy::only_between("other", "another", 80))?;
+            // The containers of a host that is only stopped keep their rights.
+            wait_verdict(3, true)?;
+            first.weave(&["rmpeer", &removed.name()])?.ok()?;
+            wait_verdict(3, false)
+        });
 }

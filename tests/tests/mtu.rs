@@ -33,8 +33,9 @@ fn no_firewall_finding(host: &Host) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn hosts_with_different_mtus() {
-    Plan::mesh(3).test("unequal", |lab: &Lab| {
+    Plan::mesh(3).without_keys().test("unequal", |lab: &Lab| {
         for (host, mtu) in lab.hosts().iter().zip([9000, 1500, 1400]) {
             lab.set_mtu(host, mtu)?;
         }
@@ -85,8 +86,9 @@ fn hosts_with_different_mtus() {
 
 /// The first and the middle host have an MTU of 9000, the last has 1500. The first reaches the last only by relay.
 #[test]
+#[ignore = "needs root"]
 fn packets_are_relayed_to_a_host_with_a_smaller_mtu() {
-    Plan::mesh(3).test("unequal-relay", |lab: &Lab| {
+    Plan::mesh(3).without_keys().test("unequal-relay", |lab: &Lab| {
         let [first, middle, last] = lab.hosts() else {
             anyhow::bail!("the lab does not have three hosts")
         };
@@ -105,46 +107,51 @@ fn packets_are_relayed_to_a_host_with_a_smaller_mtu() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_fast_path_adapts_to_a_smaller_path_mtu() {
-    Plan::mesh(2).test("narrow", |lab: &Lab| {
-        let (first, second) = (lab.host(1)?, lab.host(2)?);
-        lab.launch_all(&[])?;
-        let ends = attach_all(lab)?;
-        wait_all_pings(&ends)?;
-        let (one, two) = first_and_last(&ends)?;
-        for (host, other) in [(first, second), (second, first)] {
-            host.wait_connection_to(other, &[FAST, "mtu=1416"])?;
-        }
+    Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
+        .test("narrow", |lab: &Lab| {
+            let (first, second) = (lab.host(1)?, lab.host(2)?);
+            lab.launch_all(&[])?;
+            let ends = attach_all(lab)?;
+            wait_all_pings(&ends)?;
+            let (one, two) = first_and_last(&ends)?;
+            for (host, other) in [(first, second), (second, first)] {
+                host.wait_connection_to(other, &[FAST, "mtu=1416"])?;
+            }
 
-        // The path starts to drop packets above 1400 bytes silently, and both hosts detect this. VXLAN needs 50 of
-        // these bytes over IPv4, and 70 over IPv6.
-        let mtu = if first.address().is_ipv4() {
-            "mtu=1350"
-        } else {
-            "mtu=1330"
-        };
-        let block = lab.drop_longer_than(1400)?;
-        for (host, other) in [(first, second), (second, first)] {
-            host.wait_connection_to(other, &[FAST, mtu, "narrow=\"the path's MTU is 1400\""])?;
-            no_firewall_finding(host)?;
-        }
-        ensure!(block.dropped()? > 0, "the firewall dropped nothing");
-        check_all_sizes(&one.container, two)?;
-        check_all_sizes(&two.container, one)?;
-        // The check is repeated, because a late heartbeat moves the connection to sleeve for a while, and `doctor` does
-        // not report the path MTU meanwhile.
-        wait_for("doctor to report the path MTU", LIMIT, || {
-            let printed = first.weave(&["doctor"])?.stdout;
-            ensure!(printed.contains("path MTU of 1400 to h2"), "{printed}");
-            Ok(Some(()))
-        })?;
-        Ok(())
-    });
+            // The path starts to drop packets above 1400 bytes silently, and both hosts detect this. VXLAN needs 50 of
+            // these bytes over IPv4, and 70 over IPv6.
+            let mtu = if first.address().is_ipv4() {
+                "mtu=1350"
+            } else {
+                "mtu=1330"
+            };
+            let block = lab.drop_longer_than(1400)?;
+            for (host, other) in [(first, second), (second, first)] {
+                host.wait_connection_to(other, &[FAST, mtu, "narrow=\"the path's MTU is 1400\""])?;
+                no_firewall_finding(host)?;
+            }
+            ensure!(block.dropped()? > 0, "the firewall dropped nothing");
+            check_all_sizes(&one.container, two)?;
+            check_all_sizes(&two.container, one)?;
+            // The check is repeated, because a late heartbeat moves the connection to sleeve for a while, and `doctor` does
+            // not report the path MTU meanwhile.
+            wait_for("doctor to report the path MTU", LIMIT, || {
+                let printed = first.weave(&["doctor"])?.stdout;
+                ensure!(printed.contains("path MTU of 1400 to h2"), "{printed}");
+                Ok(Some(()))
+            })?;
+            Ok(())
+        });
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_fast_path_adapts_to_a_smaller_mtu_of_an_interface() {
-    Plan::mesh(2).test("narrow-link", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("narrow-link", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         lab.disable_offloads()?;
         lab.launch_all(&[])?;

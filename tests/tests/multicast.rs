@@ -131,21 +131,32 @@ fn check_line(lab: &Lab, reached: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_fast_path_carries_a_group_only_to_its_listeners() {
-    Plan::line(3).test("groups-fast", |lab| check_line(lab, "-x-"));
+    Plan::line(3)
+        .without_keys()
+        .dual_stack()
+        .test("groups-fast", |lab| check_line(lab, "-x-"));
 }
 
 #[test]
+#[ignore = "needs root"]
 fn sleeve_carries_a_group_only_to_its_listeners() {
     let options = Options::new().no_fastdp();
     Plan::line(3)
+        .without_keys()
+        .dual_stack()
         .options(options)
         .test("groups-sleeve", |lab| check_line(lab, "xxx"));
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_relay_between_the_overlays_carries_a_group_only_to_its_listeners() {
-    let plan = Plan::line(3).host_options(3, Options::new().no_fastdp());
+    let plan = Plan::line(3)
+        .without_keys()
+        .dual_stack()
+        .host_options(3, Options::new().no_fastdp());
     plan.test("groups-mixed", |lab| check_line(lab, "-xx"));
 }
 
@@ -168,90 +179,99 @@ fn stream_without_loss(from: &Container, listener: &UdpSocket, done: &AtomicBool
 }
 
 #[test]
+#[ignore = "needs root"]
 fn listeners_lose_nothing_while_a_daemon_is_away() {
-    Plan::mesh(2).test("groups-restart", |lab| {
-        let (ends, done) = (launch(lab)?, AtomicBool::new(false));
-        let sender = &ends[0].container;
-        let listener = join(&ends[1].container, GROUPS[0])?;
-        wait_stream(sender, GROUPS[0], &listener)?;
-        let restart_each = || {
-            for host in lab.hosts() {
-                wait_spread(lab, &ends, GROUPS[1], "-", "--")?;
-                host.kill_daemon()?;
-                let newcomer = join(&ends[2].container, GROUPS[1])?;
-                wait_stream(sender, GROUPS[1], &newcomer)?;
-                host.launch(&["--resume"])?;
-                // The new daemon has seen no report of either listener.
-                wait_spread(lab, &ends, OTHER_GROUP, "-", "--")?;
-                wait_spread(lab, &ends, GROUPS[1], "x", "-x")?;
-            }
-            Ok(())
-        };
-        std::thread::scope(|scope| {
-            let stream = scope.spawn(|| stream_without_loss(sender, &listener, &done));
-            let restarted: Result<()> = restart_each();
-            done.store(true, Ordering::Relaxed);
-            stream
-                .join()
-                .ok()
-                .context("the stream has panicked")?
-                .and(restarted)
-        })
-    });
+    Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
+        .test("groups-restart", |lab| {
+            let (ends, done) = (launch(lab)?, AtomicBool::new(false));
+            let sender = &ends[0].container;
+            let listener = join(&ends[1].container, GROUPS[0])?;
+            wait_stream(sender, GROUPS[0], &listener)?;
+            let restart_each = || {
+                for host in lab.hosts() {
+                    wait_spread(lab, &ends, GROUPS[1], "-", "--")?;
+                    host.kill_daemon()?;
+                    let newcomer = join(&ends[2].container, GROUPS[1])?;
+                    wait_stream(sender, GROUPS[1], &newcomer)?;
+                    host.launch(&["--resume"])?;
+                    // The new daemon has seen no report of either listener.
+                    wait_spread(lab, &ends, OTHER_GROUP, "-", "--")?;
+                    wait_spread(lab, &ends, GROUPS[1], "x", "-x")?;
+                }
+                Ok(())
+            };
+            std::thread::scope(|scope| {
+                let stream = scope.spawn(|| stream_without_loss(sender, &listener, &done));
+                let restarted: Result<()> = restart_each();
+                done.store(true, Ordering::Relaxed);
+                stream
+                    .join()
+                    .ok()
+                    .context("the stream has panicked")?
+                    .and(restarted)
+            })
+        });
 }
 
 #[test]
+#[ignore = "needs root"]
 fn hosts_routers_and_greedy_containers_get_their_groups() {
-    Plan::mesh(2).test("groups-special", |lab| {
-        let (mut ends, host) = (launch(lab)?, lab.host(2)?);
-        let (sender, container) = (ends[0].container.clone(), ends[1].container.clone());
-        let wait_nothing = |ends: &[Endpoint]| wait_spread(lab, ends, OTHER_GROUP, "-", "--");
+    Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
+        .test("groups-special", |lab| {
+            let (mut ends, host) = (launch(lab)?, lab.host(2)?);
+            let (sender, container) = (ends[0].container.clone(), ends[1].container.clone());
+            let wait_nothing = |ends: &[Endpoint]| wait_spread(lab, ends, OTHER_GROUP, "-", "--");
 
-        // The host itself.
-        let exposed: Ipv4Addr = host
-            .weave(&["expose"])?
-            .ok()?
-            .split_whitespace()
-            .next()
-            .unwrap_or_default()
-            .parse()?;
-        let socket = open(host.netns(), OTHER_GROUP, PORT)?;
-        wait_nothing(&ends)?;
-        socket.join_multicast_v4(&OTHER_GROUP.to_string().parse()?, &exposed)?;
-        wait_spread(lab, &ends, OTHER_GROUP, "x", "--")?;
-        drop(socket);
-        wait_nothing(&ends)?;
+            // The host itself.
+            let exposed: Ipv4Addr = host
+                .weave(&["expose"])?
+                .ok()?
+                .split_whitespace()
+                .next()
+                .unwrap_or_default()
+                .parse()?;
+            let socket = open(host.netns(), OTHER_GROUP, PORT)?;
+            wait_nothing(&ends)?;
+            socket.join_multicast_v4(&OTHER_GROUP.to_string().parse()?, &exposed)?;
+            wait_spread(lab, &ends, OTHER_GROUP, "x", "--")?;
+            drop(socket);
+            wait_nothing(&ends)?;
 
-        // Version 2 of IGMP sends its reports to the group itself.
-        let old = "echo 2 > /proc/sys/net/ipv4/conf/ethwe/force_igmp_version";
-        container.exec(&["sh", "-ec", old])?.ok()?;
-        wait_stream(&sender, OTHER_GROUP, &join(&container, OTHER_GROUP)?)?;
-        wait_nothing(&ends)?;
+            // Version 2 of IGMP sends its reports to the group itself.
+            let old = "echo 2 > /proc/sys/net/ipv4/conf/ethwe/force_igmp_version";
+            container.exec(&["sh", "-ec", old])?.ok()?;
+            wait_stream(&sender, OTHER_GROUP, &join(&container, OTHER_GROUP)?)?;
+            wait_nothing(&ends)?;
 
-        // A container with too many groups gets all, and its neighbour still gets none.
-        let join_many = |high| {
-            let socket = open(container.netns(), GROUPS[1], 0)?;
-            (0..100).try_for_each(|low| {
-                socket.join_multicast_v6(&Ipv6Addr::new(0xff05, 0, 0, 0, 0, 1, high, low), 0)
-            })?;
-            Ok(socket)
-        };
-        let sockets = (0..3).map(join_many).collect::<Result<Vec<_>>>()?;
-        wait_spread(lab, &ends, OTHER_GROUP, "x", "x-")?;
-        drop(sockets);
-        wait_nothing(&ends)?;
+            // A container with too many groups gets all, and its neighbour still gets none.
+            let join_many = |high| {
+                let socket = open(container.netns(), GROUPS[1], 0)?;
+                (0..100).try_for_each(|low| {
+                    socket.join_multicast_v6(&Ipv6Addr::new(0xff05, 0, 0, 0, 0, 1, high, low), 0)
+                })?;
+                Ok(socket)
+            };
+            let sockets = (0..3).map(join_many).collect::<Result<Vec<_>>>()?;
+            wait_spread(lab, &ends, OTHER_GROUP, "x", "x-")?;
+            drop(sockets);
+            wait_nothing(&ends)?;
 
-        // A container that may send for others also listens for them.
-        let router = host.container("router")?;
-        let addresses = host.attach(&router, &["--allow-source=any"])?;
-        ends.push((router, addresses[0]).into());
-        wait_spread(lab, &ends, OTHER_GROUP, "x", "--x")
-    });
+            // A container that may send for others also listens for them.
+            let router = host.container("router")?;
+            let addresses = host.attach(&router, &["--allow-source=any"])?;
+            ends.push((router, addresses[0]).into());
+            wait_spread(lab, &ends, OTHER_GROUP, "x", "--x")
+        });
 }
 
 #[test]
+#[ignore = "needs root"]
 fn no_report_suppresses_that_of_another_container() {
-    Plan::mesh(1).test("suppression", |lab: &Lab| {
+    Plan::mesh(1).without_keys().dual_stack().test("suppression", |lab: &Lab| {
         let ends = launch(lab)?;
         let (first, second) = (&ends[0].container, &ends[1].container);
         let old = ["net.ipv4.conf.all.force_igmp_version=2", "net.ipv6.conf.all.force_mld_version=1"];
@@ -272,23 +292,27 @@ fn no_report_suppresses_that_of_another_container() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_datagram_of_the_host_arrives_once() {
-    Plan::mesh(2).test("host-sends", |lab: &Lab| {
-        let (ends, host, group) = (launch(lab)?, lab.host(1)?, GROUPS[0]);
-        host.weave(&["expose"])?.ok()?;
-        host.sh("ip route add 224.0.0.0/4 dev weave")?;
-        let (sender, listener) = (open(host.netns(), group, 0)?, join(&ends[1].container, group)?);
-        let mut seen = std::collections::BTreeSet::new();
-        let mut numbers = 0u64..;
-        wait_for_without_backoff("twenty datagrams", LIMIT, || {
-            sender.send_to(&numbers.next().unwrap_or_default().to_be_bytes(), (group, PORT))?;
-            let mut number = [0; 8];
-            while listener.recv(&mut number).is_ok() {
-                if !seen.insert(number) {
-                    return Ok(Some(Err(anyhow::anyhow!("a datagram has arrived twice"))));
+    Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
+        .test("host-sends", |lab: &Lab| {
+            let (ends, host, group) = (launch(lab)?, lab.host(1)?, GROUPS[0]);
+            host.weave(&["expose"])?.ok()?;
+            host.sh("ip route add 224.0.0.0/4 dev weave")?;
+            let (sender, listener) = (open(host.netns(), group, 0)?, join(&ends[1].container, group)?);
+            let mut seen = std::collections::BTreeSet::new();
+            let mut numbers = 0u64..;
+            wait_for_without_backoff("twenty datagrams", LIMIT, || {
+                sender.send_to(&numbers.next().unwrap_or_default().to_be_bytes(), (group, PORT))?;
+                let mut number = [0; 8];
+                while listener.recv(&mut number).is_ok() {
+                    if !seen.insert(number) {
+                        return Ok(Some(Err(anyhow::anyhow!("a datagram has arrived twice"))));
+                    }
                 }
-            }
-            Ok((seen.len() >= 20).then_some(Ok(())))
-        })?
-    });
+                Ok((seen.len() >= 20).then_some(Ok(())))
+            })?
+        });
 }

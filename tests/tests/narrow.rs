@@ -50,38 +50,47 @@ fn check_traffic(from: &Endpoint, to: &Endpoint) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_peer_behind_a_narrow_vpn_changes_no_container() {
-    Plan::mesh(3).underlay(Underlay::Ipv4).test("vpn", |lab: &Lab| {
-        let (first, second, third) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
-        let seed = format!("--ipalloc-init=seed={}", first.peer_name());
-        first.launch(&[&seed])?;
-        second.launch(&[&seed, &first.address().to_string()])?;
-        let (one, two) = (first.endpoint("c")?, second.endpoint("c")?);
+    Plan::mesh(3)
+        .without_keys()
+        .dual_stack()
+        .underlay(Underlay::Ipv4)
+        .test("vpn", |lab: &Lab| {
+            let (first, second, third) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
+            let seed = format!("--ipalloc-init=seed={}", first.peer_name());
+            first.launch(&[&seed])?;
+            second.launch(&[&seed, &first.address().to_string()])?;
+            let (one, two) = (first.endpoint("c")?, second.endpoint("c")?);
 
-        let _site = lab.site(&[third], Wiring::default().link(Link::Tun).mtu(1280))?;
-        for host in [first, second] {
-            host.sh(&format!("ip route add {} dev eth0 mtu 1280", third.address()))?;
-        }
-        third.launch(&[&seed, &first.address().to_string()])?;
-        let three = third.endpoint("c")?;
-        first.wait_connection_to(third, &[FAST, "narrow="])?;
-        ensure!(mtu_of(&one.container)? == 1416, "a running container was changed");
-        first.wait_connection_to(third, &[FAST, "mtu=1230"])?;
-        first.wait_connection_to(second, &[FAST, "mtu=1416"])?;
-        check_traffic(&one, &three)?;
-        check_traffic(&three, &one)?;
-        check_traffic(&two, &one)?;
-        ensure!(mtu_of(&first.endpoint("new")?.container)? == 1416);
+            let _site = lab.site(&[third], Wiring::default().link(Link::Tun).mtu(1280))?;
+            for host in [first, second] {
+                host.sh(&format!("ip route add {} dev eth0 mtu 1280", third.address()))?;
+            }
+            third.launch(&[&seed, &first.address().to_string()])?;
+            let three = third.endpoint("c")?;
+            first.wait_connection_to(third, &[FAST, "narrow="])?;
+            ensure!(mtu_of(&one.container)? == 1416, "a running container was changed");
+            first.wait_connection_to(third, &[FAST, "mtu=1230"])?;
+            first.wait_connection_to(second, &[FAST, "mtu=1416"])?;
+            check_traffic(&one, &three)?;
+            check_traffic(&three, &one)?;
+            check_traffic(&two, &one)?;
+            ensure!(mtu_of(&first.endpoint("new")?.container)? == 1416);
 
-        // The host itself is told that its packets are too long, although they take the bridge.
-        first.weave(&["expose"])?.ok()?;
-        bulk_tcp(first.netns(), three.container.netns(), three.ip, 1 << 20)
-    });
+            // The host itself is told that its packets are too long, although they take the bridge.
+            first.weave(&["expose"])?.ok()?;
+            bulk_tcp(first.netns(), three.container.netns(), three.ip, 1 << 20)
+        });
 }
 
 /// Runs traffic over a path of 1300 bytes that sends no ICMP errors and drops fragments.
 fn silent_path(name: &str, options: Options, state: &[&str]) {
-    let plan = Plan::mesh(2).underlay(Underlay::Ipv4).options(options);
+    let plan = Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
+        .underlay(Underlay::Ipv4)
+        .options(options);
     plan.test(name, |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let _site = lab.site(&[second], Wiring::default().narrow(Narrow::Silent(1300)))?;
@@ -96,11 +105,13 @@ fn silent_path(name: &str, options: Options, state: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn ipv6_passes_a_silent_narrow_path_on_the_fast_path() {
     silent_path("silent", Options::new(), &[FAST, "mtu=1250"]);
 }
 
 #[test]
+#[ignore = "needs root"]
 fn ipv6_passes_a_silent_narrow_path_on_sleeve() {
     let options = Options::new()
         .no_fastdp()
@@ -109,24 +120,29 @@ fn ipv6_passes_a_silent_narrow_path_on_sleeve() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_path_that_sends_icmp_errors_is_followed() {
-    Plan::mesh(2).underlay(Underlay::Ipv4).test("told", |lab: &Lab| {
-        let (first, second) = (lab.host(1)?, lab.host(2)?);
-        let mut site = lab.site(&[second], Wiring::default())?;
-        lab.launch_all(&[])?;
-        let ends = attach_all(lab)?;
-        wait_all_pings(&ends)?;
-        let (one, two) = first_and_last(&ends)?;
-        let _traffic = one
-            .container
-            .spawn(&["ping", "-q", "-i", "0.2", &two.ip.to_string()])?;
-        first.wait_connection_to(second, &[FAST, "mtu=1416"])?;
-        site.rewire(site.wiring().narrow(Narrow::WithIcmp(1300)))?;
-        first.wait_connection_to(second, &[FAST, "mtu=1250"])?;
-        second.wait_connection_to(first, &[FAST, "mtu=1250"])?;
-        ensure!(mtu_of(&one.container)? == 1416, "a running container was changed");
-        check_traffic(one, two)
-    });
+    Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
+        .underlay(Underlay::Ipv4)
+        .test("told", |lab: &Lab| {
+            let (first, second) = (lab.host(1)?, lab.host(2)?);
+            let mut site = lab.site(&[second], Wiring::default())?;
+            lab.launch_all(&[])?;
+            let ends = attach_all(lab)?;
+            wait_all_pings(&ends)?;
+            let (one, two) = first_and_last(&ends)?;
+            let _traffic = one
+                .container
+                .spawn(&["ping", "-q", "-i", "0.2", &two.ip.to_string()])?;
+            first.wait_connection_to(second, &[FAST, "mtu=1416"])?;
+            site.rewire(site.wiring().narrow(Narrow::WithIcmp(1300)))?;
+            first.wait_connection_to(second, &[FAST, "mtu=1250"])?;
+            second.wait_connection_to(first, &[FAST, "mtu=1250"])?;
+            ensure!(mtu_of(&one.container)? == 1416, "a running container was changed");
+            check_traffic(one, two)
+        });
 }
 
 /// Sends an ICMP error from `forger`, which says that sleeve's packets from `victim` to `peer` must not exceed 600 bytes.
@@ -150,6 +166,7 @@ fn forge_too_big(forger: &Host, victim: Ipv4Addr, peer: Ipv4Addr) -> Result<()> 
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_forged_icmp_error_changes_no_mtu() {
     for (name, options, state) in [
         ("forged", Options::new(), [FAST, "mtu=1416"]),
@@ -159,7 +176,11 @@ fn a_forged_icmp_error_changes_no_mtu() {
             ["sleeve", "mtu=1438"],
         ),
     ] {
-        let plan = Plan::mesh(2).underlay(Underlay::Ipv4).options(options);
+        let plan = Plan::mesh(2)
+            .without_keys()
+            .dual_stack()
+            .underlay(Underlay::Ipv4)
+            .options(options);
         plan.without_firewall().test(name, |lab: &Lab| {
             let (first, second) = (lab.host(1)?, lab.host(2)?);
             lab.launch_all(&[])?;
@@ -189,29 +210,33 @@ fn a_forged_icmp_error_changes_no_mtu() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn running_containers_keep_their_mtu_until_the_operator_sets_one() {
-    Plan::mesh(1).test("kept", |lab: &Lab| {
-        let host = lab.host(1)?;
-        let _site = lab.site(&[host], Wiring::default().bridged().mtu(9000))?;
-        host.launch(&[])?;
-        let old = host.endpoint("old")?.container;
-        ensure!(mtu_of(&old)? == 8916, "the bridge over the card was not noticed");
+    Plan::mesh(1)
+        .without_keys()
+        .dual_stack()
+        .test("kept", |lab: &Lab| {
+            let host = lab.host(1)?;
+            let _site = lab.site(&[host], Wiring::default().bridged().mtu(9000))?;
+            host.launch(&[])?;
+            let old = host.endpoint("old")?.container;
+            ensure!(mtu_of(&old)? == 8916, "the bridge over the card was not noticed");
 
-        host.sh("ip link set eth1 mtu 1500")?;
-        host.kill_daemon()?;
-        host.launch(&[])?;
-        let new = host.endpoint("new")?.container;
-        ensure!([mtu_of(&old)?, mtu_of(&new)?] == [8916; 2]);
-        let status = host.weave(&["status"])?.ok()?;
-        ensure!(
-            status.contains("kept for running containers, instead of 1416"),
-            "{status}"
-        );
+            host.sh("ip link set eth1 mtu 1500")?;
+            host.kill_daemon()?;
+            host.launch(&[])?;
+            let new = host.endpoint("new")?.container;
+            ensure!([mtu_of(&old)?, mtu_of(&new)?] == [8916; 2]);
+            let status = host.weave(&["status"])?.ok()?;
+            ensure!(
+                status.contains("kept for running containers, instead of 1416"),
+                "{status}"
+            );
 
-        host.kill_daemon()?;
-        host.launch(&["--mtu=1400"])?;
-        wait_for("the MTU of the option", LIMIT, || {
-            Ok(([mtu_of(&old)?, mtu_of(&new)?] == [1400; 2]).then_some(()))
-        })
-    });
+            host.kill_daemon()?;
+            host.launch(&["--mtu=1400"])?;
+            wait_for("the MTU of the option", LIMIT, || {
+                Ok(([mtu_of(&old)?, mtu_of(&new)?] == [1400; 2]).then_some(()))
+            })
+        });
 }

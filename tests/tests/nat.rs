@@ -18,7 +18,9 @@ const DIRECT: &str = "path=direct";
 const OVER_TCP: &str = "frames go over TCP";
 
 fn plan(hosts: u8) -> Plan {
-    Plan::mesh(hosts).options(Options::new().password(PASSWORD))
+    Plan::mesh(hosts)
+        .without_keys()
+        .options(Options::new().password(PASSWORD))
 }
 
 /// Returns the number of frames and pieces that a host's sleeve has passed on.
@@ -70,6 +72,7 @@ fn says(host: &Host, command: &[&str], part: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn every_pair_passes_traffic_and_is_direct_where_that_is_possible() {
     use Place::{Bare, Filtering, NoUdp, Public, RandomPorts, TwoRouters};
     let places = [
@@ -121,6 +124,7 @@ fn every_pair_passes_traffic_and_is_direct_where_that_is_possible() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn traffic_leaves_the_relay_without_a_loss_and_survives_a_new_address() {
     plan(3).test("nat-move", |lab: &Lab| {
         let internet = lab.internet(&[Place::Public, Place::Filtering, Place::Filtering])?;
@@ -172,6 +176,7 @@ fn traffic_leaves_the_relay_without_a_loss_and_survives_a_new_address() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_first_packets_are_relayed_and_none_is_lost_by_the_move() {
     plan(3).test("nat-first", |lab: &Lab| {
         let internet = lab.internet(&[Place::Public, Place::Bare, Place::Bare])?;
@@ -207,6 +212,7 @@ fn the_first_packets_are_relayed_and_none_is_lost_by_the_move() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn hosts_on_one_lan_and_beyond_the_limit_of_connections_use_their_own_addresses() {
     let limited = || Options::new().password(PASSWORD).arg("--conn-limit=1");
     plan(4)
@@ -226,6 +232,7 @@ fn hosts_on_one_lan_and_beyond_the_limit_of_connections_use_their_own_addresses(
 }
 
 #[test]
+#[ignore = "needs root"]
 fn another_relay_stands_in_for_one_that_hangs() {
     plan(4).test("nat-hang", |lab: &Lab| {
         lab.internet(&[
@@ -259,8 +266,9 @@ fn another_relay_stands_in_for_one_that_hangs() {
 
 /// The relay's memory has all that it has decrypted lately. The network has host keys.
 #[test]
+#[ignore = "needs root"]
 fn a_relay_never_has_the_plain_text() {
-    Plan::mesh(3).test("nat-blind", |lab: &Lab| {
+    Plan::mesh(3).without_keys().test("nat-blind", |lab: &Lab| {
         lab.internet(&[Place::Public, Place::RandomPorts, Place::RandomPorts])?;
         let [relay, left, right] = lab.hosts() else {
             unreachable!()
@@ -322,12 +330,13 @@ fn has_in_memory(host: &Host) -> Result<bool> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn frames_go_over_tcp_while_udp_is_blocked() {
     for (name, options) in [
         ("nat-tcp", Options::new()),
         ("nat-tcp-sealed", Options::new().password(PASSWORD)),
     ] {
-        Plan::mesh(2).options(options).test(name, |lab: &Lab| {
+        Plan::mesh(2).without_keys().options(options).test(name, |lab: &Lab| {
             let internet = lab.internet(&[Place::Public, Place::NoUdp])?;
             let [public, hidden] = lab.hosts() else { unreachable!() };
             // Only port 443 leaves the site.

@@ -18,8 +18,10 @@ fn check_traffic(lab: &Lab) -> Result<()> {
 /// Only the host to which the ports are forwarded has the fast path. The relay used to take the one with the higher name
 /// for both.
 #[test]
+#[ignore = "needs root"]
 fn hosts_behind_one_nat_address_reach_each_other_through_a_relay() {
     Plan::mesh(3)
+        .without_keys()
         .underlay(Underlay::Ipv4)
         .test("one-address", |lab: &Lab| {
             let (public, first, second) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
@@ -34,8 +36,12 @@ fn hosts_behind_one_nat_address_reach_each_other_through_a_relay() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn hosts_with_one_address_and_two_ports_both_have_the_fast_path() {
-    let plan = Plan::mesh(3).underlay(Underlay::Ipv4).without_firewall();
+    let plan = Plan::mesh(3)
+        .without_keys()
+        .underlay(Underlay::Ipv4)
+        .without_firewall();
     plan.test("two-ports", |lab: &Lab| {
         let (public, first, second) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
         let site = lab.site(&[first, second], Wiring::default().nat(Nat::ForwardsPorts))?;
@@ -67,32 +73,37 @@ fn wait_dropped(host: &Host, sender: &str, is_dropped: bool) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_peer_behind_a_tap_is_named_while_it_is_dropped_and_admitted_once_it_is_given() {
     let tap = Wiring::default().link(Link::Tap);
     for (name, underlay, wiring) in [
         ("tap", Underlay::Ipv4, tap),
         ("tap-bridged", Underlay::Ipv6, tap.bridged()),
     ] {
-        Plan::mesh(2).underlay(underlay).test(name, |lab: &Lab| {
-            let (inside, outside) = (lab.host(1)?, lab.host(2)?);
-            let _site = lab.site(&[inside], wiring)?;
-            let peer = outside.address().to_string();
-            inside.launch(&["--ipalloc-init=consensus=2"])?;
-            outside.launch(&[&inside.address().to_string()])?;
-            wait_dropped(inside, &peer, true)?;
+        Plan::mesh(2)
+            .without_keys()
+            .dual_stack()
+            .underlay(underlay)
+            .test(name, |lab: &Lab| {
+                let (inside, outside) = (lab.host(1)?, lab.host(2)?);
+                let _site = lab.site(&[inside], wiring)?;
+                let peer = outside.address().to_string();
+                inside.launch(&["--ipalloc-init=consensus=2"])?;
+                outside.launch(&[&inside.address().to_string()])?;
+                wait_dropped(inside, &peer, true)?;
 
-            inside.weave(&["connect", &peer])?.ok()?;
-            inside.wait_connection_to(outside, &[FAST])?;
-            wait_dropped(inside, &peer, false)?;
-            check_traffic(lab)?;
-            let log = inside.log();
-            ensure!(!log.contains("had been changed"), "{log}");
+                inside.weave(&["connect", &peer])?.ok()?;
+                inside.wait_connection_to(outside, &[FAST])?;
+                wait_dropped(inside, &peer, false)?;
+                check_traffic(lab)?;
+                let log = inside.log();
+                ensure!(!log.contains("had been changed"), "{log}");
 
-            inside.weave(&["forget", &peer])?.ok()?;
-            wait_for("the interface to be closed again", LIMIT, || {
-                let rules = inside.sh("nft list chain inet weave to_host")?;
-                Ok((!rules.contains("vpn0") && !rules.contains("vmbr0")).then_some(()))
-            })
-        });
+                inside.weave(&["forget", &peer])?.ok()?;
+                wait_for("the interface to be closed again", LIMIT, || {
+                    let rules = inside.sh("nft list chain inet weave to_host")?;
+                    Ok((!rules.contains("vpn0") && !rules.contains("vmbr0")).then_some(()))
+                })
+            });
     }
 }

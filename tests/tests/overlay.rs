@@ -16,8 +16,9 @@ use weave_tests::traffic::bulk_tcp;
 const TCP_BYTES: usize = 64 << 20;
 
 #[test]
+#[ignore = "needs root"]
 fn containers_on_two_hosts_reach_each_other() {
-    Plan::mesh(2).test("two-hosts", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("two-hosts", |lab: &Lab| {
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
@@ -40,9 +41,10 @@ fn containers_on_two_hosts_reach_each_other() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn containers_run_their_own_tunnel_through_the_overlay() {
     for (options, overlay) in [(&[][..], "fastdp"), (&["--no-fastdp"], "sleeve")] {
-        Plan::mesh(2).test("nested", |lab: &Lab| {
+        Plan::mesh(2).without_keys().test("nested", |lab: &Lab| {
             lab.launch_all(options)?;
             let ends = attach_all(lab)?;
             for host in lab.hosts() {
@@ -70,8 +72,9 @@ fn containers_run_their_own_tunnel_through_the_overlay() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn containers_on_one_host_reach_each_other() {
-    Plan::mesh(1).test("one-host", |lab: &Lab| {
+    Plan::mesh(1).without_keys().test("one-host", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&[])?;
         let (one, two) = (host.endpoint("c1")?, host.endpoint("c2")?);
@@ -82,8 +85,9 @@ fn containers_on_one_host_reach_each_other() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn five_hosts_connect_and_allocate_distinct_addresses() {
-    Plan::mesh(5).test("five", |lab: &Lab| {
+    Plan::mesh(5).without_keys().test("five", |lab: &Lab| {
         // Each host is given the address of one other host only.
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
@@ -97,8 +101,9 @@ fn five_hosts_connect_and_allocate_distinct_addresses() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn packets_between_the_ends_of_a_line_are_relayed() {
-    Plan::line(3).test("line", |lab: &Lab| {
+    Plan::line(3).without_keys().test("line", |lab: &Lab| {
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
@@ -113,29 +118,33 @@ fn packets_between_the_ends_of_a_line_are_relayed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn traffic_passes_with_xdp() {
     for mode in ["generic", "native"] {
-        Plan::line(3).test(&format!("xdp-{mode}"), |lab: &Lab| {
-            lab.launch_all(&[&format!("--xdp={mode}")])?;
-            let ends = attach_all(lab)?;
-            wait_all_pings(&ends)?;
-            let [first, middle, last] = ends.as_slice() else {
-                anyhow::bail!("the lab does not have three hosts")
-            };
-            bulk_tcp(
-                first.container.netns(),
-                middle.container.netns(),
-                middle.ip,
-                8 << 20,
-            )?;
-            bulk_tcp(first.container.netns(), last.container.netns(), last.ip, 8 << 20)
-        });
+        Plan::line(3)
+            .without_keys()
+            .test(&format!("xdp-{mode}"), |lab: &Lab| {
+                lab.launch_all(&[&format!("--xdp={mode}")])?;
+                let ends = attach_all(lab)?;
+                wait_all_pings(&ends)?;
+                let [first, middle, last] = ends.as_slice() else {
+                    anyhow::bail!("the lab does not have three hosts")
+                };
+                bulk_tcp(
+                    first.container.netns(),
+                    middle.container.netns(),
+                    middle.ip,
+                    8 << 20,
+                )?;
+                bulk_tcp(first.container.netns(), last.container.netns(), last.ip, 8 << 20)
+            });
     }
 }
 
 #[test]
+#[ignore = "needs root"]
 fn traffic_resumes_when_a_link_is_up_again() {
-    Plan::mesh(2).test("cut", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("cut", |lab: &Lab| {
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
@@ -157,8 +166,9 @@ fn mtu_of(container: &Container) -> Result<u32> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn packets_above_the_mtu_are_refused_or_fragmented() {
-    Plan::mesh(2).test("mtu", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("mtu", |lab: &Lab| {
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
@@ -200,9 +210,10 @@ fn packets_above_the_mtu_are_refused_or_fragmented() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_overlay_mtu_follows_the_underlay_or_the_option() {
     // Jumbo frames in the underlay raise the overlay MTU.
-    Plan::mesh(2).mtu(9000).test("jumbo", |lab: &Lab| {
+    Plan::mesh(2).without_keys().mtu(9000).test("jumbo", |lab: &Lab| {
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
@@ -223,7 +234,7 @@ fn the_overlay_mtu_follows_the_underlay_or_the_option() {
     });
 
     // `--mtu` overrides the detected MTU.
-    Plan::mesh(1).test("mtu-chosen", |lab: &Lab| {
+    Plan::mesh(1).without_keys().test("mtu-chosen", |lab: &Lab| {
         let host: &Host = lab.host(1)?;
         host.launch(&["--mtu", "1200"])?;
         let (container, _) = host.attached("c")?;
@@ -234,37 +245,41 @@ fn the_overlay_mtu_follows_the_underlay_or_the_option() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn traffic_resumes_after_an_underlay_address_changed() {
-    Plan::mesh(2).test("readdress", |lab: &Lab| {
-        lab.launch_all(&[])?;
-        let ends = attach_all(lab)?;
-        wait_all_pings(&ends)?;
+    Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
+        .test("readdress", |lab: &Lab| {
+            lab.launch_all(&[])?;
+            let ends = attach_all(lab)?;
+            wait_all_pings(&ends)?;
 
-        // The second host's address is replaced. `nodad` makes an IPv6 address usable at once.
-        let host = lab.host(2)?;
-        netns::ip(&[
-            "-n",
-            host.netns(),
-            "addr",
-            "flush",
-            "dev",
-            "eth0",
-            "scope",
-            "global",
-        ])?;
-        let (new, shown) = match host.address().is_ipv4() {
-            true => ("172.30.0.102/24", "172.30.0.102:"),
-            false => ("2001:db8::102/64", "[2001:db8::102]:"),
-        };
-        netns::ip(&["-n", host.netns(), "addr", "add", new, "dev", "eth0", "nodad"])?;
-        wait_for("a connection from the new address", LIMIT, || {
-            let status = lab.host(1)?.weave(&["status", "connections"])?;
-            let found = status
-                .stdout
-                .lines()
-                .any(|line| line.contains(shown) && line.contains("established fastdp"));
-            Ok(found.then_some(()))
-        })?;
-        wait_all_pings(&ends)
-    });
+            // The second host's address is replaced. `nodad` makes an IPv6 address usable at once.
+            let host = lab.host(2)?;
+            netns::ip(&[
+                "-n",
+                host.netns(),
+                "addr",
+                "flush",
+                "dev",
+                "eth0",
+                "scope",
+                "global",
+            ])?;
+            let (new, shown) = match host.address().is_ipv4() {
+                true => ("172.30.0.102/24", "172.30.0.102:"),
+                false => ("2001:db8::102/64", "[2001:db8::102]:"),
+            };
+            netns::ip(&["-n", host.netns(), "addr", "add", new, "dev", "eth0", "nodad"])?;
+            wait_for("a connection from the new address", LIMIT, || {
+                let status = lab.host(1)?.weave(&["status", "connections"])?;
+                let found = status
+                    .stdout
+                    .lines()
+                    .any(|line| line.contains(shown) && line.contains("established fastdp"));
+                Ok(found.then_some(()))
+            })?;
+            wait_all_pings(&ends)
+        });
 }

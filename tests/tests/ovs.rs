@@ -6,7 +6,6 @@ use std::net::UdpSocket;
 use anyhow::{Context, Result, ensure};
 use weave_report::FastDatapath;
 use weave_report::fastdp::{OpenVswitch, UNCHECKED};
-use weave_tests::case::Unsupported;
 use weave_tests::endpoints::{
     Endpoint, attach_all, bulk_tcp_both_ways, check_no_loss, first_and_last, implied_ipv6, ping_size,
     wait_all_pings, wait_answers, wait_broadcast_answers, wait_large_ping,
@@ -33,11 +32,8 @@ fn has_open_vswitch(host: &Host) -> bool {
     host.sh("genl ctrl get name ovs_datapath").is_ok()
 }
 
-/// Launches all hosts, waits until each has a fast path to the next, and returns a container on each. Skips the test if
-/// the kernel lacks Open vSwitch.
+/// Launches all hosts, waits until each has a fast path to the next, and returns a container on each.
 fn launch(lab: &Lab) -> Result<Vec<Endpoint>> {
-    let lacking = Unsupported::new("needs Open vSwitch: cargo xtask test --kernel 6.1 ovs");
-    ensure!(has_open_vswitch(lab.host(1)?), lacking);
     lab.launch_all(&[])?;
     let ends = attach_all(lab)?;
     for pair in lab.hosts().windows(2) {
@@ -83,7 +79,7 @@ fn dpctl(host: &Host, arguments: &str) -> Result<String> {
     );
     ensure!(
         host.sh(&format!("{program} --version")).is_ok(),
-        Unsupported::new("needs ovs-dpctl")
+        "needs ovs-dpctl"
     );
     host.sh(&format!("{program} {arguments}"))
 }
@@ -174,8 +170,11 @@ fn while_frozen(host: &Host, work: impl FnOnce() -> Result<()>) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_launch_fails_if_the_host_lacks_the_datapath_that_it_names() {
     Plan::mesh(1)
+        .without_keys()
+        .dual_stack()
         .options(bpf_forbidden())
         .test("ovs-lacking", |lab: &Lab| {
             let host = lab.host(1)?;
@@ -193,8 +192,11 @@ fn a_launch_fails_if_the_host_lacks_the_datapath_that_it_names() {
 
 /// Only the first host forbids BPF, so the two back ends must work with each other.
 #[test]
+#[ignore = "needs root, Open vSwitch"]
 fn a_host_without_bpf_uses_open_vswitch() {
     Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
         .host_options(1, bpf_forbidden())
         .test("ovs", |lab: &Lab| {
             let (ends, first) = (launch(lab)?, lab.host(1)?);
@@ -221,8 +223,13 @@ fn a_host_without_bpf_uses_open_vswitch() {
 
 /// The first host has only IPv4 and the third only IPv6, so the second relays all their traffic.
 #[test]
+#[ignore = "needs root, Open vSwitch"]
 fn the_kernel_floods_and_relays_between_ipv4_ipv6_and_sleeve() {
-    let plan = Plan::line(3).options(bpf_forbidden()).underlay(Underlay::Both);
+    let plan = Plan::line(3)
+        .without_keys()
+        .dual_stack()
+        .options(bpf_forbidden())
+        .underlay(Underlay::Both);
     let plan = plan
         .host_underlay(1, Underlay::Ipv4)
         .host_underlay(3, Underlay::Ipv6);
@@ -284,8 +291,11 @@ fn the_kernel_floods_and_relays_between_ipv4_ipv6_and_sleeve() {
 }
 
 #[test]
+#[ignore = "needs root, Open vSwitch"]
 fn a_broadcast_arrives_once_in_a_triangle() {
     Plan::mesh(3)
+        .without_keys()
+        .dual_stack()
         .options(bpf_forbidden())
         .test("ovs-triangle", |lab: &Lab| {
             let ends = launch(lab)?;
@@ -311,8 +321,11 @@ fn a_broadcast_arrives_once_in_a_triangle() {
 }
 
 #[test]
+#[ignore = "needs root, Open vSwitch"]
 fn flows_outlive_the_daemon_and_are_repaired() {
     Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
         .options(bpf_forbidden())
         .test("ovs-repair", |lab: &Lab| {
             let ends = launch(lab)?;
@@ -393,19 +406,18 @@ fn flows_outlive_the_daemon_and_are_repaired() {
 /// The first host has BPF and replaces its keys every few seconds; the second has no BPF. All packets between them are
 /// captured, and examined at the end.
 #[test]
+#[ignore = "needs root, Open vSwitch, ESP"]
 fn traffic_is_encrypted_and_never_in_clear() {
     let password = "correct horse battery staple";
     for underlay in [Underlay::Ipv4, Underlay::Ipv6] {
         let plan = Plan::mesh(2)
+            .without_keys()
+            .dual_stack()
             .underlay(underlay)
             .options(bpf_forbidden().password(password));
         plan.host_options(1, explicit_ovs().password(password).arg("--rekey-after=4s"))
             .test("ovs-esp", |lab: &Lab| {
                 let (first, second) = (lab.host(1)?, lab.host(2)?);
-                ensure!(
-                    first.has_esp()?,
-                    Unsupported::new("needs ESP: cargo xtask test --kernel 6.1 ovs")
-                );
                 let (tap, ends) = (Wiretap::start(lab, first)?, launch(lab)?);
                 let (one, two) = first_and_last(&ends)?;
 
@@ -460,8 +472,9 @@ fn traffic_is_encrypted_and_never_in_clear() {
 
 /// Both hosts forward with Open vSwitch and permit BPF, which source validation and network policy need.
 #[test]
+#[ignore = "needs root, Open vSwitch"]
 fn source_validation_mac_moves_and_policy_work() {
-    Plan::mesh(2).underlay(Underlay::Ipv4).options(explicit_ovs()).test("ovs-checks", |lab: &Lab| {
+    Plan::mesh(2).without_keys().dual_stack().underlay(Underlay::Ipv4).options(explicit_ovs()).test("ovs-checks", |lab: &Lab| {
         let ends = launch(lab)?;
         let ((one, two), first, second) = (first_and_last(&ends)?, lab.host(1)?, lab.host(2)?);
 

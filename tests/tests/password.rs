@@ -43,8 +43,11 @@ fn check_no_loss(pings: Background) -> Result<()> {
 
 /// Three peers change the password one after another, while a container pings containers on the other two hosts.
 #[test]
+#[ignore = "needs root"]
 fn a_password_change_loses_no_packets() {
-    let plan = Plan::mesh(3).options(Options::new().password(OLD_PASSWORD));
+    let plan = Plan::mesh(3)
+        .without_keys()
+        .options(Options::new().password(OLD_PASSWORD));
     plan.test("password", |lab: &Lab| {
         let (first, second, third) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
         let file = first.run_dir().join("../new-password");
@@ -130,8 +133,11 @@ fn a_password_change_loses_no_packets() {
 
 /// Any encrypted message would let the stranger test passwords offline.
 #[test]
+#[ignore = "needs root"]
 fn a_stranger_receives_nothing_encrypted() {
-    let plan = Plan::mesh(2).options(Options::new().password(OLD_PASSWORD));
+    let plan = Plan::mesh(2)
+        .without_keys()
+        .options(Options::new().password(OLD_PASSWORD));
     plan.test("guess", |lab: &Lab| {
         let (host, stranger) = (lab.host(1)?, lab.host(2)?);
         host.launch(&[])?;

@@ -56,8 +56,9 @@ fn launch(engines: &[&Engine], args: &[&str]) -> Result<()> {
 
 /// Corresponds to the tests 800_plugin_cross_hosts_2 and 810_plugin_router_restart of Weave Net.
 #[test]
+#[ignore = "needs root"]
 fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
-    Plan::mesh(2).test("plugin2", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("plugin2", |lab: &Lab| {
         let (one, two) = (Engine::start(lab.host(1)?)?, Engine::start(lab.host(2)?)?);
         launch(&[&one, &two], &[])?;
         let status = lab.host(1)?.weave(&["status"])?.ok()?;
@@ -148,8 +149,9 @@ fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
 
 /// Corresponds to the test 820_plugin_subnet of Weave Net, and also checks the options of networks.
 #[test]
+#[ignore = "needs root"]
 fn docker_networks_have_subnets_and_options() {
-    Plan::mesh(1).test("plugin1", |lab: &Lab| {
+    Plan::mesh(1).without_keys().test("plugin1", |lab: &Lab| {
         let engine = Engine::start(lab.host(1)?)?;
         launch(&[&engine], &[])?;
         let create = |args: &[&str]| engine.docker(&[&["network", "create"], args].concat());
@@ -205,6 +207,7 @@ fn docker_networks_have_subnets_and_options() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn stopped_containers_start_whatever_happens_to_the_network() {
     Plan::mesh(1).test("pluginkept", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -314,6 +317,7 @@ impl KeptResolver {
 
 /// Only weave knows the name `far`; Docker also knows `app` (control.md 8.7).
 #[test]
+#[ignore = "needs root"]
 fn a_resolver_that_keeps_its_socket_outlives_every_daemon() {
     Plan::mesh(1).test("pluginkept", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -368,8 +372,9 @@ fn a_resolver_that_keeps_its_socket_outlives_every_daemon() {
 
 /// Nobody restarts this daemon, so Docker's commands return only if the standby process answers.
 #[test]
+#[ignore = "needs root"]
 fn docker_is_answered_while_the_daemon_hangs_and_the_daemon_catches_up() {
-    Plan::mesh(1).test("pluginhung", |lab: &Lab| {
+    Plan::mesh(1).without_keys().test("pluginhung", |lab: &Lab| {
         let engine = Engine::start(lab.host(1)?)?;
         launch(&[&engine], &[])?;
         engine.run_with("box", &["--net=weave", "--name=gone", "--ip=10.32.9.9"])?;
@@ -405,6 +410,7 @@ fn docker_is_answered_while_the_daemon_hangs_and_the_daemon_catches_up() {
 
 /// Without systemd, a stand-in process answers Docker's requests while the daemon does not run.
 #[test]
+#[ignore = "needs root"]
 fn docker_does_not_block_while_no_daemon_runs() {
     Plan::mesh(1).test("pluginstandby", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -455,9 +461,10 @@ fn docker_does_not_block_while_no_daemon_runs() {
 
 /// The daemon answers DNS queries inside each container's network namespace, but needs no thread for each container.
 #[test]
+#[ignore = "needs root"]
 fn the_number_of_threads_does_not_grow_with_containers() {
     const COUNT: usize = 50;
-    Plan::mesh(1).test("plugin-many", |lab: &Lab| {
+    Plan::mesh(1).without_keys().test("plugin-many", |lab: &Lab| {
         let engine = Engine::start(lab.host(1)?)?;
         launch(&[&engine], &[])?;
         engine.run_with("box", &["--net=weave", "--name=first"])?;

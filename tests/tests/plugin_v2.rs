@@ -28,6 +28,7 @@ fn address(engine: &Engine, container: &str) -> Result<String> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_swarm_service_on_two_hosts_uses_the_managed_plugin() {
     Plan::mesh(2).test("pluginv2", |lab: &Lab| {
         let engines = [Engine::start(lab.host(1)?)?, Engine::start(lab.host(2)?)?];
@@ -119,6 +120,7 @@ fn enable_plugin(engine: &Engine, plugin_dir: &Path) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_container_image_runs_the_daemon() {
     Plan::mesh(1).test("image", |lab: &Lab| {
         let host = lab.host(1)?;

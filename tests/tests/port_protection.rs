@@ -119,9 +119,14 @@ fn container_behind(host: &Host, device: &str, bridge: Option<&str>, subnet: &st
 
 /// The first host masquerades forwarded packets, so without protection they would appear to come from the peer itself.
 #[test]
+#[ignore = "needs root"]
 fn containers_and_users_cannot_use_the_ports_for_peers() {
     // The host has no other firewall that could block the packets.
-    let plan = Plan::mesh(2).underlay(Underlay::Both).without_firewall();
+    let plan = Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
+        .underlay(Underlay::Both)
+        .without_firewall();
     plan.test("fence", |lab: &Lab| {
         let (host, other) = (lab.host(1)?, lab.host(2)?);
         host.launch(&[])?;
@@ -197,6 +202,7 @@ fn containers_and_users_cannot_use_the_ports_for_peers() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn peers_behind_allows_a_peer_in_a_virtual_machine() {
     check_peers_behind(Underlay::Ipv4, 32);
     check_peers_behind(Underlay::Ipv6, 128);
@@ -204,47 +210,51 @@ fn peers_behind_allows_a_peer_in_a_virtual_machine() {
 
 /// `bits` is the length of the underlay's addresses.
 fn check_peers_behind(underlay: Underlay, bits: u8) {
-    Plan::mesh(2).underlay(underlay).test("behind", |lab: &Lab| {
-        let (host, machine) = (lab.host(1)?, lab.host(2)?);
-        // Move the first host's link into a bridge, so that the second host looks like a virtual machine on it.
-        for args in [
-            "link add virbr0 type bridge".to_owned(),
-            "link set eth0 down".to_owned(),
-            "address flush dev eth0".to_owned(),
-            "link set eth0 name vnet0 master virbr0".to_owned(),
-            "link set vnet0 up".to_owned(),
-            format!("address add {}/{} dev virbr0 nodad", host.address(), bits - 8),
-            "link set virbr0 up".to_owned(),
-        ] {
-            ip(host.netns(), &args)?;
-        }
+    Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
+        .underlay(underlay)
+        .test("behind", |lab: &Lab| {
+            let (host, machine) = (lab.host(1)?, lab.host(2)?);
+            // Move the first host's link into a bridge, so that the second host looks like a virtual machine on it.
+            for args in [
+                "link add virbr0 type bridge".to_owned(),
+                "link set eth0 down".to_owned(),
+                "address flush dev eth0".to_owned(),
+                "link set eth0 name vnet0 master virbr0".to_owned(),
+                "link set vnet0 up".to_owned(),
+                format!("address add {}/{} dev virbr0 nodad", host.address(), bits - 8),
+                "link set virbr0 up".to_owned(),
+            ] {
+                ip(host.netns(), &args)?;
+            }
 
-        // By default, the virtual machine is treated like a container and cannot connect.
-        host.launch(&[])?;
-        machine.launch(&[&host.address().to_string()])?;
-        let dial = || {
-            netns::inside(machine.netns(), || {
-                let address = (host.address(), PORTS[0]).into();
-                Ok(TcpStream::connect_timeout(&address, Duration::from_secs(1))?)
-            })
-        };
-        ensure!(
-            dial().is_err(),
-            "the virtual machine connects without --peers-behind"
-        );
+            // By default, the virtual machine is treated like a container and cannot connect.
+            host.launch(&[])?;
+            machine.launch(&[&host.address().to_string()])?;
+            let dial = || {
+                netns::inside(machine.netns(), || {
+                    let address = (host.address(), PORTS[0]).into();
+                    Ok(TcpStream::connect_timeout(&address, Duration::from_secs(1))?)
+                })
+            };
+            ensure!(
+                dial().is_err(),
+                "the virtual machine connects without --peers-behind"
+            );
 
-        // With its address in `--peers-behind`, it becomes a peer and containers reach each other.
-        host.weave(&["stop"])?.ok()?;
-        let allowed = format!("{}/{bits}", machine.address());
-        host.launch(&["--peers-behind", &allowed])?;
-        machine.weave(&["connect", &host.address().to_string()])?.ok()?;
-        machine.wait_connection_to(host, &["established"])?;
-        let ((one, _), (_, two)) = (host.attached("c1")?, machine.attached("c2")?);
-        one.wait_ping(two)?;
-        let status = host.weave(&["status"])?.ok()?;
-        ensure!(status.contains(&format!("PeersBehind: {allowed}")), "{status}");
-        Ok(())
-    });
+            // With its address in `--peers-behind`, it becomes a peer and containers reach each other.
+            host.weave(&["stop"])?.ok()?;
+            let allowed = format!("{}/{bits}", machine.address());
+            host.launch(&["--peers-behind", &allowed])?;
+            machine.weave(&["connect", &host.address().to_string()])?.ok()?;
+            machine.wait_connection_to(host, &["established"])?;
+            let ((one, _), (_, two)) = (host.attached("c1")?, machine.attached("c2")?);
+            one.wait_ping(two)?;
+            let status = host.weave(&["status"])?.ok()?;
+            ensure!(status.contains(&format!("PeersBehind: {allowed}")), "{status}");
+            Ok(())
+        });
 }
 
 /// Makes the host send packets for 127.0.0.1 to another host.
@@ -289,9 +299,14 @@ fn status(host: &Host) -> Result<String> {
 
 /// The host has `route_localnet` enabled, and a neighbour routes its packets for 127.0.0.1 to that host.
 #[test]
+#[ignore = "needs root"]
 fn services_on_127_0_0_1_are_protected_against_other_hosts() {
     // IPv6 has no setting like `route_localnet`.
-    let plan = Plan::mesh(2).underlay(Underlay::Ipv4).without_firewall();
+    let plan = Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
+        .underlay(Underlay::Ipv4)
+        .without_firewall();
     plan.test("localnet", |lab: &Lab| {
         let (host, attacker) = (lab.host(1)?, lab.host(2)?);
         accept_remote_loopback(host)?;

@@ -56,6 +56,7 @@ fn wait_answer(engine: &Engine<'_>, asker: &str, name: &str, expected: &[Ipv4Add
 }
 
 #[test]
+#[ignore = "needs root"]
 fn two_projects_keep_their_names_apart() {
     Plan::mesh(2).test("projects", |lab: &Lab| {
         need("docker-compose")?;
@@ -137,6 +138,7 @@ fn two_projects_keep_their_names_apart() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_container_gets_the_address_of_the_one_that_it_replaces() {
     Plan::mesh(1).test("successor", |lab: &Lab| {
         let engine = Engine::start(lab.host(1)?)?;
@@ -220,6 +222,7 @@ fn a_container_gets_the_address_of_the_one_that_it_replaces() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_waiting_address_is_given_away_if_no_other_is_free() {
     Plan::mesh(1).test("short", |lab: &Lab| {
         let engine = Engine::start(lab.host(1)?)?;
@@ -239,6 +242,7 @@ fn a_waiting_address_is_given_away_if_no_other_is_free() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn one_rule_says_what_a_name_is() {
     Plan::mesh(1).test("rule", |lab: &Lab| {
         let host = lab.host(1)?;

@@ -566,6 +566,7 @@ fn check_refusals(world: &World<'_>) -> Result<()> {
 
 /// Runs all checks on one Docker engine. Their order matters: later ones use containers and files of earlier ones.
 #[test]
+#[ignore = "needs root"]
 fn containers_can_be_created_through_the_proxy() {
     Plan::mesh(1).test("proxy", |lab: &Lab| {
         let world = World::start(lab.host(1)?)?;
@@ -589,6 +590,7 @@ fn containers_can_be_created_through_the_proxy() {
 
 /// The daemon starts without Docker. The proxy starts as soon as Docker runs.
 #[test]
+#[ignore = "needs root"]
 fn the_proxy_starts_after_docker() {
     Plan::mesh(1).test("proxylate", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -631,8 +633,9 @@ fn the_proxy_starts_after_docker() {
 
 /// Docker accepts only connections over TCP with TLS, configured by `DOCKER_HOST` and related variables.
 #[test]
+#[ignore = "needs root"]
 fn the_proxy_connects_to_docker_with_tls() {
-    Plan::mesh(1).test("dockertls", |lab: &Lab| {
+    Plan::mesh(1).without_keys().test("dockertls", |lab: &Lab| {
         let host = lab.host(1)?;
         let files = folder(host)?;
         let tls = Certificates::make(host, &files.join("tls"))?;

@@ -185,6 +185,7 @@ fn check_host_names(world: &World<'_>) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn containers_run_the_same_commands_as_without_the_proxy() {
     Plan::mesh(1).test("proxycommands", |lab: &Lab| {
         let world = World::start(lab.host(1)?)?;

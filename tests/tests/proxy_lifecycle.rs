@@ -153,6 +153,7 @@ fn check_owners(world: &World<'_>) -> Result<()> {
 
 /// Runs the checks above on one engine. `witness` runs throughout, for pings; `kept` stays stopped until the end.
 #[test]
+#[ignore = "needs root"]
 fn addresses_follow_the_life_of_containers() {
     Plan::mesh(1).test("proxylife", |lab: &Lab| {
         let world = World::start(lab.host(1)?)?;
@@ -216,6 +217,7 @@ fn wait_nothing_left(world: &World<'_>) -> Result<()> {
 /// Containers are removed or killed before they have an address. The client's request must be answered, and nothing may
 /// remain.
 #[test]
+#[ignore = "needs root"]
 fn containers_may_end_before_they_are_attached() {
     Plan::mesh(1).test("proxywait", |lab: &Lab| {
         let world = World::start(lab.host(1)?)?;
@@ -252,6 +254,7 @@ fn relay_without_start_events(mut client: UnixStream, docker: &Path) -> io::Resu
 
 /// Docker can drop events under load without closing the stream. A relay between the daemon and Docker simulates this.
 #[test]
+#[ignore = "needs root"]
 fn containers_are_attached_if_docker_loses_their_start_event() {
     Plan::mesh(1).test("proxylost", |lab: &Lab| {
         let world = World::start(lab.host(1)?)?;

@@ -180,6 +180,7 @@ fn check_inherited_sockets(world: &World<'_>) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn clients_use_the_proxy_through_env_and_sockets() {
     Plan::mesh(1).test("proxyenv", |lab: &Lab| {
         let world = World::start(lab.host(1)?)?;
@@ -193,6 +194,7 @@ fn clients_use_the_proxy_through_env_and_sockets() {
 
 /// If Docker listens on TCP, the proxy does so as well, unless its listen address is configured.
 #[test]
+#[ignore = "needs root"]
 fn the_proxy_listens_on_tcp_if_docker_does() {
     Plan::mesh(1).test("proxytcp", |lab: &Lab| {
         let host = lab.host(1)?;

@@ -10,6 +10,7 @@ const DEFAULT_SEEDS: &str = "1,16";
 
 /// The environment variable `WEAVE_REACHABILITY_SEEDS` selects other seeds, separated by commas.
 #[test]
+#[ignore = "needs root"]
 fn only_what_the_model_allows_is_reachable() {
     let seeds = std::env::var("WEAVE_REACHABILITY_SEEDS").unwrap_or_else(|_| DEFAULT_SEEDS.to_owned());
     let mut summary = Summary::default();

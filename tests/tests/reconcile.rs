@@ -87,8 +87,9 @@ impl Pair<'_> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_daemon_repairs_changes_of_the_host() {
-    Plan::mesh(2).test("upkeep", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("upkeep", |lab: &Lab| {
         lab.launch_all(&[])?;
         let (host, other) = (lab.host(1)?, lab.host(2)?);
         let ((one, address), (_, two)) = (host.attached("c1")?, other.attached("c2")?);

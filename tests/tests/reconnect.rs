@@ -31,8 +31,9 @@ fn wait_until_saved(host: &Host, address: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn hosts_reconnect_after_address_changes() {
-    Plan::mesh(3).test("moved", |lab: &Lab| {
+    Plan::mesh(3).without_keys().test("moved", |lab: &Lab| {
         let [first, second, third] = lab.hosts() else {
             anyhow::bail!("the lab does not have three hosts")
         };
@@ -94,8 +95,9 @@ fn with_names(host: &Host, command: &[&str]) -> Result<Output> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_peer_whose_name_resolves_later_is_connected() {
-    Plan::mesh(2).test("names-late", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("names-late", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         second.launch(&[])?;
         let hosts = first.run_dir().join("../hosts");
@@ -148,8 +150,9 @@ fn a_peer_whose_name_resolves_later_is_connected() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn daemon_starts_before_the_host_has_its_address() {
-    Plan::mesh(2).test("host-late", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("host-late", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         first.exec(&["ip", "address", "flush", "dev", "eth0"])?.ok()?;
         first.launch(&["--host=172.30.0.101"])?;
@@ -170,6 +173,7 @@ fn daemon_starts_before_the_host_has_its_address() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn settings_survive_a_killed_daemon() {
     Plan::mesh(1).test("told", |lab: &Lab| {
         let host = lab.host(1)?;

@@ -9,7 +9,6 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
-use weave_tests::case::Unsupported;
 use weave_tests::engine::{self, Engine};
 use weave_tests::lab::{Host, Lab, Plan, netns};
 use weave_tests::process::{self, LIMIT, wait_for};
@@ -72,12 +71,13 @@ fn echo(mut stream: &TcpStream) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root, CRIU"]
 fn a_running_container_moves_with_its_connections() {
     Plan::mesh(2).test("move", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         engine::need("podman")?;
         if !first.exec(&["sh", "-c", "criu check"])?.success() {
-            return Err(Unsupported::new("needs a CRIU that supports its kernel").into());
+            anyhow::bail!("needs a CRIU that supports its kernel");
         }
         lab.launch_all(&[])?;
         // `here` and `there` are the login scripts of the source and destination host. No Docker is started: the engine

@@ -148,206 +148,223 @@ fn launch(lab: &Lab) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn requests_for_a_known_address_are_not_flooded() {
-    Plan::mesh(3).test("resolve", |lab: &Lab| {
-        launch(lab)?;
-        let requester = DualStack::new(lab.host(1)?, "asker", 1)?;
-        let owner = DualStack::new(lab.host(2)?, "owner", 2)?;
-        // The third host has no container, so it receives only requests that are flooded.
-        let bystander = Sender::open(lab.host(3)?.netns(), "vxlan-6784")?;
-        for (target, [first_marker, second_marker], [answered, to_owner]) in [
-            (
-                owner.ipv4.into(),
-                [IpAddr::from([10, 2, 1, 98]), IpAddr::from([10, 2, 1, 99])],
-                ["arp_answered", "arp_to_owner"],
-            ),
-            (
-                owner.ipv6.into(),
-                ["fd01::98".parse()?, "fd01::99".parse()?],
-                ["ns_answered", "ns_to_owner"],
-            ),
-        ] {
-            requester.wait_pings(target)?;
-            // A request for an unknown address is always flooded and serves as a marker: reading up to it discards any
-            // earlier flooded request for `target`.
-            requests_up_to_marker(&requester, &bystander, first_marker)?;
+    Plan::mesh(3)
+        .without_keys()
+        .dual_stack()
+        .test("resolve", |lab: &Lab| {
+            launch(lab)?;
+            let requester = DualStack::new(lab.host(1)?, "asker", 1)?;
+            let owner = DualStack::new(lab.host(2)?, "owner", 2)?;
+            // The third host has no container, so it receives only requests that are flooded.
+            let bystander = Sender::open(lab.host(3)?.netns(), "vxlan-6784")?;
+            for (target, [first_marker, second_marker], [answered, to_owner]) in [
+                (
+                    owner.ipv4.into(),
+                    [IpAddr::from([10, 2, 1, 98]), IpAddr::from([10, 2, 1, 99])],
+                    ["arp_answered", "arp_to_owner"],
+                ),
+                (
+                    owner.ipv6.into(),
+                    ["fd01::98".parse()?, "fd01::99".parse()?],
+                    ["ns_answered", "ns_to_owner"],
+                ),
+            ] {
+                requester.wait_pings(target)?;
+                // A request for an unknown address is always flooded and serves as a marker: reading up to it discards any
+                // earlier flooded request for `target`.
+                requests_up_to_marker(&requester, &bystander, first_marker)?;
 
-            // Requests for a known address are answered locally or sent only to the owner's host.
-            let before = [
-                read_counter(requester.host, answered)?,
-                read_counter(requester.host, to_owner)?,
-            ];
-            for _ in 0..3 {
-                requester.forget_neighbours()?;
-                ensure!(requester.pings(target)?, "no answer from {target}");
-            }
-            let after = [
-                read_counter(requester.host, answered)?,
-                read_counter(requester.host, to_owner)?,
-            ];
-            ensure!(
-                after[0] > before[0],
-                "no request for {target} was answered locally"
-            );
-            let requests = after.iter().sum::<u64>() - before.iter().sum::<u64>();
-            ensure!(
-                requests >= 3,
-                "only {requests} of 3 requests for {target} were handled without flooding"
-            );
-
-            // Up to a second marker, the third host receives no request for `target`.
-            let received = requests_up_to_marker(&requester, &bystander, second_marker)?;
-            ensure!(!received.contains(&target), "another host was asked for {target}");
-        }
-        Ok(())
-    });
-}
-
-#[test]
-fn an_address_that_moved_unnoticed_is_found() {
-    Plan::mesh(3).test("resmoved", |lab: &Lab| {
-        launch(lab)?;
-        let requester = DualStack::new(lab.host(1)?, "asker", 1)?;
-        let old = DualStack::new(lab.host(2)?, "old", 2)?;
-        for target in [old.ipv4.into(), old.ipv6.into()] {
-            requester.wait_pings(target)?;
-        }
-
-        // The addresses move to a container on the third host. The BPF map `OWNERS` records who has each address.
-        let mut owners = Hash::<[u8; 16], [u8; 16]>::open(requester.host.bpf_dir(), "OWNERS")?;
-        let before = owners.entries()?;
-        netns::destroy(old.container.netns())?;
-        DualStack::new(lab.host(3)?, "new", 2)?;
-
-        // Requests go to the old owner first, but the new one is found in the end.
-        for (address, counter) in [
-            (old.ipv4.to_ipv6_mapped(), "arp_to_owner"),
-            (old.ipv6, "ns_to_owner"),
-        ] {
-            let entry = before.iter().find(|(key, _)| *key == address.octets());
-            let (key, owner) = entry.with_context(|| format!("{address} had no owner"))?;
-            // The check is repeated, because an announcement that uses sleeve may arrive late and correct the entry.
-            wait_for("a request to the old owner", LIMIT, || {
-                // Restore the stale entry, as if the new container's announcement had been lost.
-                owners.set(*key, Some(*owner))?;
-                requester.forget_neighbours()?;
-                let asked = read_counter(requester.host, counter)?;
-                // The requester's host may first answer from the stale entry. The container's kernel verifies that
-                // answer within seconds, and then asks again.
-                requester.wait_pings(address.to_canonical())?;
+                // Requests for a known address are answered locally or sent only to the owner's host.
+                let before = [
+                    read_counter(requester.host, answered)?,
+                    read_counter(requester.host, to_owner)?,
+                ];
+                for _ in 0..3 {
+                    requester.forget_neighbours()?;
+                    ensure!(requester.pings(target)?, "no answer from {target}");
+                }
+                let after = [
+                    read_counter(requester.host, answered)?,
+                    read_counter(requester.host, to_owner)?,
+                ];
                 ensure!(
-                    read_counter(requester.host, counter)? > asked,
-                    "the old owner was not asked first"
+                    after[0] > before[0],
+                    "no request for {target} was answered locally"
                 );
-                Ok(Some(()))
-            })?;
-        }
-        Ok(())
-    });
+                let requests = after.iter().sum::<u64>() - before.iter().sum::<u64>();
+                ensure!(
+                    requests >= 3,
+                    "only {requests} of 3 requests for {target} were handled without flooding"
+                );
+
+                // Up to a second marker, the third host receives no request for `target`.
+                let received = requests_up_to_marker(&requester, &bystander, second_marker)?;
+                ensure!(!received.contains(&target), "another host was asked for {target}");
+            }
+            Ok(())
+        });
 }
 
 #[test]
+#[ignore = "needs root"]
+fn an_address_that_moved_unnoticed_is_found() {
+    Plan::mesh(3)
+        .without_keys()
+        .dual_stack()
+        .test("resmoved", |lab: &Lab| {
+            launch(lab)?;
+            let requester = DualStack::new(lab.host(1)?, "asker", 1)?;
+            let old = DualStack::new(lab.host(2)?, "old", 2)?;
+            for target in [old.ipv4.into(), old.ipv6.into()] {
+                requester.wait_pings(target)?;
+            }
+
+            // The addresses move to a container on the third host. The BPF map `OWNERS` records who has each address.
+            let mut owners = Hash::<[u8; 16], [u8; 16]>::open(requester.host.bpf_dir(), "OWNERS")?;
+            let before = owners.entries()?;
+            netns::destroy(old.container.netns())?;
+            DualStack::new(lab.host(3)?, "new", 2)?;
+
+            // Requests go to the old owner first, but the new one is found in the end.
+            for (address, counter) in [
+                (old.ipv4.to_ipv6_mapped(), "arp_to_owner"),
+                (old.ipv6, "ns_to_owner"),
+            ] {
+                let entry = before.iter().find(|(key, _)| *key == address.octets());
+                let (key, owner) = entry.with_context(|| format!("{address} had no owner"))?;
+                // The check is repeated, because an announcement that uses sleeve may arrive late and correct the entry.
+                wait_for("a request to the old owner", LIMIT, || {
+                    // Restore the stale entry, as if the new container's announcement had been lost.
+                    owners.set(*key, Some(*owner))?;
+                    requester.forget_neighbours()?;
+                    let asked = read_counter(requester.host, counter)?;
+                    // The requester's host may first answer from the stale entry. The container's kernel verifies that
+                    // answer within seconds, and then asks again.
+                    requester.wait_pings(address.to_canonical())?;
+                    ensure!(
+                        read_counter(requester.host, counter)? > asked,
+                        "the old owner was not asked first"
+                    );
+                    Ok(Some(()))
+                })?;
+            }
+            Ok(())
+        });
+}
+
+#[test]
+#[ignore = "needs root"]
 fn duplicate_addresses_are_found_on_other_hosts() {
-    Plan::mesh(2).test("resdup", |lab: &Lab| {
-        launch(lab)?;
-        let requester = DualStack::new(lab.host(1)?, "asker", 1)?;
-        let owner = DualStack::new(lab.host(2)?, "owner", 2)?;
-        for target in [owner.ipv4.into(), owner.ipv6.into()] {
-            requester.wait_pings(target)?;
-        }
+    Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
+        .test("resdup", |lab: &Lab| {
+            launch(lab)?;
+            let requester = DualStack::new(lab.host(1)?, "asker", 1)?;
+            let owner = DualStack::new(lab.host(2)?, "owner", 2)?;
+            for target in [owner.ipv4.into(), owner.ipv6.into()] {
+                requester.wait_pings(target)?;
+            }
 
-        // IPv4: an ARP probe (sender address 0.0.0.0, RFC 5227) is answered.
-        let socket = Sender::open(requester.container.netns(), "ethwe")?;
-        let probe = packets::arp_request(socket.mac, Ipv4Addr::UNSPECIFIED, owner.ipv4);
-        socket.send(BROADCAST, &packets::tagged(&[], ARP, &probe))?;
-        // ARP operation 2 (reply), with the owner's address as the sender.
-        let is_answer = |frame: &[u8]| {
-            frame.get(20..22) == Some(&[0, 2]) && frame.get(28..32) == Some(&owner.ipv4.octets())
-        };
-        while !is_answer(&socket.receive()?) {}
+            // IPv4: an ARP probe (sender address 0.0.0.0, RFC 5227) is answered.
+            let socket = Sender::open(requester.container.netns(), "ethwe")?;
+            let probe = packets::arp_request(socket.mac, Ipv4Addr::UNSPECIFIED, owner.ipv4);
+            socket.send(BROADCAST, &packets::tagged(&[], ARP, &probe))?;
+            // ARP operation 2 (reply), with the owner's address as the sender.
+            let is_answer = |frame: &[u8]| {
+                frame.get(20..22) == Some(&[0, 2]) && frame.get(28..32) == Some(&owner.ipv4.octets())
+            };
+            while !is_answer(&socket.receive()?) {}
 
-        // IPv6: the kernel's duplicate address detection rejects the owner's address.
-        requester.allow(owner.ipv6)?;
-        wait_for("the duplicate to be found", LIMIT, || {
-            // The daemon may not have noticed yet that the address is allowed.
-            let taken = format!("{}/64", owner.ipv6);
-            let _ = requester.inside(&["address", "del", &taken, "dev", "ethwe"]);
-            requester.add(owner.ipv6, &[])?;
-            wait_for("the end of the detection", LIMIT, || {
-                let shown = requester.inside(&["-6", "address", "show", "dev", "ethwe"])?;
-                let line = shown
-                    .lines()
-                    .find(|line| line.contains(&taken))
-                    .context("the address is gone")?;
-                let is_over = !line.contains(" tentative") || line.contains("dadfailed");
-                Ok(is_over.then(|| line.contains("dadfailed")))
+            // IPv6: the kernel's duplicate address detection rejects the owner's address.
+            requester.allow(owner.ipv6)?;
+            wait_for("the duplicate to be found", LIMIT, || {
+                // The daemon may not have noticed yet that the address is allowed.
+                let taken = format!("{}/64", owner.ipv6);
+                let _ = requester.inside(&["address", "del", &taken, "dev", "ethwe"]);
+                requester.add(owner.ipv6, &[])?;
+                wait_for("the end of the detection", LIMIT, || {
+                    let shown = requester.inside(&["-6", "address", "show", "dev", "ethwe"])?;
+                    let line = shown
+                        .lines()
+                        .find(|line| line.contains(&taken))
+                        .context("the address is gone")?;
+                    let is_over = !line.contains(" tentative") || line.contains("dadfailed");
+                    Ok(is_over.then(|| line.contains("dadfailed")))
+                })
+                .map(|found| found.then_some(()))
             })
-            .map(|found| found.then_some(()))
-        })
-    });
+        });
 }
 
 #[test]
+#[ignore = "needs root"]
 fn forged_router_and_neighbour_advertisements_are_dropped() {
-    Plan::mesh(2).test("resforge", |lab: &Lab| {
-        launch(lab)?;
-        let forger = DualStack::new(lab.host(1)?, "forger", 1)?;
-        let victim = DualStack::new(lab.host(2)?, "victim", 2)?;
-        let neighbour = DualStack::new(lab.host(2)?, "friend", 3)?;
-        // Make the victim accept router advertisements and configure addresses from them.
-        let settings = ["accept_ra=2", "autoconf=1"].map(|setting| format!("net.ipv6.conf.ethwe.{setting}"));
-        let command = ["sysctl", "-qw", &settings[0], &settings[1]];
-        victim.container.exec(&command)?.ok()?;
-        victim.wait_pings(neighbour.ipv6.into())?;
-        victim.wait_pings(forger.ipv6.into())?;
-        let socket = Sender::open(forger.container.netns(), "ethwe")?;
-        let [a, b, c, d, e, f] = socket.mac;
-        // The forger's link-local address, derived from its MAC address (modified EUI-64).
-        let local = Ipv6Addr::from([0xfe, 0x80, 0, 0, 0, 0, 0, 0, a ^ 2, b, c, 0xff, 0xfe, d, e, f]);
-        let all: Ipv6Addr = "ff02::1".parse()?;
+    Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
+        .test("resforge", |lab: &Lab| {
+            launch(lab)?;
+            let forger = DualStack::new(lab.host(1)?, "forger", 1)?;
+            let victim = DualStack::new(lab.host(2)?, "victim", 2)?;
+            let neighbour = DualStack::new(lab.host(2)?, "friend", 3)?;
+            // Make the victim accept router advertisements and configure addresses from them.
+            let settings =
+                ["accept_ra=2", "autoconf=1"].map(|setting| format!("net.ipv6.conf.ethwe.{setting}"));
+            let command = ["sysctl", "-qw", &settings[0], &settings[1]];
+            victim.container.exec(&command)?.ok()?;
+            victim.wait_pings(neighbour.ipv6.into())?;
+            victim.wait_pings(forger.ipv6.into())?;
+            let socket = Sender::open(forger.container.netns(), "ethwe")?;
+            let [a, b, c, d, e, f] = socket.mac;
+            // The forger's link-local address, derived from its MAC address (modified EUI-64).
+            let local = Ipv6Addr::from([0xfe, 0x80, 0, 0, 0, 0, 0, 0, a ^ 2, b, c, 0xff, 0xfe, d, e, f]);
+            let all: Ipv6Addr = "ff02::1".parse()?;
 
-        // Router advertisement with a prefix from which hosts choose their addresses.
-        let mut router = vec![134, 0, 0, 0, 64, 0, 7, 8, 0, 0, 0, 0, 0, 0, 0, 0, 3, 4, 64, 0xc0];
-        router.extend([0, 0, 0x70, 0x80, 0, 0, 0x70, 0x80, 0, 0, 0, 0]);
-        router.extend("fd77::".parse::<Ipv6Addr>()?.octets());
-        // Neighbour advertisement with the override flag, which maps the neighbour's address to the forger.
-        let mut claim = vec![136, 0, 0, 0, 0x20, 0, 0, 0];
-        claim.extend(neighbour.ipv6.octets());
-        claim.extend([2, 1]);
-        claim.extend(socket.mac);
-        let send = |message: &[u8]| {
-            let packet = packets::icmpv6(local, all, message);
-            socket.send(ALL_NODES, &packets::tagged(&[], IPV6, &packet))
-        };
-        let has_prefix = || Ok::<_, anyhow::Error>(victim.inside(&["-6", "address"])?.contains("fd77:"));
-        let is_poisoned = || -> Result<bool> {
-            let shown = victim.inside(&["neigh", "show", &neighbour.ipv6.to_string()])?;
-            Ok(shown.contains(&socket.mac.map(|byte| format!("{byte:02x}")).join(":")))
-        };
+            // Router advertisement with a prefix from which hosts choose their addresses.
+            let mut router = vec![134, 0, 0, 0, 64, 0, 7, 8, 0, 0, 0, 0, 0, 0, 0, 0, 3, 4, 64, 0xc0];
+            router.extend([0, 0, 0x70, 0x80, 0, 0, 0x70, 0x80, 0, 0, 0, 0]);
+            router.extend("fd77::".parse::<Ipv6Addr>()?.octets());
+            // Neighbour advertisement with the override flag, which maps the neighbour's address to the forger.
+            let mut claim = vec![136, 0, 0, 0, 0x20, 0, 0, 0];
+            claim.extend(neighbour.ipv6.octets());
+            claim.extend([2, 1]);
+            claim.extend(socket.mac);
+            let send = |message: &[u8]| {
+                let packet = packets::icmpv6(local, all, message);
+                socket.send(ALL_NODES, &packets::tagged(&[], IPV6, &packet))
+            };
+            let has_prefix = || Ok::<_, anyhow::Error>(victim.inside(&["-6", "address"])?.contains("fd77:"));
+            let is_poisoned = || -> Result<bool> {
+                let shown = victim.inside(&["neigh", "show", &neighbour.ipv6.to_string()])?;
+                Ok(shown.contains(&socket.mac.map(|byte| format!("{byte:02x}")).join(":")))
+            };
 
-        // The forger's host drops and counts both messages.
-        let counters = ["drop_router_advertisement", "drop_spoofed_ip"];
-        for (message, counter) in [&router, &claim].into_iter().zip(counters) {
-            let before = read_counter(forger.host, counter)?;
-            send(message)?;
-            wait_for("the packet to be dropped", LIMIT, || {
-                Ok((read_counter(forger.host, counter)? > before).then_some(()))
+            // The forger's host drops and counts both messages.
+            let counters = ["drop_router_advertisement", "drop_spoofed_ip"];
+            for (message, counter) in [&router, &claim].into_iter().zip(counters) {
+                let before = read_counter(forger.host, counter)?;
+                send(message)?;
+                wait_for("the packet to be dropped", LIMIT, || {
+                    Ok((read_counter(forger.host, counter)? > before).then_some(()))
+                })?;
+            }
+            // The ping is sent after the forged packets, so they would have arrived by the time it is answered.
+            ensure!(forger.pings(victim.ipv6.into())?);
+            ensure!(!has_prefix()? && !is_poisoned()?);
+
+            // Clearing the alias turns source validation off. The victim then accepts both messages, so they are valid.
+            let (port, _) = forger.port()?;
+            forger.set_alias(&port, "")?;
+            wait_for("the router advertisement to be accepted", LIMIT, || {
+                send(&router)?;
+                Ok(has_prefix()?.then_some(()))
             })?;
-        }
-        // The ping is sent after the forged packets, so they would have arrived by the time it is answered.
-        ensure!(forger.pings(victim.ipv6.into())?);
-        ensure!(!has_prefix()? && !is_poisoned()?);
-
-        // Clearing the alias turns source validation off. The victim then accepts both messages, so they are valid.
-        let (port, _) = forger.port()?;
-        forger.set_alias(&port, "")?;
-        wait_for("the router advertisement to be accepted", LIMIT, || {
-            send(&router)?;
-            Ok(has_prefix()?.then_some(()))
-        })?;
-        wait_for("the neighbour advertisement to be accepted", LIMIT, || {
-            send(&claim)?;
-            Ok(is_poisoned()?.then_some(()))
-        })
-    });
+            wait_for("the neighbour advertisement to be accepted", LIMIT, || {
+                send(&claim)?;
+                Ok(is_poisoned()?.then_some(()))
+            })
+        });
 }

@@ -44,8 +44,9 @@ fn check_stopped(host: &Host) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_crashed_daemon_is_restarted_until_stop() {
-    Plan::mesh(2).test("restart", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("restart", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let passwords = ["old", "new"].map(|name| first.run_dir().join(format!("../{name}")));
         for (file, text) in passwords
@@ -144,8 +145,9 @@ fn a_crashed_daemon_is_restarted_until_stop() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn sigterm_restarts_the_daemon_and_a_launch_after_stop_dials_only_its_peers() {
-    Plan::mesh(2).test("restart-term", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("restart-term", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         // Only the first host dials.
         second.launch(&["--no-discovery"])?;
@@ -179,6 +181,7 @@ fn sigterm_restarts_the_daemon_and_a_launch_after_stop_dials_only_its_peers() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_hung_daemon_is_replaced() {
     Plan::mesh(1).test("restart-hung", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -204,6 +207,7 @@ fn a_hung_daemon_is_replaced() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn ports_stay_reserved_between_two_daemons_and_are_free_after_stop() {
     Plan::mesh(1).test("restart-ports", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -231,6 +235,7 @@ fn ports_stay_reserved_between_two_daemons_and_are_free_after_stop() {
 /// If the first start fails, the error is reported and there is no retry. After a crash of a running daemon, however,
 /// failed restarts are retried until one succeeds.
 #[test]
+#[ignore = "needs root"]
 fn a_failed_first_start_is_not_retried() {
     Plan::mesh(1).test("restart-fails", |lab: &Lab| {
         let host = lab.host(1)?;
@@ -294,6 +299,7 @@ fn a_failed_first_start_is_not_retried() {
 
 /// A restarted daemon keeps its peers, including changes by `connect` and `forget`, and those restored by `--resume`.
 #[test]
+#[ignore = "needs root"]
 fn peers_survive_restarts_and_resume() {
     Plan::mesh(3).test("restart-resume", |lab: &Lab| {
         let [host, second, third] = lab.hosts() else {
@@ -336,8 +342,9 @@ fn peers_survive_restarts_and_resume() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn options_that_contradict_the_saved_addresses_are_refused() {
-    Plan::mesh(1).test("contradiction", |lab| {
+    Plan::mesh(1).without_keys().test("contradiction", |lab| {
         let host = lab.host(1)?;
         host.launch(&[])?;
         let (container, address) = host.attached("c1")?;

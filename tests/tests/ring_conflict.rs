@@ -25,8 +25,9 @@ fn adopt(host: &Host) -> Result<String> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn hosts_with_different_rings_stay_connected_and_merge() {
-    Plan::mesh(2).test("ring-conflict", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("ring-conflict", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         // Each host seeds an address ring of its own.
         for host in [first, second] {

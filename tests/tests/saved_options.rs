@@ -28,8 +28,9 @@ fn wait_doctor(host: &Host, text: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_host_keeps_its_password_and_its_options() {
-    Plan::mesh(1).test("saved", |lab| {
+    Plan::mesh(1).without_keys().test("saved", |lab| {
         let host = lab.host(1)?;
         let (data, run) = (host.data_dir(), host.run_dir());
         let file = run.with_file_name("password");
@@ -137,6 +138,7 @@ fn a_host_keeps_its_password_and_its_options() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn lost_policies_and_labels_open_nothing() {
     Plan::mesh(2).test("lost-policy", |lab| {
         let (host, other) = (lab.host(1)?, lab.host(2)?);

@@ -25,112 +25,113 @@ fn check(host: &Host, calls: &[Expected<'_>]) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn commands_have_the_same_output_and_exit_status_as_weave_net() {
-    Plan::mesh(1).test("scripts", |lab: &Lab| {
-        let host = lab.host(1)?;
-        Engine::make_bridge(host)?;
-        // These commands run before the first launch. Exit status 7 means that the daemon cannot be reached.
-        check(
-            host,
-            &[
-                ("setup", 0, ""),
-                ("--local setup", 0, ""),
-                ("docker-bridge-ip", 0, GATEWAY),
-                ("bridge-ip docker0", 0, GATEWAY),
-                ("bridge-ip", 1, ""),
-                ("bridge-type", 1, ""),
-                ("attach-bridge", 1, ""),
-                ("dns-args --name=c1", 7, ""),
-                ("env", 0, ""),
-                ("config", 1, ""),
-                ("status", 1, "\n\n"),
-                ("status peers", 1, ""),
-                ("report", 7, ""),
-                ("prime", 7, ""),
-                ("ps", 1, ""),
-                ("stop", 0, ""),
-                ("reset", 0, ""),
-                ("launch-router", 1, ""),
-                ("launch --no-such-option", 1, ""),
-                ("help", 0, ""),
-            ],
-        )?;
-        let message = host.weave(&["attach-bridge"])?.fails_with(1)?;
-        ensure!(message == "Weave bridge not found. Please run 'weave launch' and try again\n");
+    Plan::mesh(1)
+        .without_keys()
+        .dual_stack()
+        .test("scripts", |lab: &Lab| {
+            let host = lab.host(1)?;
+            Engine::make_bridge(host)?;
+            // These commands run before the first launch. Exit status 7 means that the daemon cannot be reached.
+            check(
+                host,
+                &[
+                    ("setup", 0, ""),
+                    ("--local setup", 0, ""),
+                    ("docker-bridge-ip", 0, GATEWAY),
+                    ("bridge-ip docker0", 0, GATEWAY),
+                    ("bridge-ip", 1, ""),
+                    ("bridge-type", 1, ""),
+                    ("attach-bridge", 1, ""),
+                    ("dns-args --name=c1", 7, ""),
+                    ("env", 0, ""),
+                    ("config", 1, ""),
+                    ("status", 1, "\n\n"),
+                    ("status peers", 1, ""),
+                    ("report", 7, ""),
+                    ("prime", 7, ""),
+                    ("ps", 1, ""),
+                    ("stop", 0, ""),
+                    ("reset", 0, ""),
+                    ("launch-router", 1, ""),
+                    ("launch --no-such-option", 1, ""),
+                    ("help", 0, ""),
+                ],
+            )?;
+            let message = host.weave(&["attach-bridge"])?.fails_with(1)?;
+            ensure!(message == "Weave bridge not found. Please run 'weave launch' and try again\n");
 
-        // These commands run with a daemon without DNS. Exit status 4 means that the service is disabled.
-        host.launch(&["--no-dns", "--no-detect-tls"])?;
-        let (container, address) = host.attached("c")?;
-        let address = format!("{address}\n");
-        let (attach, detach) = (
-            format!("attach {}", container.id()),
-            format!("detach {}", container.id()),
-        );
-        let no_interface = format!("detach 10.9.9.9/24 {}", container.id());
-        // `weave:allids` lists all containers: here one, with an IPv4 address (…/12) and an IPv6 address (fd77:…).
-        let all = host.weave(&["ps", "weave:allids"])?.ok()?;
-        ensure!(all.lines().count() == 1 && all.contains("/12 fd77:"), "{all}");
-        check(
-            host,
-            &[
-                ("prime", 0, ""),
-                ("dns-args --name=c1 -h c1.weave.local", 0, ""),
-                ("dns-add 192.0.2.1 -h a.weave.local", 0, ""),
-                ("dns-lookup a", 4, ""),
-                ("attach-bridge no-such-one", 1, ""),
-                ("attach-bridge", 0, ""),
-                ("attach-bridge", 0, ""),
-                ("ps no-such-one", 0, "\n"),
-                ("connect 192.0.2.1", 0, ""),
-                ("status targets", 0, "192.0.2.1\n"),
-                ("forget 192.0.2.1 192.0.2.2", 0, ""),
-                ("status targets", 0, ""),
-                ("rmpeer no-such-one", 0, "0 IPs taken over from no-such-one\n"),
-                (&attach, 0, &address),
-                (&detach, 0, &address),
-                (&detach, 0, "\n"),
-                (&no_interface, 1, ""),
-                ("hide", 0, "\n"),
-            ],
-        )?;
+            // These commands run with a daemon without DNS. Exit status 4 means that the service is disabled.
+            host.launch(&["--no-dns", "--no-detect-tls"])?;
+            let (container, address) = host.attached("c")?;
+            let address = format!("{address}\n");
+            let (attach, detach) = (
+                format!("attach {}", container.id()),
+                format!("detach {}", container.id()),
+            );
+            let no_interface = format!("detach 10.9.9.9/24 {}", container.id());
+            // `weave:allids` lists all containers: here one, with an IPv4 address (…/12) and an IPv6 address (fd77:…).
+            let all = host.weave(&["ps", "weave:allids"])?.ok()?;
+            ensure!(all.lines().count() == 1 && all.contains("/12 fd77:"), "{all}");
+            check(
+                host,
+                &[
+                    ("prime", 0, ""),
+                    ("dns-args --name=c1 -h c1.weave.local", 0, ""),
+                    ("dns-add 192.0.2.1 -h a.weave.local", 0, ""),
+                    ("dns-lookup a", 4, ""),
+                    ("attach-bridge no-such-one", 1, ""),
+                    ("attach-bridge", 0, ""),
+                    ("attach-bridge", 0, ""),
+                    ("ps no-such-one", 0, "\n"),
+                    ("connect 192.0.2.1", 0, ""),
+                    ("status targets", 0, "192.0.2.1\n"),
+                    ("forget 192.0.2.1 192.0.2.2", 0, ""),
+                    ("status targets", 0, ""),
+                    ("rmpeer no-such-one", 0, "0 IPs taken over from no-such-one\n"),
+                    (&attach, 0, &address),
+                    (&detach, 0, &address),
+                    (&detach, 0, "\n"),
+                    (&no_interface, 1, ""),
+                    ("hide", 0, "\n"),
+                ],
+            )?;
 
-        // A second `expose` prints the same address, and `bridge-type` still works after `stop`.
-        let exposed = host.weave(&["expose"])?.ok()?;
-        let kind = host.weave(&["bridge-type"])?.ok()?;
-        ensure!(
-            ["bridged_fastdp\n", "bridge\n"].contains(&kind.as_str()),
-            "{kind}"
-        );
-        check(
-            host,
-            &[
-                ("expose", 0, &exposed),
-                ("bridge-ip", 0, exposed.trim()),
-                ("stop", 0, ""),
-                ("bridge-type", 0, &kind),
-            ],
-        )?;
+            // A second `expose` prints the same address, and `bridge-type` still works after `stop`.
+            let exposed = host.weave(&["expose"])?.ok()?;
+            check(
+                host,
+                &[
+                    ("expose", 0, &exposed),
+                    ("bridge-ip", 0, exposed.trim()),
+                    ("bridge-type", 0, "bridged_fastdp\n"),
+                    ("stop", 0, ""),
+                    ("bridge-type", 0, "bridged_fastdp\n"),
+                ],
+            )?;
 
-        // Without the fast path, the type is `bridge`. `reset` leaves no interface behind.
-        host.launch(&["--no-fastdp"])?;
-        check(host, &[("bridge-type", 0, "bridge\n"), ("reset", 0, "")])?;
-        let left = netns::ip(&["-n", host.netns(), "link", "show"])?;
-        ensure!(!left.contains("vethwe"), "reset leaves {left}");
+            // Without the fast path, the type is `bridge`. `reset` leaves no interface behind.
+            host.launch(&["--no-fastdp"])?;
+            check(host, &[("bridge-type", 0, "bridge\n"), ("reset", 0, "")])?;
+            let left = netns::ip(&["-n", host.netns(), "link", "show"])?;
+            ensure!(!left.contains("vethwe"), "reset leaves {left}");
 
-        // If `DOCKER_HOST` names another machine, the command fails and suggests running it there.
-        let mut command = host.command("weave-ctl")?;
-        command.env("DOCKER_HOST", "tcp://192.0.2.7:2375").arg("stop");
-        let message = process::run(&mut command, LIMIT)?.fails_with(1)?;
-        ensure!(message.contains("ssh 192.0.2.7 weave stop"), "{message}");
-        Ok(())
-    });
+            // If `DOCKER_HOST` names another machine, the command fails and suggests running it there.
+            let mut command = host.command("weave-ctl")?;
+            command.env("DOCKER_HOST", "tcp://192.0.2.7:2375").arg("stop");
+            let message = process::run(&mut command, LIMIT)?.fails_with(1)?;
+            ensure!(message.contains("ssh 192.0.2.7 weave stop"), "{message}");
+            Ok(())
+        });
 }
 
 /// Commands find the daemon's listen address and bridge without options. If an environment variable contradicts them,
 /// the command fails immediately.
 #[test]
+#[ignore = "needs root"]
 fn commands_find_the_daemon_without_options() {
-    Plan::mesh(1).test("options", |lab: &Lab| {
+    Plan::mesh(1).without_keys().test("options", |lab: &Lab| {
         let host = lab.host(1)?;
         let options = ["--weave-bridge", "wv", "--http-addr", "127.0.0.1:6785"];
         // A peer whose name cannot be resolved remains a target.
@@ -216,8 +217,9 @@ fn seen_address(from: &Container, to: &Container, address: Ipv4Addr) -> Result<S
 }
 
 #[test]
+#[ignore = "needs root"]
 fn attach_bridge_joins_docker_bridges_of_two_hosts() {
-    Plan::mesh(2).test("joined", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("joined", |lab: &Lab| {
         need("iptables")?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let (one, one_at) = attach_to_docker_bridge(first, 1)?;

@@ -14,27 +14,31 @@ use weave_tests::proxied::World;
 
 /// The second host is a stranger without a password, or anybody who knows it.
 #[test]
+#[ignore = "needs root"]
 fn whoever_can_join_can_claim_names_and_addresses_and_read_their_traffic() {
     for options in [
         Options::new(),
         Options::new().password("correct horse battery staple"),
     ] {
-        Plan::mesh(2).options(options).test("claims", |lab: &Lab| {
-            let (host, stranger) = (lab.host(1)?, lab.host(2)?);
-            host.launch(&[])?;
-            let (client, _) = host.attached("client")?;
-            stranger.launch(&[&host.address().to_string()])?;
-            let (thief, address) = (stranger.container("thief")?, Ipv4Addr::new(10, 32, 0, 99));
-            stranger.attach(&thief, &[&format!("{address}/12")])?;
-            stranger
-                .weave(&["dns-add", &thief.id(), "-h", "db.weave.local"])?
-                .ok()?;
-            wait_for("the stranger's name", LIMIT, || {
-                let found = host.weave(&["dns-lookup", "db"])?.ok()?;
-                Ok((found.trim() == address.to_string()).then_some(()))
-            })?;
-            client.wait_ping(address)
-        });
+        Plan::mesh(2)
+            .without_keys()
+            .options(options)
+            .test("claims", |lab: &Lab| {
+                let (host, stranger) = (lab.host(1)?, lab.host(2)?);
+                host.launch(&[])?;
+                let (client, _) = host.attached("client")?;
+                stranger.launch(&[&host.address().to_string()])?;
+                let (thief, address) = (stranger.container("thief")?, Ipv4Addr::new(10, 32, 0, 99));
+                stranger.attach(&thief, &[&format!("{address}/12")])?;
+                stranger
+                    .weave(&["dns-add", &thief.id(), "-h", "db.weave.local"])?
+                    .ok()?;
+                wait_for("the stranger's name", LIMIT, || {
+                    let found = host.weave(&["dns-lookup", "db"])?.ok()?;
+                    Ok((found.trim() == address.to_string()).then_some(()))
+                })?;
+                client.wait_ping(address)
+            });
     }
 }
 
@@ -69,9 +73,10 @@ fn mappings_with(pid: i32, bytes: &[u8]) -> Result<Vec<String>> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_key_of_an_ended_connection_is_not_in_memory() {
     const PASSWORD: &str = "correct horse battery staple";
-    Plan::mesh(2).test("wiped", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("wiped", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&["--password", PASSWORD])?;
         let lock = fs::read_to_string(host.run_dir().join("weave.lock"))?;
@@ -114,8 +119,9 @@ fn the_key_of_an_ended_connection_is_not_in_memory() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_host_without_its_files_and_its_bridge_has_no_password() {
-    Plan::mesh(1).test("traceless", |lab: &Lab| {
+    Plan::mesh(1).without_keys().test("traceless", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&["--password", "correct horse battery staple"])?;
         host.weave(&["stop"])?.ok()?;
@@ -128,8 +134,9 @@ fn a_host_without_its_files_and_its_bridge_has_no_password() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn members_of_the_group_weave_can_make_changes() {
-    Plan::mesh(1).test("group", |lab: &Lab| {
+    Plan::mesh(1).without_keys().test("group", |lab: &Lab| {
         need("curl")?;
         let host = lab.host(1)?;
         // Only the daemon sees the group.
@@ -150,8 +157,9 @@ fn members_of_the_group_weave_can_make_changes() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_client_of_the_proxy_controls_the_daemon_through_a_container_in_the_network_of_the_host() {
-    Plan::mesh(1).test("nethost", |lab: &Lab| {
+    Plan::mesh(1).without_keys().test("nethost", |lab: &Lab| {
         let world = World::start(lab.host(1)?)?;
         world.launch(&[])?;
         let connect = [
@@ -168,8 +176,10 @@ fn a_client_of_the_proxy_controls_the_daemon_through_a_container_in_the_network_
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_container_on_the_network_of_the_hosts_is_another_machine() {
     Plan::mesh(2)
+        .without_keys()
         .underlay(Underlay::Ipv4)
         .test("macvlan", |lab: &Lab| {
             lab.launch_all(&[])?;
@@ -192,8 +202,9 @@ fn a_container_on_the_network_of_the_hosts_is_another_machine() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn queries_of_a_container_for_local_names_are_not_limited() {
-    Plan::mesh(1).test("queries", |lab: &Lab| {
+    Plan::mesh(1).without_keys().test("queries", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&[])?;
         let server: Ipv4Addr = host

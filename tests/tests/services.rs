@@ -65,8 +65,11 @@ fn launch_middle(lab: &Lab) -> Result<(&Host, &Host)> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn export_balances_connections_and_avoids_targets_that_are_down() {
     Plan::line(3)
+        .without_keys()
+        .dual_stack()
         .underlay(Underlay::Both)
         .test("export", |lab: &Lab| {
             let (client, (host, other)) = (lab.host(1)?, launch_middle(lab)?);
@@ -142,8 +145,11 @@ fn export_balances_connections_and_avoids_targets_that_are_down() {
 
 /// The line is: outside client, router, importer, outside database. Only the two in the middle run weave.
 #[test]
+#[ignore = "needs root"]
 fn import_bind_and_route_join_networks_that_cannot_see_each_other() {
     Plan::line(4)
+        .without_keys()
+        .dual_stack()
         .underlay(Underlay::Both)
         .test("import", |lab: &Lab| {
             let (client, (router, importer), database) = (lab.host(1)?, launch_middle(lab)?, lab.host(4)?);
@@ -215,8 +221,11 @@ fn import_bind_and_route_join_networks_that_cannot_see_each_other() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn names_outside_the_network_are_looked_up_again() {
     Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
         .underlay(Underlay::Both)
         .test("lookup", |lab: &Lab| {
             let (host, other) = (lab.host(1)?, lab.host(2)?);
@@ -246,8 +255,11 @@ fn names_outside_the_network_are_looked_up_again() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn exported_ports_and_flows_follow_an_address_to_another_host() {
     Plan::line(3)
+        .without_keys()
+        .dual_stack()
         .underlay(Underlay::Both)
         .test("follow", |lab: &Lab| {
             let (client, (host, other)) = (lab.host(1)?, launch_middle(lab)?);
@@ -286,63 +298,73 @@ fn exported_ports_and_flows_follow_an_address_to_another_host() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn mistakes_are_explained_and_forwarding_is_optional() {
-    Plan::mesh(2).underlay(Underlay::Both).test("relay", |lab: &Lab| {
-        let (host, client) = (lab.host(1)?, lab.host(2)?);
-        host.exec(&["sysctl", "-qw", "net.ipv4.ip_forward=0"])?.ok()?;
-        host.launch(&[])?;
-        let _ssh = Server::start(host.netns(), 22, "ssh")?;
-        let refused = |line: &str, part| {
-            let message = host.weave(&line.split(' ').collect::<Vec<_>>())?.fails_with(1)?;
-            ensure!(message.contains(part), "{line}: {message}");
+    Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
+        .underlay(Underlay::Both)
+        .test("relay", |lab: &Lab| {
+            let (host, client) = (lab.host(1)?, lab.host(2)?);
+            host.exec(&["sysctl", "-qw", "net.ipv4.ip_forward=0"])?.ok()?;
+            host.launch(&[])?;
+            let _ssh = Server::start(host.netns(), 22, "ssh")?;
+            let refused = |line: &str, part| {
+                let message = host.weave(&line.split(' ').collect::<Vec<_>>())?.fails_with(1)?;
+                ensure!(message.contains(part), "{line}: {message}");
+                Ok(())
+            };
+
+            // Invalid commands are refused with an explanation and change nothing.
+            refused("service export eth0:22 web:22", "would lose its clients")?;
+            refused("service export eth9:80 web:80", "no address for eth9:80")?;
+            refused("service export 80 web", "invalid target")?;
+            refused("service import 80 127.0.0.1:6784", "belongs to weave")?;
+            refused("service import eth0:80 db:80", "give only the port")?;
+            refused("service bind 80 web:80", "no service 80")?;
+            ensure!(
+                !weave(host, "ps weave:expose")?.contains('/'),
+                "a refused command has exposed the host"
+            );
+
+            // Repeating an export is accepted, but a conflicting export of the same port is refused.
+            let (container, _server) = start_web(host, "web", &["net:10.32.5.0/24"])?;
+            for _ in 0..2 {
+                weave(host, &format!("service export 2211 {}:4422", container.id()))?;
+            }
+            refused("service export eth0:2211/udp web:1", "weave service bind *:2211")?;
+
+            // The service works without IP forwarding, and `service list` suggests turning it on.
+            reach(client.netns(), &underlay_addresses(host, 2211)?, "web")?;
+            reach(
+                host.netns(),
+                &["127.0.0.1:2211".parse()?, "[::1]:2211".parse()?],
+                "web",
+            )?;
+            wait_output(host, "service list", "sysctl net.ipv4.ip_forward=1")?;
+
+            // The port is also exported on an address that the host gets later.
+            host.exec(&["ip", "address", "add", "172.30.0.99/24", "dev", "eth0"])?
+                .ok()?;
+            reach(client.netns(), &["172.30.0.99:2211".parse()?], "web")?;
+
+            // A target whose name does not resolve is accepted and reported as down, and connections to it fail.
+            let warned = host.weave(&["service", "bind", "2211", "nobody:1"])?;
+            ensure!(warned.success(), "{warned}");
+            wait_output(host, "status", "nobody:1 is down: no such name")?;
+            ensure!(
+                Client::connect(client.netns(), Protocol::Tcp, underlay_addresses(host, 2211)?[0]).is_err()
+            );
             Ok(())
-        };
-
-        // Invalid commands are refused with an explanation and change nothing.
-        refused("service export eth0:22 web:22", "would lose its clients")?;
-        refused("service export eth9:80 web:80", "no address for eth9:80")?;
-        refused("service export 80 web", "invalid target")?;
-        refused("service import 80 127.0.0.1:6784", "belongs to weave")?;
-        refused("service import eth0:80 db:80", "give only the port")?;
-        refused("service bind 80 web:80", "no service 80")?;
-        ensure!(
-            !weave(host, "ps weave:expose")?.contains('/'),
-            "a refused command has exposed the host"
-        );
-
-        // Repeating an export is accepted, but a conflicting export of the same port is refused.
-        let (container, _server) = start_web(host, "web", &["net:10.32.5.0/24"])?;
-        for _ in 0..2 {
-            weave(host, &format!("service export 2211 {}:4422", container.id()))?;
-        }
-        refused("service export eth0:2211/udp web:1", "weave service bind *:2211")?;
-
-        // The service works without IP forwarding, and `service list` suggests turning it on.
-        reach(client.netns(), &underlay_addresses(host, 2211)?, "web")?;
-        reach(
-            host.netns(),
-            &["127.0.0.1:2211".parse()?, "[::1]:2211".parse()?],
-            "web",
-        )?;
-        wait_output(host, "service list", "sysctl net.ipv4.ip_forward=1")?;
-
-        // The port is also exported on an address that the host gets later.
-        host.exec(&["ip", "address", "add", "172.30.0.99/24", "dev", "eth0"])?
-            .ok()?;
-        reach(client.netns(), &["172.30.0.99:2211".parse()?], "web")?;
-
-        // A target whose name does not resolve is accepted and reported as down, and connections to it fail.
-        let warned = host.weave(&["service", "bind", "2211", "nobody:1"])?;
-        ensure!(warned.success(), "{warned}");
-        wait_output(host, "status", "nobody:1 is down: no such name")?;
-        ensure!(Client::connect(client.netns(), Protocol::Tcp, underlay_addresses(host, 2211)?[0]).is_err());
-        Ok(())
-    });
+        });
 }
 
 #[test]
+#[ignore = "needs root"]
 fn docker_containers_are_exported_by_name_and_see_their_clients() {
     Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
         .underlay(Underlay::Both)
         .test("exportdocker", |lab: &Lab| {
             let (host, client) = (lab.host(1)?, lab.host(2)?);
@@ -377,41 +399,45 @@ fn docker_containers_are_exported_by_name_and_see_their_clients() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn idle_connections_of_one_client_do_not_shut_a_relayed_service() {
-    Plan::mesh(3).test("relayshare", |lab: &Lab| {
-        let (host, greedy, other) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
-        host.exec(&["sysctl", "-qw", "net.ipv4.ip_forward=0"])?.ok()?;
-        host.launch(&[])?;
-        // The kernel completes connections to this listener, and nobody has to accept them.
-        let (container, _server) = start_web(host, "web", &[])?;
-        let sink = netns::inside(container.netns(), || Ok(TcpListener::bind("[::]:4423")?))?;
-        SockRef::from(&sink).listen(8192)?;
-        weave(host, "service export eth0:2211 web:4422")?;
-        weave(host, "service export eth0:2212/tcp web:4423")?;
-        let exported = SocketAddr::new(host.address(), 2211);
-        let open = reach(other.netns(), &[exported], "web")?;
+    Plan::mesh(3)
+        .without_keys()
+        .dual_stack()
+        .test("relayshare", |lab: &Lab| {
+            let (host, greedy, other) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
+            host.exec(&["sysctl", "-qw", "net.ipv4.ip_forward=0"])?.ok()?;
+            host.launch(&[])?;
+            // The kernel completes connections to this listener, and nobody has to accept them.
+            let (container, _server) = start_web(host, "web", &[])?;
+            let sink = netns::inside(container.netns(), || Ok(TcpListener::bind("[::]:4423")?))?;
+            SockRef::from(&sink).listen(8192)?;
+            weave(host, "service export eth0:2211 web:4422")?;
+            weave(host, "service export eth0:2212/tcp web:4423")?;
+            let exported = SocketAddr::new(host.address(), 2211);
+            let open = reach(other.netns(), &[exported], "web")?;
 
-        // The daemon relays 4096 connections at a time, and ends the oldest of the greedy client.
-        let connect = |machine: &Host| {
-            netns::inside(machine.netns(), || {
-                Ok(TcpStream::connect_timeout(&(host.address(), 2212).into(), LIMIT)?)
-            })
-        };
-        let (kept, first) = (connect(other)?, connect(greedy)?);
-        let hoard = "import resource, signal, socket, sys\n\
+            // The daemon relays 4096 connections at a time, and ends the oldest of the greedy client.
+            let connect = |machine: &Host| {
+                netns::inside(machine.netns(), || {
+                    Ok(TcpStream::connect_timeout(&(host.address(), 2212).into(), LIMIT)?)
+                })
+            };
+            let (kept, first) = (connect(other)?, connect(greedy)?);
+            let hoard = "import resource, signal, socket, sys\n\
             resource.setrlimit(resource.RLIMIT_NOFILE, (5000, 5000))\n\
             held = [socket.create_connection((sys.argv[1], 2212)) for _ in range(4200)]\n\
             signal.pause()";
-        engine::need("python3")?;
-        let _hoarding = greedy.spawn(&["python3", "-c", hoard, &host.address().to_string()])?;
-        wait_for("the reset of the oldest connection", LIMIT, || {
-            Ok(first.take_error()?)
-        })?;
-        ensure!(
-            kept.take_error()?.is_none(),
-            "the other client has lost its connection"
-        );
-        reach(other.netns(), &[exported], "web")?;
-        open[0].request().map(drop)
-    });
+            engine::need("python3")?;
+            let _hoarding = greedy.spawn(&["python3", "-c", hoard, &host.address().to_string()])?;
+            wait_for("the reset of the oldest connection", LIMIT, || {
+                Ok(first.take_error()?)
+            })?;
+            ensure!(
+                kept.take_error()?.is_none(),
+                "the other client has lost its connection"
+            );
+            reach(other.netns(), &[exported], "web")?;
+            open[0].request().map(drop)
+        });
 }

@@ -28,23 +28,27 @@ const PLAIN: &str = "established sleeve";
 const ENCRYPTED: &str = "established encrypted sleeve";
 
 #[test]
+#[ignore = "needs root"]
 fn containers_reach_each_other_through_sleeve() {
     for (name, options, state) in [
         ("sleeve", plain_options(), PLAIN),
         ("sealed", encrypted_options(), ENCRYPTED),
     ] {
-        Plan::mesh(2).options(options).test(name, |lab: &Lab| {
-            lab.launch_all(&[])?;
-            let ends = attach_all(lab)?;
-            wait_all_pings(&ends)?;
-            for host in lab.hosts() {
-                host.wait_connections(1, state)?;
-            }
-            let (one, two) = first_and_last(&ends)?;
-            bulk_tcp_both_ways(one, two, TCP_BYTES)?;
-            wait_large_ping(&one.container, two.ip)?;
-            wait_large_ping(&two.container, one.ip)
-        });
+        Plan::mesh(2)
+            .without_keys()
+            .options(options)
+            .test(name, |lab: &Lab| {
+                lab.launch_all(&[])?;
+                let ends = attach_all(lab)?;
+                wait_all_pings(&ends)?;
+                for host in lab.hosts() {
+                    host.wait_connections(1, state)?;
+                }
+                let (one, two) = first_and_last(&ends)?;
+                bulk_tcp_both_ways(one, two, TCP_BYTES)?;
+                wait_large_ping(&one.container, two.ip)?;
+                wait_large_ping(&two.container, one.ip)
+            });
     }
 }
 
@@ -79,54 +83,63 @@ fn capture_pings(lab: &Lab, state: &str) -> Result<String> {
 const PAYLOAD: &str = "weave-in-clear";
 
 #[test]
+#[ignore = "needs root"]
 fn only_the_control_connection_is_encrypted_in_trusted_subnets() {
     let options = encrypted_options().trusted_subnets("172.30.0.0/16,2001:db8::/32");
-    Plan::mesh(2).options(options).test("trusted", |lab: &Lab| {
-        let seen = capture_pings(lab, "established unencrypted")?;
-        ensure!(seen.contains(PAYLOAD), "the payload was not captured: {seen}");
+    Plan::mesh(2)
+        .without_keys()
+        .options(options)
+        .test("trusted", |lab: &Lab| {
+            let seen = capture_pings(lab, "established unencrypted")?;
+            ensure!(seen.contains(PAYLOAD), "the payload was not captured: {seen}");
 
-        let (first, second) = (lab.host(1)?, lab.host(2)?);
-        let capture = first.spawn(&[
-            "tcpdump",
-            "-i",
-            "eth0",
-            "-nlA",
-            "--immediate-mode",
-            "tcp or icmp or icmp6",
-        ])?;
-        let wait_printed = |text: &str| {
-            wait_for(text, LIMIT, || {
-                Ok(capture.printed()?.contains(text).then_some(()))
-            })
-        };
-        wait_printed("listening on")?;
-        first
-            .weave(&["dns-add", "192.0.2.1", "-h", &format!("{PAYLOAD}.weave.local")])?
-            .ok()?;
-        wait_for("the name on the other host", LIMIT, || {
-            Ok(second.page("/status/dns")?.contains(PAYLOAD).then_some(()))
-        })?;
-        // Once this ping is in the capture, so is the gossip.
-        first.exec(&["ping", "-c", "1", &second.address().to_string()])?;
-        wait_printed("echo request")?;
-        let seen = capture.printed()?;
-        ensure!(seen.contains(".6783") && !seen.contains(PAYLOAD), "{seen}");
-        Ok(())
-    });
+            let (first, second) = (lab.host(1)?, lab.host(2)?);
+            let capture = first.spawn(&[
+                "tcpdump",
+                "-i",
+                "eth0",
+                "-nlA",
+                "--immediate-mode",
+                "tcp or icmp or icmp6",
+            ])?;
+            let wait_printed = |text: &str| {
+                wait_for(text, LIMIT, || {
+                    Ok(capture.printed()?.contains(text).then_some(()))
+                })
+            };
+            wait_printed("listening on")?;
+            first
+                .weave(&["dns-add", "192.0.2.1", "-h", &format!("{PAYLOAD}.weave.local")])?
+                .ok()?;
+            wait_for("the name on the other host", LIMIT, || {
+                Ok(second.page("/status/dns")?.contains(PAYLOAD).then_some(()))
+            })?;
+            // Once this ping is in the capture, so is the gossip.
+            first.exec(&["ping", "-c", "1", &second.address().to_string()])?;
+            wait_printed("echo request")?;
+            let seen = capture.printed()?;
+            ensure!(seen.contains(".6783") && !seen.contains(PAYLOAD), "{seen}");
+            Ok(())
+        });
 }
 
 #[test]
+#[ignore = "needs root"]
 fn packets_are_encrypted_with_a_password() {
     // The fast path stays enabled, but cannot encrypt with `--no-esp`, so the daemons must choose sleeve themselves.
     let options = Options::new().password(PASSWORD).arg("--no-esp");
-    Plan::mesh(2).options(options).test("overheard", |lab: &Lab| {
-        let seen = capture_pings(lab, "established encrypted")?;
-        ensure!(!seen.contains(PAYLOAD), "the payload is not encrypted");
-        Ok(())
-    });
+    Plan::mesh(2)
+        .without_keys()
+        .options(options)
+        .test("overheard", |lab: &Lab| {
+            let seen = capture_pings(lab, "established encrypted")?;
+            ensure!(!seen.contains(PAYLOAD), "the payload is not encrypted");
+            Ok(())
+        });
 
     // Without a password, the same capture must find the text.
     Plan::mesh(2)
+        .without_keys()
         .options(plain_options())
         .test("in-clear", |lab: &Lab| {
             let seen = capture_pings(lab, PLAIN)?;
@@ -136,6 +149,7 @@ fn packets_are_encrypted_with_a_password() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn both_peers_report_different_passwords() {
     let cases = [
         (
@@ -146,7 +160,10 @@ fn both_peers_report_different_passwords() {
         ("no-password", encrypted_options(), plain_options()),
     ];
     for (name, one, two) in cases {
-        let plan = Plan::mesh(2).host_options(1, one).host_options(2, two);
+        let plan = Plan::mesh(2)
+            .without_keys()
+            .host_options(1, one)
+            .host_options(2, two);
         plan.test(name, |lab: &Lab| {
             let (first, second) = (lab.host(1)?, lab.host(2)?);
             // Each host has the other as its target, because only the dialling host shows failed attempts.
@@ -175,30 +192,35 @@ fn both_peers_report_different_passwords() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn sleeve_relays_packets_along_a_line() {
     for (name, options, state) in [
         ("sleeve-line", plain_options(), PLAIN),
         ("sealed-line", encrypted_options(), ENCRYPTED),
     ] {
-        Plan::line(3).options(options).test(name, |lab: &Lab| {
-            lab.launch_all(&[])?;
-            let ends = attach_all(lab)?;
-            wait_all_pings(&ends)?;
-            for (number, count) in [(1, 1), (2, 2), (3, 1)] {
-                lab.host(number)?.wait_connections(count, state)?;
-            }
-            let (first, last) = first_and_last(&ends)?;
-            bulk_tcp_both_ways(first, last, TCP_BYTES)?;
-            wait_large_ping(&first.container, last.ip)?;
-            wait_broadcast_answers(&ends, 0)
-        });
+        Plan::line(3)
+            .without_keys()
+            .options(options)
+            .test(name, |lab: &Lab| {
+                lab.launch_all(&[])?;
+                let ends = attach_all(lab)?;
+                wait_all_pings(&ends)?;
+                for (number, count) in [(1, 1), (2, 2), (3, 1)] {
+                    lab.host(number)?.wait_connections(count, state)?;
+                }
+                let (first, last) = first_and_last(&ends)?;
+                bulk_tcp_both_ways(first, last, TCP_BYTES)?;
+                wait_large_ping(&first.container, last.ip)?;
+                wait_broadcast_answers(&ends, 0)
+            });
     }
 }
 
 /// The first link of the line uses the fast path. VXLAN is blocked on the second, which therefore uses sleeve.
 #[test]
+#[ignore = "needs root"]
 fn packets_are_relayed_between_the_fast_path_and_sleeve() {
-    Plan::line(3).test("mixed-line", |lab: &Lab| {
+    Plan::line(3).without_keys().test("mixed-line", |lab: &Lab| {
         let (first, middle, last) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
         let block = lab.block_vxlan(middle, last)?;
         lab.launch_all(&[])?;
@@ -229,8 +251,9 @@ fn packets_are_relayed_between_the_fast_path_and_sleeve() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn one_host_without_the_fast_path_is_reached_through_sleeve() {
-    let plan = Plan::mesh(3).host_options(3, plain_options());
+    let plan = Plan::mesh(3).without_keys().host_options(3, plain_options());
     plan.test("mixed-mesh", |lab: &Lab| {
         lab.launch_all(&[])?;
         let (first, second, third) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
@@ -260,8 +283,11 @@ fn one_host_without_the_fast_path_is_reached_through_sleeve() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn sleeve_is_used_without_permission_for_bpf() {
-    let plan = Plan::mesh(2).host_options(1, Options::new().without_bpf());
+    let plan = Plan::mesh(2)
+        .without_keys()
+        .host_options(1, Options::new().without_bpf());
     plan.test("no-rights", |lab: &Lab| {
         prevent_open_vswitch(lab.host(1)?)?;
         lab.launch_all(&[])?;
@@ -330,8 +356,10 @@ fn port_is_free(host: &Host) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn stop_and_reset_remove_the_tap_device_and_close_the_port() {
     Plan::mesh(2)
+        .without_keys()
         .options(plain_options())
         .test("sleeve-stop", |lab: &Lab| {
             let host = lab.host(1)?;
@@ -370,9 +398,11 @@ fn files_with(folder: &Path, text: &str) -> Vec<String> {
 
 /// Each host gets the password in a different way. Two of them log at debug level.
 #[test]
+#[ignore = "needs root"]
 fn the_password_appears_in_no_output_file_or_command_line() {
     const SECRET: &str = "xyzzy-plugh-4711";
     let plan = Plan::mesh(3)
+        .without_keys()
         .host_options(
             1,
             plain_options()

@@ -75,78 +75,82 @@ fn random_packet(random: &mut Random, from: &[u8], to: &[u8]) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn sleeve_survives_random_packets() {
     for (name, options, state) in cases("hostile") {
         // The third host runs no daemon. Packets are sent from there and from the second host, whose address the first
         // one trusts.
-        Plan::mesh(3).options(options).test(&name, |lab: &Lab| {
-            let (first, second, attacker) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
-            first.launch(&["--ipalloc-init=consensus=2"])?;
-            second.launch(&["--ipalloc-init=consensus=2", &first.address().to_string()])?;
-            let ((one, _), (two, address)) = (first.attached("c1")?, second.attached("c2")?);
-            one.wait_ping(address)?;
-            first.wait_connection_to(second, &[state])?;
-            let connection = connection_address(first, second)?;
-            let daemons = (first.daemon_pids(), second.daemon_pids());
-            let (from, to) = (peer_bytes(second)?, peer_bytes(first)?);
-            let target = SocketAddr::from((first.address(), SLEEVE_PORT));
+        Plan::mesh(3)
+            .without_keys()
+            .options(options)
+            .test(&name, |lab: &Lab| {
+                let (first, second, attacker) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
+                first.launch(&["--ipalloc-init=consensus=2"])?;
+                second.launch(&["--ipalloc-init=consensus=2", &first.address().to_string()])?;
+                let ((one, _), (two, address)) = (first.attached("c1")?, second.attached("c2")?);
+                one.wait_ping(address)?;
+                first.wait_connection_to(second, &[state])?;
+                let connection = connection_address(first, second)?;
+                let daemons = (first.daemon_pids(), second.daemon_pids());
+                let (from, to) = (peer_bytes(second)?, peer_bytes(first)?);
+                let target = SocketAddr::from((first.address(), SLEEVE_PORT));
 
-            // Container traffic continues while both hosts send random packets.
-            let stop = AtomicBool::new(false);
-            let stream = Stream::start(one.netns(), two.netns(), address)?;
-            let sent = std::thread::scope(|scope| {
-                let attacks = [attacker, second].map(|host| {
-                    let (stop, from, to) = (&stop, &from, &to);
-                    scope.spawn(move || {
-                        let socket = netns::inside(host.netns(), || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
-                        // The last byte of the host's address gives each thread its own reproducible seed.
-                        let mut random = Random::new(u64::from(host.ipv4()?.octets()[3]));
-                        let mut sent = 0u64;
-                        while !stop.load(Ordering::SeqCst) {
-                            let packet = random_packet(&mut random, from, to);
-                            // Failures to send (packet too long, queue full) are acceptable.
-                            sent += u64::from(socket.send_to(&packet, target).is_ok());
-                        }
-                        Ok::<_, anyhow::Error>(sent)
-                    })
-                });
-                let traffic = stream
-                    .wait_more(300)
-                    .and_then(|()| bulk_tcp(one.netns(), two.netns(), address, 4 << 20))
-                    .and_then(|()| stream.wait_more(300));
-                stop.store(true, Ordering::SeqCst);
-                let mut sent = 0;
-                for attack in attacks {
-                    sent += attack
-                        .join()
-                        .map_err(|_| anyhow!("a sending thread panicked"))??;
-                }
-                traffic.map(|()| sent)
-            })
-            .context("traffic stopped during the attack")?;
-            ensure!(sent > 1000, "only {sent} packets were sent");
-            stream.finish()?;
+                // Container traffic continues while both hosts send random packets.
+                let stop = AtomicBool::new(false);
+                let stream = Stream::start(one.netns(), two.netns(), address)?;
+                let sent = std::thread::scope(|scope| {
+                    let attacks = [attacker, second].map(|host| {
+                        let (stop, from, to) = (&stop, &from, &to);
+                        scope.spawn(move || {
+                            let socket = netns::inside(host.netns(), || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+                            // The last byte of the host's address gives each thread its own reproducible seed.
+                            let mut random = Random::new(u64::from(host.ipv4()?.octets()[3]));
+                            let mut sent = 0u64;
+                            while !stop.load(Ordering::SeqCst) {
+                                let packet = random_packet(&mut random, from, to);
+                                // Failures to send (packet too long, queue full) are acceptable.
+                                sent += u64::from(socket.send_to(&packet, target).is_ok());
+                            }
+                            Ok::<_, anyhow::Error>(sent)
+                        })
+                    });
+                    let traffic = stream
+                        .wait_more(300)
+                        .and_then(|()| bulk_tcp(one.netns(), two.netns(), address, 4 << 20))
+                        .and_then(|()| stream.wait_more(300));
+                    stop.store(true, Ordering::SeqCst);
+                    let mut sent = 0;
+                    for attack in attacks {
+                        sent += attack
+                            .join()
+                            .map_err(|_| anyhow!("a sending thread panicked"))??;
+                    }
+                    traffic.map(|()| sent)
+                })
+                .context("traffic stopped during the attack")?;
+                ensure!(sent > 1000, "only {sent} packets were sent");
+                stream.finish()?;
 
-            // The daemons and their connection have survived, and the log has stayed below 1 MiB.
-            one.wait_ping(address)?;
-            ensure!(
-                daemons == (first.daemon_pids(), second.daemon_pids()),
-                "a daemon has restarted"
-            );
-            let now = connection_address(first, second)?;
-            ensure!(
-                now == connection,
-                "the connection was replaced: {connection} before, {now} after"
-            );
-            let log = first.log();
-            ensure!(!log.contains("panicked"), "{log}");
-            ensure!(
-                log.len() < 1 << 20,
-                "{} bytes were logged after {sent} packets",
-                log.len()
-            );
-            Ok(())
-        });
+                // The daemons and their connection have survived, and the log has stayed below 1 MiB.
+                one.wait_ping(address)?;
+                ensure!(
+                    daemons == (first.daemon_pids(), second.daemon_pids()),
+                    "a daemon has restarted"
+                );
+                let now = connection_address(first, second)?;
+                ensure!(
+                    now == connection,
+                    "the connection was replaced: {connection} before, {now} after"
+                );
+                let log = first.log();
+                ensure!(!log.contains("panicked"), "{log}");
+                ensure!(
+                    log.len() < 1 << 20,
+                    "{} bytes were logged after {sent} packets",
+                    log.len()
+                );
+                Ok(())
+            });
     }
 }
 
@@ -184,64 +188,69 @@ fn forged_packet(sender: &[u8], neighbour: &[u8], to: &Endpoint, port: u16, text
 }
 
 #[test]
+#[ignore = "needs root"]
 fn forged_packets_do_not_reach_containers() {
     for (name, options, state) in cases("forged") {
         let is_encrypted = state == ENCRYPTED;
-        Plan::mesh(3).options(options).test(&name, |lab: &Lab| {
-            const PORT: u16 = 7777;
-            let (first, second, outsider) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
-            first.launch(&["--ipalloc-init=consensus=2"])?;
-            second.launch(&["--ipalloc-init=consensus=2", &first.address().to_string()])?;
-            let (one, two) = (first.endpoint("c1")?, second.endpoint("c2")?);
-            one.container.wait_ping(two.ip)?;
-            first.wait_connection_to(second, &[state])?;
-            let receiver = netns::inside(one.container.netns(), || Ok(UdpSocket::bind(("0.0.0.0", PORT))?))?;
-            receiver.set_read_timeout(Some(Duration::from_millis(100)))?;
-            let sender = netns::inside(two.container.netns(), || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
-            let packet = forged_packet(&peer_bytes(second)?, &peer_bytes(first)?, &one, PORT, b"forged");
-            let target = SocketAddr::from((first.address(), SLEEVE_PORT));
-            let forge_on = |host: &Host| {
-                let socket = netns::inside(host.netns(), || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
-                socket.send_to(&packet, target)?;
-                Ok::<_, anyhow::Error>(())
-            };
-            let mut buffer = [0; 100];
-            let mut received = 0;
+        Plan::mesh(3)
+            .without_keys()
+            .options(options)
+            .test(&name, |lab: &Lab| {
+                const PORT: u16 = 7777;
+                let (first, second, outsider) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
+                first.launch(&["--ipalloc-init=consensus=2"])?;
+                second.launch(&["--ipalloc-init=consensus=2", &first.address().to_string()])?;
+                let (one, two) = (first.endpoint("c1")?, second.endpoint("c2")?);
+                one.container.wait_ping(two.ip)?;
+                first.wait_connection_to(second, &[state])?;
+                let receiver =
+                    netns::inside(one.container.netns(), || Ok(UdpSocket::bind(("0.0.0.0", PORT))?))?;
+                receiver.set_read_timeout(Some(Duration::from_millis(100)))?;
+                let sender = netns::inside(two.container.netns(), || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+                let packet = forged_packet(&peer_bytes(second)?, &peer_bytes(first)?, &one, PORT, b"forged");
+                let target = SocketAddr::from((first.address(), SLEEVE_PORT));
+                let forge_on = |host: &Host| {
+                    let socket = netns::inside(host.netns(), || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+                    socket.send_to(&packet, target)?;
+                    Ok::<_, anyhow::Error>(())
+                };
+                let mut buffer = [0; 100];
+                let mut received = 0;
 
-            // With a password, a packet from the neighbour's address is refused, too. Without one, the address is the
-            // only criterion.
-            let attackers = if is_encrypted {
-                vec![outsider, second]
-            } else {
-                vec![outsider]
-            };
-            // The genuine packets show that the receiver works. The result is false as soon as a forged one arrives.
-            wait_for("20 packets from the other container", LIMIT, || {
-                for host in &attackers {
-                    forge_on(host)?;
-                }
-                sender.send_to(b"genuine", (one.ip, PORT))?;
-                while let Ok(length) = receiver.recv(&mut buffer) {
-                    let text = buffer.get(..length).unwrap_or_default();
-                    if text == b"forged" {
-                        return Ok(Some(false));
+                // With a password, a packet from the neighbour's address is refused, too. Without one, the address is the
+                // only criterion.
+                let attackers = if is_encrypted {
+                    vec![outsider, second]
+                } else {
+                    vec![outsider]
+                };
+                // The genuine packets show that the receiver works. The result is false as soon as a forged one arrives.
+                wait_for("20 packets from the other container", LIMIT, || {
+                    for host in &attackers {
+                        forge_on(host)?;
                     }
-                    received += usize::from(text == b"genuine");
+                    sender.send_to(b"genuine", (one.ip, PORT))?;
+                    while let Ok(length) = receiver.recv(&mut buffer) {
+                        let text = buffer.get(..length).unwrap_or_default();
+                        if text == b"forged" {
+                            return Ok(Some(false));
+                        }
+                        received += usize::from(text == b"genuine");
+                    }
+                    Ok((received >= 20).then_some(true))
+                })?
+                .then_some(())
+                .context("a forged packet reached the container")?;
+                if !is_encrypted {
+                    // From the neighbour's address, the same packet is accepted. This shows that the forged packet is
+                    // valid.
+                    wait_for("the packet from the neighbour's address", LIMIT, || {
+                        forge_on(second)?;
+                        let length = receiver.recv(&mut buffer)?;
+                        Ok((buffer.get(..length) == Some(b"forged")).then_some(()))
+                    })?;
                 }
-                Ok((received >= 20).then_some(true))
-            })?
-            .then_some(())
-            .context("a forged packet reached the container")?;
-            if !is_encrypted {
-                // From the neighbour's address, the same packet is accepted. This shows that the forged packet is
-                // valid.
-                wait_for("the packet from the neighbour's address", LIMIT, || {
-                    forge_on(second)?;
-                    let length = receiver.recv(&mut buffer)?;
-                    Ok((buffer.get(..length) == Some(b"forged")).then_some(()))
-                })?;
-            }
-            Ok(())
-        });
+                Ok(())
+            });
     }
 }

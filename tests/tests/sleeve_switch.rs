@@ -120,18 +120,21 @@ fn check_switch(
 }
 
 #[test]
+#[ignore = "needs root"]
 fn traffic_moves_to_sleeve_and_back() {
-    Plan::mesh(2).test("blocked", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("blocked", |lab: &Lab| {
         check_switch(lab, (FAST, SLEEVE), true, |a, b| lab.block_vxlan(a, b))
     });
 }
 
 #[test]
+#[ignore = "needs root"]
 fn traffic_moves_to_sleeve_and_back_in_trusted_subnets() {
     let options = Options::new()
         .password("correct horse battery staple")
         .trusted_subnets("172.30.0.0/16,2001:db8::/32");
     Plan::mesh(2)
+        .without_keys()
         .options(options)
         .test("blocked-trusted", |lab: &Lab| {
             let states = ("established unencrypted fastdp", "established unencrypted sleeve");
@@ -140,8 +143,9 @@ fn traffic_moves_to_sleeve_and_back_in_trusted_subnets() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn traffic_moves_to_sleeve_if_one_direction_is_blocked() {
-    Plan::mesh(2).test("blocked-there", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("blocked-there", |lab: &Lab| {
         check_switch(lab, (FAST, SLEEVE), false, |a, b| {
             lab.block_one_way(a, b, VXLAN_PORT)
         })
@@ -149,9 +153,11 @@ fn traffic_moves_to_sleeve_if_one_direction_is_blocked() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn connections_are_encrypted_unless_both_peers_trust_the_subnet() {
     let with_password = Options::new().password("correct horse battery staple");
     let plan = Plan::mesh(2)
+        .without_keys()
         .host_options(
             1,
             with_password
@@ -171,8 +177,9 @@ fn connections_are_encrypted_unless_both_peers_trust_the_subnet() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_tcp_transfer_survives_the_change_of_the_overlay() {
-    Plan::mesh(2).test("blocked-bulk", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("blocked-bulk", |lab: &Lab| {
         lab.launch_all(&[])?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let ends = attach_all(lab)?;
@@ -204,8 +211,9 @@ fn a_tcp_transfer_survives_the_change_of_the_overlay() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_daemon_still_receives_heartbeats_after_a_burst() {
-    Plan::mesh(2).test("deaf", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("deaf", |lab: &Lab| {
         lab.launch_all(&[])?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         second.wait_connection_to(first, &[FAST])?;
@@ -238,8 +246,9 @@ fn the_daemon_still_receives_heartbeats_after_a_burst() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_connection_recovers_after_both_overlays_were_blocked() {
-    Plan::mesh(2).test("blocked-both", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("blocked-both", |lab: &Lab| {
         lab.launch_all(&[])?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let ends = attach_all(lab)?;

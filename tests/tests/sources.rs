@@ -33,8 +33,9 @@ fn keepalived(engine: &Engine<'_>, interface: &str, priority: u8) -> Result<Back
 }
 
 #[test]
+#[ignore = "needs root"]
 fn keepalived_fails_over_between_two_hosts() {
-    Plan::mesh(2).test("vrrp", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("vrrp", |lab: &Lab| {
         need("keepalived")?;
         let (one, two) = (Engine::start(lab.host(1)?)?, Engine::start(lab.host(2)?)?);
         one.launch(&["--ipalloc-init=consensus=2"])?;
@@ -100,8 +101,9 @@ fn keepalived_fails_over_between_two_hosts() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_network_includes_no_address_of_another_container() {
-    Plan::mesh(2).test("given", |lab: &Lab| {
+    Plan::mesh(2).without_keys().dual_stack().test("given", |lab: &Lab| {
         let (one, two) = (lab.host(1)?, lab.host(2)?);
         lab.launch_all(&["--ipv6"])?;
         let (server, to) = one.attached("server")?;

@@ -52,95 +52,99 @@ fn json(host: &Host, page: &[&str]) -> Result<Value> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn status_pages_json_metrics_and_watch() {
-    Plan::mesh(2).test("status-pages", |lab: &Lab| {
-        let [first, second] = lab.hosts() else {
-            anyhow::bail!("the lab does not have two hosts")
-        };
-        let socket = first.run_dir().join("control.sock");
-        let socket = socket.to_str().context("the path of the socket is not UTF-8")?;
-        let both = format!("127.0.0.1:{CONTROL},{socket}");
-        let metrics = format!("127.0.0.1:{METRICS}");
-        first.launch(&["--http-addr", &both, "--metrics-addr", &metrics])?;
-        let address = first.address().to_string();
-        second.launch(&[&address])?;
-        first.wait_connections(1, "established fastdp")?;
-
-        check_text_against_report(first, second)?;
-
-        // All pages are available as JSON, also through the Unix socket.
-        let summary = json(first, &[])?;
-        ensure!(summary["Router"]["Connections"]["established"] == 1, "{summary}");
-        let peers = json(first, &["peers"])?;
-        ensure!(peers.as_array().is_some_and(|peers| peers.len() == 2), "{peers}");
-        let connections = json(first, &["connections"])?;
-        ensure!(
-            connections[0]["Remote"]["Name"] == second.peer_name(),
-            "{connections}"
-        );
-        ensure!(json(second, &["targets"])? == Value::from(vec![address]));
-        let mut command = first.command("weave-ctl")?;
-        command.env("WEAVE_HTTP_ADDR", socket);
-        let page = run(command.args(["status", "ipam", "-o", "json"]), LIMIT)?.ok()?;
-        let page: Value = serde_json::from_str(&page)?;
-        ensure!(page["Owners"].is_array(), "{page}");
-        // Only the owner and the group may use the socket.
-        let mode = std::fs::metadata(socket)?.permissions().mode();
-        ensure!(mode & 0o777 == 0o660, "{mode:o}");
-
-        // Packets on both overlays are counted. On sleeve, heartbeats are sent even without traffic.
-        let (here, _) = first.attached("here")?;
-        let (there_container, there) = second.attached("there")?;
-        let encap = || {
-            let sent = sample(first, &["weave_fastdp_packets_total{verdict=\"encap\"}"])?;
-            sent.context("the metric does not exist")
-        };
-        here.wait_ping(there)?;
-        // The check is repeated, because some packets use sleeve after a late heartbeat.
-        wait_for("five pings in the metrics", LIMIT, || {
-            let before = encap()?;
-            here.exec(&["ping", "-c", "5", "-i", "0.2", &there.to_string()])?
-                .ok()?;
-            let after = encap()?;
-            ensure!(after >= before + 5.0, "{before} {after}");
-            Ok(Some(()))
-        })?;
-        check_traffic_metrics([first, second], [&here, &there_container], there)?;
-        wait_for("packets of sleeve in the metrics", LIMIT, || {
-            let count = |direction: &str| {
-                let direction = format!("direction=\"{direction}\"");
-                let parts = [
-                    "weave_peer_packets_total{",
-                    &direction,
-                    "nickname=\"h2\"",
-                    "overlay=\"sleeve\"",
-                ];
-                sample(first, &parts)
+    Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
+        .test("status-pages", |lab: &Lab| {
+            let [first, second] = lab.hosts() else {
+                anyhow::bail!("the lab does not have two hosts")
             };
-            let both = [count("in")?, count("out")?];
-            Ok(both.iter().all(|n| n.is_some_and(|n| n > 0.0)).then_some(()))
-        })?;
+            let socket = first.run_dir().join("control.sock");
+            let socket = socket.to_str().context("the path of the socket is not UTF-8")?;
+            let both = format!("127.0.0.1:{CONTROL},{socket}");
+            let metrics = format!("127.0.0.1:{METRICS}");
+            first.launch(&["--http-addr", &both, "--metrics-addr", &metrics])?;
+            let address = first.address().to_string();
+            second.launch(&[&address])?;
+            first.wait_connections(1, "established fastdp")?;
 
-        // The metrics also cover BPF maps, gossip and round-trip times.
-        let peers_known = sample(first, &["weave_bpf_map_entries{map=\"PEERS\"}"])?;
-        ensure!(peers_known.is_some_and(|n| n >= 1.0), "{peers_known:?}");
-        let gossip = ["weave_gossip_received_bytes_total{channel=\"IPallocation\"}"];
-        wait_for("gossip and round-trip time in the metrics", LIMIT, || {
-            let gossip = sample(first, &gossip)?.unwrap_or(0.0);
-            let round_trip = sample(first, &["weave_peer_round_trip_seconds{nickname=\"h2\""])?;
-            Ok((gossip > 0.0 && round_trip.is_some_and(|s| s > 0.0 && s < 10.0)).then_some(()))
-        })?;
+            check_text_against_report(first, second)?;
 
-        // `--watch` prints the page repeatedly until Ctrl-C, without escape sequences if the output is not a terminal.
-        let watch = first.spawn(&["weave-ctl", "status", "connections", "--watch=0.1"])?;
-        wait_for("three printed pages", LIMIT, || {
-            let pages = watch.printed()?.matches(" established ").count();
-            Ok((pages >= 3).then_some(()))
-        })?;
-        let watched = watch.interrupt(LIMIT)?;
-        ensure!(watched.success() && !watched.stdout.contains('\x1b'), "{watched}");
-        Ok(())
-    });
+            // All pages are available as JSON, also through the Unix socket.
+            let summary = json(first, &[])?;
+            ensure!(summary["Router"]["Connections"]["established"] == 1, "{summary}");
+            let peers = json(first, &["peers"])?;
+            ensure!(peers.as_array().is_some_and(|peers| peers.len() == 2), "{peers}");
+            let connections = json(first, &["connections"])?;
+            ensure!(
+                connections[0]["Remote"]["Name"] == second.peer_name(),
+                "{connections}"
+            );
+            ensure!(json(second, &["targets"])? == Value::from(vec![address]));
+            let mut command = first.command("weave-ctl")?;
+            command.env("WEAVE_HTTP_ADDR", socket);
+            let page = run(command.args(["status", "ipam", "-o", "json"]), LIMIT)?.ok()?;
+            let page: Value = serde_json::from_str(&page)?;
+            ensure!(page["Owners"].is_array(), "{page}");
+            // Only the owner and the group may use the socket.
+            let mode = std::fs::metadata(socket)?.permissions().mode();
+            ensure!(mode & 0o777 == 0o660, "{mode:o}");
+
+            // Packets on both overlays are counted. On sleeve, heartbeats are sent even without traffic.
+            let (here, _) = first.attached("here")?;
+            let (there_container, there) = second.attached("there")?;
+            let encap = || {
+                let sent = sample(first, &["weave_fastdp_packets_total{verdict=\"encap\"}"])?;
+                sent.context("the metric does not exist")
+            };
+            here.wait_ping(there)?;
+            // The check is repeated, because some packets use sleeve after a late heartbeat.
+            wait_for("five pings in the metrics", LIMIT, || {
+                let before = encap()?;
+                here.exec(&["ping", "-c", "5", "-i", "0.2", &there.to_string()])?
+                    .ok()?;
+                let after = encap()?;
+                ensure!(after >= before + 5.0, "{before} {after}");
+                Ok(Some(()))
+            })?;
+            check_traffic_metrics([first, second], [&here, &there_container], there)?;
+            wait_for("packets of sleeve in the metrics", LIMIT, || {
+                let count = |direction: &str| {
+                    let direction = format!("direction=\"{direction}\"");
+                    let parts = [
+                        "weave_peer_packets_total{",
+                        &direction,
+                        "nickname=\"h2\"",
+                        "overlay=\"sleeve\"",
+                    ];
+                    sample(first, &parts)
+                };
+                let both = [count("in")?, count("out")?];
+                Ok(both.iter().all(|n| n.is_some_and(|n| n > 0.0)).then_some(()))
+            })?;
+
+            // The metrics also cover BPF maps, gossip and round-trip times.
+            let peers_known = sample(first, &["weave_bpf_map_entries{map=\"PEERS\"}"])?;
+            ensure!(peers_known.is_some_and(|n| n >= 1.0), "{peers_known:?}");
+            let gossip = ["weave_gossip_received_bytes_total{channel=\"IPallocation\"}"];
+            wait_for("gossip and round-trip time in the metrics", LIMIT, || {
+                let gossip = sample(first, &gossip)?.unwrap_or(0.0);
+                let round_trip = sample(first, &["weave_peer_round_trip_seconds{nickname=\"h2\""])?;
+                Ok((gossip > 0.0 && round_trip.is_some_and(|s| s > 0.0 && s < 10.0)).then_some(()))
+            })?;
+
+            // `--watch` prints the page repeatedly until Ctrl-C, without escape sequences if the output is not a terminal.
+            let watch = first.spawn(&["weave-ctl", "status", "connections", "--watch=0.1"])?;
+            wait_for("three printed pages", LIMIT, || {
+                let pages = watch.printed()?.matches(" established ").count();
+                Ok((pages >= 3).then_some(()))
+            })?;
+            let watched = watch.interrupt(LIMIT)?;
+            ensure!(watched.success() && !watched.stdout.contains('\x1b'), "{watched}");
+            Ok(())
+        });
 }
 
 /// Returns the traffic between the first and the second host on the fast path: packets and bytes received, packets and
@@ -267,6 +271,7 @@ fn check_text_against_report(first: &Host, second: &Host) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn containers_cannot_use_the_http_api() {
     let addresses = ["10.32.7.7/12", "198.51.100.7", "10.33.0.1/24", "10.33.0.2/24"];
     check_api_access(Underlay::Ipv4, "0.0.0.0", addresses);
@@ -274,6 +279,7 @@ fn containers_cannot_use_the_http_api() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn containers_cannot_use_the_http_api_over_ipv6() {
     let addresses = [
         "fd77:6561:7665::707/64",
@@ -297,6 +303,8 @@ fn check_api_access(underlay: Underlay, any: &str, [exposed, foreign, near1, nea
     };
     let address_of = |cidr: &str| weave_types::address::parse(cidr).map(|cidr| cidr.ip());
     Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
         .underlay(underlay)
         .without_firewall()
         .test(&format!("guard-{underlay:?}"), |lab: &Lab| {
@@ -377,9 +385,12 @@ fn check_api_access(underlay: Underlay, any: &str, [exposed, foreign, near1, nea
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_http_api_answers_only_the_host_by_default() {
     // A firewall would hide the difference, because other hosts would get no response in any case.
     Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
         .without_firewall()
         .test("status-loopback", |lab: &Lab| {
             let [first, second] = lab.hosts() else {

@@ -21,8 +21,9 @@ fn wait_fast_path(first: &Host, second: &Host) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn killed_daemons_lose_no_packets_and_are_replaced() {
-    Plan::mesh(2).test("killed", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("killed", |lab: &Lab| {
         lab.launch_all(&[])?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let ((one, _), (two, address)) = (first.attached("c1")?, second.attached("c2")?);
@@ -61,8 +62,9 @@ fn killed_daemons_lose_no_packets_and_are_replaced() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn packets_are_relayed_by_a_host_whose_daemon_was_killed() {
-    Plan::line(3).test("killed-relay", |lab: &Lab| {
+    Plan::line(3).without_keys().test("killed-relay", |lab: &Lab| {
         lab.launch_all(&[])?;
         let (one, _) = lab.host(1)?.attached("c1")?;
         let (_, address) = lab.host(3)?.attached("c3")?;
@@ -89,8 +91,9 @@ fn name_line(host: &Host) -> Result<String> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn stop_and_launch_keep_name_addresses_and_containers() {
-    Plan::mesh(2).test("stop", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("stop", |lab: &Lab| {
         lab.launch_all(&[])?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let ((one, own), (_, address)) = (first.attached("c1")?, second.attached("c2")?);
@@ -126,8 +129,9 @@ fn stop_and_launch_keep_name_addresses_and_containers() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn reset_restores_the_state_of_the_host() {
-    Plan::mesh(2).test("reset", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("reset", |lab: &Lab| {
         let host = lab.host(1)?;
         let links = ["ip", "-br", "link"];
         let rules = ["nft", "--stateless", "list", "ruleset"];
@@ -195,8 +199,9 @@ fn reset_restores_the_state_of_the_host() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn launch_after_reset_starts_with_an_empty_state() {
-    Plan::mesh(1).test("relaunch", |lab: &Lab| {
+    Plan::mesh(1).without_keys().test("relaunch", |lab: &Lab| {
         let host = lab.host(1)?;
         for container in ["c1", "c2"] {
             host.launch(&[])?;
@@ -212,8 +217,9 @@ fn launch_after_reset_starts_with_an_empty_state() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn foreground_mode_notifies_systemd_and_ends_on_sigterm() {
-    Plan::mesh(1).test("foreground", |lab: &Lab| {
+    Plan::mesh(1).without_keys().test("foreground", |lab: &Lab| {
         use std::os::unix::net::UnixDatagram;
         let host = lab.host(1)?;
         let path = host.run_dir().join("../notify");
@@ -242,8 +248,9 @@ fn foreground_mode_notifies_systemd_and_ends_on_sigterm() {
 
 /// `WEAVE_ATTACH=clsact` attaches the BPF programs as tc filters, as on kernels without tcx (before Linux 6.6).
 #[test]
+#[ignore = "needs root"]
 fn the_fast_path_works_without_tcx() {
-    Plan::mesh(2).test("clsact", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("clsact", |lab: &Lab| {
         let launch_without_tcx = |host: &Host, peers: &[&str]| -> Result<()> {
             let (peer, nick) = (host.peer_name(), host.name());
             let mut words = vec![
@@ -295,8 +302,9 @@ fn the_fast_path_works_without_tcx() {
 
 /// Simulates a rolling upgrade: each daemon in turn is stopped with `--keep-traffic` and launched again.
 #[test]
+#[ignore = "needs root"]
 fn an_upgrade_loses_no_packets() {
-    Plan::mesh(2).test("upgrade", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("upgrade", |lab: &Lab| {
         lab.launch_all(&[])?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let ((one, _), (_, target)) = (first.attached("c1")?, second.attached("c2")?);

@@ -225,8 +225,9 @@ fn check_stop(systemd: &Systemd<'_>) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_systemd_service_starts_restarts_and_stops() {
-    Plan::mesh(1).test("systemd", |lab: &Lab| {
+    Plan::mesh(1).dual_stack().test("systemd", |lab: &Lab| {
         let systemd = Systemd::boot(lab.host(1)?)?;
         systemd.start_docker()?;
         configure(&systemd)?;
@@ -253,8 +254,9 @@ fn the_systemd_service_starts_restarts_and_stops() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn docker_starts_although_weave_cannot() {
-    Plan::mesh(1).test("systemd-boot", |lab: &Lab| {
+    Plan::mesh(1).dual_stack().test("systemd-boot", |lab: &Lab| {
         let systemd = Systemd::boot(lab.host(1)?)?;
         systemd.start_docker()?;
         systemd.weave(&["init"])?.ok()?;
@@ -275,9 +277,9 @@ fn docker_starts_although_weave_cannot() {
         systemd.sh("docker run -d --restart=always --stop-signal=KILL --net=container:weave --name=sidecar box sleep 100000")?;
         let running = || systemd.sh("docker ps --format '{{.Names}}' | sort | xargs");
 
-        // The units stop and start as in a reboot, in which the data file is damaged.
+        // The units stop and start as in a reboot, in which the data files are damaged.
         systemd.systemctl(&["stop", "docker", "weave", "weave-standby", "weave-plugin.socket"])?;
-        systemd.sh("cd /var/lib/weave; cp weave.redb backup; truncate -s 1000 weave.redb")?;
+        systemd.sh("cd /var/lib/weave; cp weave.redb backup; truncate -s 1000 weave.redb; test -e weave-networks.json; echo damaged >weave-networks.json")?;
         systemd.sh("systemctl start --no-block weave; systemctl start docker")?;
         ensure!(running()? == "bridge\n", "{}", running()?);
 
@@ -285,7 +287,14 @@ fn docker_starts_although_weave_cannot() {
         systemd.sh("kill -STOP $(cat /run/weave/weave-standby.pid); cd /var/lib/weave; mv backup weave.redb")?;
         wait_for("all containers to run", LIMIT, || {
             Ok((running()? == "bridge sidecar weave\n").then_some(()))
-        })
+        })?;
+
+        // Without a daemon, systemd replaces a hung standby process.
+        systemd.weave(&["stop"])?.ok()?;
+        let hung = systemd.property("weave-standby", "MainPID")?;
+        systemd.sh(&format!("kill -STOP {hung}; docker rm --force sidecar weave"))?;
+        ensure!(systemd.property("weave-standby", "MainPID")? != hung);
+        Ok(())
     });
 }
 
@@ -380,8 +389,9 @@ fn check_launch_command(systemd: &Systemd<'_>, container: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn weave_launch_starts_the_systemd_service() {
-    Plan::mesh(1).test("byhand", |lab: &Lab| {
+    Plan::mesh(1).dual_stack().test("byhand", |lab: &Lab| {
         let systemd = Systemd::boot(lab.host(1)?)?;
         check_launch_command(&systemd, "c1")?;
 
@@ -400,8 +410,9 @@ fn weave_launch_starts_the_systemd_service() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_service_resumes_a_member_and_opens_no_network() {
-    Plan::mesh(1).test("unconfigured", |lab: &Lab| {
+    Plan::mesh(1).dual_stack().test("unconfigured", |lab: &Lab| {
         let systemd = Systemd::boot(lab.host(1)?)?;
         let started = systemd.run(&["systemctl", "start", "weave"])?;
         ensure!(!started.success(), "{started}");
@@ -448,37 +459,41 @@ fn probe_unit() -> Result<String> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_systemd_service_works_with_firewalld() {
-    Plan::mesh(1).without_firewall().test("systemd-fw", |lab: &Lab| {
-        need("firewalld")?;
-        let systemd = Systemd::boot(lab.host(1)?)?;
-        systemd.systemctl(&["start", "firewalld"])?;
+    Plan::mesh(1)
+        .dual_stack()
+        .without_firewall()
+        .test("systemd-fw", |lab: &Lab| {
+            need("firewalld")?;
+            let systemd = Systemd::boot(lab.host(1)?)?;
+            systemd.systemctl(&["start", "firewalld"])?;
 
-        // The programs that the daemon runs work within the restrictions of the service.
-        let unit = "/etc/systemd/system/probe.service";
-        systemd
-            .run(&[
-                "sh",
-                "-c",
-                &format!("printf '%s' \"$1\" > {unit}"),
-                "sh",
-                &probe_unit()?,
-            ])?
-            .ok()?;
-        systemd.systemctl(&["daemon-reload"])?;
-        let probed = systemd.run(&["systemctl", "start", "probe"])?;
-        let printed = systemd.run(&["journalctl", "--no-pager", "--output=cat", "--unit=probe"])?;
-        ensure!(probed.success(), "{probed}\n{printed}");
+            // The programs that the daemon runs work within the restrictions of the service.
+            let unit = "/etc/systemd/system/probe.service";
+            systemd
+                .run(&[
+                    "sh",
+                    "-c",
+                    &format!("printf '%s' \"$1\" > {unit}"),
+                    "sh",
+                    &probe_unit()?,
+                ])?
+                .ok()?;
+            systemd.systemctl(&["daemon-reload"])?;
+            let probed = systemd.run(&["systemctl", "start", "probe"])?;
+            let printed = systemd.run(&["journalctl", "--no-pager", "--output=cat", "--unit=probe"])?;
+            ensure!(probed.success(), "{probed}\n{printed}");
 
-        // The service puts the bridge into its own firewalld zone, without warnings.
-        configure(&systemd)?;
-        systemd.systemctl(&["start", "weave"])?;
-        let zone = systemd
-            .run(&["firewall-cmd", "--get-zone-of-interface=weave"])?
-            .ok()?;
-        ensure!(zone.trim() == "weave", "{zone}");
-        let log = systemd.log()?;
-        ensure!(!log.contains("WARN"), "{log}");
-        Ok(())
-    });
+            // The service puts the bridge into its own firewalld zone, without warnings.
+            configure(&systemd)?;
+            systemd.systemctl(&["start", "weave"])?;
+            let zone = systemd
+                .run(&["firewall-cmd", "--get-zone-of-interface=weave"])?
+                .ok()?;
+            ensure!(zone.trim() == "weave", "{zone}");
+            let log = systemd.log()?;
+            ensure!(!log.contains("WARN"), "{log}");
+            Ok(())
+        });
 }

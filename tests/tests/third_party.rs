@@ -133,19 +133,28 @@ fn check_common_mesh(lab: &Lab, is_encrypted: bool) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root, Weave Net's mesh library"]
 fn mesh_library_peer_joins_without_a_password() {
-    Plan::mesh(3).test("third-clear", |lab| check_common_mesh(lab, false));
+    Plan::mesh(3)
+        .without_keys()
+        .test("third-clear", |lab| check_common_mesh(lab, false));
 }
 
 #[test]
+#[ignore = "needs root, Weave Net's mesh library"]
 fn mesh_library_peer_joins_with_a_password() {
-    let plan = Plan::mesh(3).options(Options::new().password("wombat"));
+    let plan = Plan::mesh(3)
+        .without_keys()
+        .options(Options::new().password("wombat"));
     plan.test("third-sealed", |lab| check_common_mesh(lab, true));
 }
 
 #[test]
+#[ignore = "needs root, Weave Net's mesh library"]
 fn mesh_library_peer_without_the_right_password_is_refused() {
-    let plan = Plan::mesh(3).options(Options::new().password("wombat"));
+    let plan = Plan::mesh(3)
+        .without_keys()
+        .options(Options::new().password("wombat"));
     plan.test("third-refused", |lab| {
         let [host, wrong, none] = lab.hosts() else {
             anyhow::bail!("the lab does not have three hosts")
@@ -189,8 +198,11 @@ fn mesh_library_peer_without_the_right_password_is_refused() {
 
 /// The previous password is accepted both when the guest dials and when the daemon dials.
 #[test]
+#[ignore = "needs root, Weave Net's mesh library"]
 fn mesh_library_peer_may_use_the_previous_password_during_a_change() {
-    let plan = Plan::mesh(2).options(Options::new().password("wombat"));
+    let plan = Plan::mesh(2)
+        .without_keys()
+        .options(Options::new().password("wombat"));
     plan.test("third-previous", |lab| {
         let (host, other) = (lab.host(1)?, lab.host(2)?);
         let file = host.run_dir().join("../new-password");
@@ -220,8 +232,9 @@ fn mesh_library_peer_may_use_the_previous_password_during_a_change() {
 }
 
 #[test]
+#[ignore = "needs root, Weave Net's mesh library"]
 fn a_mesh_library_peer_is_undisturbed_by_ipv6_addresses() {
-    let plan = Plan::mesh(3).underlay(Underlay::Both);
+    let plan = Plan::mesh(3).without_keys().dual_stack().underlay(Underlay::Both);
     plan.test("third-ipv6", |lab: &Lab| {
         let [first, second, third] = lab.hosts() else {
             anyhow::bail!("the lab does not have three hosts")
@@ -251,8 +264,9 @@ fn a_mesh_library_peer_is_undisturbed_by_ipv6_addresses() {
 }
 
 #[test]
+#[ignore = "needs root, Weave Net's mesh library"]
 fn a_restarted_mesh_library_peer_replaces_its_topology_entry() {
-    Plan::mesh(3).test("third-restart", |lab| {
+    Plan::mesh(3).without_keys().test("third-restart", |lab| {
         let [first, second, third] = lab.hosts() else {
             anyhow::bail!("the lab does not have three hosts")
         };
@@ -284,9 +298,10 @@ fn a_restarted_mesh_library_peer_replaces_its_topology_entry() {
 }
 
 #[test]
+#[ignore = "needs root, Weave Net's mesh library"]
 fn the_daemon_relays_unknown_gossip_channels() {
     // Guests are at both ends of the line, and two daemons between them.
-    Plan::line(4).test("third-relay", |lab| {
+    Plan::line(4).without_keys().test("third-relay", |lab| {
         let [one, two, three, four] = lab.hosts() else {
             anyhow::bail!("the lab does not have four hosts")
         };
@@ -336,9 +351,10 @@ fn the_daemon_relays_unknown_gossip_channels() {
 }
 
 #[test]
+#[ignore = "needs root, Weave Net's mesh library"]
 fn a_mesh_library_peer_relays_address_allocation() {
     // Daemons are at both ends of the line, and between them a guest that does not know address allocation.
-    Plan::line(3).test("third-between", |lab| {
+    Plan::line(3).without_keys().test("third-between", |lab| {
         let [left, middle, right] = lab.hosts() else {
             anyhow::bail!("the lab does not have three hosts")
         };

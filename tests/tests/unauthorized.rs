@@ -70,96 +70,101 @@ fn memory(host: &Host) -> Result<usize> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn peers_can_connect_during_an_attack_from_another_machine() {
     check_attack(Options::new());
 }
 
 #[test]
+#[ignore = "needs root"]
 fn peers_with_a_password_can_connect_during_an_attack_from_another_machine() {
     check_attack(Options::new().password("correct horse battery staple"));
 }
 
 fn check_attack(options: Options) {
-    Plan::mesh(4).options(options).test("strangers", |lab: &Lab| {
-        let (first, second, third, attacker) = (lab.host(1)?, lab.host(2)?, lab.host(3)?, lab.host(4)?);
-        let to = first.ipv4()?;
-        for last in ADDRESSES {
-            let address = format!("172.30.0.{last}/24");
-            attacker
-                .exec(&["ip", "address", "add", &address, "dev", "eth0"])?
-                .ok()?;
-        }
-        first.launch(&["--conn-limit", "30"])?;
-        second.launch(&[&to.to_string()])?;
-        // The second word is the remote address with its port, which another connection would not have.
-        let connection = || -> Result<Option<String>> {
-            let line = first.wait_connection_to(second, &["established"])?;
-            Ok(line.split(' ').nth(1).map(str::to_owned))
-        };
-        let known = connection()?;
-        let before = memory(first)?;
-
-        // Memory stays bounded when the attacker opens more connections than the limit for peers, and sends an
-        // incomplete large message on each.
-        let mut streams = connect_from_all(attacker, to, 2)?;
-        // 4 is the tag of a gossip message.
-        let message = vec![4; MESSAGE as usize - 1];
-        for (number, stream) in (1..).zip(&mut streams) {
-            // The daemon may close the connection or stop reading at any time.
-            stream.set_write_timeout(Some(Duration::from_millis(200)))?;
-            let _refused = stream
-                .write_all(&handshake_bytes(number)?)
-                .and_then(|()| stream.write_all(&MESSAGE.to_be_bytes()))
-                .and_then(|()| stream.write_all(&message));
-        }
-        let more = memory(first)?.saturating_sub(before) >> 20;
-        ensure!(
-            more < 200,
-            "{} connections used {more} MiB of memory",
-            streams.len()
-        );
-
-        // Real peers can connect and reconnect while the attacker repeatedly opens more connections than the limit for
-        // handshakes. One in eight completes the handshake and counts as a peer; the others stall after the header.
-        let done = AtomicBool::new(false);
-        std::thread::scope(|scope| {
-            let attack = scope.spawn(|| -> Result<()> {
-                let mut last = Vec::new();
-                for round in 1.. {
-                    let mut next = connect_from_all(attacker, to, 16)?;
-                    for (number, stream) in (0..).zip(&mut next) {
-                        let whole = handshake_bytes(1000 * round + number)?;
-                        let bytes = if number % 8 == 0 { &whole[..] } else { &HEADER };
-                        let _refused = stream.write_all(bytes);
-                    }
-                    // Keep the connections of the last 20 rounds open.
-                    last.push(next);
-                    if last.len() > 20 {
-                        last.remove(0);
-                    }
-                    if done.load(Ordering::Relaxed) {
-                        break;
-                    }
-                }
-                Ok(())
-            });
-            let connect_peers = || -> Result<()> {
-                third.launch(&[&to.to_string()])?;
-                first.wait_connection_to(third, &["established"])?;
-                ensure!(connection()? == known, "the attack has disconnected a known peer");
-                second.weave(&["stop"])?.ok()?;
-                second.launch(&[&to.to_string()])?;
-                first.wait_connection_to(second, &["established"])?;
-                Ok(())
+    Plan::mesh(4)
+        .without_keys()
+        .options(options)
+        .test("strangers", |lab: &Lab| {
+            let (first, second, third, attacker) = (lab.host(1)?, lab.host(2)?, lab.host(3)?, lab.host(4)?);
+            let to = first.ipv4()?;
+            for last in ADDRESSES {
+                let address = format!("172.30.0.{last}/24");
+                attacker
+                    .exec(&["ip", "address", "add", &address, "dev", "eth0"])?
+                    .ok()?;
+            }
+            first.launch(&["--conn-limit", "30"])?;
+            second.launch(&[&to.to_string()])?;
+            // The second word is the remote address with its port, which another connection would not have.
+            let connection = || -> Result<Option<String>> {
+                let line = first.wait_connection_to(second, &["established"])?;
+                Ok(line.split(' ').nth(1).map(str::to_owned))
             };
-            let connected = connect_peers();
-            done.store(true, Ordering::Relaxed);
-            attack
-                .join()
-                .map_err(|_| anyhow!("the attacking thread panicked"))??;
-            connected
-        })
-    });
+            let known = connection()?;
+            let before = memory(first)?;
+
+            // Memory stays bounded when the attacker opens more connections than the limit for peers, and sends an
+            // incomplete large message on each.
+            let mut streams = connect_from_all(attacker, to, 2)?;
+            // 4 is the tag of a gossip message.
+            let message = vec![4; MESSAGE as usize - 1];
+            for (number, stream) in (1..).zip(&mut streams) {
+                // The daemon may close the connection or stop reading at any time.
+                stream.set_write_timeout(Some(Duration::from_millis(200)))?;
+                let _refused = stream
+                    .write_all(&handshake_bytes(number)?)
+                    .and_then(|()| stream.write_all(&MESSAGE.to_be_bytes()))
+                    .and_then(|()| stream.write_all(&message));
+            }
+            let more = memory(first)?.saturating_sub(before) >> 20;
+            ensure!(
+                more < 200,
+                "{} connections used {more} MiB of memory",
+                streams.len()
+            );
+
+            // Real peers can connect and reconnect while the attacker repeatedly opens more connections than the limit for
+            // handshakes. One in eight completes the handshake and counts as a peer; the others stall after the header.
+            let done = AtomicBool::new(false);
+            std::thread::scope(|scope| {
+                let attack = scope.spawn(|| -> Result<()> {
+                    let mut last = Vec::new();
+                    for round in 1.. {
+                        let mut next = connect_from_all(attacker, to, 16)?;
+                        for (number, stream) in (0..).zip(&mut next) {
+                            let whole = handshake_bytes(1000 * round + number)?;
+                            let bytes = if number % 8 == 0 { &whole[..] } else { &HEADER };
+                            let _refused = stream.write_all(bytes);
+                        }
+                        // Keep the connections of the last 20 rounds open.
+                        last.push(next);
+                        if last.len() > 20 {
+                            last.remove(0);
+                        }
+                        if done.load(Ordering::Relaxed) {
+                            break;
+                        }
+                    }
+                    Ok(())
+                });
+                let connect_peers = || -> Result<()> {
+                    third.launch(&[&to.to_string()])?;
+                    first.wait_connection_to(third, &["established"])?;
+                    ensure!(connection()? == known, "the attack has disconnected a known peer");
+                    second.weave(&["stop"])?.ok()?;
+                    second.launch(&[&to.to_string()])?;
+                    first.wait_connection_to(second, &["established"])?;
+                    Ok(())
+                };
+                let connected = connect_peers();
+                done.store(true, Ordering::Relaxed);
+                attack
+                    .join()
+                    .map_err(|_| anyhow!("the attacking thread panicked"))??;
+                connected
+            })
+        });
 }
 
 /// Sends a request to the daemon's HTTP API as the given user, and returns the response.
@@ -175,8 +180,9 @@ fn request_as(host: &Host, user: &str, request: &str) -> Result<String> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn unprivileged_users_can_only_read_the_status() {
-    Plan::mesh(1).test("users", |lab: &Lab| {
+    Plan::mesh(1).without_keys().test("users", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&[])?;
         let connect = "POST /connect?peer=172.30.0.77";
@@ -243,8 +249,9 @@ while True:
 "#;
 
 #[test]
+#[ignore = "needs root"]
 fn a_local_user_neither_poses_as_the_daemon_nor_keeps_it_from_starting() {
-    Plan::mesh(2).test("squatter", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("squatter", |lab: &Lab| {
         let (host, other) = (lab.host(1)?, lab.host(2)?);
         weave_tests::engine::need("python3")?;
         fs::write(host.run_dir().join("weave.lock"), "")?;
@@ -283,8 +290,9 @@ fn a_local_user_neither_poses_as_the_daemon_nor_keeps_it_from_starting() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn secrets_are_not_sent_over_tcp() {
-    Plan::mesh(1).test("secret-tcp", |lab: &Lab| {
+    Plan::mesh(1).without_keys().test("secret-tcp", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&["--password=correct horse battery staple"])?;
         // Root owns the port, and other commands use it.

@@ -15,8 +15,11 @@ const SLEEVE: &str = "established sleeve";
 
 /// The second host has two interfaces, so that only the zone identifies the link of a link-local address.
 #[test]
+#[ignore = "needs root"]
 fn hosts_connect_by_link_local_addresses() {
     Plan::line(3)
+        .without_keys()
+        .dual_stack()
         .underlay(Underlay::Ipv4)
         .test("link-local", |lab: &Lab| {
             let (first, middle, last) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
@@ -48,8 +51,11 @@ fn hosts_connect_by_link_local_addresses() {
 
 /// The second host has both families, and relays between the other two.
 #[test]
+#[ignore = "needs root"]
 fn hosts_with_ipv4_and_hosts_with_ipv6_are_joined() {
     let plan = Plan::mesh(3)
+        .without_keys()
+        .dual_stack()
         .underlay(Underlay::Ipv4)
         .host_underlay(2, Underlay::Both)
         .host_underlay(3, Underlay::Ipv6);
@@ -81,8 +87,9 @@ fn hosts_with_ipv4_and_hosts_with_ipv6_are_joined() {
 
 /// The first host has a private `/etc/hosts`, which gives the second host an IPv6 and an IPv4 address.
 #[test]
+#[ignore = "needs root"]
 fn a_dual_stack_peer_name_falls_back_from_ipv6_to_ipv4() {
-    let plan = Plan::mesh(2).underlay(Underlay::Both);
+    let plan = Plan::mesh(2).without_keys().dual_stack().underlay(Underlay::Both);
     plan.test("names", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let (ipv4, ipv6) = (second.ipv4()?, second.ipv6()?);
@@ -118,8 +125,11 @@ fn a_dual_stack_peer_name_falls_back_from_ipv6_to_ipv4() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn hosts_find_each_other_over_ipv6() {
     Plan::mesh(4)
+        .without_keys()
+        .dual_stack()
         .underlay(Underlay::Ipv6)
         .test("ipv6-discovery", |lab: &Lab| {
             // Each host is given only one peer.
@@ -132,8 +142,11 @@ fn hosts_find_each_other_over_ipv6() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_fast_path_adapts_to_a_smaller_path_mtu_over_ipv6() {
     Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
         .underlay(Underlay::Ipv6)
         .test("ipv6-narrow", |lab: &Lab| {
             let (first, second) = (lab.host(1)?, lab.host(2)?);

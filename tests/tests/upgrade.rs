@@ -12,8 +12,9 @@ use weave_tests::process::{LIMIT, wait_for};
 /// service and a policy. After its daemon was killed, the containers at 10.32.0.2 (Docker's plugin) and 10.32.0.4 (CNI)
 /// were removed.
 #[test]
+#[ignore = "needs root"]
 fn the_daemon_reads_a_data_directory_of_3_0_0_alpha_1() {
-    Plan::mesh(1).test("upgrade", |lab: &Lab| {
+    Plan::mesh(1).without_keys().test("upgrade", |lab: &Lab| {
         let host = lab.host(1)?;
         let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/data/weave-3.0.0-alpha.1.tar.gz");
         let folder = host.data_dir().display().to_string();

@@ -27,6 +27,7 @@ fn wait_free(host: &Host, ids: &[&str]) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn addresses_and_names_of_vanished_containers_are_released() {
     Plan::mesh(1).test("vanished", |lab: &Lab| {
         let host = lab.host(1)?;

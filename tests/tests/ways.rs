@@ -7,7 +7,6 @@ use anyhow::{Context, Result, ensure};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
-use weave_tests::case::Unsupported;
 use weave_tests::endpoints::{Endpoint, attach_all, first_and_last, wait_answers};
 use weave_tests::lab::{Host, Lab, Link, Narrow, Nat, Options, Place, Plan, Wiring};
 use weave_tests::process::{Background, LIMIT, wait_for};
@@ -47,8 +46,9 @@ fn wait_doctor(host: &Host, part: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_firewall_of_either_host_is_obeyed() {
-    Plan::mesh(2).test("own-firewall", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("own-firewall", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let incoming = second.drop_incoming("udp dport 6784")?;
         let (_one, _two, pings) = launch(lab)?;
@@ -70,8 +70,9 @@ fn the_firewall_of_either_host_is_obeyed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn rules_for_the_source_address_select_the_uplink() {
-    Plan::mesh(2).test("uplinks", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("uplinks", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let _site = lab.site(&[first], Wiring::default().two_uplinks())?;
         let (_one, _two, pings) = launch(lab)?;
@@ -94,8 +95,9 @@ fn rules_for_the_source_address_select_the_uplink() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_stack_is_used_if_only_its_packets_arrive() {
-    Plan::mesh(2).test("translated", |lab: &Lab| {
+    Plan::mesh(2).without_keys().dual_stack().test("translated", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let (_one, _two, pings) = launch(lab)?;
         wait_way(first, "direct")?;
@@ -133,8 +135,9 @@ fn policies(host: &Host, other: &Host, packets: &str) -> String {
 
 /// Without a state the kernel drops what a policy covers, so this test needs no ESP.
 #[test]
+#[ignore = "needs root"]
 fn packets_that_an_ipsec_policy_covers_never_skip_the_stack() {
-    Plan::mesh(2).test("policy", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("policy", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let (_one, _two, pings) = launch(lab)?;
         second.sh(&policies(second, first, "proto udp dport 53"))?;
@@ -167,10 +170,10 @@ fn packets_that_an_ipsec_policy_covers_never_skip_the_stack() {
 }
 
 #[test]
+#[ignore = "needs root, ESP"]
 fn the_ipsec_of_the_hosts_protects_containers() {
-    Plan::mesh(2).without_firewall().test("own-ipsec", |lab: &Lab| {
+    Plan::mesh(2).without_keys().without_firewall().test("own-ipsec", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
-        ensure!(first.has_esp()?, Unsupported::new("needs ESP: cargo xtask test --kernel 6.1 datapaths"));
         for (host, other) in [(first, second), (second, first)] {
             for (from, to, spi) in [(first.address(), second.address(), 257), (second.address(), first.address(), 258)] {
                 let key = "k".repeat(20);
@@ -189,8 +192,10 @@ fn the_ipsec_of_the_hosts_protects_containers() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_host_without_the_fast_path_notices_that_sleeve_fails() {
     Plan::mesh(2)
+        .without_keys()
         .options(Options::new().no_fastdp())
         .test("no-way", |lab: &Lab| {
             let (first, second) = (lab.host(1)?, lab.host(2)?);
@@ -242,9 +247,10 @@ fn wait_reached(what: &str, limit: Duration, one: &Endpoint, two: &Endpoint) -> 
 }
 
 #[test]
+#[ignore = "needs root"]
 fn containers_reach_each_other_on_every_underlay() {
     let (seed, limit) = seed_and_limit();
-    Plan::mesh(2).test("underlays", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("underlays", |lab: &Lab| {
         let (outside, inside) = (lab.host(1)?, lab.host(2)?);
         let mut rng = StdRng::seed_from_u64(seed);
         let mut site = lab.site(&[inside], Wiring::default())?;
@@ -292,10 +298,13 @@ fn containers_reach_each_other_on_every_underlay() {
 
 /// Both hosts are behind NAT, and a third relays. Each step gives one of them another kind of router, with a new address.
 #[test]
+#[ignore = "needs root"]
 fn containers_reach_each_other_on_every_underlay_with_nat() {
     use Place::{Bare, Filtering, NoUdp, Public, RandomPorts, TwoRouters};
     let (seed, limit) = seed_and_limit();
-    let plan = Plan::mesh(3).options(Options::new().password(PASSWORD));
+    let plan = Plan::mesh(3)
+        .without_keys()
+        .options(Options::new().password(PASSWORD));
     plan.test("underlays-nat", |lab: &Lab| {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut places = [Public, Filtering, if rng.random() { TwoRouters } else { Bare }];

@@ -1,6 +1,5 @@
 //! The command `weave-ctl`, also called `weave` (cli.md), and the daemon that `weave-ctl launch` starts.
 //! This file parses the command line and dispatches it; each group of commands has its own module.
-#![cfg_attr(not(feature = "kubernetes"), allow(dead_code, unused_imports))]
 
 #[macro_use]
 mod failure;
@@ -22,7 +21,6 @@ mod for_weave_net;
 mod generated;
 mod hosts;
 mod inspect;
-#[cfg(feature = "kubernetes")]
 mod kube;
 pub mod launch;
 mod logs;
@@ -107,7 +105,6 @@ enum Command {
     Init(launch::InitArgs),
     Invite(hosts::InviteArgs),
     Join(launch::JoinArgs),
-    #[cfg(feature = "kubernetes")]
     Kube(kube::KubeArgs),
     Launch(Box<launch::LaunchArgs>),
     Lock(hosts::LockArgs),
@@ -144,7 +141,6 @@ impl Command {
         match self {
             Self::Launch(args) => args.is_daemon(env),
             Self::Cni(_) | Self::Completion(_) | Self::Man(_) | Self::Setup(_) | Self::Version(_) => true,
-            #[cfg(feature = "kubernetes")]
             Self::Kube(_) => true,
             Self::Env(args) => args.restore,
             _ => false,
@@ -326,7 +322,6 @@ fn dispatch(command: Command, env: &Env, args: &[String]) -> Outcome {
         Command::Recover(args) => block_on(hosts::recover(args, env)),
         Command::Version(args) => query::version(&args, env),
         Command::Cni(args) => cni::cni(&args),
-        #[cfg(feature = "kubernetes")]
         Command::Kube(args) => kube::kube(args, env),
         Command::Completion(args) => generated::completion(&args),
         Command::Man(args) => generated::man(&args),

@@ -156,11 +156,10 @@ fn build_facts() -> String {
     let compiler = weave_embedded::BPF_COMPILER.bytes();
     let is_static = cfg!(target_feature = "crt-static");
     format!(
-        "Build:        {}, {}, {}, {} Kubernetes\nBPF compiler: {}\n",
+        "Build:        {}, {}, {}\nBPF compiler: {}\n",
         either(cfg!(debug_assertions), "development", "release"),
         std::env::consts::ARCH,
         either(is_static, "static", "dynamically linked"),
-        either(cfg!(feature = "kubernetes"), "with", "without"),
         String::from_utf8_lossy(compiler.as_deref().unwrap_or(b"none")),
     )
 }

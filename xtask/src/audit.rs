@@ -1,28 +1,35 @@
-//! `cargo xtask audit`: checks licences and duplicate crates with cargo-deny, and the workflow with actionlint.
+//! `cargo xtask audit`: checks licences, duplicate crates and security advisories with cargo-deny, and the workflow with
+//! actionlint.
 
-use std::path::PathBuf;
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
-use crate::setup_kubernetes::from_conda_forge;
-use crate::shell::{find, root, run as run_command, target};
+use crate::setup;
+use crate::shell::{root, run as run_command};
 
-/// Programs, and their packages at conda-forge.
-const TOOLS: [(&str, &str); 2] = [
-    ("cargo-deny", "cargo-deny=0.19"),
-    ("actionlint", "actionlint=1.7"),
-];
-
-/// Returns whether the programs are installed, or can be.
-pub fn is_possible() -> bool {
-    find("micromamba").is_some() || TOOLS.iter().all(|(name, _)| find(name).is_some())
+/// Runs the checks whose result depends only on the repository.
+pub fn run() -> Result<()> {
+    deny(&["licenses", "bans", "sources"])?;
+    match setup::packaged_program("actionlint", "1.7") {
+        Ok(actionlint) => run_command(
+            Command::new(actionlint)
+                .arg(".github/workflows/ci.yml")
+                .current_dir(root()),
+        )?,
+        // Neither Debian nor crates.io has it.
+        Err(error) => println!("  the workflow is not checked: {error:#}"),
+    }
+    Ok(())
 }
 
-/// Runs all checks.
-pub fn run() -> Result<()> {
-    let [deny, actionlint] = TOOLS.map(tool);
-    let deny = deny?;
+/// Fails if a dependency has a security advisory or was yanked.
+pub fn check_advisories() -> Result<()> {
+    deny(&["advisories"])
+}
+
+fn deny(checks: &[&str]) -> Result<()> {
+    let deny = setup::rust_program("cargo-deny", "0.19")?;
     for manifest in ["Cargo.toml", "weave-ebpf/Cargo.toml"] {
         let mut command = Command::new(&deny);
         command.args([
@@ -40,20 +47,7 @@ pub fn run() -> Result<()> {
             "--allow=unmatched-skip",
             "--allow=unnecessary-skip",
         ]);
-        run_command(command.args(["licenses", "bans", "sources"]).current_dir(root()))?;
+        run_command(command.args(checks).current_dir(root()))?;
     }
-    run_command(
-        Command::new(actionlint?)
-            .arg(".github/workflows/ci.yml")
-            .current_dir(root()),
-    )
-}
-
-fn tool((name, package): (&str, &str)) -> Result<PathBuf> {
-    let folder = target().join("tools").join(name);
-    let program = find(name).unwrap_or_else(|| folder.join("bin").join(name));
-    if !program.exists() {
-        from_conda_forge(&folder, &[package]).with_context(|| format!("install {name}, or micromamba"))?;
-    }
-    Ok(program)
+    Ok(())
 }

@@ -9,46 +9,44 @@ use std::process::Command;
 use anyhow::Result;
 
 use crate::cross::{self, cargo_for, triple};
-use crate::ebpf::{self, EMBEDDED_DIR, Objects};
+use crate::ebpf::{self, EMBEDDED_DIR};
 use crate::setup;
-use crate::shell::{cargo, compile, output_of, remapped_paths, target};
+use crate::shell::{cargo, compile, output_of, remapped_paths, root, target};
 use crate::vm::Arch;
 
-/// Builds all programs that run on the virtual hosts of a lab, with the development profile.
+/// Builds the programs that a lab starts, with the development profile.
 pub fn programs() -> Result<()> {
-    embedded(Objects::Both)?;
-    compile(cargo().args(["build", "--workspace", "--bins", "--locked"]))
+    programs_with(&["--workspace".to_owned()], Arch::HOST).map(drop)
 }
 
-/// Builds one program with the development profile, and returns its path.
-pub fn program(name: &str) -> Result<PathBuf> {
-    embedded(Objects::Both)?;
-    compile(cargo().args(["build", "--workspace", "--bin", name, "--locked"]))?;
-    Ok(target().join("debug").join(name))
-}
-
-/// Builds the files that a development build of `weave-ctl` contains.
-pub fn embedded(objects: Objects) -> Result<()> {
-    ebpf::build(&setup::compiler()?, objects, Arch::HOST, &target().join("bpf"))
-}
-
-/// Builds `weave-ctl` without Kubernetes, and `xtask-lab`, in the shortest time. Returns the path of `xtask-lab`.
-pub fn quickly() -> Result<PathBuf> {
-    embedded(Objects::WithoutLog)?;
-    let programs = [
-        "--package=weave-ctl",
-        "--bin=weave-ctl",
-        "--package=xtask",
-        "--bin=xtask-lab",
-    ];
-    let features = ["--no-default-features", "--features=xtask/lab"];
+/// Builds those programs together with the targets that Cargo's `options` select, which keeps all processors busy.
+/// Returns the directory of the programs.
+pub fn programs_with(options: &[String], arch: Arch) -> Result<PathBuf> {
+    let mut directory = target();
+    if arch == Arch::HOST {
+        embedded()?;
+    } else {
+        cross::set_up(arch)?;
+        directory.push(triple(arch));
+        ebpf::build(&setup::compiler()?, arch, &directory.join("bpf"))?;
+    }
     compile(
-        cargo()
-            .args(["build", "--profile=quick", "--locked"])
-            .args(programs)
-            .args(features),
+        development_cargo(arch, "build")
+            .args(["--locked", "--bin=weave-ctl"])
+            .args(options),
     )?;
-    Ok(target().join("quick/xtask-lab"))
+    Ok(directory.join("debug"))
+}
+
+/// Builds one program and `weave-ctl` with the development profile, and returns the path of the former.
+pub fn program(name: &str) -> Result<PathBuf> {
+    let options = ["--workspace".to_owned(), format!("--bin={name}")];
+    Ok(programs_with(&options, Arch::HOST)?.join(name))
+}
+
+/// Builds the files that a development build of `weave-ctl` contains, into the directory that `.cargo/config.toml` names.
+pub fn embedded() -> Result<()> {
+    ebpf::build(&setup::compiler()?, Arch::HOST, &root().join("target/bpf"))
 }
 
 /// Builds `weave-ctl` as it is released: optimised, static, and with the BPF programs of the pinned compiler. Returns
@@ -56,12 +54,7 @@ pub fn quickly() -> Result<PathBuf> {
 pub fn release(arch: Arch) -> Result<PathBuf> {
     cross::set_up(arch)?;
     let folder = target().join(triple(arch));
-    ebpf::build(
-        &setup::pinned_compiler()?,
-        Objects::Both,
-        arch,
-        &folder.join("embedded"),
-    )?;
+    ebpf::build(&setup::pinned_compiler()?, arch, &folder.join("embedded"))?;
     let mut flags = remapped_paths();
     flags.push("-Ctarget-feature=+crt-static".to_owned());
     // Packed relocations save 1.5 MB. A static program applies them itself, which glibc does since 2.36.
@@ -76,7 +69,7 @@ pub fn release(arch: Arch) -> Result<PathBuf> {
     Ok(folder.join("release/weave-ctl"))
 }
 
-/// Returns the command `cargo SUBCOMMAND` for development builds that run in a virtual machine.
+/// Returns the command `cargo SUBCOMMAND` for development builds.
 pub fn development_cargo(arch: Arch, subcommand: &str) -> Command {
     if arch == Arch::HOST {
         let mut command = cargo();
@@ -87,26 +80,4 @@ pub fn development_cargo(arch: Arch, subcommand: &str) -> Command {
     command.env(EMBEDDED_DIR, target().join(triple(arch)).join("bpf"));
     command.env("CARGO_PROFILE_DEV_DEBUG", "0");
     command
-}
-
-/// Builds the programs that end-to-end tests start in a virtual machine, and returns their folder.
-pub fn programs_for(arch: Arch) -> Result<PathBuf> {
-    if arch == Arch::HOST {
-        return programs().map(|()| target().join("debug"));
-    }
-    cross::set_up(arch)?;
-    let folder = target().join(triple(arch));
-    ebpf::build(&setup::compiler()?, Objects::Both, arch, &folder.join("bpf"))?;
-    // A test is included, because Cargo would otherwise choose other features for the libraries, and build them again
-    // for the tests.
-    let targets = [
-        "--locked",
-        "--workspace",
-        "--bin",
-        "weave-ctl",
-        "--test",
-        "kernel",
-    ];
-    compile(development_cargo(arch, "build").args(targets))?;
-    Ok(folder.join("debug"))
 }

@@ -18,28 +18,14 @@ pub const EMBEDDED_DIR: &str = "WEAVE_EMBEDDED_DIR";
 /// Programs that run without the host's libraries: in containers, and as the plugin of container runtimes.
 const HELPERS: [&str; 2] = ["weave-wait", "weave-plugin"];
 
-/// BPF objects to build.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Objects {
-    /// weave.bpf.o and weave-debug.bpf.o, whose programs log messages about single frames.
-    Both,
-    /// Only weave.bpf.o.
-    WithoutLog,
-}
-
 /// Brings the files in `folder` up to date. The helpers are built for `arch`; the BPF programs suit all architectures.
-pub fn build(compiler: &Compiler, objects: Objects, arch: Arch, folder: &Path) -> Result<()> {
+pub fn build(compiler: &Compiler, arch: Arch, folder: &Path) -> Result<()> {
     fs::create_dir_all(folder)?;
     build_helpers(arch, folder)?;
     let linker = setup::linker(compiler)?;
     let built = target().join("ebpf/bpfel-unknown-none/release/weave-ebpf");
-    let debug_object = folder.join("weave-debug.bpf.o");
-    if objects == Objects::Both {
-        compile(command(compiler, &linker).args(["--features", "log"]))?;
-        update(&debug_object, &stripped(compiler, &built)?)?;
-    } else if !debug_object.exists() {
-        update(&debug_object, &[])?;
-    }
+    compile(command(compiler, &linker).args(["--features", "log"]))?;
+    update(&folder.join("weave-debug.bpf.o"), &stripped(compiler, &built)?)?;
     compile(&mut command(compiler, &linker))?;
     update(&folder.join("weave.bpf.o"), &stripped(compiler, &built)?)?;
     let linker = output_of(&linker, &["--version"]).unwrap_or_default();

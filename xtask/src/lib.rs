@@ -1,5 +1,5 @@
 //! Project commands that do not depend on weave, so that they always build within seconds. Commands that run weave
-//! are in `in_lab.rs`.
+//! are in the crate `xtask-lab`.
 
 pub mod audit;
 pub mod build;

@@ -7,7 +7,6 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Result, ensure};
 use clap::{Parser, Subcommand};
-use xtask::shell::heading;
 use xtask::vm::{self, Arch, Kernel};
 use xtask::{audit, build, dist, fuzz, setup, setup_kubernetes, test};
 
@@ -53,7 +52,7 @@ enum Task {
         /// Run only the tests with a Kubernetes cluster, which are skipped otherwise
         #[arg(long, conflicts_with_all = ["name", "kernel"])]
         kubernetes: bool,
-        /// Also run the tests with a Kubernetes cluster
+        /// Also run the tests with a Kubernetes cluster, `cargo doc` with its examples, and the audit
         #[arg(long, conflicts_with_all = ["name", "kernel", "kubernetes"])]
         all: bool,
         /// Run end-to-end tests on Debian's kernels in virtual machines: all, NAME, or the group `smoke` or `datapaths`
@@ -65,6 +64,9 @@ enum Task {
         /// Run the group `smoke`, and write the results into the table in docs/kernels.md
         #[arg(long, requires = "kernel", conflicts_with = "name")]
         table: bool,
+        /// Exit with 0 although tests are reported as flaky: they failed beside others, and passed alone
+        #[arg(long)]
+        allow_flaky: bool,
     },
     /// Run a shell command in a virtual machine, or two commands in two connected machines
     #[command(after_help = "Example:\n  cargo xtask vm --kernel 6.1 'uname -r' 'ping -c 3 172.30.0.1'")]
@@ -82,7 +84,11 @@ enum Task {
     /// Build the files of a release into target/dist: archives, packages, images, chart, checksums, install.sh
     Dist(dist::Arguments),
     /// Check the licences and versions of all crates, and the workflow of the hosted CI
-    Audit,
+    Audit {
+        /// Also look all crates up in RustSec's database of security advisories, which needs access to GitHub
+        #[arg(long)]
+        advisories: bool,
+    },
     /// Feed the decoders of all input from others with changed inputs, guided by coverage
     Fuzz(fuzz::Arguments),
     /// Build a release and install it
@@ -101,18 +107,24 @@ fn main() -> ExitCode {
             .and_then(|()| if bench { setup::need(&setup::BENCH) } else { Ok(()) })
             .and_then(|()| kubernetes.map_or(Ok(()), setup_kubernetes::run)),
         Task::BuildEbpf => build::program("weave-ctl").map(|program| println!("built {}", program.display())),
-        Task::Test { kubernetes: true, .. } => return test::run(test::Scope::Kubernetes),
-        Task::Test { all: true, .. } => return test::run(test::Scope::All),
-        Task::Test { name, kernel, .. } if kernel.is_empty() => {
-            return test::run(name.as_deref().map_or(test::Scope::Default, test::Scope::Named));
-        }
         Task::Test {
             name,
+            kubernetes,
+            all,
             kernel,
             arch,
             table,
-            ..
-        } => return test::kernels::run(&kernel, arch, name.as_deref(), table),
+            allow_flaky,
+        } => {
+            let results = match name.as_deref() {
+                name if !kernel.is_empty() => test::kernels::run(&kernel, arch, name, table),
+                Some(name) => test::run(test::Scope::Named(name)),
+                None if kubernetes => test::run(test::Scope::Named("kubernetes")),
+                None if all => test::run(test::Scope::All),
+                None => test::run(test::Scope::Default),
+            };
+            return results.summarize(allow_flaky);
+        }
         Task::Vm {
             kernel,
             arch,
@@ -120,7 +132,8 @@ fn main() -> ExitCode {
         } => vm::run(kernel, arch, &commands),
         Task::Dist(arguments) => dist::run(&arguments),
         Task::Fuzz(arguments) => fuzz::run(&arguments),
-        Task::Audit => audit::run(),
+        Task::Audit { advisories: false } => audit::run(),
+        Task::Audit { advisories: true } => audit::run().and_then(|()| audit::check_advisories()),
         Task::Install { prefix } => dist::install(&prefix),
         Task::InLab(args) => in_lab(&args),
     };
@@ -142,14 +155,10 @@ fn in_lab(args: &[OsString]) -> Result<()> {
         names.any(|known| known == name),
         "unknown command `{name}`; `cargo xtask help` lists all commands"
     );
-    // The demo is the first thing that people run, so it has a build of its own, which is much shorter.
-    let program = if name == "demo" && !args.iter().any(|arg| arg == "--kubernetes") {
-        heading("Build: once, about four minutes on two cores");
+    if name == "demo" {
         setup::run(setup::Detail::Changes)?;
-        build::quickly()?
-    } else {
-        build::program("xtask-lab")?
-    };
+    }
+    let program = build::program("xtask-lab")?;
     Err(Command::new(program).args(args).exec().into())
 }
 

@@ -6,6 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
 
+use crate::setup_kubernetes::from_conda_forge;
 use crate::shell::{as_root, cargo, find, heading, is_root, output_of, remove_cargo_env, target};
 use crate::toolchain::{self, BPF_LINKER_VERSION, Compiler, HOW_TO_GET_A_COMPILER, PINNED_RUSTC};
 
@@ -39,7 +40,7 @@ pub const DOCKER: [(&str, &str); 4] = [
     ("runc", "runc"),
     ("busybox", "busybox-static"),
 ];
-/// Programs that single tests need. If Debian lacks a package, those tests are skipped.
+/// Programs that single tests need.
 const TESTS: [(&str, &str); 12] = [
     ("chromium", "chromium"),
     ("firewalld", "firewalld"),
@@ -131,7 +132,7 @@ pub fn run(detail: Detail) -> Result<()> {
 const BPF_ROOT: &str = "/sys/fs/bpf";
 
 /// Mounts the BPF file system if it is missing.
-pub fn mount_bpf_file_system() -> Result<()> {
+fn mount_bpf_file_system() -> Result<()> {
     let mounts = fs::read_to_string("/proc/mounts")?;
     let mounted = |line: &str| line.split(' ').nth(1) == Some(BPF_ROOT);
     if mounts.lines().any(mounted) {
@@ -178,17 +179,14 @@ fn rust_component(component: &str, subcommand: &str) -> Result<()> {
         .with_context(|| format!("{component} is missing; install it: rustup component add {component}"))
 }
 
-/// Installs the programs for tests. Tests whose programs cannot be installed are skipped with a message.
-pub fn install_test_programs() {
+/// Installs all that the tests need. A program that cannot be installed is reported, and only its own tests lack it.
+pub fn for_tests() -> Result<()> {
+    run(Detail::Changes)?;
     install_test_packages();
-    for built in [
-        crate::cnitool::build().map(drop),
-        crate::dist::cargo_deb().map(drop),
-    ] {
-        if let Err(error) = built {
-            println!("  left out: {error:#}");
-        }
+    if let Err(error) = crate::cnitool::build() {
+        println!("  left out: {error:#}");
     }
+    mount_bpf_file_system()
 }
 
 fn install_test_packages() {
@@ -302,30 +300,39 @@ pub fn linker(compiler: &Compiler) -> Result<PathBuf> {
     toolchain::linker(compiler.llvm).map_or_else(|| install_linker(compiler), Ok)
 }
 
-/// Returns the path of a program from crates.io, which is built into `target/tools` at the first call.
-pub fn crate_program(name: &str, version: &str, options: &[&str]) -> Result<PathBuf> {
-    let root = target().join(format!("tools/{name}-{version}"));
-    let program = root.join("bin").join(name);
+/// Finds or installs cargo-nextest.
+pub fn nextest() -> Result<PathBuf> {
+    rust_program("cargo-nextest", "0.9.132")
+}
+
+/// Finds a program, or installs it from conda-forge into `target/tools`.
+pub fn packaged_program(name: &str, version: &str) -> Result<PathBuf> {
+    let prefix = target().join("tools").join(name);
+    let program = find(name).unwrap_or_else(|| prefix.join("bin").join(name));
     if !program.exists() {
-        println!("  building {name} {version} (a minute or two)");
-        let mut command = cargo();
-        remove_cargo_env(&mut command).args([
-            "install",
-            "--quiet",
-            "--locked",
-            "--debug",
-            name,
-            "--version",
-            version,
-        ]);
-        command
-            .args(options)
-            .arg("--root")
-            .arg(root)
-            .env("CARGO_PROFILE_DEV_DEBUG", "0");
-        crate::shell::run(&mut command)?;
+        from_conda_forge(&prefix, &[&format!("{name}={version}")])
+            .with_context(|| format!("install {name}"))?;
     }
     Ok(program)
+}
+
+/// As [`packaged_program`], but builds the program from crates.io if there is no other way.
+pub fn rust_program(name: &str, version: &str) -> Result<PathBuf> {
+    if let Ok(program) = packaged_program(name, version) {
+        return Ok(program);
+    }
+    println!("  building {name} {version}, once (several minutes)");
+    let prefix = target().join("tools").join(name);
+    let mut command = cargo();
+    remove_cargo_env(&mut command).args([
+        "install",
+        "--locked",
+        "--debug",
+        &format!("{name}@={version}"),
+        "--root",
+    ]);
+    crate::shell::run(command.arg(&prefix).env("CARGO_PROFILE_DEV_DEBUG", "0"))?;
+    Ok(prefix.join("bin").join(name))
 }
 
 /// Builds bpf-linker against the compiler's own LLVM library, whichever package contains it. Linking needs one

@@ -25,7 +25,6 @@ pub fn target() -> PathBuf {
 pub fn cargo() -> Command {
     let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.current_dir(root());
-    command.env(crate::ebpf::EMBEDDED_DIR, target().join("bpf"));
     // `cargo run` has set these variables for xtask. The build script of `ring` watches them, so each switch between
     // `cargo build` and `cargo xtask` would rebuild all crates that depend on `ring`.
     for (name, _) in env::vars_os() {
@@ -82,6 +81,22 @@ pub fn compile(command: &mut Command) -> Result<()> {
     let status = child.wait()?;
     ensure!(status.success(), "`{line}` failed: {status}");
     Ok(())
+}
+
+/// Runs a command, shows its standard error, and returns its standard output.
+pub fn stdout_of(command: &mut Command) -> Result<String> {
+    let line = display(command);
+    let output = command
+        .stderr(Stdio::inherit())
+        .output()
+        .with_context(|| format!("cannot run `{line}`"))?;
+    let text = String::from_utf8(output.stdout)?;
+    ensure!(
+        output.status.success(),
+        "`{line}` failed: {}\n{text}",
+        output.status
+    );
+    Ok(text)
 }
 
 /// Returns the standard output of a command, or `None` if the command fails or does not exist.

@@ -339,12 +339,11 @@ fn named_tests(claim: &str) -> Vec<&str> {
         .collect()
 }
 
-/// Returns the names of the test functions in a source file, except ignored ones.
+/// Returns the names of the test functions in a source file.
 fn test_functions(source: &str) -> Vec<&str> {
     let (mut found, mut is_test) = (Vec::new(), false);
     for line in source.lines().map(str::trim) {
-        is_test = (is_test || line == "#[test]" || line.starts_with("#[tokio::test"))
-            && !line.starts_with("#[ignore");
+        is_test = is_test || line == "#[test]" || line.starts_with("#[tokio::test");
         if let Some(rest) = line.trim_start_matches("async ").strip_prefix("fn ")
             && std::mem::take(&mut is_test)
         {
@@ -352,6 +351,23 @@ fn test_functions(source: &str) -> Vec<&str> {
         }
     }
     found
+}
+
+/// Cargo does not look for files in these directories, so the tests in a forgotten one would never run.
+#[test]
+fn each_file_of_tests_is_part_of_its_program() -> Result<()> {
+    let files = files()?;
+    for directory in ["tests/tests", "tests/sim/tests"].map(Path::new) {
+        let main = directory.join("main.rs");
+        for path in files
+            .keys()
+            .filter(|path| path.parent() == Some(directory) && **path != main)
+        {
+            let line = format!("mod {};", path.file_stem().unwrap_or_default().display());
+            ensure!(files[&main].contains(&line), "add `{line}` to {}", main.display());
+        }
+    }
+    Ok(())
 }
 
 #[test]
@@ -427,7 +443,8 @@ fn the_checks_see_what_they_are_for() -> Result<()> {
     ensure!(claims(page, Some("S")) == ["| r |", "- c d", "- e"]);
     ensure!(named_tests("x <!-- test: a, b --> y <!-- test: c --> <!-- d -->") == ["a", "b", "c"]);
     ensure!(
-        test_functions("fn a() {}\n#[test]\nfn b() {}\nfn c() {}\n#[test]\n#[ignore]\nfn d() {}") == ["b"]
+        test_functions("fn a() {}\n#[test]\nfn b() {}\nfn c() {}\n#[test]\n#[ignore]\nfn d() {}")
+            == ["b", "d"]
     );
     ensure!(target(Path::new("docs/spec"), "../x.md") == Path::new("docs/x.md"));
     Ok(())

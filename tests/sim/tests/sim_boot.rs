@@ -1,6 +1,5 @@
 //! Simulation of starting clusters that receive address requests immediately, as restart policies and service units
 //! send them after a boot.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,5 +1,4 @@
 //! Simulation of hosts that lose their data while their containers run (control.md 1.11).
-#![allow(clippy::unwrap_used)]
 
 use weave_ipam::mode::InitMode;
 use weave_sim::{ClientRequest, Daemon, Launch, Settings, World};

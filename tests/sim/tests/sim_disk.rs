@@ -1,5 +1,4 @@
 //! Simulation of a small cluster in which one disk is out of order for a long time.
-#![allow(clippy::unwrap_used)]
 
 use weave_ipam::mode::InitMode;
 use weave_sim::{ClientRequest, Daemon, DiskHealth, Launch, Process, Settings, World, name};

@@ -1,5 +1,4 @@
 //! Simulation of the sessions between peers that have no connection.
-#![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
 

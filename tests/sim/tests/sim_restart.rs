@@ -1,5 +1,4 @@
 //! Simulation of daemons that are restarted while their hosts are busy: the kernels must forward all the time.
-#![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
 //! Simulation of a network with host keys: partitions, restarts, and admins that revoke each other.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -91,7 +91,7 @@ impl PackagedChaos {
     /// Runs the test, and returns the faults with the time until all clients had recovered from each.
     ///
     /// # Errors
-    /// With [`crate::case::Unsupported`] if a program is not installed, otherwise if a client has suffered.
+    /// If a program is not installed, or a client has suffered.
     pub fn run(&self, lab: &Lab) -> Result<String> {
         let hosts = install_both(lab)?;
         let mut events = String::new();

@@ -57,7 +57,7 @@ impl Ping {
     }
 }
 
-/// Result of a [`Ping`].
+/// Result of a `Ping`.
 #[derive(Debug, Clone)]
 pub struct PingResult {
     /// Indexes of the sending and the answering host.

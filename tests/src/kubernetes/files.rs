@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use serde_json::json;
 
-use crate::case::Unsupported;
 use crate::engine::{RUNTIME, need};
 use crate::lab::{Host, Lab};
 use weave_image::{self as image, HOST_ARCH};
@@ -22,10 +21,10 @@ const AGNHOST: &str = "k8s.gcr.io/e2e-test-images/agnhost:2.21";
 /// Returns the folder with the programs that `cargo xtask setup --kubernetes` has selected.
 ///
 /// # Errors
-/// With [`Unsupported`] if there is none.
+/// If there is none.
 pub fn programs() -> Result<PathBuf> {
     let link = crate::lab::target_dir().join("kubernetes");
-    let missing = |_| Unsupported::new("needs Kubernetes: cargo xtask setup --kubernetes").into();
+    let missing = |_| anyhow::anyhow!("needs Kubernetes: cargo xtask setup --kubernetes");
     link.canonicalize().map_err(missing)
 }
 

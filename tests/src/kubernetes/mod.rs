@@ -40,7 +40,7 @@ impl<'a> Cluster<'a> {
     /// Starts a cluster without a pod network, from the programs in the folder `programs`. Waits for all nodes.
     ///
     /// # Errors
-    /// With [`crate::case::Unsupported`] if a program is missing, otherwise if the cluster does not start.
+    /// If a program is missing, or the cluster does not start.
     pub fn start(lab: &'a Lab, programs: &Path) -> Result<Self> {
         let (cluster, first) = (Self::from_lab(lab)?, lab.host(1)?);
         files::write(lab, &cluster.folder, programs)?;

@@ -45,7 +45,7 @@ impl<'a> Firewalld<'a> {
     /// Starts firewalld with its default settings. Bridged packets pass the firewall as well.
     ///
     /// # Errors
-    /// With [`crate::case::Unsupported`] if a program is not installed, otherwise if firewalld does not start.
+    /// If a program is not installed, or firewalld does not start.
     pub fn start(host: &'a Host) -> Result<Self> {
         for program in ["dbus-daemon", "firewalld", "firewall-cmd"] {
             need(program)?;

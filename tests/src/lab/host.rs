@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
+use weave_mesh::roster::Credentials;
 use weave_report::Report;
 
 use super::{Container, Options, Underlay, firewalld, host_firewall, netns, sweep, underlay};
@@ -29,6 +30,8 @@ pub struct Host {
     options: Options,
     #[serde(default)]
     underlay: Underlay,
+    /// Key and roster with which [`Host::launch`] starts the host if it has none.
+    credentials: Option<Credentials>,
 }
 
 impl Host {
@@ -49,7 +52,12 @@ impl Host {
             segments: Vec::new(),
             options,
             underlay: Underlay::default(),
+            credentials: None,
         })
+    }
+
+    pub(super) fn set_credentials(&mut self, credentials: Credentials) {
+        self.credentials = Some(credentials);
     }
 
     /// Sets the kind of addresses for segments that are connected later.
@@ -339,7 +347,7 @@ impl Host {
         netns::inside(self.netns(), || load::get(CONTROL.parse()?, path, LIMIT))
     }
 
-    /// Runs `weave-ctl launch` with the host's peer name, its nickname, its [`Options`], and `args`. The daemon is not
+    /// Runs `weave-ctl launch` with the host's key, peer name, nickname, [`Options`], and `args`. The daemon is not
     /// restarted after it is killed, unless `args` contains `--no-restart=false`.
     ///
     /// # Errors
@@ -361,6 +369,13 @@ impl Host {
 
     /// Runs `weave-ctl launch` like [`Host::launch`], but through `command`.
     pub(crate) fn launch_with(&self, mut command: Command, args: &[&str]) -> Result<()> {
+        let key_file = self.data_dir().join("weave-credentials.json");
+        if let Some(credentials) = &self.credentials
+            && !key_file.exists()
+        {
+            fs::create_dir_all(self.data_dir())?;
+            weave_types::file::replace_private(&key_file, &serde_json::to_vec(credentials)?)?;
+        }
         let (peer, nick) = (self.peer_name(), self.name());
         command.args(["launch", "--no-restart", "--name", &peer, "--nickname", &nick]);
         self.options.apply(&mut command);

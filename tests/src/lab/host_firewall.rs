@@ -7,7 +7,6 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, ensure};
 
 use super::netns;
-use crate::case::Unsupported;
 
 /// Rules for `iptables-restore`; `ICMP` stands for the name of the protocol. Packets of Docker's own bridges are
 /// accepted.
@@ -45,7 +44,7 @@ const BRIDGED: [&str; 2] = [
 /// Replaces all rules in the table `filter` by the typical ones, as at boot or after a reload of the firewall.
 ///
 /// # Errors
-/// With [`Unsupported`] if iptables is not installed, otherwise if it refuses the rules.
+/// If iptables is not installed, or it refuses the rules.
 pub fn load(netns: &str) -> Result<()> {
     for (program, icmp) in FAMILIES {
         restore(netns, program, &RULES.replace("ICMP", icmp))?;
@@ -85,7 +84,7 @@ fn restore(netns: &str, program: &str, rules: &str) -> Result<()> {
     netns::enter(&mut command, netns)?;
     let mut child = match command.spawn() {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            return Err(Unsupported::new(format!("needs {program}")).into());
+            anyhow::bail!("needs {program}");
         }
         child => child?,
     };

@@ -15,6 +15,7 @@ pub mod firewalld;
 mod host;
 pub mod host_firewall;
 mod internet;
+mod keys;
 pub mod netns;
 mod options;
 mod site;
@@ -34,16 +35,17 @@ use serde::{Deserialize, Serialize};
 pub use site::{Link, Narrow, Nat, Site, Wiring};
 pub use underlay::Underlay;
 
-use crate::case::Unsupported;
-
-/// Configuration of a lab.
+/// Configuration of a lab. By default its hosts run weave as `init` and `join` set it up: with host keys, and with only
+/// IPv4 for containers.
 #[derive(Debug, Clone)]
 pub struct Plan {
     hosts: u8,
     line: bool,
     mtu: u32,
     binary: Option<PathBuf>,
-    open: bool,
+    has_firewall: bool,
+    has_keys: bool,
+    is_dual_stack: bool,
     default_options: Options,
     options_by_host: Vec<(u8, Options)>,
     underlay: Underlay,
@@ -58,7 +60,9 @@ impl Plan {
             line: false,
             mtu: 1500,
             binary: None,
-            open: false,
+            has_firewall: true,
+            has_keys: true,
+            is_dual_stack: false,
             default_options: Options::new(),
             options_by_host: Vec::new(),
             underlay: Underlay::from_env(),
@@ -107,7 +111,27 @@ impl Plan {
 
     /// Leaves the hosts without a firewall. By default they have the rules in [`host_firewall`].
     pub fn without_firewall(self) -> Self {
-        Self { open: true, ..self }
+        Self {
+            has_firewall: false,
+            ..self
+        }
+    }
+
+    /// Launches without host keys, as Weave Net does: with a password if one is given, otherwise unencrypted. Tests of the
+    /// fast path need this, because encrypted traffic takes it only on kernels with ESP.
+    pub fn without_keys(self) -> Self {
+        Self {
+            has_keys: false,
+            ..self
+        }
+    }
+
+    /// Launches with `--ipv6`, so that containers have addresses of both families.
+    pub fn dual_stack(self) -> Self {
+        Self {
+            is_dual_stack: true,
+            ..self
+        }
     }
 
     /// Uses a `weave-ctl` other than the one in the folder of this program.
@@ -121,7 +145,7 @@ impl Plan {
     /// Creates the lab. It is removed when the returned value is dropped.
     ///
     /// # Errors
-    /// With [`Unsupported`] if this process does not run as root, otherwise if the lab cannot be created.
+    /// If this process does not run as root, or the lab cannot be created.
     pub fn build(self, name: &str) -> Result<Lab> {
         // Labs are removed by prefix, and a prefix ends with `-`. Without this replacement, removing the lab `a` would
         // also remove the lab `a-b`.
@@ -184,8 +208,11 @@ impl Lab {
         }
         for number in 1..=plan.hosts {
             let own = plan.options_by_host.iter().rfind(|(host, _)| *host == number);
-            let options = own.map_or(&plan.default_options, |(_, options)| options);
-            let mut host = Host::create(&lab.prefix, number, &binary, options.clone())?;
+            let mut options = own.map_or(&plan.default_options, |(_, options)| options).clone();
+            if plan.is_dual_stack {
+                options = options.arg("--ipv6");
+            }
+            let mut host = Host::create(&lab.prefix, number, &binary, options)?;
             let other = plan.other_underlays.iter().rfind(|(host, _)| *host == number);
             host.set_underlay(other.map_or(plan.underlay, |(_, underlay)| *underlay));
             let attached = if plan.line {
@@ -196,10 +223,13 @@ impl Lab {
             for segment in attached {
                 host.connect_to_segment(&underlay, segment, plan.mtu)?;
             }
-            if !plan.open {
+            if plan.has_firewall {
                 host_firewall::set_up(host.netns())?;
             }
             lab.hosts.push(host);
+        }
+        if plan.has_keys {
+            keys::issue(&mut lab.hosts)?;
         }
         lab.keep = keep;
         Ok(lab)
@@ -326,13 +356,13 @@ impl Drop for Lab {
 /// Checks that this process runs as root.
 ///
 /// # Errors
-/// With [`Unsupported`] if it does not.
+/// If it does not.
 pub fn need_root() -> Result<()> {
     // SAFETY: geteuid has no arguments and cannot fail.
     if unsafe { libc::geteuid() } == 0 {
         Ok(())
     } else {
-        Err(Unsupported::new("needs root").into())
+        anyhow::bail!("a lab needs root: `cargo xtask test` gets it through sudo")
     }
 }
 
@@ -352,7 +382,7 @@ fn need_bpf_fs() -> Result<()> {
     // SAFETY: all pointers are NUL-terminated constants; no data is passed.
     if unsafe { libc::mount(name, target, name, 0, std::ptr::null()) } != 0 {
         let error = std::io::Error::last_os_error();
-        return Err(Unsupported::new(format!("needs the BPF file system: {error}")).into());
+        anyhow::bail!("needs the BPF file system: {error}");
     }
     Ok(())
 }
@@ -380,7 +410,7 @@ fn default_binary() -> Result<PathBuf> {
     match found {
         Some(path) => Ok(path),
         None => bail!(
-            "no weave-ctl beside {}; build it first: cargo build",
+            "no weave-ctl beside {}; build it first: cargo xtask build-ebpf",
             current_exe.parent().unwrap_or(Path::new("/")).display()
         ),
     }

@@ -12,8 +12,6 @@ pub struct Options {
     args: Vec<String>,
     env: Vec<(String, String)>,
     without_bpf: bool,
-    #[serde(default)]
-    ipv4_only: bool,
 }
 
 impl Options {
@@ -53,14 +51,6 @@ impl Options {
         self.arg("--no-fastdp")
     }
 
-    /// Leaves out `--ipv6`, as users do. Hosts of a lab otherwise get it, so that tests cover both families.
-    pub fn ipv4_only(self) -> Self {
-        Self {
-            ipv4_only: true,
-            ..self
-        }
-    }
-
     /// Adds one argument.
     pub fn arg(mut self, arg: &str) -> Self {
         self.args.push(arg.to_owned());
@@ -83,9 +73,7 @@ impl Options {
     }
 
     pub(super) fn apply(&self, command: &mut Command) {
-        command
-            .args((!self.ipv4_only).then_some("--ipv6"))
-            .args(&self.args);
+        command.args(&self.args);
         command.envs(self.env.iter().map(|(name, value)| (name, value)));
         if self.without_bpf {
             // SAFETY: between fork and exec only the prctl system call is made.

@@ -76,7 +76,11 @@ impl fmt::Display for Summary {
 
 /// Returns the lab that [`run`] needs.
 pub fn plan() -> Plan {
-    Plan::mesh(4).underlay(Underlay::Both).without_firewall()
+    Plan::mesh(4)
+        .without_keys()
+        .dual_stack()
+        .underlay(Underlay::Both)
+        .without_firewall()
 }
 
 /// Tests the [`PER_LAB`] configurations of a seed in a new lab, and adds them to `summary`.

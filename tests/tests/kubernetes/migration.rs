@@ -43,6 +43,7 @@ END
 "#;
 
 #[test]
+#[ignore = "needs root, Kubernetes"]
 fn the_manifest_replaces_the_daemon_set_of_weave_net() {
     with_cluster("migration", 2, |cluster| {
         step("install the old DaemonSet", || install_old(cluster))?;

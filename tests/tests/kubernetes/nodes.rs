@@ -12,6 +12,7 @@ use weave_tests::process;
 use super::{ipam, ping, step, with_cluster};
 
 #[test]
+#[ignore = "needs root, Kubernetes"]
 fn addresses_of_removed_nodes_are_given_out_again() {
     with_cluster("nodes", 3, |cluster| {
         let lab = cluster.lab();

@@ -67,6 +67,7 @@ pub fn pods(label: &str, value: &str) -> Value {
 }
 
 #[test]
+#[ignore = "needs root, Kubernetes"]
 fn policies_apply_to_pods_and_services() {
     with_cluster("policy", 2, |cluster| {
         step("install weave", || cluster.install_weave())?;

@@ -54,6 +54,7 @@ fn check_stops(cluster: &Cluster, variable: &str, symptom: impl Fn() -> Result<(
 }
 
 #[test]
+#[ignore = "needs root, Kubernetes"]
 fn passwords_change_at_once_and_bad_rollouts_stop() {
     with_cluster("rollouts", 2, |cluster| {
         // The peer list of an earlier installation, whose only node is gone.

@@ -33,6 +33,7 @@ fn claim(name: &str, address: SocketAddr, backend: &Pod) -> Value {
 }
 
 #[test]
+#[ignore = "needs root, Kubernetes"]
 fn only_real_destinations_and_the_api_server_count() {
     with_cluster("tenants", 2, |cluster| {
         let (h1, h2) = (cluster.lab().host(1)?, cluster.lab().host(2)?);

@@ -18,6 +18,7 @@ use super::{ATTEMPT, ipam, ping, reach, service, step, with_cluster};
 const HOST_PORT: u16 = 8000;
 
 #[test]
+#[ignore = "needs root, Kubernetes"]
 fn pods_and_services_work_through_updates_and_crashes() {
     with_cluster("traffic", 3, |cluster| {
         step("install weave", || cluster.install_weave())?;

@@ -290,24 +290,37 @@ fn run(name: &str, plan: Plan, overlay: &str) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn verdicts_hold_on_the_fast_path_and_within_a_host() {
-    run("pol-fast", Plan::mesh(2), "established fastdp");
+    run(
+        "pol-fast",
+        Plan::mesh(2).without_keys().dual_stack(),
+        "established fastdp",
+    );
 }
 
 #[test]
+#[ignore = "needs root"]
 fn verdicts_hold_if_the_second_host_has_no_fast_path() {
     run(
         "pol-mixed",
-        Plan::mesh(2).host_options(2, Options::new().no_fastdp()),
+        Plan::mesh(2)
+            .without_keys()
+            .dual_stack()
+            .host_options(2, Options::new().no_fastdp()),
         "established sleeve",
     );
 }
 
 #[test]
+#[ignore = "needs root"]
 fn verdicts_hold_if_the_first_host_has_no_fast_path() {
     run(
         "pol-sleeve",
-        Plan::mesh(2).host_options(1, Options::new().no_fastdp()),
+        Plan::mesh(2)
+            .without_keys()
+            .dual_stack()
+            .host_options(1, Options::new().no_fastdp()),
         "established sleeve",
     );
 }

@@ -28,7 +28,7 @@ use super::cases::{self, Pod, State};
 struct Kernel(Enforcer, Compiler);
 
 fn with_kernel(name: &str, body: impl FnOnce(&mut Kernel) -> Result<()>) {
-    let plan = Plan::mesh(1).without_firewall();
+    let plan = Plan::mesh(1).without_keys().dual_stack().without_firewall();
     plan.test(name, |lab| {
         body(&mut Kernel(
             Enforcer::load(lab.host(1)?.bpf_dir(), false)?,
@@ -144,6 +144,7 @@ impl Kernel {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn all_cells_of_all_cases_have_the_expected_verdict() {
     with_kernel("pol-cases", |kernel| {
         // cases.json has 259 cases, each with at least one step.
@@ -154,6 +155,7 @@ fn all_cells_of_all_cases_have_the_expected_verdict() {
 
 /// Generates 350 cases of 3 to 9 policies each. The oracle is netpol/evaluate.py, an independent implementation.
 #[test]
+#[ignore = "needs root"]
 fn two_thousand_random_policies_agree_with_the_oracle() {
     with_kernel("pol-random", |kernel| {
         engine::need("python3")?;
@@ -209,6 +211,7 @@ fn patched(mut frame: Vec<u8>, at: usize, bytes: &[u8]) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn unusual_frames_do_not_get_around_the_rules() {
     with_kernel("pol-odd", |kernel| {
         kernel.enforce(&pair())?;
@@ -316,6 +319,7 @@ fn unusual_frames_do_not_get_around_the_rules() {
 
 /// Test frames belong to no socket, so the programs can recognise replies only by their table of flows.
 #[test]
+#[ignore = "needs root"]
 fn flows_without_a_socket_get_replies_until_the_rules_or_the_peer_change() {
     with_kernel("pol-flows", |kernel| {
         let mut state = pair();
@@ -369,6 +373,7 @@ fn flows_without_a_socket_get_replies_until_the_rules_or_the_peer_change() {
 /// A cluster policy denies ingress from all pods. Any pod can use a link-local source address, so that must be denied
 /// too.
 #[test]
+#[ignore = "needs root"]
 fn a_link_local_source_does_not_escape_a_denial_by_labels() {
     with_kernel("pol-local", |kernel| {
         let spec = json!({"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "ingress": [{"action": "Deny", "from": [{"namespaces": {}}]}]});

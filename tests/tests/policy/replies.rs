@@ -111,20 +111,31 @@ fn check_replies(lab: &Lab) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn replies_pass_on_the_fast_path() {
-    Plan::mesh(2).test("pol-reply", check_replies);
+    Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
+        .test("pol-reply", check_replies);
 }
 
 #[test]
+#[ignore = "needs root"]
 fn replies_pass_without_the_fast_path() {
     Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
         .options(Options::new().no_fastdp())
         .test("pol-reply2", check_replies);
 }
 
 /// Opens 3000 TCP connections while they and UDP flows overrun tables of only 16 entries.
 #[test]
+#[ignore = "needs root"]
 fn a_full_table_of_flows_neither_refuses_new_tcp_connections_nor_breaks_an_open_one() {
-    let plan = Plan::mesh(2).options(Options::new().env("WEAVE_POLICY_FLOWS", "16"));
+    let plan = Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
+        .options(Options::new().env("WEAVE_POLICY_FLOWS", "16"));
     plan.test("pol-many", |lab| policy::many_connections(lab, 3000));
 }

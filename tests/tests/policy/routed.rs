@@ -13,7 +13,11 @@ use weave_tests::policy::{App, apply, deny_egress, network_policy};
 use weave_tests::process::{LIMIT, wait_for};
 
 fn dual_stack(hosts: u8) -> Plan {
-    Plan::mesh(hosts).underlay(Underlay::Both).without_firewall()
+    Plan::mesh(hosts)
+        .without_keys()
+        .dual_stack()
+        .underlay(Underlay::Both)
+        .without_firewall()
 }
 
 fn on_lan(host: &Host, port: u16) -> Result<[SocketAddr; 2]> {
@@ -69,6 +73,7 @@ fn check_verdict(host: &Host, from: &str, to: SocketAddr, is_allowed: bool) -> R
 }
 
 #[test]
+#[ignore = "needs root"]
 fn services_and_masquerading_do_not_hide_the_client() {
     dual_stack(3).test("pol-real", |lab| {
         let [host, other, lan] = lab.hosts() else {
@@ -139,6 +144,7 @@ fn services_and_masquerading_do_not_hide_the_client() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn reassembled_fragments_do_not_count_as_sent_by_the_host() {
     dual_stack(2).test("pol-frag", |lab| {
         let (host, lan) = (lab.host(1)?, lab.host(2)?);
@@ -185,6 +191,7 @@ fn reassembled_fragments_do_not_count_as_sent_by_the_host() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn egress_rules_hold_behind_imports_and_published_ports() {
     dual_stack(2).test("pol-import", |lab| {
         let (host, lan) = (lab.host(1)?, lab.host(2)?);

@@ -89,10 +89,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn a_previous_installation_is_detected() {
-        let Some(ns) = in_new_netns(|| Netns::current().unwrap()) else {
-            return;
-        };
+        let ns = in_new_netns(|| Netns::current().unwrap());
         let nl = Netlink::open(&ns).await.unwrap();
         let ip = async |args| ns.run(move || run("ip", args)).await.unwrap();
         let dir = tempfile::tempdir().unwrap();

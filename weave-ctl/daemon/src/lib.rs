@@ -1,6 +1,5 @@
 //! The daemon: the loop that connects the node to sockets, timers and the disk, and the order in which all parts start
 //! and stop.
-#![cfg_attr(not(feature = "kubernetes"), allow(dead_code))]
 
 mod admission;
 mod connections;
@@ -12,7 +11,6 @@ pub mod helper_process;
 pub mod host_key;
 pub mod inventory;
 mod known_addresses;
-#[cfg(feature = "kubernetes")]
 mod kubernetes;
 pub mod legacy;
 pub mod lock;

@@ -356,7 +356,6 @@ async fn run_once(
         &stopped,
         (&mut tasks, is_encrypted),
     );
-    #[cfg(feature = "kubernetes")]
     if let Some(settings) = options.kubernetes.clone() {
         let password = passwords.as_ref().map(|passwords| passwords.current.clone());
         tasks.spawn(crate::kubernetes::run(crate::kubernetes::Parts {
@@ -370,8 +369,6 @@ async fn run_once(
                 .then(|| (password, signals.passwords.0.clone())),
         }));
     }
-    #[cfg(not(feature = "kubernetes"))]
-    drop(readiness);
     let launched = Launched {
         bridge: options.bridge.clone(),
         http_addr: Some(options.http_addr.clone()),

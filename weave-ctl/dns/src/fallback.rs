@@ -262,6 +262,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn dockers_answers_are_relayed_but_only_the_daemon_denies_a_name() {
         in_new_netns(|| {
             run("ip", "link set lo up");

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tokio::net::TcpStream;
-use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
@@ -14,6 +14,14 @@ use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion, version};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use weave_types::stream::Stream;
+
+#[expect(
+    deprecated,
+    reason = "rustls advises against ring only because it has no post-quantum key exchange"
+)]
+fn provider() -> CryptoProvider {
+    ring::default_provider()
+}
 
 /// Supported TLS versions.
 const VERSIONS: [&SupportedProtocolVersion; 2] = [&version::TLS13, &version::TLS12];
@@ -48,7 +56,7 @@ pub struct TlsError(String);
 /// # Errors
 /// Fails if a file is missing or damaged, or the key does not belong to the certificate.
 pub fn acceptor(options: &TlsOptions) -> Result<TlsAcceptor, TlsError> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(provider());
     let failed = |error: &dyn std::fmt::Display| TlsError(error.to_string());
     let builder = ServerConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&VERSIONS)
@@ -145,7 +153,7 @@ pub(super) async fn connect(folder: &Path, address: &str, stream: TcpStream) -> 
 fn connector(folder: &Path, address: &str) -> Result<(TlsConnector, ServerName<'static>), TlsError> {
     let failed = |error: &dyn std::fmt::Display| TlsError(format!("TLS, for DOCKER_TLS_VERIFY: {error}"));
     let roots = load_ca(&folder.join(CA)).map_err(|e| failed(&e.0))?;
-    let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let builder = ClientConfig::builder_with_provider(Arc::new(provider()))
         .with_protocol_versions(&VERSIONS)
         .map_err(|e| failed(&e))?
         .with_root_certificates(roots);

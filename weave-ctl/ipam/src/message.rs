@@ -44,7 +44,7 @@ pub enum MessageError {
     /// Number that is not a valid address, version, count or peer name.
     #[error("IPallocation: {0} is out of range")]
     OutOfRange(&'static str),
-    /// Ring with more than [`MAX_ENTRIES`] entries or seeds.
+    /// Ring with more than `MAX_ENTRIES` entries or seeds.
     #[error("IPallocation: too many {0}")]
     TooMany(&'static str),
     /// Unknown or missing kind of message.

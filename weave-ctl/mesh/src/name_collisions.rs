@@ -140,7 +140,7 @@ impl Mesh {
         }
     }
 
-    /// Collisions detected within [`REPORT_PERIOD`].
+    /// Collisions detected within `REPORT_PERIOD`.
     pub fn collisions(&self, now: Now) -> impl Iterator<Item = &Collision> {
         let seen = self.name_conflict.seen.values();
         seen.filter(move |collision| now.saturating_sub(collision.last) < REPORT_PERIOD)

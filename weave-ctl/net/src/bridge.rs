@@ -406,8 +406,9 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn a_bridge_is_created_reused_and_repaired() {
-        let Some(nl) = new_host().await else { return };
+        let nl = new_host().await;
         let created = ensure(&nl, &config(1376)).await.unwrap();
         ip(nl.ns(), "addr add 10.32.0.1/12 dev weave").await;
         ip(nl.ns(), "link add vethwepl1 mtu 900 type veth peer name x").await;
@@ -436,8 +437,9 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn a_device_of_another_kind_with_the_bridge_name_is_refused() {
-        let Some(nl) = new_host().await else { return };
+        let nl = new_host().await;
         ip(nl.ns(), "link add weave type veth peer name x").await;
         let error = ensure(&nl, &config(1376)).await.unwrap_err().to_string();
         assert!(error.contains("\"weave\" exists and is of kind veth"), "{error}");
@@ -449,8 +451,9 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn overlay_ports_flood_only_through_the_main_one() {
-        let Some(nl) = new_host().await else { return };
+        let nl = new_host().await;
         let bridge = ensure(&nl, &config(1376)).await.unwrap();
         for (name, port, flood) in [
             ("vxlan-6784", 6784, true),
@@ -483,8 +486,9 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn a_udp_port_in_use_is_reported_and_no_device_remains() {
-        let Some(nl) = new_host().await else { return };
+        let nl = new_host().await;
         let bridge = ensure(&nl, &config(1376)).await.unwrap();
         let _holder = nl
             .ns()
@@ -514,8 +518,9 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn an_overlay_port_with_other_settings_is_replaced() {
-        let Some(nl) = new_host().await else { return };
+        let nl = new_host().await;
         let bridge = ensure(&nl, &config(1376)).await.unwrap();
         ip(nl.ns(), "link add vxlan-6784 type vxlan id 1 dstport 6784").await;
         let link = ensure_vxlan(&nl, "vxlan-6784", 6784, &bridge, true)
@@ -525,8 +530,9 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn delete_all_keeps_the_devices_of_other_programs() {
-        let Some(nl) = new_host().await else { return };
+        let nl = new_host().await;
         let bridge = ensure(&nl, &config(1376)).await.unwrap();
         ensure_vxlan(&nl, "vxlan-6784", 6784, &bridge, true)
             .await

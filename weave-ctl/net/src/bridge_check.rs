@@ -62,8 +62,9 @@ mod tests {
     use crate::testing::{ip, new_host};
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn each_fault_is_detected_and_repaired() {
-        let Some(nl) = new_host().await else { return };
+        let nl = new_host().await;
         let config = BridgeConfig {
             name: "weave".to_owned(),
             mac: [0x7a, 0, 0, 0, 0, 1],

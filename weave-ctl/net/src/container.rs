@@ -135,8 +135,9 @@ mod tests {
     use crate::testing::{Sleeper, new_netns};
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn resolves_process_ids_and_paths() {
-        let Some(ns) = new_netns() else { return };
+        let ns = new_netns();
         let holder = Sleeper::in_ns(&ns).await;
         let pid = holder.pid();
         let by_pid = resolve(&format!("pid:{pid}")).unwrap().unwrap();

@@ -116,8 +116,9 @@ mod tests {
     use crate::testing::{ip, new_host};
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn interfaces_are_deleted_together() {
-        let Some(nl) = new_host().await else { return };
+        let nl = new_host().await;
         for n in 0..20 {
             ip(
                 nl.ns(),

@@ -91,8 +91,9 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn checksum_offload_is_disabled() {
-        let Some(nl) = new_host().await else { return };
+        let nl = new_host().await;
         ip(nl.ns(), "link add pair0 type veth peer name pair1").await;
         let tx_offload = || {
             let mut setting = Setting { cmd: 0x16, data: 7 };

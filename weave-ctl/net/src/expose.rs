@@ -220,8 +220,9 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn addresses_and_routes_are_added_and_removed() {
-        let Some(nl) = new_host().await else { return };
+        let nl = new_host().await;
         let cidr = "10.32.0.5/12".parse().unwrap();
         let missing = add_address(&nl, "weave", cidr).await.unwrap_err();
         assert!(matches!(missing, NetError::NoBridge(_)));

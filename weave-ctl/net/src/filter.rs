@@ -66,8 +66,9 @@ mod tests {
     use crate::testing::{new_host, tc};
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn filters_are_found_by_direction_and_priority() {
-        let Some(nl) = new_host().await else { return };
+        let nl = new_host().await;
         let lo = nl.link("lo").await.unwrap().index;
         assert!(!nl.has_filter(lo, false, 7).await.unwrap(), "without the qdisc");
         tc(nl.ns(), "qdisc add dev lo clsact").await;

@@ -430,21 +430,10 @@ mod tests {
             .unwrap()
     }
 
-    fn has_programs() -> bool {
-        let found = ["nft", "iptables"].map(|p| std::process::Command::new(p).arg("-V").output().is_ok());
-        if found != [true, true] {
-            use std::io::Write as _;
-            let _ = writeln!(std::io::stderr(), "skipped: nft or iptables is missing");
-        }
-        found == [true, true]
-    }
-
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn rules_match_the_exposed_subnets_and_other_tables_are_unchanged() {
-        let Some(nl) = new_host().await else { return };
-        if !has_programs() {
-            return;
-        }
+        let nl = new_host().await;
         let ns = nl.ns();
         let foreign = "table ip foreign {\n\tchain c {\n\t\tip saddr 10.32.0.0/12 accept\n\t}\n}\n";
         nft::run_script(ns, foreign.to_owned()).await.unwrap();
@@ -492,11 +481,10 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn an_ipv6_table_that_cannot_be_removed_is_an_error() {
         use crate::nfnetlink::{message, number, text};
-        let Some(ns) = crate::testing::new_netns() else {
-            return;
-        };
+        let ns = crate::testing::new_netns();
         // Only the socket that has made a table with the flag "owner" can delete it.
         let table = [text(1, TABLE), number(2, 2)];
         let new = message(

@@ -124,8 +124,9 @@ mod tests {
     use crate::testing::{ip, new_host};
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn each_bridge_is_connected_once() {
-        let Some(nl) = new_host().await else { return };
+        let nl = new_host().await;
         let missing = connect(&nl, "weave", "docker0").await.unwrap_err();
         assert!(matches!(missing, NetError::NoBridge(_)));
         for line in [

@@ -474,8 +474,9 @@ mod tests {
     use crate::testing::{ip, ip_link, new_host};
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn devices_are_read_and_changed() {
-        let Some(nl) = new_host().await else { return };
+        let nl = new_host().await;
         ip(nl.ns(), "link add br0 type bridge").await;
         ip(
             nl.ns(),
@@ -517,8 +518,9 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn addresses_are_added_and_removed() {
-        let Some(nl) = new_host().await else { return };
+        let nl = new_host().await;
         let lo = nl.link("lo").await.unwrap();
         let [one, two] = ["10.2.1.1/24", "10.2.2.1/24"].map(|text| text.parse::<Cidr>().unwrap());
         for address in [one, two, one] {

@@ -158,8 +158,8 @@ mod tests {
     use crate::bridge::{BridgeConfig, ensure, ensure_vxlan};
     use crate::testing::{ip, new_host};
 
-    async fn host() -> Option<(Netlink, Link)> {
-        let nl = new_host().await?;
+    async fn host() -> (Netlink, Link) {
+        let nl = new_host().await;
         let config = BridgeConfig {
             name: "weave".to_owned(),
             mac: [2, 0, 0, 0, 0, 1],
@@ -167,7 +167,7 @@ mod tests {
             ipv6: None,
         };
         let bridge = ensure(&nl, &config).await.unwrap();
-        Some((nl, bridge))
+        (nl, bridge)
     }
 
     async fn exists(nl: &Netlink, name: &str) -> bool {
@@ -175,8 +175,9 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn devices_of_other_programs_are_kept() {
-        let Some((nl, bridge)) = host().await else { return };
+        let (nl, bridge) = host().await;
         for command in [
             "link add datapath type bridge",
             "link add br0 type bridge",
@@ -189,8 +190,9 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn migration_in_both_directions() {
-        let Some((nl, bridge)) = host().await else { return };
+        let (nl, bridge) = host().await;
         ensure_vxlan(&nl, "vxlan-6784", 6784, &bridge, true)
             .await
             .unwrap();

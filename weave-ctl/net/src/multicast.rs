@@ -83,7 +83,6 @@ async fn apply(ns: &Netns, ifname: &str, script: String) {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use std::io::{self, Write as _};
     use std::process::Command;
 
     use super::*;
@@ -96,12 +95,9 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn rules_match_the_subnets_and_are_removed() {
-        let Some(ns) = new_netns() else { return };
-        if Command::new("nft").arg("-v").output().is_err() {
-            let _ = writeln!(io::stderr(), "skipped: the nft tool is missing");
-            return;
-        }
+        let ns = new_netns();
         let list = || async {
             ns.run(|| Command::new("nft").args(["list", "ruleset"]).output().unwrap())
                 .await

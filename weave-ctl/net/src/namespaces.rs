@@ -169,8 +169,9 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn namespaces_are_found_by_their_processes() {
-        let Some(ns) = new_netns() else { return };
+        let ns = new_netns();
         let holder = Sleeper::in_ns(&ns).await;
         let found = list()
             .into_iter()

@@ -173,8 +173,9 @@ mod tests {
     use crate::testing::{ip, new_host};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs root"]
     async fn concurrent_dumps_are_complete() {
-        let Some(nl) = new_host().await else { return };
+        let nl = new_host().await;
         // More devices than fit into one datagram, so that replies overlap.
         for n in 0..60 {
             ip(nl.ns(), &format!("link add b{n} type bridge")).await;

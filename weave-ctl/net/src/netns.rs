@@ -241,8 +241,9 @@ mod tests {
     use crate::testing::new_netns;
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn run_does_not_change_the_namespace_of_the_caller() {
-        let Some(ns) = new_netns() else { return };
+        let ns = new_netns();
         let before = Netns::current().unwrap().id();
         let inside = ns.run(|| Netns::current().unwrap().id()).await.unwrap();
         let future = ns

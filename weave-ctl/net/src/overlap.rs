@@ -101,8 +101,9 @@ mod tests {
     use crate::testing::{ip, new_host};
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn overlaps_with_routes_are_errors() {
-        let Some(nl) = new_host().await else { return };
+        let nl = new_host().await;
         for command in [
             "link add eth0 type veth peer name x",
             "link add weave type bridge",

@@ -91,8 +91,9 @@ mod tests {
     const MAC: Mac = [2, 0, 0, 0, 0, 7];
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn a_pair_is_created_once() {
-        let Some(nl) = new_host().await else { return };
+        let nl = new_host().await;
         let port = port("0123456789abcdef");
         let error = create(&nl, "weave", &port, MAC, &[]).await.unwrap_err();
         assert_eq!(

@@ -271,8 +271,9 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn redirect_ends_with_its_owner() {
-        let Some(ns) = new_netns() else { return };
+        let ns = new_netns();
         ip(&ns, "link set lo up").await;
         ns.run(|| {
             let theirs = spawn_server("127.0.0.11:53".parse().unwrap(), "theirs");

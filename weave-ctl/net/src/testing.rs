@@ -2,7 +2,6 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::future::Future;
-use std::io::Write;
 use std::process::{Child, Command};
 
 use nix::mount::{MsFlags, mount};
@@ -11,14 +10,14 @@ use serde_json::Value;
 
 use super::{Netlink, Netns};
 
-/// Creates a network namespace. Without root, prints a message and returns `None`.
-pub(crate) fn new_netns() -> Option<Netns> {
+/// Creates a network namespace.
+pub(crate) fn new_netns() -> Netns {
     weave_testkit::in_new_netns(|| Netns::current().unwrap())
 }
 
-/// Creates a network namespace and a netlink connection to it. Without root, returns `None`.
-pub(crate) async fn new_host() -> Option<Netlink> {
-    Some(Netlink::open(&new_netns()?).await.unwrap())
+/// Creates a network namespace and a netlink connection to it.
+pub(crate) async fn new_host() -> Netlink {
+    Netlink::open(&new_netns()).await.unwrap()
 }
 
 /// Runs `ip ARGS` in the namespace and returns the output. Panics if the program fails.
@@ -50,13 +49,8 @@ pub(crate) async fn sysctl(ns: &Netns, path: &str) -> String {
         .unwrap()
 }
 
-/// Runs a future on a thread with a private `/run`, so that `ip netns add` does not affect the host. Without root,
-/// prints a message and does nothing.
+/// Runs a future on a thread with a private `/run`, so that `ip netns add` does not affect the host.
 pub(crate) fn with_own_run<F: Future<Output = ()>>(make: impl FnOnce() -> F + Send + 'static) {
-    if !nix::unistd::geteuid().is_root() {
-        let _ = writeln!(std::io::stderr(), "skipped: mounts need root");
-        return;
-    }
     let work = move || {
         unshare(CloneFlags::CLONE_NEWNS).unwrap();
         let nothing = None::<&str>;

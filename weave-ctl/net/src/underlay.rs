@@ -308,8 +308,9 @@ mod tests {
     const GATEWAY: Ipv4Addr = Ipv4Addr::new(192, 168, 7, 1);
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn path_and_next_hop() {
-        let Some(nl) = new_host().await else { return };
+        let nl = new_host().await;
         for command in [
             "link add eth0 address 02:00:00:00:00:01 mtu 1460 type veth peer name x",
             "link set eth0 up",
@@ -352,8 +353,9 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn path_and_next_hop_over_ipv6() {
-        let Some(nl) = new_host().await else { return };
+        let nl = new_host().await;
         for command in [
             "link add eth0 address 02:00:00:00:00:01 type veth peer name x",
             "link set eth0 up",
@@ -381,8 +383,9 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn no_route_is_an_error_that_names_the_remote() {
-        let Some(nl) = new_host().await else { return };
+        let nl = new_host().await;
         let error = path_to(&nl, Ipv4Addr::new(10, 1, 2, 3)).await.unwrap_err();
         assert_eq!(error.errno(), Some(libc::ENETUNREACH));
         assert!(error.to_string().contains("10.1.2.3"));

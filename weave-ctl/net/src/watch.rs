@@ -229,8 +229,9 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn changes_are_reported() {
-        let Some(nl) = new_host().await else { return };
+        let nl = new_host().await;
         let mut watcher = Watcher::open(nl.ns()).await.unwrap();
         ip(nl.ns(), "link add br0 type bridge").await;
         ip(nl.ns(), "link add eth0 type veth peer name x").await;
@@ -275,8 +276,9 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn lost_notifications_are_reported() {
-        let Some(nl) = new_host().await else { return };
+        let nl = new_host().await;
         let mut watcher = Watcher::open(nl.ns()).await.unwrap();
         let lo = nl.link("lo").await.unwrap();
         watcher.socket.get_ref().set_rx_buf_sz(1024_usize).unwrap();

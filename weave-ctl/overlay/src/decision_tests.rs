@@ -165,9 +165,6 @@ fn frame([src, dst]: [Mac; 2], is_ipv4: bool) -> Vec<u8> {
 fn check_bpf(with_shortcut: bool) {
     const NEXT: u32 = u32::MAX;
     const OUTER: usize = 50;
-    if !nix::unistd::geteuid().is_root() {
-        return eprintln!("SKIPPED: needs root to load BPF programs");
-    }
     let dir = format!(
         "/sys/fs/bpf/weave-test-{}-decisions-{with_shortcut}",
         std::process::id()
@@ -270,11 +267,13 @@ fn check_bpf(with_shortcut: bool) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_program_of_a_port_decides_by_the_table() {
     check_bpf(false);
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_shortcut_decides_by_the_table() {
     check_bpf(true);
 }
@@ -341,6 +340,7 @@ fn start_sleeve() -> engine::Engine {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn sleeve_decides_by_the_table() {
     in_new_netns(|| {
         let (engine, tap) = (start_sleeve(), packet_socket("sleeve", false));

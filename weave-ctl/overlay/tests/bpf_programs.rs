@@ -103,11 +103,7 @@ impl Drop for PinDir {
 }
 
 impl Fixture {
-    fn new(test: &str) -> Option<Self> {
-        if !nix::unistd::geteuid().is_root() {
-            eprintln!("SKIPPED {test}: needs root to load BPF programs");
-            return None;
-        }
+    fn new(test: &str) -> Self {
         let dir = PinDir(PathBuf::from(format!(
             "/sys/fs/bpf/weave-test-{}-{test}",
             std::process::id()
@@ -152,7 +148,7 @@ impl Fixture {
             .into(),
         )
         .unwrap();
-        Some(Self { loaded, maps, dir })
+        Self { loaded, maps, dir }
     }
 
     fn set_remote_mac(&mut self, mac: [u8; 6], peer: u32) {

@@ -64,14 +64,6 @@ fn new_netns() -> Netns {
     made.join().unwrap()
 }
 
-fn is_root(test: &str) -> bool {
-    let root = nix::unistd::geteuid().is_root();
-    if !root {
-        eprintln!("SKIPPED {test}: needs root for namespaces, TAP devices and BPF");
-    }
-    root
-}
-
 fn ip(args: &str) {
     let status = Command::new("ip").args(args.split_whitespace()).status().unwrap();
     assert!(status.success(), "ip {args}");
@@ -359,10 +351,8 @@ fn with_prefix(flags: u16, dst: u16, src: u16, frame: &[u8]) -> Vec<u8> {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn frames_pass_the_tap_unchanged() {
-    if !is_root("frames_pass_the_tap_unchanged") {
-        return;
-    }
     let host = host("frames", A, MAC_A, &[B]).await;
     let socket = host.socket().await;
 
@@ -433,10 +423,8 @@ async fn frames_pass_the_tap_unchanged() {
 /// While peers disagree about the topology, broadcasts must not circulate: a broadcast is relayed only if
 /// received from the neighbour in the tree of its origin, and only until its TTL expires.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn broadcasts_from_an_unexpected_neighbour_are_not_relayed() {
-    if !is_root("broadcasts_from_an_unexpected_neighbour_are_not_relayed") {
-        return;
-    }
     let host = host("astray", A, MAC_A, &[B]).await;
     let socket = host.socket().await;
     let flood = |text| frame([0xff; 6], MAC_B, text);
@@ -491,10 +479,8 @@ fn copy_frame(packet: &[u8], to: &File) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn tcp_data_passes_the_tap_in_super_packets() {
-    if !is_root("tcp_data_passes_the_tap_in_super_packets") {
-        return;
-    }
     let a = host("tcp", A, MAC_A, &[B]).await;
     let b = host("tcp", B, MAC_B, &[A]).await;
     let stopped = Arc::new(AtomicBool::new(false));

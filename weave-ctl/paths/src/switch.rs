@@ -58,7 +58,7 @@ pub enum Action {
     Sleeve(SpecialFrame),
     /// Remote address or limits of sleeve have changed.
     SleeveChanged,
-    /// Start the fast path anew with [`Switch::restart_in_udp`], and tell the remote.
+    /// Start the fast path anew with `Switch::restart_in_udp`, and tell the remote.
     EspInUdp,
     /// Take a step towards a TCP stream.
     Stream(Step),
@@ -95,7 +95,7 @@ pub struct SwitchConfig<'a> {
     pub sleeve: Result<Option<SocketAddr>, String>,
     /// Kind of the headers on sleeve. If sleeve is encrypted, so is the fast path.
     pub headers: Headers,
-    /// The remote supports frequent heartbeats, [`CONTROL_HEARTBEAT_STATUS`] and [`CONTROL_MTU`].
+    /// The remote supports frequent heartbeats, `CONTROL_HEARTBEAT_STATUS` and [`CONTROL_MTU`].
     pub quick: bool,
 }
 

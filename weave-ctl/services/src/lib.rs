@@ -1,8 +1,8 @@
 //! Exported, imported and routed ports (`weave service`, docs/services.md).
 //!
-//! One task owns the list of services. Each service has a [`targets`] task that looks its targets up and [`probe`]s them.
-//! From their findings [`plan`] decides where connections go, and [`installed`] puts that into the kernel and into the
-//! [`relay`]s. Without services no task wakes up.
+//! One task owns the list of services. Each service has a `targets` task that looks its targets up and `probe`s them.
+//! From their findings `plan` decides where connections go, and `installed` puts that into the kernel and into the
+//! `relay`s. Without services no task wakes up.
 
 mod installed;
 mod plan;

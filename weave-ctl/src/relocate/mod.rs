@@ -50,7 +50,7 @@ pub(crate) struct MoveArgs {
     /// Name or ID of a container that was started with 'podman run --network weave'
     #[arg(required_unless_present = "receive")]
     container: Option<String>,
-    /// Destination as for ssh: [USER@]HOST
+    /// Destination as for ssh: HOST or USER@HOST
     #[arg(required_unless_present = "receive")]
     host: Option<String>,
     /// Command that logs in to the destination

@@ -54,8 +54,10 @@ impl Disk {
             return Err(failed(ErrorKind::UnexpectedEof.into()));
         }
         let copy = InMemoryBackend::new();
-        copy.set_len(bytes.len() as u64).map_err(failed)?;
-        copy.write(0, &bytes).map_err(failed)?;
+        let copied = copy
+            .set_len(bytes.len() as u64)
+            .and_then(|()| copy.write(0, &bytes));
+        copied.map_err(|error| StoreError::Io(path.to_owned(), error.to_string()))?;
         let db = builder().create_with_backend(copy);
         let content = db.map_err(redb::Error::from).and_then(|db| content(&db));
         let content = content.map_err(|error| from_redb(path, error))?;

@@ -1,22 +1,17 @@
 //! Runs code and programs in new network namespaces.
 
-use std::io::Write;
 use std::process::Command;
 
 use nix::sched::{CloneFlags, unshare};
 
-/// Runs `inside` on a thread in a new network namespace, which exists until its last file descriptor is closed. Without
-/// root, prints a message and returns `None`.
-pub fn in_new_netns<T: Send>(inside: impl FnOnce() -> T + Send) -> Option<T> {
-    if !nix::unistd::geteuid().is_root() {
-        let _ = writeln!(std::io::stderr(), "skipped: network namespaces need root");
-        return None;
-    }
+/// Runs `inside` on a thread in a new network namespace, which exists until its last file descriptor is closed.
+pub fn in_new_netns<T: Send>(inside: impl FnOnce() -> T + Send) -> T {
     let run = || {
-        unshare(CloneFlags::CLONE_NEWNET).unwrap();
+        unshare(CloneFlags::CLONE_NEWNET)
+            .expect(r#"a test with namespaces needs root, and #[ignore = "needs root"]"#);
         inside()
     };
-    Some(std::thread::scope(|scope| scope.spawn(run).join().unwrap()))
+    std::thread::scope(|scope| scope.spawn(run).join().unwrap())
 }
 
 /// Runs a program with arguments separated by spaces and returns its output. Panics if the program fails.

@@ -18,7 +18,7 @@ pub const HOST_ARCH: &str = if cfg!(target_arch = "aarch64") {
 } else {
     "amd64"
 };
-/// Debian packages of [`TOOLS`].
+/// Debian packages of `TOOLS`.
 pub const PACKAGES: [&str; 3] = ["nftables", "iptables", "ipset"];
 /// Programs with which the daemon changes the packet filter.
 const TOOLS: [&str; 4] = ["nft", "xtables-nft-multi", "xtables-legacy-multi", "ipset"];

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use serde::Deserialize;
 
 use super::template;
-use crate::shell::cargo;
+use crate::shell::{cargo, stdout_of};
 
 /// Workspaces, and the packages of each that `weave-ctl` consists of.
 const PARTS: [(&str, &[&str]); 2] = [
@@ -84,14 +84,11 @@ pub fn notices() -> Result<String> {
 }
 
 fn output(manifest: &str, args: &[&str]) -> Result<String> {
-    let output = cargo()
-        .args(args)
-        .args(["--locked", "--all-features", "--manifest-path", manifest])
-        .output()?;
-    ensure!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-    Ok(String::from_utf8(output.stdout)?)
+    stdout_of(cargo().args(args).args([
+        "--quiet",
+        "--locked",
+        "--all-features",
+        "--manifest-path",
+        manifest,
+    ]))
 }

@@ -11,7 +11,6 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
-pub use packages::cargo_deb;
 use place::Place;
 use weave_image::{sha256, tar};
 
@@ -130,10 +129,8 @@ fn make(arguments: &Arguments, work: &Path, out: &Path) -> Result<()> {
             folder: folder.join("package"),
             arch,
             revision: arguments.revision.unwrap_or(1),
+            files: &files,
         };
-        if wants(Kind::Deb) || wants(Kind::Rpm) {
-            package.prepare(&files)?;
-        }
         if wants(Kind::Deb) {
             package.deb(out, arguments.program.is_none())?;
         }

@@ -1,4 +1,4 @@
-//! The .deb and the .rpm, made by cargo-deb and cargo-generate-rpm from the files in `contrib/packaging`.
+//! The .deb and the .rpm, made by dpkg-deb and rpmbuild from the files in `contrib/packaging`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,76 +8,52 @@ use anyhow::{Context, Result};
 
 use super::tree::{Sources, write_file};
 use super::{VERSION, template};
-use crate::cross::triple;
 use crate::setup;
 use crate::shell::{output_of, root, run};
 use crate::vm::Arch;
 
-/// Returns the path of cargo-deb, which is built at the first call.
-pub fn cargo_deb() -> Result<PathBuf> {
-    setup::crate_program("cargo-deb", "3.8.0", &["--no-default-features"])
-}
+/// Scripts of both packages, by Debian's names.
+const SCRIPTS: [&str; 3] = ["postinst", "prerm", "postrm"];
+/// Shell commands that complete the files of a .deb (Debian Policy 5.6.20 and 12.7).
+const COMPLETE_DEB: &str = r#"
+rm usr/share/doc/weave/LICENSE
+gzip -9n usr/share/doc/weave/changelog.Debian
+find usr -type f | LC_ALL=C sort | xargs md5sum >DEBIAN/md5sums
+echo "Installed-Size: $(du -sk --apparent-size usr | cut -f1)" >>DEBIAN/control
+chmod -R u=rwX,go=rX ."#;
 
-/// Folder from which both packages of one architecture are made.
-pub struct Package {
+/// Packages of one architecture.
+pub struct Package<'a> {
+    /// Working directory.
     pub folder: PathBuf,
     pub arch: Arch,
     pub revision: u32,
+    pub files: &'a Sources<'a>,
 }
 
-impl Package {
-    /// Writes the files to install, the scripts, and a manifest for both tools.
-    pub fn prepare(&self, files: &Sources<'_>) -> Result<()> {
-        files.write(&self.folder.join("usr"), "/usr")?;
-        run(Command::new("sh")
-            .args(["-c", "gzip -9n usr/share/man/man1/*"])
-            .current_dir(&self.folder))?;
-        let maintainer = maintainer()?;
-        // Both formats sort a version with `~` before the one without it.
-        let version = VERSION.replace('-', "~");
-        let date = last_commit("%aD").unwrap_or_else(|| "Sat, 01 Jan 2000 00:00:00 +0000".to_owned());
-        let changelog = format!(
-            "weave ({version}-{}) unstable; urgency=medium\n\n  * Release {VERSION}.\n\n -- {maintainer}  {date}\n",
-            self.revision
-        );
-        let manifest = template("package.toml")?
-            .replace("@MAINTAINER@", &maintainer)
-            .replace("@PACKAGE_VERSION@", &version);
-        let manifest = manifest.replace("@REVISION@", &self.revision.to_string());
-        for (name, text) in [
-            ("Cargo.toml", manifest),
-            ("src/lib.rs", String::new()),
-            ("changelog", changelog),
-            ("copyright", template("copyright")?),
-            ("lintian-overrides", template("lintian-overrides")?),
-        ] {
-            write_file(&self.folder.join(name), text, 0o644)?;
-        }
-        for name in ["postinst", "prerm", "postrm"] {
-            let script = template(name)?.replace("#FUNCTIONS#", &template("functions.sh")?);
-            write_file(&self.folder.join("scripts").join(name), script, 0o755)?;
-        }
-        Ok(())
-    }
-
+impl Package<'_> {
     /// Writes the .deb into `out`. That of a release is well compressed, and checked by lintian.
     pub fn deb(&self, out: &Path, is_release: bool) -> Result<()> {
+        setup::need(&[("dpkg-deb", "dpkg")])?;
+        let tree = self.write_tree("deb")?;
+        for (name, path) in [
+            ("control", "DEBIAN/control"),
+            ("changelog", "usr/share/doc/weave/changelog.Debian"),
+            ("copyright", "usr/share/doc/weave/copyright"),
+            ("lintian-overrides", "usr/share/lintian/overrides/weave"),
+        ] {
+            write_file(&tree.join(path), self.fill(name)?, 0o644)?;
+        }
+        for name in SCRIPTS {
+            write_file(&tree.join("DEBIAN").join(name), self.fill(name)?, 0o755)?;
+        }
+        run(Command::new("sh").args(["-ec", COMPLETE_DEB]).current_dir(&tree))?;
+
         let file = out.join(format!("weave_{VERSION}_{}.deb", self.arch));
-        let mut command = self.tool(&cargo_deb()?);
-        command.args([
-            "--no-build",
-            "--no-strip",
-            "--quiet",
-            "--compress-system",
-            "--target",
-            &triple(self.arch),
-        ]);
-        command.args(if is_release {
-            &["--compress-type=xz"][..]
-        } else {
-            &["--compress-type=gzip", "--fast"]
-        });
-        run(command.arg("--output").arg(&file))?;
+        let compression = if is_release { "-Zxz" } else { "-Znone" };
+        run(tool("dpkg-deb")
+            .args(["--root-owner-group", compression, "--build"])
+            .args([&tree, &file]))?;
         if is_release {
             setup::need(&[("lintian", "lintian")])?;
             run(Command::new("lintian")
@@ -89,27 +65,64 @@ impl Package {
 
     /// Writes the .rpm into `out`.
     pub fn rpm(&self, out: &Path) -> Result<()> {
-        let arch = self.arch.processor();
+        setup::need(&[("rpmbuild", "rpm")])?;
+        let tree = self.write_tree("rpm")?;
         // RPM's distributions look elsewhere for the completions of zsh.
-        let zsh = self.folder.join("usr/share/zsh");
+        let zsh = tree.join("usr/share/zsh");
         fs::rename(zsh.join("vendor-completions"), zsh.join("site-functions"))?;
-        let mut command = self.tool(&setup::crate_program("cargo-generate-rpm", "0.21.1", &[])?);
-        command.args([
-            "--arch",
-            arch,
-            "--auto-req=disabled",
-            "--payload-compress=zstd",
-            "--output",
-        ]);
-        run(command.arg(out.join(format!("weave-{VERSION}.{arch}.rpm"))))
+        for name in SCRIPTS {
+            // rpmbuild expands macros in scripts.
+            write_file(
+                &self.folder.join(name),
+                self.fill(name)?.replace('%', "%%"),
+                0o644,
+            )?;
+        }
+        let spec = self.folder.join("weave.spec");
+        write_file(&spec, self.fill("weave.spec")?, 0o644)?;
+
+        let arch = self.arch.processor();
+        let mut command = tool("rpmbuild");
+        for definition in [
+            format!("_topdir {}", self.folder.display()),
+            format!("_dbpath {}/database", self.folder.display()),
+            format!("_rpmdir {}", out.display()),
+            format!("_rpmfilename weave-{VERSION}.{arch}.rpm"),
+        ] {
+            command.args(["--define", &definition]);
+        }
+        run(command
+            .args(["-bb", "--quiet", "--target", &format!("{arch}-linux")])
+            .arg(spec))
     }
 
-    fn tool(&self, program: &Path) -> Command {
-        let mut command = Command::new(program);
-        command.current_dir(&self.folder).env_remove("CARGO_TARGET_DIR");
-        command.envs(last_commit("%at").map(|time| ("SOURCE_DATE_EPOCH", time)));
-        command
+    /// Writes the files to install into a new directory, and returns its path.
+    fn write_tree(&self, name: &str) -> Result<PathBuf> {
+        let tree = self.folder.join(name);
+        self.files.write(&tree.join("usr"), "/usr")?;
+        run(Command::new("gzip").arg("-9nr").arg(tree.join("usr/share/man")))?;
+        Ok(tree)
     }
+
+    /// Reads a template, and fills in the values of this package.
+    fn fill(&self, name: &str) -> Result<String> {
+        let date = last_commit("%aD").unwrap_or_else(|| "Sat, 01 Jan 2000 00:00:00 +0000".to_owned());
+        Ok(template(name)?
+            .replace("#FUNCTIONS#", &template("functions.sh")?)
+            // Both formats sort a version with `~` before the one without it.
+            .replace("@PACKAGE_VERSION@", &VERSION.replace('-', "~"))
+            .replace("@REVISION@", &self.revision.to_string())
+            .replace("@ARCH@", &self.arch.to_string())
+            .replace("@MAINTAINER@", &maintainer()?)
+            .replace("@DATE@", &date))
+    }
+}
+
+/// Returns a command that dates its files by the last commit, so that a build can be reproduced.
+fn tool(program: &str) -> Command {
+    let mut command = Command::new(program);
+    command.envs(last_commit("%at").map(|time| ("SOURCE_DATE_EPOCH", time)));
+    command
 }
 
 /// Returns `NAME <ADDRESS>` from Debian's usual variables, or else of the author of the last commit.

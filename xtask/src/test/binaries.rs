@@ -1,173 +1,101 @@
 //! Test binaries of the workspace and the tests that they contain.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
-use std::rc::Rc;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context as _, Result};
 use serde::Deserialize;
 
-use crate::build::development_cargo;
-use crate::shell::{display, find, is_root, root};
-use crate::vm::{Arch, Machine, quote};
+use super::requirement::Requirement;
+use crate::vm::quote;
 
-/// Options that make a test binary list its tests.
-const LIST: [&str; 2] = ["--list", "--format=terse"];
+/// Name of the binary with the end-to-end tests.
+pub const END_TO_END: &str = "e2e";
 
-/// Test binary built by Cargo.
-#[derive(Debug)]
+/// Test binary, as nextest lists it.
+#[derive(Debug, Clone, Deserialize)]
 pub struct Binary {
-    /// Name of the crate or of the file in `tests/`, in Rust's spelling: `weave_dns`.
-    name: String,
-    program: PathBuf,
-    /// Working directory of the tests.
-    folder: PathBuf,
+    #[serde(rename = "binary-id")]
+    pub id: String,
+    /// Name of the crate, or of the target in `tests/`.
+    #[serde(rename = "binary-name")]
+    pub name: String,
+    #[serde(rename = "binary-path")]
+    path: PathBuf,
 }
 
 /// Test that runs in a process of its own.
 #[derive(Debug, Clone)]
 pub struct Test {
-    binary: Rc<Binary>,
-    function: String,
-}
-
-/// Relevant part of Cargo's message about a build artifact.
-#[derive(Deserialize)]
-struct Message {
-    target: Option<Target>,
-    manifest_path: Option<PathBuf>,
-    executable: Option<PathBuf>,
-    #[serde(default)]
-    profile: Profile,
-}
-
-#[derive(Deserialize, Default)]
-struct Profile {
-    test: bool,
-}
-
-#[derive(Deserialize)]
-struct Target {
-    name: String,
-}
-
-/// Builds the test binaries selected by Cargo's `options` and lists their tests.
-pub fn tests(options: &[String]) -> Result<Vec<Test>> {
-    let mut tests = Vec::new();
-    for binary in build(options, Arch::HOST)? {
-        tests.extend(binary.tests()?);
-    }
-    Ok(tests)
-}
-
-/// Builds the test binaries selected by Cargo's `options`.
-pub fn build(options: &[String], arch: Arch) -> Result<Vec<Rc<Binary>>> {
-    let mut command = development_cargo(arch, "test");
-    command
-        .args(["--no-run", "--locked"])
-        .arg("--message-format=json-render-diagnostics")
-        .args(options)
-        .stderr(Stdio::inherit());
-    let output = command.output()?;
-    ensure!(
-        output.status.success(),
-        "`{}` failed: {}",
-        display(&command),
-        output.status
-    );
-    let mut binaries = Vec::new();
-    for line in output
-        .stdout
-        .split(|byte| *byte == b'\n')
-        .filter(|line| !line.is_empty())
-    {
-        if let Message {
-            target: Some(target),
-            manifest_path: Some(manifest),
-            executable: Some(program),
-            profile: Profile { test: true },
-        } = serde_json::from_slice(line)?
-        {
-            binaries.push(Rc::new(Binary {
-                name: target.name.replace('-', "_"),
-                program,
-                folder: manifest.parent().context("a manifest has a folder")?.to_owned(),
-            }));
-        }
-    }
-    Ok(binaries)
+    pub binary: Binary,
+    /// `MODULE::FUNCTION`.
+    pub function: String,
+    pub requirements: BTreeSet<Requirement>,
 }
 
 impl Binary {
-    fn tests(self: &Rc<Self>) -> Result<Vec<Test>> {
-        let mut command = Command::new(&self.program);
-        command.args(LIST);
-        let output = command.output().with_context(|| display(&command))?;
-        ensure!(
-            output.status.success(),
-            "`{}` failed: {}",
-            display(&command),
-            output.status
-        );
-        Ok(self.parse_list(&String::from_utf8(output.stdout)?))
+    /// Lists the tests. `shell` runs a script, here or in a virtual machine, and returns its output.
+    ///
+    /// # Errors
+    /// If the binary fails, or a test is ignored for something other than its requirements.
+    pub fn tests(&self, mut shell: impl FnMut(&str) -> Result<String>) -> Result<Vec<Test>> {
+        let program = self.program();
+        // The harness tells why a test is ignored only when asked to run it. `none` keeps the list from being empty.
+        let output = shell(&format!(
+            "{program} --list --format=terse &&
+             {program} --format=pretty --exact none $({program} --list --ignored --format=terse | sed 's/: test$//')"
+        ))?;
+        let mut tests = Vec::new();
+        for function in output.lines().filter_map(|line| line.strip_suffix(": test")) {
+            let ignored = format!("test {function} ... ignored");
+            let reason = output.lines().find_map(|line| line.strip_prefix(&ignored));
+            let requirements = match reason {
+                Some(reason) => {
+                    Requirement::parse_list(reason.trim_start_matches(", ")).context(function.to_owned())?
+                }
+                None => BTreeSet::new(),
+            };
+            tests.push(Test {
+                binary: self.clone(),
+                function: function.to_owned(),
+                requirements,
+            });
+        }
+        Ok(tests)
     }
 
-    /// Lists the tests in a virtual machine, as this host may be unable to run the binary.
-    pub fn tests_in(self: &Rc<Self>, machine: &mut Machine) -> Result<Vec<Test>> {
-        Ok(self.parse_list(&machine.output(&self.script(&LIST))?))
-    }
-
-    fn script(&self, options: &[&str]) -> String {
-        let [folder, program] = [&self.folder, &self.program].map(|path| quote(&path.to_string_lossy()));
-        let settings = std::env::vars().filter(|(name, _)| name.starts_with("WEAVE_LAB_"));
-        let settings: String = settings
-            .map(|(name, value)| format!("{name}={} ", quote(&value)))
-            .collect();
-        format!("cd {folder} && {settings}{program} {}", options.join(" "))
-    }
-
-    fn parse_list(self: &Rc<Self>, text: &str) -> Vec<Test> {
-        let functions = text.lines().filter_map(|line| line.strip_suffix(": test"));
-        let tests = functions.map(|function| Test {
-            binary: Rc::clone(self),
-            function: function.to_owned(),
-        });
-        tests.collect()
+    fn program(&self) -> String {
+        quote(&self.path.to_string_lossy())
     }
 }
 
 impl Test {
     /// Returns the full name, `BINARY::MODULE::FUNCTION`.
     pub fn name(&self) -> String {
-        format!("{}::{}", self.binary.name, self.function)
+        format!("{}::{}", self.binary.name.replace('-', "_"), self.function)
     }
 
-    /// Returns true if the test runs the programs of the workspace.
-    pub fn is_end_to_end(&self) -> bool {
-        self.binary.folder == root().join("tests")
-    }
-
-    fn options(&self) -> [&str; 4] {
-        ["--exact", &self.function, "--nocapture", "--test-threads=1"]
+    /// Returns whether `name` is this test, or its binary or module.
+    pub fn matches(&self, name: &str) -> bool {
+        let name = name.replace('-', "_");
+        let module = format!("{name}::");
+        let full = self.name();
+        full == name
+            || full.ends_with(&format!("::{name}"))
+            || full.starts_with(&module)
+            || self.function.starts_with(&module)
     }
 
     /// Returns a shell command that runs only this test.
     pub fn script(&self) -> String {
-        self.binary.script(&self.options())
-    }
-
-    /// Returns a command that runs only this test, as root: namespaces and BPF require that.
-    pub fn command(&self) -> Command {
-        let mut command = if is_root() || find("sudo").is_none() {
-            Command::new(&self.binary.program)
-        } else {
-            let mut sudo = Command::new("sudo");
-            sudo.args(["--preserve-env", "--"]).arg(&self.binary.program);
-            sudo
-        };
-        command.args(self.options()).current_dir(&self.binary.folder);
-        // Set by `cargo run`: each program that a test starts would search the compiler's folders for its libraries.
-        command.env_remove("LD_LIBRARY_PATH");
-        command
+        let settings = std::env::vars().filter(|(name, _)| name.starts_with("WEAVE_LAB_"));
+        let settings: String = settings
+            .map(|(name, value)| format!("{name}={} ", quote(&value)))
+            .collect();
+        let program = self.binary.program();
+        format!(
+            "{settings}{program} --include-ignored --nocapture --exact {}",
+            self.function
+        )
     }
 }

@@ -1,174 +1,230 @@
-//! `cargo xtask test --kernel`: runs tests in a virtual machine, one after the other (docs/kernels.md).
+//! `cargo xtask test --kernel`: runs tests in virtual machines, one at a time in each (docs/kernels.md).
 
-use std::fs;
-use std::process::ExitCode;
-use std::time::Instant;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+use std::{fs, thread};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 
-use super::binaries::{self, Test};
-use super::runner::{FinishedTest, Outcome, TIMEOUT};
-use super::selection::Selection;
-use super::{Results, two_machines};
-use crate::setup;
-use crate::shell::{heading, root};
+use super::binaries::{END_TO_END, Test};
+use super::nextest::Build;
+use super::requirement::Requirement;
+use super::results::{Finished, Outcome};
+use super::{Results, selection, two_machines};
+use crate::shell::root;
 use crate::vm::{Arch, Guest, Kernel, Machine, unpack_open_vswitch};
+use crate::{build, setup};
 
-/// Tests that `.ci/run` runs on another kernel. That kernel was chosen for them, so a skipped test counts as failed.
-struct Group {
-    name: &'static str,
-    /// Files and tests.
-    members: &'static [&'static str],
-}
+/// Time limit of one test in an emulated machine.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(20 * 60);
+/// Largest number of machines at a time. Each may take 3 GB.
+const MAX_MACHINES: usize = 4;
 
 /// Short group for the oldest kernel, and for the table.
-const SMOKE: Group = Group {
-    name: "smoke",
-    members: &[
-        "kernel",
-        "esp::nothing_is_in_clear_from_launch_to_reset",
-        "ovs::a_host_without_bpf_uses_open_vswitch",
-    ],
-};
-/// Paths that the hosts of users take by default or as a fallback, but for which a developer's kernel may lack support.
-const DATAPATHS: Group = Group {
-    name: "datapaths",
-    members: &[
-        "ecn::marks_pass_esp",
-        "ecn::marks_pass_open_vswitch",
-        "esp",
-        "host_keys::a_revoked_host_loses_its_keys_for_encrypted_traffic",
-        "netkit",
-        "ovs",
-        "ways::the_ipsec_of_the_hosts_protects_containers",
-    ],
-};
-/// Tests of the groups that may be skipped, each with the only reason that is accepted. Say in a comment why.
-const MAY_SKIP: &[(&str, &str)] = &[];
+const SMOKE: &str = "smoke";
+const SMOKE_TESTS: [&str; 3] = [
+    "kernel",
+    "esp::nothing_is_in_clear_from_launch_to_reset",
+    "ovs::a_host_without_bpf_uses_open_vswitch",
+];
+/// Group of all tests that need a datapath which a developer's kernel may lack.
+const DATAPATHS: &str = "datapaths";
+/// Further tests of that group, which run everywhere but use such a datapath if there is one.
+const DATAPATH_TESTS: [&str; 3] = [
+    "esp",
+    "ovs",
+    "host_keys::a_revoked_host_loses_its_keys_for_encrypted_traffic",
+];
 /// Start of the lines `FEATURE NAME: VALUE` in the output of tests, which become the cells of the table.
 const FEATURE: &str = "FEATURE ";
 /// Document with the table of kernels.
 const TABLE: &str = "docs/kernels.md";
 
 /// Runs the tests selected by `name`, or all end-to-end tests, on each kernel. With `table`, runs the smoke group
-/// instead, and writes the results into the rows of these kernels in [`TABLE`].
-pub fn run(kernels: &[Kernel], arch: Arch, name: Option<&str>, table: bool) -> ExitCode {
-    let start = Instant::now();
+/// instead, and writes the results into the rows of these kernels in `TABLE`.
+pub fn run(kernels: &[Kernel], arch: Arch, name: Option<&str>, table: bool) -> Results {
     let mut results = Results::default();
-    let name = if table { Some(SMOKE.name) } else { name };
+    let name = if table { Some(SMOKE) } else { name };
     for kernel in kernels {
-        let label = format!("{kernel} {arch}");
-        heading(&format!("Linux {label}"));
         let mut run = Run {
-            label,
-            done: Vec::new(),
+            label: format!("{kernel} {arch}"),
             features: Vec::new(),
         };
-        let ended = run.tests(*kernel, arch, name);
-        if let Err(error) = ended.and_then(|()| if table { run.write_row() } else { Ok(()) }) {
-            results.check(&format!("Linux {}", run.label), || Err(error));
-        }
-        results.0.extend(run.done);
+        results.stage(&format!("Linux {}", run.label), |results| {
+            let earlier = results.tests.len();
+            run.tests(results, *kernel, arch, name)?;
+            if table {
+                run.write_row(&results.tests[earlier..])?;
+            }
+            Ok(())
+        });
     }
-    results.summarize(start.elapsed())
+    results
 }
 
-/// Results on one kernel.
+/// Returns the tests that `name` selects.
+fn select(mut tests: Vec<Test>, name: Option<&str>) -> Result<Vec<Test>> {
+    let names: &[&str] = match name {
+        None => return Ok(tests),
+        Some(SMOKE) => &SMOKE_TESTS,
+        Some(DATAPATHS) => &DATAPATH_TESTS,
+        Some(name) => &[name],
+    };
+    for name in names {
+        ensure!(
+            tests.iter().any(|test| test.matches(name)),
+            "no test is called {name}"
+        );
+    }
+    tests.retain(|test| {
+        let needs_datapath = test.requirements.iter().any(|one| one.is_datapath());
+        name == Some(DATAPATHS) && needs_datapath || names.iter().any(|name| test.matches(name))
+    });
+    Ok(tests)
+}
+
+/// Tests on one kernel.
 struct Run {
     /// Kernel and architecture, as on the command line.
     label: String,
-    done: Vec<FinishedTest>,
     /// Cells of the kernel's row in the table, with the heading of each.
     features: Vec<(String, String)>,
 }
 
 impl Run {
-    fn tests(&mut self, kernel: Kernel, arch: Arch, name: Option<&str>) -> Result<()> {
-        let group = [SMOKE, DATAPATHS]
-            .into_iter()
-            .find(|group| name == Some(group.name));
-        let selections = match (name, &group) {
-            (_, Some(group)) => {
-                (group.members.iter().copied().map(Selection::find)).collect::<Result<_>>()?
-            }
-            (None, _) => vec![Selection::end_to_end()],
-            (Some(two_machines::NAME), _) => Vec::new(),
-            (Some(name), _) => vec![Selection::find(name)?],
+    fn tests(&mut self, results: &mut Results, kernel: Kernel, arch: Arch, name: Option<&str>) -> Result<()> {
+        let options = match name {
+            None => [
+                "--workspace",
+                "--test",
+                END_TO_END,
+                "--test=bpf_programs",
+                "--test=sleeve_tap",
+            ]
+            .map(str::to_owned)
+            .into(),
+            Some(SMOKE | DATAPATHS | two_machines::NAME) => selection::cargo_options(END_TO_END)?,
+            Some(name) => selection::cargo_options(name)?,
         };
-        setup::run(setup::Detail::Changes)?;
-        if name.is_none_or(|name| name == DATAPATHS.name) {
-            setup::install_test_programs();
-        }
+        setup::for_tests()?;
         let guest = Guest::prepare(kernel, arch)?;
-        if name != Some(SMOKE.name)
-            && let Err(error) = unpack_open_vswitch()
-        {
-            println!("  left out: {error:#}");
+        if name != Some(SMOKE) {
+            unpack_open_vswitch()?;
         }
         self.features.push(("release".to_owned(), guest.release.clone()));
-        let programs = crate::build::programs_for(arch)?;
+        // Everything is built first, because a machine does not notice when files of the host change.
+        let programs = build::programs_with(&options, arch)?;
         if name.is_none_or(|name| name == two_machines::NAME) {
-            let mut results = Results::default();
-            let name = format!("{}: {}", self.label, two_machines::NAME);
-            results.check(&name, || two_machines::run(&guest, &programs));
-            self.done.extend(results.0);
+            let start = Instant::now();
+            let result = two_machines::run(&guest, &programs);
+            results.tests.push(self.finish(two_machines::NAME, start, result));
         }
-        if selections.is_empty() {
+        if name == Some(two_machines::NAME) {
             return Ok(());
         }
-        // Everything is built first, because a machine does not notice when files of the host change.
-        let mut built = Vec::new();
-        for selection in &selections {
-            for options in &selection.binaries {
-                let binaries = binaries::build(options, arch)?;
-                built.extend(binaries.into_iter().map(|binary| (selection, binary)));
-            }
-        }
+        let build = Build::new(&options, arch)?;
+
         let mut machine = Machine::boot(&guest)?;
         let mut tests = Vec::new();
-        for (selection, binary) in built {
-            let all = binary.tests_in(&mut machine)?;
-            tests.extend(all.into_iter().filter(|test| selection.has(test)));
+        for binary in &build.binaries {
+            tests.extend(binary.tests(|script| machine.output(script))?);
         }
-        for selection in &selections {
-            let is_found = tests.iter().any(|test| selection.has(test));
-            ensure!(is_found, "no test is called {}", selection.name);
+        let mut tests = select(tests, name)?;
+        // The kernel of a group was chosen for it, so none of its tests is skipped.
+        if !matches!(name, Some(SMOKE | DATAPATHS)) {
+            // Kubernetes is too slow in an emulated machine.
+            tests = results.runnable(tests, |one| {
+                one != Requirement::Kubernetes && machine.output(&one.probe()).is_ok()
+            });
         }
-        for (number, test) in (1..).zip(&tests) {
-            println!("{number:>5}/{} {}", tests.len(), test.name());
-            self.test(&mut machine, test, group.is_some())?;
+        ensure!(!tests.is_empty(), "this kernel can run none of these tests");
+
+        let mut finished = Vec::new();
+        for (result, output) in self.side_by_side(&guest, machine, &tests)? {
+            for (name, value) in output
+                .lines()
+                .filter_map(|line| line.split_once(FEATURE)?.1.split_once(": "))
+            {
+                println!("  {name}: {value}");
+                self.features.push((name.to_owned(), value.to_owned()));
+            }
+            finished.push(result);
         }
+        results.record(finished, |index| {
+            let again = Machine::boot(&guest).map(|mut machine| self.test(&mut machine, &tests[index]));
+            again.is_ok_and(|(result, _)| result.outcome == Outcome::Passed)
+        });
         Ok(())
     }
 
-    fn test(&mut self, machine: &mut Machine, test: &Test, must_run: bool) -> Result<()> {
-        let (start, mut output) = (Instant::now(), String::new());
-        let code = machine.stream(&test.script(), TIMEOUT, |line| output.extend([line, "\n"]));
-        let mut outcome = Outcome::from_output(matches!(code, Ok(0)), &output);
-        if must_run && let Some(why) = wrongly_skipped(&test.name(), &outcome, &output, MAY_SKIP) {
-            output += &why;
-            outcome = Outcome::Failed;
+    /// Divides the tests among `first` and further machines. Returns the result and the output of each, in their order.
+    fn side_by_side(&self, guest: &Guest, first: Machine, tests: &[Test]) -> Result<Vec<(Finished, String)>> {
+        let next = AtomicUsize::new(0);
+        let work = |mut idle: Option<Machine>| -> Result<Vec<_>> {
+            let mut done = Vec::new();
+            loop {
+                let index = next.fetch_add(1, Ordering::Relaxed);
+                let Some(test) = tests.get(index) else {
+                    return Ok(done);
+                };
+                let mut machine = idle.take().map_or_else(|| Machine::boot(guest), Ok)?;
+                let (result, output) = self.test(&mut machine, test);
+                // After a failure, the machine may be useless.
+                if result.outcome == Outcome::Passed {
+                    idle = Some(machine);
+                }
+                done.push((index, (result, output)));
+            }
+        };
+        // A machine often waits, so there is one more than there are processors.
+        let machines = (thread::available_parallelism()?.get() + 1)
+            .min(MAX_MACHINES)
+            .min(tests.len());
+        thread::scope(|scope| {
+            let others: Vec<_> = (1..machines).map(|_| scope.spawn(|| work(None))).collect();
+            let mut done = work(Some(first))?;
+            for other in others {
+                done.extend(other.join().map_err(|_| anyhow!("a thread has panicked"))??);
+            }
+            done.sort_by_key(|(index, _)| *index);
+            Ok(done.into_iter().map(|(_, result)| result).collect())
+        })
+    }
+
+    /// Runs one test, and returns its result and its output.
+    fn test(&self, machine: &mut Machine, test: &Test) -> (Finished, String) {
+        let start = Instant::now();
+        let mut output = String::new();
+        let result = match machine.stream(&test.script(), TIMEOUT, |line| output.extend([line, "\n"])) {
+            Ok(0) if output.contains("test result: ok. 1 passed") => Ok(()),
+            Ok(code) => Err(anyhow!("{output}exit status {code}")),
+            Err(error) => Err(anyhow!("{output}{error:#}")),
+        };
+        (self.finish(&test.function, start, result), output)
+    }
+
+    fn finish(&self, test: &str, start: Instant, result: Result<()>) -> Finished {
+        let time = start.elapsed();
+        let seconds = time.as_secs_f64();
+        match &result {
+            Ok(()) => println!("  PASS [{seconds:>6.1}s] {test}"),
+            Err(error) => println!("  FAIL [{seconds:>6.1}s] {test}\n{error:#}"),
         }
-        if outcome == Outcome::Failed {
-            println!("\n{output}");
+        Finished {
+            name: format!("{}: {test}", self.label),
+            outcome: if result.is_ok() {
+                Outcome::Passed
+            } else {
+                Outcome::Failed
+            },
+            time,
         }
-        let features = output
-            .lines()
-            .filter_map(|line| line.split_once(FEATURE)?.1.split_once(": "));
-        for (name, value) in features {
-            println!("{:8}{name}: {value}", "");
-            self.features.push((name.to_owned(), value.to_owned()));
-        }
-        let (name, time) = (format!("{}: {}", self.label, test.name()), start.elapsed());
-        println!("{:8}{outcome}, after {:.1} s", "", time.as_secs_f64());
-        self.done.push(FinishedTest { name, outcome, time });
-        code.map(drop)
     }
 
     /// Replaces the kernel's row in the table, or adds it. The table's headings select the features.
-    fn write_row(&mut self) -> Result<()> {
-        let passed = self.done.iter().filter(|done| done.outcome == Outcome::Passed);
-        let summary = format!("{} of {} passed", passed.count(), self.done.len());
+    fn write_row(&mut self, tests: &[Finished]) -> Result<()> {
+        let passed = tests.iter().filter(|test| test.outcome == Outcome::Passed);
+        let summary = format!("{} of {} passed", passed.count(), tests.len());
         self.features.push(("smoke group".to_owned(), summary));
         self.features.push(("kernel".to_owned(), self.label.clone()));
         let text = fs::read_to_string(root().join(TABLE))?;
@@ -191,40 +247,5 @@ impl Run {
         lines.retain(|line| !line.starts_with(&own));
         lines.insert(at, &row);
         Ok(fs::write(root().join(TABLE), lines.join("\n") + "\n")?)
-    }
-}
-
-/// Returns a message if a test has ended without a failure, but has not run, and `allowed` does not excuse that.
-fn wrongly_skipped(test: &str, outcome: &Outcome, output: &str, allowed: &[(&str, &str)]) -> Option<String> {
-    let reason = match outcome {
-        Outcome::Skipped(reason) if !allowed.contains(&(test, reason)) => reason,
-        Outcome::Passed if !output.contains("test result: ok. 1 passed") => "it has reported no result",
-        _ => return None,
-    };
-    Some(format!(
-        "{test} must run on this kernel, but was skipped: {reason}. Provide what it needs, or add it to MAY_SKIP in {}",
-        file!()
-    ))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_listed_test_may_be_skipped_and_only_for_its_reason() {
-        let result = "test result: ok. 1 passed; 0 failed";
-        for (test, output, is_wrong) in [
-            ("a", result.to_owned(), false),
-            ("a", format!("SKIPPED a: needs Docker\n{result}"), false),
-            ("a", format!("SKIPPED a: needs root\n{result}"), true),
-            ("b", format!("SKIPPED b: needs Docker\n{result}"), true),
-            ("b", "test b ... ignored".to_owned(), true),
-            ("b", "test result: ok. 0 passed; 0 failed".to_owned(), true),
-        ] {
-            let outcome = Outcome::from_output(true, &output);
-            let found = wrongly_skipped(test, &outcome, &output, &[("a", "needs Docker")]);
-            assert_eq!(found.is_some(), is_wrong, "{test}: {output}");
-        }
     }
 }

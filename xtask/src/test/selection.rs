@@ -7,8 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, ensure};
 use serde::Deserialize;
 
-use super::binaries::Test;
-use crate::shell::cargo;
+use crate::shell::{cargo, stdout_of};
 
 /// Relevant part of the output of `cargo metadata`.
 #[derive(Deserialize)]
@@ -30,78 +29,42 @@ struct Target {
     test: bool,
 }
 
-/// Selected tests: all, or those that match a name.
-pub struct Selection {
-    /// `MODULE::FUNCTION`, or the beginning or end of that; empty for all tests in `binaries` except those of
-    /// Kubernetes.
-    pub name: String,
-    /// Cargo options for the necessary builds, one list per binary.
-    pub binaries: Vec<Vec<String>>,
-    /// True if some of the tests run the programs of the workspace.
-    pub end_to_end: bool,
-}
-
-impl Selection {
-    /// Selects all end-to-end tests, and those of the BPF programs.
-    pub fn end_to_end() -> Self {
-        let options = |package| ["--package", package, "--test", "*"].map(str::to_owned).into();
-        Self {
-            name: String::new(),
-            binaries: vec![options("weave-overlay"), options("weave-tests")],
-            end_to_end: true,
-        }
+/// Returns the options with which Cargo builds the tests called `name`: a crate, a file in a directory `tests`, or a test.
+///
+/// # Errors
+/// If there are no such tests.
+pub fn cargo_options(name: &str) -> Result<Vec<String>> {
+    let metadata = stdout_of(cargo().args(["metadata", "--no-deps", "--format-version=1", "--locked"]))?;
+    let packages = serde_json::from_str::<Metadata>(&metadata)?.packages;
+    let name = name.replace('-', "_");
+    let first = name.split("::").next().unwrap_or_default();
+    let function = format!("fn {}(", name.rsplit("::").next().unwrap_or_default());
+    let all = packages
+        .iter()
+        .flat_map(|package| package.targets.iter().map(move |target| (package, target)));
+    let all = all.filter(|(_, target)| target.test);
+    let mut found: Vec<_> = all
+        .clone()
+        .filter(|(_, target)| target.is_called(first))
+        .collect();
+    if found.is_empty() {
+        found = all.filter(|(_, target)| target.contains(&function)).collect();
     }
-
-    /// Looks up a name: a crate, a file in a directory `tests`, or a test.
-    pub fn find(name: &str) -> Result<Self> {
-        let mut command = cargo();
-        command.args(["metadata", "--no-deps", "--format-version=1", "--locked"]);
-        let output = command.output()?;
-        ensure!(
-            output.status.success(),
-            "{}",
-            String::from_utf8_lossy(&output.stderr)
-        );
-        let packages = serde_json::from_slice::<Metadata>(&output.stdout)?.packages;
-        let name = name.replace('-', "_");
-        let first = name.split("::").next().unwrap_or_default();
-        let function = format!("fn {}(", name.rsplit("::").next().unwrap_or_default());
-        let by_name = |target: &Target| target.name.replace('-', "_") == first;
-        let all = || {
-            packages
-                .iter()
-                .flat_map(|package| package.targets.iter().map(move |t| (package, t)))
-        };
-        let mut found: Vec<_> = all()
-            .filter(|(_, target)| target.test && by_name(target))
-            .collect();
-        if found.is_empty() {
-            found = all()
-                .filter(|(_, target)| target.test && target.contains(&function))
-                .collect();
-        }
-        ensure!(!found.is_empty(), "no crate, file or test is called {name}");
-        Ok(Self {
-            end_to_end: found
-                .iter()
-                .any(|(package, target)| target.is("test") && package.name != "weave-sim"),
-            binaries: found
-                .iter()
-                .map(|(package, target)| target.options(package))
-                .collect(),
-            name,
-        })
-    }
-
-    /// Returns true if the test is selected.
-    pub fn has(&self, test: &Test) -> bool {
-        let (test, name) = (test.name(), &self.name);
-        if name.is_empty() {
-            // Kubernetes is too slow in an emulated machine.
-            return !test.starts_with(super::KUBERNETES);
-        }
-        test == *name || test.starts_with(&format!("{name}::")) || test.ends_with(&format!("::{name}"))
-    }
+    ensure!(!found.is_empty(), "no crate, file or test is called {name}");
+    let options: &[&str] = match found[..] {
+        [(_, target)] if target.is("test") => &["--workspace", "--test", &target.name],
+        [(_, target)] if target.is("bin") => &["--workspace", "--bin", &target.name],
+        // `--workspace` would build the tests of all libraries. These two packages have none, but select the same features.
+        [(package, _)] => &[
+            "--package=weave-ctl",
+            "--package=xtask-lab",
+            "--package",
+            &package.name,
+            "--lib",
+        ],
+        _ => &["--workspace", "--tests"],
+    };
+    Ok(options.iter().copied().map(str::to_owned).collect())
 }
 
 impl Target {
@@ -109,17 +72,11 @@ impl Target {
         self.kind.iter().any(|own| own == kind)
     }
 
-    /// Returns the options with which Cargo builds only this target, and reuses the libraries of [`crate::build`].
-    fn options(&self, package: &Package) -> Vec<String> {
-        let options: &[&str] = if self.is("test") {
-            &["--workspace", "--test", &self.name]
-        } else if self.is("bin") {
-            &["--workspace", "--bin", &self.name]
-        } else {
-            // `--workspace` would build all libraries' tests. weave-ctl has no library, but selects the same features.
-            &["--package", "weave-ctl", "--package", &package.name, "--lib"]
-        };
-        options.iter().copied().map(str::to_owned).collect()
+    /// Returns whether this is the name of the target, or of one of its files in `tests`.
+    fn is_called(&self, name: &str) -> bool {
+        let has_modules = self.is("test") && self.src_path.ends_with("main.rs");
+        self.name.replace('-', "_") == name
+            || has_modules && self.src_path.with_file_name(format!("{name}.rs")).exists()
     }
 
     /// Returns true if the target's sources contain the text. A file in `tests` includes the directory of its name;

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
-use super::runner::TIMEOUT;
+use super::kernels::TIMEOUT;
 use crate::vm::{Guest, Machine, quote};
 
 /// Name of the test on the command line.

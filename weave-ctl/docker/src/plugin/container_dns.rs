@@ -393,10 +393,9 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn unknown_names_are_forwarded_to_docker() {
-        let Some(ns) = in_new_netns(|| Netns::current().unwrap()) else {
-            return;
-        };
+        let ns = in_new_netns(|| Netns::current().unwrap());
         ns.run(|| run("ip", "link set lo up")).await.unwrap();
         ns.run(spawn_fake_docker_dns).await.unwrap();
         let (_server, container_dns) = start_dns();
@@ -431,10 +430,9 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn an_old_kernel_is_tried_once() {
-        let Some(ns) = in_new_netns(|| Netns::current().unwrap()) else {
-            return;
-        };
+        let ns = in_new_netns(|| Netns::current().unwrap());
         let (_server, container_dns) = start_dns();
         let container = Container {
             endpoints: BTreeSet::from(["one".to_owned()]),

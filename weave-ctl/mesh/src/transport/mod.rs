@@ -99,7 +99,7 @@ pub struct Reader {
 
 impl Reader {
     /// Returns the next message, which must arrive completely within 60 s. Messages to be skipped (see
-    /// [`Message::decode`]) only increase [`Self::skipped`]. After an error nothing more can be read.
+    /// [`Message::decode`]) only increase `Self::skipped`. After an error nothing more can be read.
     ///
     /// Cancel safe: the next call continues where a cancelled one stopped, with the same deadline.
     pub async fn next(&mut self) -> Result<Message, TransportError> {

@@ -29,6 +29,15 @@ use crate::roster::token::Token;
 use crate::roster::{Applicant, Credentials, Hex, PublicKey, Purpose, Refusal, Role, Roster, SecretKey};
 use crate::secrets::with_wiped_stack;
 
+/// Returns the cryptography for TLS.
+#[expect(
+    deprecated,
+    reason = "rustls advises against ring only because it has no post-quantum key exchange"
+)]
+fn provider() -> tokio_rustls::rustls::crypto::CryptoProvider {
+    ring::default_provider()
+}
+
 /// DER before the 32 bytes of an Ed25519 key: of a private one in PKCS #8, and of a public one (RFC 8410).
 const PRIVATE_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 const PUBLIC_PREFIX: &[u8] = b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";
@@ -49,7 +58,7 @@ pub(crate) enum Hello {
     Refused(Refusal, Vec<String>),
 }
 
-/// Encodes the answer to a [`Hello::Join`].
+/// Encodes the answer to a `Hello::Join`.
 #[must_use]
 pub fn join_answer(result: Result<Vec<String>, Refusal>) -> Vec<u8> {
     let hello = result.map_or_else(|why| Hello::Refused(why, Vec::new()), Hello::Joined);
@@ -78,7 +87,7 @@ macro_rules! verify_signatures {
             key: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            let algorithms = ring::default_provider().signature_verification_algorithms;
+            let algorithms = provider().signature_verification_algorithms;
             verify_tls13_signature_with_raw_key(message, &key.as_ref().into(), signature, &algorithms)
         }
 
@@ -142,7 +151,7 @@ async fn start_tls(
     let public = [PUBLIC_PREFIX, &key.public().0].concat();
     let signer = ring::sign::any_eddsa_type(&private.as_slice().into())?;
     let ours = Arc::new(CertifiedKey::new(vec![public.into()], signer));
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(provider());
     let tcp = tokio::io::join(
         std::mem::replace(&mut link.reader.half, Box::new(tokio::io::empty())),
         std::mem::replace(&mut link.writer.half, Box::new(tokio::io::sink())),

@@ -19,8 +19,8 @@ use crate::testing::{Sleeper, ip, ip_link, new_host, new_netns, sysctl, with_own
 
 const MTU: u32 = 1376;
 
-async fn host() -> Option<Netlink> {
-    let nl = new_host().await?;
+async fn host() -> Netlink {
+    let nl = new_host().await;
     let config = BridgeConfig {
         name: "weave".to_owned(),
         mac: [0x7a, 0x9f, 0x31, 0xc2, 0x4d, 0x18],
@@ -28,7 +28,7 @@ async fn host() -> Option<Netlink> {
         ipv6: None,
     };
     ensure(&nl, &config).await.unwrap();
-    Some(nl)
+    nl
 }
 
 fn cidrs(texts: &[&str]) -> Vec<Cidr> {
@@ -73,9 +73,10 @@ async fn detach(nl: &Netlink, ns: &Netns, gone: &[&str]) {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn an_attached_container_is_configured_as_specified() {
-    let Some(nl) = host().await else { return };
-    let Some(ns) = new_netns() else { return };
+    let nl = host().await;
+    let ns = new_netns();
     let request = request(&ns, "vethwepl1234567", &["10.32.0.1/12", "10.2.1.5/24"]);
     let first = attach(&nl, &request).await.unwrap();
     let again = attach(&nl, &request).await.unwrap();
@@ -109,9 +110,10 @@ async fn an_attached_container_is_configured_as_specified() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn options_are_applied() {
-    let Some(nl) = host().await else { return };
-    let Some(ns) = new_netns() else { return };
+    let nl = host().await;
+    let ns = new_netns();
     let custom = AttachRequest {
         interface: Interface {
             name: "eth0".to_owned(),
@@ -130,11 +132,10 @@ async fn options_are_applied() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn two_containers_communicate() {
-    let Some(nl) = host().await else { return };
-    let (Some(one), Some(two)) = (new_netns(), new_netns()) else {
-        return;
-    };
+    let nl = host().await;
+    let (one, two) = (new_netns(), new_netns());
     attach(&nl, &request(&one, "vethwepl1", &["10.32.0.1/12"]))
         .await
         .unwrap();
@@ -163,9 +164,10 @@ async fn two_containers_communicate() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_new_address_is_announced() {
-    let Some(nl) = host().await else { return };
-    let Some(ns) = new_netns() else { return };
+    let nl = host().await;
+    let ns = new_netns();
     let socket = nl
         .ns()
         .run(|| {
@@ -193,9 +195,10 @@ async fn a_new_address_is_announced() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_failed_attachment_leaves_no_interface() {
-    let Some(nl) = host().await else { return };
-    let Some(ns) = new_netns() else { return };
+    let nl = host().await;
+    let ns = new_netns();
     // The kernel refuses a multicast address on an interface.
     let error = attach(&nl, &request(&ns, "vethwepl5", &["224.0.0.9/24"]))
         .await
@@ -210,9 +213,10 @@ async fn a_failed_attachment_leaves_no_interface() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn errors_name_the_cause() {
-    let Some(nl) = host().await else { return };
-    let Some(ns) = new_netns() else { return };
+    let nl = host().await;
+    let ns = new_netns();
     let text = async |request: AttachRequest<'_>| attach(&nl, &request).await.unwrap_err().to_string();
 
     let no_bridge = AttachRequest {
@@ -236,9 +240,10 @@ async fn errors_name_the_cause() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn detaching_keeps_the_other_addresses_of_a_subnet() {
-    let Some(nl) = host().await else { return };
-    let Some(ns) = new_netns() else { return };
+    let nl = host().await;
+    let ns = new_netns();
     let held = ["10.2.1.1/24", "10.2.1.2/24", "10.32.0.1/12"];
     attach(&nl, &request(&ns, "vethwepl1", &held)).await.unwrap();
     let shown = || async {
@@ -253,11 +258,10 @@ async fn detaching_keeps_the_other_addresses_of_a_subnet() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn containers_are_listed_and_get_a_new_mtu() {
-    let Some(nl) = host().await else { return };
-    let (Some(one), Some(two)) = (new_netns(), new_netns()) else {
-        return;
-    };
+    let nl = host().await;
+    let (one, two) = (new_netns(), new_netns());
     let (first, second) = (Sleeper::in_ns(&one).await, Sleeper::in_ns(&two).await);
     let attached = attach(&nl, &request(&one, "vethwepl1", &["10.32.0.1/12"]))
         .await
@@ -296,9 +300,10 @@ async fn containers_are_listed_and_get_a_new_mtu() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn all_spellings_of_a_named_namespace_have_the_same_id() {
     with_own_run(|| async {
-        let nl = host().await.unwrap();
+        let nl = host().await;
         ip(nl.ns(), "netns add web").await;
         let web = resolve("netns:web").unwrap().unwrap();
         let holder = Sleeper::in_ns(&web.ns).await;
@@ -331,9 +336,10 @@ fn all_spellings_of_a_named_namespace_have_the_same_id() {
 /// The alias of the host end contains exactly the assigned addresses: removed addresses are deleted from the alias, and
 /// addresses that the container has added itself are never included.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn the_alias_contains_the_assigned_addresses() {
-    let Some(nl) = host().await else { return };
-    let Some(ns) = new_netns() else { return };
+    let nl = host().await;
+    let ns = new_netns();
     let stored = || async {
         let alias = nl.link("vethwepl1").await.unwrap().alias.unwrap();
         Identity::from_alias(&alias).unwrap()
@@ -366,9 +372,10 @@ async fn the_alias_contains_the_assigned_addresses() {
 
 /// The container starts with IPv6 turned off, as it does with Docker.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn containers_get_ipv6_addresses_derived_from_their_ipv4_addresses() {
-    let Some(nl) = host().await else { return };
-    let Some(ns) = new_netns() else { return };
+    let nl = host().await;
+    let ns = new_netns();
     let ranges = ["fd77::/64", "fd78::/64"];
     let [old, new] = ranges.map(|prefix| Some(Ipv6Range::new(cidrs(&["10.32.0.0/12"])[0], prefix).unwrap()));
     ipv6::store_range(&nl, &nl.link("weave").await.unwrap(), old)

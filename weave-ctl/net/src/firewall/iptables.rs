@@ -335,7 +335,6 @@ pub(super) fn removal_script(table: &str, listed: &str, chains: &[&str], others:
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use std::io::Write as _;
 
     use super::*;
     use crate::gateway::Subnet;
@@ -366,14 +365,12 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root, iptables-legacy"]
     async fn chains_are_installed_repaired_and_removed_in_each_table() {
-        let Some(ns) = new_netns() else { return };
+        let ns = new_netns();
         for table in TABLES {
             let programs = table.programs;
-            if restore(&ns, programs.restore, FIREWALL.to_owned()).await.is_err() {
-                let _ = writeln!(std::io::stderr(), "skipped: {programs:?} does not work here");
-                continue;
-            }
+            restore(&ns, programs.restore, FIREWALL.to_owned()).await.unwrap();
             let listed = || async { table.rules(&ns).await.unwrap().unwrap().1.0 };
             let before = listed().await;
             restore(&ns, programs.restore, WEAVE_NET_RULES.to_owned())
@@ -445,8 +442,9 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn tables_that_drop_nothing_are_not_changed() {
-        let Some(ns) = new_netns() else { return };
+        let ns = new_netns();
         let mut chains = Chains::default();
         match chains.reconcile(&ns, &traffic(&["10.32.0.0/12"]), false).await {
             Err(NetError::NoProgram(_)) => return,
@@ -459,8 +457,9 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn a_failure_of_the_program_for_ipv6_is_an_error() {
-        let Some(ns) = new_netns() else { return };
+        let ns = new_netns();
         assert!(
             Table::new(true, false, "false", "false")
                 .rules(&ns)

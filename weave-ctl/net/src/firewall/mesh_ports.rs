@@ -389,8 +389,9 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn the_kernel_accepts_repeated_installation() {
-        let Some(nl) = new_host().await else { return };
+        let nl = new_host().await;
         let links = [
             link(1, "lo", "", 0),
             link(2, "eth0", "veth", 0),

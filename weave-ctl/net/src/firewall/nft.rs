@@ -170,8 +170,9 @@ mod tests {
     use crate::testing::new_host;
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn missing_tables_are_detected_in_each_family() {
-        let Some(nl) = new_host().await else { return };
+        let nl = new_host().await;
         for family in ["ip", "ip6", "inet"] {
             assert!(nl.ns().run(|| is_missing(family, "t")).await.unwrap().unwrap());
             run_script(nl.ns(), format!("add table {family} t"))

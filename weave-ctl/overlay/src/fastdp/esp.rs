@@ -97,7 +97,7 @@ impl States {
         self.offered_at = now;
     }
 
-    /// Handles [`Message::InUse`].
+    /// Handles `Message::InUse`.
     pub fn confirm(&mut self, now: Now) {
         if !self.offered.is_empty() {
             let older = std::mem::replace(&mut self.inbound, std::mem::take(&mut self.offered));

@@ -306,7 +306,7 @@ impl Engine {
     }
 
     /// Sends a special frame at once. Must be called in the engine's network namespace. A frame too long for
-    /// the path is reported as [`PathEvent::TooBig`], and is not an error.
+    /// the path is reported as `PathEvent::TooBig`, and is not an error.
     ///
     /// # Errors
     ///

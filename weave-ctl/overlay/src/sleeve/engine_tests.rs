@@ -37,12 +37,12 @@ struct Host {
 
 impl Host {
     /// Creates host number `number` with the address 10.9.0.`number`.
-    async fn new(number: u64) -> Option<Self> {
+    async fn new(number: u64) -> Self {
         Self::with_source(number, FrameSource::Bridge).await
     }
 
-    async fn with_source(number: u64, source: FrameSource) -> Option<Self> {
-        let ns = in_new_netns(|| Netns::current().unwrap())?;
+    async fn with_source(number: u64, source: FrameSource) -> Self {
+        let ns = in_new_netns(|| Netns::current().unwrap());
         let name = PeerName::from_u64(0x0200_0000_0000 + number).unwrap();
         let events = Arc::new(Mutex::new(Vec::new()));
         let seen = Arc::clone(&events);
@@ -71,7 +71,7 @@ impl Host {
         host.ip(&format!("address add 10.9.0.{number}/24 dev sleeve"))
             .await;
         host.ip("link set lo up").await;
-        Some(host)
+        host
     }
 
     async fn command(&self, program: &'static str, args: &str) -> (bool, String) {
@@ -278,24 +278,22 @@ fn underlay_address(ipv6: bool, conn: ConnId, end: u8) -> IpAddr {
     }
 }
 
-async fn pair(sealed: bool) -> Option<(Host, Host)> {
+async fn pair(sealed: bool) -> (Host, Host) {
     pair_over(Headers { ipv6: false, sealed }).await
 }
 
-async fn pair_over(headers: Headers) -> Option<(Host, Host)> {
-    let (a, b) = (Host::new(1).await?, Host::new(2).await?);
+async fn pair_over(headers: Headers) -> (Host, Host) {
+    let (a, b) = (Host::new(1).await, Host::new(2).await);
     a.connect_over(&b, 1, headers).await;
     a.engine
         .set_tables(tables(&[&a, &b], &[(&b, 1)], &[(&a, &[(&b, 1)])]));
     b.engine
         .set_tables(tables(&[&a, &b], &[(&a, 1)], &[(&b, &[(&a, 1)])]));
-    Some((a, b))
+    (a, b)
 }
 
 async fn check_transfers(headers: Headers) {
-    let Some((a, b)) = pair_over(headers).await else {
-        return;
-    };
+    let (a, b) = pair_over(headers).await;
     let mtu = 1500 - headers.mtu_overhead();
     for bytes in [0, 56, 1300] {
         a.assert_ping(&b, bytes).await;
@@ -329,6 +327,7 @@ async fn check_transfers(headers: Headers) {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn unencrypted_frames_are_transferred() {
     for ipv6 in [false, true] {
         check_transfers(Headers { ipv6, sealed: false }).await;
@@ -336,6 +335,7 @@ async fn unencrypted_frames_are_transferred() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn encrypted_frames_are_transferred() {
     for ipv6 in [false, true] {
         check_transfers(Headers { ipv6, sealed: true }).await;
@@ -343,11 +343,10 @@ async fn encrypted_frames_are_transferred() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn special_frames_are_reported_as_events() {
     for (ipv6, sealed) in [(false, false), (false, true), (true, false), (true, true)] {
-        let Some((a, b)) = pair_over(Headers { ipv6, sealed }).await else {
-            return;
-        };
+        let (a, b) = pair_over(Headers { ipv6, sealed }).await;
         let from = SocketAddr::new(underlay_address(ipv6, 1, 1), PORT);
         let conn_uid = 0x0123_4567_89ab_cdef;
         a.send(1, SpecialFrame::Heartbeat { conn_uid }).await.unwrap();
@@ -366,8 +365,9 @@ async fn special_frames_are_reported_as_events() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_smaller_path_mtu_is_reported_to_daemon_and_containers() {
-    let Some((a, b)) = pair(true).await else { return };
+    let (a, b) = pair(true).await;
     for host in [&a, &b] {
         host.set_mtu(1414).await;
     }
@@ -401,12 +401,10 @@ async fn a_smaller_path_mtu_is_reported_to_daemon_and_containers() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn frames_are_relayed_by_a_third_peer() {
     for sealed in [false, true] {
-        let (Some(a), Some(b), Some(relay)) = (Host::new(1).await, Host::new(2).await, Host::new(3).await)
-        else {
-            return;
-        };
+        let (a, b, relay) = (Host::new(1).await, Host::new(2).await, Host::new(3).await);
         a.connect(&relay, 1, sealed).await;
         relay.connect(&b, 2, false).await;
         let all = [&a, &b, &relay];
@@ -429,10 +427,9 @@ async fn frames_are_relayed_by_a_third_peer() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_broadcast_from_an_unexpected_neighbour_is_not_relayed() {
-    let (Some(a), Some(b), Some(relay)) = (Host::new(1).await, Host::new(2).await, Host::new(3).await) else {
-        return;
-    };
+    let (a, b, relay) = (Host::new(1).await, Host::new(2).await, Host::new(3).await);
     a.connect(&relay, 1, false).await;
     relay.connect(&b, 2, false).await;
     let all = [&a, &b, &relay];
@@ -457,11 +454,10 @@ async fn a_broadcast_from_an_unexpected_neighbour_is_not_relayed() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_broadcast_to_several_neighbours_is_sent_by_one_system_call() {
     for sealed in [false, true] {
-        let (Some(a), Some(b), Some(c)) = (Host::new(1).await, Host::new(2).await, Host::new(3).await) else {
-            return;
-        };
+        let (a, b, c) = (Host::new(1).await, Host::new(2).await, Host::new(3).await);
         a.connect(&b, 1, sealed).await;
         a.connect(&c, 2, sealed).await;
         let all = [&a, &b, &c];
@@ -495,8 +491,9 @@ async fn a_broadcast_to_several_neighbours_is_sent_by_one_system_call() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn malformed_and_forged_datagrams_are_dropped() {
-    let Some((a, b)) = pair(false).await else { return };
+    let (a, b) = pair(false).await;
     // An encrypted connection with a peer that does not exist.
     let absent_peer = PeerName::from_u64(0x99).unwrap();
     let session = Some(Session {
@@ -570,8 +567,9 @@ async fn malformed_and_forged_datagrams_are_dropped() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn unencrypted_data_from_another_address_is_dropped() {
-    let Some((a, b)) = pair(false).await else { return };
+    let (a, b) = pair(false).await;
     a.assert_ping(&b, 56).await;
     a.ip("address add 192.0.1.7/24 dev v1").await;
     let state = |local| PathState {
@@ -714,13 +712,12 @@ fn receive_text(socket: &UdpSocket) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn prefixes_select_the_destination_and_tags_name_the_source() {
-    let (Some(a), Some(b)) = (
+    let (a, b) = (
         Host::with_source(1, FrameSource::Bpf).await,
         Host::with_source(2, FrameSource::Bpf).await,
-    ) else {
-        return;
-    };
+    );
     a.connect(&b, 1, false).await;
     let ids = [(a.name, 0x123), (b.name, 0xabc)];
     let mut tables_a = tables(&[&a, &b], &[(&b, 1)], &[(&a, &[(&b, 1)])]);
@@ -758,10 +755,9 @@ impl super::coalesce::Sink for TapSink {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn the_kernel_accepts_super_packets_with_a_vlan_tag() {
-    let Some(ns) = in_new_netns(|| Netns::current().unwrap()) else {
-        return;
-    };
+    let ns = in_new_netns(|| Netns::current().unwrap());
     let received = ns.run(|| {
         let mut sink = TapSink(super::tap::Tap::open("sleeve", 1).unwrap().remove(0));
         let seen = packet_socket("sleeve", true);
@@ -794,10 +790,9 @@ async fn the_kernel_accepts_super_packets_with_a_vlan_tag() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn the_engine_learns_addresses_of_peers_without_short_id() {
-    let (Some(a), Some(b)) = (Host::new(1).await, Host::with_source(2, FrameSource::Bpf).await) else {
-        return;
-    };
+    let (a, b) = (Host::new(1).await, Host::with_source(2, FrameSource::Bpf).await);
     a.connect(&b, 1, false).await;
     a.engine
         .set_tables(tables(&[&a, &b], &[(&b, 1)], &[(&a, &[(&b, 1)])]));
@@ -816,10 +811,9 @@ async fn the_engine_learns_addresses_of_peers_without_short_id() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn frames_are_relayed_to_the_fast_path() {
-    let (Some(a), Some(relay), Some(b)) = (Host::new(1).await, Host::new(3).await, Host::new(2).await) else {
-        return;
-    };
+    let (a, relay, b) = (Host::new(1).await, Host::new(3).await, Host::new(2).await);
     a.connect(&relay, 1, true).await;
     relay.connect(&b, 2, false).await;
     let all = [&a, &b, &relay];
@@ -873,8 +867,9 @@ async fn frames_are_relayed_to_the_fast_path() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn dropping_the_engine_removes_the_tap_and_closes_the_port() {
-    let Some(host) = Host::new(1).await else { return };
+    let host = Host::new(1).await;
     let (_, addresses) = host.command("ip", "-6 -o address show dev sleeve").await;
     assert_eq!(addresses, "", "the TAP must have no link-local address");
     let Host { ns, engine, .. } = host;

@@ -11,7 +11,7 @@ const UNDERLAY: &str = "weave_underlay";
 type Change = fn(&mut Fixture);
 
 /// Pins this thread to its CPU and returns a fixture. Each CPU has its own flow cache, and a test must stay with one.
-fn on_one_cpu(test: &str) -> Option<Fixture> {
+fn on_one_cpu(test: &str) -> Fixture {
     let mut cpus = CpuSet::new();
     cpus.set(sched_getcpu().unwrap()).unwrap();
     sched_setaffinity(nix::unistd::Pid::from_raw(0), &cpus).unwrap();
@@ -76,10 +76,9 @@ fn received() -> [Vec<u8>; 2] {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_packet_that_differs_in_any_bit_gets_its_own_result() {
-    let Some(mut fixture) = on_one_cpu("cache-bits") else {
-        return;
-    };
+    let mut fixture = on_one_cpu("cache-bits");
     for (program, packets, source) in [
         (PORT_PROGRAM, sent(), LOCAL_MAC),
         (UNDERLAY, received(), REMOTE_MAC),
@@ -100,10 +99,9 @@ fn a_packet_that_differs_in_any_bit_gets_its_own_result() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn changes_of_the_maps_apply_to_the_next_packet() {
-    let Some(mut fixture) = on_one_cpu("cache-changes") else {
-        return;
-    };
+    let mut fixture = on_one_cpu("cache-changes");
     let sending: &[(&str, Change)] = &[
         ("address withdrawn", |fixture| {
             let source = datapath::source(LOCAL_MAC, &[], &[]);
@@ -179,10 +177,9 @@ fn changes_of_the_maps_apply_to_the_next_packet() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_program_for_netkit_sends_or_leaves_frames_untouched() {
-    let Some(mut fixture) = on_one_cpu("cache-netkit") else {
-        return;
-    };
+    let mut fixture = on_one_cpu("cache-netkit");
     loader::program(&mut fixture.loaded.ebpf, Hook::Netkit).unwrap();
     let netkit = Hook::Netkit.program();
     for frame in sent() {

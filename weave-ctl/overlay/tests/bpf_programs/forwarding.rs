@@ -3,10 +3,9 @@
 use super::*;
 
 #[test]
+#[ignore = "needs root"]
 fn frames_for_a_known_peer_get_a_vxlan_header() {
-    let Some(mut fixture) = Fixture::new("encap") else {
-        return;
-    };
+    let mut fixture = Fixture::new("encap");
     fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
     let frame = ipv4_frame(REMOTE_MAC, LOCAL_MAC, 100, true);
     let before = fixture.maps.counters().unwrap();
@@ -45,10 +44,9 @@ fn frames_for_a_known_peer_get_a_vxlan_header() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn other_frames_of_a_container() {
-    let Some(mut fixture) = Fixture::new("port") else {
-        return;
-    };
+    let mut fixture = Fixture::new("port");
     fixture.set_local_mac(REMOTE_MAC, VETH);
     let table: [(&str, Vec<u8>, u32, &str); 6] = [
         (
@@ -97,10 +95,9 @@ fn other_frames_of_a_container() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn vxlan_packets_for_this_host_are_decapsulated() {
-    let Some(mut fixture) = Fixture::new("decap") else {
-        return;
-    };
+    let mut fixture = Fixture::new("decap");
     fixture.set_local_mac(LOCAL_MAC, VETH);
     for inner in [
         ipv4_frame(LOCAL_MAC, REMOTE_MAC, 84, true),
@@ -123,10 +120,9 @@ fn vxlan_packets_for_this_host_are_decapsulated() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn verdicts_for_packets_on_the_underlay() {
-    let Some(mut fixture) = Fixture::new("underlay") else {
-        return;
-    };
+    let mut fixture = Fixture::new("underlay");
     fixture.set_local_mac(LOCAL_MAC, VETH);
     let inner = ipv4_frame(LOCAL_MAC, REMOTE_MAC, 60, true);
     let good = vxlan(THEIR_IP, OUR_IP, OUR_ID, THEIR_ID, 64, &inner);
@@ -237,10 +233,9 @@ fn verdicts_for_packets_on_the_underlay() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn vxlan_packets_for_another_peer_are_relayed() {
-    let Some(mut fixture) = Fixture::new("relay") else {
-        return;
-    };
+    let mut fixture = Fixture::new("relay");
     let inner = ipv4_frame(LOCAL_MAC, REMOTE_MAC, 60, true);
     let packet = vxlan(THEIR_IP, OUR_IP, OTHER_ID, THEIR_ID, 64, &inner);
     for xdp in [false, true] {
@@ -264,10 +259,9 @@ fn vxlan_packets_for_another_peer_are_relayed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn no_program_bypasses_ipsec() {
-    let Some(mut fixture) = Fixture::new("ipsec") else {
-        return;
-    };
+    let mut fixture = Fixture::new("ipsec");
     let packet = vxlan(
         THEIR_IP,
         OUR_IP,
@@ -321,10 +315,9 @@ fn no_program_bypasses_ipsec() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn xdp_drops_only_vxlan_packets_of_unknown_senders() {
-    let Some(mut fixture) = Fixture::new("xdp") else {
-        return;
-    };
+    let mut fixture = Fixture::new("xdp");
     let inner = ipv4_frame(LOCAL_MAC, REMOTE_MAC, 60, true);
     let table = [
         (
@@ -355,10 +348,9 @@ fn xdp_drops_only_vxlan_packets_of_unknown_senders() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn only_local_traffic_passes_while_disabled() {
-    let Some(mut fixture) = Fixture::new("stopped") else {
-        return;
-    };
+    let mut fixture = Fixture::new("stopped");
     fixture.set_local_mac(LOCAL_MAC, VETH);
     let config = fixture.maps.config().unwrap();
     fixture.maps.set_config(Config { flags: 0, ..config }).unwrap();

@@ -19,8 +19,8 @@ const fn ip(host: u16) -> Ipv6 {
 }
 
 /// Returns programs and maps of a host with IPv4 and IPv6, one neighbour with IPv4, and two with IPv6.
-fn ipv6_fixture(test: &str) -> Option<Fixture> {
-    let mut fixture = Fixture::new(test)?;
+fn ipv6_fixture(test: &str) -> Fixture {
+    let mut fixture = Fixture::new(test);
     let mut config = fixture.maps.config().unwrap();
     config.local_ips[1] = OUR_IP;
     fixture.maps.set_config(config).unwrap();
@@ -56,7 +56,7 @@ fn ipv6_fixture(test: &str) -> Option<Fixture> {
     });
     fixture.maps.sync_senders(&senders.collect()).unwrap();
     fixture.set_local_mac(LOCAL_MAC, VETH);
-    Some(fixture)
+    fixture
 }
 
 /// Returns frames with an IPv4 and an IPv6 packet of 100 bytes.
@@ -91,10 +91,9 @@ fn vxlan(from: Ipv6, dst: u32, src: u32, hop_limit: u8, inner: &[u8]) -> Vec<u8>
 }
 
 #[test]
+#[ignore = "needs root"]
 fn frames_get_an_ipv6_header() {
-    let Some(mut fixture) = ipv6_fixture("encap6") else {
-        return;
-    };
+    let mut fixture = ipv6_fixture("encap6");
     fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
     for frame in frames(REMOTE_MAC, LOCAL_MAC) {
         let before = fixture.maps.counters().unwrap();
@@ -120,10 +119,9 @@ fn frames_get_an_ipv6_header() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn frames_for_local_containers_lose_the_ipv6_header() {
-    let Some(mut fixture) = ipv6_fixture("decap6") else {
-        return;
-    };
+    let mut fixture = ipv6_fixture("decap6");
     for frame in frames(LOCAL_MAC, REMOTE_MAC) {
         let before = fixture.maps.counters().unwrap();
         let packet = vxlan(THEIR_IP, OUR_ID, THEIR_ID, 64, &frame);
@@ -149,10 +147,9 @@ fn frames_for_local_containers_lose_the_ipv6_header() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn packets_for_other_peers_are_relayed() {
-    let Some(mut fixture) = ipv6_fixture("relay6") else {
-        return;
-    };
+    let mut fixture = ipv6_fixture("relay6");
     let [frame, _] = frames(LOCAL_MAC, REMOTE_MAC);
     let packet = vxlan(THEIR_IP, OTHER_ID, THEIR_ID, 64, &frame);
     for (verdict, out) in [fixture.tc("weave_underlay", &packet), fixture.xdp(&packet)] {

@@ -3,10 +3,9 @@
 use super::*;
 
 #[test]
+#[ignore = "needs root"]
 fn a_moved_address_is_updated_at_once() {
-    let Some(mut fixture) = Fixture::new("moved") else {
-        return;
-    };
+    let mut fixture = Fixture::new("moved");
     fixture.set_remote_mac(LOCAL_MAC, THEIR_ID);
     let before = fixture.maps.counters().unwrap();
     fixture.tc("weave_port", &ipv4_frame([0xff; 6], LOCAL_MAC, 60, true));
@@ -34,10 +33,9 @@ fn a_moved_address_is_updated_at_once() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_peer_cannot_take_over_the_address_of_a_local_container() {
-    let Some(mut fixture) = Fixture::new("taken") else {
-        return;
-    };
+    let mut fixture = Fixture::new("taken");
     fixture
         .maps
         .set_source(

@@ -3,10 +3,9 @@
 use super::*;
 
 #[test]
+#[ignore = "needs root"]
 fn pinned_maps_with_another_layout_are_not_reused() {
-    let Some(fixture) = Fixture::new("shape") else {
-        return;
-    };
+    let fixture = Fixture::new("shape");
     let dir = fixture.dir.0.clone();
     assert!(!fixture.loaded.adopted);
     let again = loader::load(&dir, false).unwrap();
@@ -21,10 +20,9 @@ fn pinned_maps_with_another_layout_are_not_reused() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn pins_of_other_versions_are_removed() {
-    let Some(fixture) = Fixture::new("version") else {
-        return;
-    };
+    let fixture = Fixture::new("version");
     let [old, other] = ["v1", "vault"].map(|name| fixture.dir.0.join(name));
     for dir in [&old, &other] {
         std::fs::create_dir(dir).unwrap();

@@ -5,10 +5,9 @@ use weave_overlay::backend::Backend;
 use super::*;
 
 #[test]
+#[ignore = "needs root"]
 fn traffic_to_a_neighbour_is_reported_once_after_each_check() {
-    let Some(mut fixture) = Fixture::new("traffic") else {
-        return;
-    };
+    let mut fixture = Fixture::new("traffic");
     let mut events = maps::open_events(&fixture.dir.0).unwrap();
     fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
     let via = fixture.maps.peers().unwrap()[&THEIR_ID].via;
@@ -38,10 +37,9 @@ fn traffic_to_a_neighbour_is_reported_once_after_each_check() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn packets_and_bytes_are_counted_by_neighbour() {
-    let Some(mut fixture) = Fixture::new("neighbours") else {
-        return;
-    };
+    let mut fixture = Fixture::new("neighbours");
     let mut peers = fixture.maps.peers().unwrap();
     peers.get_mut(&OTHER_ID).unwrap().via = OTHER_ID;
     fixture.maps.sync_peers(&peers).unwrap();
@@ -135,10 +133,9 @@ fn packets_and_bytes_are_counted_by_neighbour() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn heartbeats_count_only_after_the_stack() {
-    let Some(mut fixture) = Fixture::new("heartbeat") else {
-        return;
-    };
+    let mut fixture = Fixture::new("heartbeat");
     let mut events = maps::open_events(&fixture.dir.0).unwrap();
     for from in [THEIR_IP, UNKNOWN_SENDER] {
         let packet = vxlan(from, OUR_IP, OUR_ID, THEIR_ID, 64, &heartbeat(7, 1430));
@@ -148,10 +145,9 @@ fn heartbeats_count_only_after_the_stack() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn packets_skip_the_stack_only_at_the_interface_of_their_sender() {
-    let Some(mut fixture) = Fixture::new("other-way") else {
-        return;
-    };
+    let mut fixture = Fixture::new("other-way");
     fixture.tc("weave_port", &ipv4_frame([0xff; 6], LOCAL_MAC, 60, true));
     let packet = vxlan(
         THEIR_IP,

@@ -55,10 +55,9 @@ fn reply(request: &[u8]) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn questions_for_a_known_address_are_not_flooded() {
-    let Some(mut fixture) = Fixture::new("resolve") else {
-        return;
-    };
+    let mut fixture = Fixture::new("resolve");
     const GROUP: [u8; 6] = [0x33, 0x33, 0xff, 0, 0, 2];
     let broadcast = [0xff; 6];
     fixture.set_local_mac(LOCAL_MAC, LO);
@@ -156,10 +155,9 @@ fn questions_for_a_known_address_are_not_flooded() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_address_that_moves_has_a_new_owner_at_once() {
-    let Some(mut fixture) = Fixture::new("resolve-moved") else {
-        return;
-    };
+    let mut fixture = Fixture::new("resolve-moved");
     let owners: Hash<Ipv6, Owner> = Hash::open(&fixture.dir.0, "OWNERS").unwrap();
     for mac in [LOCAL_MAC, [2, 0, 0, 0, 0, 9]] {
         fixture.tc("weave_port", &arp(1, mac, TARGET.0, [0xff; 6], TARGET.0));

@@ -26,10 +26,9 @@ fn tagged(frame: &[u8], tags: &[u16]) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn frames_with_foreign_source_addresses_are_dropped() {
-    let Some(mut fixture) = Fixture::new("spoof") else {
-        return;
-    };
+    let mut fixture = Fixture::new("spoof");
     let ours = [10, 32, 0, 1];
     let source = |addrs: &[[u8; 4]], allowed: &str| {
         let ipv4 = addrs.iter().map(|addr| IpAddr::from(*addr));
@@ -217,10 +216,9 @@ fn fragment(next: u8, offset: u16, is_last: bool, rest: &[u8]) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn ipv6_packets_with_foreign_addresses_are_dropped() {
-    let Some(mut fixture) = Fixture::new("spoof-ipv6") else {
-        return;
-    };
+    let mut fixture = Fixture::new("spoof-ipv6");
     const OWN: &str = "fd00::1";
     const LOCAL: &str = "fe80::ff:fe00:1";
     const FOREIGN: &str = "fd00::2";

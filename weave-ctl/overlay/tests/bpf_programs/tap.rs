@@ -3,10 +3,9 @@
 use super::*;
 
 #[test]
+#[ignore = "needs root"]
 fn frames_for_a_peer_on_sleeve_go_to_the_tap_unchanged() {
-    let Some(mut fixture) = Fixture::new("to-sleeve") else {
-        return;
-    };
+    let mut fixture = Fixture::new("to-sleeve");
     fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
     fixture.on_sleeve(THEIR_ID, OTHER_ID, TAP);
     fixture.set_local_mac(LOCAL_MAC, LO);
@@ -46,10 +45,9 @@ fn frames_for_a_peer_on_sleeve_go_to_the_tap_unchanged() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn verdicts_for_frames_from_the_bridge_to_the_tap() {
-    let Some(mut fixture) = Fixture::new("sleeve-out") else {
-        return;
-    };
+    let mut fixture = Fixture::new("sleeve-out");
     const FAR: [u8; 6] = [2, 0, 0, 0, 0, 3];
     fixture.on_sleeve(OTHER_ID, OTHER_ID, LO);
     let mut peers = fixture.maps.peers().unwrap();
@@ -110,10 +108,9 @@ fn verdicts_for_frames_from_the_bridge_to_the_tap() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn untagged_frames_from_sleeve_go_to_the_bridge() {
-    let Some(mut fixture) = Fixture::new("sleeve-in") else {
-        return;
-    };
+    let mut fixture = Fixture::new("sleeve-in");
     let frame = ipv4_frame(LOCAL_MAC, REMOTE_MAC, 60, true);
     assert_eq!(fixture.tc("weave_sleeve_in", &frame), (OK, frame));
     assert!(
@@ -123,10 +120,9 @@ fn untagged_frames_from_sleeve_go_to_the_bridge() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn vxlan_packets_for_a_peer_on_sleeve_go_to_the_network_stack() {
-    let Some(mut fixture) = Fixture::new("relay-sleeve") else {
-        return;
-    };
+    let mut fixture = Fixture::new("relay-sleeve");
     fixture.on_sleeve(0x555, OTHER_ID, TAP);
     let inner = ipv4_frame(LOCAL_MAC, REMOTE_MAC, 60, true);
     let packet = vxlan(THEIR_IP, OUR_IP, 0x555, THEIR_ID, 64, &inner);

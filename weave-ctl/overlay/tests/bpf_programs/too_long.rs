@@ -3,10 +3,9 @@
 use super::*;
 
 #[test]
+#[ignore = "needs root"]
 fn packets_too_long_for_the_path_get_an_icmp_error() {
-    let Some(mut fixture) = Fixture::new("too-big") else {
-        return;
-    };
+    let mut fixture = Fixture::new("too-big");
     fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
     assert_eq!(
         fixture
@@ -57,10 +56,9 @@ fn packets_too_long_for_the_path_get_an_icmp_error() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn packets_exceeding_an_mtu_unknown_to_the_kernel_go_to_userspace() {
-    let Some(mut fixture) = Fixture::new("narrow") else {
-        return;
-    };
+    let mut fixture = Fixture::new("narrow");
     fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
     fixture.set_local_mac(LOCAL_MAC, LO);
     let mut peers = fixture.maps.peers().unwrap();

@@ -200,7 +200,7 @@ pub struct Tables {
     /// Connection to the neighbour that gets the pieces for each peer.
     pub relays: HashMap<PeerName, ConnId>,
     /// Broadcast trees by origin (wire.md 4.4), including the tree of this host. If the BPF programs are in
-    /// use, they serve the next hops on the fast path: see [`FrameSource`].
+    /// use, they serve the next hops on the fast path: see `FrameSource`.
     pub floods: HashMap<PeerName, FloodTree>,
 }
 

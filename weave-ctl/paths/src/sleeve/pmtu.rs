@@ -1,7 +1,7 @@
 //! Path MTU discovery (wire.md 6.7): finds the largest packet that arrives, and verifies the result from time
 //! to time. Pure state machine.
 //!
-//! All MTUs are overlay MTUs in bytes, except the path MTU in [`Search::on_too_big`] and [`Search::on_hint`].
+//! All MTUs are overlay MTUs in bytes, except the path MTU in `Search::on_too_big` and `Search::on_hint`.
 //!
 //! The first search works as in Weave Net 2: it starts with the MTU of the route, and searches
 //! downwards. That MTU is used until a test shows that it is too large. The result is *confirmed*. A

@@ -36,8 +36,9 @@ const INPUT: [(&str, bool); 5] = [
 ];
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn blocking_chains_are_found_and_the_remedy_works() {
-    let Some(nl) = new_host().await else { return };
+    let nl = new_host().await;
     let ns = nl.ns();
     let traffic = Traffic {
         bridge: "weave".to_owned(),
@@ -73,8 +74,9 @@ async fn blocking_chains_are_found_and_the_remedy_works() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn only_chains_of_other_programs_are_reported() {
-    let Some(nl) = new_host().await else { return };
+    let nl = new_host().await;
     let traffic = Traffic {
         bridge: "weave".to_owned(),
         ..Traffic::default()
@@ -110,11 +112,13 @@ const ROUTED: [(&str, &[&str]); 9] = [
 ];
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn blocked_traffic_of_exposed_subnets_is_found_and_the_remedy_works() {
     check_routed("inet", "10.32.0.1/12", "ipv4/ip_forward", &ROUTED).await;
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn blocked_ipv6_traffic_of_exposed_subnets_is_found_and_the_remedy_works() {
     let cases: [(&str, &[&str]); 6] = [
         ("ct state established accept", &["from", "to"]),
@@ -136,7 +140,7 @@ async fn blocked_ipv6_traffic_of_exposed_subnets_is_found_and_the_remedy_works()
 
 /// Checks cases like [`ROUTED`] in a table of `family`. `setting` turns forwarding on for the `exposed` address.
 async fn check_routed(family: &str, exposed: &str, setting: &'static str, cases: &[(&str, &[&str])]) {
-    let Some(nl) = new_host().await else { return };
+    let nl = new_host().await;
     let ns = nl.ns();
     for args in [
         "link add weave type bridge",

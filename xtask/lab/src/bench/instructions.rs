@@ -60,7 +60,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 }
 
 fn plan() -> Plan {
-    Plan::mesh(2).without_firewall()
+    Plan::mesh(2).without_keys().dual_stack().without_firewall()
 }
 
 fn plain() -> Result<()> {

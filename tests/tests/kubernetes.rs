@@ -15,7 +15,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_report::Ipam;
-use weave_tests::case::Unsupported;
 use weave_tests::kubernetes::{Cluster, PORT, Pod, Reply, contrib, eventually, programs, request_tcp};
 use weave_tests::lab::{Host, Plan, Underlay, netns};
 
@@ -71,12 +70,13 @@ fn ipam(host: &Host) -> Result<Ipam> {
 }
 
 #[test]
+#[ignore = "needs root, Kubernetes, Helm"]
 fn the_chart_renders_to_the_manifest() {
     Plan::mesh(1).test("chart", |lab| {
         let (helm, chart) = (programs()?.join("helm"), contrib("chart"));
         ensure!(
             helm.exists(),
-            Unsupported::new("needs Helm: cargo xtask setup --kubernetes=conda-forge")
+            "needs Helm: cargo xtask setup --kubernetes=conda-forge"
         );
         let (helm, chart) = (helm.display().to_string(), chart.display().to_string());
         let run = |args: &[&str]| {

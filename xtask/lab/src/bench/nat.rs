@@ -52,7 +52,9 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     ];
     for [one, two] in PAIRS {
         let cells = programs.map(|program| {
-            let plan = Plan::mesh(3).options(Options::new().ipv4_only().password(PASSWORD));
+            let plan = Plan::mesh(3)
+                .without_keys()
+                .options(Options::new().password(PASSWORD));
             let lab = paths::for_benchmark(plan).build("bench-nat")?;
             program(&lab, &lab.internet(&[Place::Public, one, two])?)
         });

@@ -64,7 +64,7 @@ pub fn run(args: &Args) -> Result<()> {
     ensure!((3..=30).contains(&args.hosts), "between 3 and 30 hosts");
     let wanted = |part| args.only.is_none_or(|only| only == part);
     if wanted(Part::Packaged) && !args.hostile && !args.built {
-        crate::setup::install_test_programs();
+        crate::setup::for_tests()?;
         // This program makes the package.
         xtask::build::program("xtask")?;
     }
@@ -89,7 +89,7 @@ pub fn run(args: &Args) -> Result<()> {
         packaged(args)?;
     }
     if wanted(Part::Policy) {
-        let plan = || Plan::mesh(2);
+        let plan = || Plan::mesh(2).without_keys().dual_stack();
         heading("A million connections under network policy, with a table of 16 flows");
         policy::many_connections(
             &plan()
@@ -202,7 +202,7 @@ fn sleeve(minutes: f64) -> Result<()> {
     let results = std::thread::scope(|scope| {
         let threads = soaks.map(|soak| {
             scope.spawn(move || {
-                let plan = soak.plan(Plan::mesh(2));
+                let plan = soak.plan(Plan::mesh(2).without_keys().dual_stack());
                 let lab = plan.build(if soak.sealed { "soak-sealed" } else { "soak" })?;
                 let result = soak.run(&lab);
                 if result.is_err() {

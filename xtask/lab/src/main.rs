@@ -1,5 +1,5 @@
 //! Entry point of `xtask-lab`, the program behind the `cargo xtask` commands that depend on weave, such as `demo`,
-//! `lab`, `bench`, `sim` and `soak`. `main.rs` builds and starts it when one of them is called.
+//! `lab`, `bench`, `sim` and `soak`. `xtask` builds and starts it when one of them is called.
 
 mod bench;
 mod demo;

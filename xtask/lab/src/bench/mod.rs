@@ -89,9 +89,9 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     };
     let defaults = || {
         if arguments.ipv6 {
-            Options::new()
+            Options::new().arg("--ipv6")
         } else {
-            Options::new().ipv4_only()
+            Options::new()
         }
     };
     let plain = paths::for_benchmark(Plan::mesh(2).underlay(underlay)).build("bench-plain")?;
@@ -214,8 +214,7 @@ fn daemons(lab: &Lab) -> Vec<i32> {
 /// Returns the seconds from the first launch until two containers reach each other. Hosts and containers exist
 /// before.
 fn launch_to_ping(attempt: usize) -> Result<f64> {
-    let lab = paths::for_benchmark(Plan::mesh(2).options(Options::new().ipv4_only()))
-        .build(&format!("bench-launch{attempt}"))?;
+    let lab = paths::for_benchmark(Plan::mesh(2)).build(&format!("bench-launch{attempt}"))?;
     let (first, second) = (lab.host(1)?, lab.host(2)?);
     let (one, two) = (first.container("c1")?, second.container("c2")?);
     let start = Instant::now();

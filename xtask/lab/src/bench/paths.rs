@@ -50,8 +50,8 @@ pub fn weave(name: &'static str, lab: &Lab, state: &str) -> Result<Path> {
 
 /// Changes the plan of a lab for benchmarks: no firewall on the hosts.
 pub fn for_benchmark(plan: Plan) -> Plan {
-    // Firewall rules of the machine must not affect any path.
-    plan.without_firewall()
+    // Firewall rules of the machine must not affect any path, and each benchmark chooses its own encryption.
+    plan.without_firewall().without_keys()
 }
 
 /// End of the kernel's VXLAN tunnel.

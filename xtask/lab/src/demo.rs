@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use weave_tests::lab::{Container, Host, Lab, Options, Plan, netns};
+use weave_tests::lab::{Container, Host, Lab, Plan, netns};
 use weave_tests::process::{self, LIMIT};
 
 use crate::shell::{heading, rerun_as_root};
@@ -38,7 +38,7 @@ pub fn run(docker: bool, kubernetes: bool, map: bool, built: bool) -> Result<()>
 
     heading("Hosts");
     let lab = Plan::mesh(if kubernetes || map { 3 } else { 2 })
-        .options(Options::new().ipv4_only())
+        .without_keys()
         .build("demo")?;
     let (first, second) = (lab.host(1)?, lab.host(2)?);
     for host in lab.hosts() {

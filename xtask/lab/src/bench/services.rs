@@ -43,7 +43,9 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     if !arguments.debug && !ensure_release_build_as_root(arguments.built)? {
         return Ok(());
     }
-    let plan = Plan::mesh(3).host_options(3, Options::new().no_fastdp());
+    let plan = Plan::mesh(3)
+        .without_keys()
+        .host_options(3, Options::new().no_fastdp());
     let lab = if arguments.debug {
         plan
     } else {

@@ -1,11 +1,11 @@
 //! Simulation of the control planes of many peers on an unreliable network, with a few seeds. `cargo xtask sim` runs
-//! larger simulations.
+//! larger simulations, and `cargo xtask soak` further seeds.
 
 use weave_sim::{Options, run};
 
 #[test]
 fn all_peers_agree_in_the_end() {
-    for seed in 0..8 {
+    for seed in 0..2 {
         println!("{}", run(&Options::small(seed)));
     }
 }

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Subcommand;
-use weave_tests::lab::{Lab, Options, Plan};
+use weave_tests::lab::{Lab, Plan};
 
 use crate::setup;
 use crate::shell::{heading, rerun_as_root, target};
@@ -95,9 +95,9 @@ fn up(hosts: u8, line: bool, launch: bool, built: bool) -> Result<()> {
     ensure!((1..=250).contains(&hosts), "between 1 and 250 hosts");
     ensure!(!line || hosts >= 2, "a line has at least 2 hosts");
     let plan = if line {
-        Plan::line(hosts).options(Options::new().ipv4_only())
+        Plan::line(hosts)
     } else {
-        Plan::mesh(hosts).options(Options::new().ipv4_only())
+        Plan::mesh(hosts)
     };
     let Some(lab) = create(plan, built)? else {
         return Ok(());
@@ -115,7 +115,7 @@ fn up(hosts: u8, line: bool, launch: bool, built: bool) -> Result<()> {
         lab.launch_all(&[])?;
         println!("  weave is launched on each");
     } else {
-        println!("  next: cargo xtask lab exec h1 weave-ctl launch --name ::1 --nickname h1");
+        println!("  next: cargo xtask lab exec h1 weave-ctl init --nickname h1");
     }
     println!("  cargo xtask lab attach h1 c1 | exec h1 weave-ctl status | exec h1/c1 ping ADDRESS | down");
     Ok(())

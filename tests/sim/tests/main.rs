@@ -1,0 +1,16 @@
+//! Tests in the simulator, one module for each subject. They are one program, which is linked once.
+#![allow(clippy::unwrap_used)]
+
+mod sim_boot;
+mod sim_cluster;
+mod sim_data_loss;
+mod sim_disk;
+mod sim_distant;
+mod sim_forged;
+mod sim_gossip;
+mod sim_hostile;
+mod sim_mesh;
+mod sim_multicast;
+mod sim_names;
+mod sim_restart;
+mod sim_roster;

@@ -1,0 +1,37 @@
+//! Host keys of a lab. They are issued in advance, so that a test can launch its hosts in any order and with any peers.
+
+use anyhow::{Context as _, Result};
+use weave_mesh::roster::{Applicant, Credentials, Hex, Purpose, Roster, SecretKey, Statement};
+
+use super::Host;
+
+/// Gives each host the credentials that it would have after `init` on the first host and `join` on all others.
+pub(super) fn issue(hosts: &mut [Host]) -> Result<()> {
+    let Some((admin, members)) = hosts.split_first_mut() else {
+        return Ok(());
+    };
+    let admin_key = new_key();
+    let founder = (admin_key.public(), applicant(admin)?);
+    let founded = Roster::found(&new_key(), founder, true).context("cannot found a network")?;
+    // Each host knows only its own admission, so that one which a test never launches is not missed by the others.
+    for member in members {
+        let key = new_key();
+        let admission = Statement::admit(key.public(), applicant(member)?, false, None);
+        let line = admin_key.sign(Purpose::Roster, &admission);
+        let roster = founded.with(std::iter::once(line.as_str()));
+        member.set_credentials(Credentials::new(key, roster.context("cannot admit a host")?));
+    }
+    admin.set_credentials(Credentials::new(admin_key, founded));
+    Ok(())
+}
+
+fn new_key() -> SecretKey {
+    Hex(weave_mesh::secrets::fresh()).into()
+}
+
+fn applicant(host: &Host) -> Result<Applicant> {
+    Ok(Applicant {
+        name: host.peer_name().parse()?,
+        nickname: host.name(),
+    })
+}

@@ -1,0 +1,138 @@
+//! Requirements of tests, which are the only reasons to skip one.
+//!
+//! A test declares them as `#[ignore = "needs root, ESP"]`. Plain `cargo test` then reports it as ignored, and
+//! `cargo xtask test` runs it where they are met. A test never skips itself, because it would count as passed.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use anyhow::{Context as _, Result};
+
+use crate::shell::target;
+use crate::vm::quote;
+
+/// Something that a machine may lack even after `cargo xtask test` has installed its packages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Requirement {
+    Root,
+    Esp,
+    Netkit,
+    OpenVswitch,
+    Kubernetes,
+    Helm,
+    Cnitool,
+    Criu,
+    Dpkg,
+    LegacyIptables,
+    MeshLibrary,
+    Podman4,
+}
+
+impl Requirement {
+    const ALL: [Self; 12] = [
+        Self::Root,
+        Self::Esp,
+        Self::Netkit,
+        Self::OpenVswitch,
+        Self::Kubernetes,
+        Self::Helm,
+        Self::Cnitool,
+        Self::Criu,
+        Self::Dpkg,
+        Self::LegacyIptables,
+        Self::MeshLibrary,
+        Self::Podman4,
+    ];
+
+    /// Parses the text of an `ignore` attribute.
+    ///
+    /// # Errors
+    /// If it gives any other reason than a list of requirements.
+    pub fn parse_list(reason: &str) -> Result<BTreeSet<Self>> {
+        let find = |name: &str| Self::ALL.into_iter().find(|known| known.name() == name);
+        let names = reason.strip_prefix("needs ").unwrap_or_default();
+        let parsed: Option<_> = names.split(", ").map(find).collect();
+        parsed.with_context(|| {
+            let known = Self::ALL.map(Self::name).join(", ");
+            format!("{reason:?} is no reason to ignore a test: write \"needs\" and some of: {known}")
+        })
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Root => "root",
+            Self::Esp => "ESP",
+            Self::Netkit => "netkit",
+            Self::OpenVswitch => "Open vSwitch",
+            Self::Kubernetes => "Kubernetes",
+            Self::Helm => "Helm",
+            Self::Cnitool => "cnitool",
+            Self::Criu => "CRIU",
+            Self::Dpkg => "dpkg",
+            Self::LegacyIptables => "iptables-legacy",
+            Self::MeshLibrary => "Weave Net's mesh library",
+            Self::Podman4 => "podman 4",
+        }
+    }
+
+    /// Returns whether this is a feature of the kernel. `.ci/run` runs all such tests in a virtual machine.
+    pub fn is_datapath(self) -> bool {
+        matches!(self, Self::Esp | Self::Netkit | Self::OpenVswitch)
+    }
+
+    /// Returns a shell command for root that succeeds if the requirement is met. It changes nothing on the machine, and
+    /// does not use weave's own probes, which are under test.
+    pub fn probe(self) -> String {
+        let built = |path| format!("test -e {}", quote(&target().join(path).to_string_lossy()));
+        let script = match self {
+            Self::Root => "true",
+            Self::Esp => {
+                "ip xfrm state add src 192.0.2.1 dst 192.0.2.2 proto esp spi 256 aead 'rfc4106(gcm(aes))' twenty-bytes-of-key. 128"
+            }
+            // netkit exists since Linux 6.7, but works as a bridge port only since 6.10.
+            Self::Netkit => r"ip link add probe type netkit && ! uname -r | grep '^6\.[789]\.'",
+            Self::OpenVswitch => "genl ctrl get name ovs_datapath",
+            Self::Kubernetes => &built("kubernetes"),
+            Self::Helm => &built("kubernetes/helm"),
+            Self::Cnitool => &built("tools/cnitool"),
+            Self::Criu => "criu check",
+            Self::Dpkg => "test -e /var/lib/dpkg/status",
+            Self::LegacyIptables => "iptables-legacy -t nat -S && ip6tables-legacy -t nat -S",
+            Self::MeshLibrary => "go version && test -d /usr/share/gocode/src/github.com/weaveworks/mesh",
+            Self::Podman4 => r"podman --version | grep 'version 4\.'",
+        };
+        format!("unshare --net sh -c {} >/dev/null 2>&1", quote(script))
+    }
+
+    fn advice(self) -> &'static str {
+        match self {
+            Self::Root => "run as root, or install sudo",
+            Self::Esp | Self::Netkit | Self::OpenVswitch => "cargo xtask test --kernel 6.12 datapaths",
+            Self::Kubernetes => "cargo xtask test --kubernetes",
+            Self::Helm => "cargo xtask setup --kubernetes=conda-forge",
+            Self::Criu => "install a version that supports this kernel",
+            Self::LegacyIptables => "use a kernel with CONFIG_IP_NF_IPTABLES_LEGACY",
+            Self::Cnitool | Self::Dpkg | Self::MeshLibrary | Self::Podman4 => "run the tests on Debian 12",
+        }
+    }
+}
+
+impl fmt::Display for Requirement {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} ({})", self.name(), self.advice())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Requirement;
+
+    #[test]
+    fn only_requirements_are_reasons_to_ignore_a_test() {
+        let parsed = Requirement::parse_list("needs root, Open vSwitch").ok();
+        assert_eq!(parsed, Some([Requirement::Root, Requirement::OpenVswitch].into()));
+        for reason in ["", "flaky", "root", "needs ", "needs root, luck"] {
+            assert!(Requirement::parse_list(reason).is_err(), "{reason}");
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! Results of one run of `cargo xtask test`, and their summary.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+
+use super::binaries::Test;
+use super::requirement::Requirement;
+use crate::shell::heading;
+
+/// Number of slow tests in the summary.
+const SLOWEST: usize = 5;
+/// Largest number of failed tests in a stage that are repeated. More do not fail by chance.
+const MAX_REPEATED: usize = 3;
+
+/// Result of a test or a stage.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outcome {
+    Passed,
+    Failed,
+    /// Failed beside other tests, and passed alone.
+    Flaky,
+}
+
+/// Test or stage that has run.
+#[derive(Debug)]
+pub struct Finished {
+    pub name: String,
+    pub outcome: Outcome,
+    pub time: Duration,
+}
+
+/// Results of all stages and tests.
+#[derive(Default)]
+pub struct Results {
+    stages: Vec<Finished>,
+    pub tests: Vec<Finished>,
+    skipped: BTreeMap<Requirement, Vec<String>>,
+}
+
+impl Results {
+    /// Runs a stage and records its time. Returns `None` if it fails.
+    pub fn stage<T>(&mut self, name: &str, stage: impl FnOnce(&mut Self) -> Result<T>) -> Option<T> {
+        heading(name);
+        let start = Instant::now();
+        let result = stage(self);
+        let time = start.elapsed();
+        match &result {
+            Ok(_) => println!("done after {:.1} s", time.as_secs_f64()),
+            Err(error) => println!("FAILED: {error:#}"),
+        }
+        self.stages.push(Finished {
+            name: name.to_owned(),
+            outcome: if result.is_ok() {
+                Outcome::Passed
+            } else {
+                Outcome::Failed
+            },
+            time,
+        });
+        result.ok()
+    }
+
+    /// Returns the tests whose requirements are met, and records the others as skipped.
+    pub fn runnable(&mut self, tests: Vec<Test>, mut is_met: impl FnMut(Requirement) -> bool) -> Vec<Test> {
+        let mut probed = BTreeMap::new();
+        let mut runnable = Vec::new();
+        for test in tests {
+            let mut requirements = test.requirements.iter().copied();
+            match requirements.find(|&one| !*probed.entry(one).or_insert_with(|| is_met(one))) {
+                Some(lacking) => self.skipped.entry(lacking).or_default().push(test.name()),
+                None => runnable.push(test),
+            }
+        }
+        runnable
+    }
+
+    /// Records the results of tests that have run side by side. `passes_alone` repeats the test with that index, which
+    /// tells a race from a plain fault.
+    pub fn record(&mut self, finished: Vec<Finished>, mut passes_alone: impl FnMut(usize) -> bool) {
+        let failures = finished
+            .iter()
+            .filter(|test| test.outcome == Outcome::Failed)
+            .count();
+        let repeats = finished.len() > 1 && failures <= MAX_REPEATED;
+        for (index, mut test) in finished.into_iter().enumerate() {
+            if repeats && test.outcome == Outcome::Failed {
+                println!("\n{} has failed, and is repeated alone", test.name);
+                if passes_alone(index) {
+                    test.outcome = Outcome::Flaky;
+                }
+            }
+            self.tests.push(test);
+        }
+    }
+
+    fn with_outcome(&self, outcome: Outcome) -> impl Iterator<Item = &Finished> {
+        self.stages
+            .iter()
+            .chain(&self.tests)
+            .filter(move |one| one.outcome == outcome)
+    }
+
+    /// Prints times, all that has not passed, and the totals as the last line. Returns the exit status of the run.
+    pub fn summarize(mut self, allows_flaky: bool) -> ExitCode {
+        let total: Duration = self.stages.iter().map(|stage| stage.time).sum();
+        heading(&format!("Summary, after {} s", total.as_secs()));
+        self.tests.sort_by_key(|test| Reverse(test.time));
+        let print_time = |one: &Finished| println!("{:>7.1} s  {}", one.time.as_secs_f64(), one.name);
+        self.stages.iter().for_each(print_time);
+        if self.tests.len() > SLOWEST {
+            println!("Slowest tests:");
+            self.tests.iter().take(SLOWEST).for_each(print_time);
+        }
+        for (requirement, names) in &self.skipped {
+            println!("Skipped for lack of {requirement}:\n    {}", names.join("\n    "));
+        }
+        for test in self.with_outcome(Outcome::Flaky) {
+            println!(
+                "FLAKY: {} failed beside other tests, and passed alone: look for a race",
+                test.name
+            );
+        }
+        for one in self.with_outcome(Outcome::Failed) {
+            println!("FAILED: {}", one.name);
+        }
+        let passed = self
+            .tests
+            .iter()
+            .filter(|test| test.outcome == Outcome::Passed)
+            .count();
+        let failed = self.with_outcome(Outcome::Failed).count();
+        let flaky = self.with_outcome(Outcome::Flaky).count();
+        let skipped: usize = self.skipped.values().map(Vec::len).sum();
+        println!("{passed} passed, {failed} failed, {flaky} flaky, {skipped} skipped");
+        if failed == 0 && (flaky == 0 || allows_flaky) {
+            ExitCode::SUCCESS
+        } else {
+            ExitCode::FAILURE
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repeated_test_fails_the_run_unless_flaky_ones_are_allowed_and_few() {
+        for (failures, passes_alone, allows_flaky, expected) in [
+            (0, false, false, ExitCode::SUCCESS),
+            (1, true, false, ExitCode::FAILURE),
+            (1, false, true, ExitCode::FAILURE),
+            (MAX_REPEATED, true, true, ExitCode::SUCCESS),
+            (MAX_REPEATED + 1, true, true, ExitCode::FAILURE),
+        ] {
+            let test = |number: usize| Finished {
+                name: number.to_string(),
+                outcome: if number < failures {
+                    Outcome::Failed
+                } else {
+                    Outcome::Passed
+                },
+                time: Duration::ZERO,
+            };
+            let mut results = Results::default();
+            results.record((0..10).map(test).collect(), |_| passes_alone);
+            assert_eq!(results.with_outcome(Outcome::Passed).count(), 10 - failures);
+            assert_eq!(results.summarize(allows_flaky), expected);
+        }
+    }
+}
