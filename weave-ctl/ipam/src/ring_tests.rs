@@ -7,6 +7,7 @@ use rand::rngs::SmallRng;
 use weave_types::address::{Address, Cidr, Range};
 use weave_types::name::PeerName;
 
+use super::merge::MergePolicy;
 use super::ring::{Entry, Ring, RingError};
 use super::space::Space;
 
@@ -476,4 +477,15 @@ fn a_later_version_of_an_own_entry_changes_the_ring_and_may_bring_a_split() {
     let split = ring(2, &[entry(0, 1, 3, 50), entry(50, 1, 7, 25), entry(75, 2, 1, 25)]);
     assert_eq!(ours.merge(&split, |_| false), Ok(true));
     assert_eq!(ours.owner(80), Some(peer(2)));
+}
+
+#[test]
+fn a_range_that_another_peer_splits_without_a_takeover_is_taken_back() {
+    let mut ours = ring(1, &[entry(0, 1, 0, 0)]);
+    let theirs = ring(2, &[entry(0, 1, 0, 0), entry(50, 2, 7, 50)]);
+    assert_eq!(
+        ours.merge_with_policy(&theirs, |_| true, MergePolicy::KeepOwned(&[])),
+        Ok(true)
+    );
+    assert_eq!(ours.entries, [entry(0, 1, 0, 0), entry(50, 1, 8, 0)]);
 }

@@ -2,6 +2,8 @@
 //!
 //! All modules except `transport` and `secrets` are pure state machines: they use no sockets, clocks, tasks or
 //! randomness of their own.
+// Only the transport uses parts of the handshake and of the cryptography.
+#![cfg_attr(not(feature = "transport"), allow(dead_code))]
 
 pub mod address_book;
 pub mod channel;

@@ -212,3 +212,12 @@ fn an_answer_to_a_revocation_removes_no_policy() {
     observer.set_credentials(Arc::new(Credentials::new(secret(OBSERVER), contested)));
     assert_eq!(observer.documents().count(), 1);
 }
+
+#[test]
+fn records_are_asked_for_again_only_after_some_have_become_void() {
+    let mut records = publisher(MEMBER, None);
+    apply(&mut records);
+    let locked = Arc::new(Credentials::new(secret(MEMBER), roster(true)));
+    assert!(records.set_credentials(Arc::clone(&locked)));
+    assert!(!records.set_credentials(locked));
+}

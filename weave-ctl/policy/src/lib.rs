@@ -30,6 +30,8 @@ mod selector;
 pub mod standing;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod verdict_tests;
 pub mod workload;
 pub mod world;
 pub mod yaml;

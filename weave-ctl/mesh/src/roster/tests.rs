@@ -78,6 +78,37 @@ fn only_admins_admit_and_revoke() {
 }
 
 #[test]
+fn a_revoked_admin_stays_listed_but_not_as_an_admin() {
+    let roster = plus(&network(), &[&revoke(&network(), 1, 2)]);
+    assert_eq!(roster.hosts()[&key(2)].role, Role::Revoked);
+    assert_eq!(
+        Vec::from_iter(roster.admins().map(|admin| &admin.nickname)),
+        ["host1"]
+    );
+}
+
+#[test]
+fn a_nickname_that_is_too_long_or_controls_a_terminal_is_refused() {
+    let longest = "x".repeat(MAX_NICKNAME);
+    for (nickname, is_valid) in [
+        (format!("{longest}x"), false),
+        (longest, true),
+        ("\x1b[2J".to_owned(), false),
+    ] {
+        let founder = Applicant { nickname, ..host(1) };
+        assert_eq!(
+            Roster::found(&secret(ROOT), (key(1), founder), true).is_some(),
+            is_valid
+        );
+    }
+}
+
+#[test]
+fn debug_output_shows_only_the_start_of_a_key() {
+    assert_eq!(format!("{:?}", Hex([0xab; 32])), "abababab…");
+}
+
+#[test]
 fn a_changed_record_or_one_for_another_purpose_has_no_signer() {
     let line = admit(1, 5, false);
     assert_eq!(Purpose::Roster.signer(&line), Some(key(1)));
@@ -292,7 +323,10 @@ fn a_token_is_refused_unless_it_is_complete() {
     };
     let all = "port=7000 ipalloc-range=10.2.0.0/16 ipalloc-default-subnet=10.2.1.0/24 ipalloc-range6=fd00::/64 \
                dns-domain=a.test. trusted-subnets=10.0.0.0/8,fd01::/64";
-    let settings = with(all).unwrap().settings;
+    let complete = with(all).unwrap();
+    assert!(complete.encode().parse() == with(all));
+    assert_ne!(complete.proof(), with("port=7001").unwrap().proof());
+    let settings = complete.settings;
     assert_eq!(
         Vec::from_iter(settings.iter().map(ToString::to_string)).join(" "),
         all
