@@ -330,6 +330,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn a_file_that_replaced_the_socket_stays() {
         let dir = tempfile::tempdir().unwrap();
         let engine = Engine::Unix(dir.path().join("none"));
