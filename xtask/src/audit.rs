@@ -1,6 +1,7 @@
 //! `cargo xtask audit`: checks licences, duplicate crates and security advisories with cargo-deny, and the workflow with
 //! actionlint.
 
+use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::Result;
@@ -8,19 +9,21 @@ use anyhow::Result;
 use crate::setup;
 use crate::shell::{root, run as run_command};
 
-/// Runs the checks whose result depends only on the repository.
+/// Runs the checks whose result depends only on the repository. Fails if one of them cannot run.
 pub fn run() -> Result<()> {
-    deny(&["licenses", "bans", "sources"])?;
-    match setup::packaged_program("actionlint", "1.7") {
-        Ok(actionlint) => run_command(
-            Command::new(actionlint)
-                .arg(".github/workflows/ci.yml")
-                .current_dir(root()),
-        )?,
-        // Neither Debian nor crates.io has it.
-        Err(error) => println!("  the workflow is not checked: {error:#}"),
-    }
-    Ok(())
+    check_dependencies()?;
+    let mut command = Command::new(actionlint()?);
+    run_command(command.arg(".github/workflows/ci.yml").current_dir(root()))
+}
+
+/// Finds or installs actionlint, which neither Debian nor crates.io has.
+pub fn actionlint() -> Result<PathBuf> {
+    setup::packaged_program("actionlint", "1.7")
+}
+
+/// Checks licences, duplicates and sources of all crates.
+pub fn check_dependencies() -> Result<()> {
+    deny(&["licenses", "bans", "sources"])
 }
 
 /// Fails if a dependency has a security advisory or was yanked.

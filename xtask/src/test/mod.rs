@@ -46,7 +46,13 @@ pub fn run(scope: Scope) -> Results {
     };
     if scope == Scope::All {
         results.stage("Documentation", |_| check_documentation());
-        results.stage("Licences and workflow", |_| audit::run());
+        match audit::actionlint() {
+            Ok(_) => results.stage("Licences and workflow", |_| audit::run()),
+            Err(error) => results.stage(
+                &format!("Licences; the workflow is not checked: {error:#}"),
+                |_| audit::check_dependencies(),
+            ),
+        };
     }
     let (unprivileged, rest): (Vec<_>, Vec<_>) =
         tests.into_iter().partition(|test| test.requirements.is_empty());
