@@ -90,6 +90,29 @@ fn a_host_without_an_address_is_closed_also_without_its_daemon() {
 
 #[test]
 #[ignore = "needs root"]
+fn a_flush_of_the_firewall_leaves_open_only_what_is_exposed() {
+    dual_stack(1).test("gw-flush", |lab| {
+        let host = lab.host(1)?;
+        host.launch(&["--ipalloc-default-subnet=10.32.0.0/24"])?;
+        let _server = Server::start(host.netns(), PORT, "host")?;
+        let (web, web_ip, _web) = serve(host, "web", &[])?;
+        host.sh(&format!("weave-ctl service export eth0:8080 {web_ip}:{PORT}"))?;
+        let for_service = port_at(bridge_address(host)?, PORT);
+        let (guest, _, _guest) = serve(host, "guest", &["net:10.33.0.0/24"])?;
+        let exposed = host.sh("weave-ctl expose net:10.33.0.0/24")?.trim().parse()?;
+        reach(host.netns(), &on_lan(host, 8080)?, "web")?;
+
+        host.kill_daemon()?;
+        host.sh("nft flush ruleset")?;
+        reach(guest.netns(), &port_at(exposed, PORT), "host")?;
+        check_closed(&[(web.netns(), &for_service)])?;
+        host.sh("tc qdisc delete dev weave clsact")?;
+        reach(web.netns(), &for_service, "host").map(drop)
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
 fn an_exported_port_opens_nothing_else() {
     dual_stack(3).test("gw-export", |lab| {
         let ((host, lan, _servers), other) = (set_up(lab)?, lab.host(2)?);

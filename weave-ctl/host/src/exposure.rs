@@ -1,9 +1,9 @@
 //! Addresses of the weave bridge (`weave expose`): saved, restored at start, and changed on request (control.md 7.4).
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::{Mutex, watch};
+use weave_net::barrier::Marking;
 use weave_net::expose::{self, Exposed};
 use weave_net::gateway::{self, Bridges, Use};
 use weave_net::{NetError, Netlink, barrier, ipv6};
@@ -31,8 +31,28 @@ pub(crate) struct Exposure {
     local: Mutex<Vec<Cidr>>,
     /// Firewall rules as the kernel listed them after they were installed.
     rules: Mutex<Option<String>>,
-    /// Whether the kernel has accepted the [`barrier`].
-    has_barrier: AtomicBool,
+    support: Mutex<Support>,
+}
+
+/// Which parts of the [`barrier`] have worked on this host; `None` before the first attempt.
+#[derive(Default)]
+struct Support {
+    filter: Option<bool>,
+    marking: Option<bool>,
+}
+
+/// Records the result of an attempt. On a kernel that has never accepted that part, the rules of nftables have to do.
+fn tolerate_unsupported(has_worked: &mut Option<bool>, result: Result<(), NetError>) -> Result<(), NetError> {
+    match (result, *has_worked) {
+        (Ok(()), _) => *has_worked = Some(true),
+        (Err(error), Some(true)) => return Err(error),
+        (Err(_), Some(false)) => {}
+        (Err(error), None) => {
+            tracing::warn!(%error, "a flush of the firewall would open this host to the weave network");
+            *has_worked = Some(false);
+        }
+    }
+    Ok(())
 }
 
 impl Exposure {
@@ -59,7 +79,7 @@ impl Exposure {
             published: watch::Sender::new(list.clone()),
             local: Mutex::default(),
             rules: Mutex::default(),
-            has_barrier: AtomicBool::new(false),
+            support: Mutex::default(),
         };
         if let Err(error) = exposure.apply(&list).await {
             tracing::warn!(
@@ -74,13 +94,16 @@ impl Exposure {
         exposure
     }
 
-    /// Returns the addresses that the bridge should have.
+    /// Returns the entries, of both IP families, whose addresses the bridge should have.
+    async fn wanted(&self, list: &[Exposed]) -> Vec<Exposed> {
+        let rules = self.rules.lock().await;
+        let mut all = expose::complete(list, self.ipv6);
+        all.retain(|one| may_exist(one, rules.as_deref().unwrap_or_default()));
+        all
+    }
+
     async fn wanted_addresses(&self, list: &[Exposed]) -> Vec<IpNetwork> {
-        let rules = self.rules.lock().await.clone().unwrap_or_default();
-        let all = expose::complete(list, self.ipv6).into_iter();
-        all.filter(|one| may_exist(one, &rules))
-            .map(|one| one.cidr)
-            .collect()
+        self.wanted(list).await.iter().map(|one| one.cidr).collect()
     }
 
     /// Returns the addresses that have this use or a wider one.
@@ -179,24 +202,34 @@ impl Exposure {
 
     async fn repair_barrier(&self, list: &[Exposed], repairs: &mut Repairs) {
         let name = &self.bridges.weave;
-        if self.has_barrier.load(Ordering::Relaxed)
-            && matches!(barrier::exists(&self.nl, name).await, Ok(false))
-        {
-            let restored = barrier::apply(&self.nl, name, &expose::complete(list, self.ipv6)).await;
+        let is_supported = self.support.lock().await.filter == Some(true);
+        if is_supported && matches!(barrier::exists(&self.nl, name).await, Ok(false)) {
+            let restored = self.apply_barrier(list).await;
             repairs.add("rules", format!("{name} had lost its filter"), restored);
         }
     }
 
-    /// Updates the barrier. On a kernel that has never accepted it, the rules of nftables have to do.
     async fn apply_barrier(&self, list: &[Exposed]) -> Result<(), NetError> {
-        match barrier::apply(&self.nl, &self.bridges.weave, list).await {
-            Ok(()) => self.has_barrier.store(true, Ordering::Relaxed),
-            Err(error) if self.has_barrier.load(Ordering::Relaxed) => return Err(error),
-            Err(error) => {
-                tracing::warn!("a flush of the firewall would open this host to the weave network: {error}")
-            }
+        let wanted = self.wanted(list).await;
+        let mut support = self.support.lock().await;
+        let marking = match support.marking {
+            Some(true) => Marking::Supported,
+            Some(false) | None => Marking::Unsupported,
+        };
+        let applied = barrier::apply(&self.nl, &self.bridges, &wanted, marking).await;
+        tolerate_unsupported(&mut support.filter, applied)
+    }
+
+    async fn apply_rules(&self, addresses: &[Exposed]) -> Result<(), NetError> {
+        let local: Vec<IpNetwork> = self.local.lock().await.iter().copied().map(Into::into).collect();
+        let local = ipv6::complete(self.ipv6, &local);
+        gateway::apply(self.nl.ns(), &self.bridges, addresses, &local).await?;
+        let installed = barrier::install_marking(self.nl.ns(), &self.bridges, addresses).await;
+        if addresses.is_empty() {
+            // Removing a table shows nothing about the kernel.
+            return installed;
         }
-        Ok(())
+        tolerate_unsupported(&mut self.support.lock().await.marking, installed)
     }
 
     /// Reinstalls the rules if another program has changed or deleted them.
@@ -268,21 +301,16 @@ impl Exposure {
     }
 
     async fn apply(&self, list: &[Exposed]) -> Result<(), NetError> {
-        let list = &expose::complete(list, self.ipv6);
-        let local: Vec<IpNetwork> = self.local.lock().await.iter().copied().map(Into::into).collect();
-        let local = ipv6::complete(self.ipv6, &local);
-        let applied = gateway::apply(self.nl.ns(), &self.bridges, list, &local).await;
+        let addresses = expose::complete(list, self.ipv6);
+        let applied = self.apply_rules(&addresses).await;
         *self.rules.lock().await = gateway::rules(self.nl.ns()).await;
-        let rules = self.rules.lock().await.clone().unwrap_or_default();
-        let mut open = list.clone();
-        open.retain(|one| may_exist(one, &rules));
-        self.apply_barrier(&open).await?;
+        self.apply_barrier(list).await?;
         match applied {
             // `hide` must work without nftables.
             Err(NetError::NoProgram(_)) if list.is_empty() => {}
             applied => applied?,
         }
-        self.traffic_rules.expose(gateway::subnets(list)).await
+        self.traffic_rules.expose(gateway::subnets(&addresses)).await
     }
 }
 

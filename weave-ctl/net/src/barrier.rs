@@ -1,19 +1,30 @@
-//! Filter that keeps the weave network out of a host whose bridge has no address (control.md 7.4).
+//! Filter that keeps the weave network out of a host whose firewall rules are gone (control.md 7.4).
 //!
-//! The rules of [`super::gateway`] do the same, but `nft flush ruleset` deletes them, and many firewalls run that command
-//! at each reload. This filter is at the bridge's tc ingress, which sees only the frames that go up to the host. It is
-//! classic BPF, so it also works where the system call `bpf` is forbidden.
+//! `nft flush ruleset` deletes the rules of [`super::gateway`], and many firewalls run that command at each reload. This
+//! filter is at the bridge's tc ingress, which sees only the frames that go up to the host. It passes what `expose` has
+//! opened. Any other frame passes only with a mark, which nftables sets just before, and which shows that the rules are
+//! there to judge it.
+//!
+//! The filter is classic BPF, so it also works where the system call `bpf` is forbidden.
+
+use std::fmt::Write as _;
+use std::net::IpAddr;
 
 use libc::{
-    BPF_ABS, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_RET, SKF_AD_OFF, SKF_AD_PROTOCOL, SKF_AD_VLAN_TAG,
+    BPF_ABS, BPF_ALU, BPF_AND, BPF_JA, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_RET, SKF_AD_MARK, SKF_AD_OFF,
+    SKF_AD_PROTOCOL, SKF_AD_VLAN_TAG,
 };
 use netlink_packet_core::DefaultNla;
 use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::tc::{TcAttribute, TcHandle, TcOption};
+use weave_common::DECRYPTED_MARK;
+use weave_types::address::IpNetwork;
 
 use super::expose::Exposed;
 use super::filter::ingress_filter;
-use super::{NetError, Netlink};
+use super::firewall::nft;
+use super::gateway::{self, Bridges, Use};
+use super::{NetError, Netlink, Netns};
 
 /// Priority of the filter: before those with weave's BPF programs.
 const PRIORITY: u16 = 0x7760;
@@ -25,21 +36,97 @@ const TCA_BPF_FLAG_ACT_DIRECT: u32 = 1;
 const TC_ACT_UNSPEC: i32 = -1;
 const TC_ACT_SHOT: i32 = 2;
 const VLAN_ID_MASK: i32 = 0xfff;
+/// `BPF_MAXINSNS`, which is enough for about 120 dual-stack subnets.
+const MAX_INSTRUCTIONS: usize = 4096;
+/// Offsets of the source address in an Ethernet frame, in bytes.
+const IPV4_SOURCE: i32 = 26;
+const IPV6_SOURCE: i32 = 22;
 
-/// Closes the host for each IP family in which `exposed` has no address, and opens it for the others.
+/// Mark for a frame that has no other. The first IP hook removes it.
+pub(crate) const MARK: u32 = 0x4000_0040;
+/// Family of the nftables table that sets [`MARK`].
+pub(crate) const FAMILY: &str = "bridge";
+
+/// Whether [`install_marking`] works on this host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Marking {
+    Supported,
+    /// The filter can only close the IP families in which the bridge has no address.
+    Unsupported,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Pass,
+    PassIfMarked,
+    Drop,
+}
+
+/// Returns source networks with their verdicts. The first match decides.
+fn sources(bridges: &Bridges, exposed: &[Exposed]) -> Vec<(IpNetwork, Verdict)> {
+    let mut sources = Vec::new();
+    for subnet in gateway::subnets(exposed) {
+        let verdict = match subnet.access {
+            Use::Expose => Verdict::Pass,
+            Use::Service | Use::Gateway => Verdict::PassIfMarked,
+        };
+        sources.push((subnet.network, verdict));
+    }
+    sources.extend(
+        bridges
+            .overlay_sources()
+            .map(|network| (network, Verdict::PassIfMarked)),
+    );
+    sources
+}
+
+/// Replaces the rules that mark frames for the filter.
+///
+/// # Errors
+/// If `nft` is missing, or the kernel lacks the bridge family of nftables.
+pub async fn install_marking(ns: &Netns, bridges: &Bridges, exposed: &[Exposed]) -> Result<(), NetError> {
+    let table = gateway::TABLE;
+    if exposed.is_empty() {
+        return nft::remove_table(ns, FAMILY, table).await;
+    }
+    let mut script = nft::delete_table(FAMILY, table);
+    // Another program's mark shows just as well that the firewall is there, and may select a route.
+    let _ = writeln!(
+        script,
+        "table {FAMILY} {table} {{\nchain input {{\ntype filter hook input priority 300; policy accept;\n\
+         meta mark & {:#x} != 0 return",
+        !DECRYPTED_MARK
+    );
+    // Not every kernel can match the name of the bridge here.
+    for (network, verdict) in sources(bridges, exposed) {
+        let ip = nft::family(network.is_ipv6());
+        if verdict == Verdict::Pass {
+            let _ = writeln!(script, "{ip} saddr {network} return");
+        } else if exposed.iter().any(|one| one.cidr.is_ipv6() == network.is_ipv6()) {
+            let _ = writeln!(script, "{ip} saddr {network} meta mark set {MARK:#x} return");
+        }
+    }
+    nft::run_script(ns, script + "}\n}\n").await
+}
+
+/// Installs the filter for a bridge with these addresses.
 ///
 /// # Errors
 /// If the bridge is missing, or the kernel lacks `cls_bpf`.
-pub async fn apply(nl: &Netlink, bridge: &str, exposed: &[Exposed]) -> Result<(), NetError> {
-    // The kernel removes any number of tags with the ID 0 after this filter, so a second tag could hide the family.
-    let mut dropped = vec![libc::ETH_P_8021Q, libc::ETH_P_8021AD];
-    if !exposed.iter().any(|one| one.cidr.is_ipv4()) {
-        dropped.push(libc::ETH_P_IP);
+pub async fn apply(
+    nl: &Netlink,
+    bridges: &Bridges,
+    exposed: &[Exposed],
+    marking: Marking,
+) -> Result<(), NetError> {
+    let bridge = &bridges.weave;
+    let mut program = program(bridges, exposed, marking);
+    if program.len() > MAX_INSTRUCTIONS {
+        tracing::warn!(
+            "{bridge} has too many subnets for its filter: a flush of the firewall would open this host to them"
+        );
+        program = self::program(bridges, exposed, Marking::Unsupported);
     }
-    if !exposed.iter().any(|one| one.cidr.is_ipv6()) {
-        dropped.push(libc::ETH_P_IPV6);
-    }
-    let program = program(&dropped);
     let options = [
         (TCA_BPF_OPS_LEN, (program.len() as u16).to_ne_bytes().to_vec()),
         (TCA_BPF_OPS, program.concat()),
@@ -86,28 +173,104 @@ pub async fn remove(nl: &Netlink, bridge: &str) -> Result<(), NetError> {
     .await
 }
 
-/// Returns a program that drops these EtherTypes. A frame of a VLAN passes: it needs a device that the admin has made.
-fn program(dropped: &[i32]) -> Vec<Vec<u8>> {
-    // `struct sock_filter`. A jump skips the next instruction if its condition is false.
-    let instruction = |code: u32, operand: i32| {
-        let skipped = u8::from(code & 0x07 == BPF_JMP);
-        [
-            &(code as u16).to_ne_bytes()[..],
-            &[0, skipped],
-            &operand.to_ne_bytes(),
-        ]
-        .concat()
-    };
-    let mut program = vec![
-        instruction(BPF_LD | BPF_ABS, SKF_AD_OFF + SKF_AD_VLAN_TAG),
-        instruction(BPF_JMP | BPF_JSET, VLAN_ID_MASK),
-        instruction(BPF_RET, TC_ACT_UNSPEC),
-        instruction(BPF_LD | BPF_ABS, SKF_AD_OFF + SKF_AD_PROTOCOL),
+/// Instructions, each a `struct sock_filter`.
+type Program = Vec<Vec<u8>>;
+
+/// Returns a conditional jump, with the numbers of instructions that it skips.
+fn jump(code: u32, operand: i32, if_true: u8, if_false: u8) -> Vec<u8> {
+    [
+        &(code as u16).to_ne_bytes()[..],
+        &[if_true, if_false],
+        &operand.to_ne_bytes(),
+    ]
+    .concat()
+}
+
+fn statement(code: u32, operand: i32) -> Vec<u8> {
+    jump(code, operand, 0, 0)
+}
+
+/// Returns a program that runs `body` if the word at `offset` has `value` in the bits of `mask`.
+fn if_equal(offset: i32, mask: i32, value: i32, body: Program) -> Program {
+    let test = vec![
+        statement(BPF_LD | BPF_ABS, offset),
+        statement(BPF_ALU | BPF_AND, mask),
+        jump(BPF_JMP | BPF_JEQ, value, 1, 0),
+        statement(BPF_JMP | BPF_JA, body.len() as i32),
     ];
-    for ether_type in dropped {
-        program.push(instruction(BPF_JMP | BPF_JEQ, *ether_type));
-        program.push(instruction(BPF_RET, TC_ACT_SHOT));
+    [test, body].concat()
+}
+
+/// Returns a program that runs `body` if the packet comes from `network`.
+fn if_source(network: IpNetwork, mut body: Program) -> Program {
+    let words = |address| match address {
+        IpAddr::V4(address) => vec![address.to_bits().cast_signed()],
+        IpAddr::V6(address) => [96, 64, 32, 0]
+            .map(|shift| (address.to_bits() >> shift) as i32)
+            .into(),
+    };
+    let mut offset = if network.is_ipv4() {
+        IPV4_SOURCE
+    } else {
+        IPV6_SOURCE
+    };
+    for (mask, value) in words(network.mask()).into_iter().zip(words(network.network())) {
+        if mask != 0 {
+            body = if_equal(offset, mask, value, body);
+        }
+        offset += 4;
     }
-    program.push(instruction(BPF_RET, TC_ACT_UNSPEC));
-    program
+    body
+}
+
+impl Verdict {
+    fn program(self) -> Program {
+        let pass = statement(BPF_RET, TC_ACT_UNSPEC);
+        let drop = statement(BPF_RET, TC_ACT_SHOT);
+        match self {
+            Self::Pass => vec![pass],
+            Self::Drop => vec![drop],
+            Self::PassIfMarked => vec![
+                statement(BPF_LD | BPF_ABS, SKF_AD_OFF + SKF_AD_MARK),
+                jump(BPF_JMP | BPF_JSET, (!DECRYPTED_MARK).cast_signed(), 0, 1),
+                pass,
+                drop,
+            ],
+        }
+    }
+}
+
+/// Returns the program for one IP family, in which the bridge has these addresses.
+fn family_program(bridges: &Bridges, exposed: &[Exposed], marking: Marking) -> Program {
+    let Some(first) = exposed.first() else {
+        return Verdict::Drop.program();
+    };
+    if marking == Marking::Unsupported {
+        return Verdict::Pass.program();
+    }
+    let mut program = Vec::new();
+    for (network, verdict) in sources(bridges, exposed) {
+        if network.is_ipv6() == first.cidr.is_ipv6() {
+            program.extend(if_source(network, verdict.program()));
+        }
+    }
+    // `expose` also admits the networks behind containers that are routers.
+    let is_exposed = exposed.iter().any(|one| one.uses.contains(&Use::Expose));
+    let others = if is_exposed { Verdict::Pass } else { Verdict::Drop };
+    [program, others.program()].concat()
+}
+
+fn program(bridges: &Bridges, exposed: &[Exposed], marking: Marking) -> Program {
+    let (ipv4, ipv6): (Vec<_>, Vec<_>) = exposed.iter().cloned().partition(|one| one.cidr.is_ipv4());
+    let if_protocol = |ether_type, body| if_equal(SKF_AD_OFF + SKF_AD_PROTOCOL, 0xffff, ether_type, body);
+    let untagged = [
+        // The kernel removes any number of tags with the ID 0 after this filter, so a second tag could hide the family.
+        if_protocol(libc::ETH_P_8021Q, Verdict::Drop.program()),
+        if_protocol(libc::ETH_P_8021AD, Verdict::Drop.program()),
+        if_protocol(libc::ETH_P_IP, family_program(bridges, &ipv4, marking)),
+        if_protocol(libc::ETH_P_IPV6, family_program(bridges, &ipv6, marking)),
+    ];
+    // A frame of a VLAN passes: it needs a device that the admin has made.
+    let filter = if_equal(SKF_AD_OFF + SKF_AD_VLAN_TAG, VLAN_ID_MASK, 0, untagged.concat());
+    [filter, Verdict::Pass.program()].concat()
 }

@@ -18,10 +18,12 @@ use weave_types::address::IpNetwork;
 
 use super::expose::Exposed;
 use super::firewall::nft::{self, FAMILIES};
-use super::{NetError, Netns, ipv6};
+use super::{NetError, Netns, barrier, ipv6};
 
 /// Name of the nftables tables.
 pub(crate) const TABLE: &str = "weave";
+/// Their families.
+const TABLE_FAMILIES: [&str; 3] = ["ip", "ip6", barrier::FAMILY];
 
 /// Purpose of an address of the bridge. Each admits all that those before it admit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -105,10 +107,20 @@ pub struct Bridges {
     pub ranges: Vec<IpNetwork>,
 }
 
+impl Bridges {
+    /// Returns the source networks that are on the overlay itself, as opposed to behind a container that is a router.
+    pub(crate) fn overlay_sources(&self) -> impl Iterator<Item = IpNetwork> {
+        let link_local = ["169.254.0.0/16", "::/128", "fe80::/10"]
+            .into_iter()
+            .flat_map(str::parse);
+        link_local.chain(self.ranges.iter().copied())
+    }
+}
+
 /// Returns the tables in the format of `nft list`, if they exist.
 pub async fn rules(ns: &Netns) -> Option<String> {
     let mut rules = None;
-    for (family, _) in FAMILIES {
+    for family in TABLE_FAMILIES {
         if let Some(listed) = nft::list(ns, family, TABLE, None).await {
             *rules.get_or_insert_default() += listed.as_str();
         }
@@ -167,7 +179,8 @@ pub async fn apply(
                 let _ = writeln!(script, "return {}", comment(one.cidr, *purpose));
             }
         }
-        let chains = table.filters() + &table.stamps() + &table.masquerading(multicast, &local);
+        let chains =
+            unmarking_chains() + &table.filters() + &table.stamps() + &table.masquerading(multicast, &local);
         let _ = writeln!(script, "}}\n{chains}}}");
     }
     nft::run_script(ns, script).await
@@ -189,6 +202,18 @@ fn closed_chains(weave: &str) -> String {
     .concat()
 }
 
+/// Returns the chains that remove the mark of the [`barrier`] before any other rule sees it. With br_netfilter, prerouting
+/// comes before the mark is set.
+fn unmarking_chains() -> String {
+    let mark = barrier::MARK;
+    let chain = |hook| {
+        format!(
+            "chain unmark_{hook} {{\ntype filter hook {hook} priority -500; policy accept;\nmeta mark {mark:#x} meta mark set 0\n}}\n"
+        )
+    };
+    ["prerouting", "input", "forward"].map(chain).concat()
+}
+
 fn filter_chain(hook: &str, rules: &str) -> String {
     format!("chain {hook} {{\ntype filter hook {hook} priority -1; policy accept;\n{rules}\n}}\n")
 }
@@ -198,7 +223,7 @@ fn filter_chain(hook: &str, rules: &str) -> String {
 /// # Errors
 /// If the kernel refuses.
 pub async fn clear(ns: &Netns) -> Result<(), NetError> {
-    for (family, _) in FAMILIES {
+    for family in TABLE_FAMILIES {
         nft::remove_table(ns, family, TABLE).await?;
     }
     Ok(())
@@ -231,13 +256,8 @@ impl Table<'_> {
             return "drop".to_owned();
         }
         let ip = self.family;
-        let link_local = if ip == "ip" {
-            "169.254.0.0/16"
-        } else {
-            "{ ::, fe80::/10 }"
-        };
-        let mut rules = format!("{ip} saddr {link_local} drop\n");
-        for range in &self.bridges.ranges {
+        let mut rules = String::new();
+        for range in self.bridges.overlay_sources() {
             if nft::family(range.is_ipv6()) == ip {
                 let _ = writeln!(rules, "{ip} saddr {range} drop");
             }

@@ -91,6 +91,7 @@ fn is_missing(family: &str, table: &str) -> io::Result<bool> {
         "ip" => libc::NFPROTO_IPV4,
         "ip6" => libc::NFPROTO_IPV6,
         "inet" => libc::NFPROTO_INET,
+        "bridge" => libc::NFPROTO_BRIDGE,
         _ => return Ok(false),
     };
     let name = nfnetlink::text(NFTA_TABLE_NAME, table);
@@ -118,7 +119,7 @@ pub(crate) async fn remove_table(
     }
 }
 
-/// Returns a script that deletes a table, whether or not it exists. `family`: `ip`, `ip6` or `inet`.
+/// Returns a script that deletes a table, whether or not it exists. `family`: `ip`, `ip6`, `inet` or `bridge`.
 pub(crate) fn delete_table(family: &str, table: &str) -> String {
     format!("add table {family} {table}\ndelete table {family} {table}\n")
 }
