@@ -1,7 +1,7 @@
 //! Host keys of a lab. They are issued in advance, so that a test can launch its hosts in any order and with any peers.
 
 use anyhow::{Context as _, Result};
-use weave_mesh::roster::{Applicant, Credentials, Hex, Purpose, Roster, SecretKey, Statement};
+use weave_mesh::roster::{Applicant, Credentials, Purpose, Roster, SecretKey, Statement};
 
 use super::Host;
 
@@ -10,12 +10,12 @@ pub(super) fn issue(hosts: &mut [Host]) -> Result<()> {
     let Some((admin, members)) = hosts.split_first_mut() else {
         return Ok(());
     };
-    let admin_key = new_key();
+    let admin_key = SecretKey::generate();
     let founder = (admin_key.public(), applicant(admin)?);
-    let founded = Roster::found(&new_key(), founder, true).context("cannot found a network")?;
+    let founded = Roster::found(&SecretKey::generate(), founder, true).context("cannot found a network")?;
     // Each host knows only its own admission, so that one which a test never launches is not missed by the others.
     for member in members {
-        let key = new_key();
+        let key = SecretKey::generate();
         let admission = Statement::admit(key.public(), applicant(member)?, false, None);
         let line = admin_key.sign(Purpose::Roster, &admission);
         let roster = founded.with(std::iter::once(line.as_str()));
@@ -23,10 +23,6 @@ pub(super) fn issue(hosts: &mut [Host]) -> Result<()> {
     }
     admin.set_credentials(Credentials::new(admin_key, founded));
     Ok(())
-}
-
-fn new_key() -> SecretKey {
-    Hex(weave_mesh::secrets::fresh()).into()
 }
 
 fn applicant(host: &Host) -> Result<Applicant> {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::{fs, io};
 
 use anyhow::{Context as _, bail};
-use weave_mesh::roster::{Credentials, Hex, SecretKey};
+use weave_mesh::roster::{Credentials, SecretKey};
 use weave_node::{HostKey, PeerIdentity};
 use weave_store::Store;
 use weave_types::file::replace_private;
@@ -18,12 +18,6 @@ use crate::options::LaunchOptions;
 pub const FILE: &str = "weave-credentials.json";
 /// Flag in the store that is `yes` once this host has a key.
 pub(crate) const HAS_KEY: &str = "has-key";
-
-/// Returns a new random key.
-#[must_use]
-pub fn generate() -> SecretKey {
-    Hex(weave_mesh::secrets::fresh()).into()
-}
 
 /// Returns the first copy that can be read; `None` if there is no copy.
 ///
@@ -102,7 +96,7 @@ pub(crate) fn at_start(
                 options.paths.data_dir.display()
             )
         }
-        None if has_password && options.kubernetes.is_none() => HostKey::Spare(generate()),
+        None if has_password && options.kubernetes.is_none() => HostKey::Spare(SecretKey::generate()),
         None => HostKey::None,
     })
 }

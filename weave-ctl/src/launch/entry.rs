@@ -60,7 +60,7 @@ pub(crate) fn init(args: InitArgs, env: &Env) -> Outcome {
             "weave is running, so 'weave init' takes no options. To found a new network, run 'weave stop' first."
         );
     }
-    let recovery = host_key::generate();
+    let recovery = SecretKey::generate();
     let request = TrustRequest::Found(recovery.clone());
     block_on(send(&env.client(), &request))?;
     print_recovery_key(&recovery);
@@ -205,7 +205,7 @@ impl Entry {
             _ => {}
         }
         weave_daemon::check_options(options).map_err(failed)?;
-        let key = host_key::generate();
+        let key = SecretKey::generate();
         let host = Applicant {
             name: host_key::name_for_new_key(options).map_err(failed)?,
             nickname: options.nickname.clone(),
@@ -215,7 +215,7 @@ impl Entry {
                 .map_err(|error| failed(error.context("cannot save this host's key")))
         };
         let Self::Join(token) = self else {
-            let recovery = host_key::generate();
+            let recovery = SecretKey::generate();
             let roster = Roster::found(&recovery, (key.public(), host), true);
             save(roster.ok_or_else(|| Failure::error("The nickname is not valid."))?)?;
             print_recovery_key(&recovery);

@@ -146,6 +146,12 @@ impl From<SecretKey> for Hex<32> {
 }
 
 impl SecretKey {
+    /// Returns a new key from the operating system's entropy.
+    #[must_use]
+    pub fn generate() -> Self {
+        Hex(crate::secrets::fresh()).into()
+    }
+
     #[must_use]
     pub fn public(&self) -> PublicKey {
         self.public
