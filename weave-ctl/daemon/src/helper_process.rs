@@ -35,8 +35,14 @@ impl HelperProcess {
 
     /// Returns the PID of the running process.
     pub fn pid(&self, run_dir: &Path) -> Option<i32> {
+        self.recorded_pid(run_dir)
+            .filter(|pid| self.has_process_name(*pid))
+    }
+
+    /// Returns the content of the PID file, which a crash leaves behind.
+    pub(crate) fn recorded_pid(&self, run_dir: &Path) -> Option<i32> {
         let text = fs::read_to_string(run_dir.join(self.pid_file)).ok()?;
-        text.trim().parse().ok().filter(|pid| self.has_process_name(*pid))
+        text.trim().parse().ok()
     }
 
     fn has_process_name(&self, pid: i32) -> bool {
@@ -49,10 +55,12 @@ impl HelperProcess {
 
     /// Terminates the running process, if any, and removes the PID file.
     pub fn end(&self, run_dir: &Path) {
-        if let Some(pid) = self.pid(run_dir) {
+        let running = self.pid(run_dir);
+        // The file goes first, so that nobody takes the end for a crash.
+        let _ = fs::remove_file(run_dir.join(self.pid_file));
+        if let Some(pid) = running {
             self.terminate(pid);
         }
-        let _ = fs::remove_file(run_dir.join(self.pid_file));
     }
 
     /// Terminates the process with this ID if it is of this kind, and waits until it has ended.

@@ -15,6 +15,7 @@ mod holder;
 mod link;
 mod process;
 mod schedule;
+mod spare;
 
 use std::io;
 use std::os::unix::process::CommandExt as _;
@@ -91,6 +92,13 @@ pub fn expect_no_daemon(paths: &Paths) {
 /// Starts a standby process in place of any other, and connects to it.
 fn start(paths: &Paths) -> io::Result<Channel> {
     end(&paths.run_dir);
+    let mut child = command(paths).spawn()?;
+    let reaper = std::thread::Builder::new().spawn(move || child.wait())?;
+    wait_for_start(&paths.run_dir, || reaper.is_finished())
+}
+
+/// Returns the command for a standby process in a session of its own.
+fn command(paths: &Paths) -> Command {
     // This path works even if an upgrade has replaced the program's file.
     let mut command = Command::new("/proc/self/exe");
     command.arg0("weave-ctl").arg(COMMAND).current_dir("/");
@@ -106,9 +114,7 @@ fn start(paths: &Paths) -> io::Result<Channel> {
     unsafe {
         command.pre_exec(|| nix::unistd::setsid().map(drop).map_err(io::Error::from));
     }
-    let mut child = command.spawn()?;
-    let reaper = std::thread::Builder::new().spawn(move || child.wait())?;
-    wait_for_start(&paths.run_dir, || reaper.is_finished())
+    command
 }
 
 /// Connects to a standby process that is starting.
