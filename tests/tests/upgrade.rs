@@ -1,58 +1,75 @@
-//! Data directories of earlier releases, with which the daemon must start and lose nothing (control.md 8.1, 8.6).
-//!
-//! `tests/data` has an archive for each release that changed a format. The folder `wait`, with the program that delays
-//! Docker containers until they are attached, is left out, because each daemon writes it again.
+//! Data and peers of other builds (control.md 8.1, 8.6).
 
 use anyhow::ensure;
-use weave_tests::engine::Engine;
-use weave_tests::lab::{Lab, Plan};
+use weave_mesh::handshake::{DIALECT, Features};
+use weave_mesh::transport;
+use weave_tests::lab::{Lab, Plan, netns};
 use weave_tests::process::{LIMIT, wait_for};
 
-/// The archive comes from a host with a second peer, Docker and CNI containers, an exposed bridge, a DNS name, a
-/// service and a policy. After its daemon was killed, the containers at 10.32.0.2 (Docker's plugin) and 10.32.0.4 (CNI)
-/// were removed.
 #[test]
 #[ignore = "needs root"]
-fn the_daemon_reads_a_data_directory_of_3_0_0_alpha_1() {
+fn the_data_of_a_development_build_are_refused_and_kept() {
     Plan::mesh(1).without_keys().test("upgrade", |lab: &Lab| {
         let host = lab.host(1)?;
         let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/data/weave-3.0.0-alpha.1.tar.gz");
-        let folder = host.data_dir().display().to_string();
-        host.exec(&["tar", "-xzf", archive, "-C", &folder])?.ok()?;
-        // Docker does not run yet, as during a boot, and so cannot report that the other containers are gone.
-        let engine = Engine::prepare(host)?;
-        // That version saved no options, so nothing shows that the host had no password.
-        engine.launch(&["--resume", "--no-password"])?;
-
-        // Targets, address ring, DNS name, service, policy and exposed address are all restored.
-        for (command, expected) in [
-            (&["status", "targets"][..], "192.168.77.9"),
-            (&["status", "ipam"], "7a:00:00:00:00:01(h1) 786432 IPs"),
-            (&["status", "ipam"], "7a:00:00:00:00:02() 262144 IPs"),
-            (&["status", "dns"], "db 10.32.7.7 weave:extern"),
-            (&["service", "list"], "export *:8080 -> 10.32.7.7:80"),
-            (&["policy", "list"], "NetworkPolicy shop/closed enforce"),
-            (&["ps", "weave:expose"], "10.32.5.5/12"),
-            (&["status"], "Address: 10.32.5.5/12 (service,"),
+        host.sh(&format!("tar -xzf {archive} -C $WEAVE_DATA_DIR"))?;
+        let files = || host.sh("find $WEAVE_DATA_DIR -type f | sort");
+        let before = files()?;
+        for command in [
+            &["launch", "--resume"][..],
+            &["launch"],
+            &["launch", "--foreground"],
+            &["init"],
         ] {
-            wait_for(&format!("`{expected}` in {command:?}"), LIMIT, || {
-                let printed = engine.weave(command)?.ok()?;
-                let words: Vec<&str> = printed.split_whitespace().collect();
-                ensure!(words.join(" ").contains(expected), "{printed}");
-                Ok(Some(()))
-            })?;
+            let refusal = host.weave(command)?.fails_with(1)?;
+            ensure!(refusal.contains("written by a development build"), "{refusal}");
+            ensure!(files()? == before);
         }
+        host.sh("weave-ctl reset --force && weave-ctl init").map(drop)
+    });
+}
 
-        // The addresses of the two removed containers are released, but 10.32.0.3 stays allocated.
-        wait_for(
-            "only the addresses of removed containers to be released",
-            LIMIT,
-            || {
-                let owned = engine.owned()?;
-                let in_use = [2, 3, 4].map(|last| owned.contains(&format!("10.32.0.{last}/12")));
-                ensure!(in_use == [false, true, false], "{owned}");
-                Ok(Some(()))
-            },
-        )
+#[test]
+#[ignore = "needs root"]
+fn a_peer_of_another_dialect_is_refused() {
+    Plan::mesh(2).without_keys().test("dialect", |lab: &Lab| {
+        let (host, other) = (lab.host(1)?, lab.host(2)?);
+        host.launch(&[])?;
+        let gets_gossip = async |dialect: &str| {
+            let extra = [("Implementation", "weave-ctl"), (DIALECT.0, dialect)];
+            let features = Features {
+                name: "02:00:00:00:99:99".parse()?,
+                nickname: "visitor".to_owned(),
+                uid: 7,
+                conn_id: 7,
+                short_id: None,
+                trusted: false,
+                overlays: Some(vec!["sleeve".to_owned()]),
+                extra: extra
+                    .map(|(key, value)| (key.to_owned(), value.to_owned()))
+                    .into(),
+            };
+            let stream = transport::dial((host.address(), 6783).into(), None).await?;
+            anyhow::Ok(
+                match transport::perform_handshake(stream, &features, None, true).await {
+                    Ok((mut link, _)) => link.reader.next().await.is_ok(),
+                    Err(_) => false,
+                },
+            )
+        };
+        netns::inside(other.netns(), || {
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()?;
+            ensure!(!runtime.block_on(gets_gossip("0"))?);
+            ensure!(runtime.block_on(gets_gossip(DIALECT.1))?);
+            Ok(())
+        })?;
+        wait_for("the reason in the log", LIMIT, || {
+            Ok(host
+                .sh("weave-ctl logs")?
+                .contains("incompatible build")
+                .then_some(()))
+        })
     });
 }

@@ -124,7 +124,9 @@ pub(super) async fn attach(args: AttachArgs, env: &Env) -> Outcome {
 }
 
 fn print(changed: &Changed) {
-    changed.notes.iter().for_each(|text| note(text));
+    for text in &changed.notes {
+        note(&format!("WARNING: {text}"));
+    }
     out(&address::line(&changed.addresses));
 }
 

@@ -12,7 +12,7 @@ use http_body_util::Full;
 use hyper::Request;
 use hyper::body::Bytes;
 use hyper::client::conn::http1;
-use hyper::header::{CONTENT_TYPE, HOST, HeaderValue};
+use hyper::header::{CONTENT_TYPE, HOST, HeaderValue, RETRY_AFTER};
 use serde::de::DeserializeOwned;
 use tokio::net::{TcpStream, UnixStream};
 use weave_daemon::lock::Lock;
@@ -71,6 +71,8 @@ type Response = Result<Reply, RequestError>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reply {
     pub status: u16,
+    /// Whether the response has the header `Retry-After`.
+    pub asks_for_retry: bool,
     pub body: String,
 }
 
@@ -240,9 +242,14 @@ impl Client {
             let (mut sender, _connection) = http::handshake(&http1::Builder::new(), stream).await?;
             let response = http::exchange(&mut sender, request).await?;
             let status = response.status().as_u16();
+            let asks_for_retry = response.headers().contains_key(RETRY_AFTER);
             let body = http::read_body(response.into_body(), BODY_LIMIT).await?;
             let body = String::from_utf8_lossy(&body).into_owned();
-            Ok(Reply { status, body })
+            Ok(Reply {
+                status,
+                asks_for_retry,
+                body,
+            })
         };
         let reply: Result<_, http::TransportError> = exchange.await;
         reply.map_err(|e| fail(e.to_string()))
@@ -351,10 +358,13 @@ impl Client {
         }
     }
 
-    /// Parses a response in JSON. `older` is the message if the daemon does not know the request.
-    pub fn parse_reply<T: DeserializeOwned>(&self, response: Response, older: &str) -> Result<T, Failure> {
+    /// Parses a response in JSON.
+    pub fn parse_reply<T: DeserializeOwned>(&self, response: Response) -> Result<T, Failure> {
         let body = match self.outcome(response) {
-            Err(failure) if failure.code == DISABLED => return Err(Failure::new(DISABLED, older)),
+            Err(failure) if failure.code == DISABLED => {
+                let text = "The daemon does not know this request. 'weave version' shows whether it is Weave Net, or needs 'weave restart'.";
+                return Err(Failure::new(DISABLED, text));
+            }
             body => body?,
         };
         serde_json::from_str(&body).map_err(|error| failure!("invalid reply from the daemon: {error}"))
@@ -435,9 +445,7 @@ async fn connect_tcp(address: &str) -> Connected {
 fn is_starting(answer: &Response) -> bool {
     match answer {
         Err(RequestError::Connect { source, .. }) => matches!(source.kind(), ConnectionRefused | NotFound),
-        Ok(reply) => {
-            reply.status == 503 && reply.body.trim_end() == weave_node::RequestError::Stopping.to_string()
-        }
+        Ok(reply) => reply.status == 503 && reply.asks_for_retry,
         // The daemon may be about to open its Unix socket.
         Err(RequestError::Impostor { .. }) => nix::unistd::geteuid().is_root(),
         Err(RequestError::Answer { .. }) => false,

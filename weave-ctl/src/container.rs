@@ -43,11 +43,7 @@ pub(super) async fn request<T: DeserializeOwned>(
     body: &impl serde::Serialize,
 ) -> Result<T, Failure> {
     let response = client.request_json(&format!("/endpoints/{verb}"), body).await;
-    if response.as_ref().is_ok_and(|reply| reply.status == 404) {
-        bail!("the daemon is older than this command: run 'weave restart'");
-    }
-    let answer = serde_json::from_str(&client.outcome(response)?);
-    answer.map_err(|error| failure!("cannot read the daemon's answer: {error}"))
+    client.parse_reply(response)
 }
 
 /// Returns the records of a container's interfaces.

@@ -149,7 +149,7 @@ pub(super) async fn dns_add(args: DnsAddArgs, env: &Env) -> Outcome {
 pub(super) async fn dns_remove(args: DnsRemoveArgs, env: &Env) -> Outcome {
     let args = args.raw.parse()?;
     need_root()?;
-    // A name that cannot be registered may stem from an earlier version.
+    // A name that cannot be registered may have been imported from Weave Net.
     let mut name = args.name.map(str::to_owned);
     if let Some(given) = args.name
         && let Ok(Some(full)) = names::qualify(given, env).await

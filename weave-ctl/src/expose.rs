@@ -133,7 +133,7 @@ pub(super) async fn hide(args: HideArgs, env: &Env) -> Outcome {
                 addrs.extend(owned.into_iter().map(IpNetwork::from));
             }
             Wanted::Exact(cidr) => {
-                // What an earlier version has accepted can be removed.
+                // What Weave Net has accepted can be removed.
                 if !before.host_addresses.iter().any(|one| one.is(cidr.ip())) {
                     address.check().map_err(Failure::error)?;
                 }

@@ -26,6 +26,8 @@ pub struct Failure {
     pub code: u8,
     /// Message for standard error, printed with a newline; nothing is printed if it is empty.
     pub text: String,
+    /// Shorter message for a terminal.
+    brief: Option<String>,
 }
 
 /// Result of a command.
@@ -36,6 +38,7 @@ impl Failure {
         Self {
             code,
             text: text.into(),
+            brief: None,
         }
     }
 
@@ -59,7 +62,11 @@ impl Failure {
     /// Error about wrong arguments: the reason, if any, with its newline, followed by the whole usage text.
     #[must_use]
     pub fn usage(reason: &str) -> Self {
-        Self::new(1, format!("{reason}{}", usage::text()))
+        let hint = "'weave help' lists the commands, 'weave <command> --help' explains one.";
+        Self {
+            brief: (!reason.is_empty()).then(|| format!("{}\n\n{hint}", reason.trim_end())),
+            ..Self::new(1, format!("{reason}{}", usage::text()))
+        }
     }
 
     pub(super) fn print(&self) {
@@ -71,10 +78,8 @@ impl Failure {
 
     /// Text as printed. At a terminal the usage text is left out, because it would scroll the reason out of sight.
     fn shown(&self, terminal: bool) -> String {
-        match self.text.strip_suffix(&usage::text()).map(str::trim_end) {
-            Some(reason) if terminal && !reason.is_empty() => {
-                format!("{reason}\n\n'weave help' lists the commands, 'weave <command> --help' explains one.")
-            }
+        match &self.brief {
+            Some(brief) if terminal => brief.clone(),
             _ => self.text.clone(),
         }
     }

@@ -189,8 +189,7 @@ async fn watch(client: &Client) -> Outcome {
 
 /// Sends a request, and prints the warnings of its reply.
 pub(super) async fn ask(client: &Client, request: &Request) -> Result<Reply, Failure> {
-    let older = "the running daemon does not support network policy: run 'weave restart'";
-    let reply: Reply = client.parse_reply(client.request_json("/policy", request).await, older)?;
+    let reply: Reply = client.parse_reply(client.request_json("/policy", request).await)?;
     for warning in &reply.warnings {
         note(&format!("WARNING: {warning}"));
     }

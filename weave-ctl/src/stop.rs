@@ -128,8 +128,8 @@ async fn warn_of_sleeve(env: &Env) {
             continue;
         }
         let remotes = report.router.remotes().map(|(_, remote)| remote);
-        // The daemon of an earlier build only names the overlay.
-        let neighbours = remotes.filter(|remote| remote.needs_daemon || remote.overlay == "sleeve");
+
+        let neighbours = remotes.filter(|remote| remote.needs_daemon);
         let mut hosts = Vec::from_iter(neighbours.map(|one| one.nick_name.as_str()));
         let distant = report.router.distant_peers.iter();
         hosts.extend(distant.filter(|one| one.is_end_to_end).map(|one| &*one.nick_name));

@@ -276,7 +276,7 @@ impl World<Daemon> {
                 name: saved.identity.name,
                 port: PORT,
                 is_encrypted: sealed,
-                no_fastdp: (!launch.has_fast_path).then(|| "the kernel is too old".to_owned()),
+                no_fastdp: (!launch.has_fast_path).then_some(weave_types::fallback::Fallback::Unavailable),
                 has_sleeve: true,
                 has_aes: true,
                 sleeve_enforces_mtu: false,

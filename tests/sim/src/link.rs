@@ -8,6 +8,7 @@ use weave_mesh::ConnId;
 use weave_mesh::core::{CompletedHandshake, Input};
 use weave_mesh::message::Message;
 use weave_types::Now;
+use weave_types::connection::ConnectionError;
 
 use super::world::Event;
 use super::{Process, World, address, ip, node_at};
@@ -90,7 +91,7 @@ impl<P: Process> World<P> {
             .filter(|n| self.nodes.get(*n).is_some_and(|o| o.up))
             .filter(|n| self.nodes[*n].group == self.nodes[node].group)
         else {
-            let error = format!("dial tcp {target}: connect: connection refused");
+            let error = ConnectionError::other(format!("dial tcp {target}: connect: connection refused"));
             let connected = false;
             self.input(
                 node,
@@ -216,7 +217,7 @@ impl<P: Process> World<P> {
         let (node, added) = (end.node, end.added);
         let target = self.pipes[&pipe].target;
         self.close_end(pipe, side);
-        let error = error.to_owned();
+        let error = ConnectionError::other(error);
         let input = match (added, side) {
             (true, _) => Input::Closed {
                 conn: conn_id(pipe, side),

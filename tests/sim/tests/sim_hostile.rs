@@ -13,6 +13,7 @@ use weave_mesh::targets::ResolvedPeer;
 use weave_sim::test_channel::{TestChannel, TestChannels};
 use weave_sim::{MeshWorld, Settings, address, name};
 use weave_types::Now;
+use weave_types::connection::ConnectionError;
 use weave_types::name::ShortId;
 
 fn forged_summary(rng: &mut SmallRng) -> PeerSummary {
@@ -85,11 +86,11 @@ fn forged_input(rng: &mut SmallRng) -> Input {
         })),
         2 => Input::Closed {
             conn,
-            error: "closed".to_owned(),
+            error: ConnectionError::other("closed"),
         },
         3 => Input::DialFailed {
             target,
-            error: "failed".to_owned(),
+            error: ConnectionError::other("failed"),
             connected: rng.random(),
         },
         4 => Input::Established { conn },

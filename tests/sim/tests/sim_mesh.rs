@@ -351,9 +351,11 @@ fn a_channel_error_closes_the_connection_with_its_reason() {
         .insert(poison);
     world.run_until("the reason in the status of connections", 60, |w| {
         let status = w.nodes[0].mesh.connections_status(w.now);
-        let found = status
-            .iter()
-            .any(|s| s.error.as_deref() == Some("the test channel rejects this payload"));
+        let found = status.iter().any(|s| {
+            s.error
+                .as_ref()
+                .is_some_and(|error| error.to_string() == "the test channel rejects this payload")
+        });
         if found { Ok(()) } else { Err(format!("{status:?}")) }
     });
 }

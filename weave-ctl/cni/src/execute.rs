@@ -122,7 +122,7 @@ impl Cni {
         let request = match Request::parse(&call) {
             Err((error, _)) if error.code == Code::Decode && call.variable("CNI_COMMAND") == "DEL" => {
                 // The configuration is unreadable, so the network to release from is unknown.
-                tracing::warn!("ignored a CNI request to detach a container: {error}");
+                tracing::warn!(%error, "ignored a CNI request to detach a container");
                 return Ok(String::new());
             }
             parsed => parsed.map_err(|(error, version)| for_cni(error, version))?,

@@ -21,6 +21,7 @@ use weave_mesh::transport::{
     self, Accepted, Connected, HandshakeFailure, Reader, Reservation, Stream, Writer,
 };
 use weave_node::{ConnectionCommand, Greeting, Handshake, Input, NodeReport};
+use weave_types::connection::{ConnectionError, ErrorKind};
 use weave_types::trusted::TrustedSubnets;
 
 use crate::admission::{Admission, Admitted, Ticket};
@@ -246,7 +247,8 @@ impl Shared {
     }
 
     /// Reports that a connection has failed.
-    async fn closed(&self, conn: ConnId, error: String) {
+    async fn closed(&self, conn: ConnId, error: transport::TransportError) {
+        let error = ConnectionError::other(error);
         self.send(MeshInput::Closed { conn, error }).await;
     }
 
@@ -260,6 +262,7 @@ impl Shared {
 
     /// Dials a target. `names` are the configured peers at this address, as the user wrote them. Host names are looked up
     /// first, and an address that none of them has any more is not dialled.
+    #[tracing::instrument(skip_all, fields(address = %target))]
     async fn dial(self: Arc<Self>, target: SocketAddr, names: Vec<String>) {
         let mut moved = 0;
         for text in &names {
@@ -270,7 +273,7 @@ impl Shared {
             }
         }
         if moved > 0 && moved == names.len() {
-            let error = format!("{} has another address now", names.join(", "));
+            let error = ConnectionError::other(format!("{} has another address now", names.join(", ")));
             return self.send(dial_failed(target, error, false)).await;
         }
         self.send(self.connect(target).await).await;
@@ -285,7 +288,13 @@ impl Shared {
         loop {
             let stream = match transport::dial(target, self.host).await {
                 Ok(stream) => stream,
-                Err(error) => return dial_failed(target, error.to_string(), false),
+                Err(error) => {
+                    let kind = match error.kind() {
+                        std::io::ErrorKind::ConnectionRefused => ErrorKind::Refused,
+                        _ => ErrorKind::Unreachable,
+                    };
+                    return dial_failed(target, ConnectionError::new(kind, error), false);
+                }
             };
             let ours = self.greeting_for(target).features;
             let is_moving = password.is_some() && credentials.is_some_and(|ours| !ours.is_locked());
@@ -312,14 +321,14 @@ impl Shared {
         }
     }
 
-    /// Returns the text of a failure, and passes on the records that have come with it.
-    async fn explain(&self, error: HandshakeFailure) -> String {
-        let text = error.to_string();
+    /// Returns the error for a failure, and passes on the records that have come with it.
+    async fn explain(&self, error: HandshakeFailure) -> ConnectionError {
+        let reported = ConnectionError::new(error.kind(), &error);
         if let HandshakeFailure::Refused { records, .. } | HandshakeFailure::Unwelcome(_, _, records) = error
         {
             self.send(Event::Refused(records)).await;
         }
-        text
+        reported
     }
 
     /// Looks up the host name of a configured peer.
@@ -336,7 +345,7 @@ impl Shared {
 }
 
 /// Returns the event of a failed dial. `connected`: TCP was connected.
-fn dial_failed(target: SocketAddr, error: String, connected: bool) -> Event {
+fn dial_failed(target: SocketAddr, error: ConnectionError, connected: bool) -> Event {
     MeshInput::DialFailed {
         target,
         error,
@@ -354,7 +363,7 @@ async fn read(shared: Arc<Shared>, conn: ConnId, mut reader: Reader, round_trip:
     loop {
         let message = match reader.next().await {
             Ok(message) => message,
-            Err(error) => return shared.closed(conn, error.to_string()).await,
+            Err(error) => return shared.closed(conn, error).await,
         };
         let micros = reader.round_trip().map_or(0, |time| time.as_micros());
         round_trip.store(u32::try_from(micros).unwrap_or(u32::MAX), Ordering::Relaxed);
@@ -371,7 +380,7 @@ async fn write(
 ) {
     while let Some(body) = bodies.recv().await {
         if let Err(error) = writer.send(&body).await {
-            return shared.closed(conn, error.to_string()).await;
+            return shared.closed(conn, error).await;
         }
         shared.send(Event::Sent(conn)).await;
     }
@@ -419,7 +428,7 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener) {
                 }
                 Err(error) => {
                     // Out of file descriptors, or the connection has already ended.
-                    tracing::warn!("cannot accept a connection: {error}");
+                    tracing::warn!(%error, "cannot accept a connection");
                     tokio::time::sleep(ERROR_DELAY).await;
                 }
             },

@@ -138,7 +138,7 @@ impl Keeper {
         let _alone = self.updating.lock();
         // The store reports a failing disk, and the next change tries again.
         if let Err(error) = self.write() {
-            tracing::debug!("cannot write {FILE}: {error}");
+            tracing::debug!(%error, "cannot write {FILE}");
         }
     }
 

@@ -19,8 +19,6 @@ mod logging;
 mod option_warnings;
 pub mod options;
 mod peer_name;
-#[cfg(test)]
-mod release_tests;
 mod report;
 pub mod saved_password;
 mod saver;

@@ -124,7 +124,7 @@ fn take_passwords(options: &mut LaunchOptions) -> Option<Passwords> {
         None => saved.forget(),
     };
     if let Err(error) = updated {
-        tracing::warn!("cannot update the saved password: {error}");
+        tracing::warn!(%error, "cannot update the saved password");
     }
     passwords
 }
@@ -141,7 +141,7 @@ pub fn raise_file_limit() -> anyhow::Result<()> {
          in a shell, LimitNOFILE= in a systemd unit, --ulimit nofile= for a container."
     );
     if let Err(error) = setrlimit(Resource::RLIMIT_NOFILE, soft.max(hard.min(MAX_OPEN_FILES)), hard) {
-        tracing::warn!("cannot raise the limit on open files: {error}");
+        tracing::warn!(%error, "cannot raise the limit on open files");
     }
     Ok(())
 }
@@ -407,7 +407,7 @@ async fn run_once(
     let reason = ended.context("the daemon's loop has failed")??;
     if let Err(error) = store.set_flag(STOPPED, "yes") {
         tracing::warn!(
-            "cannot save that the daemon has stopped; the next launch will assume a crash: {error}"
+            %error, "cannot save that the daemon has stopped; the next launch will assume a crash"
         );
     }
     // Last attempt to save delayed changes.
@@ -486,7 +486,7 @@ async fn reason(mut stopped: watch::Receiver<Option<ExitReason>>) -> ExitReason 
 fn write_launch_file(run_dir: &Path, write: impl FnOnce(&Path) -> std::io::Result<()>) {
     if let Err(error) = write(run_dir) {
         tracing::warn!(
-            "cannot write the launch file; commands may need --http-addr and --weave-bridge: {error}"
+            %error, "cannot write the launch file; commands may need --http-addr and --weave-bridge"
         );
     }
 }

@@ -383,7 +383,7 @@ impl Shared {
                     listeners.all.insert(ip, listener);
                 }
                 Err(error) if listeners.refused.insert(ip) => {
-                    tracing::warn!("DNS queries to {ip} are not answered: {error}");
+                    tracing::warn!(%error, "DNS queries to {ip} are not answered");
                 }
                 Err(_) => {}
             }

@@ -67,7 +67,7 @@ pub(crate) async fn serve(shared: Arc<Shared>, listener: TcpListener) {
             }
             Ok(_) => {}
             Err(error) => {
-                tracing::debug!("cannot accept a DNS connection: {error}");
+                tracing::debug!(%error, "cannot accept a DNS connection");
                 tokio::time::sleep(PAUSE).await;
             }
         }

@@ -70,7 +70,7 @@ pub(crate) fn serve(
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => {
                 // Example: the network device is down. The pause keeps a permanent error from using a whole CPU.
-                tracing::debug!("cannot receive DNS queries: {error}");
+                tracing::debug!(%error, "cannot receive DNS queries");
                 std::thread::sleep(PAUSE);
             }
         }
@@ -108,7 +108,7 @@ pub(crate) async fn serve_task(
             Ok(())
         });
         if let Err(error) = answered.await {
-            tracing::debug!("cannot receive DNS queries in a container: {error}");
+            tracing::debug!(%error, "cannot receive DNS queries in a container");
             tokio::time::sleep(PAUSE).await;
         }
     }

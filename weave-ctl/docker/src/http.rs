@@ -52,7 +52,7 @@ where
     let (sender, connection) = handshake.map_err(|e| TransportError::Connect(e.to_string()))?;
     let task = tokio::spawn(async move {
         if let Err(error) = connection.with_upgrades().await {
-            tracing::debug!("HTTP connection failed: {error}");
+            tracing::debug!(%error, "HTTP connection failed");
         }
     });
     Ok((sender, ConnectionTask(task)))

@@ -165,7 +165,7 @@ impl Watcher {
                     self.ensure_network().await;
                     match lookup::list(&self.docker, true).await {
                         Ok(all) => self.endpoints.docker_has(&all).await,
-                        Err(error) => tracing::info!("cannot list the containers: {error}"),
+                        Err(error) => tracing::info!(%error, "cannot list the containers"),
                     }
                 });
             }
@@ -264,7 +264,7 @@ impl Watcher {
             killed.map_err(|e| NetError::kernel("kill the container's first process", e))
         };
         if let Err(error) = killed {
-            tracing::warn!("cannot kill container {id}: {error}");
+            tracing::warn!(%error, "cannot kill container {id}");
         }
     }
 
@@ -391,11 +391,11 @@ impl Watcher {
         // Docker has started the container, so an invalid limit cannot refuse it any more.
         match found.bandwidth() {
             Ok(limits) => record.container.limits = limits,
-            Err(error) => tracing::warn!("cannot limit the bandwidth of container {name}: {error}"),
+            Err(error) => tracing::warn!(%error, "cannot limit the bandwidth of container {name}"),
         }
         match found.sources() {
             Ok(sources) => record.container.sources = sources,
-            Err(error) => tracing::warn!("container {name} may send only from its own addresses: {error}"),
+            Err(error) => tracing::warn!(%error, "container {name} may send only from its own addresses"),
         }
         let given = endpoint.given.as_ref().and_then(|given| given.ipv4.as_ref());
         record.container.has_fixed_address = given.is_some_and(|address| !address.is_empty());

@@ -1,6 +1,6 @@
 //! Check of the clocks of all hosts.
 
-use super::{Finding, View, list};
+use super::{Code, Finding, View, list};
 
 /// Difference that causes a warning, in seconds.
 const WARNING_SKEW: u64 = 60;
@@ -10,7 +10,7 @@ const WHY: &str =
     "Weave Net 2 peers with WeaveDNS close connections to hosts whose clock is off by more than 900 s";
 
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
-    let mut found = refused(view);
+    let mut found = Vec::new();
     let Some(ipam) = &view.report.ipam else {
         return found;
     };
@@ -46,26 +46,10 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     };
     let what = format!("{}{reference}", list(&text));
     let finding = match worst > MAX_SKEW {
-        true => Finding::problem("clock-skew", what),
-        false => Finding::warning("clock-skew", what),
+        true => Finding::problem(Code::ClockSkew, what),
+        false => Finding::warning(Code::ClockSkew, what),
     };
     let step = "timedatectl set-ntp true (or chronyc makestep), on the hosts named above";
     found.push(finding.why(WHY).run(step));
     found
-}
-
-/// Connections that Weave Net peers closed because of the clocks.
-fn refused(view: &View<'_>) -> Vec<Finding> {
-    let attempts = view.report.router.attempts();
-    let skewed = attempts.filter(|(_, attempt)| is_skew(&attempt.error));
-    Vec::from_iter(skewed.map(|(connection, attempt)| {
-        Finding::problem("clock-skew", format!("{}: {}", connection.address, attempt.error))
-            .why(WHY)
-            .run("timedatectl set-ntp true (or chronyc makestep), on both hosts")
-    }))
-}
-
-/// Returns whether the error is a Weave Net peer's complaint about clock skew.
-pub(super) fn is_skew(error: &str) -> bool {
-    error.contains("clock skew")
 }

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use weave_report::{Attempt, Connection, State};
+use weave_types::connection::ErrorKind;
 
-use super::{Finding, Fix, View, clocks, list, ring, seconds};
+use super::{Code, Finding, Fix, View, list, seconds};
 
 /// Time in seconds after which a connection without a working overlay is reported.
 const MAX_PENDING: u64 = 2;
@@ -34,26 +35,30 @@ impl View<'_> {
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let router = &view.report.router;
     let mut found = Vec::new();
-    let mut unreached: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    let mut unreached: BTreeMap<&str, BTreeMap<&str, String>> = BTreeMap::new();
     for connection in &router.connections {
         if let Some(attempt) = &connection.attempt {
-            match refused(view, connection, attempt) {
-                Some(finding) => found.extend(finding),
-                None if view.target(&connection.address).is_some() => {
-                    let next = match attempt.retry_seconds {
-                        Some(wait) => format!("{} (next try in {})", connection.address, seconds(wait)),
-                        None => connection.address.clone(),
-                    };
-                    unreached.entry(&attempt.error).or_default().push(next);
-                }
+            if is_refusal(attempt) {
+                found.extend(refusal(view, connection, attempt));
+            } else if view.target(&connection.address).is_some() {
                 // Discovered peers are covered by the check of the topology.
-                None => {}
+                let next = match attempt.retry_seconds {
+                    Some(wait) => format!("{} (next try in {})", connection.address, seconds(wait)),
+                    None => connection.address.clone(),
+                };
+                unreached
+                    .entry(&attempt.error)
+                    .or_default()
+                    .insert(&connection.address, next);
             }
         }
         found.extend(without_overlay(view, connection));
     }
     if let Some(change) = &router.password_change {
-        let finding = Finding::warning("password-change", "the password of the network is being changed");
+        let finding = Finding::warning(
+            Code::PasswordChange,
+            "the password of the network is being changed",
+        );
         let finding =
             finding.why("the previous password remains valid until the change is finished on every host");
         found.push(change.steps().into_iter().fold(finding, Finding::run));
@@ -61,27 +66,26 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     for (target, why) in &router.unresolved {
         let Some(why) = why else { continue };
         found.push(
-            Finding::warning("target-unresolved", why.clone())
+            Finding::warning(Code::TargetUnresolved, why.clone())
                 .why("this host cannot connect to a peer that was given by name; it looks the name up again from time to time")
                 .run("add the name to DNS or /etc/hosts, or give an IPv4 address: weave connect ADDR")
                 .run(format!("weave forget {target}, if this peer is not needed any more")),
         );
     }
     let lost = router.attempts().filter_map(|(connection, attempt)| {
-        let is_unreported =
-            refused(view, connection, attempt).is_none() && view.target(&connection.address).is_none();
+        let is_unreported = !is_refusal(attempt) && view.target(&connection.address).is_none();
         is_unreported.then(|| format!("{}: {}", connection.address, attempt.error))
     });
     let lost: Vec<String> = lost.collect();
     if view.remotes().next().is_none() && !lost.is_empty() {
         let what = format!("no peer answers at its last address: {}", list(&lost));
-        let lost = Finding::warning("peers-lost", what)
+        let lost = Finding::warning(Code::PeersLost, what)
             .why("this host has lost all its peers, and keeps trying to reach them");
         found.push(match unreached.is_empty() {
             true => lost
                 .run("check that weave runs on those hosts, and that this host can reach them over the network")
                 .run("weave connect ADDR, if they have new addresses; weave rmpeer NAME, if they will not return"),
-            false => lost.run("mend target-unreachable first: hosts behind NAT take no connections, and return with their relay"),
+            false => lost.run("fix target-unreachable first: hosts behind NAT take no connections, and return with their relay"),
         });
     }
     // Peers without a direct connection are covered by the check of the topology.
@@ -93,14 +97,16 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             list(&lost)
         );
         found.push(
-            Finding::note("peer-not-answering", what)
+            Finding::note(Code::PeerNotAnswering, what)
                 .run("weave rmpeer NAME, if one will not return")
                 .temporary(),
         );
     }
     for (error, targets) in unreached {
+        let shown = list(&Vec::from_iter(targets.values().cloned()));
         found.push(
-            Finding::warning("target-unreachable", format!("{}: {error}", list(&targets)))
+            Finding::warning(Code::TargetUnreachable, format!("{shown}: {error}"))
+                .about(targets.keys())
                 .why("this host cannot connect to a peer that was given at its start or to 'weave connect'")
                 .run("start weave on that host, or allow TCP connections to it in the firewalls")
                 .run("weave forget TARGET, if it will not return"),
@@ -121,18 +127,26 @@ fn without_overlay(view: &View<'_>, connection: &Connection) -> Option<Finding> 
         connection.address
     );
     let finding = match &remote.failure {
-        Some(why) => Finding::problem("path-broken", format!("no overlay works between {ends}: {why}"))
-            .why("container traffic does not get through, unless only the peer's daemon hangs"),
+        Some(why) => Finding::problem(
+            Code::PathBroken,
+            format!("no overlay works between {ends}: {why}"),
+        )
+        .why("container traffic does not get through, unless only the peer's daemon hangs"),
         None if remote.overlay_seconds >= MAX_PENDING => {
-            let (time, reason) = (seconds(remote.overlay_seconds), remote.fallback.as_deref());
-            let reason = reason.unwrap_or("no heartbeat has been answered");
+            let time = seconds(remote.overlay_seconds);
+            let reason = remote.fallback.as_ref().map(ToString::to_string);
+            let reason = reason.as_deref().unwrap_or("no heartbeat has been answered");
             let what = format!("no overlay has worked between {ends} for {time}: {reason}");
-            Finding::problem("connection-pending", what)
+            Finding::problem(Code::ConnectionPending, what)
                 .why("the hosts are connected over TCP, but container traffic does not get through")
         }
         None => return None,
     };
-    Some(finding.run(allow_udp(view.report.router.port, [connection])))
+    Some(
+        finding
+            .about([&remote.name])
+            .run(allow_udp(view.report.router.port, [connection])),
+    )
 }
 
 /// Step that opens the UDP ports of these connections in the firewalls. `own`: this host's port.
@@ -146,51 +160,55 @@ pub(super) fn allow_udp<'a>(own: u16, connections: impl IntoIterator<Item = &'a 
     format!("allow UDP {pairs} in the firewalls between the hosts, in both directions")
 }
 
-fn password_differs(text: String, why: &'static str) -> Finding {
-    Finding::problem("password-differs", text)
-        .why(why)
-        .run("launch all hosts with the same WEAVE_PASSWORD, --password or --password-file")
+/// Returns whether the peer has answered, and one end has refused the connection for a known reason.
+fn is_refusal(attempt: &Attempt) -> bool {
+    !matches!(
+        attempt.code,
+        ErrorKind::Refused | ErrorKind::Unreachable | ErrorKind::Other
+    )
 }
 
-/// Finding about a connection that the peer refused. `Some(None)` means that another check reports it, or that it is
-/// harmless; `None` that the error is no known refusal, for example because the peer did not answer.
-fn refused(view: &View<'_>, connection: &Connection, attempt: &Attempt) -> Option<Option<Finding>> {
-    let (address, error) = (&connection.address, attempt.error.as_str());
-    let text = format!("{address}: {error}");
-    let finding = if error.contains("cannot connect to ourself") {
-        let Some(target) = view.target(address) else {
-            return Some(None);
-        };
-        let what = format!("the target {target} is this host itself");
-        Finding::note("target-is-ourselves", what)
+/// Returns the finding about a refusal, unless that is harmless or another check reports it.
+fn refusal(view: &View<'_>, connection: &Connection, attempt: &Attempt) -> Option<Finding> {
+    let address = &connection.address;
+    let text = format!("{address}: {}", attempt.error);
+    let password_differs = |why| {
+        Finding::problem(Code::PasswordDiffers, &text)
+            .why(why)
+            .run("launch all hosts with the same WEAVE_PASSWORD, --password or --password-file")
+    };
+    let finding = match attempt.code {
+        ErrorKind::Ourself => {
+            let target = view.target(address)?;
+            Finding::note(
+                Code::TargetIsOurselves,
+                format!("the target {target} is this host itself"),
+            )
             .why("this is harmless; the daemon does not retry")
             .run(format!("weave forget {target}"))
             .fix(Fix::Forget { target })
-    } else if error.contains("peer requested an unencrypted") {
-        let why = "this host was launched with a password, that peer without one";
-        password_differs(text, why)
-    } else if error.contains("peer requested an encrypted") {
-        let why = "that peer was launched with a password, this host without one";
-        password_differs(text, why)
-    } else if error.contains("WEAVE_PASSWORD") || error.contains("Unable to decrypt") {
-        password_differs(text, "the hosts have different passwords")
-    } else if error.contains("Connection limit reached") {
-        Finding::warning("connection-limit", text)
+        }
+        ErrorKind::PeerHasNoPassword => {
+            password_differs("this host was launched with a password, that peer without one")
+        }
+        ErrorKind::PeerNeedsPassword => {
+            password_differs("that peer was launched with a password, this host without one")
+        }
+        ErrorKind::WrongPassword => password_differs("the hosts have different passwords"),
+        ErrorKind::Limit => Finding::warning(Code::ConnectionLimit, text)
             .why("traffic to that peer is relayed by other hosts, if possible")
-            .run("weave options set --conn-limit COUNT (0 for no limit), on the host that has reached its limit")
-    } else if error.contains("no overlays in common") {
-        Finding::problem("no-common-overlay", text)
+            .run("weave options set --conn-limit COUNT (0 for no limit), on the host at its limit"),
+        ErrorKind::NoCommonOverlay => Finding::problem(Code::NoCommonOverlay, text)
             .why("one of the two cannot use the fast path, and the other cannot use sleeve")
-            .run("weave status, on both hosts, shows why an overlay is missing")
-    } else if [clocks::is_skew, ring::is_conflict, |e: &str| e.contains("peer names collision")]
-        .iter()
-        .any(|elsewhere| elsewhere(error))
-        // One of two simultaneous connections is closed.
-        || error.contains("Multiple connections")
-    {
-        return Some(None);
-    } else {
-        return None;
+            .run("weave status, on both hosts, shows why an overlay is missing"),
+        ErrorKind::IncompatibleVersion => Finding::problem(Code::IncompatibleVersion, text)
+            .why("the two hosts cannot connect")
+            .run("weave version, on both hosts"),
+        ErrorKind::NameCollision
+        | ErrorKind::Duplicate
+        | ErrorKind::Refused
+        | ErrorKind::Unreachable
+        | ErrorKind::Other => return None,
     };
-    Some(Some(finding))
+    Some(finding.about([address]))
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use weave_report::Dns;
 use weave_report::fastdp::Refusal;
 
-use super::{Finding, View, list, seconds};
+use super::{Code, Finding, View, list, seconds};
 
 /// Time for which a dropped packet is reported, in seconds. keepalived announces its address only when it takes it over.
 const RECENT: u64 = 600;
@@ -19,7 +19,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let ambiguous = view.report.dns.as_ref().map(ambiguous_names).unwrap_or_default();
     found.extend(ambiguous.iter().take(MAX_NAMES).map(|(name, full)| {
         let what = format!("{} projects have the name {name}", full.len());
-        Finding::note("ambiguous-name", what)
+        Finding::note(Code::AmbiguousName, what)
             .why("the containers of each project get their own; everybody else gets no answer")
             .run(format!("outside these projects, use one of: {}", list(full)))
     }));
@@ -36,7 +36,7 @@ fn refused_source(refusal: &Refusal) -> Finding {
     };
     let ago = seconds(refusal.seconds_ago);
     let what = format!("packets of {container} from {source} are dropped, the latest {ago} ago");
-    let finding = Finding::warning("source-refused", what)
+    let finding = Finding::warning(Code::SourceRefused, what)
         .why("a container may send only from the addresses that it was given");
     let allow = |sources: &str| format!("weave attach --allow-source {sources} {container}");
     match (address.filter(|_| mac.is_none()), &refusal.holder) {

@@ -3,7 +3,7 @@
 use weave_report::Report;
 
 use super::facts::{Answer, Data};
-use super::{Finding, Fix, HostFacts, list};
+use super::{Code, Finding, Fix, HostFacts, list};
 
 /// Consequence of a missing daemon.
 const NO_DAEMON: &str =
@@ -16,7 +16,7 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
     };
     if report.is_some_and(|report| !report.ready) {
         found.push(
-            Finding::warning("not-ready", "the daemon is still starting")
+            Finding::warning(Code::NotReady, "the daemon is still starting")
                 .why("commands may fail until it is ready")
                 .run("weave status, in a few seconds")
                 .temporary(),
@@ -24,7 +24,7 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
     }
     if let Data::Bad(why) = &facts.data {
         found.push(
-            Finding::problem("data-damaged", why.clone())
+            Finding::problem(Code::DataDamaged, why.clone())
                 .why("the data file holds the peer name of this host, its part of the address range, and the addresses in use")
                 .run("weave stop; restore the file from a backup or move it away, then: weave launch --resume. The host keeps its key or password")
                 .run("or, to start anew: weave reset --force, then weave join with a new token"),
@@ -39,24 +39,24 @@ fn check_with_report(report: &Report, facts: &HostFacts) -> Vec<Finding> {
     let Some(process) = &report.process else {
         let what = format!("the daemon at {address} is Weave Net {version}, not weave-ctl");
         let why = "its report has less information, so fewer checks are possible";
-        return vec![Finding::warning("other-daemon", what).why(why)];
+        return vec![Finding::warning(Code::OtherDaemon, what).why(why)];
     };
     let pid = process.pid;
     match facts.lock_holder {
         Some(holder) if holder.unsigned_abs() != pid => found.push(
-            Finding::problem("two-daemons", format!("process {pid} answers at {address}, but process {holder} holds the daemon's lock file"))
+            Finding::problem(Code::TwoDaemons, format!("process {pid} answers at {address}, but process {holder} holds the daemon's lock file"))
                 .why("commands reach the wrong daemon")
                 .run("set WEAVE_HTTP_ADDR, WEAVE_RUN_DIR and WEAVE_DATA_DIR to the values of the daemon that you want to check"),
         ),
         Some(_) => {}
         None => {
             let what = format!("the daemon (process {pid}) was launched with a different WEAVE_RUN_DIR");
-            found.push(Finding::note("other-run-dir", what).why("'weave stop' cannot find this daemon"));
+            found.push(Finding::note(Code::OtherRunDir, what).why("'weave stop' cannot find this daemon"));
         }
     }
     if let Some(failure) = process.disk_failure() {
         found.push(
-            Finding::problem("not-saved", failure)
+            Finding::problem(Code::NotSaved, failure)
                 .why("addresses cannot be allocated, released or exposed, and peers cannot be added; everything else works")
                 .run("fix the error above; the daemon then continues without a restart"),
         );
@@ -64,7 +64,7 @@ fn check_with_report(report: &Report, facts: &HostFacts) -> Vec<Finding> {
     if process.restarts > 0 {
         let what = format!("weave was started again {}", process.restarted());
         found.push(
-            Finding::note("restarted", what)
+            Finding::note(Code::Restarted, what)
                 .why("the daemon crashed, was killed, or lost power; traffic between containers continues during a restart")
                 .run("read the last lines of the previous daemon: weave logs"),
         );
@@ -73,14 +73,14 @@ fn check_with_report(report: &Report, facts: &HostFacts) -> Vec<Finding> {
         let ours = &facts.version;
         let what = format!("the daemon is version {version}, but this command is version {ours}");
         found.push(
-            Finding::warning("version-differs", what)
+            Finding::warning(Code::VersionDiffers, what)
                 .why("the daemon was not restarted after an update")
                 .run("weave restart"),
         );
     }
     for trouble in &process.trouble {
         found.push(
-            Finding::warning("host-trouble", trouble.clone())
+            Finding::warning(Code::HostTrouble, trouble.clone())
                 .why("the daemon runs without this feature, and retries from time to time")
                 .run("weave status, to see whether the problem persists")
                 .run("fix the error above, or change the options with 'weave options set'"),
@@ -94,7 +94,7 @@ fn check_without_report(facts: &HostFacts) -> Vec<Finding> {
     for user in &facts.port_users {
         let who = user.who.as_deref().unwrap_or("another process");
         found.push(
-            Finding::problem("port-taken", format!("{} is in use by {who}", user.port))
+            Finding::problem(Code::PortTaken, format!("{} is in use by {who}", user.port))
                 .why("the daemon cannot start while another program uses its port")
                 .run("stop that process, or choose a different --port, --http-addr or --status-addr"),
         );
@@ -102,7 +102,7 @@ fn check_without_report(facts: &HostFacts) -> Vec<Finding> {
     if !facts.stale_pins.is_empty() {
         let files = list(&facts.stale_pins);
         let what = format!("a previous daemon left these files behind: {files}");
-        let mut finding = Finding::note("leftovers", what)
+        let mut finding = Finding::note(Code::Leftovers, what)
             .why("they belong to interfaces that do not exist any more; the next launch removes them");
         for path in &facts.stale_pins {
             finding = finding.fix(Fix::Remove { path: path.clone() });
@@ -119,7 +119,7 @@ fn no_report(facts: &HostFacts) -> Option<Finding> {
         (Answer::Report, _) => return None,
         (Answer::NoConnection(_), None) if facts.restarting => {
             let what = "the daemon keeps crashing, and is restarting".to_owned() + &last_error(facts);
-            Finding::problem("restarting", what)
+            Finding::problem(Code::Restarting, what)
                 .why(NO_DAEMON)
                 .run("weave logs")
                 .run("weave stop, to end the restarts")
@@ -129,20 +129,20 @@ fn no_report(facts: &HostFacts) -> Option<Finding> {
         (Answer::NoConnection(_) | Answer::Timeout, _) if facts.is_out_of_files() => return None,
         (Answer::NoConnection(why), Some(pid)) => {
             let what = format!("the daemon is running (process {pid}), but does not answer: {why}");
-            Finding::problem("daemon-not-answering", what)
+            Finding::problem(Code::DaemonNotAnswering, what)
                 .why("commands do not work; traffic between containers continues")
                 .run("set WEAVE_HTTP_ADDR, if the daemon was launched with a different --http-addr")
                 .run("otherwise: weave stop && weave launch --resume")
         }
         (Answer::Timeout, _) => {
             let what = format!("the daemon at {address} accepts connections, but does not respond");
-            Finding::problem("daemon-not-answering", what)
+            Finding::problem(Code::DaemonNotAnswering, what)
                 .why("the daemon is stuck: changes in the cluster have no effect on this host, but traffic continues")
                 .run("weave restart (save the log first, and report the problem)")
         }
         (Answer::Other(why), _) => {
             let what = format!("the program that answers at {address} is not a weave daemon: {why}");
-            Finding::problem("not-weave", what)
+            Finding::problem(Code::NotWeave, what)
                 .why("commands reach another program, and a weave daemon cannot use this address")
                 .run("stop that program, or set WEAVE_HTTP_ADDR=127.0.0.1:OTHER for all commands")
         }
@@ -164,7 +164,7 @@ fn not_running(facts: &HostFacts) -> Finding {
         what.push_str(&format!("; the bridge {name} has {ports} ports"));
     }
     what.push_str(&last_error(facts));
-    let finding = Finding::problem("daemon-not-running", what).why(NO_DAEMON);
+    let finding = Finding::problem(Code::DaemonNotRunning, what).why(NO_DAEMON);
     if never_launched {
         return finding
             .run("weave init, to create a network")

@@ -1,7 +1,7 @@
 //! Conflicts between WeaveDNS and other programs about port 53.
 
 use super::facts::DnsConflicts;
-use super::{Finding, View, list};
+use super::{Code, Finding, View, list};
 
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let Some(dns) = &view.report.dns else {
@@ -16,7 +16,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             list(blocked)
         );
         found.push(
-            Finding::problem("dns-port", what)
+            Finding::problem(Code::DnsPort, what)
                 .why("a port cannot be published on all addresses while a program has it on one of them")
                 .run("publish it on one address of this host: docker run -p ADDRESS:53:53/udp ...")
                 .run("or, if all containers use --net=weave: weave options set --dns-listen-address 127.0.0.1:5300"),
@@ -26,10 +26,10 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         let taken = list(&Vec::from_iter(dns.taken.iter().map(ToString::to_string)));
         let what = format!("another program has port 53 of {taken}");
         let finding = if misled.is_empty() {
-            Finding::note("dns-port", what)
+            Finding::note(Code::DnsPort, what)
         } else {
             Finding::warning(
-                "dns-port",
+                Code::DnsPort,
                 format!("{what}, so WeaveDNS does not answer {}", list(misled)),
             )
         };

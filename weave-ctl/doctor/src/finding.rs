@@ -2,6 +2,8 @@
 
 use serde::Serialize;
 
+use crate::Code;
+
 /// Severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -34,7 +36,7 @@ pub enum Fix {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Finding {
     /// Identifier for scripts, which never changes.
-    pub id: &'static str,
+    pub id: Code,
     pub(crate) severity: Severity,
     /// Description with names and numbers.
     pub(crate) what: String,
@@ -42,6 +44,10 @@ pub struct Finding {
     pub(crate) why: &'static str,
     /// Commands or steps that solve the problem.
     pub(crate) run: Vec<String>,
+    /// Peer names, addresses or interfaces that the finding is about; empty if it is about this host.
+    pub(crate) subjects: Vec<String>,
+    /// Findings that explain this one, and have to be fixed first.
+    pub(crate) follows_from: Vec<Code>,
     /// Repairs that `--fix` applies.
     pub safe_fix: Vec<Fix>,
     /// The finding may be temporary, so it is reported only if a second check confirms it.
@@ -50,32 +56,40 @@ pub struct Finding {
 }
 
 impl Finding {
-    fn new(severity: Severity, id: &'static str, what: String) -> Self {
+    fn new(severity: Severity, id: Code, what: String) -> Self {
         Self {
             id,
             severity,
             what,
             why: "",
             run: Vec::new(),
+            subjects: Vec::new(),
+            follows_from: Vec::new(),
             safe_fix: Vec::new(),
             temporary: false,
         }
     }
 
-    pub(super) fn problem(id: &'static str, what: impl Into<String>) -> Self {
+    pub(super) fn problem(id: Code, what: impl Into<String>) -> Self {
         Self::new(Severity::Problem, id, what.into())
     }
 
-    pub(super) fn warning(id: &'static str, what: impl Into<String>) -> Self {
+    pub(super) fn warning(id: Code, what: impl Into<String>) -> Self {
         Self::new(Severity::Warning, id, what.into())
     }
 
-    pub(super) fn note(id: &'static str, what: impl Into<String>) -> Self {
+    pub(super) fn note(id: Code, what: impl Into<String>) -> Self {
         Self::new(Severity::Note, id, what.into())
     }
 
     pub(super) fn why(self, why: &'static str) -> Self {
         Self { why, ..self }
+    }
+
+    pub(super) fn about(mut self, subjects: impl IntoIterator<Item: ToString>) -> Self {
+        self.subjects
+            .extend(subjects.into_iter().map(|subject| subject.to_string()));
+        self
     }
 
     pub(super) fn run(mut self, step: impl Into<String>) -> Self {
@@ -88,15 +102,43 @@ impl Finding {
         self
     }
 
-    /// Returns whether an earlier check has found the same. Texts have times and counts, so the steps are compared.
+    /// Returns whether an earlier check has found the same.
     #[must_use]
     pub fn confirms(&self, earlier: &Self) -> bool {
-        self.id == earlier.id
-            && (self.run.is_empty() || self.run.iter().any(|step| earlier.run.contains(step)))
+        let is_known = |subject| earlier.subjects.contains(subject);
+        self.id == earlier.id && (self.subjects.is_empty() || self.subjects.iter().any(is_known))
+    }
+
+    /// Returns the codes of the findings in `all` that explain this one. A milder finding never hides a more severe one,
+    /// and one about a peer never hides one about another.
+    fn causes(&self, all: &[Self]) -> Vec<Code> {
+        let is_cause =
+            |other: &&Self| self.id.causes().contains(&other.id) && other.severity <= self.severity;
+        let causes = Vec::from_iter(all.iter().filter(is_cause));
+        let is_explained = |subject| {
+            causes
+                .iter()
+                .any(|cause| cause.subjects.is_empty() || cause.subjects.contains(subject))
+        };
+        if !self.subjects.iter().all(is_explained) {
+            return Vec::new();
+        }
+        let mut codes = Vec::from_iter(causes.iter().map(|cause| cause.id));
+        codes.sort_unstable();
+        codes.dedup();
+        codes
     }
 
     pub(super) fn temporary(mut self) -> Self {
         self.temporary = true;
         self
+    }
+}
+
+/// Records in each finding those from which it follows. Call it again after removing findings.
+pub fn link_causes(findings: &mut [Finding]) {
+    let causes = Vec::from_iter(findings.iter().map(|finding| finding.causes(findings)));
+    for (finding, causes) in findings.iter_mut().zip(causes) {
+        finding.follows_from = causes;
     }
 }

@@ -5,7 +5,7 @@ use weave_net::firewall::blocking_chains::BlockingChain;
 use weave_report::{Repairs, Report};
 
 use super::facts::PortRules;
-use super::{Finding, Fix, HostFacts, list, seconds};
+use super::{Code, Finding, Fix, HostFacts, list, seconds};
 
 /// Oldest supported kernel for the fast path.
 const OLDEST_KERNEL: (u32, u32) = (5, 10);
@@ -20,7 +20,7 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
     let mut found = Vec::new();
     if !facts.root {
         let what = "without root, the ports, BPF programs and the data file cannot be checked";
-        found.push(Finding::note("not-root", what).run("sudo weave-ctl doctor"));
+        found.push(Finding::note(Code::NotRoot, what).run("sudo weave-ctl doctor"));
     }
     kernel(report, facts, &mut found);
     bridge(report, facts, &mut found);
@@ -29,14 +29,14 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
     if facts.no_portmap {
         let what = "the folder of the CNI plugins has no plugin \"portmap\"";
         found.push(
-            Finding::problem("no-portmap", what)
+            Finding::problem(Code::NoPortmap, what)
                 .why("the network configuration of weave names it, so the runtime cannot start containers")
                 .run("install the standard CNI plugins (containernetworking-plugins) into that folder"),
         );
     }
     if !facts.skipped.is_empty() {
         found.push(
-            Finding::note("stack-skipped", format!("containers' packets to and from other hosts skip {}", list(&facts.skipped)))
+            Finding::note(Code::StackSkipped, format!("containers' packets to and from other hosts skip {}", list(&facts.skipped)))
                 .why("they take the direct way, so only heartbeats and broadcasts are limited, logged or changed there")
                 .run("weave options set --no-direct, if all packets must pass there"),
         );
@@ -48,7 +48,8 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
         let (container, subnet) = (&lost.container, &lost.subnet);
         let what = format!("{container} has no route to its subnet {subnet}, or no address in it");
         found.push(
-            Finding::problem("container-detached", what)
+            Finding::problem(Code::ContainerDetached, what)
+                .about([&lost.port])
                 .why("the container is cut off: its interface is down or gone, or has lost its address or its route")
                 .run(format!("ip link delete {}, after which weave makes the interface anew", lost.port))
                 .temporary(),
@@ -60,7 +61,7 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
     ] {
         let Some(overlap) = overlap else { continue };
         found.push(
-            Finding::warning("route-overlap", overlap.clone())
+            Finding::warning(Code::RouteOverlap, overlap.clone())
                 .why("containers may have the same addresses as hosts outside the network")
                 .run(format!(
                     "remove the route, or choose a different {option} on all hosts"
@@ -71,8 +72,8 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
         let (free, total, path) = (disk.free >> 20, disk.total >> 20, &disk.path);
         let what = format!("{free} MB of {total} MB are free on the disk that holds {path}");
         let finding = match disk.free < FULL_DISK {
-            true => Finding::problem("disk-full", what),
-            false => Finding::warning("disk-full", what),
+            true => Finding::problem(Code::DiskFull, what),
+            false => Finding::warning(Code::DiskFull, what),
         };
         found.push(
             finding
@@ -97,7 +98,7 @@ fn peers_in_range(report: &Report) -> Option<Finding> {
     }
     let peers = list(&Vec::from_iter(peers.iter().map(ToString::to_string)));
     Some(
-        Finding::warning("peer-in-range", format!("the containers' range includes addresses of hosts: {peers}"))
+        Finding::warning(Code::PeerInRange, format!("the containers' range includes addresses of hosts: {peers}"))
             .why("containers cannot reach these hosts, and neither can a host that has an address on the weave network")
             .run("connect the hosts at addresses outside the range, or choose a different range on all hosts"),
     )
@@ -113,10 +114,10 @@ fn file_limit(report: Option<&Report>, facts: &HostFacts) -> Option<Finding> {
     let finding = match facts.lock_holder {
         Some(pid) if facts.is_out_of_files() => {
             let raised = open.saturating_mul(2).max(RAISED_FILE_LIMIT);
-            Finding::problem("out-of-files", what).run(format!("prlimit --pid {pid} --nofile={raised}"))
+            Finding::problem(Code::OutOfFiles, what).run(format!("prlimit --pid {pid} --nofile={raised}"))
         }
         _ if limit > 0 && open.saturating_mul(10) >= limit.saturating_mul(8) => {
-            Finding::warning("file-limit", what).run(
+            Finding::warning(Code::FileLimit, what).run(
                 "raise the limit (ulimit -n 65536, or LimitNOFILE= in the systemd unit), then: weave restart",
             )
         }
@@ -130,13 +131,13 @@ fn port_rules(rules: &PortRules) -> Option<Finding> {
     match rules {
         PortRules::Unknown | PortRules::Dropped(0) => None,
         PortRules::Unchecked(why) => Some(
-            Finding::warning("firewall-unchecked", format!("the firewall was not checked: {why}"))
+            Finding::warning(Code::FirewallUnchecked, format!("the firewall was not checked: {why}"))
                 .why("the daemon cannot change or repair its rules while the program hangs")
                 .run("nft list ruleset, to see whether it answers now"),
         ),
         PortRules::Absent => Some(
             Finding::warning(
-                "no-fence",
+                Code::NoFence,
                 "no firewall rules protect the ports of weave from containers and users of this host",
             )
             .why("containers and users can impersonate this host, and send any traffic to containers of other hosts; all containers can reach the servers of this host")
@@ -145,7 +146,7 @@ fn port_rules(rules: &PortRules) -> Option<Finding> {
         ),
         PortRules::Dropped(packets) => Some(
             Finding::note(
-                "fenced-off",
+                Code::FencedOff,
                 format!("weave dropped {packets} packets sent to its ports by containers, users or networks behind this host"),
             )
             .why("only root and other hosts may use these ports")
@@ -161,12 +162,12 @@ fn firewall_drops(blocking: &BlockingChain) -> Finding {
     let why =
         "weave does not change firewall tables of other programs, and cannot accept packets that they drop";
     let found = match blocking.routed {
-        true => Finding::warning("firewall-drops", what)
+        true => Finding::warning(Code::FirewallDrops, what)
             .why("weave cannot accept packets that another firewall table drops; no change is needed if you want to keep other machines out"),
-        false => Finding::problem("firewall-drops", what).why(why),
+        false => Finding::problem(Code::FirewallDrops, what).why(why),
     };
     let found = found.run(&blocking.remedy);
-    if !blocking.remedy.starts_with("nft ") {
+    if blocking.is_remedy_permanent {
         return found;
     }
     found.run("add the rule to the firewall's configuration file as well (often /etc/nftables.conf)")
@@ -179,28 +180,28 @@ fn kernel(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
     }
     if let Some((major, minor)) = facts.kernel.filter(|kernel| *kernel < OLDEST_KERNEL) {
         found.push(
-            Finding::warning("old-kernel", format!("this host runs Linux {major}.{minor}"))
+            Finding::warning(Code::OldKernel, format!("this host runs Linux {major}.{minor}"))
                 .why("the fast path needs Linux 5.10 or later; without it traffic goes through userspace, which is slower")
                 .run("update the kernel"),
         );
     }
     if let Some(dir) = &facts.no_bpffs {
         found.push(
-            Finding::warning("no-bpffs", format!("{dir} is not in a BPF file system"))
+            Finding::warning(Code::NoBpffs, format!("{dir} is not in a BPF file system"))
                 .why("without it traffic goes through Open vSwitch or userspace, which are slower")
                 .run("mount -t bpf bpf /sys/fs/bpf"),
         );
     }
     if facts.no_tun {
         found.push(
-            Finding::warning("no-tun", "there is no /dev/net/tun")
+            Finding::warning(Code::NoTun, "there is no /dev/net/tun")
                 .why("without it the fallback overlay, sleeve, does not work: peers that the fast path cannot reach are disconnected")
                 .run("modprobe tun"),
         );
     }
     if let Some(why) = &facts.no_object {
         found.push(
-            Finding::warning("no-bpf-object", why.clone())
+            Finding::warning(Code::NoBpfObject, why.clone())
                 .why("without it traffic goes through Open vSwitch or userspace, which are slower")
                 .run("cargo xtask build-ebpf"),
         );
@@ -214,7 +215,7 @@ fn check_repairs(repairs: &Repairs, found: &mut Vec<Finding>) {
     if !repairs.trouble.is_empty() {
         found.push(
             Finding::problem(
-                "not-repaired",
+                Code::NotRepaired,
                 format!("the daemon cannot repair the network of this host: {}", repairs.trouble.join("; ")),
             )
             .why("another program has changed or deleted parts of the network; containers may be disconnected until they are restored")
@@ -225,7 +226,7 @@ fn check_repairs(repairs: &Repairs, found: &mut Vec<Finding>) {
     if !repairs.latest.is_empty() && repairs.seconds_ago < RECENT {
         found.push(
             Finding::note(
-                "changed-by-others",
+                Code::ChangedByOthers,
                 format!(
                     "another program has changed or deleted parts of the network, and the daemon has repaired them ({} times in total); most recently {} ago: {}",
                     repairs.counts.values().sum::<u64>(),
@@ -246,7 +247,7 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
         let Some(bridge) = &facts.bridge else {
             let what = format!("the daemon is running, but there is no bridge {name}");
             found.push(
-                Finding::problem("bridge-missing", what)
+                Finding::problem(Code::BridgeMissing, what)
                     .why("containers of this host are disconnected from the network")
                     .run(relaunch)
                     .run("or set WEAVE_BRIDGE, if weave was launched with a different --weave-bridge")
@@ -256,7 +257,7 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
         };
         if !bridge.up {
             found.push(
-                Finding::problem("bridge-down", format!("the bridge {name} is down"))
+                Finding::problem(Code::BridgeDown, format!("the bridge {name} is down"))
                     .why("containers of this host are disconnected from the network")
                     .run(format!("ip link set {name} up"))
                     .temporary(),
@@ -275,7 +276,8 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
         for (_, port) in wanted.iter().filter(|(wanted, port)| *wanted && is_missing(port)) {
             let what = format!("the interface {port} is not attached to the bridge {name}");
             found.push(
-                Finding::problem("port-missing", what)
+                Finding::problem(Code::PortMissing, what)
+                    .about([port])
                     .why("traffic to other hosts does not leave this host")
                     .run(format!("ip link set {port} master {name}"))
                     .run(format!("if the interface {port} does not exist: {relaunch}"))
@@ -286,7 +288,8 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
     if !facts.off_bridge.is_empty() {
         let ports = list(&facts.off_bridge);
         let what = format!("interfaces of containers are not attached to the bridge {name}: {ports}");
-        let mut finding = Finding::problem("container-unplugged", what)
+        let mut finding = Finding::problem(Code::ContainerUnplugged, what)
+            .about(&facts.off_bridge)
             .why("these containers are disconnected from the network");
         for port in &facts.off_bridge {
             finding = finding
@@ -303,7 +306,7 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
     };
     let ports = list(&bridge.without_program);
     let what = format!("weave's BPF program is no longer attached to {ports}");
-    let mut finding = Finding::warning("program-detached", what).why(
+    let mut finding = Finding::warning(Code::ProgramDetached, what).about(&bridge.without_program).why(
         "traffic on these interfaces does not use the fast path; a VXLAN interface receives nothing at all",
     );
     for port in &bridge.without_program {

@@ -1,14 +1,14 @@
 //! Checks of a network with host keys.
 
-use super::{Finding, View};
+use super::{Code, Finding, View};
 
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let Some(network) = &view.report.network else {
         return Vec::new();
     };
     let shut_out = network.shut_out.iter().map(|why| {
-        Finding::problem("not-a-member", why.clone()).why("no other host exchanges traffic with this one")
+        Finding::problem(Code::NotAMember, why.clone()).why("no other host exchanges traffic with this one")
     });
-    let warning = |what| Finding::warning("host-keys", what).run("weave hosts");
+    let warning = |what| Finding::warning(Code::HostKeys, what).run("weave hosts");
     shut_out.chain(network.warnings.iter().map(warning)).collect()
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Finding, View, list};
+use super::{Code, Finding, View, list};
 
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let ipam = view.report.ipam.as_ref();
@@ -20,7 +20,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         let names = list(&names);
         let text =
             format!("containers have IPv6 addresses in {ours} on this host, but in {theirs} on {names}");
-        Finding::warning("ipv6-prefix-differs", text)
+        Finding::warning(Code::Ipv6PrefixDiffers, text)
             .why("containers with different prefixes cannot reach each other over IPv6")
             .run(format!("weave options set --ipalloc-range6 {ours} on all hosts"))
     };

@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 
 use weave_report::{Connection, Report, State};
+use weave_types::connection::ErrorKind;
+use weave_types::fallback::Fallback;
 
-use super::{Finding, HostFacts, Severity, View, connections, hosts, list, ring};
+use super::{Code, Finding, HostFacts, Severity, View, connections, hosts, list, ring};
 
 /// Findings of `doctor` that [`unreached`] replaces by shorter ones.
-const UNREACHED: [&str; 2] = ["target-unreachable", "peers-lost"];
+const UNREACHED: [Code; 2] = [Code::TargetUnreachable, Code::PeersLost];
 
 /// Maximum number of problems in the text; `doctor` shows all.
 const MAX_PROBLEMS: usize = 3;
@@ -86,9 +88,9 @@ fn problems(view: &View<'_>, pending: &[&Connection], has_joined: bool) -> Vec<F
     problems.retain(|finding| {
         finding.severity != Severity::Note && !finding.temporary && !UNREACHED.contains(&finding.id)
     });
-    for finding in problems.iter_mut().filter(|one| one.id == "password-differs") {
+    for finding in problems.iter_mut().filter(|one| one.id == Code::PasswordDiffers) {
         // The reason says the same as the error, in fewer words.
-        let address = finding.what.split(": ").next().unwrap_or_default();
+        let address = list(&finding.subjects);
         finding.what = format!("{address} does not accept this host");
         finding.run =
             vec!["run 'weave stop', and launch again with the password of the other hosts".to_owned()];
@@ -100,13 +102,15 @@ fn problems(view: &View<'_>, pending: &[&Connection], has_joined: bool) -> Vec<F
     if !has_joined && problems.is_empty() {
         for (one, attempt) in router.attempts() {
             let what = format!("{}: {}", one.address, attempt.error);
-            problems.extend((!attempt.error.contains("ourself")).then(|| Finding::problem("failed", what)));
+            if attempt.code != ErrorKind::Ourself {
+                problems.push(Finding::problem(Code::TargetUnreachable, what));
+            }
         }
     }
     problems.extend(pending.iter().map(|one| {
         let address = &one.address;
         let what = format!("{address} answers over TCP, but container traffic does not get through");
-        Finding::problem("pending", what).run(connections::allow_udp(router.port, [*one]))
+        Finding::problem(Code::ConnectionPending, what).run(connections::allow_udp(router.port, [*one]))
     }));
     problems
 }
@@ -123,13 +127,13 @@ fn is_mutual(report: &Report, connection: &Connection) -> bool {
 /// Explains a connection that has not got as far as the handshake.
 fn unreached(connection: &Connection) -> Option<Finding> {
     let (host, port) = connection.address.rsplit_once(':')?;
-    let error = connection.attempt.as_ref().map_or("", |attempt| &attempt.error);
-    let (what, step) = if error.contains("connection refused") {
+    let error = connection.attempt.as_ref().map(|attempt| attempt.code);
+    let (what, step) = if error == Some(ErrorKind::Refused) {
         (
             format!("{host} refuses connections at TCP port {port}"),
             format!("start weave on that host, or allow TCP {port} in its firewall"),
         )
-    } else if error.starts_with("dial ") || connection.state == State::Connecting {
+    } else if error == Some(ErrorKind::Unreachable) || connection.state == State::Connecting {
         (
             format!("{host} does not answer at TCP port {port}"),
             format!("check the address, and allow TCP {port} in the firewalls between the hosts"),
@@ -137,33 +141,32 @@ fn unreached(connection: &Connection) -> Option<Finding> {
     } else {
         return None;
     };
-    Some(Finding::problem("unreached", what).run(step))
+    Some(Finding::problem(Code::TargetUnreachable, what).run(step))
 }
 
 /// Returns whether a connection is on sleeve only because the fast path has not answered yet.
 fn may_become_faster(connection: &Connection) -> bool {
     let remote = connection.remote.as_ref();
-    let reason = remote.and_then(|remote| remote.fallback.as_deref());
-    connection.overlay() == Some("sleeve")
-        && reason.is_none_or(|reason| reason.contains(" yet") || reason.contains("no keys"))
+    let reason = remote.and_then(|remote| remote.fallback.as_ref());
+    connection.overlay() == Some("sleeve") && reason.is_none_or(Fallback::is_initial)
 }
 
 /// Returns the names of the neighbours by the path to them, and by the reason why it is not the fast one.
-fn paths<'a>(established: &[&'a Connection]) -> BTreeMap<(&'static str, Option<&'a str>), Vec<String>> {
+fn paths<'a>(established: &[&'a Connection]) -> BTreeMap<(&'static str, Option<&'a Fallback>), Vec<String>> {
     let mut paths: BTreeMap<_, Vec<String>> = BTreeMap::new();
     for remote in established.iter().filter_map(|one| one.remote.as_ref()) {
         let path = match remote.overlay.as_str() {
             "sleeve" => "sleeve (in userspace, slower)",
             _ => "fast path (in the kernel)",
         };
-        let names = paths.entry((path, remote.fallback.as_deref())).or_default();
+        let names = paths.entry((path, remote.fallback.as_ref())).or_default();
         names.push(remote.nick_name.clone());
     }
     paths
 }
 
 fn encryption(report: &Report, established: &[&Connection]) -> String {
-    let is_plain = |one: &&&Connection| one.info.starts_with("unencrypted");
+    let is_plain = |one: &&&Connection| !one.is_encrypted();
     let remotes = established.iter().filter(is_plain).flat_map(|one| &one.remote);
     let plain = Vec::from_iter(remotes.map(|remote| remote.nick_name.clone()));
     let port = report.router.port;

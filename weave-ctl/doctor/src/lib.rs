@@ -4,6 +4,7 @@
 //! one file for each kind of check.
 
 mod clocks;
+mod code;
 mod connections;
 mod containers;
 mod daemon;
@@ -29,9 +30,10 @@ mod topology;
 mod traffic;
 mod versions;
 
+pub use code::Code;
 pub use containers::ambiguous_names;
 pub use facts::HostFacts;
-pub use finding::{Finding, Fix, Severity};
+pub use finding::{Finding, Fix, Severity, link_causes};
 use names::Names;
 use weave_report::{Remote, Report};
 
@@ -89,6 +91,7 @@ pub fn findings(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
         }
     }
     found.sort_by_key(|finding| finding.severity);
+    link_causes(&mut found);
     found
 }
 
@@ -104,8 +107,8 @@ pub fn troubles(report: &Report) -> Vec<String> {
 /// As [`troubles`], each with its ID and its first remedy. `no_portmap`: see [`HostFacts::no_portmap`].
 pub fn lasting(report: &Report, no_portmap: bool) -> impl Iterator<Item = (&'static str, String)> {
     lasting_findings(report, no_portmap).map(|finding| match finding.run.first() {
-        Some(remedy) => (finding.id, format!("{}. To do: {remedy}", finding.what)),
-        None => (finding.id, finding.what),
+        Some(remedy) => (finding.id.into(), format!("{}. To do: {remedy}", finding.what)),
+        None => (finding.id.into(), finding.what),
     })
 }
 
@@ -118,8 +121,10 @@ pub fn lasting_findings(report: &Report, no_portmap: bool) -> impl Iterator<Item
     };
     // The status of Weave Net has no such lines.
     let found = report.process.as_ref().map(|_| findings(Some(report), &facts));
-    let found = found.into_iter().flatten();
-    found.filter(|finding| finding.severity != Severity::Note && !finding.temporary)
+    let mut found = found.unwrap_or_default();
+    found.retain(|finding| finding.severity != Severity::Note && !finding.temporary);
+    link_causes(&mut found);
+    found.into_iter()
 }
 
 /// Joins the first five items and counts the rest: `a, b, c, d, e and 3 more`.

@@ -7,14 +7,14 @@ use weave_common::{MAX_FLOOD_HOPS, MAX_MACS};
 use weave_dns::names::{MAX_ENTRIES, MAX_PER_ORIGIN};
 use weave_report::MapFill;
 
-use super::{Finding, View};
+use super::{Code, Finding, View};
 
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let (report, mut found) = (view.report, Vec::new());
     let mut limit = |what: &str, used: usize, most: usize, why, remedy| {
         if used >= most && most > 0 {
             let text = format!("{what} have reached their limit: {used} of {most}");
-            found.push(Finding::warning("limit-reached", text).why(why).run(remedy));
+            found.push(Finding::warning(Code::LimitReached, text).why(why).run(remedy));
         }
     };
     if let Some(fast) = report.fast_datapath.as_ref().filter(|fast| fast.is_available()) {

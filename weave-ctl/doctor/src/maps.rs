@@ -2,7 +2,7 @@
 
 use weave_report::MapRepairs;
 
-use super::{Finding, View, list, seconds};
+use super::{Code, Finding, View, list, seconds};
 
 /// Number of repairs that causes a warning.
 const MIN_REPAIRS: u64 = 3;
@@ -24,7 +24,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let what = format!(
         "another program keeps changing weave's BPF maps: repaired {times} times, last {last} ago: {maps}"
     );
-    let finding = Finding::warning("maps-changed", what).why("traffic may be lost until an entry is repaired, which takes up to a second")
+    let finding = Finding::warning(Code::MapsChanged, what).why("traffic may be lost until an entry is repaired, which takes up to a second")
     .run(
         "find the program that writes to /sys/fs/bpf/weave: another weave daemon, a script that runs bpftool, a clean-up job",
     );

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use weave_common::IPV6_MIN_MTU;
 use weave_net::bridge::WEAVE_NET_MTU;
 
-use super::{Finding, View, list};
+use super::{Code, Finding, View, list};
 
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
@@ -38,7 +38,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             "the overlay's MTU is {ours}; with {overhead} bytes of headers, it exceeds the path MTU of {mtu} to {}",
             list(&names)
         );
-        let finding = Finding::note("mtu-too-large", what)
+        let finding = Finding::note(Code::MtuTooLarge, what)
             .why("larger packets to these hosts are rejected as too big, and the sender retries with smaller ones; or they are fragmented in userspace, which is slow")
             .run("raise the MTU of routers, tunnels and switches between the hosts, if it is smaller than that of the hosts");
         // A smaller MTU would remove the IPv6 addresses of containers.
@@ -50,7 +50,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     for (mtu, names) in different {
         let what = format!("the overlay's MTU is {ours} here, and {mtu} on {}", list(&names));
         found.push(
-            Finding::note("mtu-differs", what)
+            Finding::note(Code::MtuDiffers, what)
                 .why("each pair of hosts uses the smaller MTU; larger packets are rejected as too big, and the sender retries with smaller ones")
                 .run(format!("to use the same MTU everywhere: weave options set --mtu {} on all hosts", ours.min(mtu))),
         );

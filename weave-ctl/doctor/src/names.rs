@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weave_report::Report;
+use weave_types::connection::ErrorKind;
 
-use super::{Finding, Fix, View, list, seconds};
+use super::{Code, Finding, Fix, View, list, seconds};
 
 /// Nicknames of all peers that the report mentions.
 pub(super) struct Names {
@@ -77,17 +78,16 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         if !collision.outcome.is_empty() {
             what.push_str(&format!(": {}", collision.outcome));
         }
-        // The daemon's text says "by itself" if one of the two hosts changes its name automatically.
-        found.push(match collision.outcome.contains("by itself") {
-            true => Finding::note("name-collision", what)
+        found.push(match collision.resolves_itself {
+            true => Finding::note(Code::NameCollision, what)
                 .why("the hosts are clones of each other; nothing needs to be done"),
-            false if view.report.network.is_some() => Finding::problem("name-collision", what)
+            false if view.report.network.is_some() => Finding::problem(Code::NameCollision, what)
                 .run("weave hosts, on both, says which one is the clone"),
             false => name_collision(what),
         });
     }
     for (connection, attempt) in router.attempts() {
-        if !attempt.error.contains("peer names collision") || !router.collisions.is_empty() {
+        if attempt.code != ErrorKind::NameCollision || !router.collisions.is_empty() {
             continue;
         }
         let mut finding = name_collision(format!("{}: {}", connection.address, attempt.error));
@@ -102,7 +102,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         let (count, names) = (names.len(), list(&Vec::from_iter(names.iter().cloned())));
         let what = format!("the nickname {nick} belongs to {count} peers: {names}");
         found.push(
-            Finding::warning("duplicate-nickname", what)
+            Finding::warning(Code::DuplicateNickname, what)
                 .why("a command that is given this nickname may affect the wrong peer")
                 .run("give 'weave rmpeer' the internal name, as listed above, instead of the nickname")
                 .run("weave options set --nickname OTHER, on all of these hosts but one"),
@@ -117,7 +117,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     for (id, peers) in ids.into_iter().filter(|(_, peers)| peers.len() > 1) {
         let what = format!("{} have the same short ID {id}", list(&peers));
         found.push(
-            Finding::warning("short-id-conflict", what)
+            Finding::warning(Code::ShortIdConflict, what)
                 .why("traffic on the fast path may reach the wrong host")
                 .run("wait a few seconds until one of them chooses another ID; if the conflict persists, restart one of them")
                 .temporary(),
@@ -127,7 +127,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
 }
 
 fn name_collision(what: String) -> Finding {
-    Finding::problem("name-collision", what)
+    Finding::problem(Code::NameCollision, what)
         .why("two peers with the same name cannot connect to each other")
         .run("on one of the two hosts, which may be a clone of the other: weave reset --force && weave launch --name NEW_NAME --password-file FILE ...")
 }

@@ -5,16 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use weave_report::Remote;
 use weave_report::fastdp::{FastDatapath, UNCHECKED};
 use weave_types::ALIASES;
+use weave_types::fallback::Fallback;
 
 use super::connections::allow_udp;
-use super::{Finding, View, list, seconds};
+use super::{Code, Finding, View, list, seconds};
 
 /// Time in seconds during which a new connection may still change its overlay.
 const MIN_AGE: u64 = 5;
 /// Time in seconds after which both peers have measured the path MTU.
 const MTU_PROBE_TIME: u64 = 60;
-/// Reason that the daemon reports if the user has disabled the fast path (see the daemon's `fast_path.rs`).
-const DISABLED_REASON: &str = "--no-fastdp";
 
 fn open_vswitch(fast: &FastDatapath) -> Vec<Finding> {
     let mut found = Vec::new();
@@ -23,24 +22,27 @@ fn open_vswitch(fast: &FastDatapath) -> Vec<Finding> {
     };
     if !fast.program.loaded {
         found.push(
-            Finding::warning("ovs-without-bpf", UNCHECKED)
+            Finding::warning(Code::OvsWithoutBpf, UNCHECKED)
                 .why("Open vSwitch only forwards; source validation and policy need BPF, and 'weave status' shows why it is missing")
                 .run("permit BPF, or start containers without NET_RAW and NET_ADMIN: see docs/ovs.md"),
         );
     }
     if let Some(why) = &ovs.trouble {
         found.push(
-            Finding::problem("ovs-flows-failing", format!("Open vSwitch refuses flows: {why}"))
-                .why("traffic to other hosts is slow or lost")
-                .run("dmesg | grep openvswitch")
-                .temporary(),
+            Finding::problem(
+                Code::OvsFlowsFailing,
+                format!("Open vSwitch refuses flows: {why}"),
+            )
+            .why("traffic to other hosts is slow or lost")
+            .run("dmesg | grep openvswitch")
+            .temporary(),
         );
     }
     if ovs.flows > ovs.max_flows / 4 * 3 {
         let (flows, most) = (ovs.flows, ovs.max_flows);
         let fill = format!("Open vSwitch has {flows} of at most {most} flows");
         found.push(
-            Finding::warning("ovs-flows-full", fill)
+            Finding::warning(Code::OvsFlowsFull, fill)
                 .why("traffic without a flow goes through userspace, which is much slower")
                 .run(format!("ovs-dpctl dump-flows {}", ovs.datapath)),
         );
@@ -53,23 +55,30 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let report = view.report;
     found.extend(report.fast_datapath.iter().flat_map(open_vswitch));
     let missing = report.fast_datapath.as_ref().filter(|fast| !fast.is_available());
-    match missing.map(|fast| fast.program.version.as_str()) {
-        Some(DISABLED_REASON) => found.push(
-            Finding::note("fast-path-off", "this host was launched with --no-fastdp").why("its traffic goes through userspace, which is slower; without a network policy, its \
-                     containers can use each other's addresses"),
+    match missing {
+        Some(fast) if fast.is_disabled => found.push(
+            Finding::note(Code::FastPathOff, "this host was launched with --no-fastdp").why(
+                "its traffic goes through userspace, which is slower; without a network policy, its \
+                     containers can use each other's addresses",
+            ),
         ),
-        Some(why) => found.push(
-            Finding::warning("no-fast-path", format!("this host has no fast path: {why}"))
-                .why("all its traffic goes through userspace, which is much slower; without a network policy, its \
-                     containers can use each other's addresses")
-                .run("fix the error above, then: weave restart"),
+        Some(fast) => found.push(
+            Finding::warning(
+                Code::NoFastPath,
+                format!("this host has no fast path: {}", fast.program.version),
+            )
+            .why(
+                "all its traffic goes through userspace, which is much slower; without a network policy, its \
+                     containers can use each other's addresses",
+            )
+            .run("fix the error above, then: weave restart"),
         ),
         None => {}
     }
     if let Some(why) = report.sleeve.as_ref().and_then(|sleeve| sleeve.trouble.as_ref()) {
         let what = format!("this host cannot use the fallback overlay, sleeve: {why}");
         found.push(
-            Finding::warning("no-sleeve", what)
+            Finding::warning(Code::NoSleeve, what)
                 .why("peers that the fast path cannot reach are disconnected")
                 .run("fix the error above, then: weave restart"),
         );
@@ -95,8 +104,14 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         let targets = Vec::from_iter(BTreeSet::from_iter(targets.cloned()));
         found.push(
             Finding::warning(
-                "over-tcp",
+                Code::OverTcp,
                 format!("UDP does not reach {}, so traffic goes over TCP", list(&names)),
+            )
+            .about(
+                over_tcp
+                    .iter()
+                    .flat_map(|one| &one.remote)
+                    .map(|remote| &remote.name),
             )
             .why("that is slower, and each lost packet delays all containers' traffic to the peer")
             .run(format!("allow UDP to the same ports as TCP: {}", list(&targets)))
@@ -107,35 +122,37 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     if missing.is_some() {
         return found;
     }
-    let mut stuck: BTreeMap<&str, Vec<&Remote>> = BTreeMap::new();
+    let mut stuck: BTreeMap<&Fallback, Vec<&Remote>> = BTreeMap::new();
     for remote in view.remotes() {
         if remote.overlay == "sleeve" && !remote.is_over_tcp && remote.overlay_seconds >= MIN_AGE {
-            let reason = remote.fallback.as_deref().unwrap_or("reason unknown");
+            let reason = remote.fallback.as_ref().unwrap_or(&Fallback::Unknown);
             stuck.entry(reason).or_default().push(remote);
         }
     }
     for (reason, remotes) in stuck {
-        found.push(on_sleeve(view, reason, &remotes));
+        found.push(on_sleeve(view, reason, &remotes).about(remotes.iter().map(|remote| &remote.name)));
     }
     found
 }
 
-fn on_sleeve(view: &View<'_>, reason: &str, remotes: &[&Remote]) -> Finding {
+fn on_sleeve(view: &View<'_>, reason: &Fallback, remotes: &[&Remote]) -> Finding {
     let describe = |remote: &&Remote| {
         let time = seconds(remote.overlay_seconds);
         format!("{} (for {time})", view.names.display(&remote.name))
     };
     let names = list(&Vec::from_iter(remotes.iter().map(describe)));
     let what = format!("traffic to {names} uses the slower overlay, sleeve: {reason}");
-    let expected = reason.contains("cannot encrypt") || reason.contains("does not offer fastdp");
-    if expected {
-        return Finding::note("on-sleeve", what)
+    if matches!(reason, Fallback::CannotEncrypt { .. } | Fallback::NotOffered) {
+        return Finding::note(Code::OnSleeve, what)
             .why("the options or kernels of the two hosts allow no fast path between them");
     }
-    let finding = Finding::warning("stuck-on-sleeve", what)
+    let finding = Finding::warning(Code::StuckOnSleeve, what)
         .why("traffic to these peers goes through userspace, which is much slower");
     let recent = remotes.iter().any(|one| one.overlay_seconds < MTU_PROBE_TIME);
-    if reason.contains("being measured") || recent && reason.contains("the path carries") {
+    if matches!(
+        (reason, recent),
+        (Fallback::MeasuringMtu { .. }, _) | (Fallback::MtuLimited { .. }, true)
+    ) {
         return finding
             .run("weave doctor, in half a minute, when the MTU of the path has been measured")
             .temporary();
@@ -143,16 +160,16 @@ fn on_sleeve(view: &View<'_>, reason: &str, remotes: &[&Remote]) -> Finding {
     let router = &view.report.router;
     let affected = router.remotes().filter(|(_, remote)| remotes.contains(remote));
     let udp = allow_udp(router.port, affected.map(|(connection, _)| connection));
-    let finding = match reason.contains("too narrow") || reason.contains("MTU") {
-        true => finding.run("weave options set --mtu auto on all hosts, or raise the MTU of the path"),
-        false if reason.contains("nor in UDP") => finding.run(udp).run(format!(
+    let finding = match (reason, reason.symptom()) {
+        (Fallback::MtuTooLarge { .. } | Fallback::MtuBelowWeaveNet { .. }, _) => finding.run("weave options set --mtu auto on all hosts, or raise the MTU of the path"),
+        (_, Fallback::EspBlocked { .. }) => finding.run(udp).run(format!(
             "allow these ports from and to {}/{} too, in the firewalls on this host and on those peers: docs/nat.md has the commands",
             ALIASES.0, ALIASES.1
         )),
-        false if reason.contains("ESP") => finding
+        (_, Fallback::NativeEspBlocked { .. } | Fallback::SharedAddress | Fallback::AwaitingKeys) => finding
             .run("allow ESP (IP protocol 50) between the hosts, in both directions")
             .run(udp),
-        false => finding.run(udp),
+        _ => finding.run(udp),
     };
     finding.run("weave then returns to the fast path without a restart")
 }

@@ -5,24 +5,9 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use weave_ipam::operations::EXPOSE;
-use weave_report::{Ipam, IpamConflict, Paxos};
+use weave_report::{Ipam, Paxos};
 
-use super::{Finding, Fix, View, list, seconds};
-
-/// Errors with which Weave Net peers close a connection because of the ring (control.md 1.7, 1.8).
-const CONFLICT_TEXTS: [&str; 6] = [
-    "IP allocation was seeded by different peers",
-    "Incompatible IP allocation ranges",
-    "Received ring was seeded differently",
-    "Received range differs from ours",
-    "which I think I own",
-    "incoming message says",
-];
-
-/// Returns whether the error means that a neighbour has another address ring.
-pub(super) fn is_conflict(error: &str) -> bool {
-    CONFLICT_TEXTS.iter().any(|text| error.contains(text))
-}
+use super::{Code, Finding, Fix, View, list, seconds};
 
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
@@ -35,22 +20,19 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     found
 }
 
-/// Returns whether the hosts were launched with different allocation ranges. Adopting a ring cannot resolve that.
-fn is_about_range(conflict: &IpamConflict) -> bool {
-    conflict.text.contains("IP allocation ranges")
-}
-
 fn conflicts(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
     let adopt = ring_to_adopt(view, ipam);
     for conflict in &ipam.conflicts {
         let nick = view.names.or_display(&conflict.nickname, &conflict.peer);
         let time = seconds(conflict.since_seconds);
         let what = format!("with {nick} for {time}: {}", conflict.text);
-        let finding = Finding::problem("ring-conflict", what).why(
-            "the two sides allocate addresses independently, so two containers may get the same address",
-        );
+        let finding = Finding::problem(Code::RingConflict, what)
+            .about([&conflict.peer])
+            .why(
+                "the two sides allocate addresses independently, so two containers may get the same address",
+            );
         found.push(match adopt {
-            _ if is_about_range(conflict) => finding.run(conflict.remedy.clone()),
+            _ if conflict.ranges_differ => finding.run(conflict.remedy.clone()),
             Some(peer) if peer == conflict.peer => {
                 let peer = peer.to_owned();
                 finding
@@ -71,18 +53,6 @@ fn conflicts(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
             None => finding.run(format!("weave-ctl doctor --fix, on {nick}")),
         });
     }
-    let reported: BTreeSet<&str> = ipam.conflicts.iter().map(|c| c.peer.as_str()).collect();
-    for (connection, attempt) in view.report.router.attempts() {
-        let known = matches!(&connection.remote, Some(remote) if reported.contains(remote.name.as_str()));
-        if is_conflict(&attempt.error) && !known {
-            let what = format!("with {}: {}", connection.address, attempt.error);
-            found.push(
-                Finding::problem("ring-conflict", what)
-                    .why("peers with different address rings cannot stay connected")
-                    .run("one side must take over the ring of the other: see docs/repair.md"),
-            );
-        }
-    }
 }
 
 /// Reports addresses that another peer took over while this host was away.
@@ -94,7 +64,8 @@ fn lost_addresses(ipam: &Ipam, found: &mut Vec<Finding>) {
             "" => format!("{address} of {ident} belongs to {owner} now, and is in use there"),
             theirs => format!("{address} is in use twice: by {ident} here, and by {theirs} on {owner}"),
         };
-        let mut finding = Finding::problem("address-lost", what).why("two containers have the same address");
+        let mut finding =
+            Finding::problem(Code::AddressLost, what).why("two containers have the same address");
         if !ipam.conflicts.is_empty() {
             finding = finding.run("fix the finding 'ring-conflict' first");
         }
@@ -116,7 +87,7 @@ impl View<'_> {
 /// Returns the peer whose ring this host should adopt, if any. The side with fewer peers adopts the other ring. In a
 /// tie, this host adopts if the other peer has the lower name, or runs Weave Net, which cannot adopt a ring.
 fn ring_to_adopt<'a>(view: &View<'_>, ipam: &'a Ipam) -> Option<&'a str> {
-    let rings = ipam.conflicts.iter().filter(|conflict| !is_about_range(conflict));
+    let rings = ipam.conflicts.iter().filter(|conflict| !conflict.ranges_differ);
     let conflicting: BTreeSet<&str> = rings.map(|conflict| conflict.peer.as_str()).collect();
     let first = *conflicting.first()?;
     let names = view.remotes().map(|remote| remote.name.as_str());
@@ -148,7 +119,7 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
         let names: Vec<String> = unreachable.keys().map(|name| view.names.display(name)).collect();
         let names = list(&names);
         let what = format!("all addresses belong to peers that cannot be reached: {names}");
-        let mut finding = Finding::problem("all-owners-unreachable", what)
+        let mut finding = Finding::problem(Code::AllOwnersUnreachable, what)
             .why("no addresses can be allocated on this host")
             .run("weave connect ADDRESS, if one of them is running");
         for name in unreachable.keys() {
@@ -164,7 +135,7 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
         ));
         let what = format!("this host has no connection, and so reaches none of {names}");
         return found.push(
-            Finding::warning("owner-unreachable", what)
+            Finding::warning(Code::OwnerUnreachable, what)
                 .why("some of them may be running: hosts behind NAT reach each other only while one with an open port runs")
                 .run("weave status connections, which shows the hosts that this one dials"),
         );
@@ -175,7 +146,7 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
         let what = format!(
             "{shown} has been unreachable{since}, and owns {size} addresses ({percent:.1}% of the range)"
         );
-        found.push(Finding::warning("owner-unreachable", what).why("other hosts cannot use these addresses until the peer returns or is removed")
+        found.push(Finding::warning(Code::OwnerUnreachable, what).about([name]).why("other hosts cannot use these addresses until the peer returns or is removed")
             .run(remove(name))
             .run("or on all hosts: weave options set --reclaim-after DURATION, which removes such peers automatically"),
         );
@@ -192,18 +163,18 @@ fn consensus(paxos: &Paxos) -> Finding {
     let undivided = "the address range is not divided yet";
     let finding = if !paxos.elector {
         let what = format!("{undivided}, and this host cannot divide it because it is an observer");
-        Finding::warning("no-ring", what)
+        Finding::warning(Code::NoRing, what)
             .why("no addresses can be allocated on any host")
             .run("connect this host to one that was launched without --ipalloc-init observer")
     } else if known < quorum {
         let what = format!("{undivided}: {quorum} peers must agree, and {known} are known");
-        Finding::problem("no-quorum", what)
+        Finding::problem(Code::NoQuorum, what)
             .why("no addresses can be allocated until enough peers are connected")
             .run("start or connect the missing peers (weave status connections shows why a connection fails)")
             .run("or, if the cluster is smaller: weave options set --ipalloc-init consensus=COUNT, with the real number of hosts")
     } else {
         let what = format!("{known} peers are negotiating how to divide the address range");
-        Finding::note("voting", what).why("no addresses can be allocated until they agree")
+        Finding::note(Code::Voting, what).why("no addresses can be allocated until they agree")
     };
     finding.temporary()
 }

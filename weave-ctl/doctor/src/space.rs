@@ -3,7 +3,7 @@
 use weave_report::Ipam;
 use weave_types::address::Cidr;
 
-use super::{Finding, View, list, seconds};
+use super::{Code, Finding, View, list, seconds};
 
 /// Time in seconds that requests may wait before they are reported.
 const MAX_WAIT: u64 = 5;
@@ -32,7 +32,7 @@ fn pending(ipam: &Ipam, found: &mut Vec<Finding>) {
     let age = age.unwrap_or_default();
     let what = format!("{waiting} requests have been waiting{age}: {}", list(&who));
     found.push(
-        Finding::problem("allocation-pending", what)
+        Finding::problem(Code::AllocationPending, what)
             .why("the containers start without an address, or not at all")
             .run("fix the other findings first: unreachable owners, conflicts, or a full range")
             .run("if a specific address is requested, its owner must be reachable: see 'weave status ipam'")
@@ -69,8 +69,8 @@ fn free_space(ipam: &Ipam, found: &mut Vec<Finding>) {
     };
     let what = format!("{free} of {total} addresses{scope} are free on reachable hosts");
     let finding = match free {
-        0 => Finding::problem("space-exhausted", what),
-        _ => Finding::warning("space-nearly-exhausted", what),
+        0 => Finding::problem(Code::SpaceExhausted, what),
+        _ => Finding::warning(Code::SpaceNearlyExhausted, what),
     };
     found.push(
         finding

@@ -4,6 +4,8 @@
 
 use serde_json::{Value, json};
 
+use weave_types::fallback::{Fallback, HeartbeatProblem};
+
 use super::facts::{Answer, Bridge, CutOff, Data, Disk, PortRules, PortUser};
 use super::text::{self, Colour};
 use super::*;
@@ -109,7 +111,7 @@ fn with(changes: &[(&str, Value)], facts: &HostFacts) -> Vec<Finding> {
 }
 
 fn ids(findings: &[Finding]) -> Vec<&str> {
-    findings.iter().map(|finding| finding.id).collect()
+    findings.iter().map(|finding| finding.id.into()).collect()
 }
 
 /// Returns the only finding, after checking its ID, its severity and words of its text.
@@ -138,9 +140,11 @@ fn attempt(error: &str) -> Value {
 }
 
 /// Changes that add a failed connection to the healthy ones.
-fn failing(error: &str) -> Vec<(&'static str, Value)> {
+fn failing(code: &str) -> Vec<(&'static str, Value)> {
     let mut connections = healthy()["Router"]["Connections"].clone();
-    connections.as_array_mut().unwrap().push(attempt(error));
+    let mut failed = attempt("any wording");
+    failed["Attempt"]["Code"] = json!(code);
+    connections.as_array_mut().unwrap().push(failed);
     vec![("/Router/Connections", connections)]
 }
 
@@ -161,7 +165,9 @@ fn remote(key: &'static str) -> &'static str {
 
 fn cases() -> Vec<Case> {
     use Severity::{Note, Problem, Warning};
-    let on_sleeve = |reason: &str| {
+    let heartbeats = HeartbeatProblem::TimedOut;
+    let blocked = || Fallback::VxlanBlocked { heartbeats };
+    let on_sleeve = |reason: Fallback| {
         vec![
             (remote("Overlay"), json!("sleeve")),
             (remote("Fallback"), json!(reason)),
@@ -225,12 +231,11 @@ fn cases() -> Vec<Case> {
         ("host-trouble", Warning, vec![("/Process/Trouble", json!(["no memory"]))], &["no memory"]),
         ("name-collision", Problem, vec![("/Router/Collisions", collision)],
          &["clone at 172.30.0.9:6783", "5 min ago"]),
-        ("name-collision", Problem, failing("local \"a(h1)\" and remote \"a(x)\" peer names collision"), &["172.30.0.2"]),
+        ("name-collision", Problem, failing("name-collision"), &["172.30.0.2"]),
         ("short-id-conflict", Warning, vec![("/Router/Peers/2/ShortID", json!(12))], &["h2, h3", "12"]),
         ("clock-skew", Warning, skew(100, 1), &["the clock of h2 is", "s ahead (compared with the median of 3"]),
         ("clock-skew", Problem, skew(-2000, -1), &["the clock of h2 is 1999 s behind", "timedatectl"]),
         ("clock-skew", Problem, skew(2000, 2001), &["this host's clock is 2000 s behind (compared with the median"]),
-        ("clock-skew", Problem, failing("host clock skew of -1000s exceeds 900s limit"), &["172.30.0.2"]),
         ("original-peers", Note, vec![(remote("Implementation"), Value::Null)], &["run Weave Net 2: h2"]),
         ("version-mix", Note, vec![(remote("Implementation"), json!("weave-ctl 9.9"))], &["run weave-ctl 9.9: h2"]),
         ("maps-changed", Warning,
@@ -248,41 +253,40 @@ fn cases() -> Vec<Case> {
             (remote("IPv6Prefix"), json!("fd77:6561:7665::/64"))],
          &["in fd00:7::/64", "fd77:6561:7665::/64 on h2", "--ipalloc-range6 fd00:7::/64"]),
         ("mtu-too-large", Note, vec![(remote("PathMTU"), json!(1400))], &["1416", "path MTU of 1400 to h2", "--mtu 1350"]),
-        ("stuck-on-sleeve", Warning, on_sleeve("no heartbeat received"),
+        ("stuck-on-sleeve", Warning, on_sleeve(blocked()),
          &["h2 (for 100 s) uses the slower overlay, sleeve: no heartbeat received", "UDP 6783 and 6784"]),
-        ("stuck-on-sleeve", Warning, on_sleeve("the path to 172.30.0.2 is too narrow for an overlay MTU of 1416"),
+        ("stuck-on-sleeve", Warning, on_sleeve(Fallback::MtuTooLarge { address: [172, 30, 0, 2].into(), mtu: 1416 }),
          &["--mtu auto"]),
-        ("stuck-on-sleeve", Warning, on_sleeve("heartbeats have ceased; the path's MTU is being measured"),
+        ("stuck-on-sleeve", Warning, on_sleeve(Fallback::MeasuringMtu { symptom: blocked().into() }),
          &["in half a minute"]),
-        ("stuck-on-sleeve", Warning, on_sleeve("heartbeats have ceased; the path carries packets of 1400 bytes only"),
+        ("stuck-on-sleeve", Warning, on_sleeve(Fallback::MtuLimited { symptom: blocked().into(), mtu: 1400 }),
          &["UDP 6783 and 6784"]),
-        ("stuck-on-sleeve", Warning, on_sleeve("no heartbeat received; ESP passes neither as IP protocol 50 nor in UDP"),
+        ("stuck-on-sleeve", Warning, on_sleeve(Fallback::EspBlocked { heartbeats }),
          &["UDP 6783 and 6784", "from and to 255.119.0.0/16"]),
-        ("on-sleeve", Note, on_sleeve("fastdp cannot encrypt: --no-esp"), &["h2"]),
+        ("on-sleeve", Note, on_sleeve(Fallback::CannotEncrypt { error: "--no-esp".to_owned() }), &["h2"]),
         ("ovs-without-bpf", Warning, vec![("/FastDatapath/OpenVswitch", json!({"Datapath": "vxlan-6784"})),
             ("/FastDatapath/Program", json!({"Loaded": false, "Version": "no rights"}))], &["forge"]),
         ("ovs-flows-failing", Problem, vec![("/FastDatapath/OpenVswitch", json!({"Datapath": "vxlan-6784", "Trouble": "no memory"}))],
          &["no memory"]),
         ("ovs-flows-full", Warning, vec![("/FastDatapath/OpenVswitch", json!({"Datapath": "vxlan-6784", "Flows": 7, "MaxFlows": 8}))],
          &["7 of at most 8"]),
-        ("fast-path-off", Note, vec![("/FastDatapath/Program", json!({"Loaded": false, "Version": "--no-fastdp"}))], &[]),
+        ("fast-path-off", Note, vec![("/FastDatapath/IsDisabled", json!(true)), ("/FastDatapath/Program/Loaded", json!(false))], &[]),
         ("no-fast-path", Warning, vec![("/FastDatapath/Program", json!({"Loaded": false, "Version": "no rights"}))],
          &["no rights"]),
         ("no-sleeve", Warning, vec![("/Sleeve/Trouble", json!("no TAP"))], &["no TAP"]),
         ("connection-pending", Problem, pending, &["h2 (172.30.0.2:6783) for 100 s"]),
-        ("target-unreachable", Warning, failing("connection refused"), &["172.30.0.2:6783 (next try in 12 s): connection refused"]),
-        ("target-is-ourselves", Note, failing("cannot connect to ourself"), &["weave forget 172.30.0.2"]),
-        ("password-differs", Problem, failing("password specified, but peer requested an unencrypted connection"), &["172.30.0.2"]),
-        ("password-differs", Problem, failing("Unable to decrypt TCP msg"), &["WEAVE_PASSWORD"]),
+        ("target-unreachable", Warning, failing("refused"), &["172.30.0.2:6783 (next try in 12 s): any wording"]),
+        ("target-is-ourselves", Note, failing("ourself"), &["weave forget 172.30.0.2"]),
+        ("password-differs", Problem, failing("peer-has-no-password"), &["172.30.0.2"]),
+        ("password-differs", Problem, failing("wrong-password"), &["WEAVE_PASSWORD"]),
         ("not-a-member", Problem, vec![("/Network", json!({"Fingerprint": "", "Key": "", "Locked": true, "ShutOut": "this host was revoked", "Warnings": [], "Hosts": []}))], &["was revoked"]),
         ("host-keys", Warning, vec![("/Network", json!({"Fingerprint": "", "Key": "", "Locked": true, "Warnings": ["no admin is left"], "Hosts": []}))], &["no admin"]),
         ("password-change", Warning, vec![("/Router/PasswordChange", json!(
             {"Begun": true, "Previous": ["b(h2)"], "Different": []}))], &["b(h2)", "'weave password change' there"]),
-        ("connection-limit", Warning, failing("Connection limit reached (2)"), &["--conn-limit"]),
+        ("connection-limit", Warning, failing("limit"), &["--conn-limit"]),
         ("connection-limit", Warning, vec![("/Process/ConnectionLimit", json!(2))], &["2 connections of at most 2"]),
-        ("no-common-overlay", Problem, failing("no overlays in common with peer"), &["172.30.0.2"]),
-        ("ring-conflict", Problem, failing("IP allocation was seeded by different peers (received: [a], ours: [b])"),
-         &["172.30.0.2", "seeded by different peers", "docs/repair.md"]),
+        ("no-common-overlay", Problem, failing("no-common-overlay"), &["172.30.0.2"]),
+        ("incompatible-version", Problem, failing("incompatible-version"), &["172.30.0.2"]),
         ("one-sided-connection", Warning, vec![("/Router/Peers/1/Connections/1", json!(
             {"Name": ONE, "NickName": "h1", "Address": "", "Outbound": true, "Established": true}))], &["h3 reports a connection to h2"]),
         ("half-established", Warning, vec![("/Router/Peers/1/Connections/1/Established", json!(false))],
@@ -313,7 +317,7 @@ fn an_mtu_caused_by_weave_net_2_is_not_reported() {
     for changes in [[here(1416), there(1376)], [here(1376), there(1416)]] {
         let found = with(&changes, &host());
         assert!(
-            found.iter().all(|finding| finding.id != "mtu-differs"),
+            found.iter().all(|finding| finding.id != Code::MtuDiffers),
             "{found:?}"
         );
     }
@@ -539,7 +543,7 @@ fn the_smaller_side_of_a_conflict_adopts_the_other_ring() {
     // Ranges cannot be adopted.
     let mut range = conflict(&[(TWO, "h2"), (THREE, "h3")]);
     for each in range.1.as_array_mut().unwrap() {
-        each["Text"] = json!("Incompatible IP allocation ranges (received: a, ours: b)");
+        each["RangesDiffer"] = json!(true);
         each["Remedy"] = json!("launch it with the same range");
     }
     let found = with(&[range], &host());
@@ -594,7 +598,10 @@ fn lost_peers_are_reported_with_their_addresses() {
     let mut lost = attempt("no route to host");
     lost["Address"] = json!("172.30.0.9:6783");
     let found = with(&[("/Router/Connections", json!([lost.clone()]))], &host());
-    let lost_peers = found.iter().find(|finding| finding.id == "peers-lost").unwrap();
+    let lost_peers = found
+        .iter()
+        .find(|finding| finding.id == Code::PeersLost)
+        .unwrap();
     assert!(
         lost_peers.what.contains("172.30.0.9:6783: no route to host"),
         "{lost_peers:#?}"
@@ -694,5 +701,39 @@ fn weave_net_reports_are_accepted() {
         let report: Report = serde_json::from_str(&text).unwrap();
         let found = findings(Some(&report), &host());
         assert!(ids(&found).contains(&"other-daemon"), "{scenario}: {found:#?}");
+    }
+}
+
+#[test]
+fn an_effect_is_reported_under_its_cause_unless_it_is_about_another_peer() {
+    let pending = ("/Router/Connections/0/State", json!("pending"));
+    let printed = |route| {
+        let found = with(&[pending.clone(), (route, json!(ONE))], &host());
+        text::for_people(&found, Colour(false))
+    };
+    let same = printed("/Router/UnicastRoutes/1/Dest");
+    assert!(
+        same.contains("causes no-route: no route to h2") && same.contains("1 problem,"),
+        "{same}"
+    );
+    let other = printed("/Router/UnicastRoutes/2/Dest");
+    assert!(
+        !other.contains("causes") && other.contains("2 problems,"),
+        "{other}"
+    );
+}
+
+#[test]
+fn every_code_is_documented_and_does_not_follow_from_itself() {
+    let guide = include_str!("../../../docs/repair.md");
+    let all = <Code as strum::VariantArray>::VARIANTS;
+    let missing = Vec::from_iter(all.iter().filter(|code| !guide.contains(&format!("`{code}`"))));
+    assert!(missing.is_empty(), "docs/repair.md lacks {missing:?}");
+    for code in all {
+        let mut causes = code.causes().to_vec();
+        while let Some(cause) = causes.pop() {
+            assert_ne!(cause, *code);
+            causes.extend(cause.causes());
+        }
     }
 }

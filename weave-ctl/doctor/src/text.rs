@@ -15,9 +15,23 @@ const HEADINGS: [(Severity, &str, &str); 3] = [
     (Severity::Note, "NOTES", "\x1b[1m"),
 ];
 
-/// Number of findings of a severity.
+/// Returns the findings of a severity that follow from no other.
+fn root_causes(findings: &[Finding], severity: Severity) -> Vec<&Finding> {
+    let is_root = |one: &&Finding| one.severity == severity && one.follows_from.is_empty();
+    findings.iter().filter(is_root).collect()
+}
+
 fn count(findings: &[Finding], severity: Severity) -> usize {
-    findings.iter().filter(|one| one.severity == severity).count()
+    root_causes(findings, severity).len()
+}
+
+/// Appends the findings that follow from `cause`, directly or not, and removes them from `pending`.
+fn push_effects(text: &mut String, cause: &Finding, pending: &mut Vec<&Finding>) {
+    let effects = Vec::from_iter(pending.extract_if(.., |one| one.follows_from.contains(&cause.id)));
+    for effect in effects {
+        text.push_str(&format!("    causes {}: {}\n", effect.id, effect.what));
+        push_effects(text, effect, pending);
+    }
 }
 
 /// Returns whether nothing needs to be repaired.
@@ -30,8 +44,9 @@ pub fn is_healthy(findings: &[Finding]) -> bool {
 #[must_use]
 pub fn for_people(findings: &[Finding], colour: Colour) -> String {
     let mut text = String::new();
+    let mut pending = Vec::from_iter(findings);
     for (severity, title, escape) in HEADINGS {
-        let group: Vec<&Finding> = findings.iter().filter(|f| f.severity == severity).collect();
+        let group = root_causes(findings, severity);
         if group.is_empty() {
             continue;
         }
@@ -44,6 +59,7 @@ pub fn for_people(findings: &[Finding], colour: Colour) -> String {
             if !finding.why.is_empty() {
                 text.push_str(&format!("    why: {}\n", finding.why));
             }
+            push_effects(&mut text, finding, &mut pending);
             for step in &finding.run {
                 text.push_str(&format!("    run: {step}\n"));
             }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weave_report::{Peer, State};
 
-use super::{Finding, View, list};
+use super::{Code, Finding, View, list};
 
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
@@ -37,7 +37,7 @@ fn one_sided(view: &View<'_>, found: &mut Vec<Finding>) {
     if !unconfirmed.is_empty() {
         let what = format!("connections are known on one side only: {}", list(&unconfirmed));
         found.push(
-            Finding::warning("one-sided-connection", what)
+            Finding::warning(Code::OneSidedConnection, what)
                 .why("such a connection carries no traffic; it has ended, or the other peer's report is late")
                 .run("if the finding persists: weave status connections, on both hosts")
                 .temporary(),
@@ -47,7 +47,7 @@ fn one_sided(view: &View<'_>, found: &mut Vec<Finding>) {
         let links = list(&half_established);
         let what = format!("connections are established on one side only: {links}");
         found.push(
-            Finding::warning("half-established", what)
+            Finding::warning(Code::HalfEstablished, what)
                 .why("packets arrive in one direction only, so the connection carries no traffic")
                 .run(super::connections::allow_udp(view.report.router.port, []))
                 .temporary(),
@@ -67,7 +67,7 @@ fn limit(view: &View<'_>, found: &mut Vec<Finding>) {
     if limit > 0 && count >= limit {
         let what = format!("this host has {count} connections of at most {limit}");
         found.push(
-            Finding::warning("connection-limit", what)
+            Finding::warning(Code::ConnectionLimit, what)
                 .why("no more peers can connect; traffic to other peers is relayed")
                 .run("weave options set --conn-limit COUNT (0 for no limit)"),
         );
@@ -86,7 +86,7 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
     let (mut relayed, mut sealed, mut cut_off) = (Vec::new(), Vec::new(), Vec::new());
     for peer in router.peers.iter().filter(|peer| peer.name != router.name) {
         if !via.contains_key(peer.name.as_str()) {
-            cut_off.push(view.names.display(&peer.name));
+            cut_off.push((&peer.name, view.names.display(&peer.name)));
         } else if let Some(distant) = router
             .distant_peers
             .iter()
@@ -101,7 +101,7 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
             };
             match distant.mtu {
                 Some(_) => sealed.extend(distant.reason.iter().map(line)),
-                None => cut_off.extend(distant.reason.iter().map(line)),
+                None => cut_off.extend(distant.reason.iter().map(|why| (&peer.name, line(why)))),
             }
         } else if !neighbours.contains(peer.name.as_str()) {
             let next_hop = via
@@ -117,8 +117,10 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
         }
     }
     if !cut_off.is_empty() {
+        let (peers, cut_off): (Vec<_>, Vec<_>) = cut_off.into_iter().unzip();
         found.push(
-            Finding::problem("no-route", format!("no route to {}", list(&cut_off)))
+            Finding::problem(Code::NoRoute, format!("no route to {}", list(&cut_off)))
+                .about(peers)
                 .why("containers of this host cannot reach containers on those hosts")
                 .run("weave status connections, on both sides, shows why a connection is not established")
                 .temporary(),
@@ -128,14 +130,14 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
         let seen = list(&Vec::from_iter(
             router.translated_addresses.iter().map(ToString::to_string),
         ));
-        found.push(Finding::note("behind-nat", format!("this host is behind NAT: its neighbours see it at {seen}")).why(match router.encryption {
+        found.push(Finding::note(Code::BehindNat, format!("this host is behind NAT: its neighbours see it at {seen}")).why(match router.encryption {
             true => "traffic to hosts without a connection starts relayed, and goes directly if the routers allow it",
             false => "traffic to hosts without a connection stays relayed, as direct paths need a password or host keys",
         }));
     }
     if router.peer_discovery && !sealed.is_empty() {
         found.push(
-            Finding::note("relayed", format!("traffic is relayed to {}", list(&sealed)))
+            Finding::note(Code::Relayed, format!("traffic is relayed to {}", list(&sealed)))
                 .why("a relay cannot read the traffic, but slows it down, and must be running")
                 .run(format!(
                     "for a lasting connection, allow or forward TCP and UDP {} to one of the two hosts",
@@ -146,7 +148,7 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
     if router.peer_discovery && !relayed.is_empty() {
         found.push(
             Finding::warning(
-                "partial-mesh",
+                Code::PartialMesh,
                 format!("not directly connected to {}", list(&relayed)),
             )
             .why("traffic is relayed by another host, which is slower")

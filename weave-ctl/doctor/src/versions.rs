@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Finding, View, list};
+use super::{Code, Finding, View, list};
 
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
@@ -25,13 +25,13 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         let what = format!("these peers run Weave Net 2: {}", list(&weave_net_peers));
         let why =
             "with such peers a broken path is noticed only after a minute, and the MTU towards them is 1376";
-        found.push(Finding::note("original-peers", what).why(why));
+        found.push(Finding::note(Code::OriginalPeers, what).why(why));
     }
     for (version, names) in others {
         let names = list(&names);
         let what = format!("this host runs {ours}, but these peers run {version}: {names}");
         let why = "this is fine while hosts are updated one by one; finish the update";
-        found.push(Finding::note("version-mix", what).why(why));
+        found.push(Finding::note(Code::VersionMix, what).why(why));
     }
     found
 }

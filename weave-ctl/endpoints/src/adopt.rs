@@ -43,7 +43,7 @@ impl Endpoints {
         });
         for (port, adopted) in ports.iter().zip(join_all(adopted).await) {
             if let Err(error) = adopted {
-                tracing::info!("{} belongs to no known container: {error}", port.name);
+                tracing::info!(%error, "{} belongs to no known container", port.name);
             }
         }
         // Docker has removed these through the standby process, so they must not be restored.
@@ -116,7 +116,7 @@ impl Endpoints {
                     record.container.set_no_labels();
                     if let Err(error) = slot.attach(record.into()).await {
                         let name = found.container.name;
-                        tracing::warn!("cannot tell network policy about {name}: {error}");
+                        tracing::warn!(%error, "cannot tell network policy about {name}");
                     }
                 }
                 _ => {}

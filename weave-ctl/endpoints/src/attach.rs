@@ -8,6 +8,7 @@ use futures_util::future::{join_all, try_join_all};
 use futures_util::{FutureExt as _, TryFutureExt as _};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
+use tracing::Instrument as _;
 use weave_net::attach::{AttachRequest, attach};
 use weave_net::link::{Link, check_name};
 use weave_net::marks::Mark;
@@ -100,7 +101,7 @@ impl Attached {
     pub fn log(self) -> Record {
         for note in &self.notes {
             let name = &self.record.container.name;
-            tracing::warn!("{name}: {}", note.trim_start_matches("WARNING: "));
+            tracing::warn!("{name}: {note}");
         }
         self.record
     }
@@ -129,6 +130,7 @@ impl Slot {
     /// If a step fails. The earlier ones are then undone.
     pub async fn attach(self, mut request: Request) -> Result<Attached, Error> {
         let (mut answer, answered) = oneshot::channel();
+        let span = tracing::info_span!("attach", container = %request.record.container.name);
         tokio::spawn(async move {
             let result = async {
                 let attaching = Attaching::validate(self, &mut request.record, request.ns.take()).await?;
@@ -136,11 +138,11 @@ impl Slot {
                 if attached.is_err()
                     && let Err(error) = attaching.undo().await
                 {
-                    tracing::warn!("cannot undo the attachment of {}: {error}", attaching.slot.key);
+                    tracing::warn!(%error, "cannot undo the attachment of {}", attaching.slot.key);
                 }
                 attached
             };
-            let result = result.await;
+            let result = result.instrument(span).await;
             answer.send(result).is_ok()
         });
         answered.await.unwrap_or(Err(RequestError::Stopping.into()))
@@ -239,14 +241,12 @@ impl Attaching {
         let mut notes = plugged?;
         let unsaved = std::mem::take(&mut *locked(&self.unsaved));
         try_join_all(unsaved).await?;
-        let unsaved = |why| format!("WARNING: this host may forget the container when weave restarts: {why}");
+        let unsaved = |why| format!("this host may forget the container when weave restarts: {why}");
         notes.extend(saved.err().map(unsaved));
         state.succeed(&record).await;
         notes.extend(self.register(&record, request.is_explicit).await);
         let shared = state.not_isolated(&addresses).into_iter();
-        notes.extend(
-            shared.map(|text| format!("WARNING: {text}: see --ipalloc-default-subnet in docs/isolation.md")),
-        );
+        notes.extend(shared.map(|text| format!("{text}: see --ipalloc-default-subnet in docs/isolation.md")));
         if let Some(ns) = self.ns.as_ref().filter(|_| record.options.nameserver) {
             notes.extend(state.add_nameserver(&record, ns).await);
         }
@@ -277,7 +277,7 @@ impl Attaching {
                 Err(error) if error.is_temporary() || error.is_cancelled() => return Err(error),
                 Err(_) if address.allocated => record.assign(self.take(record, Wanted::Any(subnet)).await?),
                 Err(error) => tracing::warn!(
-                    "{} cannot have its address {} again: {error}",
+                    %error, "{} cannot have its address {} again",
                     record.container.name,
                     address.cidr
                 ),
@@ -325,7 +325,7 @@ impl Attaching {
     /// Claims or allocates one address. An earlier address of the container is preferred to a new one.
     async fn take(&self, record: &Record, wanted: Wanted) -> Result<Assigned, Error> {
         let state = &self.slot.state;
-        // A running container keeps what an earlier version has given it.
+        // A running container keeps what Weave Net has given it.
         if !matches!(wanted, Wanted::Exact(cidr) if record.networks().contains(&cidr)) {
             wanted.check()?;
         }
@@ -404,7 +404,7 @@ impl Attaching {
                         let addresses = state.complete(&request.addrs);
                         let files = &record.container.files;
                         match files.rewrite_hosts(&addresses, &record.options.add_hosts) {
-                            Err(error) if !is_explicit => notes.push(format!("WARNING: {error}")),
+                            Err(error) if !is_explicit => notes.push(error.to_string()),
                             rewritten => rewritten?,
                         }
                     }
@@ -445,7 +445,7 @@ impl Attaching {
         let changes = Vec::from_iter(removals.chain(additions));
         let errors = join_all(changes).await.into_iter().filter_map(Result::err);
         errors
-            .map(|error| format!("WARNING: cannot register {}: {error}", record.container.name))
+            .map(|error| format!("cannot register {}: {error}", record.container.name))
             .collect()
     }
 
@@ -477,7 +477,7 @@ fn lost_labels(before: &Record, after: &Record) -> Option<String> {
     let lost = old.iter().filter(|(key, _)| !new.contains_key(*key));
     let lost = Vec::from_iter(lost.map(|(key, value)| format!("{key}={value}"))).join(", ");
     let why = "--namespace and --label replace all earlier ones";
-    (!lost.is_empty()).then(|| format!("WARNING: the container no longer has {lost}: {why}"))
+    (!lost.is_empty()).then(|| format!("the container no longer has {lost}: {why}"))
 }
 
 impl State {
@@ -520,7 +520,7 @@ impl State {
             None => Labelling::Unknown(NOT_DESCRIBED),
         };
         warnings.extend(self.control.admit(port, labelling).await?);
-        Ok(warnings.iter().map(|text| format!("WARNING: {text}")).collect())
+        Ok(warnings.iter().map(ToString::to_string).collect())
     }
 }
 

@@ -43,7 +43,7 @@ impl Endpoints {
     pub async fn run(self) {
         self.0.spare_all().await;
         if let Err(error) = self.adopt().await {
-            tracing::warn!("cannot look for attached containers: {error}");
+            tracing::warn!(%error, "cannot look for attached containers");
         }
         self.0.is_adopted.send_replace(true);
         let mut missing = Missing::default();
@@ -55,7 +55,7 @@ impl Endpoints {
                 self.check_owners(&mut missing).await
             };
             if let Err(error) = checked.await {
-                tracing::info!("cannot check for containers that ended without being detached: {error}");
+                tracing::info!(%error, "cannot check for containers that ended without being detached");
             }
             missing.earlier = std::mem::take(&mut missing.current);
             let _ = tokio::time::timeout(INTERVAL, self.0.port_vanished.notified()).await;

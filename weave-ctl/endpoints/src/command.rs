@@ -13,7 +13,7 @@ use crate::record::is_runtime_id;
 use crate::{Endpoints, Error, Record, Request, Runtime, Wanted};
 
 /// Warning about labels and limits of a container whose runtime makes a new interface for each run.
-const TEMPORARY: &str = "WARNING: --label and --rate last only until the container restarts, because its runtime attaches it \
+const TEMPORARY: &str = "--label and --rate last only until the container restarts, because its runtime attaches it \
                          anew. See docs/policy.md and docs/services.md for ways that last.";
 
 /// Maximum number of names that `dns-add` gives to one container.
@@ -298,7 +298,7 @@ impl Endpoints {
         wanted.extend(wanted.is_empty().then_some(Wanted::Any(None)));
         let mut addresses = Vec::new();
         for wanted in wanted {
-            // What an earlier version has accepted can be removed.
+            // What Weave Net has accepted can be removed.
             if matches!(wanted, Wanted::Exact(address) if own.is_none_or(|own| own.networks().iter().all(|cidr| cidr.ip() != address.ip())))
             {
                 wanted.check()?;

@@ -1,6 +1,7 @@
 //! The one sequence that removes addresses, and with the last one the interface (control.md 4.5).
 
 use futures_util::future::{join_all, try_join_all};
+use tracing::Instrument as _;
 use weave_net::identity::Identity;
 use weave_net::{detach, multicast};
 use weave_types::address::{IpNetwork, ipv4};
@@ -16,7 +17,8 @@ impl Slot {
     /// # Errors
     /// If the kernel refuses, and nothing is released; or if the disk refuses the release, which can then be repeated.
     pub async fn detach(self, gone: Option<Vec<IpNetwork>>) -> Result<Vec<String>, Error> {
-        let detached = tokio::spawn(async move { self.detach_now(gone).await });
+        let span = tracing::info_span!("detach", interface = %self.key);
+        let detached = tokio::spawn(async move { self.detach_now(gone).instrument(span).await });
         detached.await.unwrap_or(Err(RequestError::Stopping.into()))
     }
 

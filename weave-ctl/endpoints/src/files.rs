@@ -71,7 +71,7 @@ impl Files {
         let error = resolv_conf::remove(&path)
             .err()
             .filter(|error| error.kind() != io::ErrorKind::NotFound)?;
-        Some(format!("WARNING: WeaveDNS stays in {}: {error}", path.display()))
+        Some(format!("WeaveDNS stays in {}: {error}", path.display()))
     }
 }
 
@@ -113,7 +113,7 @@ impl State {
                  'docker run $(weave dns-args)' for those of WeaveDNS as well"
             )),
             Err(error) => Some(format!(
-                "WARNING: {name} keeps its nameservers: {}: {error}",
+                "{name} keeps its nameservers: {}: {error}",
                 path.display()
             )),
         }

@@ -108,7 +108,7 @@ impl Endpoints {
         let records = saved.into_iter().filter_map(|(key, value)| {
             let read = Record::from_saved(&key, value);
             let read =
-                read.inspect_err(|error| tracing::warn!("ignoring the damaged record of {key}: {error}"));
+                read.inspect_err(|error| tracing::warn!(%error, "ignoring the damaged record of {key}"));
             Some((key, read.ok()?))
         });
         let (nl, records) = (control.host.netlink().clone(), BTreeMap::from_iter(records));

@@ -30,7 +30,7 @@ pub(crate) fn set_guest_mtu(nl: &Netlink, bridge: &str, bytes: u32) {
     let (nl, bridge) = (nl.clone(), bridge.to_owned());
     tokio::spawn(async move {
         if let Err(error) = ps::set_guest_mtu(&nl, &bridge, bytes).await {
-            tracing::warn!("cannot set the MTU of all containers to {bytes}: {error}");
+            tracing::warn!(%error, "cannot set the MTU of all containers to {bytes}");
         }
     });
 }

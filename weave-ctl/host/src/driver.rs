@@ -20,6 +20,7 @@ use weave_overlay::fastdp::sender::Sender;
 use weave_paths::forwarding::Tables;
 use weave_paths::{KernelCommand, PathCommand, PathInput, SendError, SleeveCommand};
 use weave_types::address::Cidr;
+use weave_types::connection::ConnectionError;
 
 use crate::handle::Shared;
 use crate::overlays::{Overlays, Sleeve};
@@ -127,7 +128,7 @@ impl PathDriver {
             PathCommand::Kernel(
                 KernelCommand::Open(conn, _) | KernelCommand::Keys(conn, _) | KernelCommand::Reroute(conn, _),
             ) if self.host.backlog.load(Ordering::Relaxed) >= MAX_BACKLOG => {
-                let error = "the kernel of this host is too slow for further changes".to_owned();
+                let error = ConnectionError::other("the kernel of this host is too slow for further changes");
                 return Some(Input::Mesh(MeshInput::Closed { conn, error }));
             }
             PathCommand::Kernel(command) => self.host.send(Command::Kernel(Box::new(command))),
@@ -151,12 +152,12 @@ impl PathDriver {
             SleeveCommand::Update(conn, state) => engine.update(conn, state),
             SleeveCommand::Send(conn, special) => {
                 if let Err(error) = engine.send(conn, special) {
-                    tracing::debug!("cannot send {special:?}: {error}");
+                    tracing::debug!(%error, "cannot send {special:?}");
                 }
             }
             SleeveCommand::Probe(conn, to, probe, ttl) => {
                 if let Err(error) = engine.probe(conn, to, probe, ttl) {
-                    tracing::debug!("cannot send a probe to {to}: {error}");
+                    tracing::debug!(%error, "cannot send a probe to {to}");
                 }
             }
             SleeveCommand::Dial(conn, from, to, ticket) => {

@@ -83,12 +83,12 @@ impl Exposure {
         };
         if let Err(error) = exposure.apply(&list).await {
             tracing::warn!(
-                "cannot install the firewall rules between this host and the weave network: {error}"
+                %error, "cannot install the firewall rules between this host and the weave network"
             );
         }
         for cidr in exposure.wanted_addresses(&list).await {
             if let Err(error) = expose::add_address(&exposure.nl, &exposure.bridges.weave, cidr).await {
-                tracing::warn!("cannot restore the exposed address {cidr}: {error}");
+                tracing::warn!(%error, "cannot restore the exposed address {cidr}");
             }
         }
         exposure

@@ -142,7 +142,7 @@ impl Start<'_> {
         if let Err(error) = weave_overlay::policy::pins::remove_others(pins)
             && error.kind() != std::io::ErrorKind::NotFound
         {
-            tracing::warn!("cannot remove {}: {error}", pins.display());
+            tracing::warn!(%error, "cannot remove {}", pins.display());
         }
         let network = async {
             // Filters, unlike pinned links, remain without their pins.

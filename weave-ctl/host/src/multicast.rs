@@ -50,7 +50,7 @@ struct Port {
 pub(crate) async fn follow(host: Arc<Shared>) {
     loop {
         let Err(error) = follow_bridge(&host).await;
-        tracing::debug!("this host gets all multicast for now: {error}");
+        tracing::debug!(%error, "this host gets all multicast for now");
         host.listeners.send_modify(|listeners| listeners.ports.clear());
         host.node.tell(Input::Groups(None)).await;
         sleep(SOON).await;

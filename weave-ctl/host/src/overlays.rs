@@ -219,7 +219,7 @@ impl Overlays {
             return;
         };
         if let Err(error) = datapath.confirm_listeners().and(datapath.repair(now)) {
-            tracing::debug!("cannot check the BPF maps, trying again: {error}");
+            tracing::debug!(%error, "cannot check the BPF maps, trying again");
         }
         if let Err(error) = datapath.link_next_port() {
             // The container may have ended. Otherwise the next reconciliation attaches the program.

@@ -93,7 +93,7 @@ pub(crate) fn filtered(config: &Config, port: &PortInfo, free: &FreeSources) -> 
 /// Tells the fast path whether a port has a bandwidth limit.
 fn set_limited(datapath: Option<&mut Datapath>, ifindex: u32, is_limited: bool) {
     if let Some(Err(error)) = datapath.map(|datapath| datapath.set_limited(ifindex, is_limited)) {
-        tracing::warn!("cannot apply a bandwidth limit to the fast path: {error}");
+        tracing::warn!(%error, "cannot apply a bandwidth limit to the fast path");
     }
 }
 
@@ -101,7 +101,7 @@ fn set_limited(datapath: Option<&mut Datapath>, ifindex: u32, is_limited: bool) 
 fn forget(datapath: &mut Datapath, ifindex: u32) {
     let as_port = datapath.remove_port(ifindex);
     if let Err(error) = as_port.and(datapath.remove_underlay(ifindex)) {
-        tracing::warn!("cannot remove a deleted interface from the fast path: {error}");
+        tracing::warn!(%error, "cannot remove a deleted interface from the fast path");
     }
 }
 
@@ -119,7 +119,7 @@ pub(crate) async fn find_attached(host: Arc<Shared>) {
     };
     let found = found
         .await
-        .inspect_err(|error| tracing::warn!("cannot look for attached containers: {error}"));
+        .inspect_err(|error| tracing::warn!(%error, "cannot look for attached containers"));
     host.node.tell(Input::Attached(found.unwrap_or_default())).await;
 }
 
@@ -149,13 +149,13 @@ impl Ports {
         let is_adopted = has_networks && self.free.is_none() && datapath.sources().contains_key(ifindex);
         let wanted = source(config, port, self.free.as_ref().unwrap_or(&FreeSources::new()));
         if !is_adopted && let Err(error) = datapath.set_source(*ifindex, wanted) {
-            tracing::warn!("cannot enable source validation for {name}: {error}");
+            tracing::warn!(%error, "cannot enable source validation for {name}");
         }
         // A short-lived container may be gone already.
         if let Err(error) = datapath.add_port(name, *ifindex)
             && nix::net::if_::if_nametoindex(name.as_str()) == Ok(*ifindex)
         {
-            tracing::warn!("cannot attach the fast path to {name}; its traffic takes the bridge: {error}");
+            tracing::warn!(%error, "cannot attach the fast path to {name}; its traffic takes the bridge");
         }
     }
 

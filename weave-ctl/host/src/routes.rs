@@ -100,7 +100,7 @@ impl Routes {
                     {
                         let name = &route.device;
                         tracing::warn!(
-                            "cannot attach the fast path to interface {name}; VXLAN packets take the kernel's path: {error}"
+                            %error, "cannot attach the fast path to interface {name}; VXLAN packets take the kernel's path"
                         );
                     }
                     PathInput::Route(*conn, route.clone())

@@ -16,6 +16,7 @@ use weave_overlay::sleeve::has_aes_instructions;
 use weave_paths::mtu::Mtu;
 use weave_paths::sleeve::headers::Headers;
 use weave_store::Store;
+use weave_types::fallback::Fallback;
 use weave_types::name::ShortId;
 
 use crate::devices::set_guest_mtu;
@@ -89,7 +90,7 @@ impl Guarded {
         if let Err(error) = std::fs::remove_dir_all(pins)
             && error.kind() != std::io::ErrorKind::NotFound
         {
-            tracing::warn!("cannot remove {}: {error}", pins.display());
+            tracing::warn!(%error, "cannot remove {}", pins.display());
         }
     }
 
@@ -144,9 +145,10 @@ impl Guarded {
             name: config.name,
             port: config.port,
             is_encrypted: config.is_encrypted,
-            no_fastdp: overlays.fastdp.is_err().then(|| match config.no_fastdp {
-                true => "--no-fastdp".to_owned(),
-                false => "this host has no fast path: see weave status".to_owned(),
+            no_fastdp: overlays.fastdp.is_err().then_some(if config.no_fastdp {
+                Fallback::Disabled
+            } else {
+                Fallback::Unavailable
             }),
             has_sleeve: overlays.sleeve.is_ok(),
             has_aes: has_aes_instructions(),
@@ -201,7 +203,7 @@ impl Guarded {
         let new = config.ipv6;
         let change = RangeChange { old, new };
         if let Err(error) = change.apply(&self.nl, &config.bridge).await {
-            tracing::warn!("cannot change the IPv6 addresses of all containers: {error}");
+            tracing::warn!(%error, "cannot change the IPv6 addresses of all containers");
         }
         Ok(exposed)
     }

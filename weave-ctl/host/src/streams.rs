@@ -53,7 +53,7 @@ impl Streams {
                 carry(conn, &sleeve, stream).await
             };
             if let Err(error) = carry.await {
-                tracing::info!("a TCP stream for frames has ended: {error}");
+                tracing::info!(%error, "a TCP stream for frames has ended");
             }
             tell(false).await;
         });

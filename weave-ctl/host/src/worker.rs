@@ -170,7 +170,7 @@ impl Worker {
                     if let Some(datapath) = self.overlays.programs_mut()
                         && let Err(error) = datapath.set_listeners(&wanted.ports, &wanted.neighbours)
                     {
-                        tracing::warn!("all containers and hosts get all multicast for now: {error}");
+                        tracing::warn!(%error, "all containers and hosts get all multicast for now");
                     }
                 }
                 () = tokio::time::sleep_until(deadline) => {}
@@ -234,7 +234,7 @@ impl Worker {
                 if path.outer.is_some()
                     && let Err(error) = self.overlays.prepare_esp_in_udp(host).await
                 {
-                    tracing::warn!("ESP cannot go in UDP: {error}");
+                    tracing::warn!(%error, "ESP cannot go in UDP");
                 }
                 let is_ovs = self.overlays.open_vswitch().is_some();
                 if self.esp.open(host, now, conn, &path, is_ovs).await {
@@ -329,12 +329,12 @@ impl Worker {
         if let Some(dns) = &self.dns
             && let Err(error) = crate::dns::update_addresses(dns, config, nl).await
         {
-            tracing::warn!("cannot update the listen addresses of WeaveDNS: {error}");
+            tracing::warn!(%error, "cannot update the listen addresses of WeaveDNS");
         }
         let all = match underlay::addresses(nl).await {
             Ok(all) => all,
             // The next change triggers another check, and TCP detects the loss of an address by itself.
-            Err(error) => return tracing::warn!("cannot list the addresses of this host: {error}"),
+            Err(error) => return tracing::warn!(%error, "cannot list the addresses of this host"),
         };
         let links = nl.links().await.unwrap_or_default();
         let bridges = container_bridges(&links, &config.docker_bridge).map(|bridge| bridge.index);

@@ -126,13 +126,17 @@ fn link(connection: &Connection) -> Option<(String, Link)> {
         _ if connection.is_direct() => "direct",
         _ => "stack",
     };
+    let mut reason = text("reason");
+    if reason.is_none() && path == "down" {
+        reason = remote.fallback.as_ref().map(ToString::to_string);
+    }
     let link = Link {
         path: path.to_owned(),
-        encrypted: attrs.contains_key("encrypted"),
+        encrypted: connection.is_encrypted(),
         mtu: attrs.get("mtu").and_then(serde_json::Value::as_u64),
         narrow: text("narrow"),
         round_trip_micros: remote.round_trip_micros,
-        reason: text("reason").or_else(|| remote.fallback.clone().filter(|_| path == "down")),
+        reason,
         is_weave_net: remote.implementation.is_none(),
     };
     Some((remote.name.clone(), link))

@@ -24,7 +24,9 @@ struct Record {
     minutes: VecDeque<(u32, u32, u64)>,
     /// Time of the last packet, in seconds.
     seen: u64,
-    rule: (Option<String>, Option<String>),
+    rule: Option<String>,
+    is_audit: bool,
+    near_miss: Option<String>,
 }
 
 /// Edges by their client, who alone loses some if it has too many. All outside addresses are one client.
@@ -57,7 +59,9 @@ impl History {
             false => record.probes + edge.probes,
         };
         if edge.connections > 0 || edge.rule.is_some() {
-            record.rule = (edge.rule, edge.near_miss);
+            record.rule = edge.rule;
+            record.is_audit = edge.is_audit;
+            record.near_miss = edge.near_miss;
         }
         let minute = (now / 60) as u32;
         let connections = u32::try_from(edge.connections).unwrap_or(u32::MAX);
@@ -113,7 +117,7 @@ impl History {
         let edges = records.map(|(key, record)| {
             let (from, to, port, denied, at_client) = key.clone();
             let minutes = || record.minutes.iter().filter(|one| u64::from(one.0) >= start / 60);
-            let (rule, near_miss) = record.rule.clone();
+
             Edge {
                 from,
                 to,
@@ -125,8 +129,9 @@ impl History {
                 connections: minutes().map(|minute| u64::from(minute.1)).sum(),
                 bytes: minutes().map(|minute| minute.2).sum(),
                 idle_seconds: now - record.seen,
-                rule,
-                near_miss,
+                rule: record.rule.clone(),
+                is_audit: record.is_audit,
+                near_miss: record.near_miss.clone(),
             }
         });
         let lost = self.lost.iter().filter(|(_, (_, at))| *at >= start);
@@ -156,6 +161,7 @@ pub(crate) mod tests {
             }
         };
         Edge {
+            is_audit: false,
             from: end(from),
             to: end(to),
             port: Port { protocol: 6, number },

@@ -5,6 +5,7 @@
 //!    └─ merge, suggest
 //! ```
 
+pub mod causes;
 mod describe;
 mod history;
 mod inspector;

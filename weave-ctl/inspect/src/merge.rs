@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use serde::Serialize;
 use weave_policy::workload::Port;
 
-use crate::messages::{Container, Edge, End, Finding, Host, Kind, Link, Survey};
+use crate::messages::{Container, Edge, End, Host, Kind, Link, Survey};
 
 /// Client, server, port and verdict of an edge.
 pub type Key = (End, End, Port, bool);
@@ -24,7 +23,9 @@ impl Edge {
         self.bytes = self.bytes.saturating_add(other.bytes);
         self.idle_seconds = self.idle_seconds.min(other.idle_seconds);
         if self.rule.is_none() {
-            (self.rule, self.near_miss) = (other.rule.clone(), other.near_miss.clone());
+            self.rule.clone_from(&other.rule);
+            self.is_audit = other.is_audit;
+            self.near_miss.clone_from(&other.near_miss);
         }
     }
 }
@@ -39,14 +40,6 @@ pub fn summed(edges: impl IntoIterator<Item = Edge>, change: impl Fn(&End) -> En
             .or_insert(edge);
     }
     sums
-}
-
-/// Findings of several hosts that have one cause.
-#[derive(Debug, Serialize)]
-pub struct Cause {
-    #[serde(flatten)]
-    pub finding: Finding,
-    pub hosts: Vec<String>,
 }
 
 /// Step of a route: the host that sends, the peer name of the next, and the path between them if there is one.
@@ -94,8 +87,7 @@ impl Survey {
             edge.connections > 0 || edge.from.kind != Kind::Container || sent.contains_key(key)
         });
         for (key, mut sent) in sent {
-            let is_forbidden =
-                !sent.denied && matches!(&sent.rule, Some(rule) if !rule.contains("audit only"));
+            let is_forbidden = !sent.denied && sent.rule.is_some() && !sent.is_audit;
             let refused = merged.get(&(key.0.clone(), key.1.clone(), key.2, true));
             let refused = refused.filter(|_| !sent.denied).map(|edge| edge.connections);
             match merged.get_mut(&key) {
@@ -158,30 +150,6 @@ impl Survey {
         }
         let sentence = |(why, names): (String, Vec<&str>)| format!("{}: {why}", names.join(", "));
         hosts.into_iter().map(sentence).collect()
-    }
-
-    /// Returns the findings of all hosts, the worst first. Those that differ only in numbers with a unit, such as an age, are one.
-    #[must_use]
-    pub fn causes(&self) -> Vec<Cause> {
-        let mut causes = BTreeMap::<_, Cause>::new();
-        let hosts = self.hosts.iter();
-        for (host, finding) in hosts.flat_map(|host| host.findings.iter().map(move |one| (host, one))) {
-            let is_amount = |word: &&str| {
-                word.bytes().all(|c| c.is_ascii_digit()) || ["s", "min", "h", "hours", "days"].contains(word)
-            };
-            let words = finding.what.split([' ', '(', ')', ',']);
-            let words = Vec::from_iter(words.filter(|word| !is_amount(word)));
-            let mut severities = ["problem", "warning"].into_iter();
-            let rank = severities
-                .position(|known| known == finding.severity)
-                .unwrap_or(2);
-            let cause = causes.entry((rank, &finding.id, words)).or_insert_with(|| Cause {
-                finding: finding.clone(),
-                hosts: Vec::new(),
-            });
-            cause.hosts.push(host.name.clone());
-        }
-        causes.into_values().collect()
     }
 
     /// Returns the hops from one host towards a peer, as far as the hosts on the way have answered.
@@ -273,32 +241,6 @@ mod tests {
         assert!(
             matches!(&found[..], [only] if only.denied && only.port.number == 22),
             "{found:?}"
-        );
-    }
-
-    #[test]
-    fn a_cause_is_named_once() {
-        let host = |name: &str, what: &str| Host {
-            name: name.to_owned(),
-            findings: vec![Finding {
-                what: what.to_owned(),
-                ..Finding::default()
-            }],
-            ..Host::default()
-        };
-        let hosts = vec![
-            host("h1", "h3 is away for 58 s"),
-            host("h2", "h3 is away for 1 min 2 s"),
-            host("h5", "h4 is away for 58 s"),
-        ];
-        let causes = Survey {
-            hosts,
-            ..Survey::default()
-        }
-        .causes();
-        assert_eq!(
-            Vec::from_iter(causes.iter().map(|cause| cause.hosts.join(" "))),
-            ["h1 h2", "h5"]
         );
     }
 }

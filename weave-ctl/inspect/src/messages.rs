@@ -95,7 +95,7 @@ impl fmt::Display for Silence {
         f.write_str(match self {
             Self::Unreachable => "is not reachable",
             Self::NoConnection => "is not reachable, as this host has no connection to any other",
-            Self::NoAnswer => "did not answer in time: its daemon hangs, or is older",
+            Self::NoAnswer => "did not answer in time: its daemon hangs",
             Self::WeaveNet => "runs Weave Net, which answers no questions",
         })
     }
@@ -155,6 +155,18 @@ pub struct Finding {
     pub what: String,
     pub why: String,
     pub run: Vec<String>,
+    /// Peer names, addresses or interfaces that it is about.
+    pub subjects: Vec<String>,
+    /// IDs of the findings on the same host that explain it.
+    pub follows_from: Vec<String>,
+}
+
+impl Finding {
+    /// Returns `None` for an ID that only a later version knows.
+    #[must_use]
+    pub fn code(&self) -> Option<weave_doctor::Code> {
+        self.id.parse().ok()
+    }
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -296,6 +308,9 @@ pub struct Edge {
     /// Rule that denies it, or would without audit mode.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rule: Option<String>,
+    /// Whether that rule is in audit mode.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_audit: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub near_miss: Option<String>,
 }

@@ -227,7 +227,7 @@ impl<'a> Recorder<'a> {
             ..end
         });
         let objection = |direction, ends| explain::objection(world, direction, ends, port);
-        let is_fitting = |(rule, _): &(String, _)| denied != rule.contains("audit only");
+        let is_fitting = |ruling: &explain::Ruling| denied != ruling.is_audit();
         let why = own.and_then(|own| match at_client {
             // The server's objection counts if its host does not tell of the edge.
             true => objection(Direction::Egress, [own, other])
@@ -235,7 +235,11 @@ impl<'a> Recorder<'a> {
                 .or_else(|| objection(Direction::Ingress, [other, own]).filter(|_| !denied)),
             false => objection(Direction::Ingress, [own, other]).filter(is_fitting),
         });
-        let (rule, near_miss) = why.or_else(|| denied.then(|| (NO_RULE.to_owned(), None))).unzip();
+        let is_audit = why.as_ref().is_some_and(explain::Ruling::is_audit);
+        let (rule, near_miss) = match why {
+            Some(ruling) => (Some(ruling.reason), ruling.near_miss),
+            None => (denied.then(|| NO_RULE.to_owned()), None),
+        };
         let (from, to) = match at_client {
             true => (local, remote),
             false => (remote, local),
@@ -252,7 +256,8 @@ impl<'a> Recorder<'a> {
             bytes: counts.bytes,
             idle_seconds: 0,
             rule,
-            near_miss: near_miss.flatten(),
+            is_audit,
+            near_miss,
         })
     }
 }

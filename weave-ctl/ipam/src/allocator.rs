@@ -127,21 +127,21 @@ impl Allocator {
         let restored = !allocator.ring.is_empty();
         match &allocator.config.mode {
             InitMode::Seed(_) if restored => {
-                info!("[allocator {name}] Found persisted IPAM data, ignoring supplied IPAM seed");
+                info!("Found persisted IPAM data, ignoring supplied IPAM seed");
             }
-            _ if restored => info!("[allocator {name}] Initialising with persisted data"),
+            _ if restored => info!("Initialising with persisted data"),
             InitMode::Seed(seeds) => {
-                info!("[allocator {name}] Initialising with supplied IPAM seed");
+                info!("Initialising with supplied IPAM seed");
                 allocator.ring.divide(seeds.clone());
                 allocator.follow_ring();
             }
             InitMode::Consensus(_) => {
-                info!("[allocator {name}] Initialising via deferred consensus");
+                info!("Initialising via deferred consensus");
                 let uid = allocator.config.uid;
                 allocator.bootstrap.paxos = Some(Paxos::new(NodeId { name, uid }, voter));
             }
             InitMode::Observer => {
-                info!("[allocator {name}] Initialising as observer - awaiting IPAM data from another peer");
+                info!("Initialising as observer - awaiting IPAM data from another peer");
             }
         }
         allocator.finish();
@@ -160,7 +160,7 @@ impl Allocator {
         } = persisted;
         let name = self.config.name;
         let mut discard = |why: String| {
-            info!("[allocator {name}] {why}");
+            info!("{why}");
             self.saved.discard();
         };
         if peer != name {
@@ -229,8 +229,7 @@ impl Allocator {
             self.space.extend(&ranges);
         }
         if !self.space.covers_exactly(&ranges) {
-            let name = self.config.name;
-            info!("[allocator {name}] the ring assigns ranges of this peer to others");
+            info!("the ring assigns ranges of this peer to others");
             self.rebuild();
         } else if self.orphans.exist {
             self.rebuild();
@@ -247,7 +246,7 @@ impl Allocator {
         let addresses = self.owned.addresses();
         for (id, cidr) in addresses.filter(|(_, c)| self.ring.range.contains(c.addr)) {
             if let Err(error) = self.space.claim(cidr.addr) {
-                debug!("[allocator {name}] {cidr} of {id}: {error}");
+                debug!(%error, "{cidr} of {id}");
                 self.orphans.exist = true;
             }
         }

@@ -124,7 +124,7 @@ impl Allocator {
         self.bootstrap.ring_needed = true;
         if self.bootstrap.paxos.is_some() {
             let votes = self.expected_quorum(out);
-            info!("[allocator {}] Assuming quorum size of {votes}", self.config.name);
+            info!("Assuming quorum size of {votes}");
         }
         self.propose(out);
     }

@@ -59,9 +59,9 @@ pub struct Conflict {
 }
 
 impl Conflicts {
-    fn end(&mut self, us: PeerName, is_over: impl FnMut(&mut Conflict) -> bool) {
+    fn end(&mut self, is_over: impl FnMut(&mut Conflict) -> bool) {
         for conflict in self.rings.extract_if(.., is_over).filter(Conflict::is_confirmed) {
-            info!("[allocator {us}] the conflict with {} is over", conflict.peer);
+            info!("the conflict with {} is over", conflict.peer);
         }
     }
 }
@@ -127,7 +127,7 @@ impl Allocator {
         let logged = previous.is_some_and(|c| c.is_confirmed() && c.text == conflict.text);
         if conflict.is_confirmed() && !logged {
             warn!(
-                "[allocator {us}] conflict with {peer}: {}. Remedy: {}",
+                "conflict with {peer}: {}. Remedy: {}",
                 conflict.text,
                 conflict.remedy()
             );
@@ -141,7 +141,7 @@ impl Allocator {
 
     /// Ends the conflict with `peer`, whose state is compatible with this peer's ring.
     pub(super) fn end_conflict(&mut self, peer: PeerName) {
-        self.conflicts.end(self.config.name, |c| c.peer == peer);
+        self.conflicts.end(|c| c.peer == peer);
     }
 
     /// Ends the conflicts that a change of this peer's ring has resolved, judged by the latest ring of each
@@ -153,7 +153,7 @@ impl Allocator {
             let merged = ring.clone().merge(&c.ring, in_use).is_ok();
             merged && (c.kind != Kind::Refused || ring.refused_by(&c.ring).is_none())
         };
-        self.conflicts.end(self.config.name, is_resolved);
+        self.conflicts.end(is_resolved);
     }
 
     /// Forgets conflicts with peers that have been unreachable for long.
@@ -194,6 +194,7 @@ impl Allocator {
             nickname: self.peers.nickname(c.peer),
             text: c.text.clone(),
             remedy: c.remedy(),
+            ranges_differ: c.kind == Kind::Range,
             since_seconds: now.saturating_sub(c.since).as_secs(),
         });
         rings.collect()

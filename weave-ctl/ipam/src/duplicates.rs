@@ -111,8 +111,8 @@ impl Allocator {
             let known = found.get(&addr).filter(|d| d.peer == peer);
             if known.is_none() {
                 reply.push((address, display_id(ours)));
-                let (us, name) = (self.config.name, self.full_name(peer));
-                warn!("[allocator {us}] {address} is in use twice: by {ours} here, and by {id} on {name}");
+                let name = self.full_name(peer);
+                warn!("{address} is in use twice: by {ours} here, and by {id} on {name}");
             }
             let since = known.map_or(now, |d| d.since);
             if found.len() < MAX_ADDRESSES || known.is_some() {

@@ -62,7 +62,7 @@ impl Allocator {
         message: &Unicast,
     ) -> Result<(), UnicastError> {
         let sent = out.unicast(to, message.encode(out.unix_now()));
-        sent.inspect_err(|error| debug!("[allocator {}] sending to {to}: {error}", self.config.name))
+        sent.inspect_err(|error| debug!(%error, "sending to {to}"))
     }
 
     pub(super) fn send_state(&mut self, out: &mut dyn ChannelContext, to: PeerName) {
@@ -162,11 +162,11 @@ impl Allocator {
         let is_due = |logged_at| now.saturating_sub(logged_at) >= LOG_INTERVAL;
         if skipped.logged_at.is_none_or(is_due) {
             skipped.logged_at = Some(now);
-            let (us, count) = (self.config.name, skipped.messages);
+            let count = skipped.messages;
             let from = out
                 .neighbour()
                 .map_or_else(|| "an unknown peer".to_owned(), |n| n.name.to_string());
-            warn!("[allocator {us}] skipping bad IPAM gossip from {from} ({count} so far): {why}");
+            warn!("skipping bad IPAM gossip from {from} ({count} so far): {why}");
         }
     }
 
@@ -200,8 +200,7 @@ impl Allocator {
         }
         match self.donate(range) {
             Some(chunk) => {
-                let name = self.config.name;
-                debug!("[allocator {name}] granting {chunk} to {from}");
+                debug!("granting {chunk} to {from}");
                 self.ring.grant(chunk, from);
                 self.conflicts.duplicates.reserved.remove(&chunk.start);
                 broadcast(out);

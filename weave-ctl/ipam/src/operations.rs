@@ -340,7 +340,7 @@ impl Allocator {
             let reply = result.map_or_else(Reply::Failed, |()| Reply::Done);
             self.outbox.reply(claim.request, reply);
         } else if let Err(error) = result {
-            warn!("[allocator {}] claim for {}: {error}", self.config.name, claim.id);
+            warn!(%error, "claim for {}", claim.id);
         }
     }
 
@@ -583,7 +583,7 @@ impl Allocator {
         if let Err(error) = self.space.free(addr)
             && self.ring.owner(addr) == Some(self.config.name)
         {
-            warn!("[allocator {}] {error}", self.config.name);
+            warn!("{error}");
         }
     }
 }

@@ -115,10 +115,7 @@ impl Allocator {
             return;
         };
         let id = id.to_owned();
-        let name = self.config.name;
-        warn!(
-            "[allocator {name}] {cidr} of {id} now belongs to {owner} and is in use there: {id} needs another address"
-        );
+        warn!("{cidr} of {id} now belongs to {owner} and is in use there: {id} needs another address");
         self.owned.remove(&id, addr);
         if self.orphans.lost.len() < MAX_LOST {
             let lost = LostAddress {
@@ -135,10 +132,7 @@ impl Allocator {
     pub(super) fn log_orphans(&self, why: &str) {
         let count = self.orphans().len();
         if count > 0 {
-            let name = self.config.name;
-            info!(
-                "[allocator {name}] {why}: claiming {count} addresses in use here back from their new owners"
-            );
+            info!("{why}: claiming {count} addresses in use here back from their new owners");
         }
     }
 

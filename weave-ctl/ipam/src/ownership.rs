@@ -142,8 +142,7 @@ impl Allocator {
         if !self.ownership.logged_at.is_some_and(recently) {
             self.ownership.logged_at = Some(now);
             warn!(
-                "[allocator {}] {} assigns {count} address ranges of this peer to others, although no takeover was possible: keeping them",
-                self.config.name,
+                "{} assigns {count} address ranges of this peer to others, although no takeover was possible: keeping them",
                 self.full_name(by)
             );
         }
@@ -179,8 +178,7 @@ impl Allocator {
     pub(super) fn accept_takeover(&mut self, now: Now, to: PeerName) {
         if self.ring.owns(to) {
             info!(
-                "[allocator {}] {} takes over the address space of this peer, as requested there by an administrator",
-                self.config.name,
+                "{} takes over the address space of this peer, as requested there by an administrator",
                 self.full_name(to)
             );
             self.ownership.allow_takeover(now + ACCEPT_AFTER_START);

@@ -15,10 +15,7 @@ impl Allocator {
     /// Restores the last saved state. Drops all requests: the caller must report their failure. Keeps
     /// volatile knowledge (dead containers, nicknames, clocks).
     pub fn undo(&mut self, saved: Option<Persisted>) {
-        info!(
-            "[allocator {}] changes cannot be saved: restoring the last saved state",
-            self.config.name
-        );
+        info!("changes cannot be saved: restoring the last saved state");
         self.cancel_removals(|_| true);
         let mut undone = Self {
             containers: take(&mut self.containers),

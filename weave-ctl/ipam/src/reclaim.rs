@@ -139,20 +139,19 @@ impl Allocator {
         let Some(after) = reclaim.after else {
             return;
         };
-        let us = self.config.name;
         let seen = *reclaim.safe_at.get_or_insert(now);
         if !reclaim.paused && now.saturating_sub(seen) >= after / 2 {
             reclaim.paused = true;
             reclaim.resume_delay = RESUME_DELAY;
             warn!(
-                "[allocator {us}] no contact to enough ring owners: allocating no new addresses until they are reachable again"
+                "no contact to enough ring owners: allocating no new addresses until they are reachable again"
             );
         }
         let resume_delay = reclaim.resume_delay;
         let is_over = |since: Now| now.saturating_sub(since) >= resume_delay;
         if reclaim.paused && reclaim.safe_since.is_some_and(is_over) {
             reclaim.paused = false;
-            info!("[allocator {us}] enough ring owners are reachable again: allocating addresses");
+            info!("enough ring owners are reachable again: allocating addresses");
         }
     }
 
@@ -199,7 +198,7 @@ impl Allocator {
             until: now + COUNTING_TIME,
         });
         info!(
-            "[allocator {us}] {} has been unreachable for long: proposing to take over its address space",
+            "{} has been unreachable for long: proposing to take over its address space",
             self.full_name(peer)
         );
         self.outbox.announce(TakeoverMessage::Ask {
@@ -279,9 +278,8 @@ impl Allocator {
         }
         let moved = self.ring.owned_ranges(peer);
         let name = self.full_name(peer);
-        let us = self.config.name;
         info!(
-            "[allocator {us}] {votes} of {} ring owners agree: taking over from {name}",
+            "{votes} of {} ring owners agree: taking over from {name}",
             owners.len()
         );
         // Before the takeover, so that these ranges are allocated last from the start.

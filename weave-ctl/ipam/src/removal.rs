@@ -97,10 +97,7 @@ impl Allocator {
                 self.outbox.announce(TakeoverMessage::Intend { peer });
             }
             Ok(None) => {
-                let us = self.config.name;
-                warn!(
-                    "[allocator {us}] cannot take over from '{text}': no other peer with that name owns addresses"
-                );
+                warn!("cannot take over from '{text}': no other peer with that name owns addresses");
                 self.outbox.reply(request, Reply::Removed(0));
             }
             Err(error) => self.outbox.fail(request, error),

@@ -103,8 +103,7 @@ impl Reconcile for Allocator {
             Ok(decoded) => decoded,
             Err(error) => {
                 tracing::warn!(
-                    "[allocator {}] ignoring invalid ring entries from {from}: {error}",
-                    self.config.name
+                    %error, "ignoring invalid ring entries from {from}"
                 );
                 return Some(BTreeSet::new());
             }

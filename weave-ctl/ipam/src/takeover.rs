@@ -23,7 +23,7 @@ impl Allocator {
         self.ownership.add_recent(out.now(), moved);
         self.ring_updated(out);
         let gained = self.space.total_free().saturating_sub(before);
-        info!("[allocator {us}] took over {gained} addresses from {peer}");
+        info!("took over {gained} addresses from {peer}");
         broadcast(out);
         self.prune_nicknames(out);
         self.finish();
@@ -75,7 +75,7 @@ impl Allocator {
         for (id, cidr) in self.addresses_in_range() {
             self.owned.remove(&id, cidr.addr);
         }
-        info!("[allocator {us}] handed the address space of this peer over to {successor}");
+        info!("handed the address space of this peer over to {successor}");
         broadcast(out);
     }
 

@@ -39,7 +39,7 @@ impl Mesh {
             return Ok(());
         }
         if let Some(conn) = self.find_replaceable(call, canonical(handshake.remote).ip()) {
-            self.close(call, conn, Refusal::Limit(limit).to_string());
+            self.close(call, conn, Refusal::Limit(limit).to_error());
             return Ok(());
         }
         let newcomer = handshake.features.name;
@@ -59,7 +59,7 @@ impl Mesh {
         };
         if limit > 0 && self.connections.len() > limit {
             let conn = self.least_needed(remote).unwrap_or(newcomer);
-            self.close(call, conn, Refusal::Limit(limit).to_string());
+            self.close(call, conn, Refusal::Limit(limit).to_error());
         }
     }
 

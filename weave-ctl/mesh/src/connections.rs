@@ -5,14 +5,15 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use weave_types::Now;
+use weave_types::connection::{ConnectionError, ErrorKind};
 use weave_types::name::PeerName;
 use weave_types::socket_address::is_link_local;
 
 use super::ConnId;
-use super::channel::FEATURE_IMPLEMENTATION;
 use super::connection_table::Connection;
 use super::core::{Call, CompletedHandshake, GARBAGE_DELAY, HEARTBEAT, Mesh, Output};
 use super::gossip::{PendingGossip, TOPOLOGY};
+use super::handshake::Dialect;
 use super::message::Message;
 use super::name_claim::{Claim, NameHolder, Standing};
 use super::peers::MAX_PEERS;
@@ -48,6 +49,19 @@ pub(super) enum Refusal {
     PeerLimit,
 }
 
+impl Refusal {
+    pub(super) fn to_error(&self) -> ConnectionError {
+        let kind = match self {
+            Self::Collision(..) | Self::Taken(_) => ErrorKind::NameCollision,
+            Self::Ourself => ErrorKind::Ourself,
+            Self::Multiple(..) => ErrorKind::Duplicate,
+            Self::Limit(_) => ErrorKind::Limit,
+            Self::UnknownName(..) | Self::PeerLimit => ErrorKind::Other,
+        };
+        ConnectionError::new(kind, self)
+    }
+}
+
 impl Mesh {
     /// Returns the feature that tells a peer that its connection with this host is dead. It cannot know that after NAT has given
     /// this host another address.
@@ -57,6 +71,7 @@ impl Mesh {
         (!uids.is_empty()).then(|| (FEATURE_LOST.to_owned(), uids.join(" ")))
     }
 
+    #[tracing::instrument(name = "handshake", skip_all, fields(address = %handshake.remote))]
     pub(super) fn on_handshake(&mut self, call: &mut Call<'_>, handshake: CompletedHandshake) {
         let conn = handshake.conn;
         let dialled = handshake.dialled.map(targets::canonical);
@@ -134,7 +149,7 @@ impl Mesh {
                 old.remote_uid != theirs.uid || lost.any(|uid| u64::from_str_radix(uid, 16) == Ok(old.uid));
             let (loses, wins) = (uid > old.uid && !is_dead, uid < old.uid || is_dead);
             if !loses {
-                self.close(call, old_conn, multiple.to_string());
+                self.close(call, old_conn, multiple.to_error());
             }
             if !wins {
                 return Err(multiple);
@@ -220,7 +235,7 @@ impl Mesh {
         };
         if let Some(target) = dialled {
             self.targets
-                .record_end(now, target, outcome, refusal.to_string(), &mut self.rng);
+                .record_end(now, target, outcome, refusal.to_error(), &mut self.rng);
         }
         self.statistics.terminations += u64::from(*refusal != Refusal::Ourself);
         self.timers.dial = Some(now);
@@ -273,7 +288,7 @@ impl Mesh {
             uid,
             established: false,
             added_at: call.now,
-            is_weave_net: !features.extra.contains_key(FEATURE_IMPLEMENTATION),
+            is_weave_net: features.dialect() == Dialect::WeaveNet,
             reconciles,
             heartbeat_at: call.now + HEARTBEAT,
             queue: Queue::default(),
@@ -357,17 +372,17 @@ impl Mesh {
     }
 
     /// Closes a connection from this end.
-    pub(super) fn close(&mut self, call: &mut Call<'_>, conn: ConnId, reason: String) {
+    pub(super) fn close(&mut self, call: &mut Call<'_>, conn: ConnId, reason: ConnectionError) {
         if self.connections.contains(conn) {
             self.out.push(Output::Close {
                 conn,
-                reason: reason.clone(),
+                reason: reason.to_string(),
             });
             self.remove_connection(call, conn, reason);
         }
     }
 
-    pub(super) fn remove_connection(&mut self, call: &mut Call<'_>, conn: ConnId, error: String) {
+    pub(super) fn remove_connection(&mut self, call: &mut Call<'_>, conn: ConnId, error: ConnectionError) {
         let Some(connection) = self.connections.remove(conn) else {
             return;
         };
@@ -395,7 +410,7 @@ impl Mesh {
         &mut self,
         call: &mut Call<'_>,
         target: SocketAddr,
-        error: String,
+        error: ConnectionError,
         connected: bool,
     ) {
         let target = targets::canonical(target);
@@ -415,7 +430,7 @@ impl Mesh {
         self.lifecycle.stopped = true;
         let all: Vec<ConnId> = self.connections.iter().map(|(conn, _)| conn).collect();
         for conn in all {
-            self.close(call, conn, "weave is stopping".to_owned());
+            self.close(call, conn, ConnectionError::other("weave is stopping"));
         }
         self.pending_gossip = PendingGossip::default();
     }

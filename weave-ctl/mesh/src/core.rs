@@ -9,6 +9,7 @@ use std::time::Duration;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use weave_types::Now;
+use weave_types::connection::ConnectionError;
 use weave_types::name::PeerName;
 
 use super::ConnId;
@@ -325,7 +326,7 @@ impl Mesh {
     /// Closes the connections marked for closing and returns the outputs.
     pub(super) fn finish(&mut self, call: &mut Call<'_>) -> Vec<Output> {
         while let Some((conn, reason)) = self.to_close.pop() {
-            self.close(call, conn, reason);
+            self.close(call, conn, ConnectionError::other(reason));
         }
         std::mem::take(&mut self.out)
     }

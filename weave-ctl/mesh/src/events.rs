@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
+use weave_types::connection::ConnectionError;
 use weave_types::name::{PeerName, ShortId};
 
 use super::ConnId;
@@ -62,18 +63,21 @@ pub enum Input {
     Closed {
         conn: ConnId,
         /// Reason, shown by `status connections`.
-        error: String,
+        error: ConnectionError,
     },
     /// An [`Output::Dial`] has failed.
     DialFailed {
         /// Address dialled.
         target: SocketAddr,
-        error: String,
+        error: ConnectionError,
         /// True if TCP connected but the handshake failed; counts as a termination.
         connected: bool,
     },
     /// The handshake of an accepted connection has failed.
-    AcceptFailed { remote: SocketAddr, error: String },
+    AcceptFailed {
+        remote: SocketAddr,
+        error: ConnectionError,
+    },
     /// Peers to connect to, from `weave connect` or `weave launch`.
     Connect {
         /// Peers with resolved addresses.

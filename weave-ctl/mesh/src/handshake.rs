@@ -124,6 +124,20 @@ pub(crate) fn check_flag(flag: u8, password: bool) -> Result<(), FlagError> {
     }
 }
 
+/// Feature that gives the version of weave's extensions to Weave Net's protocol (wire.md 2.5).
+pub const DIALECT: (&str, &str) = ("Dialect", "1");
+
+/// Variant of the protocol that a peer speaks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Dialect {
+    /// Weave Net 2, without any extension.
+    WeaveNet,
+    /// All extensions of [`DIALECT`].
+    Weave,
+    /// Another version of the extensions. Such a peer is refused.
+    Unsupported,
+}
+
 /// Properties that a peer sends at the start of a connection (wire.md 2.5).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Features {
@@ -180,6 +194,19 @@ const OVERLAYS: &str = "Overlays";
 const KNOWN: [&str; 8] = [FLAVOUR, NAME, NICKNAME, UID, CONN_ID, SHORT_ID, TRUSTED, OVERLAYS];
 
 impl Features {
+    /// Returns the dialect of the peer that has sent these features.
+    #[must_use]
+    pub fn dialect(&self) -> Dialect {
+        let (key, version) = DIALECT;
+        if !self.extra.contains_key(crate::channel::FEATURE_IMPLEMENTATION) {
+            Dialect::WeaveNet
+        } else if self.extra.get(key).is_some_and(|theirs| theirs == version) {
+            Dialect::Weave
+        } else {
+            Dialect::Unsupported
+        }
+    }
+
     /// Encodes the features as a gob stream, the body of the first message.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {

@@ -30,13 +30,35 @@ pub struct Collision {
     /// Time of the latest detection.
     pub last: Now,
     /// Consequence and recommended action, for users.
-    pub outcome: String,
+    pub outcome: Outcome,
 }
 
-const WE_YIELD: &str = "this host takes another name by itself";
-const THEY_YIELD: &str = "the other host takes another name by itself";
-/// Advice for a host whose name is bound to its key.
-const CLONED: &str = "one host is a clone of the other, and has its key. On the clone, run 'weave reset' and join with a new token";
+/// What becomes of a collision.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Outcome {
+    #[error("this host takes another name by itself")]
+    WeYield,
+    #[error("the other host takes another name by itself")]
+    TheyYield,
+    #[error("launch one of the two hosts with another --name")]
+    NobodyYields,
+    #[error("both names were given with --name: launch one of the two hosts with another one, or without")]
+    BothChosen,
+    /// The name is bound to this host's key.
+    #[error(
+        "one host is a clone of the other, and has its key. On the clone, run 'weave reset' and join with a new token"
+    )]
+    Cloned,
+}
+
+impl Outcome {
+    /// Returns whether the collision ends without the user's help.
+    #[must_use]
+    pub fn resolves_itself(self) -> bool {
+        matches!(self, Self::WeYield | Self::TheyYield)
+    }
+}
+
 /// Minimum time between two attempts to reach a reported clone.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -45,7 +67,7 @@ struct Detection {
     nickname: String,
     address: Option<SocketAddr>,
     /// Consequence and recommended action, for users.
-    outcome: &'static str,
+    outcome: Outcome,
     /// True if the local peer must change its name.
     yields: bool,
     /// True if the other peer cannot be an earlier process of this one.
@@ -125,9 +147,9 @@ impl Mesh {
             let chosen = self.is_name_fixed();
             let yields = !chosen && self.config.uid > uid;
             let outcome = match chosen {
-                true => "launch one of the two hosts with another --name",
-                false if yields => WE_YIELD,
-                false => THEY_YIELD,
+                true => Outcome::NobodyYields,
+                false if yields => Outcome::WeYield,
+                false => Outcome::TheyYield,
             };
             let detection = Detection {
                 nickname: String::new(),
@@ -205,7 +227,7 @@ impl Mesh {
     fn record_collision(&mut self, now: Now, detection: Detection) {
         let (nickname, address) = (detection.nickname, detection.address);
         let outcome = match self.name_conflict.is_bound {
-            true => CLONED,
+            true => Outcome::Cloned,
             false => detection.outcome,
         };
         let seen = &mut self.name_conflict.seen;
@@ -224,7 +246,7 @@ impl Mesh {
             address,
             first,
             last: now,
-            outcome: outcome.to_owned(),
+            outcome,
         };
         seen.insert(ip, collision);
         if detection.yields && (detection.confirmed || now.saturating_sub(first) >= CONFIRMED_AFTER) {
@@ -232,14 +254,12 @@ impl Mesh {
         }
     }
 
-    fn outcome(&self, yields: bool, theirs: Option<&Claim>) -> &'static str {
+    fn outcome(&self, yields: bool, theirs: Option<&Claim>) -> Outcome {
         match theirs {
-            _ if yields => WE_YIELD,
-            None => "launch one of the two hosts with another --name",
-            Some(theirs) if self.is_name_fixed() && theirs.stake == Stake::Chosen => {
-                "both names were given with --name: launch one of the two hosts with another one, or without"
-            }
-            Some(_) => THEY_YIELD,
+            _ if yields => Outcome::WeYield,
+            None => Outcome::NobodyYields,
+            Some(theirs) if self.is_name_fixed() && theirs.stake == Stake::Chosen => Outcome::BothChosen,
+            Some(_) => Outcome::TheyYield,
         }
     }
 }

@@ -167,7 +167,14 @@ fn one_of_two_colliding_peers_yields_and_both_retry() {
         assert_eq!(gives_up(&outputs), yields);
         assert!(!added(&outputs));
         let status = &mesh.connections_status(Now::ZERO)[0];
-        assert!(status.error.as_ref().unwrap().contains("peer names collision"));
+        assert!(
+            status
+                .error
+                .as_ref()
+                .unwrap()
+                .to_string()
+                .contains("peer names collision")
+        );
         assert!(matches!(status.retry, Some(Retry::In(_))), "{:?}", status.retry);
         let seen: Vec<_> = mesh.collisions(seconds(599)).collect();
         assert_eq!(seen.len(), 1);
@@ -192,7 +199,7 @@ fn weave_net_and_chosen_names_never_yield() {
         )));
     }
     let outcome = &ours.collisions(seconds(40)).next().unwrap().outcome;
-    assert!(outcome.contains("--name"), "{outcome}");
+    assert!(outcome.to_string().contains("--name"), "{outcome}");
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use weave_types::Now;
-use weave_types::connection::ConnectionState;
+use weave_types::connection::{ConnectionError, ConnectionState};
 use weave_types::name::{PeerName, ShortId};
 
 use super::ConnId;
@@ -38,7 +38,7 @@ pub struct ConnectionStatus {
     pub outbound: bool,
     pub state: ConnectionState,
     /// `failed`, `retrying`: reason why the latest attempt or connection ended.
-    pub error: Option<String>,
+    pub error: Option<ConnectionError>,
     /// `failed`: time of the next attempt.
     pub retry: Option<Retry>,
     /// `established`, `pending`: name and nickname of the remote.

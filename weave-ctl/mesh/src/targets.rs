@@ -9,6 +9,7 @@ use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom;
 use weave_types::Now;
+use weave_types::connection::{ConnectionError, ErrorKind};
 use weave_types::name::PeerName;
 pub use weave_types::socket_address::canonical;
 use weave_types::socket_address::with_port;
@@ -86,7 +87,7 @@ pub(crate) enum State {
 pub(crate) struct Target {
     pub(crate) state: State,
     /// Reason why the latest attempt or connection ended.
-    pub(crate) error: Option<String>,
+    pub(crate) error: Option<ConnectionError>,
     /// Time of the next attempt, or scheduled time of the latest one; `None` for never.
     pub(crate) try_at: Option<Now>,
     interval: Duration,
@@ -338,7 +339,7 @@ impl Targets {
         now: Now,
         addr: SocketAddr,
         how: AttemptEnd,
-        error: String,
+        error: ConnectionError,
         rng: &mut SmallRng,
     ) {
         let is_urgent = self.is_alone && self.is_direct(addr);
@@ -488,10 +489,10 @@ impl Targets {
     }
 }
 
-/// Returns the error text for a reached connection limit (wire.md 2.8).
+/// Returns the error for a reached connection limit (wire.md 2.8).
 #[must_use]
-pub(crate) fn limit_reached(limit: usize) -> String {
-    format!("Connection limit reached ({limit})")
+pub(crate) fn limit_reached(limit: usize) -> ConnectionError {
+    ConnectionError::new(ErrorKind::Limit, format!("Connection limit reached ({limit})"))
 }
 
 /// Address at which a peer connected to another peer can be dialled (wire.md 5.1). Only plausible addresses

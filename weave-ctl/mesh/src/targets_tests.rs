@@ -78,8 +78,13 @@ impl World {
             .collect()
     }
     fn fails(&mut self, now: Now, text: &str, how: AttemptEnd) {
-        self.targets
-            .record_end(now, addr(text), how, "broken".to_owned(), &mut self.rng);
+        self.targets.record_end(
+            now,
+            addr(text),
+            how,
+            ConnectionError::other("broken"),
+            &mut self.rng,
+        );
     }
     fn state(&self, text: &str) -> Option<State> {
         self.targets.targets.get(&addr(text)).map(|t| t.state)
@@ -216,7 +221,10 @@ fn the_limit_is_checked_before_dialling() {
     assert_eq!(w.dials(0), [""; 0]);
     assert!(w.targets.next_try().unwrap() >= at(1));
     let (_, target) = w.targets.iter().next().unwrap();
-    assert_eq!(target.error.as_deref(), Some("Connection limit reached (1)"));
+    assert_eq!(
+        target.error.as_ref().unwrap().to_string(),
+        "Connection limit reached (1)"
+    );
 }
 
 #[test]
@@ -306,8 +314,13 @@ fn dials_to_discovered_addresses_are_rate_limited() {
         let now = at(second.into());
         for target in w.targets.refresh(now, &[], found.collect(), &mut w.rng) {
             dialled += 1;
-            w.targets
-                .record_end(now, target, AttemptEnd::Failed, String::new(), &mut w.rng);
+            w.targets.record_end(
+                now,
+                target,
+                AttemptEnd::Failed,
+                ConnectionError::other(""),
+                &mut w.rng,
+            );
         }
     }
     assert!((1000..=256 + 1200).contains(&dialled), "{dialled} in ten minutes");

@@ -27,25 +27,8 @@ pub struct Exposed {
     pub cidr: IpNetwork,
     /// Whether [`Use::Expose`] masquerades traffic between the subnet and other networks with an address of this host.
     pub masquerade: bool,
-    /// Purposes for which the address is needed. Empty only as an earlier version has saved it: see [`fill_uses`].
-    #[serde(default)]
+    /// Purposes for which the address is needed.
     pub uses: BTreeSet<Use>,
-}
-
-/// Gives uses to the addresses that an earlier version has saved. It exposed all of them, and may have done so on request,
-/// so they stay exposed; but `weave hide` leaves what services and the containers of CNI at `pods` need. Returns the
-/// addresses for which that makes a difference.
-pub fn fill_uses(saved: &mut [Exposed], has_services: bool, pods: &[Cidr]) -> Vec<IpNetwork> {
-    let fill = |one: &mut Exposed| {
-        let is_inside = |pod: &Cidr| one.cidr.contains(pod.ip());
-        let is_gateway = pods.iter().any(is_inside);
-        one.uses.insert(Use::Expose);
-        one.uses.extend(has_services.then_some(Use::Service));
-        one.uses.extend(is_gateway.then_some(Use::Gateway));
-        (one.uses.len() > 1).then_some(one.cidr)
-    };
-    let earlier = saved.iter_mut().filter(|one| one.uses.is_empty());
-    earlier.filter_map(fill).collect()
 }
 
 impl Exposed {

@@ -34,7 +34,7 @@ pub async fn from_weave_net(nl: &Netlink, bridge: &Link) -> Result<Vec<&'static 
     if remove_datapath(nl).await? {
         removed.push(WEAVE_NET_DATAPATH);
         if let Err(error) = remove_ipsec(nl).await {
-            tracing::warn!("IPsec settings of Weave Net 2 remain: {error}");
+            tracing::warn!(%error, "IPsec settings of Weave Net 2 remain");
         }
     }
     let capture = nl.find_link(CAPTURE).await?;

@@ -19,7 +19,12 @@ const ESSENTIAL: &str = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert, 
 /// Accepts multicast on `ifname` only from the subnets of the given addresses.
 pub(super) async fn accept_only_from(ns: &Netns, ifname: &str, addresses: &[IpNetwork]) {
     if let Some(table) = table(ifname) {
-        apply(ns, ifname, deletion(&table) + &rules(&table, ifname, addresses)).await;
+        apply(
+            ns,
+            ifname,
+            nft::delete_table("inet", &table) + &rules(&table, ifname, addresses),
+        )
+        .await;
     }
 }
 
@@ -35,13 +40,8 @@ pub(super) async fn update(ns: &Netns, ifname: &str, addresses: &[IpNetwork]) {
 /// Removes the filter of an interface.
 pub async fn clear(ns: &Netns, ifname: &str) {
     if let Some(table) = table(ifname) {
-        apply(ns, ifname, deletion(&table)).await;
+        apply(ns, ifname, nft::delete_table("inet", &table)).await;
     }
-}
-
-/// Returns the script that deletes the table, and the IPv4-only table of earlier releases.
-fn deletion(table: &str) -> String {
-    nft::delete_table("ip", table) + &nft::delete_table("inet", table)
 }
 
 /// Returns the table name; `None` for interface names that are not safe in a script.

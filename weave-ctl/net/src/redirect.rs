@@ -144,7 +144,7 @@ impl Redirect {
 /// otherwise stay with its first destination for ever.
 fn forget_udp_flows(server: SocketAddrV4) {
     if let Err(error) = conntrack::sweep(|flow| flow.frontend == (server.into(), Protocol::Udp)) {
-        tracing::warn!("cannot reset the tracked DNS flows of a container: {error}");
+        tracing::warn!(%error, "cannot reset the tracked DNS flows of a container");
     }
 }
 

@@ -215,7 +215,7 @@ impl Xfrm {
             let loopback = XfrmAttrs::OffloadDevice(UserOffloadDev { ifindex: 1, flags: 0 });
             match add([nlas.clone(), vec![loopback]].concat()) {
                 Ok(()) => return Ok(()),
-                Err(error) => tracing::debug!("ESP has no offloads: {error}"),
+                Err(error) => tracing::debug!(%error, "ESP has no offloads"),
             }
         }
         add(nlas)

@@ -109,7 +109,7 @@ impl Addresses {
                 // `NotSaved`: the claim is repeated when the disk works again.
                 (None, ipam::Reply::Failed(IpamError::InUse(_) | IpamError::NotSaved)) => continue,
                 (None, ipam::Reply::Failed(error)) if request == NO_CLIENT => {
-                    tracing::warn!("cannot claim the address of an attached container: {error}");
+                    tracing::warn!(%error, "cannot claim the address of an attached container");
                     continue;
                 }
                 (None, _) => continue,

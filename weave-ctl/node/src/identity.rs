@@ -17,7 +17,7 @@ pub struct PeerIdentity {
     /// Time at which the name was chosen, in Unix seconds; 0 if unknown.
     #[serde(default)]
     pub since: u64,
-    /// Random number chosen with the name; 0 if unknown, as in files of earlier releases.
+    /// Random number chosen with the name; 0 if unknown.
     #[serde(default)]
     pub instance: u64,
     /// Reason why the name was changed after a conflict.

@@ -131,7 +131,7 @@ impl NameTable {
                 self.removed.insert(key);
                 continue;
             };
-            // Weave Net and earlier versions have saved no scope. Runtimes tell it when their containers are looked at.
+            // Weave Net has saved no scope. Runtimes tell it when their containers are looked at.
             let (owner, scope) = Scope::split(container);
             let marked = match scope {
                 Scope::WeaveNet => Scope::Plain.mark(owner),
@@ -143,7 +143,7 @@ impl NameTable {
                     .insert(self::key(&marked, addr, hostname), Some(Value::Bool(true)));
             }
             if let Err(error) = self.names.register(out, &marked, addr, hostname) {
-                tracing::warn!("cannot register {hostname} again: {error}");
+                tracing::warn!(%error, "cannot register {hostname} again");
             }
             self.restored
                 .extend(is_docker_id(owner).then(|| owner.to_owned()));

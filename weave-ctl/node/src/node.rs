@@ -23,6 +23,7 @@ use weave_paths::heartbeat_timing::next_multiple;
 use weave_paths::{KernelCommand, NewConnection, PathCommand, PathOutput, Paths, SleeveCommand};
 use weave_types::Now;
 use weave_types::address::{Cidr, IpNetwork};
+use weave_types::connection::ConnectionError;
 use weave_types::ipv6_range::Ipv6Range;
 
 pub(crate) use self::members::Waiting;
@@ -430,7 +431,7 @@ impl Node {
         self.next_tick = next_multiple(time.now, TICK);
         for conn in self.links.stuck(time.now) {
             let why = "the peer does not read, and other connections wait for the memory";
-            self.close(time, conn, why.to_owned());
+            self.close(time, conn, ConnectionError::other(why));
         }
         self.update_attached_addresses();
         self.gossip.with_allocator(time, Allocator::tick);

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use weave_mesh::ConnId;
-use weave_mesh::channel::FEATURE_IMPLEMENTATION;
 use weave_mesh::crypto::Password;
+use weave_mesh::handshake::Dialect;
 use weave_mesh::handshake::Features;
 use weave_mesh::passwords::{Passwords, Proof, Proofs};
 use weave_mesh::roster::{PublicKey, SecretKey};
@@ -49,7 +49,7 @@ impl Keyring {
         let Some(proofs) = proofs else { return true };
         let remote = Remote {
             label: format!("{}({})", features.name, features.nickname),
-            is_weave_net: !features.extra.contains_key(FEATURE_IMPLEMENTATION),
+            is_weave_net: features.dialect() == Dialect::WeaveNet,
             proofs,
             knows_key: false,
         };
@@ -183,7 +183,11 @@ mod tests {
             short_id: None,
             trusted: false,
             overlays: None,
-            extra: [(FEATURE_IMPLEMENTATION.to_owned(), String::new())].into(),
+            extra: [(
+                weave_mesh::channel::FEATURE_IMPLEMENTATION.to_owned(),
+                String::new(),
+            )]
+            .into(),
         };
         let proofs = || Some(Proofs::new(&SessionKey::new([7; 32]), true, &old));
         let mut keyring = Keyring::new(Some(Passwords {

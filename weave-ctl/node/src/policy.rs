@@ -150,11 +150,7 @@ impl Policy {
         let mut records = Records::restore(own, time.unix_ms, lines.values().map(String::as_str));
         records.run = uid;
         let objects = saved.prefixed::<Value>(OBJECT_PREFIX)?;
-        // Earlier versions have saved Services.
-        let services = objects
-            .keys()
-            .filter(|name| name.starts_with("Service/") || name.starts_with("EndpointSlice/"));
-        let mut unsaved = Updates::from_iter(services.map(|name| (format!("{OBJECT_PREFIX}{name}"), None)));
+        let mut unsaved = Updates::new();
         // Kubernetes needs no such flag, because no rule is written before the API server has listed its objects.
         let documents_lost = config.is_enabled
             && !config.is_kubernetes

@@ -18,6 +18,7 @@ use weave_paths::sleeve::SLEEVE;
 use weave_paths::switch::FASTDP;
 use weave_paths::{PathStatus, Paths};
 use weave_report::{Attempt, Connection, FastDatapath, Process, Remote, Report, Router, State};
+use weave_types::fallback::Fallback;
 use weave_types::name::{PeerName, ShortId};
 
 use crate::parts::Gossip;
@@ -102,6 +103,7 @@ impl Sources<'_> {
             policy: gossip.parts.policy.report(),
             gossip: Some(traffic(gossip)),
             fast_datapath: Some(FastDatapath {
+                is_disabled: self.config.paths.no_fastdp == Some(Fallback::Disabled),
                 mtu: weave_report::Overlay {
                     bytes: mtu.bytes(),
                     reason: mtu.reason().to_owned(),
@@ -111,6 +113,7 @@ impl Sources<'_> {
             process: Some(Process {
                 unsaved: self.unsaved.map(str::to_owned),
                 connection_limit: self.config.conn_limit as u64,
+                is_data_lost,
                 trouble: Vec::from_iter(is_data_lost.then(|| weave_report::waiting::DATA_LOST.to_owned())),
                 ..Process::default()
             }),
@@ -173,7 +176,8 @@ impl Sources<'_> {
             nick_name: collision.nickname.clone(),
             address: collision.address.map(|a| a.to_string()).unwrap_or_default(),
             seconds_ago: now.saturating_sub(collision.last).as_secs(),
-            outcome: collision.outcome.clone(),
+            outcome: collision.outcome.to_string(),
+            resolves_itself: collision.outcome.resolves_itself(),
         });
         let overlays = self.config.paths.overlays().into_iter();
         let diagnostics = overlays.map(|overlay| match overlay {
@@ -211,7 +215,7 @@ impl Sources<'_> {
             Some(Retry::In(wait)) => Some(wait),
             _ => None,
         };
-        let error = status.error.clone().unwrap_or_default();
+        let error = status.error.as_ref().map(ToString::to_string).unwrap_or_default();
         let info = match (status.state, &status.remote) {
             (State::Established | State::Pending, Some((name, nickname))) => {
                 let (sealed, overlay) = path.as_ref().map_or((None, "none"), |p| (p.sealed, p.name));
@@ -232,7 +236,8 @@ impl Sources<'_> {
             attrs: None,
             remote: None,
             attempt: status.error.map(|error| Attempt {
-                error,
+                error: error.to_string(),
+                code: error.kind,
                 retry_seconds: wait.map(|wait| wait.as_secs()),
             }),
         };
@@ -250,8 +255,10 @@ impl Sources<'_> {
         if failure.is_some() {
             connection.state = State::Pending;
         }
-        let fallback = path.fallback.as_ref().filter(|_| path.name != FASTDP);
-        let reason = failure.as_ref().or(path.detour.as_ref()).or(fallback);
+        let mut reason = failure.or_else(|| path.detour.clone());
+        if reason.is_none() && path.name != FASTDP {
+            reason = path.fallback.as_ref().map(ToString::to_string);
+        }
         let way = |is_direct| if is_direct { "direct" } else { "stack" };
         let password = self.keyring.password_of(conn);
         let attrs = [

@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use weave_common::{Heartbeat, NextHop};
 use weave_mesh::ConnId;
 use weave_mesh::crypto::SessionKey;
+use weave_types::connection::ConnectionError;
 use weave_types::name::{PeerName, ShortId};
 
 use crate::{esp, forwarding, sleeve};
@@ -165,6 +166,6 @@ pub enum PathOutput {
     Mail(PeerName, crate::distant::message::Message),
     /// An overlay of the connection carries frames for the first time.
     Established(ConnId),
-    /// The connection has to be closed, for the reason in the text.
-    Close(ConnId, String),
+    /// The connection has to be closed.
+    Close(ConnId, ConnectionError),
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use weave_common::{Heartbeat, NextHop};
 use weave_types::Now;
+use weave_types::fallback::HeartbeatProblem;
 
 use crate::heartbeat_timing::{HeartbeatTiming, Intervals};
 
@@ -155,7 +156,7 @@ impl Path {
 
     /// Reason why the path is not usable.
     #[must_use]
-    pub(crate) fn problem(&self) -> Option<&'static str> {
+    pub(crate) fn problem(&self) -> Option<HeartbeatProblem> {
         self.timing.problem()
     }
 
@@ -439,7 +440,7 @@ mod tests {
         assert!(path.usable());
         assert!(path.tick(at(61.0)).contains(&Action::Changed));
         assert!(!path.usable());
-        assert_eq!(path.problem(), Some("no heartbeat received for 60 s"));
+        assert_eq!(path.problem(), Some(HeartbeatProblem::TimedOut));
         assert!(
             path.tick(at(200.0)).contains(&Action::SendHeartbeat),
             "heartbeats are still sent"

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use weave_types::Now;
+use weave_types::fallback::HeartbeatProblem;
 
 /// Intervals between heartbeats, and the timeout after which a silent path is unhealthy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -133,18 +134,18 @@ impl HeartbeatTiming {
 
     /// Reason why the path is not usable.
     #[must_use]
-    pub(crate) fn problem(&self) -> Option<&'static str> {
+    pub(crate) fn problem(&self) -> Option<HeartbeatProblem> {
         match self {
             Self {
                 established: false, ..
-            } => Some("no heartbeat acknowledged yet"),
+            } => Some(HeartbeatProblem::Unacknowledged),
             Self { healthy: false, .. } if self.expected_intervals.reports_reception() => {
-                Some("no heartbeats arrive any more")
+                Some(HeartbeatProblem::Ceased)
             }
-            Self { healthy: false, .. } => Some("no heartbeat received for 60 s"),
+            Self { healthy: false, .. } => Some(HeartbeatProblem::TimedOut),
             Self {
                 peer_receives: false, ..
-            } => Some("heartbeats do not reach the peer"),
+            } => Some(HeartbeatProblem::NotDelivered),
             _ => None,
         }
     }
@@ -276,7 +277,7 @@ mod tests {
         let (when, tick) = unhealthy_at(&mut timing, at(1000.0)).unwrap_or((at(0.0), timing.tick(at(0.0))));
         assert!(when > last && when - last < at(2.0));
         assert_eq!(tick.report_reception, Some(false));
-        assert_eq!(timing.problem(), Some("no heartbeats arrive any more"));
+        assert_eq!(timing.problem(), Some(HeartbeatProblem::Ceased));
         let outcome = timing.on_heartbeat(at(30.0));
         assert_eq!(
             (outcome.first, outcome.recovered, outcome.report_reception),
@@ -325,7 +326,7 @@ mod tests {
         timing.on_ack();
         timing.set_peer_receives(false);
         assert!(!timing.usable());
-        assert_eq!(timing.problem(), Some("heartbeats do not reach the peer"));
+        assert_eq!(timing.problem(), Some(HeartbeatProblem::NotDelivered));
         timing.set_peer_receives(true);
         assert!(timing.usable());
     }

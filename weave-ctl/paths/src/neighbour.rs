@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use weave_common::{Heartbeat, OVERHEAD, OVERHEAD_IPV6};
 use weave_mesh::channel::FEATURE_IMPLEMENTATION;
+use weave_mesh::handshake::Dialect;
 use weave_types::Now;
+use weave_types::connection::{ConnectionError, ErrorKind};
+use weave_types::fallback::Fallback;
 use weave_types::name::PeerName;
 use weave_types::socket_address::is_link_local;
 
@@ -31,9 +34,13 @@ pub(crate) enum Unusable {
     NoCommonOverlay(#[from] NoCommonOverlay),
 }
 
-/// Returns the reason for a fallback to sleeve, as `status connections` shows it.
-pub(crate) fn cannot_encrypt(why: &str) -> String {
-    format!("fastdp cannot encrypt: {why}")
+impl From<Unusable> for ConnectionError {
+    fn from(error: Unusable) -> Self {
+        match error {
+            Unusable::WeaveNetOverIpv6 => Self::other(error),
+            Unusable::NoCommonOverlay(_) => Self::new(ErrorKind::NoCommonOverlay, error),
+        }
+    }
 }
 
 /// Directly connected peer.
@@ -53,8 +60,6 @@ pub(crate) struct Neighbour {
     ipv6_prefix: Option<String>,
     /// Program and version; `None` for Weave Net 2.
     implementation: Option<String>,
-    /// Whether the neighbour reports on heartbeats that are sent by the direct way.
-    reports_direct: bool,
     /// Time and result of the latest [`Self::proved_length`].
     proved: Option<(Now, u32)>,
     /// Whether the overlays are encrypted; `None` without a password.
@@ -62,7 +67,7 @@ pub(crate) struct Neighbour {
     /// Underlay route, once known.
     pub(crate) route: Option<UnderlayRoute>,
     /// Reason why heartbeats cannot be sent or no route is known.
-    pub(crate) problem: Option<String>,
+    pub(crate) problem: Option<Fallback>,
     /// Time of the latest notification that frames are being sent to the neighbour.
     pub(crate) traffic_at: Option<Now>,
     /// Time under which the neighbour is listed in the queue of timers.
@@ -85,7 +90,7 @@ pub struct PathStatus {
     /// Whether the connection tries the fast path.
     pub has_fast_path: bool,
     /// Reason why the fast path is not in use.
-    pub fallback: Option<String>,
+    pub fallback: Option<Fallback>,
     /// Whether sleeve is in use, and its frames go over TCP.
     pub is_over_tcp: bool,
     /// Whether frames pass only while the daemon runs: by sleeve, or as ESP in UDP.
@@ -117,19 +122,14 @@ impl Neighbour {
     pub(crate) fn new(now: Now, config: &Config, new: &NewConnection<'_>) -> Result<Self, Unusable> {
         let (extra, local, remote) = (&new.features.extra, new.local, new.remote);
         let implementation = extra.get(FEATURE_IMPLEMENTATION).cloned();
-        if implementation.is_none() && remote.is_ipv6() {
+        let is_weave_net = new.features.dialect() == Dialect::WeaveNet;
+        if is_weave_net && remote.is_ipv6() {
             return Err(Unusable::WeaveNetOverIpv6);
         }
-        let knows_esp = implementation.is_none() || feature::has(extra, feature::ESP);
         let fastdp = match &config.no_fastdp {
             // A link-local address needs its interface, which the VXLAN device cannot select.
-            _ if is_link_local(local) || is_link_local(remote.ip()) => {
-                Err("fastdp cannot use link-local addresses".to_owned())
-            }
+            _ if is_link_local(local) || is_link_local(remote.ip()) => Err(Fallback::LinkLocal),
             Some(why) => Err(why.clone()),
-            None if new.key.is_some() && !knows_esp => {
-                Err(cannot_encrypt("the peer's version does not support ESP"))
-            }
             None => Ok(remote.ip()),
         };
         let switch = SwitchConfig {
@@ -143,13 +143,13 @@ impl Neighbour {
                 ipv6: remote.is_ipv6(),
                 sealed: new.key.is_some(),
             },
-            quick: feature::has(extra, feature::QUICK_HEARTBEATS),
+            quick: !is_weave_net,
         };
         let tcp_port = if new.outbound { remote.port() } else { config.port };
         let remote_mtu = extra.get(feature::MTU).and_then(|mtu| mtu.parse().ok());
-        let assumed = implementation.is_none().then(|| config.mtu.of_weave_net());
+        let assumed = is_weave_net.then(|| config.mtu.of_weave_net());
         let mut switch = Switch::new(now, switch)?;
-        if feature::has(extra, feature::CARRIERS) {
+        if !is_weave_net {
             switch.enable_carriers(new.outbound);
         }
         Ok(Self {
@@ -162,7 +162,7 @@ impl Neighbour {
                 zone: weave_types::socket_address::zone(remote),
                 has_fast_path: switch.fastdp().is_some(),
                 key: new.key.clone(),
-                is_weave_net: implementation.is_none(),
+                is_weave_net,
             },
             switch,
             dialled: new.outbound.then_some(remote),
@@ -174,7 +174,7 @@ impl Neighbour {
             remote_mtu: remote_mtu.filter(|mtu| *mtu >= MIN_MTU).or(assumed),
             ipv6_prefix: extra.get(feature::IPV6_PREFIX).cloned(),
             implementation,
-            reports_direct: feature::has(extra, feature::DIRECT_HEARTBEATS),
+
             sealed: config.is_encrypted.then_some(new.key.is_some()),
             proved: None,
             route: None,
@@ -188,14 +188,14 @@ impl Neighbour {
 
     /// Returns whether the neighbour runs Weave Net 2.
     pub(crate) fn is_weave_net(&self) -> bool {
-        self.implementation.is_none()
+        self.path.is_weave_net
     }
 
     /// Explains why the fast path is not in use; `None` while it is.
-    fn reason(&self) -> Option<String> {
+    fn reason(&self) -> Option<Fallback> {
         let reason = self.switch.reason()?;
         if self.switch.is_over_tcp() {
-            return Some("UDP does not reach the peer, so frames go over TCP".to_owned());
+            return Some(Fallback::UdpBlocked);
         }
         if self.switch.fastdp().is_none() {
             return Some(reason);
@@ -204,16 +204,24 @@ impl Neighbour {
             return self.problem.clone();
         }
         if self.switch.sleeve().is_some_and(Forwarder::is_searching) {
-            return Some(format!("{reason}; the path's MTU is being measured"));
+            return Some(Fallback::MeasuringMtu {
+                symptom: reason.into(),
+            });
         }
         let path = self.switch.path_mtu().map(u32::from);
         Some(
             match path.filter(|mtu| self.route.as_ref().is_some_and(|route| *mtu < route.mtu)) {
                 Some(mtu) if self.is_weave_net() && mtu < WEAVE_NET_MTU + self.overhead() => {
-                    format!("{reason}; the path's MTU of {mtu} is less than Weave Net 2 needs")
+                    Fallback::MtuBelowWeaveNet {
+                        symptom: reason.into(),
+                        mtu,
+                    }
                 }
                 // The neighbour may still be measuring.
-                Some(mtu) => format!("{reason}; the path carries packets of {mtu} bytes only"),
+                Some(mtu) => Fallback::MtuLimited {
+                    symptom: reason.into(),
+                    mtu,
+                },
                 None => reason,
             },
         )
@@ -363,13 +371,13 @@ impl Neighbour {
     /// Returns whether frames skip this host's stack. A neighbour that cannot prove the direct way gets it unproved.
     fn sends_directly(&self) -> bool {
         self.may_skip_stack()
-            && (!self.reports_direct || self.switch.fastdp().and_then(Path::direct) == Some(true))
+            && (self.is_weave_net() || self.switch.fastdp().and_then(Path::direct) == Some(true))
     }
 
     /// Returns the kinds of the heartbeats that are due together (see [`Heartbeat::kind`]).
     pub(crate) fn heartbeat_kinds(&self) -> &'static [u16] {
         match self.may_skip_stack()
-            && self.reports_direct
+            && !self.is_weave_net()
             && self.switch.fastdp().is_some_and(Path::tests_direct)
         {
             true => &[Heartbeat::DIRECT, Heartbeat::PAIRED],
@@ -421,8 +429,9 @@ impl Neighbour {
             return;
         }
         self.since = now;
+        let _span = tracing::info_span!("path", peer = %self.remote).entered();
         let (before, remote) = (std::mem::replace(&mut self.logged, active), self.remote);
-        let reason = self.reason().unwrap_or_default();
+        let reason = self.reason().unwrap_or(Fallback::Unknown);
         match (before, active) {
             (_, None) => {}
             (_, Some(Overlay::Fastdp)) => tracing::info!("fastdp to {remote} is in use"),

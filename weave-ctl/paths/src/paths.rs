@@ -11,6 +11,8 @@ use weave_mesh::crypto::SessionKey;
 use weave_mesh::handshake::Features;
 use weave_mesh::secrets::SecretSource;
 use weave_types::Now;
+use weave_types::connection::ConnectionError;
+use weave_types::fallback::Fallback;
 use weave_types::name::{PeerName, ShortId};
 
 use crate::distant::locator::{LOW_TTLS, Sighting};
@@ -18,12 +20,12 @@ use crate::distant::{self, Distant, DistantStatus, FIRST_SESSION};
 use crate::esp::Message;
 use crate::forwarding::Forwarding;
 use crate::heartbeat::{self, ReceivedHeartbeat};
-use crate::mtu::{MIN_MTU, Mtu};
-use crate::neighbour::{Neighbour, cannot_encrypt};
+use crate::mtu::Mtu;
+use crate::neighbour::Neighbour;
 use crate::sleeve::forwarder::Forwarder;
 use crate::sleeve::stream::Step;
 use crate::sleeve::{PathEvent, Probe, SLEEVE, Session, SleeveConnection};
-use crate::switch::{Action, CONTROL_MTU, FASTDP, Protocol50, Switch};
+use crate::switch::{Action, FASTDP, Protocol50, Switch};
 use crate::tables::Sources;
 use crate::{
     KernelCommand, PathCommand, PathInput, PathOutput, PathStatus, SendError, SleeveCommand, TunnelEvent,
@@ -45,7 +47,7 @@ pub struct Config {
     /// Whether this host has a password or a key.
     pub is_encrypted: bool,
     /// Reason why this host has no fast path.
-    pub no_fastdp: Option<String>,
+    pub no_fastdp: Option<Fallback>,
     pub has_sleeve: bool,
     /// Whether the processor has instructions for AES.
     pub has_aes: bool,
@@ -137,17 +139,8 @@ impl Paths {
     pub fn features(&self, features: &mut Features) {
         features.overlays = Some(self.config.overlays().into_iter().map(str::to_owned).collect());
         let mtu = self.mtu().bytes().to_string();
-        let always = [
-            (feature::MTU, mtu.as_str()),
-            feature::ECN,
-            feature::ESP,
-            feature::QUICK_HEARTBEATS,
-            feature::DIRECT_HEARTBEATS,
-        ];
-        let all = always
-            .into_iter()
-            .chain(self.config.has_aes.then_some(feature::AES))
-            .chain(self.config.has_sleeve.then_some(feature::CARRIERS));
+        let aes = self.config.has_aes.then_some(feature::AES);
+        let all = std::iter::once((feature::MTU, mtu.as_str())).chain(aes);
         features
             .extra
             .extend(all.map(|(key, value)| (key.to_owned(), value.to_owned())));
@@ -165,7 +158,7 @@ impl Paths {
         let why = match () {
             () if self.is_end_to_end => return self.distant.status(now, peer),
             () if self.config.is_encrypted => {
-                "some host runs Weave Net or an older weave, so relays decrypt the frames"
+                "some host runs Weave Net or has no sleeve, so relays decrypt the frames"
             }
             () => "a direct path without a connection needs a password or host keys",
         };
@@ -232,7 +225,7 @@ impl Paths {
         let (conn, mtu) = (new.conn, self.mtu().bytes());
         let mut neighbour = match Neighbour::new(now, &self.config, &new) {
             Ok(neighbour) => neighbour,
-            Err(error) => return self.out.push(PathOutput::Close(conn, error.to_string())),
+            Err(error) => return self.out.push(PathOutput::Close(conn, error.into())),
         };
         if let Some(state) = neighbour.sleeve_state(mtu) {
             let aes_gcm = self.config.has_aes && feature::has(&new.features.extra, feature::AES);
@@ -246,7 +239,7 @@ impl Paths {
                 }),
                 labels: None,
                 strict_source: !neighbour.is_weave_net(),
-                ecn: feature::has(&new.features.extra, feature::ECN),
+                ecn: !neighbour.is_weave_net(),
             };
             self.sleeve(SleeveCommand::Add(connection, state));
         }
@@ -308,12 +301,6 @@ impl Paths {
 
     /// Handles a control message of an overlay that arrived over TCP.
     pub fn on_control(&mut self, now: Now, mesh: &Mesh, conn: ConnId, (index, tag): (u8, u8), data: &[u8]) {
-        if let (CONTROL_MTU, Some(bytes), Some(neighbour)) =
-            (tag, data.first_chunk(), self.neighbours.get_mut(&conn))
-        {
-            neighbour.remote_mtu = Some(u32::from_be_bytes(*bytes)).filter(|mtu| *mtu >= MIN_MTU);
-            return self.drive(now, mesh, conn, |_| vec![Action::SleeveChanged]);
-        }
         let neighbour = self.neighbours.get_mut(&conn);
         if let Some(bytes) = neighbour.and_then(|neighbour| neighbour.proved_length(now, (index, tag), data))
         {
@@ -360,9 +347,10 @@ impl Paths {
                 }
             }
             PathInput::NoRoute(conn, why) => {
-                self.neighbours
-                    .entry(conn)
-                    .and_modify(|n| (n.route, n.problem) = (None, Some(why)));
+                self.neighbours.entry(conn).and_modify(|n| {
+                    n.route = None;
+                    n.problem = Some(Fallback::NoRoute { error: why });
+                });
                 self.is_stale = true;
             }
             PathInput::Tunnel(conn, event) => self.on_tunnel(now, mesh, conn, event),
@@ -480,7 +468,7 @@ impl Paths {
                         })
                     }));
                 }
-                (Some(_), None, _) => neighbour.problem = Some("the peer has no short ID".to_owned()),
+                (Some(_), None, _) => neighbour.problem = Some(Fallback::NoShortId),
                 _ => {}
             },
             Action::FastdpMoved => {
@@ -569,7 +557,8 @@ impl Paths {
             }
             Action::Close => {
                 let reason = format!("no working forwarders to {}", neighbour.remote);
-                self.out.push(PathOutput::Close(conn, reason));
+                self.out
+                    .push(PathOutput::Close(conn, ConnectionError::other(reason)));
             }
         }
     }
@@ -618,8 +607,11 @@ impl Paths {
             neighbour.mtu(self.config.mtu.bytes()),
         );
         let problem = result.as_ref().err().map(|error| match error {
-            SendError::TooBig => format!("the path to {remote} is too narrow for an overlay MTU of {mtu}"),
-            SendError::Other(error) => format!("cannot send heartbeats to {remote}: {error}"),
+            SendError::TooBig => Fallback::MtuTooLarge { address: remote, mtu },
+            SendError::Other(error) => Fallback::SendFailed {
+                address: remote,
+                error: error.clone(),
+            },
         });
         if std::mem::replace(&mut neighbour.problem, problem) != neighbour.problem
             && result == Err(SendError::TooBig)
@@ -655,7 +647,8 @@ impl Paths {
             TunnelEvent::Deleted => {
                 let reason = "another program has deleted the IPsec states of a connection";
                 tracing::warn!("{reason}; connecting again for new keys");
-                self.out.push(PathOutput::Close(conn, reason.to_owned()));
+                self.out
+                    .push(PathOutput::Close(conn, ConnectionError::other(reason)));
             }
         }
     }
@@ -673,7 +666,12 @@ impl Paths {
         self.send_esp(now, mesh, conn, &Message::Refused);
         self.kernel(KernelCommand::Keys(conn, Message::Refused));
         self.drive(now, mesh, conn, |switch| {
-            switch.disable_fastdp(now, cannot_encrypt(why))
+            switch.disable_fastdp(
+                now,
+                Fallback::CannotEncrypt {
+                    error: why.to_owned(),
+                },
+            )
         });
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use weave_common::Heartbeat;
 use weave_types::Now;
+use weave_types::fallback::Fallback;
 
 use super::esp;
 use super::forwarding::Overlay;
@@ -25,9 +26,6 @@ pub(crate) const CONTROL_HEARTBEAT_STATUS: u8 = 0x40;
 /// Tag of the control message that reports whether the sender has traffic on the path: one byte. Traffic is assumed
 /// until the first report. Heartbeats are frequent while either end has traffic.
 pub(crate) const CONTROL_TRAFFIC: u8 = 0x41;
-/// Tag of the control message that announces the sender's new overlay MTU in bytes, as a big-endian u32.
-/// The initial MTU is in the handshake. Only earlier builds change it.
-pub const CONTROL_MTU: u8 = 0x42;
 /// Tag of the control message that reports whether the other end's heartbeats arrive by the direct way: one byte. Only
 /// a peer that sends such heartbeats gets it.
 pub(crate) const CONTROL_DIRECT: u8 = 0x46;
@@ -90,12 +88,12 @@ pub struct SwitchConfig<'a> {
     /// Overlays that the remote offers.
     pub theirs: &'a [String],
     /// The remote's address on the fast path, or the reason why the fast path is not available.
-    pub fastdp: Result<IpAddr, String>,
+    pub fastdp: Result<IpAddr, Fallback>,
     /// The remote's UDP address on sleeve if known, or the reason why sleeve is not available.
     pub sleeve: Result<Option<SocketAddr>, String>,
     /// Kind of the headers on sleeve. If sleeve is encrypted, so is the fast path.
     pub headers: Headers,
-    /// The remote supports frequent heartbeats, `CONTROL_HEARTBEAT_STATUS` and [`CONTROL_MTU`].
+    /// The remote supports frequent heartbeats and `CONTROL_HEARTBEAT_STATUS`.
     pub quick: bool,
 }
 
@@ -125,7 +123,7 @@ pub struct Switch {
     /// Latest [`CONTROL_FAILING`] that this host has sent, and that it has received.
     failing: (bool, bool),
     /// Reason why the fast path is not available.
-    fastdp_unavailable: Option<String>,
+    fastdp_unavailable: Option<Fallback>,
     /// The fast path is protected by ESP.
     encrypted: bool,
     /// The fast path waits for the keys of the remote, and sends nothing.
@@ -189,7 +187,7 @@ impl Switch {
                 None
             }
             (None, Ok(_)) => {
-                fastdp_unavailable = Some("the peer does not offer fastdp".to_owned());
+                fastdp_unavailable = Some(Fallback::NotOffered);
                 None
             }
         };
@@ -232,7 +230,7 @@ impl Switch {
         })
     }
 
-    /// Enables what needs the feature `SleeveCarriers` at both ends. `is_outbound`: this host has dialled.
+    /// Enables what needs weave at both ends. `is_outbound`: this host has dialled.
     pub(crate) fn enable_carriers(&mut self, is_outbound: bool) {
         self.stream = self.sleeve().map(|_| Stream::new(is_outbound));
     }
@@ -373,27 +371,27 @@ impl Switch {
 
     /// Reason why the fast path does not work, or `None` if it does.
     #[must_use]
-    pub fn reason(&self) -> Option<String> {
-        match &self.fastdp {
-            Some(_) if self.esp_outer.is_none() && self.protocol_50 == Protocol50::Taken => {
-                Some("another peer has the same address, so ESP has to go in UDP".to_owned())
-            }
-            Some(_) if self.awaits_keys => Some("the peer has sent no keys for ESP".to_owned()),
-            Some((_, path)) if self.esp_outer.is_some() => Some(format!(
-                "{}; ESP passes neither as IP protocol 50 nor in UDP, or a host's own firewall drops the VXLAN inside it",
-                path.problem()?
-            )),
-            Some((_, path)) if self.encrypted => {
-                let next = self
-                    .esp_fails_since
-                    .map_or("", |_| ", and is about to move into UDP");
-                Some(format!(
-                    "{}; ESP (IP protocol 50) does not pass{next}",
-                    path.problem()?
-                ))
-            }
-            Some((_, path)) => path.problem().map(str::to_owned),
-            None => self.fastdp_unavailable.clone(),
+    pub fn reason(&self) -> Option<Fallback> {
+        let Some((_, path)) = &self.fastdp else {
+            return self.fastdp_unavailable.clone();
+        };
+        if self.esp_outer.is_none() && self.protocol_50 == Protocol50::Taken {
+            return Some(Fallback::SharedAddress);
+        }
+        if self.awaits_keys {
+            return Some(Fallback::AwaitingKeys);
+        }
+        let heartbeats = path.problem()?;
+        if self.esp_outer.is_some() {
+            Some(Fallback::EspBlocked { heartbeats })
+        } else if self.encrypted {
+            let tries_udp = self.esp_fails_since.is_some();
+            Some(Fallback::NativeEspBlocked {
+                heartbeats,
+                tries_udp,
+            })
+        } else {
+            Some(Fallback::VxlanBlocked { heartbeats })
         }
     }
 
@@ -427,7 +425,7 @@ impl Switch {
     }
 
     /// Gives up the fast path of this connection.
-    pub fn disable_fastdp(&mut self, now: Now, why: String) -> Vec<Action> {
+    pub fn disable_fastdp(&mut self, now: Now, why: Fallback) -> Vec<Action> {
         (self.fastdp, self.fastdp_unavailable, self.overlay) = (None, Some(why), None);
         self.apply(now, vec![heartbeat::Action::Changed], Vec::new())
     }

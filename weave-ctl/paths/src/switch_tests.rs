@@ -213,23 +213,23 @@ fn control_messages_use_the_index_in_the_common_overlays() {
         quick: true,
     };
     let mut switch = Switch::new(at(0), new(Ok(PEER), &theirs)).unwrap();
-    assert!(switch.reason().unwrap().contains("does not offer"));
+    assert_eq!(switch.reason(), Some(Fallback::NotOffered));
     switch.on_control(at(1), 0, 1, &[]);
     assert_eq!(switch.overlay(), Some(Overlay::Sleeve), "sleeve is index 0 here");
 
     let theirs = ["fastdp".to_owned(), "sleeve".to_owned()];
-    let mut switch = Switch::new(at(0), new(Err("why".to_owned()), &theirs)).unwrap();
+    let mut switch = Switch::new(at(0), new(Err(Fallback::LinkLocal), &theirs)).unwrap();
     switch.on_control(at(1), 0, 0, &[]);
     assert_eq!(switch.overlay(), None, "the fast path keeps its index");
     switch.on_control(at(1), 1, 1, &[]);
     assert_eq!(
         (switch.overlay(), switch.reason()),
-        (Some(Overlay::Sleeve), Some("why".to_owned()))
+        (Some(Overlay::Sleeve), Some(Fallback::LinkLocal))
     );
 
     let without = SwitchConfig {
         ours: &[SLEEVE],
-        ..new(Err("--no-fastdp".to_owned()), &theirs)
+        ..new(Err(Fallback::Disabled), &theirs)
     };
     let mut switch = Switch::new(at(0), without).unwrap();
     switch.on_control(at(1), 0, 1, &[]);

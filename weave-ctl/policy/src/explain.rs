@@ -12,12 +12,31 @@ use crate::Direction;
 use crate::PolicyError;
 use crate::document::{Action, Document, DocumentId, Tier, join};
 use crate::parse::peers_field;
-use crate::request::Reply;
+use crate::request::{Reply, Side};
 use crate::rules::{Decision, PlacedRule, RuleSet};
 use crate::workload::{Labels, NAMESPACE_LABEL, Port, Workload};
 use crate::world::World;
 
-const NEAR_MISS: &str = "\n    near miss: ";
+const OVERRULED: &str = "but the kernel decides otherwise, which counts: see 'weave doctor'";
+
+/// What the rules of one end decide about a connection.
+#[derive(Clone, Debug)]
+pub struct Ruling {
+    /// One of the actions of [`Verdict`].
+    action: u32,
+    /// The deciding rule, for people.
+    pub reason: String,
+    /// Rule that almost allows the connection, for people.
+    pub near_miss: Option<String>,
+}
+
+impl Ruling {
+    /// Returns whether the connection passes only because the rule is in audit mode.
+    #[must_use]
+    pub fn is_audit(&self) -> bool {
+        self.action == Verdict::AUDIT
+    }
+}
 
 /// Attempt to connect, as one container's port sees it.
 #[derive(Clone, Copy, Debug)]
@@ -275,7 +294,8 @@ pub fn check<E: From<PolicyError>>(
         }
     }
 
-    let (mut reasons, mut denied) = (String::new(), false);
+    let mut reasons = String::new();
+    let mut verdicts = Vec::new();
     for (direction, source, destination, port, is_direct) in sides.into_iter().filter(|side| side.1 != side.2)
     {
         let (own, other) = match direction {
@@ -283,13 +303,18 @@ pub fn check<E: From<PolicyError>>(
             Direction::Ingress => (destination, source),
         };
         let ifindex = world.port_of(own);
-        let (mut action, reason) = match world.workload(own) {
+        let Ruling {
+            mut action,
+            reason,
+            near_miss,
+        } = match world.workload(own) {
             Some(workload) => explain_side(&RuleSet::new(world, workload, direction), own, other, port),
             None if !is_direct => continue,
-            None => (
-                Verdict::ALLOW,
-                "not a known container, so no policy applies".to_owned(),
-            ),
+            None => Ruling {
+                action: Verdict::ALLOW,
+                reason: "not a known container, so no policy applies".to_owned(),
+                near_miss: None,
+            },
         };
         let is_remote = ifindex.is_none() && world.workload(own).is_some();
         let place = if is_remote { " (on another host)" } else { "" };
@@ -299,7 +324,11 @@ pub fn check<E: From<PolicyError>>(
         };
         let (side, name) = (direction.name(), name_of(world, own));
         let _ = writeln!(reasons, "  {side} of {name}{place}{behind}: {reason}");
-        if let Some(ifindex) = ifindex.filter(|_| is_direct) {
+        if let Some(miss) = &near_miss {
+            let _ = writeln!(reasons, "    near miss: {miss}");
+        }
+        let mut summary = format!("{side} of {name}{behind}: {reason}");
+        if is_direct && let Some(ifindex) = ifindex {
             let is_from_host = world.remote(source).is_host;
             let enforced = kernel(&Probe {
                 ifindex,
@@ -310,12 +339,21 @@ pub fn check<E: From<PolicyError>>(
                 is_from_host,
             })?
             .action;
-            if std::mem::replace(&mut action, enforced) != enforced {
-                reasons.push_str("    but the kernel decides otherwise, which counts: see 'weave doctor'\n");
+            if action != enforced {
+                action = enforced;
+                let _ = writeln!(reasons, "    {OVERRULED}");
+                let _ = write!(summary, "; {OVERRULED}");
             }
         }
-        denied |= action == Verdict::DENY;
+        verdicts.push(Side {
+            is_egress: direction == Direction::Egress,
+            is_container: world.workload(own).is_some(),
+            denied: action == Verdict::DENY,
+            summary,
+            near_miss,
+        });
     }
+    let denied = verdicts.iter().any(|side| side.denied);
     if denied && backends.is_some_and(|all| all.len() > 1) {
         reasons.push_str(
             "  Each connection to a Service is judged by the backend that it gets, so the others may work.\n",
@@ -332,6 +370,7 @@ pub fn check<E: From<PolicyError>>(
     let text = format!("{result}: {from} -> {to} {port}\n{reasons}");
     Ok(Reply {
         denied,
+        sides: verdicts,
         ..text.into()
     })
 }
@@ -344,17 +383,13 @@ pub fn objection(
     direction: Direction,
     [own, other]: [IpAddr; 2],
     port: Port,
-) -> Option<(String, Option<String>)> {
+) -> Option<Ruling> {
     let set = RuleSet::new(world, world.workload(own)?, direction);
-    let (action, reason) = explain_side(&set, own, other, port);
-    let (rule, miss) = reason
-        .split_once(NEAR_MISS)
-        .map_or((&*reason, None), |(rule, miss)| (rule, Some(miss.to_owned())));
-    (action != Verdict::ALLOW).then(|| (rule.to_owned(), miss))
+    let ruling = explain_side(&set, own, other, port);
+    (ruling.action != Verdict::ALLOW).then_some(ruling)
 }
 
-/// Returns the [`Verdict::action`] of one end, with its reason.
-fn explain_side(set: &RuleSet<'_>, own: IpAddr, other: IpAddr, port: Port) -> (u32, String) {
+fn explain_side(set: &RuleSet<'_>, own: IpAddr, other: IpAddr, port: Port) -> Ruling {
     let remote = set.world.remote_of(own, other);
     let decision = set.decide_for(&remote, port);
     let mut reason = match decision {
@@ -365,14 +400,17 @@ fn explain_side(set: &RuleSet<'_>, own: IpAddr, other: IpAddr, port: Port) -> (u
         Decision::Audited(position) => format!("audit only; if enforced, blocked by {}", set.rules[position]),
         Decision::Denied(position) => format!("blocked by {}", set.rules[position]),
     };
+    let mut near_miss = None;
     if let Decision::Audited(position) | Decision::Denied(position) = decision {
         let tier = set.rules[position].rule.tier;
         if tier == Tier::Isolation {
             reason.push_str(": no rule matches");
         }
-        if let Some(miss) = near_miss::closest(set, &set.rules[position], &remote, port) {
-            let _ = write!(reason, "{NEAR_MISS}{miss}");
-        }
+        near_miss = near_miss::closest(set, &set.rules[position], &remote, port);
     }
-    (decision.verdict(|_| 0).action, reason)
+    Ruling {
+        action: decision.verdict(|_| 0).action,
+        reason,
+        near_miss,
+    }
 }

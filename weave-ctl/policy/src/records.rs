@@ -79,7 +79,7 @@ impl Endpoint {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Content {
-    /// `run`: UID of the daemon that has published the endpoints; 0 if there are none, or from an earlier version.
+    /// `run`: UID of the daemon that has published the endpoints; 0 if there are none.
     Endpoints {
         bucket: u8,
         endpoints: Vec<Endpoint>,

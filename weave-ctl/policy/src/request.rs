@@ -47,8 +47,24 @@ pub struct Reply {
     pub warnings: Vec<String>,
     /// For [`Request::Check`]: whether the connection is denied.
     pub denied: bool,
+    /// For [`Request::Check`]: the verdict of each end, in the order in which packets meet them.
+    pub sides: Vec<Side>,
     /// For [`Request::Watch`]: the cursor of the next request.
     pub cursor: u64,
+}
+
+/// Verdict of one end of a connection.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Side {
+    /// Whether this is the end that connects.
+    pub is_egress: bool,
+    /// Whether the end is a known container. No policy applies to others.
+    pub is_container: bool,
+    pub denied: bool,
+    /// The end and the deciding rule, for people.
+    pub summary: String,
+    /// Rule that almost allows the connection, for people.
+    pub near_miss: Option<String>,
 }
 
 impl From<String> for Reply {

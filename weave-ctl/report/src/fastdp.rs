@@ -14,6 +14,9 @@ pub const UNCHECKED: &str =
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct FastDatapath {
+    /// Whether the user has turned the fast path off.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_disabled: bool,
     /// Present if Open vSwitch forwards the frames. The BPF programs, if loaded, then only check packets.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub open_vswitch: Option<OpenVswitch>,

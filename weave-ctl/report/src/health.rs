@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use weave_types::connection::ErrorKind;
+use weave_types::fallback::Fallback;
 use weave_types::units;
 
 use crate::traffic::Traffic;
@@ -24,6 +26,9 @@ pub struct Process {
     /// Reason why nothing can be saved, and the remedy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unsaved: Option<String>,
+    /// Whether the host has lost its data, and waits for the address ring.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_data_lost: bool,
     /// Number of open file descriptors.
     pub open_files: u64,
     /// Maximum number of open file descriptors.
@@ -90,7 +95,7 @@ pub struct Remote {
     pub needs_daemon: bool,
     /// Reason why the fast path is not in use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub fallback: Option<String>,
+    pub fallback: Option<Fallback>,
     /// Reason why no overlay works any more.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
@@ -153,6 +158,9 @@ pub enum Notice {
 pub struct Attempt {
     /// Error of the latest failed attempt.
     pub error: String,
+    /// Stable code of that error.
+    #[serde(default)]
+    pub code: ErrorKind,
     /// Seconds until the next attempt. `None` if an attempt is running or, in state `failed`, if none will
     /// follow.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -174,6 +182,9 @@ pub struct Collision {
     /// Reaction of the daemon, as a text for people.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub outcome: String,
+    /// Whether one of the two hosts changes its name without help.
+    #[serde(default)]
+    pub resolves_itself: bool,
 }
 
 /// Neighbour whose address ring cannot be merged with this peer's.
@@ -188,6 +199,9 @@ pub struct IpamConflict {
     pub text: String,
     /// Remedy, as a text for people.
     pub remedy: String,
+    /// Whether the allocation ranges differ, which adopting a ring cannot resolve.
+    #[serde(default)]
+    pub ranges_differ: bool,
     /// Duration of the conflict, in seconds.
     pub since_seconds: u64,
 }

@@ -365,6 +365,14 @@ impl Connection {
         self.attr("name")
     }
 
+    /// Returns whether the frames of containers are encrypted.
+    #[must_use]
+    pub fn is_encrypted(&self) -> bool {
+        self.attrs
+            .as_ref()
+            .is_some_and(|attrs| attrs.contains_key("encrypted"))
+    }
+
     /// Returns whether frames skip this host's stack.
     #[must_use]
     pub fn is_direct(&self) -> bool {

@@ -33,8 +33,7 @@ impl Report {
         });
         let names = BTreeSet::from_iter(names);
         let unreachable = Vec::from_iter(names.iter().copied()).join(", ");
-        let mut troubles = self.process.iter().flat_map(|process| &process.trouble);
-        let has_lost_data = troubles.any(|one| one == DATA_LOST);
+        let has_lost_data = self.process.as_ref().is_some_and(|process| process.is_data_lost);
         let vote = ipam.paxos.as_ref().filter(|paxos| paxos.elector);
         let vote = vote.map(|paxos| (paxos.quorum, paxos.known_nodes));
         let claim = ipam.pending_claims.first().filter(|_| ipam.paxos.is_none());

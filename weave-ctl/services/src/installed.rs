@@ -193,7 +193,7 @@ impl Installed {
         }
         let old = std::mem::replace(&mut self.forwards, forwards.clone());
         if let Err(error) = conntrack::delete(ns, move |flow| is_stale(flow, &old, &forwards)).await {
-            tracing::warn!("UDP clients of services may stay with their previous targets: {error}");
+            tracing::warn!(%error, "UDP clients of services may stay with their previous targets");
         }
         self.listed = rules::list(ns).await;
         Ok(())

@@ -5,13 +5,13 @@ mod dns_conflicts;
 mod fix;
 mod listeners;
 
-use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use weave_doctor::facts::Answer;
 use weave_doctor::text::{self, Colour};
 use weave_doctor::{Finding, Fix};
 
+use super::terminal::Terminal;
 use super::{Env, Failure, Outcome, out};
 use collect::Observations;
 
@@ -70,7 +70,7 @@ pub(super) async fn doctor(args: &DoctorArgs, env: &Env) -> Outcome {
     let text = match args.json {
         true => text::for_scripts(&findings, args.fix.then_some(&steps))
             .map_err(|e| Failure::new(UNKNOWN, e.to_string()))?,
-        false => text::for_people(&findings, Colour(std::io::stdout().is_terminal())),
+        false => text::for_people(&findings, Colour(Terminal::from_process().colour)),
     };
     if !steps.is_empty() && !args.json {
         out("\n");
@@ -98,6 +98,7 @@ async fn checked_twice(env: &Env) -> (Observations, Vec<Finding>) {
     tokio::time::sleep(RECHECK_DELAY).await;
     let (observations, mut again) = check(env).await;
     again.retain(|finding| !finding.temporary || findings.iter().any(|first| finding.confirms(first)));
+    weave_doctor::link_causes(&mut again);
     (observations, again)
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::json;
-use weave_inspect::merge::Cause;
+use weave_inspect::causes::Cause;
 use weave_inspect::messages::{Silence, Survey, Wanted};
 
 use super::{WIDTH, print_json, survey, wrapped};
@@ -49,6 +49,10 @@ pub(crate) async fn doctor_all(json: bool, env: &Env) -> Outcome {
             text += &wrapped("  ", &format!("{}: {}", finding.id, finding.what));
             text += &wrapped("     on: ", &cause.hosts.join(", "));
             text.extend((!finding.why.is_empty()).then(|| wrapped("    why: ", &finding.why)));
+            for (id, hosts) in &cause.effects {
+                let hosts = Vec::from_iter(hosts.iter().map(String::as_str)).join(", ");
+                text += &wrapped("    causes ", &format!("{id} on {hosts}"));
+            }
             text.extend(finding.run.iter().map(|step| wrapped("    run: ", step)));
         }
         text.extend((!gaps.is_empty()).then_some("\nNOT FULLY CHECKED\n"));

@@ -75,8 +75,7 @@ async fn call<T: DeserializeOwned>(client: &Client, request: &Request) -> Result
     if reply.as_ref().is_ok_and(|reply| reply.status == 403) {
         bail!("This command needs root, or membership of the group 'weave'.");
     }
-    let older = "The running daemon is older than this command: run 'weave restart'.";
-    client.parse_reply(reply, older)
+    client.parse_reply(reply)
 }
 
 async fn survey(client: &Client, wanted: Wanted) -> Result<Survey, Failure> {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use serde_json::json;
+use weave_doctor::Code;
 use weave_inspect::messages::{
     Container, End, Host, Outcome as Probed, Probe, Request, Silence, Survey, Test, Wanted,
 };
@@ -251,7 +252,7 @@ impl<'a> Ping<'a> {
     /// Returns the finding of any host that another has a different password.
     fn refusal(&self) -> Option<Fault> {
         let mut findings = self.survey.hosts.iter().flat_map(|host| &host.findings);
-        let finding = findings.find(|one| one.id == "password-differs")?;
+        let finding = findings.find(|one| one.code() == Some(Code::PasswordDiffers))?;
         Some(Fault::new("wrong-password", finding.what.clone(), &finding.run))
     }
 
@@ -342,26 +343,29 @@ impl<'a> Ping<'a> {
         port: Port,
         is_container: bool,
     ) -> Result<(), Fault> {
-        let reply = self.check(source, target, port).await?;
-        let lines = reply.text.lines().skip(1);
-        let lines = Vec::from_iter(lines.map(|line| line.trim().replace(" (on another host)", "")));
-        let blocks = |line: &String| line.contains(": blocked by") || line.starts_with("but the kernel");
-        let blocking = lines.iter().position(blocks).filter(|_| reply.denied);
-        let (passed, failed) = lines.split_at(blocking.unwrap_or(lines.len()));
-        for line in passed {
-            if is_container || !line.contains("not a known container") {
-                self.step("policy", line.clone());
+        for side in self.check(source, target, port).await?.sides {
+            let near_miss = side.near_miss.map(|miss| format!("near miss: {miss}"));
+            if side.denied {
+                let cause = if side.is_egress {
+                    "egress-denied"
+                } else {
+                    "ingress-denied"
+                };
+                let advice = "add a rule; 'weave policy show CONTAINER' lists those in force";
+                return Err(Fault::new(
+                    cause,
+                    side.summary,
+                    near_miss.as_deref().into_iter().chain([advice]),
+                ));
+            }
+            if is_container || side.is_container {
+                self.step("policy", side.summary);
+            }
+            if let Some(near_miss) = near_miss {
+                self.step("policy", near_miss);
             }
         }
-        let [what, rest @ ..] = failed else { return Ok(()) };
-        let cause = match what.starts_with("egress") {
-            true => "egress-denied",
-            false => "ingress-denied",
-        };
-        let near_miss = rest.first().filter(|line| line.starts_with("near miss"));
-        let run = "add a rule; 'weave policy show CONTAINER' lists those in force";
-        let run = near_miss.map(String::as_str).into_iter().chain([run]);
-        Err(Fault::new(cause, what.clone(), run))
+        Ok(())
     }
 
     fn hops(&mut self, first: &'a Host, last: &'a str) -> Result<(), Fault> {
@@ -427,7 +431,11 @@ impl<'a> Ping<'a> {
             }
         }
         for host in hosts {
-            if let Some(one) = host.findings.iter().find(|one| one.id == "source-refused") {
+            if let Some(one) = host
+                .findings
+                .iter()
+                .find(|one| one.code() == Some(Code::SourceRefused))
+            {
                 let what = format!("{what}; on {}, {}", host.name, one.what);
                 return Fault::new("forged-source", what, &one.run);
             }

@@ -42,21 +42,31 @@ pub(crate) async fn check_routes(range: &str, standing: Standing) -> Outcome {
 
 /// Checks the ranges of a launch against routes, this host's addresses, and those of the given peers (cli.md 4.3).
 pub(super) async fn check(options: &LaunchOptions, standing: Standing, entry: Option<&Entry>) -> Outcome {
-    match check_newcomer(options, entry).await {
-        Err(failure) if standing == Standing::Member => {
-            let cause = failure.text.lines().next().unwrap_or_default();
-            note(&format!(
-                "WARNING: {cause}. Containers cannot reach the machines that have such addresses."
-            ));
-            Ok(())
-        }
-        checked => checked,
+    let Conflict { cause, advice } = match find_conflict(options, entry).await {
+        Ok(Some(conflict)) => conflict,
+        Err(failure) if standing == Standing::Newcomer => return Err(failure),
+        Ok(None) | Err(_) => return Ok(()),
+    };
+    if standing == Standing::Newcomer {
+        bail!("{cause}\nERROR: {advice}");
     }
+    note(&format!(
+        "WARNING: {cause}. Containers cannot reach the machines that have such addresses."
+    ));
+    Ok(())
 }
 
-/// The first line of an error is its cause; advice follows.
-async fn check_newcomer(options: &LaunchOptions, entry: Option<&Entry>) -> Outcome {
-    let Some(ipam) = &options.ipam else { return Ok(()) };
+/// Reason to refuse a newcomer's range.
+struct Conflict {
+    cause: String,
+    advice: String,
+}
+
+async fn find_conflict(options: &LaunchOptions, entry: Option<&Entry>) -> Result<Option<Conflict>, Failure> {
+    const PICK_ANOTHER: &str = "You must pick another range and set it on all hosts.";
+    let Some(ipam) = &options.ipam else {
+        return Ok(None);
+    };
     let nl = Netlink::current().await?;
     if let Some(range) = ipam.ipv6
         && let Err(overlap @ NetError::NetworkOverlap { .. }) =
@@ -67,10 +77,15 @@ async fn check_newcomer(options: &LaunchOptions, entry: Option<&Entry>) -> Outco
     }
     let range = ipam.range;
     match overlap::check_network(&nl, range.into(), &[&options.bridge]).await {
-        Err(overlap @ NetError::NetworkOverlap { .. }) if ipam.range_is_default => bail!(
-            "{overlap}\nERROR: Default --ipalloc-range {range} overlaps with existing route on host.\n\
-             You must pick another range and set it on all hosts."
-        ),
+        Err(overlap @ NetError::NetworkOverlap { .. }) if ipam.range_is_default => {
+            let advice = format!(
+                "Default --ipalloc-range {range} overlaps with existing route on host.\n{PICK_ANOTHER}"
+            );
+            return Ok(Some(Conflict {
+                cause: overlap.to_string(),
+                advice,
+            }));
+        }
         Err(NetError::NetworkOverlap { .. }) => {
             note(&format!(
                 "WARNING: Specified --ipalloc-range {range} overlaps with existing route on host."
@@ -89,11 +104,14 @@ async fn check_newcomer(options: &LaunchOptions, entry: Option<&Entry>) -> Outco
     if let Err(clash) = hosts.try_for_each(|ip| check_host(options, ip)) {
         // As in Weave Net, `launch` takes a given range to be deliberate. `join` checks the addresses that it really uses.
         if matches!(entry, Some(Entry::Found)) || (ipam.range_is_default && clash.host.is_ipv4()) {
-            bail!("{clash}\nERROR: You must pick another range and set it on all hosts.");
+            return Ok(Some(Conflict {
+                cause: clash.to_string(),
+                advice: PICK_ANOTHER.to_owned(),
+            }));
         }
         note(&format!("WARNING: {clash}."));
     }
-    Ok(())
+    Ok(None)
 }
 
 /// The address of a host is one that containers may get.

@@ -16,29 +16,22 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use disk::{Content, Disk, Write};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use weave_ipam::owned::OwnedRecord;
-use weave_ipam::paxos::Voter;
+
 use weave_ipam::persist::{Changes, Head, Persisted};
-use weave_ipam::ring::{Entry, Ring};
+use weave_ipam::ring::Entry;
 use weave_net::expose::Exposed;
 use weave_net::service::Service;
 use weave_node::{PeerIdentity, Saved, Updates};
-use weave_types::name::PeerName;
 
 /// Name of the file in the data directory.
 pub const FILE_NAME: &str = "weave.redb";
 
 /// Format version; increased when older programs would misread the values.
-const VERSION: u32 = 2;
-/// Earlier format version with the allocator's state in one value.
-const VERSION_ONE_VALUE: u32 = 1;
-
+const VERSION: u32 = 3;
 const KEY_VERSION: &str = "version";
-/// Key of the allocator's state in version 1.
-const KEY_IPAM: &str = "ipam";
 /// Key of the allocator's ring without its entries. All keys of the allocator begin with [`IPAM_PREFIX`].
 const KEY_IPAM_HEAD: &str = "ipam:head";
 const KEY_IPAM_VOTER: &str = "ipam:voter";
@@ -114,6 +107,9 @@ pub enum StoreError {
     /// The file was written by a newer version.
     #[error("{} has format version {}, this program knows {VERSION}: use the newer weave-ctl that wrote it, or start anew with 'weave-ctl reset --force' and 'weave join'", .0.display(), .1)]
     Version(PathBuf, u32),
+    /// The file was written by a build from before the first release.
+    #[error("{} was written by a development build of weave, and this version cannot read it. Nothing was deleted. Go back to that build, or start over with 'weave reset --force' and 'weave init' or 'weave join'", .0.display())]
+    Prerelease(PathBuf),
     /// The disk is full or fails.
     #[error("cannot use {}: {}", .0.display(), .1)]
     Io(PathBuf, String),
@@ -189,35 +185,10 @@ impl Store {
     fn check_version(&self) -> Result<(), StoreError> {
         match self.get(KEY_VERSION)? {
             Some(VERSION) => Ok(()),
-            Some(VERSION_ONE_VALUE) => self.split_ipam(),
+            Some(..VERSION) => Err(StoreError::Prerelease(self.path.clone())),
             Some(other) => Err(StoreError::Version(self.path.clone(), other)),
             None => self.put(KEY_VERSION, &VERSION),
         }
-    }
-
-    /// Converts the allocator's state from version 1, in one transaction.
-    fn split_ipam(&self) -> Result<(), StoreError> {
-        #[derive(Deserialize)]
-        struct OneValue {
-            peer: PeerName,
-            ring: Ring,
-            owned: Vec<OwnedRecord>,
-            #[serde(default)]
-            voter: Option<Voter>,
-        }
-        let old: Option<OneValue> = self.get(KEY_IPAM)?;
-        let changes = old.map(|old| {
-            Changes::all(Persisted {
-                peer: old.peer,
-                ring: old.ring,
-                owned: (0..).zip(old.owned).collect(),
-                voter: old.voter,
-            })
-        });
-        let mut writes = changes.map_or(Ok(Vec::new()), |changes| self.writes(&changes))?;
-        writes.push((KEY_IPAM.to_owned(), None));
-        writes.push((KEY_VERSION.to_owned(), Some(self.json(&VERSION)?)));
-        self.commit(writes)
     }
 
     /// Reads the content.

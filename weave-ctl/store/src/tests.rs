@@ -2,11 +2,13 @@
 
 use std::os::unix::fs::PermissionsExt;
 
-use redb::Database;
 use serde_json::json;
+use weave_ipam::owned::OwnedRecord;
+use weave_ipam::paxos::Voter;
+use weave_ipam::ring::Ring;
 use weave_types::address::{Cidr, Range};
+use weave_types::name::PeerName;
 
-use super::disk::TABLE;
 use super::*;
 
 fn name(number: u64) -> PeerName {
@@ -37,20 +39,6 @@ fn state(addresses: u32) -> Persisted {
         owned: BTreeMap::from([(7, record)]),
         voter: None,
     }
-}
-
-/// Writes a file of format version 1.
-fn write_version_1(path: &Path, values: &[(&str, &str)]) {
-    let db = Database::create(path).unwrap();
-    let transaction = db.begin_write().unwrap();
-    {
-        let mut table = transaction.open_table(TABLE).unwrap();
-        table.insert("version", b"1".as_slice()).unwrap();
-        for (key, value) in values {
-            table.insert(*key, value.as_bytes()).unwrap();
-        }
-    }
-    transaction.commit().unwrap();
 }
 
 fn fill(store: &Store) -> Stored {
@@ -278,61 +266,4 @@ fn changes_are_applied_incrementally() {
     let after = store.load().unwrap();
     assert_eq!(after.ipam, Some(other));
     assert_eq!((after.flags, after.identity), (before.flags, before.identity));
-}
-
-#[test]
-fn a_file_of_format_version_1_is_converted() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join(FILE_NAME);
-    let identity = r#"{"name":"00:00:00:00:00:01","short_id":77}"#;
-    let ipam = r#"{"peer":"00:00:00:00:00:01","ring":{"range":{"start":169869312,"end":170917888},
-        "peer":"00:00:00:00:00:01","entries":[
-          {"token":169869312,"peer":"00:00:00:00:00:01","version":3,"free":524285},
-          {"token":170393600,"peer":"8a:3e:3e:3e:3e:3e","version":0,"free":524288}],
-        "seeds":["00:00:00:00:00:01","8a:3e:3e:3e:3e:3e"]},
-        "owned":[{"id":"weave:expose","is_container":false,"cidrs":["10.32.0.1/12"]},
-          {"id":"0123","is_container":true,"cidrs":["10.32.0.3/12","10.32.0.2/12"]}],
-        "voter":{"uid":12,"claims":{"promise":null,"accepted":null}}}"#;
-    let peers = r#"["host1"]"#;
-    write_version_1(
-        &path,
-        &[
-            ("identity", identity),
-            ("ipam", ipam),
-            ("direct-peers", peers),
-            ("flag:f", "\"v\""),
-        ],
-    );
-    // The second iteration opens the converted file.
-    for _ in 0..2 {
-        let store = Store::open(&path).unwrap();
-        assert_eq!(store.get::<u32>(KEY_VERSION).unwrap(), Some(VERSION));
-        assert_eq!(store.get::<Value>(KEY_IPAM).unwrap(), None);
-        let found = store.load().unwrap();
-        assert_eq!(found.identity.unwrap().short_id, Some(77));
-        assert_eq!(found.direct_peers.unwrap(), ["host1"]);
-        assert_eq!(found.flags["f"], "v");
-        let ipam = found.ipam.unwrap();
-        assert_eq!(ipam.peer, name(1));
-        assert_eq!(ipam.ring.seeds, [name(1), name(0x8a3e_3e3e_3e3e)]);
-        assert_eq!(ipam.ring.range, state(0).ring.range);
-        assert_eq!(ipam.ring.entries[0].free, 524_285);
-        assert_eq!(ipam.ring.entries[1].peer, name(0x8a3e_3e3e_3e3e));
-        assert_eq!(ipam.voter.unwrap().uid, 12);
-        let owned: Vec<(&str, bool, usize)> = ipam
-            .owned
-            .values()
-            .map(|r| (r.id.as_str(), r.is_container, r.cidrs.len()))
-            .collect();
-        assert_eq!(owned, [("weave:expose", false, 1), ("0123", true, 2)]);
-        assert_eq!(ipam.owned[&1].cidrs[0].addr, 0x0a20_0003);
-    }
-}
-
-#[test]
-fn a_version_1_file_without_allocator_state_opens() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join(FILE_NAME);
-    write_version_1(&path, &[]);
-    assert_eq!(Store::open(&path).unwrap().load().unwrap(), Stored::default());
 }

@@ -49,3 +49,56 @@ impl fmt::Display for ConnectionState {
         f.pad(self.as_str())
     }
 }
+
+/// Stable code of a [`ConnectionError`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ErrorKind {
+    /// Nothing listens on the TCP port, or a firewall rejects the connection.
+    Refused,
+    /// The TCP connection timed out, or has no route.
+    Unreachable,
+    /// The address belongs to this peer.
+    Ourself,
+    /// Another live peer has the name of one end.
+    NameCollision,
+    /// The two peers have another connection.
+    Duplicate,
+    /// This host has reached `conn-limit`.
+    Limit,
+    NoCommonOverlay,
+    /// Only this host has a password.
+    PeerHasNoPassword,
+    /// Only the peer has a password.
+    PeerNeedsPassword,
+    WrongPassword,
+    /// The peer speaks another version of weave's extensions.
+    IncompatibleVersion,
+    /// Any other reason, or a code of a later version.
+    #[default]
+    #[serde(other)]
+    Other,
+}
+
+/// Reason why a connection has ended, or was never made.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct ConnectionError {
+    pub kind: ErrorKind,
+    /// Only for display. Scripts expect Weave Net's wording (wire.md 2.7).
+    message: String,
+}
+
+impl ConnectionError {
+    pub fn new(kind: ErrorKind, message: impl fmt::Display) -> Self {
+        Self {
+            kind,
+            message: message.to_string(),
+        }
+    }
+
+    /// Returns an error that needs no advice of its own.
+    pub fn other(message: impl fmt::Display) -> Self {
+        Self::new(ErrorKind::Other, message)
+    }
+}

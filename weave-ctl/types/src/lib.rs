@@ -3,6 +3,7 @@
 pub mod address;
 pub mod calendar;
 pub mod connection;
+pub mod fallback;
 pub mod file;
 pub mod hostname;
 pub mod ipv6_range;

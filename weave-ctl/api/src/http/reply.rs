@@ -1,6 +1,6 @@
 //! Responses with the headers and line ends of control.md 3.1.
 
-use axum::http::header::{CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
+use axum::http::header::{CONTENT_TYPE, RETRY_AFTER, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 
@@ -70,9 +70,13 @@ impl IntoResponse for Failure {
             RequestError::BadRequest(text) => bad_request(text),
             RequestError::Internal(text) => error(StatusCode::INTERNAL_SERVER_ERROR, text),
             RequestError::Cancelled => text("cancelled"),
-            RequestError::NotSaved(_) | RequestError::Stopping => {
-                error(StatusCode::SERVICE_UNAVAILABLE, self.0)
-            }
+            // The next daemon may answer.
+            RequestError::Stopping => (
+                [(RETRY_AFTER, "1")],
+                error(StatusCode::SERVICE_UNAVAILABLE, self.0),
+            )
+                .into_response(),
+            RequestError::NotSaved(_) => error(StatusCode::SERVICE_UNAVAILABLE, self.0),
         }
     }
 }

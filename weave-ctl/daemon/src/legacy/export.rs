@@ -64,8 +64,8 @@ impl Export {
         let path = path.unwrap_or(&usual).clone();
         let flag = |name: &str| stored.flags.get(name).cloned().unwrap_or_default();
         let mut copied_to = flag(RETURNED_TO);
-        // Earlier versions have set the first flag alone, and written no file.
-        if flag(RETURNED).is_empty() || !stored.flags.contains_key(RETURNED_TO) || !path.exists() {
+
+        if flag(RETURNED).is_empty() || !path.exists() {
             replace_private(&path, &file_of(&stored))
                 .with_context(|| format!("cannot write {}", path.display()))?;
             // The next migration must not import the names of the last one.

@@ -40,13 +40,13 @@ pub(super) fn add(key: &Key, socket: &OwnedFd) {
         NotifyState::Custom("FDPOLL=0"),
     ];
     if let Err(error) = sd_notify::notify_with_fds(&message, &[socket.as_fd()]) {
-        tracing::warn!("cannot store a socket in systemd: {error}");
+        tracing::warn!(%error, "cannot store a socket in systemd");
     }
 }
 
 pub(super) fn remove(key: &Key) {
     if let Err(error) = sd_notify::notify(&[NotifyState::FdStoreRemove, NotifyState::FdName(&encode(key))]) {
-        tracing::warn!("cannot remove a socket from systemd's store: {error}");
+        tracing::warn!(%error, "cannot remove a socket from systemd's store");
     }
 }
 

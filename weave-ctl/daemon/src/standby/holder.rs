@@ -184,7 +184,7 @@ impl Held {
         );
         tokio::spawn(async {
             if let Err(error) = responder.await {
-                tracing::warn!("cannot answer in the daemon's place: {error}");
+                tracing::warn!(%error, "cannot answer in the daemon's place");
             }
         });
     }

@@ -182,7 +182,7 @@ impl Mirror {
                     tracing::info!("upgrading the standby process")
                 }
                 Ok(()) => return,
-                Err(error) => tracing::warn!("the standby process does not answer, and is replaced: {error}"),
+                Err(error) => tracing::warn!(%error, "the standby process does not answer, and is replaced"),
             }
         } else if Instant::now() < self.next_attempt {
             return;

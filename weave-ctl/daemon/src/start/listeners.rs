@@ -198,7 +198,7 @@ pub(super) async fn leave_dns_port_free(options: &mut LaunchOptions, nl: &Netlin
     match dns_redirect::check_support(nl.ns(), &traffic, REDIRECTED_PORT).await {
         Ok(()) => dns.is_redirected = true,
         Err(error) => tracing::warn!(
-            "WeaveDNS binds port {PORT}. To leave it free, install nftables and the kernel module nft_socket: {error}"
+            %error, "WeaveDNS binds port {PORT}. To leave it free, install nftables and the kernel module nft_socket"
         ),
     }
 }

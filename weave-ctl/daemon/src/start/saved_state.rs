@@ -119,7 +119,7 @@ impl SavedState {
         }
 
         store.save_updates(&[identity.update()].into());
-        fill_uses(&mut stored, store)?;
+
         let short_id = identity.short_id().unwrap_or_default();
         Ok(Self {
             identity,
@@ -132,11 +132,17 @@ impl SavedState {
 /// Checks options against the saved state before anything else is changed. A store that cannot be read is left to the daemon.
 ///
 /// # Errors
-/// Fails if the options would cost this host its addresses.
+/// Fails if the options would cost this host its addresses, or if the data have another format.
 pub fn check_options(options: &LaunchOptions) -> anyhow::Result<()> {
-    let file = Some(options.paths.data_dir.join(store::FILE_NAME)).filter(|file| file.exists());
-    let stored = file.and_then(|file| Store::open(file).and_then(|store| store.load()).ok());
-    stored.map_or(Ok(()), |stored| refuse_contradiction(options, &stored))
+    let file = options.paths.data_dir.join(store::FILE_NAME);
+    if !file.exists() {
+        return Ok(());
+    }
+    match Store::open(file).and_then(|store| store.load()) {
+        Ok(stored) => refuse_contradiction(options, &stored),
+        Err(error @ (store::StoreError::Version(..) | store::StoreError::Prerelease(_))) => Err(error.into()),
+        Err(_) => Ok(()),
+    }
 }
 
 /// Fails if the range or the name is not that of the saved ring, which the allocator would have to drop.
@@ -170,21 +176,6 @@ fn refuse_contradiction(options: &LaunchOptions, stored: &Stored) -> anyhow::Res
         "{option} is {given}, but the saved addresses of this host belong to {saved}. Nothing was changed: set {option} to \
          {saved}. To change it on purpose, {on_purpose}."
     )
-}
-
-/// Completes the addresses of the bridge that an earlier version has saved.
-fn fill_uses(stored: &mut Stored, store: &Store) -> anyhow::Result<()> {
-    let owners = stored.ipam.iter().flat_map(|ipam| ipam.owned.values());
-    let pods = owners.filter(|owner| weave_cni::interface_id::InterfaceId::from_owner(&owner.id).is_some());
-    let pods = Vec::from_iter(pods.flat_map(|owner| &owner.cidrs).copied());
-    for address in expose::fill_uses(&mut stored.exposed, !stored.services.is_empty(), &pods) {
-        tracing::warn!(
-            "An earlier version has exposed {address} to every machine with a route to this host. Unless you have run \
-             'weave expose' or this is a Kubernetes node, run 'weave hide': services and containers keep working"
-        );
-        store.save_exposed(&stored.exposed)?;
-    }
-    Ok(())
 }
 
 /// Imports the state of Weave Net 2. The peer name is saved afterwards, so that an interrupted import is repeated.
@@ -309,7 +300,7 @@ impl InitialPeers {
         if !resume && !errors.is_empty() {
             bail!(errors.join("\n"));
         }
-        // Saved peers may be invalid if an earlier version or Weave Net has saved them.
+        // Saved peers may be invalid if Weave Net has saved them.
         errors.iter().for_each(|error| tracing::warn!("{error}"));
         let flags = [
             (LAUNCHED_WITH, given),

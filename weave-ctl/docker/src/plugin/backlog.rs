@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use hyper::Method;
 use serde_json::Value;
 
-use super::UNAVAILABLE_ADVICE;
+use super::UNAVAILABLE_CODE;
 use crate::client::{self, DockerError};
 use crate::lookup;
 
@@ -55,7 +55,7 @@ impl Backlog {
         tokio::task::spawn_blocking(move || {
             let file = std::fs::File::options().create(true).append(true).open(&path);
             if let Err(error) = file.and_then(|mut file| file.write_all(text.as_bytes())) {
-                tracing::warn!("cannot write {}: {error}", path.display());
+                tracing::warn!(%error, "cannot write {}", path.display());
             }
         })
     }
@@ -139,7 +139,7 @@ impl Restarter {
                 Ok(()) => {
                     tracing::info!("started container {name}, which Docker could not start without weave")
                 }
-                Err(error) => tracing::warn!("cannot start container {name}: {error}"),
+                Err(error) => tracing::warn!(%error, "cannot start container {name}"),
             }
         }
         if is_done {
@@ -169,7 +169,7 @@ async fn list_failed(host: &str) -> Result<Vec<Failed>, DockerError> {
                 id: container.id,
                 name: container.name,
                 // Docker's calls don't name the container, and it keeps nothing of a refusal but the text.
-                was_refused: error.contains(UNAVAILABLE_ADVICE),
+                was_refused: error.contains(UNAVAILABLE_CODE),
                 parent: field("/HostConfig/NetworkMode")
                     .strip_prefix("container:")
                     .map(str::to_owned),

@@ -100,7 +100,7 @@ pub fn end_redirect(key: &Key, socket: &OwnedFd) {
 
 fn warn_unless_ended(ended: io::Result<()>) {
     if let Err(error) = ended {
-        tracing::warn!("cannot give a container's DNS queries back to Docker: {error}");
+        tracing::warn!(%error, "cannot give a container's DNS queries back to Docker");
     }
 }
 
@@ -215,7 +215,7 @@ impl ContainerDns {
                     redirect.leave_guard(DOCKER_DNS, &dns.unsafe_with_docker(*container.asker.borrow()))
             {
                 tracing::warn!(
-                    "a container may resolve names of other projects while weave does not run: {error}"
+                    %error, "a container may resolve names of other projects while weave does not run"
                 );
             }
         }

@@ -124,7 +124,7 @@ impl<B: Backend> Plugin<B> {
                 Removal::Address(address) => {
                     if let Err(error) = self.backend.release(address.into()).await {
                         tracing::info!(
-                            "cannot release {address}, which Docker returned while weave was unavailable: {error}"
+                            %error, "cannot release {address}, which Docker returned while weave was unavailable"
                         );
                     }
                 }
@@ -176,7 +176,7 @@ impl<B: Backend> Plugin<B> {
     /// Handles `DeleteEndpoint`.
     pub(super) async fn delete_endpoint(&self, id: &str) {
         if let Err(error) = self.backend.delete_endpoint(id).await {
-            tracing::warn!("cannot remove the interface of Docker endpoint {id}: {error}");
+            tracing::warn!(%error, "cannot remove the interface of Docker endpoint {id}");
         }
         // The watcher serves an endpoint only while that has a record, so this comes last.
         self.container_dns.leave(id).await;

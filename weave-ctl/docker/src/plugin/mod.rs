@@ -23,15 +23,15 @@ use weave_node::RequestError;
 use weave_types::address::CidrError;
 use weave_types::ipv6_range::PrefixError;
 
-/// End of the refusals whose cause is that the daemon is unavailable.
-const UNAVAILABLE_ADVICE: &str = "run 'weave doctor' to see why";
+/// Code in the refusals whose cause is that the daemon is unavailable. Docker saves only the text of an error.
+const UNAVAILABLE_CODE: &str = "[weave-unavailable]";
 
 /// Reason why a request of Docker is refused. Docker shows the text to the user.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Refusal {
-    #[error("weave is not running on this host; {UNAVAILABLE_ADVICE}")]
+    #[error("weave is not running on this host; run 'weave doctor' to see why {UNAVAILABLE_CODE}")]
     NotRunning,
-    #[error("weave did not respond in time; {UNAVAILABLE_ADVICE}")]
+    #[error("weave did not respond in time; run 'weave doctor' to see why {UNAVAILABLE_CODE}")]
     TimedOut,
     #[error("IP address allocation is disabled")]
     NoAllocation,

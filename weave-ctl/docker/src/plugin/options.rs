@@ -37,11 +37,6 @@ impl Networks {
         self.networks.borrow().get(id).copied()
     }
 
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.networks.borrow().is_empty()
-    }
-
     /// Returns the IDs of all networks.
     #[must_use]
     pub fn ids(&self) -> Vec<String> {
@@ -65,7 +60,7 @@ impl Networks {
                 && let Some(file) = &self.file
                 && let Err(error) = weave_types::file::replace(file, json!(networks).to_string())
             {
-                tracing::warn!("cannot write {}: {error}", file.display());
+                tracing::warn!(%error, "cannot write {}", file.display());
             }
         });
     }

@@ -148,7 +148,7 @@ impl Proxy {
         let body = read_body(body, MAX_RESPONSE).await?;
         let filled = self.fill_in_address(inspected, &body, disconnected).await;
         let changed = filled.unwrap_or_else(|error| {
-            tracing::warn!("cannot fill the weave address into a response from Docker: {error}");
+            tracing::warn!(%error, "cannot fill the weave address into a response from Docker");
             None
         });
         let body = changed.map_or(body, Into::into);

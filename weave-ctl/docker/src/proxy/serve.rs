@@ -67,7 +67,7 @@ async fn accept_loop(
                     connections.spawn(connection(proxy.clone(), stream, tls, stopped.clone()));
                 }
                 Err(error) => {
-                    tracing::warn!("cannot accept a connection to the Docker proxy: {error}");
+                    tracing::warn!(%error, "cannot accept a connection to the Docker proxy");
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
             }
@@ -88,12 +88,12 @@ async fn connection(
         None => stream,
         Some(tls) => match tokio::time::timeout(HANDSHAKE_TIME, tls.accept(stream)).await {
             Ok(Ok(stream)) => Box::new(stream),
-            Ok(Err(error)) => return tracing::info!("TLS handshake with a client of the proxy: {error}"),
+            Ok(Err(error)) => return tracing::info!(%error, "TLS handshake with a client of the proxy"),
             Err(_) => return,
         },
     };
     if let Err(error) = serve_http(proxy, SharedStream::new(stream), stopped).await {
-        tracing::debug!("connection to the Docker proxy: {error}");
+        tracing::debug!(%error, "connection to the Docker proxy");
     }
 }
 

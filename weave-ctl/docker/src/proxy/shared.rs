@@ -63,7 +63,7 @@ impl SharedStream {
     pub(super) async fn close_write(&self) {
         let done = std::future::poll_fn(|cx| Pin::new(&mut self.lock().stream).poll_shutdown(cx)).await;
         if let Err(error) = done {
-            tracing::debug!("half-closing a connection: {error}");
+            tracing::debug!(%error, "half-closing a connection");
         }
     }
 }

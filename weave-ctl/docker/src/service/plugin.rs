@@ -45,7 +45,7 @@ pub fn write_restart_sentinel() {
         return;
     };
     if let Err(error) = fs::write(&sentinel, "") {
-        tracing::warn!("cannot write {}: {error}", Path::new(&sentinel).display());
+        tracing::warn!(%error, "cannot write {}", Path::new(&sentinel).display());
     }
 }
 
@@ -164,7 +164,7 @@ pub(super) async fn start(
         sockets: files,
     };
     if let Err(error) = record.write(&paths.run_dir) {
-        tracing::warn!("cannot write the record of plugin sockets, which 'weave reset' needs: {error}");
+        tracing::warn!(%error, "cannot write the record of plugin sockets, which 'weave reset' needs");
     }
     // A full or broken disk may have kept the standby process from recording a refusal.
     let may_have_refused = super::standby::has_networks(&paths.data_dir);

@@ -50,7 +50,7 @@ pub(super) async fn prepare(
     let folders = WaitFolders::prepare(&settings.paths.data_dir, settings.proxy.multicast_route);
     if settings.proxy.run == Run::Off {
         if let Err(error) = folders {
-            tracing::warn!("cannot prepare the wait program for containers: {error}");
+            tracing::warn!(%error, "cannot prepare the wait program for containers");
         }
         return Ok(None);
     }
@@ -78,7 +78,7 @@ pub(super) async fn prepare(
                     .downcast_ref()
                     .is_some_and(proxy::ListenError::is_caused_by_user) =>
             {
-                tracing::warn!("the Docker API proxy starts as soon as its port is free: {error}");
+                tracing::warn!(%error, "the Docker API proxy starts as soon as its port is free");
                 None
             }
             listening => Some(listening?),

@@ -100,8 +100,8 @@ impl PortRules {
             Err(error) => {
                 installed.failure_logged = true;
                 tracing::warn!(
-                    "Containers and local users can reach the mesh ports of this and other hosts, and could impersonate this \
-                     host: {error}"
+                    %error, "Containers and local users can reach the mesh ports of this and other hosts, and could impersonate this \
+                     host"
                 );
             }
         }

@@ -129,7 +129,7 @@ impl State {
         if let Some(error) = error
             && !std::mem::replace(&mut self.failure_logged, true)
         {
-            tracing::warn!("The firewall of this host may drop traffic between containers: {error}");
+            tracing::warn!(%error, "The firewall of this host may drop traffic between containers");
         }
     }
 }

@@ -45,7 +45,7 @@ async fn flows(ns: Option<&Netns>, is_wanted: impl Fn(&Flow) -> bool + Send + 's
     let Some(ns) = ns else { return Vec::new() };
     conntrack::list(ns, is_wanted).await.unwrap_or_else(|error| {
         tracing::warn!(
-            "a change of network policy may interrupt translated connections, or miss them: {error}"
+            %error, "a change of network policy may interrupt translated connections, or miss them"
         );
         Vec::new()
     })
@@ -133,7 +133,7 @@ pub(super) async fn end_forbidden(
         })
         .await
     {
-        tracing::warn!("UDP flows that network policy forbids now may go on in one direction: {error}");
+        tracing::warn!(%error, "UDP flows that network policy forbids now may go on in one direction");
     }
 }
 
@@ -188,8 +188,8 @@ impl Container<'_> {
                 tracing::info!("Reset {count} connections of {name} that network policy forbids now")
             }
             Err(error) => tracing::warn!(
-                "cannot reset the connections of {name} that network policy forbids now (the kernel needs \
-                 CONFIG_INET_DIAG_DESTROY); restart the container to end them: {error}"
+                %error, "cannot reset the connections of {name} that network policy forbids now (the kernel needs \
+                 CONFIG_INET_DIAG_DESTROY); restart the container to end them"
             ),
         }
     }

@@ -86,7 +86,7 @@ fn connection_limit() {
     assert!(b.mesh.peer(name(2)).is_none());
     b.input(Input::Closed {
         conn: 1,
-        error: "gone".to_owned(),
+        error: ConnectionError::other("gone"),
     });
     assert!(reasons(&b.accept(3, 2)).is_empty());
 }
@@ -131,7 +131,7 @@ fn connections_that_are_not_established_replace_no_neighbour() {
     // A peer that returns, and one that knows no other peer.
     b.input(Input::Closed {
         conn: 2,
-        error: "gone".to_owned(),
+        error: ConnectionError::other("gone"),
     });
     b.wait_until(60_000);
     assert!(reasons(&b.accept(2000, 2)).iter().all(|(conn, _)| *conn != 2000));
@@ -191,7 +191,7 @@ fn a_closed_connection_is_removed_everywhere() {
     let version = b.mesh.own().unwrap().version;
     let outputs = b.input(Input::Closed {
         conn: 1,
-        error: "reset".to_owned(),
+        error: ConnectionError::other("reset"),
     });
     assert!(outputs.contains(&Output::Removed {
         conn: 1,
@@ -204,7 +204,7 @@ fn a_closed_connection_is_removed_everywhere() {
     assert!(
         b.input(Input::Closed {
             conn: 1,
-            error: "again".to_owned()
+            error: ConnectionError::other("again")
         })
         .is_empty()
     );

@@ -8,7 +8,7 @@ fn an_isolated_peer_dials_former_addresses() {
     let mut b = Fixture::with_neighbours(2);
     assert_eq!(dialled(&b.lose_connection(1)), [addr(1)]);
     // Peer 1 still exists, although no peer reports it; an unknown peer answers at the address of peer 2.
-    let error = "no route to host".to_owned();
+    let error = ConnectionError::other("no route to host");
     assert_eq!(dialled(&b.lose_connection(2)), [addr(2)]);
     b.input(Input::DialFailed {
         target: addr(1),
@@ -97,7 +97,7 @@ fn an_isolated_peer_returns_soon_after_a_long_outage() {
         for _ in 0..12 {
             b.input(Input::DialFailed {
                 target: addr(7),
-                error: "failed".to_owned(),
+                error: ConnectionError::other("failed"),
                 connected,
             });
             let next = b.mesh.targets.next_try().unwrap();
@@ -119,7 +119,7 @@ fn a_network_change_causes_an_immediate_attempt() {
     assert_eq!(dialled(&b.connect(1)), [addr(1)]);
     let mut at = Duration::ZERO;
     while at < Duration::from_secs(600) {
-        let error = "network is unreachable".to_owned();
+        let error = ConnectionError::other("network is unreachable");
         b.input(Input::DialFailed {
             target: addr(1),
             error,
@@ -128,7 +128,7 @@ fn a_network_change_causes_an_immediate_attempt() {
         at = b.mesh.targets.next_try().unwrap();
         b.wait_until(at.as_millis() as u64 + 1);
     }
-    let error = "network is unreachable".to_owned();
+    let error = ConnectionError::other("network is unreachable");
     b.input(Input::DialFailed {
         target: addr(1),
         error,

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use weave_types::connection::ConnectionError;
 use weave_types::connection::ConnectionState;
 use weave_types::name::ShortId;
 
@@ -270,7 +271,7 @@ impl Fixture {
         let all = self.mesh.connections_status(self.now);
         all.into_iter()
             .find(|s| s.address == target && s.conn.is_none())
-            .map(|s| (s.state, s.error, s.retry))
+            .map(|s| (s.state, s.error.map(|error| error.to_string()), s.retry))
     }
 }
 
@@ -376,7 +377,7 @@ fn dialled(outputs: &[Output]) -> Vec<SocketAddr> {
 
 impl Fixture {
     fn lose_connection(&mut self, conn: ConnId) -> Vec<Output> {
-        let error = "this host has another address".to_owned();
+        let error = ConnectionError::other("this host has another address");
         let mut outputs = self.input(Input::Closed { conn, error });
         let until = self.now + Duration::from_secs(1);
         outputs.extend(self.wait_until(until.as_millis() as u64));

@@ -53,7 +53,7 @@ fn a_reachable_neighbour_receives_the_full_state_only_after_a_restart() {
     assert_eq!(b.sent_as_text(2), [""; 0]);
     b.input(Input::Closed {
         conn: 2,
-        error: "x".to_owned(),
+        error: ConnectionError::other("x"),
     });
     b.input(Input::HandshakeDone(Box::new(Fixture::handshake(3, 2, 22, 3))));
     assert_eq!(b.sent_as_text(3).len(), 2, "another UID: restarted");

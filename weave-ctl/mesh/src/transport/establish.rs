@@ -15,6 +15,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
+use weave_types::connection::ErrorKind;
+
 use super::budget::MessageMemory;
 use super::tls::{self, Remote};
 use super::{Reader, TransportError, Writer, canonical, socket};
@@ -53,6 +55,7 @@ pub enum HandshakeFailure {
         "{cause}: the peer at {remote} {theirs} (WEAVE_PASSWORD or --password must be the same on all hosts)"
     )]
     Password {
+        kind: ErrorKind,
         cause: String,
         remote: SocketAddr,
         /// Comparison of the remote's password with the local one.
@@ -83,6 +86,17 @@ pub enum HandshakeFailure {
     /// The connection itself has failed.
     #[error(transparent)]
     Transport(#[from] TransportError),
+}
+
+impl HandshakeFailure {
+    /// Returns the code of this failure in the report.
+    #[must_use]
+    pub fn kind(&self) -> ErrorKind {
+        match self {
+            Self::Password { kind, .. } => *kind,
+            _ => ErrorKind::Other,
+        }
+    }
 }
 
 /// Connection that has completed its handshake. Dropping both halves closes it with RST and discards unsent
@@ -292,7 +306,12 @@ impl<'a> HandshakeParameters<'a> {
     ) -> Result<Option<(SessionKey, Proofs)>, HandshakeFailure> {
         let remote = link.remote;
         let Connected { reader, writer, .. } = link;
+        let kind = match self.secret {
+            Some(_) => ErrorKind::PeerHasNoPassword,
+            None => ErrorKind::PeerNeedsPassword,
+        };
         let differs = |cause: &dyn ToString, theirs| HandshakeFailure::Password {
+            kind,
             cause: cause.to_string(),
             remote,
             theirs,
@@ -356,6 +375,7 @@ impl<'a> HandshakeParameters<'a> {
                 _ => return error.into(),
             };
             HandshakeFailure::Password {
+                kind: ErrorKind::WrongPassword,
                 cause: error.to_string(),
                 remote,
                 theirs,

@@ -25,6 +25,8 @@ pub struct BlockingChain {
     pub chain: String,
     /// Command that makes the firewall accept the traffic.
     pub remedy: String,
+    /// Whether that command outlasts a reload of the firewall.
+    pub is_remedy_permanent: bool,
     /// Whether the traffic is between exposed subnets and other machines. A firewall may drop such traffic on purpose.
     pub routed: bool,
 }
@@ -209,6 +211,7 @@ impl<'a> Ruleset<'a> {
             .map(|((name, description), packets)| BlockingChain {
                 traffic: description,
                 chain: name.join(" "),
+                is_remedy_permanent: name[1] == "firewalld",
                 remedy: match name[1] {
                     "firewalld" => self.change_zone(traffic, &packets),
                     _ => rule(name, &packets),

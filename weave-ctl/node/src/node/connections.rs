@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use weave_mesh::ConnId;
 use weave_mesh::core as mesh;
+use weave_mesh::handshake::Dialect;
 use weave_mesh::message::Message;
+use weave_types::connection::{ConnectionError, ErrorKind};
 use weave_types::socket_address::is_link_local;
 
 use super::Node;
@@ -21,14 +23,21 @@ impl Node {
     pub(super) fn on_connected(&mut self, time: Time, handshake: Handshake) {
         let done = handshake.mesh;
         let trust = &mut self.gossip.parts.trust;
-        let admitted = match self.keyring.admit(done.conn, &done.features, handshake.proofs) {
-            true => trust.admit(done.conn, done.features.name, handshake.key),
-            false => Err(REVOKED),
+        let admitted = if done.features.dialect() == Dialect::Unsupported {
+            let advice =
+                "the peer runs an incompatible build of weave: install the same version on both hosts";
+            Err(ConnectionError::new(ErrorKind::IncompatibleVersion, advice))
+        } else if self.keyring.admit(done.conn, &done.features, handshake.proofs) {
+            trust
+                .admit(done.conn, done.features.name, handshake.key)
+                .map_err(ConnectionError::other)
+        } else {
+            Err(ConnectionError::other(REVOKED))
         };
-        if let Err(why) = admitted {
+        if let Err(error) = admitted {
             self.keyring.remove(done.conn);
             self.connection(ConnectionCommand::Close(done.conn));
-            let error = why.to_owned();
+
             let failed = match done.dialled {
                 None => mesh::Input::AcceptFailed {
                     remote: done.remote,
@@ -53,7 +62,7 @@ impl Node {
     }
 
     /// Closes a connection, and tells the mesh why.
-    pub(super) fn close(&mut self, time: Time, conn: ConnId, error: String) {
+    pub(super) fn close(&mut self, time: Time, conn: ConnId, error: ConnectionError) {
         self.disconnect(conn);
         self.gossip.handle(time, mesh::Input::Closed { conn, error });
     }
@@ -88,7 +97,11 @@ impl Node {
     pub(super) fn on_host_addresses(&mut self, time: Time, addresses: BTreeSet<IpAddr>) {
         let is_gone = |(_, local): &(ConnId, IpAddr)| !addresses.contains(local) && !is_link_local(*local);
         for (conn, local) in Vec::from_iter(self.links.local_addresses().filter(is_gone)) {
-            self.close(time, conn, format!("this host no longer has the address {local}"));
+            self.close(
+                time,
+                conn,
+                ConnectionError::other(format!("this host no longer has the address {local}")),
+            );
         }
         self.gossip.parts.policy.set_host_addresses(addresses);
     }

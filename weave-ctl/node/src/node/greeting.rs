@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use weave_ipam::allocator::Allocator;
 use weave_mesh::channel::FEATURE_IMPLEMENTATION;
-use weave_mesh::handshake::Features;
+use weave_mesh::handshake::{DIALECT, Features};
 use weave_mesh::name_claim::{Claim, Stake};
 use weave_mesh::reconcile;
 use weave_paths::feature::IPV6_PREFIX;
@@ -47,6 +47,7 @@ impl Node {
         let mut extra = BTreeMap::from([
             (reconcile::FEATURE.to_owned(), reconcile::FEATURE_VALUE.to_owned()),
             (FEATURE_IMPLEMENTATION.to_owned(), implementation),
+            (DIALECT.0.to_owned(), DIALECT.1.to_owned()),
         ]);
         if let Some(range) = self.config.ipv6 {
             extra.insert(IPV6_PREFIX.to_owned(), range.prefix().to_string());

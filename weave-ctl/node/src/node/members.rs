@@ -6,6 +6,7 @@ use weave_mesh::ConnId;
 use weave_mesh::core as mesh;
 use weave_mesh::message::Message;
 use weave_mesh::roster::{Applicant, Hex, PublicKey, Refusal};
+use weave_types::connection::ConnectionError;
 use weave_types::name::PeerName;
 
 use super::Node;
@@ -83,7 +84,7 @@ impl Node {
         let mut new = &expelled - &self.effects.expelled;
         for (conn, name, why) in self.gossip.parts.trust.unwelcome() {
             tracing::info!("disconnecting {name}: {why}");
-            self.close(time, conn, why.to_owned());
+            self.close(time, conn, ConnectionError::other(why));
             new.insert(name);
         }
         for name in new {

@@ -12,6 +12,7 @@ use weave_mesh::crypto::Password;
 use weave_mesh::summary::PeerSummary;
 use weave_report::password::PasswordChange;
 use weave_types::address::{Address, Cidr};
+use weave_types::connection::ConnectionError;
 
 use super::{Node, Stage};
 use crate::addresses::Addresses;
@@ -134,7 +135,7 @@ impl Node {
                 let (text, revoked) = self.keyring.finish(force)?;
                 revoked
                     .into_iter()
-                    .for_each(|conn| self.close(time, conn, REVOKED.to_owned()));
+                    .for_each(|conn| self.close(time, conn, ConnectionError::other(REVOKED)));
                 Ok(self.save_passwords(id, text.to_owned()))
             }
             Request::AddName {

@@ -227,7 +227,7 @@ fn attach_tcx(program: &mut SchedClassifier, pin: &Path, hook: Hook, interface: 
                 }
                 // The interface was removed, and a new one has its index: the link no longer works.
                 Err(error) => {
-                    tracing::debug!("replacing the unusable BPF link {}: {error}", pin.display());
+                    tracing::debug!(%error, "replacing the unusable BPF link {}", pin.display());
                     fs::remove_file(pin)?;
                 }
             }
@@ -288,7 +288,7 @@ pub(crate) fn detach(bpf_dir: &Path, hook: Hook, interface: &str, ifindex: u32) 
     let pin = link_pin(bpf_dir, hook, ifindex);
     if pin.exists() {
         if let Err(error) = fs::remove_file(&pin) {
-            tracing::warn!("cannot remove {}: {error}", pin.display());
+            tracing::warn!(%error, "cannot remove {}", pin.display());
         }
         return;
     }

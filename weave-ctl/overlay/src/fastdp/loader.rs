@@ -300,7 +300,7 @@ fn remove_other_versions(bpf_dir: &Path) {
     let links = entries(&links_dir(bpf_dir)).map(|entry| fs::remove_file(entry.path()));
     for result in links.chain(others.iter().map(fs::remove_dir_all)) {
         if let Err(error) = result {
-            tracing::warn!("cannot remove a pinned BPF object of another version: {error}");
+            tracing::warn!(%error, "cannot remove a pinned BPF object of another version");
         }
     }
 }
@@ -353,6 +353,6 @@ fn remove_incompatible_pins(maps: &Path) -> Result<bool, LoadError> {
 /// too low, loading fails with an error.
 fn raise_memlock() {
     if let Err(error) = setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY) {
-        tracing::debug!("cannot raise RLIMIT_MEMLOCK: {error}");
+        tracing::debug!(%error, "cannot raise RLIMIT_MEMLOCK");
     }
 }

@@ -173,7 +173,7 @@ impl Backend for OpenVswitch {
                 Ok(count) => tracing::info!("Adopted {count} flows of an earlier daemon"),
                 Err(error) => {
                     kernel.has_stale_flows = true;
-                    tracing::warn!("cannot adopt the flows of an earlier daemon: {error}");
+                    tracing::warn!(%error, "cannot adopt the flows of an earlier daemon");
                 }
             }
             self.thread = Some(receiver.start().context("cannot start a thread")?);
@@ -184,7 +184,7 @@ impl Backend for OpenVswitch {
             self.hops.clone_from(&tables.peers);
             if let Err(error) = saved::write(&self.hops_file, &self.hops) {
                 let file = self.hops_file.display();
-                tracing::warn!("cannot write {file}; a restart will interrupt the traffic: {error}");
+                tracing::warn!(%error, "cannot write {file}; a restart will interrupt the traffic");
                 let _maybe_absent = std::fs::remove_file(&self.hops_file);
             }
         }

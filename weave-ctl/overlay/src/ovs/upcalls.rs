@@ -116,7 +116,7 @@ impl Receiver {
         let mut kernel = lock(&self.kernel);
         let failure = kernel.read_back().err().map(|error| error.to_string());
         if let Some(error) = failure.as_ref().filter(|_| kernel.status.error.is_none()) {
-            tracing::warn!("cannot update the flows of Open vSwitch, trying again: {error}");
+            tracing::warn!(%error, "cannot update the flows of Open vSwitch, trying again");
         }
         kernel.status.error = failure;
     }

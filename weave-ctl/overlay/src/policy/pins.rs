@@ -62,8 +62,6 @@ pub fn flow_capacity() -> Result<u32, InvalidFlows> {
 /// Makes a loader use the pinned maps, and pin those that it creates.
 pub(crate) fn use_pinned_maps(loader: &mut EbpfLoader<'_>, bpf_dir: &Path) {
     let dir = dir(bpf_dir);
-    // Earlier versions had one table of flows for all containers.
-    let _ = std::fs::remove_file(dir.join("POLICY_FLOWS"));
     for name in MAPS.into_iter().chain(crate::edges::MAPS) {
         loader.map_pin_path(name, dir.join(name));
     }

@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use weave_types::Now;
+use weave_types::fallback::HeartbeatProblem;
 
 use super::headers::Headers;
 use super::pmtu::Search;
@@ -128,9 +129,9 @@ impl Forwarder {
 
     /// Reason why the path is not usable.
     #[must_use]
-    pub fn problem(&self) -> Option<&'static str> {
+    pub fn problem(&self) -> Option<HeartbeatProblem> {
         match self.remote {
-            None => Some("the peer's UDP address is not known, and no heartbeat has arrived yet"),
+            None => Some(HeartbeatProblem::UnknownAddress),
             Some(_) => self.timing.problem(),
         }
     }
@@ -479,7 +480,7 @@ mod tests {
     fn a_path_is_unusable_while_the_peer_receives_no_heartbeats() {
         let mut forwarder = running(Intervals::QUICK);
         assert_eq!(forwarder.on_reception_report(false), [Action::Changed]);
-        assert_eq!(forwarder.problem(), Some("heartbeats do not reach the peer"));
+        assert_eq!(forwarder.problem(), Some(HeartbeatProblem::NotDelivered));
         assert_eq!(forwarder.on_reception_report(true), [Action::Changed]);
         assert!(forwarder.usable());
     }

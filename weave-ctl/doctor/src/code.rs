@@ -1,0 +1,174 @@
+//! Codes of findings, and which of them explain which others. docs/repair.md describes each one.
+
+use serde::Serialize;
+
+/// Kind of a finding. Scripts rely on its name in kebab case, which never changes.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    strum::Display,
+    strum::EnumString,
+    strum::IntoStaticStr,
+    strum::VariantArray,
+)]
+#[serde(into = "&str")]
+#[strum(serialize_all = "kebab-case")]
+pub enum Code {
+    AddressLost,
+    AllOwnersUnreachable,
+    AllocationPending,
+    AmbiguousName,
+    BehindNat,
+    BridgeDown,
+    BridgeMissing,
+    ChangedByOthers,
+    ClockSkew,
+    ConfigurationLost,
+    ConnectionLimit,
+    ConnectionPending,
+    ContainerDetached,
+    ContainerNotAttached,
+    ContainerUnplugged,
+    DaemonNotAnswering,
+    DaemonNotRunning,
+    DataDamaged,
+    DiskFull,
+    DnsPort,
+    DockerNetwork,
+    DropsRising,
+    DuplicateNickname,
+    FastPathOff,
+    FencedOff,
+    FileLimit,
+    FirewallDrops,
+    FirewallUnchecked,
+    HalfEstablished,
+    HostKeys,
+    HostTrouble,
+    IncompatibleVersion,
+    Ipv6PrefixDiffers,
+    Leftovers,
+    LimitReached,
+    MapsChanged,
+    MtuDiffers,
+    MtuTooLarge,
+    NameCollision,
+    NoBpfObject,
+    NoBpffs,
+    NoCommonOverlay,
+    NoFastPath,
+    NoFence,
+    NoPortmap,
+    NoQuorum,
+    NoRing,
+    NoRoute,
+    NoSleeve,
+    NoTun,
+    NotAMember,
+    NotOnWeave,
+    NotReady,
+    NotRepaired,
+    NotRoot,
+    NotSaved,
+    NotWeave,
+    OldKernel,
+    OnSleeve,
+    OneSidedConnection,
+    OriginalPeers,
+    OtherDaemon,
+    OtherRunDir,
+    OutOfFiles,
+    OverTcp,
+    OvsFlowsFailing,
+    OvsFlowsFull,
+    OvsWithoutBpf,
+    OwnerUnreachable,
+    PartialMesh,
+    PasswordChange,
+    PasswordDiffers,
+    PathBroken,
+    PeerDropped,
+    PeerInRange,
+    PeerNotAnswering,
+    PeersLost,
+    PolicyFailing,
+    PolicyFlows,
+    PolicyIncomplete,
+    PortMissing,
+    PortTaken,
+    ProgramDetached,
+    Relayed,
+    Restarted,
+    Restarting,
+    RingConflict,
+    RouteOverlap,
+    ServiceFailing,
+    ShortIdConflict,
+    SourceRefused,
+    SpaceExhausted,
+    SpaceNearlyExhausted,
+    StackSkipped,
+    StuckOnSleeve,
+    SubnetNotIsolated,
+    TargetIsOurselves,
+    TargetUnreachable,
+    TargetUnresolved,
+    TwoDaemons,
+    VersionDiffers,
+    VersionMix,
+    Voting,
+}
+
+impl Code {
+    /// Returns the findings on the same host from which this one follows. The relation has no cycles.
+    #[must_use]
+    pub fn causes(self) -> &'static [Self] {
+        match self {
+            Self::Restarting => &[Self::PortTaken, Self::DataDamaged],
+            Self::NotSaved => &[Self::DiskFull],
+            Self::BridgeMissing | Self::BridgeDown | Self::PortMissing => &[Self::NotRepaired],
+            Self::ContainerUnplugged => &[Self::BridgeMissing],
+            Self::AllocationPending => &[
+                Self::AllOwnersUnreachable,
+                Self::SpaceExhausted,
+                Self::RingConflict,
+                Self::NotSaved,
+            ],
+            Self::SpaceExhausted => &[Self::AllOwnersUnreachable],
+            Self::NoQuorum | Self::AllOwnersUnreachable => {
+                &[Self::PasswordDiffers, Self::IncompatibleVersion]
+            }
+            Self::PeersLost => &[Self::TargetUnreachable],
+            Self::NoRoute | Self::HalfEstablished => &[Self::PathBroken, Self::ConnectionPending],
+            Self::PartialMesh => &[Self::ConnectionLimit],
+            _ => &[],
+        }
+    }
+
+    /// For a finding about a peer, returns the findings on that peer from which it follows.
+    #[must_use]
+    pub fn causes_on_peer(self) -> &'static [Self] {
+        match self {
+            Self::OnSleeve => &[Self::NoFastPath, Self::FastPathOff],
+            Self::StuckOnSleeve | Self::PathBroken | Self::ConnectionPending => {
+                &[Self::NotRepaired, Self::BridgeMissing]
+            }
+            _ => &[],
+        }
+    }
+
+    /// Returns whether the finding is about a pair of hosts, each of which reports it about the other.
+    #[must_use]
+    pub fn is_mutual(self) -> bool {
+        matches!(
+            self,
+            Self::PathBroken | Self::ConnectionPending | Self::StuckOnSleeve | Self::OverTcp | Self::NoRoute
+        )
+    }
+}

@@ -1,0 +1,156 @@
+//! Reduces the findings of all hosts to their causes, for `weave doctor --all`. No I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Serialize;
+
+use crate::messages::{Finding, Host, Survey};
+
+/// Longest chain of causes that is followed. Other hosts supply the links, which might form a cycle.
+const MAX_DEPTH: usize = 8;
+
+/// Finding that follows from no other.
+#[derive(Debug, Serialize)]
+pub struct Cause {
+    #[serde(flatten)]
+    pub finding: Finding,
+    /// Nicknames of the hosts that report it. The text is that of the first.
+    pub hosts: Vec<String>,
+    /// IDs of the findings that follow from it, each with the hosts that report it.
+    pub effects: BTreeMap<String, BTreeSet<String>>,
+}
+
+type Reported<'a> = (&'a Host, &'a Finding);
+
+/// Returns the position of a finding's severity, the worst first.
+fn rank(finding: &Finding) -> u8 {
+    match finding.severity.as_str() {
+        "problem" => 0,
+        "warning" => 1,
+        _ => 2,
+    }
+}
+
+impl Survey {
+    /// Returns each cause once, the worst first.
+    #[must_use]
+    pub fn causes(&self) -> Vec<Cause> {
+        let mut causes = BTreeMap::new();
+        for host in &self.hosts {
+            for finding in &host.findings {
+                let chain = std::iter::successors(Some((host, finding)), |effect| self.cause_of(*effect));
+                let (origin, root) = chain.take(MAX_DEPTH).last().unwrap_or((host, finding));
+                // Descriptions of the same subject differ in ages and counts.
+                let description = root.subjects.is_empty().then_some(&root.what);
+                let key = (rank(root), &root.id, &root.subjects, description);
+                let cause = causes.entry(key).or_insert_with(|| Cause {
+                    finding: root.clone(),
+                    hosts: vec![origin.name.clone()],
+                    effects: BTreeMap::new(),
+                });
+                if finding.id != root.id {
+                    cause
+                        .effects
+                        .entry(finding.id.clone())
+                        .or_default()
+                        .insert(host.name.clone());
+                } else if !cause.hosts.contains(&host.name) {
+                    cause.hosts.push(host.name.clone());
+                }
+            }
+        }
+        causes.into_values().collect()
+    }
+
+    /// Returns the finding that explains this one, on the same host or on the peer that it is about.
+    fn cause_of<'a>(&'a self, (host, effect): Reported<'a>) -> Option<Reported<'a>> {
+        if let Some(cause) = host
+            .findings
+            .iter()
+            .find(|one| effect.follows_from.contains(&one.id))
+        {
+            return Some((host, cause));
+        }
+        let code = effect.code()?;
+        let [subject] = effect.subjects.as_slice() else {
+            return None;
+        };
+        let peer = self.hosts.iter().find(|peer| peer.peer == *subject)?;
+        let explains = |theirs: &&Finding| {
+            if theirs.id != effect.id {
+                let is_cause = theirs
+                    .code()
+                    .is_some_and(|cause| code.causes_on_peer().contains(&cause));
+                return is_cause && rank(theirs) <= rank(effect);
+            }
+            // The fault is more likely at a host that has it with several peers. Names break the tie.
+            let is_preferred = theirs.subjects.len() > 1 || peer.peer < host.peer;
+            code.is_mutual() && theirs.subjects.contains(&host.peer) && is_preferred
+        };
+        peer.findings.iter().find(explains).map(|cause| (peer, cause))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the causes for hosts with one finding each: name, ID, and subjects.
+    fn causes(hosts: &[(&str, &str, &str)]) -> Vec<String> {
+        let mut survey = Survey::default();
+        for &(name, id, subjects) in hosts {
+            let finding = Finding {
+                id: id.to_owned(),
+                what: format!("as {name} puts it"),
+                subjects: subjects.split_whitespace().map(str::to_owned).collect(),
+                ..Finding::default()
+            };
+            survey.hosts.push(Host {
+                name: name.to_owned(),
+                peer: name.to_owned(),
+                findings: vec![finding],
+                ..Host::default()
+            });
+        }
+        let line = |cause: &Cause| format!("{} on {}", cause.finding.id, cause.hosts.join(" "));
+        survey.causes().iter().map(line).collect()
+    }
+
+    #[test]
+    fn one_cause_is_reported_once() {
+        let stuck = "stuck-on-sleeve";
+        assert_eq!(
+            causes(&[("a", stuck, "b"), ("b", stuck, "a")]),
+            ["stuck-on-sleeve on a b"]
+        );
+        assert_eq!(
+            causes(&[("a", stuck, "c"), ("b", stuck, "c"), ("c", stuck, "a b")]),
+            ["stuck-on-sleeve on c a b"]
+        );
+        assert_eq!(
+            causes(&[("a", "on-sleeve", "b"), ("b", "no-fast-path", "")]),
+            ["no-fast-path on b"]
+        );
+        assert_eq!(
+            causes(&[("a", "owner-unreachable", "x"), ("b", "owner-unreachable", "x")]).len(),
+            1
+        );
+    }
+
+    #[test]
+    fn findings_about_different_things_stay_apart() {
+        assert_eq!(
+            causes(&[("a", "owner-unreachable", "x"), ("b", "owner-unreachable", "y")]).len(),
+            2
+        );
+        assert_eq!(
+            causes(&[("a", "on-sleeve", "b c"), ("b", "no-fast-path", "")]).len(),
+            2
+        );
+        assert_eq!(
+            causes(&[("a", "path-broken", "c"), ("b", "path-broken", "a")]).len(),
+            2
+        );
+        assert_eq!(causes(&[("a", "disk-full", ""), ("b", "disk-full", "")]).len(), 2);
+    }
+}
