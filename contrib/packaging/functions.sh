@@ -1,5 +1,6 @@
 program=/usr/bin/weave-ctl
 link=/usr/bin/weave
+config=/etc/weave/config.toml
 # Copy of the program that outlasts the package, because only it can remove what the daemon has made.
 remover=/var/lib/weave/purge
 

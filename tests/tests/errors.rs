@@ -236,7 +236,7 @@ fn too_few_open_files_are_refused_and_the_minimum_is_enough_for_a_policy() {
             let is_clear = message.matches("only 1023 files").count() == 1 && message.contains("keeps running");
             ensure!(is_clear && host.daemon_pids() == daemon, "{command}: {message}");
         }
-        ensure!(!host.weave(&["options"])?.ok()?.contains("77"), "a refused option was saved");
+        ensure!(!host.sh("weave-ctl options | grep conn-limit")?.contains("77"), "a refused option was saved");
         let (one, two) = (host.endpoint("c1")?, host.endpoint("c2")?);
         one.container.wait_ping(two.ip)?;
         host.sh(
@@ -409,19 +409,6 @@ fn values_without_a_meaning_are_refused_with_the_reason() {
         host.weave(&["dns-add", "127.0.0.1", "239.1.1.1", "-h", "a.weave.local"])?
             .ok()?;
 
-        // A host starts with such a value if an earlier version has saved it, and says how to get rid of it.
-        host.weave(&["stop"])?.ok()?;
-        let file = host.run_dir().join("weave-options.json");
-        let saved = std::fs::read_to_string(&file)?.replacen('{', r#"{"--rekey-after":["0"],"#, 1);
-        std::fs::write(&file, saved)?;
-        host.weave(&["launch", "--resume"])?.ok()?;
-        let status = host.weave(&["status"])?.ok()?;
-        ensure!(
-            status.contains("Trouble: --rekey-after: 0s cannot be used"),
-            "{status}"
-        );
-        host.weave(&["options", "set", "--rekey-after=1h"])?
-            .ok()
-            .map(drop)
+        Ok(())
     });
 }

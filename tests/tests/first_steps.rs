@@ -175,7 +175,8 @@ fn options_are_changed_and_a_change_that_fails_is_undone() {
         contains_all(&changed.stderr, &["needs the daemon", "h2"])?;
         other.wait_connections(1, "established encrypted sleeve")?;
         let saved = host.weave(&["options"])?.ok()?;
-        contains_all(&saved, &["--conn-limit=9", "--no-fastdp=true"])?;
+        let values = || host.sh("weave-ctl options | tr -s ' '");
+        contains_all(&values()?, &["conn-limit 9 command line", "no-fastdp true"])?;
 
         // Wrong changes are refused before the daemon is touched.
         let daemon = host.daemon_pids();
@@ -200,10 +201,7 @@ fn options_are_changed_and_a_change_that_fails_is_undone() {
 
         // Two changes at the same time both apply.
         host.sh("weave-ctl options set --no-discovery & weave-ctl options set --dns-ttl=7; wait $!")?;
-        contains_all(
-            &host.weave(&["options"])?.ok()?,
-            &["--no-discovery", "--dns-ttl=7"],
-        )?;
+        contains_all(&values()?, &["no-discovery true", "dns-ttl 7"])?;
 
         host.weave(&["options", "unset", "--conn-limit"])?.ok()?;
         ensure!(limit()? == 200);
@@ -255,7 +253,7 @@ fn a_restart_that_is_interrupted_or_fails_leaves_a_daemon() {
         // A port that is in use for a while stops the new daemon only for that time.
         let taken = netns::inside(host.netns(), || Ok(TcpListener::bind("127.0.0.1:7782")?))?;
         let old = daemon()?;
-        host.sh("sed -i 's/^{/{\"--status-addr\":[\"127.0.0.1:7782\"],/' $WEAVE_RUN_DIR/weave-options.json")?;
+        std::fs::write(host.config_file(), "status-addr = '127.0.0.1:7782'")?;
         host.weave(&["restart"])?.fails_with(1)?;
         drop(taken);
         wait_for_other_than(old)?;

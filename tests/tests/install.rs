@@ -16,7 +16,7 @@ const INVENTORY: &str = r"
 ip -o link | cut -d: -f2; ip route; ip rule; ip xfrm policy
 nft --stateless list ruleset
 find /etc/systemd /etc/default /usr/bin /usr/lib/systemd /usr/share/doc /usr/share/man /var/lib /run /sys/fs/bpf \
-    /opt/cni /etc/cni -iname '*weave*' 2>/dev/null | sort
+    /opt/cni /etc/cni /etc/weave -iname '*weave*' 2>/dev/null | sort
 systemctl list-units --all --no-legend 'weave*'
 cat /proc/[0-9]*/comm 2>/dev/null | grep weave || true";
 
@@ -30,88 +30,95 @@ fn daemon(host: &Systemd<'_>) -> Result<String> {
 #[test]
 #[ignore = "needs root, dpkg"]
 fn the_package_is_installed_upgraded_without_loss_downgraded_and_purged() {
-    Plan::mesh(2).without_keys().dual_stack().test("deb", |lab: &Lab| {
-        let (host, other) = (Systemd::boot_without_weave(lab.host(1)?)?, lab.host(2)?);
-        for revision in [1, 2] {
-            let release = Release::make(other, "deb", revision)?;
-            fs::copy(
-                release.file(".deb")?,
-                host.file(&format!("/var/lib/{revision}.deb"))?,
-            )?;
-        }
-        let before = host.sh(INVENTORY)?;
+    Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
+        .test("deb", |lab: &Lab| {
+            let (host, other) = (Systemd::boot_without_weave(lab.host(1)?)?, lab.host(2)?);
+            for revision in [1, 2] {
+                let release = Release::make(other, "deb", revision)?;
+                fs::copy(
+                    release.file(".deb")?,
+                    host.file(&format!("/var/lib/{revision}.deb"))?,
+                )?;
+            }
+            let before = host.sh(INVENTORY)?;
 
-        // Installing opens no port, now or at the next boot.
-        host.sh("dpkg -i /var/lib/1.deb")?;
-        let listening = host.sh("ss -Hltun")?;
-        ensure!(listening.is_empty(), "{listening}");
-        for unit in ["weave.service", "weave-plugin.socket"] {
-            ensure!(host.property(unit, "UnitFileState")? == "disabled", "{unit}");
-        }
+            // Installing opens no port, now or at the next boot.
+            host.sh("dpkg -i /var/lib/1.deb")?;
+            let listening = host.sh("ss -Hltun")?;
+            ensure!(listening.is_empty(), "{listening}");
+            for unit in ["weave.service", "weave-plugin.socket"] {
+                ensure!(host.property(unit, "UnitFileState")? == "disabled", "{unit}");
+            }
 
-        other.launch(&["--ipv6=false"])?;
-        host.sh(&format!(
-            "weave launch --nickname=packaged {}; weave cni install; weave expose",
-            other.address()
-        ))?;
-        host.sh("ip netns add near; weave attach netns:near")?;
-        let (_far, far_address) = other.attached("far")?;
-        other.wait_connections(1, "established fastdp")?;
-        let ping = |options: &str| format!("nsenter --net=/run/netns/near ping -n {options} {far_address}");
-        wait_for("a first answer", LIMIT, || host.sh(&ping("-c 1 -W 1")).map(Some))?;
-
-        host.sh("systemctl disable weave")?;
-
-        // Each package restarts the daemon with its own program, while every ping is answered.
-        host.sh(&format!(
-            "systemd-run --unit=ping -p StandardOutput=file:/tmp/pings -p DefaultDependencies=no {}",
-            ping("-i 0.02")
-        ))?;
-        let answers = || host.sh("cat /tmp/pings");
-        for revision in [2, 1] {
-            let (old, count) = (daemon(&host)?, answers()?.lines().count());
-            host.sh(&format!("dpkg -i /var/lib/{revision}.deb"))?;
-            ensure!(
-                daemon(&host)? != old,
-                "the daemon of revision {revision} was not started"
-            );
-            wait_for("the standby process to be upgraded", LIMIT, || {
-                let pid = host.property("weave-standby", "MainPID")?;
-                host.sh(&format!("test /proc/{pid}/exe -ef /usr/bin/weave-ctl")).map(Some)
-            })?;
-            // A restart that follows at once must not meet the peer on sleeve.
-            host.sh("weave restart")?;
+            other.launch(&["--ipv6=false"])?;
+            host.sh(&format!(
+                "weave launch --nickname=packaged {}; weave cni install; weave expose",
+                other.address()
+            ))?;
+            host.sh("ip netns add near; weave attach netns:near")?;
+            let (_far, far_address) = other.attached("far")?;
             other.wait_connections(1, "established fastdp")?;
-            wait_for("further answers", LIMIT, || {
-                Ok((answers()?.lines().count() > count + 100).then_some(()))
+            let ping =
+                |options: &str| format!("nsenter --net=/run/netns/near ping -n {options} {far_address}");
+            wait_for("a first answer", LIMIT, || host.sh(&ping("-c 1 -W 1")).map(Some))?;
+
+            host.sh("systemctl disable weave")?;
+
+            // Each package restarts the daemon with its own program, while every ping is answered.
+            host.sh(&format!(
+                "systemd-run --unit=ping -p StandardOutput=file:/tmp/pings -p DefaultDependencies=no {}",
+                ping("-i 0.02")
+            ))?;
+            let answers = || host.sh("cat /tmp/pings");
+            for revision in [2, 1] {
+                let (old, count) = (daemon(&host)?, answers()?.lines().count());
+                host.sh(&format!("dpkg -i /var/lib/{revision}.deb"))?;
+                ensure!(
+                    daemon(&host)? != old,
+                    "the daemon of revision {revision} was not started"
+                );
+                wait_for("the standby process to be upgraded", LIMIT, || {
+                    let pid = host.property("weave-standby", "MainPID")?;
+                    host.sh(&format!("test /proc/{pid}/exe -ef /usr/bin/weave-ctl"))
+                        .map(Some)
+                })?;
+                // A restart that follows at once must not meet the peer on sleeve.
+                host.sh("weave restart")?;
+                other.wait_connections(1, "established fastdp")?;
+                wait_for("further answers", LIMIT, || {
+                    Ok((answers()?.lines().count() > count + 100).then_some(()))
+                })?;
+            }
+            let log = answers()?;
+            let mut numbers: Vec<usize> = log
+                .lines()
+                .filter_map(|line| line.split("icmp_seq=").nth(1)?.split(" ttl").next()?.parse().ok())
+                .collect();
+            numbers.sort_unstable();
+            ensure!(
+                numbers.len() > 200 && numbers.iter().copied().eq(1..=numbers.len()),
+                "pings were lost:\n{log}"
+            );
+            host.sh("weave options | grep '^nickname  *packaged'; weave options check; getent group weave")?;
+            ensure!(host.property("weave", "UnitFileState")? == "disabled");
+            host.sh("systemctl stop ping")?;
+
+            // A restart that fails is repeated, and the service keeps its options.
+            let taken = netns::inside(lab.host(1)?.netns(), || Ok(TcpListener::bind("127.0.0.1:7782")?))?;
+            host.sh("sed -i '/^#status-addr/{s/#//;s/6782/7782/}' /etc/weave/config.toml; ! weave restart")?;
+            drop(taken);
+            wait_for("the daemon", LIMIT, || {
+                host.sh("weave status | grep '(packaged)'").map(Some)
             })?;
-        }
-        let log = answers()?;
-        let mut numbers: Vec<usize> = log
-            .lines()
-            .filter_map(|line| line.split("icmp_seq=").nth(1)?.split(" ttl").next()?.parse().ok())
-            .collect();
-        numbers.sort_unstable();
-        ensure!(
-            numbers.len() > 200 && numbers.iter().copied().eq(1..=numbers.len()),
-            "pings were lost:\n{log}"
-        );
-        ensure!(host.sh("weave options")?.contains("--nickname=packaged"));
-        ensure!(host.property("weave", "UnitFileState")? == "disabled");
-        host.sh("systemctl stop ping")?;
 
-        // A restart that fails is repeated, and the service keeps its options.
-        let taken = netns::inside(lab.host(1)?.netns(), || Ok(TcpListener::bind("127.0.0.1:7782")?))?;
-        host.sh("sed -i 's/^{/{\"--status-addr\":[\"127.0.0.1:7782\"],/' /run/weave/weave-options.json; ! weave restart")?;
-        drop(taken);
-        wait_for("the daemon", LIMIT, || host.sh("weave status | grep '(packaged)'").map(Some))?;
-
-        // A removal keeps the data, and a purge leaves nothing. apt purges in these two steps.
-        host.sh("dpkg --remove weave; test -e /var/lib/weave/weave.redb; dpkg --purge weave")?;
-        let after = host.sh(INVENTORY)?;
-        ensure!(after == before, "before:\n{before}\nafter:\n{after}");
-        Ok(())
-    });
+            // A removal keeps the data, and a purge leaves nothing. apt purges in these two steps.
+            host.sh("dpkg --remove weave; test -e /var/lib/weave/weave.redb; dpkg --purge weave")?;
+            let after = host.sh(INVENTORY)?;
+            ensure!(after == before, "before:\n{before}\nafter:\n{after}");
+            Ok(())
+        });
 }
 
 #[test]

@@ -126,8 +126,8 @@ fn ipv6_is_off_until_it_is_asked_for_and_then_stays() {
             relaunch(&[])?;
             expect(&[&a6])?;
 
-            // Versions with IPv6 by default saved no prefix, so only the bridge tells it.
-            host.sh("echo {} | tee $WEAVE_RUN_DIR/weave-options.json > $WEAVE_DATA_DIR/weave-options.json")?;
+            // If the saved options are lost, the bridge tells the prefix.
+            host.sh("rm $WEAVE_RUN_DIR/weave-options.json $WEAVE_DATA_DIR/weave-options.json")?;
             relaunch(&[])?;
             expect(&[&a6])?;
 

@@ -12,6 +12,7 @@ mod cni;
 mod cni_edge_cases;
 mod cni_runtimes;
 mod compose;
+mod configuration;
 mod containment;
 mod disk;
 mod dns;

@@ -73,7 +73,7 @@ fn a_host_keeps_its_password_and_its_options() {
         check(relaunch(host, || Ok(()), &["--nickname=third"])?, "(third)")?;
         let saved = fs::read_to_string(data.join("weave-options.json"))?;
         ensure!(
-            saved.contains("--allow-mcast") && !saved.contains("--no-restart"),
+            saved.contains("allow-mcast") && !saved.contains("no-restart"),
             "{saved}"
         );
 
@@ -116,19 +116,12 @@ fn a_host_keeps_its_password_and_its_options() {
         host.weave(&["reset"])?.ok()?;
         check_open(relaunch(host, || Ok(()), &["--name=::1"])?)?;
 
-        // An earlier version saved no options. Its log shows whether it had a password.
+        // Without its saved options, nothing shows that the network was open.
         host.weave(&["stop"])?.ok()?;
         for folder in [&data, &run] {
             fs::remove_file(folder.join("weave-options.json"))?;
         }
-        fs::write(
-            run.join("weave.log"),
-            "INFO: Communication between peers via untrusted networks is encrypted.",
-        )?;
-        check_refused("had a password in its last run")?;
-        fs::remove_file(run.join("weave.log"))?;
-        let refusal = host.weave(&["launch", "--resume"])?.fails_with(1)?;
-        ensure!(refusal.contains("may have had a password"), "{refusal}");
+        host.weave(&["launch", "--resume"])?.fails_with(78)?;
         let refusal = host
             .weave(&["launch", "--resume", "--no-password"])?
             .fails_with(1)?;

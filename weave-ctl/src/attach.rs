@@ -132,7 +132,7 @@ fn print(changed: &Changed) {
 
 /// MTU from `WEAVE_MTU`; 0 stands for the bridge's MTU.
 fn mtu(env: &Env) -> Result<u32, Failure> {
-    match env.mtu.as_deref() {
+    match env.mtu() {
         None | Some("auto") => Ok(0),
         Some(text) => text
             .parse()

@@ -1,8 +1,10 @@
 //! Settings from environment variables (cli.md 2).
 
+use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 
+use weave_config::{Layer, VARIABLES};
 use weave_docker::tls;
 use weave_mesh::crypto::Password;
 use weave_types::paths::{Paths, absolute};
@@ -33,12 +35,10 @@ pub struct Env {
     pub http_addr: String,
     /// Whether `WEAVE_HTTP_ADDR` differs from the default address.
     http_addr_is_custom: bool,
-    /// `WEAVE_STATUS_ADDR`: read-only API; empty disables it.
-    pub status_addr: String,
-    /// `WEAVE_PORT`.
-    pub port: Option<String>,
-    /// `WEAVE_MTU`.
-    pub mtu: Option<String>,
+    /// `WEAVE_CONFIG`: path of the configuration file.
+    pub config_file: PathBuf,
+    /// Those of [`VARIABLES`] that are set.
+    variables: BTreeMap<&'static str, String>,
     /// `WEAVE_PASSWORD`; empty for no password.
     pub password: Password,
     /// Whether `WEAVE_NO_FASTDP` is set.
@@ -173,9 +173,11 @@ impl Env {
         Self {
             http_addr_is_custom: http_addr != HTTP_ADDR,
             http_addr,
-            status_addr: lookup("WEAVE_STATUS_ADDR").unwrap_or_else(|| "127.0.0.1:6782".to_owned()),
-            port: set("WEAVE_PORT"),
-            mtu: set("WEAVE_MTU"),
+            config_file: path("WEAVE_CONFIG", weave_config::file::DEFAULT_PATH),
+            variables: VARIABLES
+                .into_iter()
+                .filter_map(|(name, _)| Some((name, lookup(name)?)))
+                .collect(),
             password: Password::new(or(PASSWORD, "").into_bytes()),
             no_fastdp: set("WEAVE_NO_FASTDP").is_some(),
             docker_host: set("DOCKER_HOST"),
@@ -212,6 +214,19 @@ impl Env {
         if let Some(http_addr) = http_addr.filter(|_| !self.http_addr_is_custom) {
             self.http_addr = http_addr;
         }
+    }
+
+    /// Returns the options that variables set.
+    pub(super) fn layer(&self) -> Result<Layer, weave_config::Error> {
+        Layer::from_variables(|name| self.variables.get(name).cloned())
+    }
+
+    /// Returns the value of `WEAVE_MTU`.
+    pub(super) fn mtu(&self) -> Option<&str> {
+        self.variables
+            .get("WEAVE_MTU")
+            .map(String::as_str)
+            .filter(|text| !text.is_empty())
     }
 
     /// Creates a client for the daemon.

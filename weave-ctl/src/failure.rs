@@ -91,6 +91,12 @@ impl From<weave_endpoints::Error> for Failure {
     }
 }
 
+impl From<weave_config::Error> for Failure {
+    fn from(error: weave_config::Error) -> Self {
+        Self::error(error)
+    }
+}
+
 impl From<weave_net::NetError> for Failure {
     fn from(error: weave_net::NetError) -> Self {
         let for_people = "There is no such interface of weave on this host; 'weave ps' lists them.";

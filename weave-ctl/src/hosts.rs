@@ -36,7 +36,7 @@ pub(crate) struct InviteArgs {
     /// Number of hosts that can join with the token
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     uses: u32,
-    /// Time for which the token is valid, in s, m or h
+    /// Time for which the token is valid, such as 30m or 7d
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = duration)]
     expires: Duration,
     /// Address or name at which the other host reaches this one; can be repeated [default: this host's addresses]
@@ -153,14 +153,12 @@ fn read_recovery_key(file: Option<&Path>) -> Result<SecretKey, Failure> {
 }
 
 /// Returns the addresses at which other machines may reach this one, IPv4 first.
-async fn own_addresses(env: &Env, options: &saved::Values, port: u16) -> Result<Vec<String>, Failure> {
+async fn own_addresses(env: &Env, only: Option<std::net::IpAddr>, port: u16) -> Result<Vec<String>, Failure> {
     let nl = Netlink::current().await?;
     let links = nl.links().await?;
     let weave = links.iter().find(|link| link.name == env.bridge);
     let bridges = container_bridges(&links, &env.docker_bridge).chain(weave);
     let internal = Vec::from_iter(bridges.map(|bridge| bridge.index));
-    let only = options.get("--host").and_then(|values| values.last());
-    let only = only.and_then(|text| text.parse::<std::net::IpAddr>().ok());
     let mut all = Vec::from_iter(underlay::addresses(&nl).await?);
     all.retain(|(index, ip)| match only.filter(|only| !only.is_unspecified()) {
         Some(only) => only == *ip,
@@ -189,7 +187,7 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
     let (network, port) = network(&client).await?;
     let options = saved::read(&env.paths)?.unwrap_or_default();
     let addresses = match args.address.is_empty() {
-        true => own_addresses(env, &options, port).await?,
+        true => own_addresses(env, options.config()?.host, port).await?,
         false => args.address,
     };
     let are_valid =
@@ -206,7 +204,7 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
         issuer: issuer?.fingerprint(),
         secret: Hex(weave_mesh::secrets::fresh()),
         addresses,
-        settings: saved::shared(&options),
+        settings: options.shared(),
     };
     let (id, uses, is_admin) = (token.id(), args.uses, args.admin);
     let request = TrustRequest::Invite {

@@ -142,6 +142,7 @@ impl Command {
             Self::Launch(args) => args.is_daemon(env),
             Self::Cni(_) | Self::Completion(_) | Self::Man(_) | Self::Setup(_) | Self::Version(_) => true,
             Self::Kube(_) => true,
+            Self::Options(args) => args.is_about_a_file(),
             Self::Env(args) => args.restore,
             _ => false,
         }
@@ -200,7 +201,7 @@ fn run(args: &[String], mut env: Env) -> Outcome {
     let args = if env.local { &args[1..] } else { args };
     let name = args.first().map(String::as_str);
     let is_running = || weave_daemon::lock::Lock::holder(&env.paths.run_dir).is_some();
-    if !matches!(name, Some("launch" | "join")) && (name != Some("init") || is_running()) {
+    if name != Some("launch") && (!matches!(name, Some("init" | "join")) || is_running()) {
         env.follow_daemon();
     }
     match name {
@@ -248,34 +249,26 @@ fn removed(name: &str) -> Failure {
 
 fn parse(args: &[String]) -> Result<Command, Failure> {
     let name = args.first().map_or("", String::as_str);
-    let args = match name {
-        "launch" => launch::normalised(args),
-        _ => args.to_vec(),
+    let takes_options = matches!(name, "launch" | "init" | "join");
+    let args = if takes_options {
+        launch::normalised(args)
+    } else {
+        args.to_vec()
     };
-    let mut command = Command::command().mut_subcommand("launch", launch::with_other_flags);
+    let mut command = Command::command();
     if command.find_subcommand(name).is_none() {
         let hint = suggestion(command.try_get_matches_from_mut(["weave", name]).err().as_ref());
         return Err(Failure::usage(&format!("Unknown weave command '{name}'\n{hint}")));
     }
     let parsed = command
         .try_get_matches_from_mut(std::iter::once("weave".to_owned()).chain(args))
-        .and_then(|matches| {
-            let mut parsed = Command::from_arg_matches(&matches)?;
-            if let Command::Launch(launch) = &mut parsed
-                && let Some(matches) = matches.subcommand_matches("launch")
-                && let Some(definition) = command.find_subcommand("launch")
-            {
-                launch.other = launch::find(matches);
-                launch.given = launch::saved::given(definition, matches);
-            }
-            Ok(parsed)
-        });
+        .and_then(|matches| Command::from_arg_matches(&matches));
     parsed.map_err(|e| match e.kind() {
         clap::error::ErrorKind::DisplayHelp => {
             let _ = e.print();
             Failure::silent(0)
         }
-        _ if name == "launch" => launch::flag_error(&e),
+        _ if takes_options => launch::flag_error(&e, name),
         _ => {
             // The parser's own usage text is cut off; `Failure::usage` appends this program's.
             let rendered = e.render().to_string();

@@ -1,16 +1,20 @@
-//! `weave options` (cli.md 4.15): shows and changes the options that `weave launch` has saved.
+//! `weave options` (cli.md 4.15): shows, checks and changes this host's configuration.
 
 use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use weave_config::{Origin, file};
 use weave_daemon::options::LaunchOptions;
 use weave_docker::options::Run;
 use weave_report::Report;
+use weave_types::table;
 
-use super::launch::saved::{self, IPV6_PREFIX, NO_PREFIX, NOT_SAVED, Values};
+use super::launch::layers::Layers;
+use super::launch::{Flags, saved};
 use super::restart::{self, Running};
 use super::terminal::Terminal;
-use super::{Command, Env, Failure, Outcome, block_on, launch, need_root, note, out};
+use super::{Env, Failure, Outcome, block_on, launch, need_root, note, out};
 
 /// Time within which everything must work again after a change, and the interval between two checks.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -18,27 +22,35 @@ const RECOVERY_POLL: Duration = Duration::from_millis(200);
 /// Time limit for one report of the daemon.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Show and change the options with which this host was launched
+/// Show, check and change the configuration of this host
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Without a command, the saved options are printed, one per line. A change restarts the daemon like\n\
-    'weave restart'. If the daemon does not start, or loses other hosts, it gets the old options again.\n\n\
-    Examples:\n  weave options\n  weave options set --log-level=debug --ipv6\n  weave options unset --log-level"
+    args_conflicts_with_subcommands = true,
+    after_help = "Without a command, prints each value and where it comes from. 'set' and 'unset' restart the daemon.\n\
+    If it does not start, or loses other hosts, it gets the old options again.\n\n\
+    Examples:\n  weave options\n  weave options check new.toml\n  weave options set --log-level=debug --ipv6\n  weave options unset log-level"
 )]
 pub(crate) struct OptionsArgs {
     #[command(subcommand)]
-    change: Option<Change>,
+    action: Option<Action>,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum Change {
-    /// Add or replace options
-    Set {
-        /// Options as for 'weave launch'
-        #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
-        options: Vec<String>,
+enum Action {
+    /// Validate a configuration file
+    Check {
+        /// [default: /etc/weave/config.toml, or WEAVE_CONFIG]
+        file: Option<PathBuf>,
     },
-    /// Return options to their defaults
+    /// Print a configuration file that describes every option
+    Template,
+    /// Override options of the file, with the flags of 'weave launch'
+    #[command(mut_args = |arg| arg.hide(true), arg_required_else_help = true, override_usage = "weave options set --NAME[=VALUE]...")]
+    Set(Flags),
+    /// Remove overrides, so that the file or the default applies
     Unset {
         /// Names of options
         #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
@@ -46,33 +58,136 @@ enum Change {
     },
 }
 
+impl OptionsArgs {
+    /// Returns whether the command needs no daemon.
+    pub(super) fn is_about_a_file(&self) -> bool {
+        matches!(self.action, Some(Action::Check { .. } | Action::Template))
+    }
+}
+
 pub(super) fn options(args: OptionsArgs, env: &Env) -> Outcome {
+    match args.action {
+        None => show(&args, env),
+        Some(Action::Check { file }) => check(file.as_deref(), env),
+        Some(Action::Template) => {
+            out(&file::template());
+            Ok(())
+        }
+        Some(Action::Set(flags)) => change(env, |layers| set(layers, flags)),
+        Some(Action::Unset { names }) => change(env, |layers| {
+            names.iter().try_for_each(|name| unset(layers, name))
+        }),
+    }
+}
+
+/// Prints the configuration of the last start, or of the first one to come. Options that are set come first.
+fn show(args: &OptionsArgs, env: &Env) -> Outcome {
     need_root()?;
+    let saved = saved::read(&env.paths)?;
+    let layers = match &saved {
+        Some(layers) => layers.clone(),
+        None => Layers::current(env)?,
+    };
+    let effective = layers.effective();
+    if args.json {
+        out(&(serde_json::to_string_pretty(&effective).map_err(Failure::error)? + "\n"));
+    } else {
+        let mut entries = Vec::from_iter(effective.entries);
+        entries.sort_by_key(|(_, entry)| entry.origin == Origin::Default);
+        let rows = entries.into_iter().map(|(key, entry)| {
+            let value = entry.text();
+            [
+                key,
+                if value.is_empty() { "-".to_owned() } else { value },
+                entry.origin.to_string(),
+            ]
+        });
+        out(&table::render(["OPTION", "VALUE", "SOURCE"], rows));
+    }
+    if saved.is_none() {
+        note(&format!(
+            "No options are saved on this host. {}",
+            crate::advice::how_to_start()
+        ));
+        return Ok(());
+    }
+    report_pending(&launch::with_current_file(&layers, env)?, &layers);
+    Ok(())
+}
+
+/// Tells what of the file is not in effect.
+fn report_pending(wanted: &Layers, running: &Layers) {
+    for line in wanted.overridden() {
+        note(&line);
+    }
+    let changes = wanted.changes_since(running).describe();
+    if !changes.is_empty() {
+        note(&format!(
+            "NOTE: the file differs from what weave was started with. 'weave restart' applies {changes}"
+        ));
+    }
+}
+
+fn check(path: Option<&Path>, env: &Env) -> Outcome {
+    if path.is_none() {
+        file::load(&env.config_file)?;
+    }
+    let path = path.unwrap_or(&env.config_file);
+    // Only root can compare the file with what this host has.
+    let running = saved::read(&env.paths).ok().flatten();
+    let wanted = Layers {
+        file: file::read(path)?,
+        ..running.clone().unwrap_or_default()
+    };
+    launch::checked(&wanted, env)?;
+    // A line that is overridden now counts again after `options unset`.
+    let mut unshadowed = wanted.clone();
+    unshadowed
+        .managed
+        .entries
+        .retain(|key, _| wanted.file.value(key).is_none());
+    unshadowed
+        .given
+        .entries
+        .retain(|key, _| wanted.file.value(key).is_none());
+    launch::checked(&unshadowed, env)?;
+    if let Some(running) = &running {
+        wanted.check_change(running)?;
+        report_pending(&wanted, running);
+    }
+    out(&format!("{} is valid.\n", path.display()));
+    Ok(())
+}
+
+/// Edits the configuration, and restarts the daemon with it. Goes back if that breaks anything.
+fn change(env: &Env, edit: impl FnOnce(&mut Layers) -> Outcome) -> Outcome {
     let paths = &env.paths;
-    let lock = args.change.as_ref().map(|_| restart::lock(env)).transpose()?;
+    let lock = restart::lock(env)?;
     let old = saved::read(paths)?.ok_or_else(|| {
         failure!(
             "no options are saved on this host. {}",
             crate::advice::how_to_start()
         )
     })?;
-    let Some((change, lock)) = args.change.zip(lock) else {
-        out(&words(&old).map(|word| word + "\n").collect::<String>());
-        return Ok(());
-    };
-    let new = changed(old.clone(), change)?;
-    let checked = launch::checked(parse(words(&new).collect())?, env)?;
-    let mut unusable = weave_daemon::unusable_values(&checked).into_iter();
-    if let Some((_, why)) = unusable.find(|(flag, _)| new.get(*flag) != old.get(*flag)) {
-        return Err(Failure::error(why));
+    let mut new = launch::with_current_file(&old, env)?;
+    let pending = new.changes_since(&old).describe();
+    if !pending.is_empty() {
+        // Going back would not undo them.
+        bail!(
+            "{} has changes that are not applied yet ({pending}): run 'weave restart' first",
+            env.config_file.display()
+        );
     }
+    edit(&mut new)?;
+    new.check_change(&old)?;
+    let checked = launch::checked(&new, env)?;
     launch::check_tls(&checked.proxy, &checked.docker_api)?;
     let running = Running::find(env)?;
     if matches!(running, Running::Service) && !launch::service::uses_saved_options(&paths.run_dir) {
         bail!("the options of this host are in /etc/default/weave: edit that file, and run 'weave restart'");
     }
-    let apply = |values| {
-        saved::write(paths, values).map_err(|error| failure!("cannot save the options: {error}"))?;
+    let apply = |layers| {
+        saved::write(paths, layers)?;
         running.replace(env, &lock)
     };
     let needed = working(env, &checked).unwrap_or_default();
@@ -83,8 +198,7 @@ pub(super) fn options(args: OptionsArgs, env: &Env) -> Outcome {
         bail!("weave runs with its previous options.");
     }
     if Terminal::from_process().is_terminal {
-        let words = Vec::from_iter(words(&new)).join(" ");
-        out(&format!("weave has restarted with {words}\n"));
+        out("weave has restarted with the new options.\n");
     }
     Ok(())
 }
@@ -134,64 +248,47 @@ fn wait_until_working(needed: &BTreeSet<String>, env: &Env, options: &LaunchOpti
     Ok(())
 }
 
-fn changed(mut values: Values, change: Change) -> Result<Values, Failure> {
-    match change {
-        Change::Set { options } => {
-            let names = options.iter().filter(|word| word.starts_with('-'));
-            names
-                .map(|word| word.split('=').next().unwrap_or_default())
-                .try_for_each(check_changeable)?;
-            let args = parse(options)?;
-            if args.has_peers() {
-                bail!("write options as --name=value. For peers, use 'weave connect' and 'weave forget'");
-            }
-            args.other.notes.iter().for_each(|line| note(line));
-            args.other.refused.map_or(Ok(()), |why| bail!("{why}"))?;
-            values.extend(args.given);
-        }
-        Change::Unset { names } => {
-            for mut name in names {
-                if !name.starts_with('-') {
-                    name.insert_str(0, "--");
-                }
-                check_changeable(&name)?;
-                if ["--ipv6", IPV6_PREFIX].contains(&name.as_str()) {
-                    values.insert(IPV6_PREFIX.to_owned(), vec![NO_PREFIX.to_owned()]);
-                } else if values.remove(&name).is_none() {
-                    bail!("{name} is not set; 'weave options' lists the options that are");
-                }
-            }
-        }
+fn set(layers: &mut Layers, flags: Flags) -> Outcome {
+    for line in &flags.other.notes {
+        note(line);
     }
-    Ok(values)
+    if let Some(why) = flags.other.refused {
+        bail!("{why}");
+    }
+    for (key, entry) in flags.layer.entries {
+        check_changeable(&key)?;
+        layers.given.entries.insert(key, entry);
+    }
+    Ok(())
 }
 
-fn check_changeable(name: &str) -> Outcome {
-    let why = match name {
-        _ if name.contains("password") => {
-            "use 'weave password change', or 'weave stop' and 'weave launch --resume'"
-        }
-        "--host-key" => "use 'weave stop' and 'weave launch --resume'",
-        "--data-dir" | "--name" | "--ipalloc-range" | "--iprange" => {
-            "this host would lose its addresses; run 'weave reset', and give it to 'weave init' or 'weave join'"
-        }
-        _ if NOT_SAVED.contains(&name) => "it concerns one launch only",
+fn unset(layers: &mut Layers, name: &str) -> Outcome {
+    let key = match weave_config::key_of(name).map_err(Failure::error)? {
+        "ipv6" => "ipalloc-range6",
+        key => key,
+    };
+    check_changeable(key)?;
+    if layers.given.entries.remove(key).is_some() {
+        return Ok(());
+    }
+    if let Some(entry) = layers.file.entries.get(key) {
+        bail!(
+            "{name} is set in {}: remove it there, and run 'weave restart'",
+            entry.origin
+        );
+    }
+    if layers.cluster.entries.remove(key).is_none() {
+        bail!("{name} is not set; 'weave options' lists the options that are");
+    }
+    Ok(())
+}
+
+fn check_changeable(key: &str) -> Outcome {
+    let advice = match key {
+        "password-file" => "use 'weave password change', or 'weave stop' and 'weave launch --resume'",
+        "host-key" => "use 'weave stop' and 'weave launch --resume'",
+        "token-file" => "give it to 'weave join'",
         _ => return Ok(()),
     };
-    Err(failure!("{name} cannot be changed here: {why}"))
-}
-
-fn parse(options: Vec<String>) -> Result<launch::LaunchArgs, Failure> {
-    match crate::parse(&[vec!["launch".to_owned()], options].concat())? {
-        Command::Launch(args) => Ok(*args),
-        _ => Err(Failure::silent(1)),
-    }
-}
-
-/// Returns the options that the user has chosen, as arguments of `weave launch`.
-fn words(values: &Values) -> impl Iterator<Item = String> {
-    values
-        .iter()
-        .filter(|(name, values)| !saved::requires_key(name, values))
-        .flat_map(|(name, values)| values.iter().map(move |value| format!("{name}={value}")))
+    Err(failure!("--{key} cannot be changed here: {advice}"))
 }

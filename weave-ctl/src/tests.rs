@@ -134,9 +134,7 @@ fn superfluous_arguments_are_ignored() {
 
 #[test]
 fn the_definition_is_consistent() {
-    Command::command()
-        .mut_subcommand("launch", launch::with_other_flags)
-        .debug_assert();
+    Command::command().debug_assert();
 }
 
 #[test]
@@ -149,7 +147,8 @@ fn the_specification_names_every_command_and_option() {
         .flat_map(|one| std::iter::once(one).chain(one.get_subcommands()));
     let options = commands
         .flat_map(clap::Command::get_arguments)
-        .filter(|arg| !arg.is_hide_set());
+        // The options of the configuration have headings, and are in the generated reference.
+        .filter(|arg| !arg.is_hide_set() && arg.get_help_heading().is_none());
     let mut missing: Vec<String> = options
         .filter_map(|arg| Some(format!("--{}", arg.get_long()?)))
         .collect();
@@ -164,7 +163,7 @@ fn launch_accepts_all_documented_options() {
     let text = include_str!("../../docs/commands.md");
     let (_, table) = text.split_once("## Options of launch").unwrap();
     let (table, _) = table.split_once("\n## ").unwrap();
-    let command = Command::command().mut_subcommand("launch", launch::with_other_flags);
+    let command = Command::command();
     let launch = command.find_subcommand("launch").unwrap();
     let known: BTreeSet<&str> = launch
         .get_arguments()

@@ -206,6 +206,11 @@ impl Host {
         self.state.join("run")
     }
 
+    /// `WEAVE_CONFIG` of this host. The file exists only if a test writes it.
+    pub fn config_file(&self) -> PathBuf {
+        self.state.join("config.toml")
+    }
+
     /// `WEAVE_DATA_DIR` of this host.
     pub fn data_dir(&self) -> PathBuf {
         self.state.join("data")
@@ -254,6 +259,7 @@ impl Host {
             .env("WEAVE_RUN_DIR", self.run_dir())
             .env("WEAVE_DATA_DIR", self.data_dir())
             .env("WEAVE_BPF_DIR", &self.pins)
+            .env("WEAVE_CONFIG", self.config_file())
             .env("WEAVE_PLUGIN_DIR", self.state.join("docker/plugins"))
             // The host must not use the firewalld of this machine.
             .env(

@@ -25,7 +25,7 @@ pub(crate) fn docker_settings(options: &LaunchOptions) -> weave_docker::service:
         api: options.docker_api.clone(),
         plugin: options.plugin.clone(),
         proxy: options.proxy.clone(),
-        bridge: options.docker_bridge.clone(),
+        bridge: options.config.docker_bridge.clone(),
         managed: options.managed,
         standby: options.standby,
         paths: options.paths.clone(),
@@ -41,13 +41,13 @@ impl Containers {
         docker: Prepared,
     ) -> Self {
         let settings = Settings {
-            bridge: options.bridge.clone(),
+            bridge: options.config.weave_bridge.clone(),
             default_subnet: options.ipam.as_ref().map(|ipam| ipam.default_subnet),
             ipv6: options.ipv6(),
             domain: options.dns.as_ref().map(|dns| dns.domain.clone()),
             is_dns_address_chosen: options.dns.as_ref().is_some_and(|dns| dns.listen.is_some()),
             is_kubernetes: options.policy.kubernetes,
-            allows_ip_annotation: options.ip_annotation,
+            allows_ip_annotation: options.config.ip_annotation,
             follows_docker: !options.docker_api.is_empty(),
         };
         let dns = control.dns.clone();

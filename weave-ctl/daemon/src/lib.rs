@@ -26,6 +26,6 @@ pub mod standby;
 mod start;
 pub mod watchdog;
 
-pub use option_warnings::{absent_addresses, absent_resolv_conf, unusable_values};
+pub use option_warnings::{AbsentAddress, absent_addresses, absent_resolv_conf, unusable_values};
 pub use start::{STOP_FILE, check_options, raise_file_limit, run};
 pub use weave_store as store;

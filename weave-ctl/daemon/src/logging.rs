@@ -1,4 +1,4 @@
-//! Log format of Weave Net: `INFO: 2026/01/31 12:00:00.000000 message` (cli.md 5).
+//! The log: Weave Net's lines, `INFO: 2026/01/31 12:00:00.000000 message` (cli.md 5), or one JSON object per line.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -6,13 +6,17 @@ use std::io;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Instant, SystemTime};
 
+use serde_json::{Map, Value, json};
 use tracing::callsite::Identifier;
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
+use tracing::span::{Attributes, Id};
 use tracing::{Event, Metadata, Subscriber};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
+use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 use tracing_subscriber::registry::LookupSpan;
+use weave_config::LogFormat;
 use weave_mesh::sanitize::{STRANGER, printable};
 use weave_types::calendar;
 
@@ -23,6 +27,7 @@ const MAX_LENGTH: usize = 2048;
 
 /// Formatter that suppresses frequent lines, so that they do not fill the disk. Debug lines are never suppressed.
 struct LineFormatter {
+    format: LogFormat,
     limiter: Mutex<LogLimiter>,
     /// Budget of each log statement of the program.
     budgets: Mutex<HashMap<Identifier, Budget>>,
@@ -63,7 +68,7 @@ where
 {
     fn format_event(
         &self,
-        _: &FmtContext<'_, S, N>,
+        context: &FmtContext<'_, S, N>,
         mut writer: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
@@ -75,47 +80,115 @@ where
         };
         let mut fields = Fields::default();
         event.record(&mut fields);
-        // Keeps each event on one line, even if a peer sent a text with line breaks.
-        let line = format!(" {}{}", fields.message, fields.others).replace(['\n', '\r'], " | ");
-        let mut line = printable(line.as_bytes()).into_owned();
-        line.truncate(line.floor_char_boundary(MAX_LENGTH));
+        let Fields(mut fields) = fields;
+        let message = fields.remove("message").as_ref().map(plain).unwrap_or_default();
+        let mut spans = Vec::new();
+        for span in context.event_scope().into_iter().flatten() {
+            spans.insert(0, span.name());
+            for (name, value) in span
+                .extensions()
+                .get::<Fields>()
+                .into_iter()
+                .flat_map(|fields| &fields.0)
+            {
+                fields.entry(name).or_insert_with(|| value.clone());
+            }
+        }
+        let line = text_line(&message, &fields);
         let Some(remarks) = self.admit(event.metadata(), &line) else {
             return Ok(());
         };
-        let time = calendar::log_time(SystemTime::now());
-        writeln!(writer, "{level}: {time}{line}{remarks}")
+        match self.format {
+            LogFormat::Text => writeln!(
+                writer,
+                "{level}: {} {line}{remarks}",
+                calendar::log_time(SystemTime::now())
+            ),
+            LogFormat::Json => {
+                let object = json!({
+                    "time": calendar::rfc3339(SystemTime::now()),
+                    "level": event.metadata().level().as_str(),
+                    "target": event.metadata().target(),
+                    "message": message + &remarks,
+                    "spans": spans,
+                    "fields": fields,
+                });
+                writeln!(writer, "{object}")
+            }
+        }
     }
 }
 
-#[derive(Default)]
-struct Fields {
-    message: String,
-    others: String,
+/// Returns `MESSAGE: ERROR NAME=VALUE…`.
+fn text_line(message: &str, fields: &Map<String, Value>) -> String {
+    let mut line = message.to_owned();
+    if let Some(error) = fields.get("error") {
+        line += &format!(": {}", plain(error));
+    }
+    for (name, value) in fields.iter().filter(|(name, _)| *name != "error") {
+        line += &format!(" {name}={}", plain(value));
+    }
+    line.truncate(line.floor_char_boundary(MAX_LENGTH));
+    line
 }
 
+fn plain(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+}
+
+/// Fields of an event or a span.
+#[derive(Default)]
+struct Fields(Map<String, Value>);
+
 impl Visit for Fields {
+    fn record_str(&mut self, field: &Field, value: &str) {
+        // Keeps each event on one line, even if a peer sent a text with line breaks.
+        let mut text = printable(value.replace(['\n', '\r'], " | ").as_bytes()).into_owned();
+        text.truncate(text.floor_char_boundary(MAX_LENGTH));
+        self.0.insert(field.name().to_owned(), text.into());
+    }
+
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        if field.name() == "message" {
-            self.message = format!("{value:?}");
-        } else {
-            self.others.push_str(&format!(" {}={value:?}", field.name()));
+        self.record_str(field, &format!("{value:?}"));
+    }
+
+    fn record_u64(&mut self, field: &Field, value: u64) {
+        self.0.insert(field.name().to_owned(), value.into());
+    }
+
+    fn record_bool(&mut self, field: &Field, value: bool) {
+        self.0.insert(field.name().to_owned(), value.into());
+    }
+}
+
+/// Keeps the [`Fields`] of each span for the events inside it.
+struct SpanFields;
+
+impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for SpanFields {
+    fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
+        let mut fields = Fields::default();
+        attributes.record(&mut fields);
+        if let Some(span) = context.span(id) {
+            span.extensions_mut().insert(fields);
         }
     }
 }
 
 /// Starts logging to standard error.
-pub(crate) fn init(level: LevelFilter) {
+pub(crate) fn init(level: LevelFilter, format: LogFormat) {
     let subscriber = tracing_subscriber::fmt()
         // Internal errors would go to standard error too, and panic when the log's disk is full.
         .log_internal_errors(false)
         .event_format(LineFormatter {
+            format,
             limiter: Mutex::default(),
             budgets: Mutex::default(),
             started: Instant::now(),
         })
         .with_writer(io::stderr)
         .with_max_level(level)
-        .finish();
+        .finish()
+        .with(SpanFields);
     // Fails if a test starts a second daemon in one process.
     let _ = tracing::subscriber::set_global_default(subscriber);
 }

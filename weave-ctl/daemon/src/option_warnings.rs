@@ -8,10 +8,9 @@ use weave_types::usable::{self, Checked};
 
 use crate::options::LaunchOptions;
 
-/// Returns the options whose values cannot work, each with a message. A launch that is given such a value fails. One
-/// that an earlier version has saved is only reported, because the host must come back after an update.
+/// Returns the options whose values cannot work, each with a message.
 #[must_use]
-pub fn unusable_values(options: &LaunchOptions) -> Vec<(&'static str, String)> {
+pub fn unusable_values(options: &LaunchOptions) -> Vec<String> {
     let listeners = |list: &str| list.split(',').try_for_each(usable::listener);
     let hosts = |subnets: &weave_types::trusted::TrustedSubnets| {
         let mut subnets = subnets.texts().filter_map(|text| network(&text));
@@ -28,24 +27,31 @@ pub fn unusable_values(options: &LaunchOptions) -> Vec<(&'static str, String)> {
         ("--ipalloc-range", ipam.map(|ipam| usable::pool(ipam.range))),
         ("--ipalloc-default-subnet", subnet.map(usable::pool)),
         ("--ipalloc-range6", prefix.map(usable::subnet)),
-        ("--host", options.host.map(usable::host_or_all)),
+        ("--host", options.config.host.map(usable::host_or_all)),
         ("--dns-listen-address", dns.map(|at| listeners(&at.to_string()))),
-        ("--http-addr", Some(listeners(&options.http_addr))),
-        ("--status-addr", Some(listeners(&options.status_addr))),
-        ("--metrics-addr", Some(listeners(&options.metrics_addr))),
+        ("--http-addr", Some(listeners(&options.config.http_addr))),
+        ("--status-addr", Some(listeners(&options.config.status_addr))),
+        ("--metrics-addr", Some(listeners(&options.config.metrics_addr))),
         ("-H", Some(proxy.try_for_each(usable::listener))),
         ("--trusted-subnets", Some(hosts(&options.trusted_subnets))),
         ("--peers-behind", Some(hosts(&options.peers_behind))),
         ("--rekey-after", Some(usable::interval(options.key_lifetime.age))),
     ];
-    let message =
-        |(flag, checked): (_, Option<Checked>)| Some((flag, format!("{flag}: {}", checked?.err()?)));
+    let message = |(flag, checked): (_, Option<Checked>)| Some(format!("{flag}: {}", checked?.err()?));
     all.into_iter().filter_map(message).collect()
+}
+
+/// Address in an option that is not assigned to this host.
+#[derive(Debug, thiserror::Error)]
+#[error("this host has no address {ip} yet ({flag}): nobody can connect there")]
+pub struct AbsentAddress {
+    pub flag: &'static str,
+    pub ip: IpAddr,
 }
 
 /// Returns one warning for each option whose listen address is not assigned to this host.
 #[must_use]
-pub fn absent_addresses(options: &LaunchOptions) -> Vec<String> {
+pub fn absent_addresses(options: &LaunchOptions) -> Vec<AbsentAddress> {
     let ips = |list: &str| -> Vec<IpAddr> {
         let parsed = list
             .split(',')
@@ -54,18 +60,18 @@ pub fn absent_addresses(options: &LaunchOptions) -> Vec<String> {
     };
     let dns = options.dns.as_ref().and_then(|dns| dns.listen);
     let all = [
-        ("--host", options.host.into_iter().collect()),
+        ("--host", options.config.host.into_iter().collect()),
         (
             "--dns-listen-address",
             dns.iter().map(|at| (*at.ip()).into()).collect(),
         ),
-        ("--http-addr", ips(&options.http_addr)),
-        ("--status-addr", ips(&options.status_addr)),
-        ("--metrics-addr", ips(&options.metrics_addr)),
+        ("--http-addr", ips(&options.config.http_addr)),
+        ("--status-addr", ips(&options.config.status_addr)),
+        ("--metrics-addr", ips(&options.config.metrics_addr)),
     ];
-    let absent = all.into_iter().flat_map(|(flag, ips): (&str, Vec<IpAddr>)| {
+    let absent = all.into_iter().flat_map(|(flag, ips): (_, Vec<IpAddr>)| {
         let absent = ips.into_iter().filter(|ip| is_absent(*ip));
-        absent.map(move |ip| format!("this host has no address {ip} yet ({flag}): nobody can connect there"))
+        absent.map(move |ip| AbsentAddress { flag, ip })
     });
     absent.collect()
 }

@@ -1,13 +1,13 @@
 //! Validated launch options of the daemon.
 
-use std::net::{IpAddr, SocketAddrV4};
+use std::net::SocketAddrV4;
 use std::path::PathBuf;
-use std::str::FromStr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use weave_dns::server::PORT;
 pub use weave_docker::options::{PluginOptions, ProxyOptions, Run};
-pub use weave_host::policy::{Options as PolicyOptions, POLICY_DIR};
+pub use weave_host::policy::Options as PolicyOptions;
 use weave_ipam::mode::InitMode;
 use weave_mesh::crypto::Password;
 use weave_net::firewall::Traffic;
@@ -21,20 +21,20 @@ use weave_types::trusted::TrustedSubnets;
 
 use crate::saved_password::SavedPassword;
 
-/// All launch options.
+/// The configuration, and what a launch derives from it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LaunchOptions {
+    /// Options as the user has set them. Those that need no further parsing are only here.
+    pub config: Arc<weave_config::Config>,
+    /// Reason why the configuration file is refused, if the daemon runs with its last valid content.
+    pub file_error: Option<String>,
     /// Peer name; `None` to derive it from the bridge or the machine (control.md 8.2).
     pub name: Option<PeerName>,
     /// Nickname; defaults to the host name.
     pub nickname: String,
-    /// Listen address of the mesh; `None` for all addresses.
-    pub host: Option<IpAddr>,
-    /// TCP port of the mesh. The overlays use the same and the next UDP port.
-    pub port: u16,
     /// Initial peers as the user wrote them.
     pub peers: Vec<String>,
-    /// Use the saved peers; `peers` is then empty.
+    /// Use the saved peers, and those of the configuration.
     pub resume: bool,
     /// Whether a supervisor restarts the daemon with the same options.
     pub managed: bool,
@@ -42,41 +42,16 @@ pub struct LaunchOptions {
     pub launch: Option<String>,
     /// Whether a standby process holds the sockets, and answers Docker while the daemon is not running.
     pub standby: bool,
-    /// Connect to peers that other peers report.
-    pub discovery: bool,
-    /// Maximum number of connections; 0 for no limit.
-    pub conn_limit: usize,
-    /// Name of the weave bridge.
-    pub bridge: String,
-    pub mtu: Mtu,
     /// Back end of the fast path.
     pub datapath: weave_overlay::backend::Choice,
     /// XDP mode on underlay interfaces.
     pub xdp: XdpPolicy,
-    /// Disable the fast path.
-    pub no_fastdp: bool,
-    /// Drop frames that containers send from addresses not assigned to them.
-    pub spoof_check: bool,
-    /// Give new containers veth pairs, even if the kernel has netkit.
-    pub no_netkit: bool,
-    /// Give packets between hosts the DSCP of the containers' packets.
-    pub copy_dscp: bool,
-    /// Pass all packets of the fast path through the host's stack.
-    pub no_direct: bool,
-    /// Let pods choose their addresses by an annotation.
-    pub ip_annotation: bool,
-    /// Other hosts may ask for flows and probes, although the network has no password.
-    pub allow_inspection: bool,
     /// Use the password in the Secret of the Kubernetes cluster.
     pub follows_secret: bool,
     /// Network policy.
     pub policy: PolicyOptions,
-    /// Whether encrypted connections use sleeve only.
-    pub no_esp: bool,
     /// Limits after which the keys of ESP are replaced.
     pub key_lifetime: KeyLifetime,
-    /// Do not masquerade traffic from outside to containers of this host.
-    pub no_masq_local: bool,
     /// Password that encrypts traffic between peers; never empty.
     /// The daemon takes it at its start, which leaves `None` here.
     pub password: Option<Password>,
@@ -98,16 +73,8 @@ pub struct LaunchOptions {
     pub plugin: Option<PluginOptions>,
     /// Settings of the Kubernetes node; `None` on other hosts.
     pub kubernetes: Option<weave_kube::settings::Settings>,
-    /// Name of Docker's bridge.
-    pub docker_bridge: String,
     /// Docker API proxy, and options for containers it attaches.
     pub proxy: ProxyOptions,
-    /// Listen addresses of the control API; empty for none.
-    pub http_addr: String,
-    /// Listen addresses of the read-only API; empty for none.
-    pub status_addr: String,
-    /// Listen addresses for metrics; empty for none.
-    pub metrics_addr: String,
     pub log_level: tracing::level_filters::LevelFilter,
     /// Directories for state and run-time files; absolute.
     pub paths: Paths,
@@ -119,7 +86,7 @@ impl LaunchOptions {
     pub fn traffic(&self) -> Traffic {
         let port = |dns: &DnsOptions| dns.listen.map_or(PORT, |listen| listen.port());
         Traffic {
-            bridge: self.bridge.clone(),
+            bridge: self.config.weave_bridge.clone(),
             dns: self.dns.as_ref().map(port),
             ..Traffic::default()
         }
@@ -154,35 +121,6 @@ impl IpamOptions {
     pub fn ranges(&self) -> impl Iterator<Item = IpNetwork> {
         let prefix = self.ipv6.map(|range| range.prefix().into());
         std::iter::once(self.range.into()).chain(prefix)
-    }
-}
-
-/// MTU inside containers.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Mtu {
-    /// Derived from the underlay interfaces.
-    #[default]
-    Auto,
-    /// Fixed MTU in bytes, 576..=65535.
-    Bytes(u16),
-}
-
-/// The value of `--mtu` is invalid. The message lists the expected values.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("auto, or a number of bytes from 576 to 65535")]
-pub struct InvalidMtu;
-
-impl FromStr for Mtu {
-    type Err = InvalidMtu;
-
-    /// Parses `auto`, `0` (the same), or a number of bytes.
-    fn from_str(text: &str) -> Result<Self, InvalidMtu> {
-        match text.parse() {
-            _ if text == "auto" => Ok(Self::Auto),
-            Ok(0) => Ok(Self::Auto),
-            Ok(bytes @ 576..) => Ok(Self::Bytes(bytes)),
-            _ => Err(InvalidMtu),
-        }
     }
 }
 

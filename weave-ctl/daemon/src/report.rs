@@ -13,7 +13,7 @@ use weave_report::{Notice, Report};
 use weave_services::Services;
 
 use crate::inventory::Keeper;
-use crate::option_warnings::{absent_addresses, unusable_values};
+use crate::option_warnings::absent_addresses;
 use crate::options::LaunchOptions;
 
 /// Parts that the report describes.
@@ -74,20 +74,14 @@ impl Reporter {
         process.data_dir = self.options.paths.data_dir.display().to_string();
         process.open_files = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count) as u64;
         process.open_files_limit = getrlimit(Resource::RLIMIT_NOFILE).unwrap_or_default().0;
-        process.trouble.extend(absent_addresses(&self.options));
+        process
+            .trouble
+            .extend(absent_addresses(&self.options).iter().map(ToString::to_string));
         process.trouble.extend(self.standby.failure());
         process.trouble.extend(self.watchdog.failure());
         process.trouble.extend(self.dns_port_fallback());
         process.trouble.extend(self.port_conflicts.describe());
-        for (flag, why) in unusable_values(&self.options) {
-            let remedy = match flag {
-                "--ipalloc-range" => {
-                    "Run 'weave reset' on all hosts, then 'weave init' with another range, and 'weave join'"
-                }
-                _ => "Change it with 'weave options set'",
-            };
-            process.trouble.push(format!("{why}. {remedy}"));
-        }
+        process.trouble.extend(self.options.file_error.clone());
         let late = time_limit::reached();
         process.trouble.extend(late.iter().map(ToString::to_string));
         Ok(report)

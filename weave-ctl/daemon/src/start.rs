@@ -52,7 +52,10 @@ const MIN_OPEN_FILES: u64 = 1024;
 /// Runs the daemon in the foreground until SIGINT or SIGTERM. After SIGUSR1 the daemon ends, but the kernel keeps
 /// forwarding all traffic.
 pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
-    crate::logging::init(options.log_level);
+    crate::logging::init(options.log_level, options.config.log_format);
+    if let Some(error) = &options.file_error {
+        tracing::warn!("{error}");
+    }
     raise_file_limit()?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -250,7 +253,7 @@ async fn run_once(
     store.set_strict(false);
     write_launch_file(&options.paths.run_dir, Launched::begin);
     let nl = Netlink::current().await?;
-    let bridge = nl.find_link(&options.bridge).await?;
+    let bridge = nl.find_link(&options.config.weave_bridge).await?;
     let host_key = crate::host_key::at_start(&options, store, passwords.is_some())?;
     let mut is_encrypted = passwords.is_some();
     if let HostKey::Saved(credentials) = &host_key {
@@ -260,13 +263,16 @@ async fn run_once(
     let saved = SavedState::load(&options, store, &nl, bridge.as_ref(), is_encrypted).await?;
     let initial = InitialPeers::choose(&mut options, &saved, matches!(host_key, HostKey::Saved(_)))?;
     let warnings = absent_addresses(&options).into_iter();
-    for line in warnings.chain(absent_resolv_conf(&options)) {
+    for line in warnings
+        .map(|absent| absent.to_string())
+        .chain(absent_resolv_conf(&options))
+    {
         tracing::warn!("{line}");
     }
     let (handle, mut inbox) = weave_handle::channel();
     let port_conflicts = PortConflicts::default();
     let mut config = settings::host(&options, saved.identity.name, is_encrypted);
-    config.udp_port_user = port_conflicts.check_udp(options.port);
+    config.udp_port_user = port_conflicts.check_udp(options.config.port);
     let guarded = Guarded::new(config, nl, bridge).await;
     let Resources {
         listeners,
@@ -311,7 +317,7 @@ async fn run_once(
 
     let mut tasks = JoinSet::new();
     let trusted = options.trusted_subnets.clone();
-    let connections = Connections::new(node.greeting(), trusted, options.host, options.port);
+    let connections = Connections::new(node.greeting(), trusted, options.config.host, options.config.port);
     let greeting = connections.greeting();
     tasks.spawn(connections.accept(listeners.mesh));
     let storage = Storage {
@@ -370,8 +376,8 @@ async fn run_once(
         }));
     }
     let launched = Launched {
-        bridge: options.bridge.clone(),
-        http_addr: Some(options.http_addr.clone()),
+        bridge: options.config.weave_bridge.clone(),
+        http_addr: Some(options.config.http_addr.clone()),
     };
     write_launch_file(&options.paths.run_dir, |run_dir| launched.write(run_dir));
 
@@ -448,7 +454,7 @@ fn serve_http(
         is_ready: Arc::new(AtomicBool::new(false)),
         joined,
     };
-    let allows_inspection = is_encrypted || parts.options.allow_inspection;
+    let allows_inspection = is_encrypted || parts.options.config.allow_inspection;
     let own = (parts.options.nickname.clone(), allows_inspection);
     let (inspector, task) = Inspector::new(&parts.node, &parts.host, status.report.clone(), own);
     tasks.spawn(task);

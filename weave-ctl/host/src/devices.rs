@@ -115,7 +115,7 @@ impl Devices {
 
     /// Returns the reason why new containers get veth pairs; `None` if they get netkit pairs.
     pub(crate) fn reason_for_veth(&self, config: &Config, overlays: &Overlays) -> Option<&'static str> {
-        if config.no_netkit {
+        if config.options.no_netkit {
             Some("--no-netkit")
         } else if !overlays.is_bpf() {
             Some("netkit is faster only with BPF")

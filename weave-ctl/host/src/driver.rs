@@ -182,7 +182,7 @@ impl PathDriver {
 
     /// Sets the parts of the address range that this host owns.
     pub fn set_own_ranges(&self, ranges: Vec<Cidr>) {
-        if self.host.config.no_masq_local {
+        if self.host.config.options.no_masq_local {
             self.host.firewall.set_local_ranges(ranges);
         }
     }

@@ -106,7 +106,7 @@ impl Esp {
             is_weave_net: path.is_weave_net,
         };
         let why = match &mut self.0 {
-            _ if host.config.no_esp => "--no-esp".to_owned(),
+            _ if host.config.options.no_esp => "--no-esp".to_owned(),
             _ if !is_open_vswitch && path.outer.is_none() && !device_sends_from(local, remote) => {
                 format!("before Linux 5.19, {local} must be the source address of the route to the peer")
             }

@@ -45,7 +45,7 @@ impl Start<'_> {
             )
         };
         let fast_path = match self.config.datapath {
-            _ if self.config.no_fastdp => {
+            _ if self.config.options.no_fastdp => {
                 tracing::info!("The fast path is disabled (--no-fastdp); frames take sleeve");
                 Err("--no-fastdp".to_owned())
             }
@@ -95,7 +95,7 @@ impl Start<'_> {
         let mut datapath = self.load_programs()?;
         devices::remove(self.nl).await?;
         self.connect(&mut datapath).await?;
-        datapath.set_copy_dscp(self.config.copy_dscp)?;
+        datapath.set_copy_dscp(self.config.options.copy_dscp)?;
         datapath.enable(true)?;
         Ok(Box::new(datapath))
     }
@@ -127,7 +127,7 @@ impl Start<'_> {
             }
         }
         tracing::info!("The fast path uses the Open vSwitch datapath {DATAPATH}");
-        if self.config.copy_dscp {
+        if self.config.options.copy_dscp {
             tracing::warn!("Open vSwitch does not copy the DSCP: --copy-dscp applies to sleeve only");
         }
         if let Err(why) = backend.programs() {

@@ -51,6 +51,8 @@ use weave_types::trusted::TrustedSubnets;
 /// Settings of the host, from the launch options of the same names.
 #[derive(Debug, Clone)]
 pub struct Config {
+    /// Options as the user has set them.
+    pub options: std::sync::Arc<weave_config::Config>,
     /// Peer name, which is also the MAC address of the bridge.
     pub name: PeerName,
     /// Listen address of the mesh; `None` for all addresses.
@@ -75,16 +77,8 @@ pub struct Config {
     pub dns_redirect: Option<u16>,
     pub datapath: Choice,
     pub xdp: XdpPolicy,
-    pub no_fastdp: bool,
-    pub no_netkit: bool,
-    pub copy_dscp: bool,
     /// Unprivileged user who occupies sleeve's UDP port.
     pub udp_port_user: Option<u32>,
-    pub no_direct: bool,
-    pub no_esp: bool,
-    pub no_masq_local: bool,
-    /// Whether frames that containers send from foreign addresses are dropped.
-    pub spoof_check: bool,
     pub is_encrypted: bool,
     pub key_lifetime: KeyLifetime,
     pub trusted_subnets: TrustedSubnets,

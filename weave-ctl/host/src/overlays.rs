@@ -408,7 +408,7 @@ async fn start_sleeve(
             tap: TAP.to_owned(),
             source,
             workers,
-            copy_dscp: config.copy_dscp,
+            copy_dscp: config.options.copy_dscp,
         },
         Arc::new(move |conn, arrived| node.offer(Input::Path(PathInput::Sleeve(conn, arrived)))),
     )?;

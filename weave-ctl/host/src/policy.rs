@@ -31,8 +31,6 @@ use crate::overlays::one_line;
 use denials::RecentDenials;
 use routed::RoutedRules;
 
-/// Default of [`Options::dir`], which need not exist.
-pub const POLICY_DIR: &str = "/etc/weave/policy";
 /// Interval at which denied packets are read while the kernel has rules.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval at which maps and filters are checked.

@@ -63,7 +63,7 @@ fn info(link: &Link) -> PortInfo {
 fn checked<'a>(config: &Config, port: &'a PortInfo) -> Option<&'a Sender> {
     port.sender
         .as_ref()
-        .filter(|sender| config.spoof_check && sender.sources != Sources::Any)
+        .filter(|sender| !config.options.no_spoof_check && sender.sources != Sources::Any)
 }
 
 /// Returns the MAC address of a port's container; `None` if it is not checked.

@@ -80,7 +80,7 @@ impl Routes {
             Some(known) => known,
             None => Steering::read(&host.nl).await,
         });
-        let always = match (overlays.is_bpf(), host.config.no_direct) {
+        let always = match (overlays.is_bpf(), host.config.options.no_direct) {
             (false, _) => Some(""),
             (true, no_direct) => no_direct.then_some("--no-direct"),
         };

@@ -145,7 +145,7 @@ impl Guarded {
             name: config.name,
             port: config.port,
             is_encrypted: config.is_encrypted,
-            no_fastdp: overlays.fastdp.is_err().then_some(if config.no_fastdp {
+            no_fastdp: overlays.fastdp.is_err().then_some(if config.options.no_fastdp {
                 Fallback::Disabled
             } else {
                 Fallback::Unavailable

@@ -23,6 +23,7 @@ use weave_types::sources::Sources;
 
 use super::listeners::{self, LISTEN, UNCONNECTED};
 use crate::client::{Client, RequestError};
+use crate::launch::layers::Layers;
 use crate::{Env, Paths, container, restart};
 
 /// Time limit for the daemon's report, and for the firewall's rules.
@@ -186,9 +187,15 @@ fn open_files(pid: i32) -> Option<(u64, u64)> {
 /// Latest error in the log.
 fn last_error(log: &Path) -> Option<String> {
     let text = crate::logs::tail(log).ok()?;
-    let is_error =
-        |line: &&str| line.starts_with("FATA") || line.starts_with("ERRO") || line.contains("panicked at");
-    let line = text.lines().rfind(is_error)?;
+    let error = |line: &str| match serde_json::from_str::<serde_json::Value>(line) {
+        Ok(event) => (event["level"] == "ERROR").then(|| event["message"].to_string()),
+        Err(_) => {
+            let is_error =
+                line.starts_with("FATA") || line.starts_with("ERRO") || line.contains("panicked at");
+            is_error.then(|| line.to_owned())
+        }
+    };
+    let line = text.lines().rev().find_map(error)?;
     Some(line.chars().take(MAX_LINE_LENGTH).collect())
 }
 
@@ -328,9 +335,15 @@ fn lacks_program(name: &str, underlay: bool) -> bool {
 /// Processes that use ports which the daemon needs.
 fn port_users(env: &Env) -> Vec<PortUser> {
     let standby = weave_daemon::standby::pid(&env.paths.run_dir);
-    let mesh = env.port.as_ref().and_then(|port| port.parse().ok());
-    let mesh = mesh.unwrap_or(6783);
-    let tcp = [Some(mesh), port_of(&env.http_addr), port_of(&env.status_addr)];
+    let Ok(config) = Layers::current(env).and_then(|layers| layers.config()) else {
+        return Vec::new();
+    };
+    let mesh = config.port;
+    let tcp = [
+        Some(mesh),
+        port_of(&config.http_addr),
+        port_of(&config.status_addr),
+    ];
     let mut users = listeners::users("TCP", LISTEN, tcp.into_iter().flatten(), standby);
     users.extend(listeners::users("UDP", UNCONNECTED, [mesh], standby));
     users

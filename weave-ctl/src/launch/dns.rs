@@ -1,60 +1,65 @@
 //! Options of WeaveDNS (cli.md 5).
 
 use std::net::{Ipv4Addr, SocketAddrV4};
-use std::path::Path;
+use std::path::PathBuf;
 use std::time::Duration;
 
+use weave_config::Config;
 use weave_daemon::options::DnsOptions;
 use weave_dns::answer::LocalDomain;
 use weave_types::hostname::Hostname;
-use weave_types::paths::absolute;
 
-use super::flags::LaunchArgs;
 use super::options::fatal;
 use crate::Failure;
 
-/// Default values.
-const DOMAIN: &str = "weave.local.";
-const TTL: u32 = 1;
+/// Values that replace unusable ones.
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(5);
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 
-/// Checks the flags; `None` if WeaveDNS is disabled.
-pub(super) fn checked(args: &LaunchArgs) -> Result<Option<DnsOptions>, Failure> {
-    if args.no_dns.unwrap_or(false) {
+/// Checks the options; `None` if WeaveDNS is disabled.
+pub(super) fn checked(config: &Config) -> Result<Option<DnsOptions>, Failure> {
+    if config.no_dns {
         return Ok(None);
     }
     let failed = |why: String| fatal(format!("Unable to start dns server: {why}"));
-    let mut domain = args.dns_domain.clone().unwrap_or_else(|| DOMAIN.to_owned());
+    let mut domain = config.dns_domain.clone();
     if !domain.ends_with('.') {
         domain.push('.');
     }
-    LocalDomain::new(&domain, TTL).map_err(|e| failed(e.to_string()))?;
-    // The domain is passed on in tokens, and by `dns-args` to the command line of Docker.
+    LocalDomain::new(&domain, config.dns_ttl).map_err(|e| failed(e.to_string()))?;
+    // The domain is passed on in tokens, and by `dns-config` to the command line of Docker.
     domain.parse::<Hostname>().map_err(|e| failed(e.to_string()))?;
-    let listen = args.dns_listen_address.as_deref().filter(|text| !text.is_empty());
+    let listen = config
+        .dns_listen_address
+        .as_deref()
+        .filter(|text| !text.is_empty());
     let listen = listen.map(|text| address(text).ok_or(text)).transpose();
     let listen = listen.map_err(|text| {
         failed(format!(
             "invalid DNS listen address \"{text}\": give an IPv4 address and a port, like 172.17.0.1:53"
         ))
     })?;
-    let timeout = args.dns_fallback_timeout.filter(|time| !time.is_zero());
-    let given = args.resolv_conf.as_deref();
-    let given = given.map(|path| (!path.is_empty()).then(|| absolute(Path::new(path))));
-    let (resolv_conf, absent_resolv_conf) = match given {
-        Some(None) => (None, None),
-        Some(Some(path)) if path.exists() => (Some(path), None),
+    let timeout = config.dns_fallback_timeout.0;
+    let path = PathBuf::from(&config.resolv_conf);
+    let (resolv_conf, absent_resolv_conf) = if config.resolv_conf.is_empty() {
+        (None, None)
+    } else if path.exists() || config.resolv_conf == RESOLV_CONF {
+        (Some(path), None)
+    } else {
         // A path that does not exist here may come from a script for Weave Net 2, which ran in a container.
-        absent => (Some(RESOLV_CONF.into()), absent.flatten()),
+        (Some(RESOLV_CONF.into()), Some(path))
     };
     Ok(Some(DnsOptions {
         domain,
         listen,
         is_redirected: false,
-        ttl: args.dns_ttl.unwrap_or(TTL),
+        ttl: config.dns_ttl,
         // As in Weave Net, 0 stands for a default.
-        fallback_timeout: timeout.unwrap_or(FALLBACK_TIMEOUT),
+        fallback_timeout: if timeout.is_zero() {
+            FALLBACK_TIMEOUT
+        } else {
+            timeout
+        },
         resolv_conf,
         absent_resolv_conf,
     }))

@@ -1,64 +1,150 @@
 //! `weave init` and `weave join` (cli.md 4.18): a launch that first gives this host a key.
 
-use std::path::PathBuf;
-
+use clap::Arg;
 use futures_util::future::{TryFutureExt as _, select_ok};
+use weave_config::{Layer, Origin, accept_boolean_value};
 use weave_daemon::host_key;
 use weave_daemon::lock::Lock;
 use weave_daemon::options::LaunchOptions;
 use weave_handle::peer_names;
 use weave_mesh::roster::token::{DamagedToken, TOKEN_PREFIX, Token};
-use weave_mesh::roster::{Applicant, Credentials, Roster, SecretKey};
+use weave_mesh::roster::{Applicant, Credentials, Role, Roster, SecretKey};
 use weave_mesh::transport::{self, Issuer};
 use weave_node::TrustRequest;
 
-use super::{range, saved};
+use super::layers::Layers;
+use super::{Flags, LaunchArgs, RUNNING, range, saved};
 use crate::hosts::{read_secret, recovery_text, send};
 use crate::terminal::wording;
-use crate::{Command, Env, Failure, Outcome, block_on, need_root, note, out};
+use crate::{Env, Failure, Outcome, block_on, need_root, note, out};
 
-/// Found a closed network, which hosts join by invitation
+/// Create a cluster, which other hosts join by invitation
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "The command launches weave, makes this host an admin, and prints a recovery key, once.\n\
-    If weave is running with a password, it moves that network to host keys instead: the other hosts enrol by\n\
-    themselves, 'weave hosts' shows who is left, and 'weave lock' ends the use of the password.\n\n\
-    Examples:\n  weave init\n  weave init --ipalloc-range 10.2.0.0/16 --trusted-subnets 10.0.1.0/24"
+    mut_args = only_common(&["nickname", "ipalloc-range", "ipv6", "trusted-subnets"]),
+    after_help = "Starts weave with this host as admin, and prints a recovery key. Repeating it\n\
+    changes nothing. If weave runs with a password, it switches to host keys.\n\
+    More options, for /etc/weave/config.toml or as flags: weave options template\n\n\
+    Examples:\n  weave init\n  weave init --ipalloc-range 10.2.0.0/16"
 )]
 pub(crate) struct InitArgs {
-    /// Options of 'weave launch'
-    #[arg(allow_hyphen_values = true, trailing_var_arg = true)]
-    launch_options: Vec<String>,
+    #[command(flatten)]
+    start: StartArgs,
 }
 
-/// Join a closed network, with a token from 'weave invite'
+/// Join a cluster, with a token from 'weave invite'
 #[derive(Debug, clap::Args)]
 #[command(
-    override_usage = "weave join [LAUNCH_OPTIONS]... [TOKEN | --token-file FILE]",
-    after_help = "Without a token among the arguments, where other users of this host can see it while the command runs, it is read\n\
-    from the file or from standard input. The exit status is 0 if the host has joined.\n\n\
+    mut_args = only_common(&["nickname", "token-file"]),
+    override_usage = "weave join [OPTIONS] [TOKEN]",
+    after_help = "Other users of this host can see a TOKEN argument. Without one, the token is read\n\
+    from the file or from standard input. The exit status is 0 if the host has\n\
+    joined. Repeating the command changes nothing.\n\
+    More options, for /etc/weave/config.toml or as flags: weave options template\n\n\
     Examples:\n  weave join WEAVE1-…\n  weave join --nickname edge --token-file /run/token\n  ssh host1 weave invite | weave join"
 )]
 pub(crate) struct JoinArgs {
-    /// Options of 'weave launch', and the token
-    #[arg(allow_hyphen_values = true, trailing_var_arg = true)]
-    launch_options: Vec<String>,
+    #[command(flatten)]
+    start: StartArgs,
+    // All other arguments end up here, because the parser's errors would print parts of a token.
+    words: Vec<String>,
+}
+
+#[derive(Debug, clap::Args)]
+struct StartArgs {
+    #[arg(long)]
+    foreground: Option<bool>,
+    #[command(flatten)]
+    flags: Flags,
+}
+
+/// Returns a function that hides all but these flags from the help.
+fn only_common(common: &'static [&str]) -> impl Fn(Arg) -> Arg {
+    |arg| {
+        let is_common = arg.get_long().is_some_and(|name| common.contains(&name));
+        accept_boolean_value(arg).hide(!is_common).help_heading(None)
+    }
 }
 
 /// Way in which a host gets its key.
 pub(crate) enum Entry {
-    Found,
+    Create,
     Join(Token),
+}
+
+impl StartArgs {
+    /// Returns the configuration that this command asks for.
+    fn layers(&self, env: &Env) -> Result<Layers, Failure> {
+        let flags = &self.flags.layer;
+        let mut layers = Layers::current(env)?;
+        if flags.value("password-file").is_some() || flags.value("host-key").is_some() {
+            bail!(
+                "--password-file and --host-key are for 'weave launch'. To move a network with a password to host keys, run 'weave init' while it runs."
+            );
+        }
+        if let Some(entry) = layers
+            .file
+            .entries
+            .get("host-key")
+            .filter(|entry| entry.value == false)
+        {
+            bail!(
+                "{}: this command gives the host a key: remove host-key from the file.",
+                entry.origin
+            );
+        }
+        layers.given.entries.extend(flags.entries.clone());
+        Ok(layers)
+    }
+
+    fn launch(self, env: &Env, entry: &Entry) -> Outcome {
+        super::launch(
+            LaunchArgs::new(self.flags, self.foreground),
+            env,
+            &[],
+            Some(entry),
+        )
+    }
+}
+
+/// Fails unless the daemon runs with the configuration that is `wanted`.
+fn check_unchanged(wanted: &Layers, env: &Env) -> Outcome {
+    let running = saved::read(&env.paths)?.unwrap_or_default();
+    let changes = wanted.changes_since(&running).describe();
+    if changes.is_empty() {
+        return Ok(());
+    }
+    wanted.check_change(&running)?;
+    let text = format!(
+        "weave is already running, but not with {changes}. Nothing was changed. 'weave restart' applies the configuration file, and 'weave options set' applies flags."
+    );
+    Err(Failure::new(RUNNING, text))
+}
+
+/// Returns the cluster of the running daemon; `None` if that has no host keys.
+fn running_cluster(env: &Env) -> Result<Option<weave_report::hosts::Network>, Failure> {
+    let cluster = block_on(env.client().report())?.network;
+    match cluster.as_ref().and_then(|cluster| cluster.shut_out.as_ref()) {
+        Some(why) => Err(failure!("ERROR: {why}")),
+        None => Ok(cluster),
+    }
 }
 
 pub(crate) fn init(args: InitArgs, env: &Env) -> Outcome {
     need_root()?;
+    let layers = args.start.layers(env)?;
     if Lock::holder(&env.paths.run_dir).is_none() {
-        return launch(args.launch_options, env, &Entry::Found);
-    } else if !args.launch_options.is_empty() {
-        bail!(
-            "weave is running, so 'weave init' takes no options. To found a new network, run 'weave stop' first."
-        );
+        return args.start.launch(env, &Entry::Create);
+    }
+    check_unchanged(&layers, env)?;
+    if let Some(cluster) = running_cluster(env)?
+        && cluster
+            .hosts
+            .iter()
+            .any(|host| host.key == cluster.key && host.role == "admin")
+    {
+        out("This host is already an admin of a cluster. Nothing was changed.\n");
+        return Ok(());
     }
     let recovery = SecretKey::generate();
     let request = TrustRequest::Found(recovery.clone());
@@ -73,47 +159,32 @@ pub(crate) fn init(args: InitArgs, env: &Env) -> Outcome {
 
 pub(crate) fn join(args: JoinArgs, env: &Env) -> Outcome {
     need_root()?;
-    if Lock::holder(&env.paths.run_dir).is_some() {
-        let text = "weave is already running. 'weave hosts' shows its network; to join with a token, run 'weave stop' first.";
-        return Err(Failure::new(super::RUNNING, text));
+    let layers = args.start.layers(env)?;
+    let words = Vec::from_iter(args.words.iter().filter(|word| *word != "-"));
+    if !words.iter().all(|word| word.contains(TOKEN_PREFIX)) {
+        // The word is not quoted, because it may be part of a token.
+        bail!(
+            "An argument is neither an option nor a token, which begins with {TOKEN_PREFIX}. Hosts find each other through the token."
+        );
     }
-    let mut options = Vec::new();
-    let mut file = None;
-    let mut token = None;
-    let mut words = args.launch_options.into_iter();
-    while let Some(word) = words.next() {
-        match word.strip_prefix("--token-file=") {
-            Some(path) => file = Some(PathBuf::from(path)),
-            None if word == "--token-file" => match words.next() {
-                Some(path) => file = Some(path.into()),
-                None => bail!("--token-file needs the name of a file."),
-            },
-            None if word == "-" => {}
-            None if word.contains(TOKEN_PREFIX) && token.is_some() => bail!("Give only one token."),
-            None if word.contains(TOKEN_PREFIX) => token = Some(parse_invitation(&word)?),
-            None => options.push(word),
+    let token = match words[..] {
+        [] => {
+            let file = layers.config()?.token_file.filter(|file| !file.ends_with("-"));
+            parse_invitation(&read_secret(file.as_deref(), "token")?)?
         }
-    }
-    // A word that is left over is a damaged token, which is reported before the command waits for input.
-    let (own, _) = parse(&options)?;
-    let token = match token {
-        Some(token) => token,
-        None => parse_invitation(&read_secret(file.as_deref(), "token")?)?,
+        [word] => parse_invitation(word)?,
+        _ => bail!("Give only one token."),
     };
-    // A host with a key does not show the token to its issuer, so nobody would vouch for the settings in it.
-    let directories = saved::folders(&env.paths, own.data_dir.as_deref());
-    let mut settings = match host_key::load(&directories) {
-        Ok(Some(credentials)) if credentials.own().is_some() => {
-            saved::shared(&saved::read(&env.paths)?.unwrap_or_default())
-        }
-        _ => token.settings.clone(),
-    };
-    settings.retain(|setting| !own.given.contains_key(&format!("--{}", setting.name())));
-    let shared = Vec::from_iter(settings.iter().map(|setting| format!("--{setting}")));
-    if !shared.is_empty() {
-        note(&format!("NOTE: this network uses {}", shared.join(" ")));
+    if Lock::holder(&env.paths.run_dir).is_none() {
+        return args.start.launch(env, &Entry::Join(token));
     }
-    launch([shared, options].concat(), env, &Entry::Join(token))
+    if running_cluster(env)?.is_none_or(|cluster| cluster.fingerprint != token.network.to_string()) {
+        let text = "weave is already running, in another cluster. 'weave status' shows it; to join with this token, run 'weave stop' first.";
+        return Err(Failure::new(RUNNING, text));
+    }
+    check_unchanged(&layers, env)?;
+    out("This host is already a member of that cluster. Nothing was changed.\n");
+    Ok(())
 }
 
 /// Parses a token, or the whole line that `invite` prints.
@@ -130,33 +201,6 @@ fn parse_invitation(text: &str) -> Result<Token, Failure> {
     }
 }
 
-/// Parses options of `launch`, and returns them with its command line.
-fn parse(options: &[String]) -> Result<(super::LaunchArgs, Vec<String>), Failure> {
-    let words = [&["launch".to_owned()], options].concat();
-    match crate::parse(&words)? {
-        Command::Launch(args)
-            if args.password.is_some()
-                || args.password_file.is_some()
-                || args.host_key.is_some()
-                || args.resume.is_some() =>
-        {
-            Err(Failure::error(
-                "--password, --password-file, --host-key and --resume are for 'weave launch'. To move a network with a password to host keys, run 'weave init' while it runs.",
-            ))
-        }
-        Command::Launch(args) if !args.has_peers() => Ok((*args, words)),
-        // The word is not quoted, because it may be part of a token.
-        _ => Err(failure!(
-            "An argument is neither an option nor a token, which begins with {TOKEN_PREFIX}. Hosts find each other through the token."
-        )),
-    }
-}
-
-fn launch(options: Vec<String>, env: &Env, entry: &Entry) -> Outcome {
-    let (args, words) = parse(&options)?;
-    super::launch(args, env, &words, Some(entry))
-}
-
 fn print_recovery_key(key: &SecretKey) {
     out(&format!(
         "Recovery key. It is shown only now; keep it secret, and away from the hosts:\n\n  {}\n\n\
@@ -166,6 +210,19 @@ fn print_recovery_key(key: &SecretKey) {
 }
 
 impl Entry {
+    /// Returns the settings that the cluster has so far, and tells the user.
+    pub(super) fn settings(&self) -> Result<Layer, Failure> {
+        let mut layer = Layer::default();
+        let Self::Join(token) = self else { return Ok(layer) };
+        for setting in &token.settings {
+            layer.set(setting.name(), &[setting.value()], Origin::Cluster)?;
+        }
+        if !layer.entries.is_empty() {
+            note(&format!("NOTE: this network uses {}", layer.describe()));
+        }
+        Ok(layer)
+    }
+
     /// Gives this host a key and saves it. Returns the peers to dial. After an error nothing has changed.
     pub(super) fn enter(&self, options: &LaunchOptions) -> Result<Vec<String>, Failure> {
         let failed = |error: anyhow::Error| failure!("ERROR: {error:#}");
@@ -181,7 +238,7 @@ impl Entry {
                 note("NOTE: this host is a member already, so the token is not used.");
                 return Ok(token.addresses.clone());
             }
-            (Self::Found, Some((_, roster))) if roster.hosts().len() == 1 => {
+            (Self::Create, Some((own, _))) if own.role == Role::Admin => {
                 note(
                     "NOTE: this host has founded its network already, so the recovery key that was printed then stays valid.",
                 );
@@ -196,7 +253,7 @@ impl Entry {
                     "This host {state}. To begin anew, run 'weave reset --force', and then this command again."
                 );
             }
-            (Self::Found, None) if options.password.is_some() => {
+            (Self::Create, None) if options.password.is_some() => {
                 bail!(
                     "This host has a password. To move its network to host keys, run 'weave launch --resume' and then 'weave init'. To found a new one, \
                      unset WEAVE_PASSWORD and run 'weave reset --force' first."
@@ -240,9 +297,9 @@ async fn redeem(
 ) -> Result<(Roster, String), Failure> {
     let errors = std::cell::RefCell::new(Vec::new());
     let meet = async |address: &String| -> anyhow::Result<_> {
-        let peer = peer_names::resolve(address, options.port, options.host).await?;
+        let peer = peer_names::resolve(address, options.config.port, options.config.host).await?;
         range::check_host(options, peer.addr.ip())?;
-        let stream = transport::dial(peer.addr, options.host).await?;
+        let stream = transport::dial(peer.addr, options.config.host).await?;
         range::check_host(options, stream.local_addr()?.ip())?;
         Ok((Issuer::meet(stream, token, key).await?, address.clone()))
     };

@@ -1,12 +1,13 @@
 //! `weave launch` (cli.md 4.3): options, checks, and the start of the daemon in the background or in the foreground.
 
 mod dns;
-mod duration;
 mod entry;
 mod flags;
+pub(super) mod layers;
 mod options;
 mod other_flags;
 mod password;
+mod plan;
 pub(super) mod plugin;
 mod proxy;
 pub(super) mod range;
@@ -18,13 +19,14 @@ mod summary;
 #[cfg(test)]
 mod tests;
 
-pub(super) use duration::duration;
 pub(super) use entry::{InitArgs, JoinArgs, init, join};
 pub use flags::LaunchArgs;
-pub(super) use flags::{flag_error, normalised};
-pub(super) use options::{DEFAULT_RANGE, checked};
-pub(super) use other_flags::{find, with_other_flags};
+pub(super) use flags::{Flags, flag_error, normalised};
+pub(super) use options::checked;
+pub(super) use weave_config::{DEFAULT_RANGE, duration};
+
 pub(super) use password::{check as check_password, read as read_password};
+pub(super) use plan::with_current_file;
 pub(super) use proxy::check_tls;
 pub(super) use spawn::in_own_session;
 pub(super) use start::{RUNNING, daemon_responds, launch};

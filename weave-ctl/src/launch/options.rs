@@ -1,61 +1,108 @@
-//! Validation of the options of `weave launch`, in the order of cli.md 6.
+//! Validation of the configuration, in the order of cli.md 6.
 
-use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
 
-use weave_daemon::options::{IpamOptions, LaunchOptions, Mtu};
+use weave_config::{Config, NO_PREFIX, Origin};
+use weave_daemon::options::{IpamOptions, LaunchOptions, PolicyOptions};
 use weave_daemon::saved_password::SavedPassword;
+use weave_handle::peer_names::ParsedPeers;
 use weave_ipam::mode::InitMode;
+use weave_ipam::reclaim::MIN_RECLAIM_AFTER;
 use weave_kube::settings::Settings;
+use weave_mesh::roster::token::TOKEN_PREFIX;
 use weave_overlay::backend::Choice;
 use weave_overlay::fastdp::esp::KeyLifetime;
 use weave_types::address::Cidr;
-use weave_types::ipv6_range::{DEFAULT_PREFIX, Ipv6Range};
-use weave_types::paths::absolute;
+use weave_types::ipv6_range::Ipv6Range;
 
 use super::flags::LaunchArgs;
+use super::layers::Layers;
 use super::proxy::{docker_address, docker_daemons};
 use super::{dns, password, plugin, proxy, saved};
 use crate::{Env, Failure};
 
-/// Default allocation range.
-pub const DEFAULT_RANGE: &str = "10.32.0.0/12";
+/// Longest value of `reclaim-after`: ten years.
+const MAX_RECLAIM_AFTER: Duration = Duration::from_hours(10 * 365 * 24);
 
 /// Returns a failure. Scripts get the prefix that Weave Net's log gives to fatal errors.
 pub(super) fn fatal(text: impl std::fmt::Display) -> Failure {
     failure!("{}{text}", crate::terminal::wording("FATA: ", "ERROR: "))
 }
 
-/// Checks the flags. Environment variables supply what is not given.
-pub fn checked(args: LaunchArgs, env: &Env) -> Result<LaunchOptions, Failure> {
-    let name = args.name.as_deref().map(str::parse).transpose().map_err(fatal)?;
-    let resume = args.resume.unwrap_or(false);
-    if resume && !args.peers.is_empty() {
+/// Returns the options of one launch: the configuration, with its password and its peers.
+pub(super) fn for_launch(args: &LaunchArgs, layers: &Layers, env: &Env) -> Result<LaunchOptions, Failure> {
+    let mode = &args.mode;
+    if mode.resume && !mode.peers.is_empty() {
         return Err(fatal(
             "You must not specify an initial peer list in conjunction with --resume",
         ));
     }
-    let log_level = level(args.log_level.as_deref().unwrap_or("info"))?;
-    if !(1..=2).contains(&args.min_protocol_version.unwrap_or(1)) {
-        return Err(fatal("--min-protocol-version must be in range [1,2]"));
-    }
-    let docker_api = args
-        .docker_api
-        .clone()
-        .or_else(|| docker_address(&args.proxy, env));
-    let docker_api = docker_api.unwrap_or_else(|| weave_docker::DEFAULT_HOST.to_owned());
-    let run_dir = &env.paths.run_dir;
-    let proxy = proxy::checked(&args.proxy, &docker_api, &env.docker, run_dir, docker_daemons)?;
-    let password = password::choose(&args, env)?;
-    if let Some(why) = &args.other.refused {
+    if let Some(why) = &args.flags.other.refused {
         return Err(fatal(why));
     }
-    let trusted_subnets = args.trusted_subnets.as_deref().unwrap_or_default().parse();
+    let mut options = checked(layers, env)?;
+    options.password = password::choose(args, &options, env)?;
+    options.resume = mode.resume;
+    options.peers.extend(mode.peers.iter().cloned());
+    options.follows_secret = mode.follow_secret;
+    if mode.kubernetes {
+        let settings = Settings::from_env().map_err(fatal)?;
+        options.policy.kubernetes = settings.policies;
+        options.kubernetes = Some(settings);
+    }
+    Ok(options)
+}
+
+/// Validates a configuration, without touching the host. An error names the line of the file that causes it.
+pub(crate) fn checked(layers: &Layers, env: &Env) -> Result<LaunchOptions, Failure> {
+    derive(layers, env).map_err(|failure| {
+        // The line at fault is the one without which the outcome is better, or at least different.
+        let mut suspect = None;
+        for (key, entry) in &layers.file.entries {
+            let mut others = layers.clone();
+            others.file.entries.remove(key);
+            match derive(&others, env) {
+                Ok(_) => {
+                    suspect = Some(&entry.origin);
+                    break;
+                }
+                Err(other) if other != failure => suspect = suspect.or(Some(&entry.origin)),
+                Err(_) => {}
+            }
+        }
+        match suspect {
+            Some(origin) => failure!("{origin}: {}", failure.text),
+            None => failure,
+        }
+    })
+}
+
+fn derive(layers: &Layers, env: &Env) -> Result<LaunchOptions, Failure> {
+    let config = layers.config()?;
+    let name = config
+        .name
+        .as_deref()
+        .map(str::parse)
+        .transpose()
+        .map_err(fatal)?;
+    let log_level = level(&config.log_level)?;
+    let docker_api = config.docker_api.clone().or_else(|| docker_address(&config, env));
+    let docker_api = docker_api.unwrap_or_else(|| weave_docker::DEFAULT_HOST.to_owned());
+    let proxy = proxy::checked(
+        &config,
+        &docker_api,
+        &env.docker,
+        &env.paths.run_dir,
+        docker_daemons,
+    )?;
+    let trusted_subnets = config.trusted_subnets.parse();
     let trusted_subnets = trusted_subnets.map_err(|e| {
         fatal(format!(
             "Unable to parse trusted subnets: {e}. Give --trusted-subnets as 10.0.1.0/24,10.0.2.0/24."
         ))
     })?;
-    let peers_behind = args.peers_behind.as_deref().unwrap_or_default().parse();
+    let peers_behind = config.peers_behind.parse();
     let peers_behind = peers_behind.map_err(|e| {
         fatal(format!(
             "Unable to parse the addresses of peers behind this host: {e}. Give --peers-behind as \
@@ -64,86 +111,65 @@ pub fn checked(args: LaunchArgs, env: &Env) -> Result<LaunchOptions, Failure> {
     })?;
     let mut paths = env.paths.clone();
     weave_overlay::policy::pins::flow_capacity().map_err(Failure::error)?;
-    if let Some(dir) = &args.data_dir {
-        paths.data_dir = absolute(dir);
+    if let Some(dir) = &config.data_dir {
+        paths.data_dir.clone_from(dir);
     }
-    let kubernetes = args.kubernetes.then(Settings::from_env);
-    let kubernetes = kubernetes.transpose().map_err(fatal)?;
-    let or = |given: &Option<String>, default: &String| given.as_ref().unwrap_or(default).clone();
-    let is_port = |port: &u16| (1..65535).contains(port);
-    let datapath = args.datapath.as_deref().and_then(Choice::from_name);
-    let policy_dir = args.policy_dir.as_deref().map(absolute);
-    Ok(LaunchOptions {
+    if config.peers.iter().any(|peer| peer.contains(TOKEN_PREFIX)) {
+        return Err(fatal(
+            "a token is not a peer: put it into a file, and set token-file.",
+        ));
+    }
+    if let Some(error) = ParsedPeers::new(&config.peers, config.port).errors.first() {
+        return Err(fatal(error));
+    }
+    let datapath = Choice::from_name(&config.datapath);
+    let datapath = datapath.ok_or_else(|| fatal("datapath must be auto, bpf or ovs"))?;
+    let range = layers.effective().entries.remove("ipalloc-range");
+    let range_is_default = range.is_none_or(|entry| entry.origin == Origin::Default);
+    let options = LaunchOptions {
         name,
-        nickname: args.nickname.clone().unwrap_or_else(host_name),
-        host: args.host,
-        port: from_env(args.port, env.port.as_deref(), "WEAVE_PORT", 6783, is_port)?,
-        resume,
+        nickname: config.nickname.clone().unwrap_or_else(host_name),
+        peers: config.peers.clone(),
+        resume: false,
         managed: false,
         launch: None,
         standby: !env.foreground,
-        discovery: !args.no_discovery.unwrap_or(false),
-        conn_limit: args.conn_limit.unwrap_or(200) as usize,
-        bridge: or(&args.weave_bridge, &env.bridge),
-        mtu: from_env(args.mtu, env.mtu.as_deref(), "WEAVE_MTU", Mtu::Auto, |_| true)?,
-        datapath: datapath.unwrap_or_default(),
-        xdp: args.xdp.unwrap_or_default(),
-        no_esp: args.no_esp.unwrap_or(false),
+        datapath,
+        xdp: config.xdp.parse().map_err(fatal)?,
         key_lifetime: KeyLifetime {
-            age: args.rekey_after.unwrap_or(KeyLifetime::default().age),
-            packets: args.rekey_packets.unwrap_or(KeyLifetime::default().packets),
+            age: config.rekey_after.0,
+            packets: config.rekey_packets,
         },
-        no_netkit: args.no_netkit.unwrap_or(false),
-        copy_dscp: args.copy_dscp.unwrap_or(false),
-        no_direct: args.no_direct.unwrap_or(false),
-        allow_inspection: args.allow_inspection.unwrap_or(false),
-        ip_annotation: args.ip_annotation.unwrap_or(false),
-        follows_secret: args.follow_secret,
-        spoof_check: !args.no_spoof_check.unwrap_or(false),
-        policy: weave_daemon::options::PolicyOptions {
-            dir: policy_dir.unwrap_or_else(|| weave_daemon::options::POLICY_DIR.into()),
-            allow_multicast: args.allow_mcast.unwrap_or(true),
-            kubernetes: kubernetes.as_ref().is_some_and(|node| node.policies),
+        follows_secret: false,
+        policy: PolicyOptions {
+            dir: config.policy_dir.clone(),
+            allow_multicast: config.allow_mcast,
+            kubernetes: false,
         },
-        no_fastdp: args.no_fastdp.unwrap_or(env.no_fastdp),
-        no_masq_local: args.no_masq_local.unwrap_or(false),
-        password,
-        host_key: args.host_key,
+        password: None,
+        host_key: config.host_key,
         saved_password: SavedPassword {
-            folders: saved::folders(&env.paths, args.data_dir.as_deref()),
+            folders: saved::folders(&env.paths, config.data_dir.as_deref()),
         },
         trusted_subnets,
         peers_behind,
-        ipam: ipam(&args)?,
-        dns: dns::checked(&args)?,
-        plugin: plugin::checked(&args.plugin, &docker_api, env),
-        kubernetes,
+        ipam: ipam(&config)?.map(|ipam| IpamOptions {
+            range_is_default,
+            ..ipam
+        }),
+        dns: dns::checked(&config)?,
+        plugin: plugin::checked(&config, &docker_api, env),
+        kubernetes: None,
         docker_api,
         proxy,
-        docker_bridge: or(&args.docker_bridge, &env.docker_bridge),
-        http_addr: or(&args.http_addr, &env.http_addr),
-        status_addr: or(&args.status_addr, &env.status_addr),
-        metrics_addr: args.metrics_addr.clone().unwrap_or_default(),
         log_level,
         paths,
-        peers: args.peers,
-    })
-}
-
-fn from_env<T: FromStr>(
-    given: Option<T>,
-    variable: Option<&str>,
-    name: &str,
-    default: T,
-    is_valid: impl Fn(&T) -> bool,
-) -> Result<T, Failure> {
-    match (given, variable) {
-        (Some(value), _) => Ok(value),
-        (None, None) => Ok(default),
-        (None, Some(text)) => {
-            let value = text.parse().ok().filter(|v| is_valid(v));
-            value.ok_or_else(|| failure!("invalid value \"{text}\" for {name}"))
-        }
+        file_error: None,
+        config: Arc::new(config),
+    };
+    match weave_daemon::unusable_values(&options).first() {
+        Some(why) => Err(fatal(why)),
+        None => Ok(options),
     }
 }
 
@@ -159,28 +185,32 @@ fn level(text: &str) -> Result<tracing::level_filters::LevelFilter, Failure> {
         "info" => LevelFilter::INFO,
         "warn" | "warning" => LevelFilter::WARN,
         "error" | "fatal" | "panic" => LevelFilter::ERROR,
-        _ => return Err(fatal(format!("not a valid logrus Level: \"{text}\""))),
+        _ => {
+            return Err(fatal(format!(
+                "not a valid logrus Level: \"{text}\". Use debug, info, warning or error."
+            )));
+        }
     })
 }
 
-fn ipam(args: &LaunchArgs) -> Result<Option<IpamOptions>, Failure> {
+fn ipam(config: &Config) -> Result<Option<IpamOptions>, Failure> {
     let set = |value: &Option<String>| value.as_ref().is_some_and(|v| !v.is_empty());
-    let range = args.ipalloc_range.as_deref().unwrap_or(DEFAULT_RANGE);
+    let range = config.ipalloc_range.as_str();
     if range.is_empty() {
-        if set(&args.ipalloc_init) {
+        if set(&config.ipalloc_init) {
             return Err(fatal("--ipalloc-init specified without --ipalloc-range."));
         }
-        if set(&args.ipalloc_default_subnet) {
+        if set(&config.ipalloc_default_subnet) {
             return Err(fatal(
                 "--ipalloc-default-subnet specified without --ipalloc-range.",
             ));
         }
         return Ok(None);
     }
-    let init = InitMode::parse(args.ipalloc_init.as_deref().unwrap_or_default())
+    let init = InitMode::parse(config.ipalloc_init.as_deref().unwrap_or_default())
         .map_err(|e| fatal(format!("Unable to parse --ipalloc-init: {e}")))?;
     let range = Cidr::parse_subnet(range).map_err(fatal)?;
-    let default_subnet = match args.ipalloc_default_subnet.as_deref() {
+    let default_subnet = match config.ipalloc_default_subnet.as_deref() {
         Some(subnet) if !subnet.is_empty() => Cidr::parse_subnet(subnet).map_err(fatal)?,
         _ => range,
     };
@@ -189,16 +219,21 @@ fn ipam(args: &LaunchArgs) -> Result<Option<IpamOptions>, Failure> {
             "IP address allocation default subnet {default_subnet} does not overlap with allocation range {range}"
         )));
     }
+    let reclaim_after = config.reclaim_after.map(|after| after.0);
+    if reclaim_after.is_some_and(|after| !(MIN_RECLAIM_AFTER..=MAX_RECLAIM_AFTER).contains(&after)) {
+        return Err(fatal(
+            "--reclaim-after: expected a duration of at least a minute, like 1h or 30m",
+        ));
+    }
     Ok(Some(IpamOptions {
         range,
-        range_is_default: args.ipalloc_range.is_none(),
-        ipv6: match args.ipalloc_range6.as_deref() {
-            Some(saved::NO_PREFIX | "") => None,
-            None if args.ipv6 != Some(true) => None,
-            prefix => Some(Ipv6Range::new(range, prefix.unwrap_or(DEFAULT_PREFIX)).map_err(fatal)?),
+        range_is_default: false,
+        ipv6: match config.ipalloc_range6.as_deref() {
+            None | Some(NO_PREFIX | "") => None,
+            Some(prefix) => Some(Ipv6Range::new(range, prefix).map_err(fatal)?),
         },
         default_subnet,
         init,
-        reclaim_after: args.reclaim_after,
+        reclaim_after,
     }))
 }

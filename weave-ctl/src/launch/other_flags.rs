@@ -3,8 +3,7 @@
 //! Flags that ask for a missing feature are refused; flags that make no difference only cause a warning.
 
 use clap::{Arg, Command};
-
-use super::flags::boolean;
+use weave_config::{Layer, boolean};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ArgumentKind {
@@ -25,6 +24,7 @@ enum FlagAction {
 use ArgumentKind::{Boolean, Value};
 use FlagAction::{Note, Refuse};
 
+const MIN_VERSION: &str = "min-protocol-version";
 const NO_DISCOVERY: FlagAction = Note("there is no discovery service any more");
 const NO_CONTAINER: FlagAction = Note("weave runs on the host itself");
 
@@ -99,11 +99,18 @@ pub fn with_other_flags(command: Command) -> Command {
                 .value_parser(boolean),
         }
     });
-    command.args(others).args_override_self(true)
+    let version = Arg::new(MIN_VERSION)
+        .long(MIN_VERSION)
+        .hide(true)
+        .allow_hyphen_values(true);
+    command
+        .args(others)
+        .arg(version.value_parser(clap::value_parser!(i64)))
+        .args_override_self(true)
 }
 
-/// Finds the flags among the parsed arguments.
-pub fn find(matches: &clap::ArgMatches) -> Found {
+/// Finds the flags among the parsed arguments, and removes values without effect from `layer`.
+pub fn find(matches: &clap::ArgMatches, layer: &mut Layer) -> Found {
     let (mut notes, mut refused) = (Vec::new(), None);
     for (name, kind, action) in FLAGS {
         let is_set = match kind {
@@ -120,11 +127,15 @@ pub fn find(matches: &clap::ArgMatches) -> Found {
     if let Some(name) = matches.get_one::<String>("datapath")
         && weave_overlay::backend::Choice::from_name(name).is_none()
     {
+        layer.entries.remove("datapath");
         notes.push(format!(
             "WARNING: --datapath={name} has no effect: the values are auto, bpf and ovs."
         ));
     }
-    if matches.get_one::<i64>("min_protocol_version") == Some(&1) {
+    let version = matches.get_one::<i64>(MIN_VERSION);
+    if !matches!(version, None | Some(1 | 2)) {
+        refused = Some("--min-protocol-version must be in range [1,2]".to_owned());
+    } else if version == Some(&1) {
         let why = "weave speaks only version 2 of the protocol, which Weave Net 2 speaks as well";
         notes.push(format!("WARNING: --min-protocol-version=1 has no effect: {why}."));
     }

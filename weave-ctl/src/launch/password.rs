@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, PipeReader, Read as _, Write as _};
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use weave_daemon::options::LaunchOptions;
-use weave_daemon::store;
+
 use weave_mesh::crypto::Password;
 use weave_net::Netlink;
 use weave_net::marks::Mark;
@@ -17,22 +17,26 @@ use zeroize::Zeroizing;
 use super::flags::LaunchArgs;
 use super::options::fatal;
 use crate::env::PASSWORD;
-use crate::{Env, Failure, Outcome, block_on, note};
+use crate::{Env, Failure, block_on, note};
 
 /// File from which the daemon reads its password.
 pub(super) const STDIN: &str = "/dev/stdin";
 /// Maximum length of a password in bytes. With a newline it fits into every pipe before anything is read.
 const MAX_LENGTH: usize = 4095;
 
-/// Password from the option, the file or the variable, in this order; `None` if it is empty.
-pub(super) fn choose(args: &LaunchArgs, env: &Env) -> Result<Option<Password>, Failure> {
+/// Password from the flags, the variable or the configured file, in this order; `None` if it is empty.
+pub(super) fn choose(
+    args: &LaunchArgs,
+    options: &LaunchOptions,
+    env: &Env,
+) -> Result<Option<Password>, Failure> {
     // An option after a peer would be taken for a peer, looked up as a host name, and printed as unknown.
-    if args.peers.iter().any(|peer| is_password_option(peer)) {
+    if args.mode.peers.iter().any(|peer| is_password_option(peer)) {
         return Err(fatal(
             "--password and --password-file must come before the peers.",
         ));
     }
-    let password = match (&args.password, &args.password_file) {
+    let password = match (&args.password, args.password_file()) {
         (Some(_), Some(_)) => {
             return Err(fatal(
                 "--password and --password-file were both given: leave one of them out.",
@@ -40,7 +44,8 @@ pub(super) fn choose(args: &LaunchArgs, env: &Env) -> Result<Option<Password>, F
         }
         (Some(password), None) => password.clone(),
         (None, Some(file)) => read(file, "password")?,
-        (None, None) => env.password.clone(),
+        (None, None) if args.decides_on_password(env) => env.password.clone(),
+        (None, None) => return configured(options),
     };
     // Arguments that are not UTF-8 contain this replacement character.
     if args.password.is_some() && password.as_bytes().windows(3).any(|c| c == "\u{fffd}".as_bytes()) {
@@ -49,12 +54,43 @@ pub(super) fn choose(args: &LaunchArgs, env: &Env) -> Result<Option<Password>, F
         ));
     }
     check(&password)?;
-    if args.no_password == Some(true) && !password.is_empty() {
+    if args.mode.no_password && !password.is_empty() {
         return Err(fatal(
             "--no-password was given together with a password or WEAVE_PASSWORD: leave one of them out.",
         ));
     }
     Ok(Some(password).filter(|password| !password.is_empty()))
+}
+
+/// Reads the configured password file. The saved copy of the password replaces a file that is lost.
+fn configured(options: &LaunchOptions) -> Result<Option<Password>, Failure> {
+    let Some(file) = &options.config.password_file else {
+        return Ok(None);
+    };
+    if !is_lasting(file) && options.saved_password.evidence().is_some() {
+        return Ok(None);
+    }
+    let password = read(file, "password")?;
+    if !is_lasting(file) {
+        return Err(fatal(format!(
+            "{} must be a regular file that belongs to root.",
+            file.display()
+        )));
+    }
+    check(&password)?;
+    Ok(Some(password))
+}
+
+/// Returns whether a later launch may read its password from this file. Another user's file could have been put in the
+/// place of a deleted one.
+pub(super) fn is_lasting(path: &Path) -> bool {
+    let is_descriptor = [STDIN, "/dev/fd", "/proc"]
+        .iter()
+        .any(|start| path.starts_with(start));
+    let is_filled = path
+        .metadata()
+        .is_ok_and(|file| file.is_file() && file.len() > 0 && file.uid() == 0);
+    !is_descriptor && is_filled && path.symlink_metadata().is_ok_and(|link| link.uid() == 0)
 }
 
 /// Uses the saved password if none was given, or one that `password change` has replaced. Returns a message about this.
@@ -101,23 +137,6 @@ pub(super) fn keep_beside_key(
         _ if is_locked => Ok((is_given && !options.managed)
             .then_some("NOTE: this network uses host keys; the password has no effect.")),
         _ => Ok(kept.unwrap_or_default()),
-    }
-}
-
-/// Refuses a launch without a password after a version that saved nothing, if that may have had one. Only its log can
-/// tell. Without the log, the launch is refused if the user relies on the last one with `resumes`.
-pub(super) fn check_earlier_version(options: &LaunchOptions, resumes: bool) -> Outcome {
-    let log = std::fs::read(options.paths.log()).unwrap_or_default();
-    let log = String::from_utf8_lossy(&log);
-    let mut lines = log.lines();
-    match lines.rfind(|line| line.contains("Communication between peers ")) {
-        Some(line) if line.contains("is encrypted") => {
-            Err(refusal("had a password in its last run, which was not saved"))
-        }
-        None if resumes && options.paths.data_dir.join(store::FILE_NAME).exists() => Err(refusal(
-            "may have had a password, but the options of its last launch were not saved",
-        )),
-        _ => Ok(()),
     }
 }
 

@@ -3,13 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use regex::Regex;
+use weave_config::{Config, ProxyTls, boolean};
 use weave_daemon::options::{ProxyOptions, Run};
 use weave_docker::engine::Engine;
 use weave_docker::proxy::ListenAddress;
 use weave_docker::tls::{self, TlsOptions};
 use weave_types::paths::absolute;
 
-use super::flags::boolean;
 use super::options::fatal;
 use crate::env::DockerEnv;
 use crate::{Env, Failure};
@@ -20,65 +20,10 @@ const DEFAULT_TCP_ADDRESS: &str = "tcp://0.0.0.0:12375";
 /// Default configuration file of a Docker daemon.
 const CONFIGURATION: &str = "/etc/docker/daemon.json";
 
-/// Flags of `weave launch` about the proxy.
-#[derive(Debug, Clone, Default, clap::Args)]
-pub struct ProxyArgs {
-    /// Offer Docker's API through a proxy that attaches new containers to the network [default: on, with Docker]
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
-    proxy: Option<bool>,
-    /// Address of the proxy: tcp://ADDRESS:PORT, unix:///PATH or fd://NAME; may be repeated [default:
-    /// unix:///var/run/weave/weave.sock, or tcp://0.0.0.0:12375 if Docker is reached over TCP (tcp://127.0.0.1:12375
-    /// if that is on 127.0.0.1)]
-    #[arg(short = 'H', value_name = "ENDPOINT")]
-    endpoints: Vec<String>,
-    /// Use TLS at the proxy's TCP addresses
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
-    tls: Option<bool>,
-    /// Use TLS, and accept only clients whose certificate is signed by the CA in --tlscacert
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
-    tlsverify: Option<bool>,
-    /// CA certificate for verifying clients [default: ca.pem in DOCKER_CERT_PATH or ~/.docker]
-    #[arg(long, value_name = "FILE")]
-    tlscacert: Option<PathBuf>,
-    /// Certificate of the proxy [default: cert.pem in DOCKER_CERT_PATH or ~/.docker]
-    #[arg(long, value_name = "FILE")]
-    tlscert: Option<PathBuf>,
-    /// Private key of the proxy [default: key.pem in DOCKER_CERT_PATH or ~/.docker]
-    #[arg(long, value_name = "FILE")]
-    tlskey: Option<PathBuf>,
-    /// Do not copy the TLS options of the local Docker daemon
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
-    no_detect_tls: Option<bool>,
-    /// Take the host names of containers from this label, if they have it, instead of the container's name
-    #[arg(long, value_name = "LABEL")]
-    hostname_from_label: Option<String>,
-    /// Regular expression for the part of the host name to replace [default: (.*)]
-    #[arg(long, value_name = "REGEXP", allow_hyphen_values = true)]
-    hostname_match: Option<String>,
-    /// Replacement for the part that --hostname-match matches [default: $1]
-    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
-    hostname_replacement: Option<String>,
-    /// Show addresses on the weave network in 'docker inspect'
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
-    rewrite_inspect: Option<bool>,
-    /// Attach only containers that set the environment variable WEAVE_CIDR
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
-    no_default_ipalloc: Option<bool>,
-    /// Do not add names and addresses to the hosts files of containers
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
-    no_rewrite_hosts: Option<bool>,
-    /// Do not route multicast in containers to the network
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
-    no_multicast_route: Option<bool>,
-    /// Do not add containers to WeaveDNS, and do not change their nameservers
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
-    without_dns: Option<bool>,
-}
-
 /// Checks the flags. `docker_api` is empty without Docker; `daemons` returns the command lines of the local Docker
 /// daemons.
 pub(super) fn checked(
-    args: &ProxyArgs,
+    args: &Config,
     docker_api: &str,
     env: &DockerEnv,
     run_dir: &Path,
@@ -92,10 +37,10 @@ pub(super) fn checked(
             ));
         }
         (Some(true), _) => Run::Asked,
-        (None, _) if args.endpoints.is_empty() => Run::IfPossible,
+        (None, _) if args.proxy_listen.is_empty() => Run::IfPossible,
         (None, _) => Run::Asked,
     };
-    let mut texts = args.endpoints.clone();
+    let mut texts = args.proxy_listen.clone();
     if texts.is_empty() {
         let unix = || format!("unix://{}", run_dir.join(SOCKET).display());
         texts.push(match &*env.proxy_host() {
@@ -111,7 +56,7 @@ pub(super) fn checked(
         Err(error) => Err(fatal(error)),
     };
     let places: Vec<(String, ListenAddress)> = texts.into_iter().map(place).collect::<Result<_, _>>()?;
-    let hostname_match = args.hostname_match.clone().unwrap_or_else(|| "(.*)".to_owned());
+    let hostname_match = args.hostname_match.clone();
     if let Err(error) = Regex::new(&hostname_match) {
         return Err(fatal(format!(
             "Could not start proxy: Incorrect hostname match '{hostname_match}': {error}"
@@ -122,23 +67,23 @@ pub(super) fn checked(
         matches!(place, ListenAddress::Tcp(_) | ListenAddress::Inherited(_))
     };
     let (tls, notes) = if run != Run::Off && places.iter().any(is_tcp) {
-        tls(args, env, daemons)
+        tls(&args.proxy_tls, env, daemons)
     } else {
-        (tls_from_flags(args, env), Vec::new())
+        (tls_from_flags(&args.proxy_tls, env), Vec::new())
     };
-    let on = |flag: Option<bool>| flag.unwrap_or(false);
+
     Ok(ProxyOptions {
         run,
         places,
         tls,
-        hostname_label: args.hostname_from_label.clone().unwrap_or_default(),
+        hostname_label: args.hostname_from_label.clone(),
         hostname_match,
-        hostname_replacement: args.hostname_replacement.as_deref().unwrap_or("$1").to_owned(),
-        rewrite_inspect: on(args.rewrite_inspect),
-        default_ipalloc: !on(args.no_default_ipalloc),
-        rewrite_hosts: !on(args.no_rewrite_hosts),
-        multicast_route: !on(args.no_multicast_route),
-        dns: !on(args.without_dns),
+        hostname_replacement: args.hostname_replacement.clone(),
+        rewrite_inspect: args.rewrite_inspect,
+        default_ipalloc: !args.no_default_ipalloc,
+        rewrite_hosts: !args.no_rewrite_hosts,
+        multicast_route: !args.no_multicast_route,
+        dns: !args.without_dns,
         notes,
     })
 }
@@ -166,7 +111,7 @@ pub(crate) fn check_tls(options: &ProxyOptions, docker_api: &str) -> Result<(), 
 
 /// Address of Docker from `DOCKER_HOST`; `None` for the default address. After `eval "$(weave env)"` the variable
 /// points at the proxy, and its previous value is used.
-pub(super) fn docker_address(args: &ProxyArgs, env: &Env) -> Option<String> {
+pub(super) fn docker_address(args: &Config, env: &Env) -> Option<String> {
     let host = env.docker_host.clone()?;
     match is_proxy_address(args, &host, &env.paths.run_dir) {
         true => env.docker.original.clone().filter(|before| !before.is_empty()),
@@ -175,9 +120,9 @@ pub(super) fn docker_address(args: &ProxyArgs, env: &Env) -> Option<String> {
 }
 
 /// Returns whether an address belongs to the proxy.
-fn is_proxy_address(args: &ProxyArgs, host: &str, run_dir: &Path) -> bool {
+fn is_proxy_address(args: &Config, host: &str, run_dir: &Path) -> bool {
     let port = |address: &str| address.rsplit_once(':').map(|(_, port)| port.to_owned());
-    let given = args.endpoints.iter().filter_map(|text| text.parse().ok());
+    let given = args.proxy_listen.iter().filter_map(|text| text.parse().ok());
     let given: Vec<ListenAddress> = given.collect();
     match host.parse() {
         Ok(ListenAddress::Unix(path)) => {
@@ -195,7 +140,7 @@ fn is_proxy_address(args: &ProxyArgs, host: &str, run_dir: &Path) -> bool {
 }
 
 /// TLS settings from the flags.
-fn tls_from_flags(args: &ProxyArgs, env: &DockerEnv) -> Option<TlsOptions> {
+fn tls_from_flags(args: &ProxyTls, env: &DockerEnv) -> Option<TlsOptions> {
     let verify = args.tlsverify.unwrap_or(false);
     let file = |given: &Option<PathBuf>, name| match given {
         Some(path) => absolute(path),
@@ -212,14 +157,14 @@ fn tls_from_flags(args: &ProxyArgs, env: &DockerEnv) -> Option<TlsOptions> {
 /// Returns the TLS settings from the flags, and any warnings. Without TLS flags, the settings of the local Docker
 /// daemon are copied, so that the proxy does not give unprotected access to a protected Docker.
 fn tls(
-    args: &ProxyArgs,
+    args: &ProxyTls,
     env: &DockerEnv,
     daemons: impl FnOnce() -> Vec<Vec<String>>,
 ) -> (Option<TlsOptions>, Vec<String>) {
     let files = [&args.tlscacert, &args.tlscert, &args.tlskey];
     let files = files.iter().any(|file| file.is_some());
     let has_tls_flag = args.tls.is_some() || args.tlsverify.is_some();
-    if has_tls_flag || files || args.no_detect_tls.unwrap_or(false) {
+    if has_tls_flag || files || args.no_detect_tls {
         let note = "WARNING: certificates were given, but neither --tls nor --tlsverify: the proxy does not use TLS, and every client that reaches it has root access to this host.";
         let notes = (files && !has_tls_flag).then(|| note.to_owned());
         return (tls_from_flags(args, env), notes.into_iter().collect());
@@ -236,8 +181,8 @@ fn tls(
 }
 
 /// TLS flags of a Docker daemon.
-fn docker_tls_flags(words: &[String]) -> ProxyArgs {
-    let mut args = ProxyArgs::default();
+fn docker_tls_flags(words: &[String]) -> ProxyTls {
+    let mut args = ProxyTls::default();
     let mut words = words.iter().map(String::as_str);
     while let Some(word) = words.next() {
         let (name, value) = word.split_once('=').unzip();
@@ -300,7 +245,7 @@ mod tests {
     #[derive(clap::Parser)]
     struct Line {
         #[command(flatten)]
-        args: ProxyArgs,
+        args: Config,
     }
 
     fn env(client: Option<&str>) -> DockerEnv {

@@ -70,13 +70,13 @@ async fn find_conflict(options: &LaunchOptions, entry: Option<&Entry>) -> Result
     let nl = Netlink::current().await?;
     if let Some(range) = ipam.ipv6
         && let Err(overlap @ NetError::NetworkOverlap { .. }) =
-            overlap::check_network(&nl, range.prefix().into(), &[&options.bridge]).await
+            overlap::check_network(&nl, range.prefix().into(), &[&options.config.weave_bridge]).await
     {
         note(&format!("WARNING: {overlap}."));
         note("Unless this is deliberate, you must pick another --ipalloc-range6 and set it on all hosts.");
     }
     let range = ipam.range;
-    match overlap::check_network(&nl, range.into(), &[&options.bridge]).await {
+    match overlap::check_network(&nl, range.into(), &[&options.config.weave_bridge]).await {
         Err(overlap @ NetError::NetworkOverlap { .. }) if ipam.range_is_default => {
             let advice = format!(
                 "Default --ipalloc-range {range} overlaps with existing route on host.\n{PICK_ANOTHER}"
@@ -96,14 +96,17 @@ async fn find_conflict(options: &LaunchOptions, entry: Option<&Entry>) -> Result
     }
 
     // Routes show neither a peer behind a router, nor the /32 address of a cloud machine.
-    let bridge = nl.find_link(&options.bridge).await?.map(|link| link.index);
+    let bridge = nl
+        .find_link(&options.config.weave_bridge)
+        .await?
+        .map(|link| link.index);
     let own = underlay::addresses(&nl).await?.into_iter();
     let own = own.filter(|(index, _)| Some(*index) != bridge).map(|(_, ip)| ip);
-    let peers = ParsedPeers::new(&options.peers, options.port).known;
+    let peers = ParsedPeers::new(&options.peers, options.config.port).known;
     let mut hosts = own.chain(peers.iter().map(|peer| peer.addr.ip()));
     if let Err(clash) = hosts.try_for_each(|ip| check_host(options, ip)) {
         // As in Weave Net, `launch` takes a given range to be deliberate. `join` checks the addresses that it really uses.
-        if matches!(entry, Some(Entry::Found)) || (ipam.range_is_default && clash.host.is_ipv4()) {
+        if matches!(entry, Some(Entry::Create)) || (ipam.range_is_default && clash.host.is_ipv4()) {
             return Ok(Some(Conflict {
                 cause: clash.to_string(),
                 advice: PICK_ANOTHER.to_owned(),

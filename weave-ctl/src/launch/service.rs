@@ -14,7 +14,7 @@ const NOT_CONFIGURED: u8 = 78;
 
 /// Returns whether the unit has started this process without saying which network to start, or who may join it.
 pub(super) fn resumes(args: &LaunchArgs, env: &Env) -> bool {
-    args.service && !args.has_peers() && !args.decides_on_password(env)
+    args.service && args.mode.peers.is_empty() && !args.decides_on_password(env)
 }
 
 pub(super) fn not_configured() -> Failure {

@@ -36,12 +36,12 @@ enum Parent {
     Systemd { was_enabled: bool },
 }
 
-/// Starts the daemon, with a supervisor or systemd to restart it unless `once`. `words` are the arguments of `launch`;
+/// Starts the daemon, with a supervisor or systemd to restart it unless `once`. `plan` is its argument `--plan`;
 /// `paths` come from the environment and not from `options`, because other commands look for the saved password there.
 /// `restarts_service`: systemd ends the old daemon, and whether the service starts at boot stays as it is.
 pub(super) fn start(
     options: &LaunchOptions,
-    words: &[String],
+    plan: &str,
     paths: &Paths,
     once: bool,
     restarts_service: bool,
@@ -50,7 +50,8 @@ pub(super) fn start(
         if systemd::has_options() {
             restart::cancel(paths, true);
         }
-        let mut command = daemon_command(options, words)?;
+        let mut command = daemon_command(options)?;
+        command.arg(plan);
         command.env(DETACHED, ONCE);
         if options.password.is_none() {
             command.stdin(Stdio::null());
@@ -61,7 +62,7 @@ pub(super) fn start(
     if systemd::is_available() {
         let was_enabled = systemd::is_enabled();
         let parent = Parent::Systemd { was_enabled };
-        let words = restartable_args(options, words, &paths.data_dir)?;
+        let words = restartable_args(options, plan, &paths.data_dir)?;
         match systemd::start(&words, &launch, &options.paths, restarts_service) {
             Ok(process) => return Ok(Starting { process, parent }),
             Err(error) if restarts_service => return Err(failed("restart the service", &error)),
@@ -74,7 +75,7 @@ pub(super) fn start(
     let mut command = this_program()?;
     command
         .arg(supervisor::COMMAND)
-        .args(restartable_args(options, words, &paths.run_dir)?)
+        .args(restartable_args(options, plan, &paths.run_dir)?)
         .env(DETACHED, launch)
         .stdin(reader);
     in_background(command, &options.paths, Parent::Supervisor { _launching: writer })
@@ -166,25 +167,21 @@ fn this_program() -> Result<Command, Failure> {
     Ok(command)
 }
 
-/// Command that runs the daemon with the same arguments except for the password. The daemon reads the password from
+/// Command that runs the daemon. The daemon reads the password from
 /// standard input, so that it is visible neither in the list of processes nor in `/proc/PID/environ`.
-pub(super) fn daemon_command(options: &LaunchOptions, words: &[String]) -> Result<Command, Failure> {
+pub(super) fn daemon_command(options: &LaunchOptions) -> Result<Command, Failure> {
     let mut command = this_program()?;
     command.arg("launch").arg("--foreground");
     if let Some(password) = &options.password {
         let pipe = password::pipe(password).map_err(|e| failed("hand over the password", &e))?;
         command.arg("--password-file").arg(password::STDIN).stdin(pipe);
     }
-    command.args(password::without(words.get(1..).unwrap_or_default()));
+
     Ok(command)
 }
 
 /// Arguments for a daemon that may be restarted: the password is saved in a file in `folder`.
-fn restartable_args(
-    options: &LaunchOptions,
-    words: &[String],
-    folder: &Path,
-) -> Result<Vec<String>, Failure> {
+fn restartable_args(options: &LaunchOptions, plan: &str, folder: &Path) -> Result<Vec<String>, Failure> {
     let mut all = vec!["launch".to_owned(), "--foreground".to_owned()];
     if let Some(password) = &options.password {
         let passwords = options.saved_password.starting_with(password.clone());
@@ -194,8 +191,7 @@ fn restartable_args(
         let file = folder.join(saved_password::CURRENT);
         all.extend(["--password-file".to_owned(), file.display().to_string()]);
     }
-    let others = password::without(words.get(1..).unwrap_or_default());
-    all.extend(others.into_iter().cloned());
+    all.push(plan.to_owned());
     Ok(all)
 }
 

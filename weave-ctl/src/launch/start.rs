@@ -8,18 +8,18 @@ use std::time::{Duration, Instant};
 
 use weave_daemon::lock::{Lock, LockError};
 use weave_daemon::options::LaunchOptions;
-use weave_daemon::{absent_addresses, absent_resolv_conf, host_key, legacy, store, unusable_values};
+use weave_daemon::{absent_addresses, absent_resolv_conf, host_key, legacy, store};
 use weave_net::Netlink;
 use weave_net::firewall::blocking_chains;
 use weave_report::fastdp::UNCHECKED;
 
 use super::entry::Entry;
 use super::flags::LaunchArgs;
-use super::options::{checked, fatal};
+use super::options::{fatal, for_launch};
 use super::password;
+use super::plan::{self, Configured, Plan};
 use super::proxy;
 use super::range::{self, Standing};
-use super::saved::{self, Completed};
 use super::service;
 use super::spawn::{self, Starting};
 use super::summary;
@@ -27,7 +27,7 @@ use crate::client::Client;
 use crate::restart::{self, DETACHED, ONCE};
 use crate::targets::warn_unresolved;
 use crate::terminal::{Terminal, wording};
-use crate::{Command, Env, Failure, Outcome, block_on, need_root, note, out, stop};
+use crate::{Env, Failure, Outcome, block_on, need_root, note, out, stop};
 use weave_api::launched::Launched;
 
 /// Exit status if a daemon is already running.
@@ -56,45 +56,11 @@ pub(crate) fn launch(
     // combination of flags makes it spawn another daemon.
     let detached_value = std::env::var(DETACHED).ok();
     let detached = detached_value.is_some();
-    let mut words = given_words.to_vec();
-    words.retain(|word| word != "--replace");
-    let resumes_service = service::resumes(&args, env);
-    if resumes_service {
-        args.resume = Some(true);
-        words.insert(1, "--resume".to_owned());
-    }
-    let may_open = args.resume != Some(true) || args.is_configured_elsewhere();
-    // The options of a spawned daemon are complete. Other users than root cannot read the saved ones.
-    let mut completed = match !detached && need_root().is_ok() {
-        true => Some(saved::complete(&args, env)?),
-        false => None,
-    };
-    let (replaces, given) = (args.replace, args.given.clone());
-    if let Some(completed) = &completed {
-        words.splice(1..1, completed.restored.clone());
-    }
-    if detached && args.ipalloc_range6.is_none() {
-        // Only earlier versions have written a service without this option, and they gave out IPv6 addresses unasked.
-        words.insert(1, "--ipv6".to_owned());
-    }
-    let args = match crate::parse(&words)? {
-        Command::Launch(completed) => *completed,
-        _ => args,
-    };
-    let no_password = args.no_password.unwrap_or(false);
-    let once = args.no_restart.unwrap_or(false);
-    let foreground = args.foreground.unwrap_or(env.foreground) || detached;
-    let mut notes = [args.other.notes.clone(), env.notes.clone()].concat();
-    let mut options = checked(args, env)?;
-    for (flag, why) in unusable_values(&options) {
-        let is_restored = |word: &String| word.split('=').next() == Some(flag);
-        match &completed {
-            Some(saved) if given.contains_key(flag) || !saved.restored.iter().any(is_restored) => {
-                return Err(fatal(why));
-            }
-            _ => notes.push(format!("WARNING: {why}")),
-        }
-    }
+    let mut configured = plan::configure(&mut args, env, entry)?;
+    let replaces = args.replace;
+    let foreground = args.is_daemon(env) || detached;
+    let mut options = for_launch(&args, &configured.layers, env)?;
+    options.file_error.clone_from(&configured.file_error);
     options.launch = detached_value.filter(|value| value != ONCE);
     options.managed = foreground && (!detached || options.launch.is_some());
     need_root()?;
@@ -106,12 +72,16 @@ pub(crate) fn launch(
         if !options.resume {
             return Err(failure);
         }
-        notes.push(format!("{}\nThe network starts nevertheless.", failure.text));
+        configured
+            .notes
+            .push(format!("{}\nThe network starts nevertheless.", failure.text));
     }
     // Other users can see a password in the arguments or the environment, so the process replaces itself by one that
     // reads it from a pipe.
     if foreground && !detached && entry.is_none() && password::exposed(given_words) {
-        let error = spawn::daemon_command(&options, given_words)?.exec();
+        let error = spawn::daemon_command(&options)?
+            .args(password::without(given_words).iter().skip(1))
+            .exec();
         bail!("cannot start the daemon: {error}");
     }
     let credentials = match host_key::load(&options.saved_password.folders) {
@@ -123,60 +93,93 @@ pub(crate) fn launch(
     } else {
         Standing::of(&options.paths)
     };
-    let had_key = completed.as_ref().is_some_and(|completed| completed.had_key);
-    let has_key = entry.is_some() || credentials.is_some() || had_key || options.host_key == Some(true);
-    if has_key && options.host_key.is_none() {
-        // Restarts get this option too, so that they do not open the host if its files are lost.
-        words.insert(1, "--host-key".to_owned());
-        options.host_key = Some(true);
-        if let Some(completed) = &mut completed {
-            completed.require_key();
-        }
+    let has_key = entry.is_some()
+        || credentials.is_some()
+        || configured.layers.has_key
+        || options.host_key == Some(true);
+    if has_key {
+        options.host_key.get_or_insert(true);
     }
-    match (no_password, has_key) {
-        (true, _) => None,
-        (false, true) => {
+    configured.layers.has_key = options.host_key == Some(true);
+    if !args.mode.no_password {
+        let message = if has_key {
             password::keep_beside_key(&mut options, credentials.is_none_or(|ours| ours.is_locked()))?
+        } else {
+            password::keep(&mut options)?
+        };
+        if let Some(message) = message {
+            note(message);
         }
-        (false, false) => password::keep(&mut options)?,
     }
-    .map(note);
-    if let Some(completed) = &completed {
-        if !no_password && !has_key && options.password.is_none() && !completed.has_record {
-            password::check_earlier_version(&options, options.resume && !foreground)?;
-            // Nothing shows that this host's network was open. A user may resume that of Weave Net, which saved no options.
-            if resumes_service || !(may_open || legacy::has_data(&options.paths.data_dir)) {
-                return Err(service::not_configured());
-            }
+    if !detached {
+        if configured.previous.is_none() {
+            check_first_launch(&args, &options, &mut configured, env)?;
         }
-        let has_run = options.paths.data_dir.join(store::FILE_NAME).exists();
-        if options.resume && !foreground && has_run && !completed.has_record {
-            notes.push(completed.check_unrecorded_resume()?);
+        for line in [
+            &args.flags.other.notes,
+            &env.notes,
+            &configured.notes,
+            &options.proxy.notes,
+        ]
+        .into_iter()
+        .flatten()
+        {
+            note(line);
         }
-        notes.extend(completed.notes.iter().cloned());
-        notes.extend(options.proxy.notes.iter().cloned());
-        notes.iter().for_each(|line| note(line));
-        options.password.as_ref().and_then(password::weakness).map(note);
+        if let Some(warning) = options.password.as_ref().and_then(password::weakness) {
+            note(warning);
+        }
     }
     wait_for_previous_daemon(&options.paths.run_dir);
-    let mut enter = |options: &mut LaunchOptions| -> Outcome {
-        let peers = entry.map_or(Ok(Vec::new()), |entry| entry.enter(options))?;
-        options.peers.extend(peers.clone());
-        words.extend(peers);
-        Ok(())
-    };
-    if foreground {
-        if entry.is_some() {
-            block_on(range::check(&options, standing, entry))?;
-        }
-        enter(&mut options)?;
-        if resumes_service {
-            // An option that is removed from /etc/default/weave must not come back.
-            completed = None;
-        }
-        return run_in_foreground(options, completed);
+    if !foreground {
+        return run_in_background(args, options, &configured, env, standing, entry);
     }
-    let client = Client::new(&options.http_addr, &options.paths.run_dir).without_waiting();
+    if let Some(entry) = entry {
+        block_on(range::check(&options, standing, Some(entry)))?;
+        let peers = entry.enter(&options)?;
+        options.peers.extend(peers);
+    }
+    run_in_foreground(options, &configured, env)
+}
+
+/// Checks a launch that has found no saved configuration, which may have been lost.
+fn check_first_launch(
+    args: &LaunchArgs,
+    options: &LaunchOptions,
+    configured: &mut Configured,
+    env: &Env,
+) -> Outcome {
+    let data_dir = &options.paths.data_dir;
+    weave_daemon::check_options(options).map_err(fatal)?;
+    if !options.resume {
+        return Ok(());
+    }
+    let is_protected = options.host_key == Some(true) || options.password.is_some();
+    // A user may resume the open network of Weave Net, which saved no options.
+    let may_be_open = args.mode.no_password
+        || args.manager().is_some()
+        || (!args.service && legacy::has_data(data_dir) && !data_dir.join(store::FILE_NAME).exists());
+    if !is_protected && !may_be_open {
+        return Err(service::not_configured());
+    }
+    if !args.is_daemon(env) && data_dir.join(store::FILE_NAME).exists() {
+        configured.notes.push(configured.check_unrecorded_resume()?);
+    }
+    Ok(())
+}
+
+/// Starts the daemon as another process, and waits until it is ready.
+fn run_in_background(
+    args: LaunchArgs,
+    mut options: LaunchOptions,
+    configured: &Configured,
+    env: &Env,
+    standing: Standing,
+    entry: Option<&Entry>,
+) -> Outcome {
+    let replaces = args.replace;
+    let once = options.config.no_restart;
+    let client = Client::new(&options.config.http_addr, &options.paths.run_dir).without_waiting();
     block_on(async {
         if !replaces {
             check_no_daemon(&options, &client).await?;
@@ -184,21 +187,27 @@ pub(crate) fn launch(
         check_bridge(&options).await?;
         range::check(&options, standing, entry).await
     })?;
-    let absent = absent_addresses(&options).into_iter();
+    let absent = absent_addresses(&options)
+        .into_iter()
+        .map(|absent| absent.to_string());
     let absent = absent.chain(absent_resolv_conf(&options));
     absent.for_each(|line| note(&format!("WARNING: {line}")));
-    enter(&mut options)?;
-    if entry.is_some()
-        && let Some(completed) = &completed
-    {
-        // The token is used up, so the network's settings must outlast a start that fails.
-        completed.save(&options);
+    let mut plan = Plan {
+        layers: configured.layers.clone(),
+        mode: args.mode,
+    };
+    if let Some(entry) = entry {
+        plan.mode.peers = entry.enter(&options)?;
+        options.peers.extend(plan.mode.peers.iter().cloned());
+        // The token is used up, so the cluster's settings must outlast a start that fails.
+        configured.save(env);
     }
+    let plan = format!("--plan={}", serde_json::to_string(&plan).map_err(Failure::error)?);
     let restarts_service = replaces && !once && restart::systemd::has_options();
     if replaces {
         block_on(stop::before_restart(env, restarts_service))?;
     }
-    let start = || spawn::start(&options, &words, &env.paths, once, restarts_service);
+    let start = || spawn::start(&options, &plan, &env.paths, once, restarts_service);
     let mut starting = start()?;
     let ready = block_on(wait_until_ready(&mut starting, &options, &client));
     match ready.as_ref().map_err(|failure| failure.code) {
@@ -213,15 +222,13 @@ pub(crate) fn launch(
         note("This host has got its key. Fix the cause below, and run the same command again.");
     }
     ready?;
-    if let Some(completed) = completed {
-        completed.save(&options);
-    }
+    configured.save(env);
     let daemon = Lock::holder(&options.paths.run_dir);
     drop(starting);
     block_on(async {
         warn_no_fast_path(&options, &client).await;
         warn_blocking_chains(&options).await;
-        if !options.http_addr.is_empty() {
+        if !options.config.http_addr.is_empty() {
             if Terminal::from_process().is_terminal || entry.is_some() {
                 let has_joined = summary::print(&client, options.resume || !options.peers.is_empty()).await?;
                 return match entry {
@@ -248,7 +255,7 @@ async fn check_no_daemon(options: &LaunchOptions, client: &Client) -> Outcome {
         );
         return Err(Failure::error(text));
     }
-    if !options.http_addr.is_empty() && daemon_responds(client).await {
+    if !options.config.http_addr.is_empty() && daemon_responds(client).await {
         bail!("Weave Net is already running");
     }
     Ok(())
@@ -278,15 +285,15 @@ fn already_running() -> Failure {
 }
 
 /// Runs the daemon in this process.
-fn run_in_foreground(options: LaunchOptions, completed: Option<Completed>) -> Outcome {
+fn run_in_foreground(options: LaunchOptions, configured: &Configured, env: &Env) -> Outcome {
     let lock = Lock::acquire(&options.paths.run_dir).map_err(|e| match e {
         LockError::Held(_) => already_running(),
         LockError::File { .. } => Failure::error(e),
     })?;
-    if let Some(completed) = completed {
+    if !configured.is_saved_elsewhere {
         // A refused range must not be saved: the next launch would keep it.
         weave_daemon::check_options(&options).map_err(fatal)?;
-        completed.save(&options);
+        configured.save(env);
     }
     if std::env::var_os(DETACHED).is_some() {
         // All paths are absolute by now, and the daemon must not keep a file system busy.
@@ -301,7 +308,7 @@ fn run_in_foreground(options: LaunchOptions, completed: Option<Completed>) -> Ou
 /// Refuses a different bridge name while the bridge of the last launch still exists.
 async fn check_bridge(options: &LaunchOptions) -> Outcome {
     let before = Launched::read(&options.paths.run_dir).map(|launched| launched.bridge);
-    let Some(before) = before.filter(|before| *before != options.bridge) else {
+    let Some(before) = before.filter(|before| *before != options.config.weave_bridge) else {
         return Ok(());
     };
     if Netlink::current().await?.find_link(&before).await?.is_none() {
@@ -332,7 +339,7 @@ async fn wait_until_ready(starting: &mut Starting, options: &LaunchOptions, clie
 
 /// Prints a note if this host cannot use BPF, since traffic is then slower or less protected than expected.
 async fn warn_no_fast_path(options: &LaunchOptions, client: &Client) {
-    if options.no_fastdp || options.http_addr.is_empty() {
+    if options.config.no_fastdp || options.config.http_addr.is_empty() {
         return;
     }
     let report = client.report().await;
@@ -354,7 +361,7 @@ async fn warn_blocking_chains(options: &LaunchOptions) {
     let Ok(nl) = Netlink::current().await else { return };
     let links = nl.links().await.unwrap_or_default();
     let mut traffic = options.traffic();
-    traffic.set_dns_bridges(&links, &options.docker_bridge);
+    traffic.set_dns_bridges(&links, &options.config.docker_bridge);
     for chain in blocking_chains::find(&nl, &traffic).await {
         note(&format!("WARNING: {chain}"));
     }
@@ -364,7 +371,7 @@ async fn is_ready(starting: &Starting, options: &LaunchOptions, client: &Client)
     // Without a control API that can be reached, the lock is the only sign.
     let has_no_api = || {
         let mut absent = absent_addresses(options).into_iter();
-        options.http_addr.is_empty() || absent.any(|line| line.contains("--http-addr"))
+        options.config.http_addr.is_empty() || absent.any(|absent| absent.flag == "--http-addr")
     };
     starting.daemon(&options.paths.run_dir).is_some() && (has_no_api() || daemon_responds(client).await)
 }

@@ -3,7 +3,8 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use weave_daemon::options::{LaunchOptions, Mtu};
+use weave_config::Mtu;
+use weave_daemon::options::LaunchOptions;
 use weave_ipam::mode::InitMode;
 use weave_mesh::crypto::Password;
 use weave_overlay::fastdp::xdp::XdpPolicy;
@@ -21,7 +22,14 @@ fn args(text: &str) -> Result<LaunchArgs, Failure> {
 }
 
 fn options_with(text: &str, vars: &[(&str, &str)]) -> Result<LaunchOptions, Failure> {
-    checked(args(text)?, &env(vars))
+    let args = args(text)?;
+    let env = env(vars);
+    let mut layers = layers::Layers {
+        given: env.layer()?,
+        ..Default::default()
+    };
+    layers.given.entries.extend(args.flags.layer.entries.clone());
+    options::for_launch(&args, &layers, &env)
 }
 
 fn options(text: &str) -> LaunchOptions {
@@ -31,20 +39,26 @@ fn options(text: &str) -> LaunchOptions {
 #[test]
 fn defaults() {
     let o = options("");
-    assert_eq!((o.name, o.port, o.conn_limit), (None, 6783, 200));
+    assert_eq!((o.name, o.config.port, o.config.conn_limit), (None, 6783, 200));
     assert_eq!(
-        (o.discovery, o.resume, o.host, o.mtu, o.xdp),
+        (
+            !o.config.no_discovery,
+            o.resume,
+            o.config.host,
+            o.config.mtu,
+            o.xdp
+        ),
         (true, false, None, Mtu::Auto, XdpPolicy::Auto)
     );
     assert_eq!(
-        (o.bridge.as_str(), o.docker_api.as_str()),
+        (o.config.weave_bridge.as_str(), o.docker_api.as_str()),
         ("weave", "unix:///var/run/docker.sock")
     );
     assert_eq!(
         (
-            o.http_addr.as_str(),
-            o.status_addr.as_str(),
-            o.metrics_addr.as_str()
+            o.config.http_addr.as_str(),
+            o.config.status_addr.as_str(),
+            o.config.metrics_addr.as_str()
         ),
         ("127.0.0.1:6784", "127.0.0.1:6782", "")
     );
@@ -74,19 +88,24 @@ fn values() {
         Some("00:00:00:00:00:01")
     );
     assert_eq!(
-        (o.nickname.as_str(), o.port, o.conn_limit, o.discovery),
+        (
+            o.nickname.as_str(),
+            o.config.port,
+            o.config.conn_limit,
+            !o.config.no_discovery
+        ),
         ("n", 7000, 0, false)
     );
-    assert_eq!((o.mtu, o.xdp), (Mtu::Bytes(1400), XdpPolicy::Off));
+    assert_eq!((o.config.mtu, o.xdp), (Mtu::Bytes(1400), XdpPolicy::Off));
     assert_eq!(
         (
-            o.http_addr.as_str(),
-            o.status_addr.as_str(),
-            o.metrics_addr.as_str()
+            o.config.http_addr.as_str(),
+            o.config.status_addr.as_str(),
+            o.config.metrics_addr.as_str()
         ),
         ("/run/x.sock", "", ":9")
     );
-    assert_eq!((o.docker_api.as_str(), o.bridge.as_str()), ("", "w"));
+    assert_eq!((o.docker_api.as_str(), o.config.weave_bridge.as_str()), ("", "w"));
     assert_eq!(o.paths.data_dir, Path::new("/d"));
     assert_eq!(
         o.peers,
@@ -104,14 +123,14 @@ fn values() {
 
 #[test]
 fn syntax_of_flags() {
-    assert!(!options("--no-discovery=t").discovery);
-    assert!(options("--no-discovery=0").discovery);
+    assert!(options("--no-discovery=t").config.no_discovery);
+    assert!(!options("--no-discovery=0").config.no_discovery);
     assert!(
-        options("--no-discovery --no-discovery=false").discovery,
+        !options("--no-discovery --no-discovery=false").config.no_discovery,
         "the last one counts"
     );
-    assert_eq!(options("--port 1 --port=2").port, 2);
-    assert_eq!(options("-port=2").port, 2);
+    assert_eq!(options("--port 1 --port=2").config.port, 2);
+    assert_eq!(options("-port=2").config.port, 2);
     assert_eq!(options("-iprange 10.2.0.0/16 --nickname=\"a\"").nickname, "a");
     assert_eq!(options("-- -port").peers, ["-port"]);
     assert_eq!(options("--no-discovery peer").peers, ["peer"]);
@@ -135,10 +154,6 @@ fn errors_of_wrong_flags() {
         (
             "--mtu 5",
             "invalid value \"5\" for flag --mtu: auto, or a number of bytes from 576 to 65535",
-        ),
-        (
-            "--xdp fast",
-            "invalid value \"fast\" for flag --xdp: unknown XDP mode \"fast\": use auto, native, generic or off",
         ),
         (
             "--no-discovery=maybe",
@@ -175,7 +190,14 @@ fn errors_before_the_start() {
             "--resume a",
             "You must not specify an initial peer list in conjunction with --resume",
         ),
-        ("--log-level loud", "not a valid logrus Level: \"loud\""),
+        (
+            "--log-level loud",
+            "not a valid logrus Level: \"loud\". Use debug, info, warning or error.",
+        ),
+        (
+            "--xdp fast",
+            "unknown XDP mode \"fast\": use auto, native, generic or off",
+        ),
         (
             "--min-protocol-version 3",
             "--min-protocol-version must be in range [1,2]",
@@ -244,7 +266,7 @@ fn dns_options() {
     let default = dns("");
     assert_eq!((default.domain.as_str(), default.ttl), ("weave.local.", 1));
     assert_eq!((default.listen, default.fallback_timeout.as_secs()), (None, 5));
-    assert_eq!(options("").docker_bridge, "docker0");
+    assert_eq!(options("").config.docker_bridge, "docker0");
     assert_eq!(
         default.resolv_conf.as_deref(),
         Some(Path::new("/etc/resolv.conf"))
@@ -270,7 +292,7 @@ fn dns_options() {
     let (used, printed) = file(&format!("--resolv-conf {copied}"));
     assert_eq!(used, Some("/etc/resolv.conf".into()));
     assert!(printed.is_some_and(|printed| printed.contains(copied)));
-    assert_eq!(options("--docker-bridge br0").docker_bridge, "br0");
+    assert_eq!(options("--docker-bridge br0").config.docker_bridge, "br0");
     assert!(options("--no-dns").dns.is_none() && options("--no-dns=false").dns.is_some());
 }
 
@@ -353,7 +375,7 @@ fn password_files() {
 fn nothing_prints_a_password() {
     let args = args("--password geheim").unwrap_or_else(|e| panic!("{e:?}"));
     let env = env(&[("WEAVE_PASSWORD", "geheim")]);
-    let options = checked(args.clone(), &env);
+    let options = options_with("--password geheim", &[]);
     for printed in [format!("{args:?}"), format!("{env:?}"), format!("{options:?}")] {
         assert!(
             printed.contains("Password(..)") && !printed.contains("geheim"),
@@ -391,7 +413,7 @@ fn trusted_subnets_and_no_fastdp() {
     ] {
         let o = options_with(text, &[("WEAVE_NO_FASTDP", variable)]);
         assert_eq!(
-            o.map(|o| o.no_fastdp),
+            o.map(|o| o.config.no_fastdp),
             Ok(expected),
             "{text} WEAVE_NO_FASTDP={variable}"
         );
@@ -410,7 +432,7 @@ fn flags_without_a_counterpart() {
     }
     let notes = |text: &str| {
         args(text)
-            .map(|a| a.other.notes)
+            .map(|a| a.flags.other.notes)
             .unwrap_or_else(|e| panic!("{text}: {e:?}"))
     };
     assert_eq!(notes("--plugin=false --proxy=false --awsvpc=false"), [""; 0]);
@@ -434,7 +456,12 @@ fn environment() {
     ];
     let o = options_with("", &vars).unwrap_or_else(|e| panic!("{e:?}"));
     assert_eq!(
-        (o.port, o.mtu, o.http_addr.as_str(), o.status_addr.as_str()),
+        (
+            o.config.port,
+            o.config.mtu,
+            o.config.http_addr.as_str(),
+            o.config.status_addr.as_str()
+        ),
         (7000, Mtu::Bytes(1300), "127.0.0.1:1", "")
     );
     assert_eq!(o.docker_api, "tcp://x");
@@ -443,7 +470,7 @@ fn environment() {
     assert_eq!(paths, ["/d", "/r", "/b"]);
     let o = options_with("--port 1 --mtu auto --data-dir /e", &vars).unwrap_or_else(|e| panic!("{e:?}"));
     assert_eq!(
-        (o.port, o.mtu, o.paths.data_dir.as_path()),
+        (o.config.port, o.config.mtu, o.paths.data_dir.as_path()),
         (1, Mtu::Auto, Path::new("/e"))
     );
     assert_eq!(

@@ -8,7 +8,7 @@ use std::{fs, io};
 
 use super::{DETACHED, systemd};
 use crate::client::NOT_RUNNING;
-use crate::launch::{in_own_session, saved};
+use crate::launch::{in_own_session, saved, with_current_file};
 use crate::terminal::{Terminal, wording};
 use crate::{Env, Failure, Outcome, block_on, need_root, note, out, stop};
 
@@ -31,7 +31,7 @@ const LOCK: &str = "weave-restart.lock";
 /// Restart the daemon; traffic on the fast path goes on meanwhile
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "The new daemon runs this program, with the options, the password and the peers of the old one. Traffic on\n\
+    after_help = "The new daemon reads /etc/weave/config.toml again, and keeps flags, password and peers. Traffic on\n\
     sleeve pauses meanwhile, and DNS queries wait. Packages run this command when they are upgraded.\n\n\
     Example:\n  weave restart"
 )]
@@ -48,7 +48,12 @@ pub(crate) fn restart(args: &RestartArgs, env: &Env) -> Outcome {
         );
     }
     let lock = lock(env)?;
-    Running::find(env)?.replace(env, &lock)?;
+    let running = Running::find(env)?;
+    if let Some(layers) = saved::read(&env.paths)? {
+        with_current_file(&layers, env)
+            .map_err(|failure| failure!("{}\nThe daemon keeps running unchanged.", failure.text))?;
+    }
+    running.replace(env, &lock)?;
     if Terminal::from_process().is_terminal {
         out(&format!("weave {} has restarted.\n", weave_types::VERSION));
     }
@@ -135,7 +140,11 @@ impl Running {
 /// Runs `weave launch --resume` in the environment of the old daemon, which may differ from that of this shell.
 fn resume(environment: &[(OsString, OsString)], lock: &fs::File) -> Outcome {
     // These variables are among the saved options, which may have been changed since.
-    let is_option = |name: &OsString| saved::VARIABLES.iter().any(|(variable, _)| name == variable);
+    let is_option = |name: &OsString| {
+        weave_config::VARIABLES
+            .iter()
+            .any(|(variable, _)| name == variable)
+    };
     let is_kept = |name: &OsString| {
         name != DETACHED && !is_option(name) && !OF_PARENT.iter().any(|other| name == other)
     };

@@ -58,6 +58,9 @@ impl Sources<'_> {
         {
             write_file(&documents.join(page.file_name()), fs::read(page.path())?, 0o644)?;
         }
+        let template = output_of(self.generator, &["options", "template"])
+            .context("weave-ctl writes no configuration file")?;
+        write_file(&documents.join("config.toml"), template + "\n", 0o644)?;
         self.write_licences(&documents)?;
         run(Command::new("chmod").args(["-R", "u=rwX,go=rX"]).arg(folder))
     }

@@ -125,7 +125,7 @@ pub(super) struct Listeners {
 
 impl Listeners {
     pub(super) async fn open(options: &LaunchOptions, conflicts: &PortConflicts) -> anyhow::Result<Self> {
-        let LaunchOptions { host, port, .. } = *options;
+        let weave_config::Config { host, port, .. } = *options.config;
         let address = SocketAddr::new(host.unwrap_or(Ipv6Addr::UNSPECIFIED.into()), port);
         let bind_mesh = move || async move {
             let (listener, claim) =
@@ -139,14 +139,16 @@ impl Listeners {
             )
         })?;
         let guard = Guard {
-            bridge: options.bridge.clone(),
+            bridge: options.config.weave_bridge.clone(),
             ranges: options.ipam.iter().flat_map(|ipam| ipam.ranges()).collect(),
         };
-        let mut control = conflicts.open_http(&options.http_addr, Some(&guard)).await?;
+        let mut control = conflicts
+            .open_http(&options.config.http_addr, Some(&guard))
+            .await?;
         // Commands prefer this socket, which only root and the group that owns it can open.
         let socket = options.paths.run_dir.join(CONTROL_SOCKET);
         let is_given = |address: &str| Path::new(address.trim()) == socket;
-        if !control.is_empty() && !options.http_addr.split(',').any(is_given) {
+        if !control.is_empty() && !options.config.http_addr.split(',').any(is_given) {
             match bind_http(socket.display().to_string(), None).await {
                 Ok(listener) => control.push(std::future::ready(listener).boxed()),
                 Err(error) => tracing::warn!("{error}"),
@@ -154,11 +156,16 @@ impl Listeners {
         }
         let http = [
             control,
-            conflicts.open_http(&options.status_addr, Some(&guard)).await?,
+            conflicts
+                .open_http(&options.config.status_addr, Some(&guard))
+                .await?,
             // Not guarded: metrics are often read by a Prometheus in a container.
-            conflicts.open_http(&options.metrics_addr, None).await?,
+            conflicts.open_http(&options.config.metrics_addr, None).await?,
         ];
-        for (what, address) in [("control", &options.http_addr), ("status", &options.status_addr)] {
+        for (what, address) in [
+            ("control", &options.config.http_addr),
+            ("status", &options.config.status_addr),
+        ] {
             if !address.is_empty() {
                 tracing::info!("Listening for HTTP {what} messages on {address}");
             }

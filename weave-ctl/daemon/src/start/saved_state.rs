@@ -195,7 +195,13 @@ async fn import_legacy(
         found.addresses(),
         path.display()
     );
-    legacy::forget_outdated(stored, store, found.ipam.as_mut(), (nl, &options.bridge)).await?;
+    legacy::forget_outdated(
+        stored,
+        store,
+        found.ipam.as_mut(),
+        (nl, &options.config.weave_bridge),
+    )
+    .await?;
     if let Some(ipam) = found.ipam {
         store.save_ipam_or_delay(&Changes::all(ipam.clone()))?;
         stored.ipam = Some(ipam);
@@ -289,14 +295,19 @@ impl InitialPeers {
             may_be_restart && stored.direct_peers.is_some() && flag(LAUNCHED_WITH) == Some(&given);
         let resume = options.resume || is_restart;
         let peers = if resume {
-            let peers = stored.direct_peers.as_deref().unwrap_or_default();
+            let mut peers = stored.direct_peers.clone().unwrap_or_default();
+            for configured in &options.config.peers {
+                if !peers.contains(configured) {
+                    peers.push(configured.clone());
+                }
+            }
             tracing::info!("Restart/resume detected - using persisted peer list: {peers:?}");
             peers
         } else {
             tracing::info!("Launch detected - using supplied peer list: {:?}", options.peers);
-            &options.peers
+            options.peers.clone()
         };
-        let ParsedPeers { known, names, errors } = ParsedPeers::new(peers, options.port);
+        let ParsedPeers { known, names, errors } = ParsedPeers::new(&peers, options.config.port);
         if !resume && !errors.is_empty() {
             bail!(errors.join("\n"));
         }

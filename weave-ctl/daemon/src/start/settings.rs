@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use futures_util::FutureExt as _;
 use weave_api::http::{Control, DnsAddress, HasEnded};
+use weave_config::Mtu;
 use weave_dns::server::REDIRECTED_PORT;
 use weave_handle::NodeHandle;
 use weave_mesh::passwords::Passwords;
@@ -11,18 +12,19 @@ use weave_node::{AddressConfig, HostKey};
 use weave_types::name::PeerName;
 
 use super::saved_state::InitialPeers;
-use crate::options::{LaunchOptions, Mtu};
+use crate::options::LaunchOptions;
 
 pub(super) fn host(options: &LaunchOptions, name: PeerName, is_encrypted: bool) -> weave_host::Config {
     weave_host::Config {
         name,
-        host: options.host,
-        port: options.port,
-        bridge: options.bridge.clone(),
-        docker_bridge: options.docker_bridge.clone(),
+        options: Arc::clone(&options.config),
+        host: options.config.host,
+        port: options.config.port,
+        bridge: options.config.weave_bridge.clone(),
+        docker_bridge: options.config.docker_bridge.clone(),
         uses_docker: !options.docker_api.is_empty(),
         is_kubernetes: options.kubernetes.is_some(),
-        mtu: match options.mtu {
+        mtu: match options.config.mtu {
             Mtu::Auto => None,
             Mtu::Bytes(bytes) => Some(bytes.into()),
         },
@@ -35,14 +37,9 @@ pub(super) fn host(options: &LaunchOptions, name: PeerName, is_encrypted: bool) 
             .and_then(|dns| dns.is_redirected.then_some(REDIRECTED_PORT)),
         datapath: options.datapath,
         xdp: options.xdp,
-        no_fastdp: options.no_fastdp,
-        no_netkit: options.no_netkit,
-        copy_dscp: options.copy_dscp,
+
         udp_port_user: None,
-        no_direct: options.no_direct,
-        no_esp: options.no_esp,
-        no_masq_local: options.no_masq_local,
-        spoof_check: options.spoof_check,
+
         is_encrypted,
         key_lifetime: options.key_lifetime,
         trusted_subnets: options.trusted_subnets.clone(),
@@ -63,8 +60,8 @@ pub(super) fn node(
     weave_node::Config {
         nickname: options.nickname.clone(),
         is_name_given: options.name.is_some(),
-        discovery: options.discovery,
-        conn_limit: options.conn_limit,
+        discovery: !options.config.no_discovery,
+        conn_limit: options.config.conn_limit as usize,
         targets: initial.targets.clone(),
         passwords,
         host_key,
@@ -100,7 +97,7 @@ pub(super) fn control(
     });
     Control {
         node: node.clone(),
-        port: options.port,
+        port: options.config.port,
         default_subnet: options.ipam.as_ref().map(|ipam| ipam.default_subnet),
         domain: options.dns.as_ref().map(|dns| dns.domain.clone()),
         dns_lookup_address: dns

@@ -7,12 +7,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::task::spawn_blocking;
+use weave_config::POLICY_DIR;
 use weave_handle::NodeHandle;
 use weave_node::Input;
 use weave_node::policy::{Folder, PolicyInput};
 use weave_policy::yaml;
-
-use super::POLICY_DIR;
 
 /// Interval at which the folder is listed. Notifications would miss links, mounts, and a folder that appears later.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -48,18 +48,23 @@ impl Setting {
             Self::TrustedSubnets(_) => "trusted-subnets",
         }
     }
+
+    /// Returns the value that [`Self::parse`] accepts.
+    #[must_use]
+    pub fn value(&self) -> String {
+        match self {
+            Self::Port(port) => port.to_string(),
+            Self::Range(None) => String::new(),
+            Self::Range(Some(subnet)) | Self::DefaultSubnet(subnet) => subnet.to_string(),
+            Self::Ipv6Prefix(prefix) => prefix.to_string(),
+            Self::Domain(domain) => domain.to_string(),
+            Self::TrustedSubnets(subnets) => Vec::from_iter(subnets.texts()).join(","),
+        }
+    }
 }
 
 impl fmt::Display for Setting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}=", self.name())?;
-        match self {
-            Self::Port(port) => port.fmt(f),
-            Self::Range(None) => Ok(()),
-            Self::Range(Some(subnet)) | Self::DefaultSubnet(subnet) => subnet.fmt(f),
-            Self::Ipv6Prefix(prefix) => prefix.fmt(f),
-            Self::Domain(domain) => domain.fmt(f),
-            Self::TrustedSubnets(subnets) => f.write_str(&Vec::from_iter(subnets.texts()).join(",")),
-        }
+        write!(f, "{}={}", self.name(), self.value())
     }
 }

@@ -1,13 +1,53 @@
-//! Durations in Go's syntax, as in Weave Net's flags: `5s`, `1m30s`, `1.5h`, `300ms`.
+//! Durations in Go's syntax, as in Weave Net's flags: `5s`, `1m30s`, `1.5h`, `300ms`. Days are allowed too: `7d`.
 
+use std::str::FromStr;
 use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+/// Duration that is serialised in this syntax.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Interval(pub Duration);
+
+impl FromStr for Interval {
+    type Err = InvalidDuration;
+
+    fn from_str(text: &str) -> Result<Self, InvalidDuration> {
+        duration(text).map(Self)
+    }
+}
+
+impl TryFrom<String> for Interval {
+    type Error = InvalidDuration;
+
+    fn try_from(text: String) -> Result<Self, InvalidDuration> {
+        text.parse()
+    }
+}
+
+impl From<Interval> for String {
+    fn from(Interval(duration): Interval) -> Self {
+        let nanoseconds = duration.as_nanos();
+        for (unit, seconds) in [("d", 86_400), ("h", 3600), ("m", 60)] {
+            let length = Duration::from_secs(seconds).as_nanos();
+            if nanoseconds > 0 && nanoseconds.is_multiple_of(length) {
+                return format!("{}{unit}", nanoseconds / length);
+            }
+        }
+        format!("{}s", duration.as_secs_f64())
+    }
+}
 
 /// Text that is not a duration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("time: invalid duration {0}")]
 pub struct InvalidDuration(String);
 
-/// Parses a sequence of numbers with units from `ns` to `h`, or 0. Negative durations are refused.
+/// Parses a sequence of numbers with units from `ns` to `d`, or 0.
+///
+/// # Errors
+/// If a unit is missing, or the duration is negative or longer than 292 years.
 pub fn duration(text: &str) -> Result<Duration, InvalidDuration> {
     parse(text).ok_or_else(|| InvalidDuration(text.to_owned()))
 }
@@ -30,6 +70,7 @@ fn parse(text: &str) -> Option<Duration> {
             "s" => 1e9,
             "m" => 60e9,
             "h" => 3600e9,
+            "d" => 86_400e9,
             _ => return None,
         };
         let part = number.parse::<f64>().ok()? * nanoseconds;
@@ -72,7 +113,7 @@ mod tests {
             "5",
             "s",
             "-5s",
-            "5d",
+            "5w",
             "5 s",
             "5s3",
             "1..5s",

@@ -1,0 +1,164 @@
+//! The configuration file, and the layers over it (docs/configuration.md).
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use serde_json::Value;
+use weave_tests::lab::{Host, Plan};
+use weave_tests::process::{LIMIT, wait_for};
+use weave_tests::systemd::Systemd;
+
+/// Returns the value of an option and its source, as `VALUE SOURCE`.
+fn option(host: &Host, key: &str) -> Result<String> {
+    let all: Value = serde_json::from_str(&host.sh("weave-ctl options --json")?)?;
+    Ok(format!("{} {}", all[key]["value"], all[key]["source"]).replace('"', ""))
+}
+
+fn daemon(host: &Host) -> Result<u32> {
+    Ok(host.report()?.process.unwrap_or_default().pid)
+}
+
+fn ttl(host: &Host) -> Result<u32> {
+    Ok(host.report()?.dns.unwrap_or_default().ttl)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn hosts_are_set_up_from_files_twice_with_the_same_result() {
+    Plan::mesh(2).without_keys().test("from-files", |lab| {
+        let (first, second) = (lab.host(1)?, lab.host(2)?);
+        fs::write(
+            first.config_file(),
+            "nickname = 'one'\nipalloc-range = '10.40.0.0/16'\ndns-domain = 'lab.'",
+        )?;
+        fs::write(second.config_file(), "nickname = 'two'\ntoken-file = 'token'")?;
+        first.sh("weave-ctl init")?;
+        fs::write(
+            second.config_file().with_file_name("token"),
+            first.sh("weave-ctl invite --expires 7d")?,
+        )?;
+        second.sh("weave-ctl join")?;
+        ensure!(option(first, "ipalloc-range")? == "10.40.0.0/16 file");
+        ensure!(option(second, "ipalloc-range")? == "10.40.0.0/16 cluster");
+        ensure!(second.report()?.dns.unwrap_or_default().domain == "lab.");
+
+        for (host, command) in [(second, "join"), (first, "init")] {
+            let state =
+                || host.sh("weave-ctl options; weave-ctl report -f '{{.Router.Name}} {{.Network.Key}}'");
+            let before = (daemon(host)?, state()?);
+            ensure!(host.weave(&[command])?.ok()?.contains("Nothing was changed"));
+            ensure!(
+                host.weave(&[command, "--dns-ttl=9"])?
+                    .fails_with(3)?
+                    .contains("dns-ttl=9")
+            );
+            ensure!((daemon(host)?, state()?) == before);
+            host.sh(&format!("weave-ctl stop; weave-ctl {command}"))?;
+            ensure!(state()? == before.1);
+        }
+        let (client, _) = first.attached("client")?;
+        let (_server, address) = second.attached("server")?;
+        client.wait_ping(address)
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_mistake_in_the_file_leaves_the_daemon_alone_and_does_not_prevent_recovery() {
+    Plan::mesh(1).without_keys().test("mistakes", |lab| {
+        let host = lab.host(1)?;
+        fs::write(host.config_file(), "dns-ttl = 5")?;
+        host.sh("weave-ctl init")?;
+        let pid = daemon(host)?;
+        for mistake in [
+            "nick-name = 'x'",
+            "port = 0",
+            "trusted-subnets = 'lan'",
+            "rekey-after = '0'",
+            "ipalloc-range = '10.50.0.0/16'",
+            "mtu =",
+        ] {
+            fs::write(host.config_file(), format!("dns-ttl = 6\n{mistake}\n"))?;
+            for command in [
+                &["options", "check"][..],
+                &["restart"],
+                &["options", "set", "--no-dns"],
+            ] {
+                let refusal = host.weave(command)?.fails_with(1)?;
+                ensure!(refusal.contains("config.toml:2: "), "{mistake}: {refusal}");
+            }
+        }
+        ensure!(daemon(host)? == pid);
+
+        host.sh(&format!("kill -KILL {pid}"))?;
+        wait_for("another daemon", LIMIT, || {
+            Ok((daemon(host)? != pid).then_some(()))
+        })?;
+        ensure!(ttl(host)? == 5 && host.sh("weave-ctl status")?.contains("config.toml:2: "));
+
+        host.sh("echo 'dns-ttl = 6' >$WEAVE_CONFIG; chmod o+w $WEAVE_CONFIG")?;
+        ensure!(host.weave(&["restart"])?.fails_with(1)?.contains("chmod go-w"));
+        host.sh("chmod go-w $WEAVE_CONFIG; weave-ctl restart")?;
+        ensure!(ttl(host)? == 6);
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn flags_override_variables_which_override_the_file() {
+    Plan::mesh(1).without_keys().test("layers", |lab| {
+        let host = lab.host(1)?;
+        fs::write(
+            host.config_file(),
+            "dns-ttl = 5\nmtu = 1300\nport = 7000\nlog-format = 'json'",
+        )?;
+        host.sh("WEAVE_MTU=1310 WEAVE_PORT=7010 weave-ctl init --port=7020 --dns-ttl=6")?;
+        ensure!(option(host, "mtu")? == "1310 variable");
+        ensure!(host.report()?.router.port == 7020 && ttl(host)? == 6);
+        ensure!(
+            host.weave(&["options"])?
+                .stderr
+                .contains("config.toml:1 has no effect")
+        );
+        host.sh("weave-ctl options unset dns-ttl")?;
+        ensure!(ttl(host)? == 5 && option(host, "port")? == "7020 command-line");
+
+        host.sh("weave-ctl connect 127.0.0.1:1")?;
+        wait_for("a failed dial in the log", LIMIT, || {
+            let log = host.sh("weave-ctl logs")?;
+            let events: Vec<Value> = log.lines().map(serde_json::from_str).collect::<Result<_, _>>()?;
+            Ok(events
+                .iter()
+                .any(|event| event["fields"]["target"] == "127.0.0.1:1")
+                .then_some(()))
+        })
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn systemd_starts_a_host_from_the_file_and_reads_it_at_each_start() {
+    Plan::mesh(1).without_keys().test("file-unit", |lab| {
+        let systemd = Systemd::boot(lab.host(1)?)?;
+        systemd.sh("umask 077; mkdir -p /etc/weave; echo kT3vX9qLm2ZpW7rB4yNc >/etc/weave/password")?;
+        let start_with = |line: &str| {
+            let file = format!("password-file = 'password'\npeers = ['192.0.2.7']\n{line}");
+            systemd.sh(&format!(
+                "echo \"{file}\" >/etc/weave/config.toml; systemctl restart weave"
+            ))?;
+            systemd.sh("weave-ctl status; weave-ctl status targets")
+        };
+        for (line, expected) in [
+            ("dns-ttl = 5", "TTL: 5"),
+            ("dns-ttl = 6", "TTL: 6"),
+            ("ttl = 7", "TTL: 6"),
+        ] {
+            let status = start_with(line)?;
+            for part in [expected, "Encryption: enabled", "192.0.2.7"] {
+                ensure!(status.contains(part), "{status}");
+            }
+        }
+        Ok(())
+    });
+}

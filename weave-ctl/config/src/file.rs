@@ -1,0 +1,152 @@
+//! The configuration file: TOML without sections, whose keys are the names of the flags.
+
+use std::fmt::Write as _;
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use serde_json::Value;
+use toml::de::{DeTable, DeValue};
+
+use crate::{Error, Layer, Origin, Problem, schema};
+
+/// Path of the file, unless `WEAVE_CONFIG` names another.
+pub const DEFAULT_PATH: &str = "/etc/weave/config.toml";
+/// Maximum size of the file, in bytes.
+const MAX_SIZE: u64 = 1 << 20;
+/// Width of the template's comments, in characters.
+const WIDTH: usize = 80;
+const HEADER: &str = "\
+## Configuration of weave. To change an option, remove the # before it, then run:
+##
+##     weave options check && weave restart
+##
+## Flags and environment variables override this file. 'weave options' shows
+## where each value comes from.
+";
+
+fn error_at(path: &Path, line: usize, problem: Problem) -> Error {
+    Error {
+        origin: Origin::File {
+            path: path.to_owned(),
+            line,
+        },
+        problem,
+    }
+}
+
+/// Reads the file of this host. A missing file sets nothing.
+///
+/// # Errors
+/// As [`read`], or if another user than root can change the file.
+pub fn load(path: &Path) -> Result<Layer, Error> {
+    match path.metadata() {
+        Err(error) if error.kind() == ErrorKind::NotFound && !path.is_symlink() => Ok(Layer::default()),
+        Ok(file)
+            if file.uid() != 0
+                || file.mode() & 0o002 != 0
+                || (file.gid() != 0 && file.mode() & 0o020 != 0) =>
+        {
+            Err(error_at(path, 0, Problem::Untrusted))
+        }
+        _ => read(path),
+    }
+}
+
+/// Reads any file.
+///
+/// # Errors
+/// The first problem in the file, with its line.
+pub fn read(path: &Path) -> Result<Layer, Error> {
+    let unreadable = |why: String| error_at(path, 0, Problem::Unreadable(why));
+    if path
+        .metadata()
+        .is_ok_and(|file| !file.is_file() || file.len() > MAX_SIZE)
+    {
+        return Err(unreadable(
+            "it must be a regular file of at most 1 MiB".to_owned(),
+        ));
+    }
+    let text = std::fs::read_to_string(path).map_err(|error| unreadable(error.to_string()))?;
+    parse(&text, path)
+}
+
+pub(crate) fn parse(text: &str, path: &Path) -> Result<Layer, Error> {
+    let line_at = |offset| 1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
+    let table = DeTable::parse(text).map_err(|error| {
+        let line = error.span().map_or(0, |span| line_at(span.start));
+        // The parser's full message quotes the line, which may hold a misplaced secret.
+        error_at(path, line, Problem::Syntax(error.message().to_owned()))
+    })?;
+    let mut entries = Vec::from_iter(table.get_ref());
+    entries.sort_by_key(|(key, _)| key.span().start);
+
+    let mut layer = Layer::default();
+    for (key, value) in entries {
+        let line = line_at(key.span().start);
+        let texts = match value.get_ref() {
+            DeValue::Array(items) => items.iter().map(|item| scalar(item.get_ref())).collect(),
+            other => scalar(other).map(|text| vec![text]),
+        };
+        let texts = texts.ok_or_else(|| error_at(path, line, Problem::Section))?;
+        layer.set(
+            key.get_ref(),
+            &texts,
+            Origin::File {
+                path: path.to_owned(),
+                line,
+            },
+        )?;
+    }
+    Ok(layer)
+}
+
+fn scalar(value: &DeValue<'_>) -> Option<String> {
+    match value {
+        DeValue::String(text) => Some(text.to_string()),
+        DeValue::Integer(number) => Some(number.to_string()),
+        DeValue::Float(number) => Some(number.to_string()),
+        DeValue::Boolean(flag) => Some(flag.to_string()),
+        DeValue::Datetime(time) => Some(time.to_string()),
+        DeValue::Array(_) | DeValue::Table(_) => None,
+    }
+}
+
+/// Returns a file in which every option is described and commented out, with its default or a placeholder.
+#[must_use]
+pub fn template() -> String {
+    let defaults = schema::defaults();
+    let mut text = HEADER.to_owned();
+    let mut heading = None;
+    for (key, arg) in schema::options() {
+        if heading != arg.get_help_heading() {
+            heading = arg.get_help_heading();
+            let _ = write!(
+                text,
+                "\n{:#<WIDTH$}\n",
+                format!("#### {} ", heading.unwrap_or_default())
+            );
+        }
+        let value = match defaults.get(key) {
+            Some(Value::Null) if schema::is_boolean(arg) => true.into(),
+            Some(Value::Null) | None => arg.get_value_names().unwrap_or_default().join(" ").into(),
+            Some(default) => default.clone(),
+        };
+        let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
+        let _ = write!(text, "\n{}#{key} = {value}\n", comment(&help));
+    }
+    text
+}
+
+fn comment(text: &str) -> String {
+    let mut lines = String::new();
+    let mut line = String::from("##");
+    for word in text.split_whitespace() {
+        if line.len() + 1 + word.len() > WIDTH {
+            let _ = writeln!(lines, "{line}");
+            line.truncate("##".len());
+        }
+        let _ = write!(line, " {word}");
+    }
+    format!("{lines}{line}\n")
+}

@@ -1,0 +1,258 @@
+//! Values from one source, and the merging of sources.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use clap::ArgMatches;
+use clap::parser::ValueSource;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use weave_types::ipv6_range::DEFAULT_PREFIX;
+use weave_types::paths::absolute;
+
+use crate::{Config, NO_PREFIX, VARIABLES, schema};
+
+/// Place where a value was set.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "source", rename_all = "kebab-case")]
+pub enum Origin {
+    Default,
+    /// The host that issued this host's token.
+    Cluster,
+    /// `line` counts from 1; 0 stands for the whole file.
+    File {
+        path: PathBuf,
+        line: usize,
+    },
+    Variable {
+        name: String,
+    },
+    CommandLine,
+    Kubernetes,
+    /// The settings of Docker's managed plugin.
+    DockerPlugin,
+    /// `WEAVE_ARGS` of the systemd unit.
+    Systemd,
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Default => f.write_str("default"),
+            Self::Cluster => f.write_str("cluster"),
+            Self::File { path, line: 0 } => path.display().fmt(f),
+            Self::File { path, line } => write!(f, "{}:{line}", path.display()),
+            Self::Variable { name } => f.write_str(name),
+            Self::CommandLine => f.write_str("command line"),
+            Self::Kubernetes => f.write_str("Kubernetes"),
+            Self::DockerPlugin => f.write_str("Docker plugin"),
+            Self::Systemd => f.write_str("/etc/default/weave"),
+        }
+    }
+}
+
+/// Reason why a configuration is refused.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Problem {
+    #[error("unknown option {key:?}. {}", .similar.map_or_else(|| "'weave options template' lists all options.".to_owned(), |key| format!("Did you mean '{key}'?")))]
+    UnknownKey {
+        key: String,
+        similar: Option<&'static str>,
+    },
+    #[error("invalid value {value:?} for {key}: {hint}")]
+    InvalidValue {
+        key: String,
+        value: String,
+        hint: String,
+    },
+    #[error("a secret belongs in a file of its own: set {file_key} to the path of that file")]
+    Secret { file_key: &'static str },
+    #[error("invalid TOML: {0}")]
+    Syntax(String),
+    #[error("this file has no sections: write each option as NAME = VALUE at the top level")]
+    Section,
+    #[error("cannot read the file: {0}")]
+    Unreadable(String),
+    #[error(
+        "another user than root can change this file, and would gain root access: run 'chown root' and 'chmod go-w' on it"
+    )]
+    Untrusted,
+    /// Saved values do not fit their options.
+    #[error("the saved options are invalid: {0}")]
+    Damaged(String),
+}
+
+/// A problem, and where it is.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{origin}: {problem}")]
+pub struct Error {
+    pub origin: Origin,
+    pub problem: Problem,
+}
+
+/// Value of an option, as [`Config`] serialises it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Entry {
+    pub value: Value,
+    #[serde(flatten)]
+    pub origin: Origin,
+}
+
+impl Entry {
+    /// Returns the value as it is written after a flag.
+    #[must_use]
+    pub fn text(&self) -> String {
+        match &self.value {
+            Value::Null => String::new(),
+            Value::String(text) => text.clone(),
+            Value::Array(items) => Vec::from_iter(items.iter().filter_map(Value::as_str)).join(","),
+            other => other.to_string(),
+        }
+    }
+}
+
+/// Values of some options, by key. Paths are absolute, and `ipv6` is expressed as `ipalloc-range6`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Layer {
+    pub entries: BTreeMap<String, Entry>,
+}
+
+impl Layer {
+    /// Returns the defaults of all options.
+    #[must_use]
+    pub fn defaults() -> Self {
+        let mut layer = Self::default();
+        for (key, value) in schema::defaults() {
+            layer.insert(&key, value, Origin::Default);
+        }
+        layer
+    }
+
+    /// Returns the options that were given to a command whose arguments include [`Config`].
+    #[must_use]
+    pub fn from_flags(matches: &ArgMatches) -> Self {
+        let mut values = schema::values(matches);
+        let mut layer = Self::default();
+        for (key, arg) in schema::options() {
+            if matches.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine)
+                && let Some(value) = values.remove(key)
+            {
+                layer.insert(key, value, Origin::CommandLine);
+            }
+        }
+        layer
+    }
+
+    /// Returns the options that environment variables set (cli.md 2).
+    ///
+    /// # Errors
+    /// If a value is invalid.
+    pub fn from_variables(lookup: impl Fn(&str) -> Option<String>) -> Result<Self, Error> {
+        let mut layer = Self::default();
+        for (name, key) in VARIABLES {
+            let text = match lookup(name) {
+                None => continue,
+                Some(text) if text.is_empty() && key != "status-addr" => continue,
+                Some(_) if key == "no-fastdp" => "true".to_owned(),
+                Some(text) => text,
+            };
+            layer.set(
+                key,
+                &[text],
+                Origin::Variable {
+                    name: name.to_owned(),
+                },
+            )?;
+        }
+        Ok(layer)
+    }
+
+    /// Sets an option. Several `texts` are the items of a list.
+    ///
+    /// # Errors
+    /// If the key is unknown, or the value invalid.
+    pub fn set(&mut self, key: &str, texts: &[String], origin: Origin) -> Result<(), Error> {
+        match schema::parse(key, texts) {
+            Ok(value) => self.insert(key, value, origin),
+            Err(problem) => return Err(Error { origin, problem }),
+        }
+        Ok(())
+    }
+
+    fn insert(&mut self, key: &str, mut value: Value, origin: Origin) {
+        if key == "ipv6" {
+            // As one option, a later layer overrides an earlier one in whichever way each has put it.
+            let prefix = if value == true { DEFAULT_PREFIX } else { NO_PREFIX };
+            let entry = Entry {
+                value: prefix.into(),
+                origin,
+            };
+            self.entries.entry("ipalloc-range6".to_owned()).or_insert(entry);
+            return;
+        }
+        if let Value::String(text) = &mut value
+            && !text.is_empty()
+            && schema::find(key).is_ok_and(schema::is_path)
+        {
+            let path = match &origin {
+                Origin::File { path, .. } => path.with_file_name(&text),
+                _ => Path::new(text).to_owned(),
+            };
+            *text = absolute(&path).display().to_string();
+        }
+        self.entries.insert(key.to_owned(), Entry { value, origin });
+    }
+
+    /// Returns the value of an option, if this layer sets it.
+    #[must_use]
+    pub fn value(&self, key: &str) -> Option<&Value> {
+        self.entries.get(key).map(|entry| &entry.value)
+    }
+
+    /// Returns the values as flags, for a message.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        let flags = self
+            .entries
+            .iter()
+            .map(|(key, entry)| format!("--{key}={}", entry.text()));
+        Vec::from_iter(flags).join(" ")
+    }
+
+    /// Returns the entry that counts for each option: that of the last layer which has one, or else the default.
+    #[must_use]
+    pub fn effective(layers: &[&Self]) -> Self {
+        let mut all = Self::defaults();
+        for layer in layers {
+            all.entries.extend(layer.entries.clone());
+        }
+        all
+    }
+
+    fn source(&self) -> Result<config::Config, config::ConfigError> {
+        let mut builder = config::Config::builder();
+        for (key, entry) in &self.entries {
+            let value = config::Value::deserialize(&entry.value)
+                .map_err(|error| config::ConfigError::Foreign(error.into()))?;
+            builder = builder.set_override(key, value)?;
+        }
+        builder.build()
+    }
+}
+
+/// Merges layers over the defaults. Later layers win.
+///
+/// # Errors
+/// If a layer was read from a damaged file.
+pub fn resolve(layers: &[&Layer]) -> Result<Config, Problem> {
+    let merge = || {
+        let mut builder = config::Config::builder().add_source(Layer::defaults().source()?);
+        for layer in layers {
+            builder = builder.add_source(layer.source()?);
+        }
+        builder.build()?.try_deserialize()
+    };
+    merge().map_err(|error| Problem::Damaged(error.to_string()))
+}

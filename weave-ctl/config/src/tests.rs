@@ -1,0 +1,85 @@
+#![allow(clippy::unwrap_used)]
+
+use std::path::Path;
+use std::time::Duration;
+
+use crate::{Error, FIXED, Interval, Layer, Mtu, STICKY, VARIABLES, file, resolve, schema};
+
+fn parse(text: &str) -> Result<Layer, Error> {
+    file::parse(text, Path::new("/etc/w/c.toml"))
+}
+
+#[test]
+fn a_file_takes_the_types_of_toml() {
+    let text = "port = 7_000\nmtu = 1400\nno-dns = true\ntls = true\nreclaim-after = '7d'\npassword-file = 'secret'\n\
+                peers = ['a', 'b:1']\ntrusted-subnets = ['10.0.0.0/8', 'fd00::/8']";
+    let config = resolve(&[&parse(text).unwrap()]).unwrap();
+    assert_eq!((config.port, config.mtu), (7000, Mtu::Bytes(1400)));
+    assert!(config.no_dns && config.allow_mcast && config.proxy_tls.tls == Some(true));
+    assert_eq!(config.reclaim_after, Some(Interval(Duration::from_hours(7 * 24))));
+    assert_eq!(config.password_file.unwrap(), Path::new("/etc/w/secret"));
+    assert_eq!(config.peers, ["a", "b:1"]);
+    assert_eq!(config.trusted_subnets, "10.0.0.0/8,fd00::/8");
+}
+
+#[test]
+fn a_mistake_is_refused_with_its_line_and_a_suggestion() {
+    for (line, expected) in [
+        ("conn_limit = 3", "Did you mean 'conn-limit'?"),
+        ("qqq = 3", "lists all options"),
+        ("port = 70000", "not in 1..=65534; the default is 6783"),
+        ("no-dns = 'yes'", "use true or false"),
+        ("log-format = 'xml'", "use text or json"),
+        ("[dns]", "no sections"),
+        ("mtu = 1500", "duplicate key"),
+        ("password = 'hunter2'", "set password-file"),
+        ("token = 'hunter2'", "set token-file"),
+        ("password = hunter2", "invalid TOML"),
+    ] {
+        let error = parse(&format!("# é\nmtu = 1400\n{line}\n"))
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.starts_with("/etc/w/c.toml:3: ") && error.contains(expected),
+            "{error}"
+        );
+        assert!(!error.contains("hunter2"), "{error}");
+    }
+}
+
+#[test]
+fn a_later_layer_replaces_whole_values() {
+    let first = parse("port = 1\ndns-ttl = 2\npeers = ['a', 'b']\nipalloc-range6 = 'fd00::/64'").unwrap();
+    let second = parse("peers = ['c']\nipv6 = false").unwrap();
+    let variables = Layer::from_variables(|name| (name == "WEAVE_PORT").then(|| "3".to_owned())).unwrap();
+    let layers = [&first, &second, &variables];
+    let config = resolve(&layers).unwrap();
+    assert_eq!((config.port, config.dns_ttl), (3, 2));
+    assert_eq!(config.peers, ["c"]);
+    assert_eq!(config.ipalloc_range6.unwrap(), "none");
+    let effective = Layer::effective(&layers);
+    let origins = ["port", "dns-ttl", "mtu"].map(|key| effective.entries[key].origin.to_string());
+    assert_eq!(origins, ["WEAVE_PORT", "/etc/w/c.toml:2", "default"]);
+}
+
+#[test]
+fn the_template_sets_nothing_and_shows_the_real_defaults() {
+    let template = file::template();
+    assert_eq!(parse(&template).unwrap(), Layer::default());
+    let defaults = schema::defaults();
+    assert_eq!(defaults.len(), schema::options().count());
+    for (key, _) in schema::options().filter(|(key, _)| !defaults[*key].is_null()) {
+        let line = template
+            .lines()
+            .find(|line| line.starts_with(&format!("#{key} = ")))
+            .unwrap();
+        assert_eq!(parse(&line[1..]).unwrap().value(key), Some(&defaults[key]));
+    }
+}
+
+#[test]
+fn the_tables_name_existing_options() {
+    for key in [&FIXED[..], &STICKY, &VARIABLES.map(|(_, key)| key)].concat() {
+        schema::find(key).unwrap();
+    }
+}

@@ -1,0 +1,231 @@
+//! Decides which configuration a launch uses: what it keeps of the last one, and what it takes from the file, the
+//! environment and the command line (control.md 8.3).
+
+use serde::{Deserialize, Serialize};
+use weave_config::{Layer, Origin, STICKY, file};
+use weave_daemon::host_key;
+use weave_net::{Netlink, ipv6};
+
+use super::entry::Entry;
+use super::flags::{LaunchArgs, Mode};
+use super::layers::Layers;
+use super::options::{checked, fatal};
+use super::{password, saved, service};
+use crate::{Env, Failure, Outcome, block_on, need_root, note};
+
+const PASSWORD_FILE: &str = "password-file";
+
+/// What `weave launch` passes to its daemon. The daemon gets it again after a crash or a reboot.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Plan {
+    pub(super) layers: Layers,
+    pub(super) mode: Mode,
+}
+
+/// The configuration of one launch.
+#[derive(Default)]
+pub(super) struct Configured {
+    pub(super) layers: Layers,
+    /// That of the last launch.
+    pub(super) previous: Option<Layers>,
+    /// Messages for the user.
+    pub(super) notes: Vec<String>,
+    /// Reason why the file's last valid content is used.
+    pub(super) file_error: Option<String>,
+    /// Whether the process that has started this one saves the configuration.
+    pub(super) is_saved_elsewhere: bool,
+}
+
+/// Collects the configuration, and completes `args.mode`.
+pub(super) fn configure(
+    args: &mut LaunchArgs,
+    env: &Env,
+    entry: Option<&Entry>,
+) -> Result<Configured, Failure> {
+    if let Some(plan) = &args.plan {
+        let plan: Plan =
+            serde_json::from_str(plan).map_err(|error| fatal(format!("invalid --plan: {error}")))?;
+        args.mode = plan.mode;
+        return Ok(Configured::from_plan(plan.layers, env));
+    }
+    let mut given = env.layer()?;
+    given.entries.extend(args.flags.layer.entries.clone());
+    given.entries.remove("token-file");
+    let file = file::load(&env.config_file);
+    let found = Layers {
+        file: file.clone().unwrap_or_default(),
+        given: given.clone(),
+        ..Layers::default()
+    };
+    let folders = found.folders(&env.paths);
+
+    let mut manager = args.manager();
+    if service::resumes(args, env) {
+        args.mode.resume = true;
+        manager = Some(Origin::Systemd);
+    }
+    let is_member =
+        entry.is_some() && matches!(host_key::load(&folders), Ok(Some(ours)) if ours.own().is_some());
+    let keeps_all = is_member || (args.mode.resume && args.manager().is_none());
+
+    let mut this = Configured::default();
+    match saved::load(&folders) {
+        Ok(previous) => this.previous = previous,
+        // The launch is refused later, with a better message.
+        Err(_) if need_root().is_err() => {}
+        Err(failure) if keeps_all && !is_member => {
+            weave_daemon::check_options(&checked(&found, env)?).map_err(fatal)?;
+            return Err(fatal(format!(
+                "{}. Launch with all options and peers, without --resume; the host keeps its key or password.",
+                failure.text
+            )));
+        }
+        Err(failure) => this.notes.push(format!("WARNING: {}", failure.text)),
+    }
+    this.layers = this.previous.clone().unwrap_or_default();
+    if args.decides_on_password(env) {
+        this.layers.given.entries.remove(PASSWORD_FILE);
+    }
+    if !keeps_all {
+        this.keep_only_sticky(&given);
+    }
+    this.add(given, manager);
+    // A member does not show the token to its issuer, so nobody would vouch for the settings in it.
+    if !is_member && let Some(entry) = entry {
+        this.layers.cluster = entry.settings()?;
+    }
+    match this.previous.clone() {
+        Some(previous) if args.service => this.reload_file(previous.file, env),
+        _ => this.layers.file = file?,
+    }
+    match &this.previous {
+        Some(previous) if args.replace => this.layers.check_change(previous)?,
+        Some(_) => {}
+        None => this.recover_ipv6_prefix()?,
+    }
+    this.notes.extend(this.layers.overridden());
+    Ok(this)
+}
+
+impl Configured {
+    fn from_plan(layers: Layers, env: &Env) -> Self {
+        let mut this = Self {
+            layers,
+            ..Self::default()
+        };
+        // If anything but the file differs, the launch is still waiting for this daemon, and has saved nothing yet.
+        let saved = saved::read(&env.paths).ok().flatten();
+        let saved =
+            saved.filter(|saved| saved.given == this.layers.given && saved.cluster == this.layers.cluster);
+        if file::load(&env.config_file).as_ref() != Ok(&this.layers.file) {
+            let last_valid = saved.as_ref().unwrap_or(&this.layers).file.clone();
+            this.reload_file(last_valid, env);
+        }
+        this.is_saved_elsewhere = saved.is_none_or(|saved| saved.file == this.layers.file);
+        this
+    }
+
+    /// Reads the file for a start that nobody attends. A mistake in it must not keep the network down.
+    fn reload_file(&mut self, last_valid: Layer, env: &Env) {
+        self.layers.file = last_valid;
+        match with_current_file(&self.layers, env) {
+            Ok(layers) => self.layers = layers,
+            Err(failure) => {
+                self.file_error = Some(format!(
+                    "the daemon uses the last valid content of its configuration file: {}",
+                    failure.text
+                ))
+            }
+        }
+    }
+
+    /// Drops the options of earlier launches, as Weave Net does, except for those that protect the host.
+    fn keep_only_sticky(&mut self, given: &Layer) {
+        let earlier = &mut self.layers.given;
+        earlier.entries.retain(|key, _| given.value(key).is_none());
+        let entries = earlier
+            .entries
+            .extract_if(.., |key, _| !STICKY.contains(&key.as_str()))
+            .collect();
+        let dropped = Layer { entries }.describe();
+        if !dropped.is_empty() {
+            self.notes.push(format!(
+                "NOTE: without --resume, these options of the last launch are dropped: {dropped}"
+            ));
+        }
+        let kept = earlier.describe();
+        if !kept.is_empty() {
+            self.notes.push(format!(
+                "NOTE: kept from the last launch, until another value is given: {kept}"
+            ));
+        }
+    }
+
+    /// Adds the variables and flags of this launch. `manager` is whoever passes them at each start.
+    fn add(&mut self, given: Layer, manager: Option<Origin>) {
+        self.layers.managed = Layer::default();
+        for (key, mut entry) in given.entries {
+            if key == PASSWORD_FILE && !password::is_lasting(entry.text().as_ref()) {
+                continue;
+            }
+            let layer = match &manager {
+                Some(Origin::Systemd) => &mut self.layers.managed,
+                Some(_) if !STICKY.contains(&key.as_str()) => &mut self.layers.managed,
+                _ => &mut self.layers.given,
+            };
+            if let Some(manager) = &manager {
+                entry.origin = manager.clone();
+            }
+            layer.entries.insert(key, entry);
+        }
+    }
+
+    /// Takes the IPv6 prefix from the bridge, so that containers keep their addresses if the saved options are lost.
+    fn recover_ipv6_prefix(&mut self) -> Outcome {
+        let config = self.layers.config()?;
+        let bridge = block_on(async { Ok(Netlink::current().await?.find_link(&config.weave_bridge).await?) });
+        if config.ipalloc_range6.is_none()
+            && let Ok(Some(bridge)) = bridge
+            && let Some(range) = ipv6::stored_range(&bridge)
+        {
+            self.layers
+                .cluster
+                .set("ipalloc-range6", &[range.prefix().to_string()], Origin::Cluster)?;
+        }
+        Ok(())
+    }
+
+    /// Checks a `--resume` whose saved options are lost. Returns a warning if the user has set options, which may be all
+    /// that are needed.
+    pub(super) fn check_unrecorded_resume(&self) -> Result<String, Failure> {
+        let why = "the options of the last launch were not saved, or are lost";
+        let mut entries = self.layers.given.entries.iter().chain(&self.layers.file.entries);
+        if entries.all(|(key, entry)| key == PASSWORD_FILE || matches!(entry.origin, Origin::Variable { .. }))
+        {
+            return Err(fatal(format!(
+                "{why}. Give them once more with --resume; if there were none, launch without --resume."
+            )));
+        }
+        Ok(format!(
+            "WARNING: {why}: only those given now apply, and are saved"
+        ))
+    }
+
+    /// Saves the configuration for the next launch. A failure is only a warning: a full disk must not prevent a start.
+    pub(super) fn save(&self, env: &Env) {
+        if let Err(failure) = saved::write(&env.paths, &self.layers) {
+            note(&format!("WARNING: {}", failure.text));
+        }
+    }
+}
+
+/// Returns the configuration of a running host with the file's current content, if the host can restart with that.
+pub(crate) fn with_current_file(running: &Layers, env: &Env) -> Result<Layers, Failure> {
+    let layers = Layers {
+        file: file::load(&env.config_file)?,
+        ..running.clone()
+    };
+    checked(&layers, env)?;
+    layers.check_change(running)?;
+    Ok(layers)
+}
