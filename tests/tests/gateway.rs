@@ -101,9 +101,13 @@ fn a_flush_of_the_firewall_leaves_open_only_what_is_exposed() {
         let (guest, _, _guest) = serve(host, "guest", &["net:10.33.0.0/24"])?;
         let exposed = host.sh("weave-ctl expose net:10.33.0.0/24")?.trim().parse()?;
         reach(host.netns(), &on_lan(host, 8080)?, "web")?;
+        // The firewall's own mark neither breaks the service nor counts as weave's.
+        let firewall = "add table bridge own; add chain bridge own c { type filter hook prerouting priority 0; }; add rule bridge own c meta mark set 1";
+        host.sh(&format!("nft '{firewall}'"))?;
+        reach(host.netns(), &on_lan(host, 8080)?, "web")?;
 
         host.kill_daemon()?;
-        host.sh("nft flush ruleset")?;
+        host.sh(&format!("nft 'flush ruleset; {firewall}'"))?;
         reach(guest.netns(), &port_at(exposed, PORT), "host")?;
         check_closed(&[(web.netns(), &for_service)])?;
         host.sh("tc qdisc delete dev weave clsact")?;

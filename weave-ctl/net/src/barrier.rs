@@ -11,7 +11,7 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 
 use libc::{
-    BPF_ABS, BPF_ALU, BPF_AND, BPF_JA, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_RET, SKF_AD_MARK, SKF_AD_OFF,
+    BPF_ABS, BPF_ALU, BPF_AND, BPF_JA, BPF_JEQ, BPF_JMP, BPF_LD, BPF_RET, SKF_AD_MARK, SKF_AD_OFF,
     SKF_AD_PROTOCOL, SKF_AD_VLAN_TAG,
 };
 use netlink_packet_core::DefaultNla;
@@ -36,7 +36,7 @@ const TCA_BPF_FLAG_ACT_DIRECT: u32 = 1;
 const TC_ACT_UNSPEC: i32 = -1;
 const TC_ACT_SHOT: i32 = 2;
 const VLAN_ID_MASK: i32 = 0xfff;
-/// `BPF_MAXINSNS`, which is enough for about 120 dual-stack subnets.
+/// `BPF_MAXINSNS`, which is enough for about 90 dual-stack subnets.
 const MAX_INSTRUCTIONS: usize = 4096;
 /// Offsets of the source address in an Ethernet frame, in bytes.
 const IPV4_SOURCE: i32 = 26;
@@ -44,6 +44,11 @@ const IPV6_SOURCE: i32 = 22;
 
 /// Mark for a frame that has no other. The first IP hook removes it.
 pub(crate) const MARK: u32 = 0x4000_0040;
+/// Source address that stands in for [`MARK`] on a frame that already has a mark. Nobody can forge it, because a bridge
+/// drops frames whose source has the group bit.
+const GROUP_SOURCE: &str = "01:00:00:00:00:00";
+const ETHERNET_SOURCE: i32 = 6;
+const GROUP_BIT: i32 = 0x0100_0000;
 /// Family of the nftables table that sets [`MARK`].
 pub(crate) const FAMILY: &str = "bridge";
 
@@ -90,11 +95,13 @@ pub async fn install_marking(ns: &Netns, bridges: &Bridges, exposed: &[Exposed])
         return nft::remove_table(ns, FAMILY, table).await;
     }
     let mut script = nft::delete_table(FAMILY, table);
-    // Another program's mark shows just as well that the firewall is there, and may select a route.
+    // Another program's mark may select a route, so it has to stay.
     let _ = writeln!(
         script,
-        "table {FAMILY} {table} {{\nchain input {{\ntype filter hook input priority 300; policy accept;\n\
-         meta mark & {:#x} != 0 return",
+        "table {FAMILY} {table} {{\nchain vouch {{\n\
+         meta mark & {:#x} == 0 meta mark set {MARK:#x} accept\n\
+         ether saddr set {GROUP_SOURCE}\n}}\n\
+         chain input {{\ntype filter hook input priority 300; policy accept;",
         !DECRYPTED_MARK
     );
     // Not every kernel can match the name of the bridge here.
@@ -103,7 +110,7 @@ pub async fn install_marking(ns: &Netns, bridges: &Bridges, exposed: &[Exposed])
         if verdict == Verdict::Pass {
             let _ = writeln!(script, "{ip} saddr {network} return");
         } else if exposed.iter().any(|one| one.cidr.is_ipv6() == network.is_ipv6()) {
-            let _ = writeln!(script, "{ip} saddr {network} meta mark set {MARK:#x} return");
+            let _ = writeln!(script, "{ip} saddr {network} goto vouch");
         }
     }
     nft::run_script(ns, script + "}\n}\n").await
@@ -230,12 +237,17 @@ impl Verdict {
         match self {
             Self::Pass => vec![pass],
             Self::Drop => vec![drop],
-            Self::PassIfMarked => vec![
-                statement(BPF_LD | BPF_ABS, SKF_AD_OFF + SKF_AD_MARK),
-                jump(BPF_JMP | BPF_JSET, (!DECRYPTED_MARK).cast_signed(), 0, 1),
-                pass,
-                drop,
-            ],
+            Self::PassIfMarked => [
+                if_equal(
+                    SKF_AD_OFF + SKF_AD_MARK,
+                    !0,
+                    MARK.cast_signed(),
+                    vec![pass.clone()],
+                ),
+                if_equal(ETHERNET_SOURCE, GROUP_BIT, GROUP_BIT, vec![pass]),
+                vec![drop],
+            ]
+            .concat(),
         }
     }
 }
