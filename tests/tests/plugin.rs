@@ -378,10 +378,14 @@ fn a_standby_process_that_fails_after_stop_is_replaced() {
         launch(&[&engine], &[])?;
         engine.run("app", "weave")?;
         engine.weave(&["stop"])?.ok()?;
+        let spare = || engine.sh(&format!("pgrep -P {STANDBY}"));
+        let hung = wait_for("the spare process", LIMIT, || spare().map(Some))?;
+        engine.sh(&format!("kill -STOP {hung}"))?;
+        wait_for("another spare process", LIMIT, || {
+            Ok((spare()? != hung).then_some(()))
+        })?;
         for signal in ["STOP", "KILL"] {
-            wait_for("the spare process", LIMIT, || {
-                engine.sh(&format!("pgrep -P {STANDBY}")).map(Some)
-            })?;
+            wait_for("the spare process", LIMIT, || spare().map(Some))?;
             let failed = engine.sh(&format!("echo {STANDBY}; kill -{signal} {STANDBY}"))?;
             wait_for("another standby process", LIMIT, || {
                 let current = engine.sh("cat $WEAVE_RUN_DIR/weave-standby.pid")?;

@@ -19,11 +19,15 @@ const VARIABLE: &str = "WEAVE_SPARE_OF";
 /// answer within 5 s.
 const INTERVAL: Duration = Duration::from_millis(500);
 const MAX_SILENT_INTERVALS: u32 = 5;
+/// Number of heartbeats without an echo after which the spare is replaced. It must have time to start.
+const MAX_UNANSWERED: u32 = 10;
 
 /// Handle of the spare process, which ends when this is dropped.
 pub(super) struct Spare {
     process: Child,
     heartbeats: UnixStream,
+    /// Number of heartbeats since the last echo.
+    unanswered: u32,
 }
 
 impl Spare {
@@ -33,11 +37,22 @@ impl Spare {
         let mut command = super::command(paths);
         command.env(VARIABLE, std::process::id().to_string());
         let process = command.stdin(OwnedFd::from(receiver)).spawn()?;
-        Ok(Self { process, heartbeats })
+        Ok(Self {
+            process,
+            heartbeats,
+            unanswered: 0,
+        })
     }
 
-    /// Fails if the spare process has ended, or has long stopped reading.
+    /// Fails if the spare process has ended, or hangs.
     pub(super) fn heartbeat(&mut self) -> io::Result<()> {
+        match self.heartbeats.read(&mut [0; 64]) {
+            Ok(1..) => self.unanswered = 0,
+            _ => self.unanswered += 1,
+        }
+        if self.unanswered > MAX_UNANSWERED {
+            return Err(ErrorKind::TimedOut.into());
+        }
         self.heartbeats.write_all(&[0])
     }
 }
@@ -61,7 +76,11 @@ pub(super) fn wait_for_failure(paths: &Paths, watched: i32) -> io::Result<bool> 
     let mut silent_intervals = 0;
     while silent_intervals < MAX_SILENT_INTERVALS {
         match heartbeats.read(&mut [0; 64]) {
-            Ok(1..) => silent_intervals = 0,
+            Ok(1..) => {
+                silent_intervals = 0;
+                // The next read notices if the process has gone.
+                let _ = heartbeats.write_all(&[0]);
+            }
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
                 silent_intervals += 1
             }
