@@ -156,9 +156,8 @@ impl Code {
     pub fn causes_on_peer(self) -> &'static [Self] {
         match self {
             Self::OnSleeve => &[Self::NoFastPath, Self::FastPathOff],
-            Self::StuckOnSleeve | Self::PathBroken | Self::ConnectionPending => {
-                &[Self::NotRepaired, Self::BridgeMissing]
-            }
+            Self::StuckOnSleeve => &[Self::NotRepaired, Self::BridgeMissing, Self::OverTcp],
+            Self::PathBroken | Self::ConnectionPending => &[Self::NotRepaired, Self::BridgeMissing],
             _ => &[],
         }
     }

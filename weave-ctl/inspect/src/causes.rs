@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
+use weave_doctor::Code;
 
 use crate::messages::{Finding, Host, Survey};
 
@@ -42,7 +43,8 @@ impl Survey {
                 let (origin, root) = chain.take(MAX_DEPTH).last().unwrap_or((host, finding));
                 // Descriptions of the same subject differ in ages and counts.
                 let description = root.subjects.is_empty().then_some(&root.what);
-                let key = (rank(root), &root.id, &root.subjects, description);
+                let other_end = root.code().is_some_and(Code::is_mutual).then_some(&origin.peer);
+                let key = (rank(root), &root.id, &root.subjects, other_end, description);
                 let cause = causes.entry(key).or_insert_with(|| Cause {
                     finding: root.clone(),
                     hosts: vec![origin.name.clone()],
@@ -81,7 +83,8 @@ impl Survey {
                 let is_cause = theirs
                     .code()
                     .is_some_and(|cause| code.causes_on_peer().contains(&cause));
-                return is_cause && rank(theirs) <= rank(effect);
+                let concerns_host = theirs.subjects.is_empty() || theirs.subjects.contains(&host.peer);
+                return is_cause && concerns_host && rank(theirs) <= rank(effect);
             }
             // The fault is more likely at a host that has it with several peers. Names break the tie.
             let is_preferred = theirs.subjects.len() > 1 || peer.peer < host.peer;
@@ -139,6 +142,10 @@ mod tests {
 
     #[test]
     fn findings_about_different_things_stay_apart() {
+        assert_eq!(
+            causes(&[("a", "path-broken", "c"), ("b", "path-broken", "c")]).len(),
+            2
+        );
         assert_eq!(
             causes(&[("a", "owner-unreachable", "x"), ("b", "owner-unreachable", "y")]).len(),
             2
