@@ -1,10 +1,11 @@
 //! The configuration file, and the layers over it (docs/configuration.md).
 
 use std::fs;
+use std::net::TcpListener;
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
-use weave_tests::lab::{Host, Plan};
+use weave_tests::lab::{Host, Plan, netns};
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::systemd::Systemd;
 
@@ -76,6 +77,9 @@ fn a_mistake_in_the_file_leaves_the_daemon_alone_and_does_not_prevent_recovery()
             "trusted-subnets = 'lan'",
             "rekey-after = '0'",
             "ipalloc-range = '10.50.0.0/16'",
+            "metrics-addr = '9100'",
+            "weave-bridge = 'other'",
+            "password-file = 'typo'",
             "mtu =",
         ] {
             fs::write(host.config_file(), format!("dns-ttl = 6\n{mistake}\n"))?;
@@ -90,16 +94,38 @@ fn a_mistake_in_the_file_leaves_the_daemon_alone_and_does_not_prevent_recovery()
         }
         ensure!(daemon(host)? == pid);
 
-        host.sh(&format!("kill -KILL {pid}"))?;
-        wait_for("another daemon", LIMIT, || {
-            Ok((daemon(host)? != pid).then_some(()))
-        })?;
-        ensure!(ttl(host)? == 5 && host.sh("weave-ctl status")?.contains("config.toml:2: "));
+        let recovers_with = |trouble: &str| {
+            let pid = daemon(host)?;
+            host.sh(&format!("kill -KILL {pid}"))?;
+            wait_for(trouble, LIMIT, || {
+                let status = host.sh("weave-ctl status")?;
+                ensure!(
+                    daemon(host)? != pid && ttl(host)? == 5 && status.contains(trouble),
+                    "{status}"
+                );
+                Ok(Some(()))
+            })
+        };
+        recovers_with("config.toml:2: ")?;
+        fs::remove_file(host.config_file())?;
+        recovers_with("config.toml is missing")?;
+        let _taken = netns::inside(host.netns(), || Ok(TcpListener::bind("127.0.0.1:7782")?))?;
+        fs::write(host.config_file(), "status-addr = '127.0.0.1:7782'")?;
+        recovers_with("it did not start with")?;
 
         host.sh("echo 'dns-ttl = 6' >$WEAVE_CONFIG; chmod o+w $WEAVE_CONFIG")?;
         ensure!(host.weave(&["restart"])?.fails_with(1)?.contains("chmod go-w"));
         host.sh("chmod go-w $WEAVE_CONFIG; weave-ctl restart")?;
         ensure!(ttl(host)? == 6);
+
+        host.sh("weave-ctl stop; echo 'data-dir = \"elsewhere\"' >$WEAVE_CONFIG")?;
+        for command in [&["init"][..], &["launch", "--resume"]] {
+            ensure!(
+                host.weave(command)?
+                    .fails_with(1)?
+                    .contains("data-dir cannot be changed")
+            );
+        }
         Ok(())
     });
 }

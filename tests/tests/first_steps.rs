@@ -185,6 +185,7 @@ fn options_are_changed_and_a_change_that_fails_is_undone() {
             "set --mtu=x",
             "set --log-level=loud",
             "set h2",
+            "set --weave-bridge=other",
             "set --ipalloc-range=10.50.0.0/16",
             "unset --mtu",
         ] {
@@ -193,8 +194,9 @@ fn options_are_changed_and_a_change_that_fails_is_undone() {
         }
         ensure!(host.daemon_pids() == daemon);
 
+        let _taken = netns::inside(host.netns(), || Ok(TcpListener::bind("127.0.0.1:7782")?))?;
         let failed = host
-            .weave(&["options", "set", "--weave-bridge=other"])?
+            .weave(&["options", "set", "--status-addr=127.0.0.1:7782"])?
             .fails_with(1)?;
         contains_all(&failed, &["runs with its previous options"])?;
         ensure!(host.weave(&["options"])?.ok()? == saved && limit()? == 9);

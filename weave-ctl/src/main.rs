@@ -249,6 +249,9 @@ fn removed(name: &str) -> Failure {
 
 fn parse(args: &[String]) -> Result<Command, Failure> {
     let name = args.first().map_or("", String::as_str);
+    if name == "join" {
+        launch::check_invitations(args)?;
+    }
     let takes_options = matches!(name, "launch" | "init" | "join");
     let args = if takes_options {
         launch::normalised(args)

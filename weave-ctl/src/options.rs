@@ -198,7 +198,13 @@ fn change(env: &Env, edit: impl FnOnce(&mut Layers) -> Outcome) -> Outcome {
         bail!("weave runs with its previous options.");
     }
     if Terminal::from_process().is_terminal {
-        out("weave has restarted with the new options.\n");
+        let changes = new.changes_since(&old).describe();
+        let changes = if changes.is_empty() {
+            "the same values"
+        } else {
+            &changes
+        };
+        out(&format!("weave has restarted with {changes}\n"));
     }
     Ok(())
 }

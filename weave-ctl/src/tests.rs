@@ -77,8 +77,8 @@ fn usage_and_unknown_commands() {
     }
     let unknown = failure("no-such-thing x");
     assert_eq!(
-        unknown,
-        Failure::new(
+        (unknown.code, unknown.text),
+        (
             1,
             format!("Unknown weave command 'no-such-thing'\n{}", usage::text())
         )
@@ -365,8 +365,8 @@ async fn status_and_report() {
     }
     let unknown = run_in(&control, "status nope").await.unwrap_err();
     assert_eq!(
-        unknown,
-        Failure::new(
+        (unknown.code, unknown.text),
+        (
             1,
             format!("Invalid 'weave status' sub-command: nope\n{}", usage::text())
         )

@@ -15,8 +15,8 @@ pub const DEFAULT_RANGE: &str = "10.32.0.0/12";
 pub const POLICY_DIR: &str = "/etc/weave/policy";
 /// Value of `ipalloc-range6` that turns IPv6 off.
 pub const NO_PREFIX: &str = "none";
-/// Options that a host cannot change without losing its addresses or its key.
-pub const FIXED: [&str; 4] = ["data-dir", "host-key", "ipalloc-range", "name"];
+/// Options that a host cannot change without losing its addresses, its containers or its key.
+pub const FIXED: [&str; 5] = ["data-dir", "host-key", "ipalloc-range", "name", "weave-bridge"];
 /// Options that protect a host. Even a launch without `--resume` keeps them, until it gives another value.
 pub const STICKY: [&str; 6] = [
     "allow-mcast",

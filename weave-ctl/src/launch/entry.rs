@@ -37,7 +37,7 @@ pub(crate) struct InitArgs {
 #[command(
     mut_args = only_common(&["nickname", "token-file"]),
     override_usage = "weave join [OPTIONS] [TOKEN]",
-    after_help = "Other users of this host can see a TOKEN argument. Without one, the token is read\n\
+    after_help = "Other users of this host can see a TOKEN argument. Without one, it is read\n\
     from the file or from standard input. The exit status is 0 if the host has\n\
     joined. Repeating the command changes nothing.\n\
     More options, for /etc/weave/config.toml or as flags: weave options template\n\n\
@@ -77,6 +77,9 @@ impl StartArgs {
     fn layers(&self, env: &Env) -> Result<Layers, Failure> {
         let flags = &self.flags.layer;
         let mut layers = Layers::current(env)?;
+        if flags.describe().contains(TOKEN_PREFIX) {
+            bail!("The option before the token needs a value.");
+        }
         if flags.value("password-file").is_some() || flags.value("host-key").is_some() {
             bail!(
                 "--password-file and --host-key are for 'weave launch'. To move a network with a password to host keys, run 'weave init' while it runs."
@@ -110,7 +113,12 @@ impl StartArgs {
 /// Fails unless the daemon runs with the configuration that is `wanted`.
 fn check_unchanged(wanted: &Layers, env: &Env) -> Outcome {
     let running = saved::read(&env.paths)?.unwrap_or_default();
-    let changes = wanted.changes_since(&running).describe();
+    let mut changes = wanted.changes_since(&running);
+    // While a daemon runs, WEAVE_HTTP_ADDR only says how to reach it.
+    changes
+        .entries
+        .retain(|key, entry| key != "http-addr" || !matches!(entry.origin, Origin::Variable { .. }));
+    let changes = changes.describe();
     if changes.is_empty() {
         return Ok(());
     }
@@ -179,11 +187,19 @@ pub(crate) fn join(args: JoinArgs, env: &Env) -> Outcome {
         return args.start.launch(env, &Entry::Join(token));
     }
     if running_cluster(env)?.is_none_or(|cluster| cluster.fingerprint != token.network.to_string()) {
-        let text = "weave is already running, in another cluster. 'weave status' shows it; to join with this token, run 'weave stop' first.";
+        let text = "weave is already running, in another cluster. 'weave status' shows it; to leave it, run 'weave reset', or 'weave stop' if it has no host keys.";
         return Err(Failure::new(RUNNING, text));
     }
     check_unchanged(&layers, env)?;
     out("This host is already a member of that cluster. Nothing was changed.\n");
+    Ok(())
+}
+
+/// Checks each argument that contains a token. The parser would take an invitation that begins with `--` for a flag.
+pub(crate) fn check_invitations(args: &[String]) -> Outcome {
+    for word in args.iter().filter(|word| word.contains(TOKEN_PREFIX)) {
+        parse_invitation(word)?;
+    }
     Ok(())
 }
 

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use weave_config::{Config, FIXED, Layer, Origin, file};
 use weave_mesh::roster::setting::Setting;
 
-use super::saved;
+use super::{password, saved};
 use crate::{Env, Failure, Outcome, Paths};
 
 /// Everything that configures a host. Each layer overrides those before it.
@@ -22,6 +22,8 @@ pub(crate) struct Layers {
     pub(crate) managed: Layer,
     /// Whether the host has a key, so that its options alone never start an open network.
     pub(crate) has_key: bool,
+    /// Content of the file with which an unattended start has failed. Only a command tries it again.
+    pub(crate) failed_file: Option<Layer>,
 }
 
 impl Layers {
@@ -66,9 +68,19 @@ impl Layers {
         changes
     }
 
-    /// Fails if a host that has run with `running` would lose its addresses or its key.
+    /// Fails if a host that has run with `running` would lose its addresses, its containers or its key, or would silently keep
+    /// its old password.
     pub(crate) fn check_change(&self, running: &Self) -> Outcome {
         for (key, entry) in self.changes_since(running).entries {
+            if key == "password-file"
+                && let Some(path) = entry.value.as_str()
+                && !password::is_lasting(path.as_ref())
+            {
+                bail!(
+                    "{}: {path} is missing, is empty, or does not belong to root",
+                    entry.origin
+                );
+            }
             let is_implied = key == "host-key" && running.has_key && entry.value != false;
             if FIXED.contains(&key.as_str()) && !is_implied {
                 let origin = match (&entry.origin, running.file.entries.get(&key)) {
@@ -76,7 +88,7 @@ impl Layers {
                     (origin, _) => origin,
                 };
                 bail!(
-                    "{origin}: {key} cannot be changed here: this host would lose its addresses or its key. Undo the change, or run 'weave reset' and set the host up again"
+                    "{origin}: {key} cannot be changed here: this host would lose its addresses, containers or key. Undo the change, or run 'weave reset' and set the host up again"
                 );
             }
         }

@@ -19,7 +19,7 @@ mod summary;
 #[cfg(test)]
 mod tests;
 
-pub(super) use entry::{InitArgs, JoinArgs, init, join};
+pub(super) use entry::{InitArgs, JoinArgs, check_invitations, init, join};
 pub use flags::LaunchArgs;
 pub(super) use flags::{Flags, flag_error, normalised};
 pub(super) use options::checked;

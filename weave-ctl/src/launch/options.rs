@@ -122,6 +122,7 @@ fn derive(layers: &Layers, env: &Env) -> Result<LaunchOptions, Failure> {
     if let Some(error) = ParsedPeers::new(&config.peers, config.port).errors.first() {
         return Err(fatal(error));
     }
+    check_names(&config)?;
     let datapath = Choice::from_name(&config.datapath);
     let datapath = datapath.ok_or_else(|| fatal("datapath must be auto, bpf or ovs"))?;
     let range = layers.effective().entries.remove("ipalloc-range");
@@ -171,6 +172,34 @@ fn derive(layers: &Layers, env: &Env) -> Result<LaunchOptions, Failure> {
         Some(why) => Err(fatal(why)),
         None => Ok(options),
     }
+}
+
+/// Checks the syntax of the values that only the daemon uses.
+fn check_names(config: &Config) -> Result<(), Failure> {
+    for (key, list) in [
+        ("http-addr", &config.http_addr),
+        ("status-addr", &config.status_addr),
+        ("metrics-addr", &config.metrics_addr),
+    ] {
+        for address in list.split(',').map(str::trim) {
+            let has_port = address
+                .rsplit_once(':')
+                .is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+            if !(address.is_empty() || address.starts_with('/') || has_port) {
+                return Err(fatal(format!(
+                    "--{key}: {address:?} is not a listen address: write ADDRESS:PORT, :PORT or /PATH"
+                )));
+            }
+        }
+    }
+    let bridge = &config.weave_bridge;
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    if !(1..libc::IFNAMSIZ).contains(&bridge.len()) || !bridge.chars().all(is_allowed) {
+        return Err(fatal(format!(
+            "--weave-bridge: {bridge:?} is not an interface name: use up to 15 letters, digits, '-', '_' and '.'"
+        )));
+    }
+    Ok(())
 }
 
 fn host_name() -> String {

@@ -68,6 +68,10 @@ fn configured(options: &LaunchOptions) -> Result<Option<Password>, Failure> {
         return Ok(None);
     };
     if !is_lasting(file) && options.saved_password.evidence().is_some() {
+        note(&format!(
+            "WARNING: {} is missing, is empty, or does not belong to root, so the saved password is used.",
+            file.display()
+        ));
         return Ok(None);
     }
     let password = read(file, "password")?;

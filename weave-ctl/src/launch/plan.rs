@@ -32,6 +32,8 @@ pub(super) struct Configured {
     pub(super) notes: Vec<String>,
     /// Reason why the file's last valid content is used.
     pub(super) file_error: Option<String>,
+    /// Previous content of the file, if this start is unattended and the first with the current one.
+    replaced_file: Option<Layer>,
     /// Whether the process that has started this one saves the configuration.
     pub(super) is_saved_elsewhere: bool,
 }
@@ -83,7 +85,10 @@ pub(super) fn configure(
         Err(failure) => this.notes.push(format!("WARNING: {}", failure.text)),
     }
     this.layers = this.previous.clone().unwrap_or_default();
-    if args.decides_on_password(env) {
+    let password_file = this.layers.given.entries.get(PASSWORD_FILE);
+    if args.decides_on_password(env)
+        || password_file.is_some_and(|file| !password::is_lasting(file.text().as_ref()))
+    {
         this.layers.given.entries.remove(PASSWORD_FILE);
     }
     if !keeps_all {
@@ -94,14 +99,13 @@ pub(super) fn configure(
     if !is_member && let Some(entry) = entry {
         this.layers.cluster = entry.settings()?;
     }
-    match this.previous.clone() {
-        Some(previous) if args.service => this.reload_file(previous.file, env),
-        _ => this.layers.file = file?,
-    }
-    match &this.previous {
-        Some(previous) if args.replace => this.layers.check_change(previous)?,
-        Some(_) => {}
-        None => this.recover_ipv6_prefix()?,
+    if this.previous.is_none() {
+        this.layers.file = file?;
+        this.recover_ipv6_prefix()?;
+    } else if args.service {
+        this.reload_file(env);
+    } else {
+        this.layers = with_current_file(&this.layers, env)?;
     }
     this.notes.extend(this.layers.overridden());
     Ok(this)
@@ -117,26 +121,48 @@ impl Configured {
         let saved = saved::read(&env.paths).ok().flatten();
         let saved =
             saved.filter(|saved| saved.given == this.layers.given && saved.cluster == this.layers.cluster);
-        if file::load(&env.config_file).as_ref() != Ok(&this.layers.file) {
-            let last_valid = saved.as_ref().unwrap_or(&this.layers).file.clone();
-            this.reload_file(last_valid, env);
+        if !env.config_file.exists() || file::load(&env.config_file).as_ref() != Ok(&this.layers.file) {
+            if let Some(saved) = &saved {
+                this.layers.file.clone_from(&saved.file);
+                this.layers.failed_file.clone_from(&saved.failed_file);
+            }
+            this.reload_file(env);
         }
         this.is_saved_elsewhere = saved.is_none_or(|saved| saved.file == this.layers.file);
         this
     }
 
     /// Reads the file for a start that nobody attends. A mistake in it must not keep the network down.
-    fn reload_file(&mut self, last_valid: Layer, env: &Env) {
-        self.layers.file = last_valid;
-        match with_current_file(&self.layers, env) {
-            Ok(layers) => self.layers = layers,
-            Err(failure) => {
-                self.file_error = Some(format!(
-                    "the daemon uses the last valid content of its configuration file: {}",
-                    failure.text
-                ))
+    fn reload_file(&mut self, env: &Env) {
+        let error = match with_current_file(&self.layers, env) {
+            Ok(layers) if layers.file == self.layers.file => return,
+            Ok(layers) if self.layers.failed_file.as_ref() == Some(&layers.file) => format!(
+                "it did not start with {}. 'weave logs' shows why, and 'weave restart' tries again",
+                env.config_file.display()
+            ),
+            Ok(layers) => {
+                self.replaced_file = Some(std::mem::replace(&mut self.layers, layers).file);
+                return;
             }
-        }
+            Err(failure) => failure.text,
+        };
+        self.file_error = Some(format!(
+            "the daemon uses the last valid content of its configuration file: {error}"
+        ));
+    }
+
+    /// Makes the next unattended start go back to the file's previous content, if this one has tried another.
+    pub(super) fn record_failure(&self, env: &Env) {
+        let Some(file) = self.replaced_file.clone() else {
+            return;
+        };
+        let layers = Layers {
+            file,
+            failed_file: Some(self.layers.file.clone()),
+            ..self.layers.clone()
+        };
+        // The error of the start is reported.
+        let _ = saved::write(&env.paths, &layers);
     }
 
     /// Drops the options of earlier launches, as Weave Net does, except for those that protect the host.
@@ -221,8 +247,16 @@ impl Configured {
 
 /// Returns the configuration of a running host with the file's current content, if the host can restart with that.
 pub(crate) fn with_current_file(running: &Layers, env: &Env) -> Result<Layers, Failure> {
+    if !running.file.entries.is_empty() && !env.config_file.exists() {
+        // The defaults may be less strict.
+        bail!(
+            "{} is missing: restore it, or create an empty file to use the defaults",
+            env.config_file.display()
+        );
+    }
     let layers = Layers {
         file: file::load(&env.config_file)?,
+        failed_file: None,
         ..running.clone()
     };
     checked(&layers, env)?;

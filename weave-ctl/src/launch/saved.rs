@@ -34,7 +34,12 @@ pub(super) fn load(folders: &[PathBuf]) -> Result<Option<Layers>, Failure> {
     let mut result = Ok(None);
     let paths = folders.iter().map(|folder| folder.join(FILE));
     for path in paths.filter(|path| path.exists()) {
-        match fs::read(&path).and_then(|text| Ok(serde_json::from_slice(&text)?)) {
+        let damaged = |_| {
+            io::Error::other(
+                "the file is damaged, or was written by a development build, whose data need 'weave reset'",
+            )
+        };
+        match fs::read(&path).and_then(|text| serde_json::from_slice(&text).map_err(damaged)) {
             Ok(layers) => return Ok(Some(layers)),
             Err(error) => {
                 result = Err(failure!(

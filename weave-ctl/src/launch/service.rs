@@ -10,7 +10,7 @@ use crate::advice::FIRST_STEP;
 use crate::{Env, Failure};
 
 /// Exit status if there is no network to start (`EX_CONFIG` of sysexits.h). systemd does not retry after it.
-const NOT_CONFIGURED: u8 = 78;
+pub(super) const NOT_CONFIGURED: u8 = 78;
 
 /// Returns whether the unit has started this process without saying which network to start, or who may join it.
 pub(super) fn resumes(args: &LaunchArgs, env: &Env) -> bool {

@@ -151,10 +151,16 @@ fn check_first_launch(
 ) -> Outcome {
     let data_dir = &options.paths.data_dir;
     weave_daemon::check_options(options).map_err(fatal)?;
+    let is_protected = options.host_key == Some(true) || options.password.is_some();
+    if options.config.token_file.is_some() && !is_protected && !args.mode.no_password {
+        return Err(Failure::new(
+            service::NOT_CONFIGURED,
+            "token-file is set, but this host has not joined yet: run 'weave join'.",
+        ));
+    }
     if !options.resume {
         return Ok(());
     }
-    let is_protected = options.host_key == Some(true) || options.password.is_some();
     // A user may resume the open network of Weave Net, which saved no options.
     let may_be_open = args.mode.no_password
         || args.manager().is_some()
@@ -302,6 +308,9 @@ fn run_in_foreground(options: LaunchOptions, configured: &Configured, env: &Env)
     let result = weave_daemon::run(options);
     // The lock must last until the process ends, because a thread may still have the database or a port open.
     std::mem::forget(lock);
+    if result.is_err() {
+        configured.record_failure(env);
+    }
     result.map_err(|e| failure!("FATA: {e:#}"))
 }
 

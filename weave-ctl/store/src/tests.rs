@@ -181,7 +181,7 @@ fn errors_about_invalid_values_name_the_file() {
     }
     store.put(KEY_VERSION, &(VERSION + 1)).unwrap();
     drop(store);
-    assert!(matches!(Store::open(&path), Err(StoreError::Version(_, 3))));
+    assert!(matches!(Store::open(&path), Err(StoreError::Version(_, found)) if found == VERSION + 1));
 }
 
 #[test]
