@@ -358,13 +358,31 @@ fn test_functions(source: &str) -> Vec<&str> {
 fn each_file_of_tests_is_part_of_its_program() -> Result<()> {
     let files = files()?;
     for directory in ["tests/tests", "tests/sim/tests"].map(Path::new) {
-        let main = directory.join("main.rs");
-        for path in files
+        let sources = files
             .keys()
-            .filter(|path| path.parent() == Some(directory) && **path != main)
-        {
-            let line = format!("mod {};", path.file_stem().unwrap_or_default().display());
-            ensure!(files[&main].contains(&line), "add `{line}` to {}", main.display());
+            .filter(|path| path.starts_with(directory) && path.extension().is_some_and(|kind| kind == "rs"));
+        for path in sources.filter(|path| **path != directory.join("main.rs")) {
+            let mut module = path.with_extension("");
+            if module.ends_with("mod") {
+                module.pop();
+            }
+            let declaration = format!("mod {};", module.file_name().unwrap_or_default().display());
+            module.pop();
+            let parents = [
+                module.join("main.rs"),
+                module.join("mod.rs"),
+                module.with_extension("rs"),
+            ];
+            let mut lines = parents
+                .iter()
+                .filter_map(|parent| files.get(parent))
+                .flat_map(|source| source.lines());
+            let is_declared = lines.any(|line| line.ends_with(&declaration) && !line.contains("//"));
+            ensure!(
+                is_declared,
+                "{} is never compiled: add `{declaration}` to its parent module",
+                path.display()
+            );
         }
     }
     Ok(())

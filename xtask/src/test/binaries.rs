@@ -75,12 +75,14 @@ impl Test {
         format!("{}::{}", self.binary.name.replace('-', "_"), self.function)
     }
 
-    /// Returns whether `name` is this test, or its binary or module.
+    /// Returns whether `name` is this test, or its package, binary or module.
     pub fn matches(&self, name: &str) -> bool {
         let name = name.replace('-', "_");
         let module = format!("{name}::");
         let full = self.name();
+        let package = self.binary.id.split("::").next().unwrap_or_default();
         full == name
+            || package.replace('-', "_") == name
             || full.ends_with(&format!("::{name}"))
             || full.starts_with(&module)
             || self.function.starts_with(&module)

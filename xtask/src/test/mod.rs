@@ -105,7 +105,10 @@ fn build_tests(scope: Scope) -> Result<(Build, Vec<Test>)> {
     }
     if let Scope::Named(name) = scope {
         tests.retain(|test| test.matches(name));
-        ensure!(!tests.is_empty(), "no test is called {name}");
+        ensure!(
+            !tests.is_empty(),
+            "no test is called {name}; a new file needs a `mod` line in the main.rs beside it"
+        );
     }
     for test in tests.iter().filter(|test| test.binary.name == END_TO_END) {
         ensure!(

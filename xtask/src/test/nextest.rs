@@ -94,6 +94,9 @@ impl Build {
             "nextest",
             "run",
             "--run-ignored=all",
+            // Retries that the environment asks for would hide a flaky test.
+            "--retries=0",
+            "--profile=default",
             &format!("--test-threads={slots}"),
         ]);
         command
@@ -142,7 +145,9 @@ fn reports() -> Result<PathBuf> {
 
 /// Returns the result of each test, from a report in JUnit's format.
 fn read_report(xml: &str, tests: &[Test]) -> Result<Vec<Finished>> {
-    let document = roxmltree::Document::parse(xml)?;
+    // nextest copies these from the output of a test, though XML forbids them.
+    let xml = xml.replace(['\u{fffe}', '\u{ffff}'], "");
+    let document = roxmltree::Document::parse(&xml)?;
     let cases = document
         .descendants()
         .filter(|node| node.has_tag_name("testcase"));

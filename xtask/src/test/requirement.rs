@@ -106,7 +106,7 @@ impl Requirement {
 
     fn advice(self) -> &'static str {
         match self {
-            Self::Root => "run as root, or install sudo",
+            Self::Root => "run as root, or as a user who may use sudo",
             Self::Esp | Self::Netkit | Self::OpenVswitch => "cargo xtask test --kernel 6.12 datapaths",
             Self::Kubernetes => "cargo xtask test --kubernetes",
             Self::Helm => "cargo xtask setup --kubernetes=conda-forge",

@@ -45,7 +45,7 @@ pub fn cargo_options(name: &str) -> Result<Vec<String>> {
     let all = all.filter(|(_, target)| target.test);
     let mut found: Vec<_> = all
         .clone()
-        .filter(|(_, target)| target.is_called(first))
+        .filter(|(package, target)| package.name.replace('-', "_") == name || target.is_called(first))
         .collect();
     if found.is_empty() {
         found = all.filter(|(_, target)| target.contains(&function)).collect();
