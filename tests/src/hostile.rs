@@ -266,12 +266,12 @@ async fn send_forged_messages(
     Ok(sent)
 }
 
-/// Connects from `attacker` to `victim` as a new peer, sends records of network policy, and leaves.
+/// Returns the handshake features of an unknown peer that offers only sleeve.
 ///
 /// # Errors
-/// If the victim refuses the connection.
-pub fn send_policy_records(attacker: &Host, victim: &Host, records: &[Value]) -> Result<()> {
-    let features = Features {
+/// If its peer name is invalid.
+pub fn stranger_features() -> Result<Features> {
+    Ok(Features {
         name: name(0x0200_0000_9999)?,
         nickname: "stranger".to_owned(),
         uid: 7,
@@ -280,7 +280,15 @@ pub fn send_policy_records(attacker: &Host, victim: &Host, records: &[Value]) ->
         trusted: false,
         overlays: Some(vec!["sleeve".to_owned()]),
         extra: [].into(),
-    };
+    })
+}
+
+/// Connects from `attacker` to `victim` as a new peer, sends records of network policy, and leaves.
+///
+/// # Errors
+/// If the victim refuses the connection.
+pub fn send_policy_records(attacker: &Host, victim: &Host, records: &[Value]) -> Result<()> {
+    let features = stranger_features()?;
     let attack = async || {
         let stream = transport::dial((victim.address(), PORT).into(), None).await?;
         let (mut connected, _) = transport::perform_handshake(stream, &features, None, true).await?;

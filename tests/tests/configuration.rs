@@ -15,10 +15,6 @@ fn option(host: &Host, key: &str) -> Result<String> {
     Ok(format!("{} {}", all[key]["value"], all[key]["source"]).replace('"', ""))
 }
 
-fn daemon(host: &Host) -> Result<u32> {
-    Ok(host.report()?.process.unwrap_or_default().pid)
-}
-
 fn ttl(host: &Host) -> Result<u32> {
     Ok(host.report()?.dns.unwrap_or_default().ttl)
 }
@@ -46,14 +42,14 @@ fn hosts_are_set_up_from_files_twice_with_the_same_result() {
         for (host, command) in [(second, "join"), (first, "init")] {
             let state =
                 || host.sh("weave-ctl options; weave-ctl report -f '{{.Router.Name}} {{.Network.Key}}'");
-            let before = (daemon(host)?, state()?);
+            let before = (host.reported_pid()?, state()?);
             ensure!(host.weave(&[command])?.ok()?.contains("Nothing was changed"));
             ensure!(
                 host.weave(&[command, "--dns-ttl=9"])?
                     .fails_with(3)?
                     .contains("dns-ttl=9")
             );
-            ensure!((daemon(host)?, state()?) == before);
+            ensure!((host.reported_pid()?, state()?) == before);
             host.sh(&format!("weave-ctl stop; weave-ctl {command}"))?;
             ensure!(state()? == before.1);
         }
@@ -70,7 +66,7 @@ fn a_mistake_in_the_file_leaves_the_daemon_alone_and_does_not_prevent_recovery()
         let host = lab.host(1)?;
         fs::write(host.config_file(), "dns-ttl = 5")?;
         host.sh("weave-ctl init")?;
-        let pid = daemon(host)?;
+        let pid = host.reported_pid()?;
         for mistake in [
             "nick-name = 'x'",
             "port = 0",
@@ -92,15 +88,15 @@ fn a_mistake_in_the_file_leaves_the_daemon_alone_and_does_not_prevent_recovery()
                 ensure!(refusal.contains("config.toml:2: "), "{mistake}: {refusal}");
             }
         }
-        ensure!(daemon(host)? == pid);
+        ensure!(host.reported_pid()? == pid);
 
         let recovers_with = |trouble: &str| {
-            let pid = daemon(host)?;
+            let pid = host.reported_pid()?;
             host.sh(&format!("kill -KILL {pid}"))?;
             wait_for(trouble, LIMIT, || {
                 let status = host.sh("weave-ctl status")?;
                 ensure!(
-                    daemon(host)? != pid && ttl(host)? == 5 && status.contains(trouble),
+                    host.reported_pid()? != pid && ttl(host)? == 5 && status.contains(trouble),
                     "{status}"
                 );
                 Ok(Some(()))

@@ -140,7 +140,7 @@ fn doctor_finds_a_daemon_without_free_descriptors() {
         let host = lab.host(1)?;
         host.launch(&[])?;
         wait_healthy(host)?;
-        let pid = host.report()?.process.context("no process in the report")?.pid;
+        let pid = host.reported_pid()?;
         host.sh(&format!("prlimit --pid {pid} --nofile=3:"))?;
         let (_, findings) = run_doctor(host)?;
         let finding = findings.iter().find(|one| text(one, "id") == "out-of-files");

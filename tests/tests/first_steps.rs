@@ -230,7 +230,7 @@ fn a_restart_that_is_interrupted_or_fails_leaves_a_daemon() {
     plan(1).test("restarts", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&["--no-restart=false", "--password=kT3vX9qLm2ZpW7rB4yNc"])?;
-        let daemon = || Ok::<_, anyhow::Error>(host.report()?.process.unwrap_or_default().pid);
+        let daemon = || host.reported_pid();
         let wait_for_other_than =
             |old| wait_for("a new daemon", LIMIT, || Ok((daemon()? != old).then_some(())));
 

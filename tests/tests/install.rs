@@ -190,7 +190,7 @@ fn a_replaced_program_is_used_after_a_restart_and_after_a_crash() {
             other.wait_connections(1, "established fastdp")?;
             near.wait_ping(address)?;
             let is_current = || {
-                let pid = host.report()?.process.unwrap_or_default().pid;
+                let pid = host.reported_pid()?;
                 let running = fs::read_link(format!("/proc/{pid}/exe"))?;
                 ensure!(running.as_os_str() == program.as_str(), "{}", running.display());
                 Ok(Some(()))

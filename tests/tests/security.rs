@@ -5,9 +5,9 @@ use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::os::unix::fs::FileExt as _;
 
 use anyhow::{Context, Result, ensure};
-use weave_mesh::handshake::Features;
 use weave_mesh::transport;
 use weave_tests::engine::need;
+use weave_tests::hostile::stranger_features;
 use weave_tests::lab::{Lab, Options, Plan, Underlay, netns};
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::proxied::World;
@@ -81,16 +81,7 @@ fn the_key_of_an_ended_connection_is_not_in_memory() {
         host.launch(&["--password", PASSWORD])?;
         let lock = fs::read_to_string(host.run_dir().join("weave.lock"))?;
         let pid = lock.lines().next().context("no PID")?.parse()?;
-        let features = Features {
-            name: "02:00:00:00:99:99".parse()?,
-            nickname: "visitor".to_owned(),
-            uid: 7,
-            conn_id: 7,
-            short_id: None,
-            trusted: false,
-            overlays: Some(vec!["sleeve".to_owned()]),
-            extra: [].into(),
-        };
+        let features = stranger_features()?;
         let visit = async || {
             let stream = transport::dial((host.address(), 6783).into(), None).await?;
             let password = PASSWORD.parse()?;

@@ -3,6 +3,7 @@
 use anyhow::ensure;
 use weave_mesh::handshake::{DIALECT, Features};
 use weave_mesh::transport;
+use weave_tests::hostile::stranger_features;
 use weave_tests::lab::{Lab, Plan, netns};
 use weave_tests::process::{LIMIT, wait_for};
 
@@ -38,16 +39,10 @@ fn a_peer_of_another_dialect_is_refused() {
         let gets_gossip = async |dialect: &str| {
             let extra = [("Implementation", "weave-ctl"), (DIALECT.0, dialect)];
             let features = Features {
-                name: "02:00:00:00:99:99".parse()?,
-                nickname: "visitor".to_owned(),
-                uid: 7,
-                conn_id: 7,
-                short_id: None,
-                trusted: false,
-                overlays: Some(vec!["sleeve".to_owned()]),
                 extra: extra
                     .map(|(key, value)| (key.to_owned(), value.to_owned()))
                     .into(),
+                ..stranger_features()?
             };
             let stream = transport::dial((host.address(), 6783).into(), None).await?;
             anyhow::Ok(

@@ -37,7 +37,7 @@ pub struct Env {
     http_addr_is_custom: bool,
     /// `WEAVE_CONFIG`: path of the configuration file.
     pub config_file: PathBuf,
-    /// Those of [`VARIABLES`] that are set.
+    /// Values of the environment variables in [`VARIABLES`] that are set.
     variables: BTreeMap<&'static str, String>,
     /// `WEAVE_PASSWORD`; empty for no password.
     pub password: Password,

@@ -336,6 +336,14 @@ impl Host {
         Ok(serde_json::from_str(&self.weave(&["report"])?.ok()?)?)
     }
 
+    /// Returns the process ID of the daemon that answers commands.
+    ///
+    /// # Errors
+    /// If no daemon answers.
+    pub fn reported_pid(&self) -> Result<u32> {
+        Ok(self.report()?.process.context("no process in the report")?.pid)
+    }
+
     /// Returns the peer name that the daemon uses, which may differ from [`Host::peer_name`].
     ///
     /// # Errors

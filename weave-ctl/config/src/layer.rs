@@ -125,7 +125,7 @@ impl Layer {
     pub fn defaults() -> Self {
         let mut layer = Self::default();
         for (key, value) in schema::defaults() {
-            layer.insert(&key, value, Origin::Default);
+            layer.insert(key, value.clone(), Origin::Default);
         }
         layer
     }

@@ -1,4 +1,4 @@
-//! What the definition of [`Config`] says about each option. Values from all sources pass the same parsers.
+//! Keys, defaults and parsers of the options, derived from [`Config`]. Values from all sources pass the same parsers.
 
 use std::any::TypeId;
 use std::error::Error as _;
@@ -99,9 +99,13 @@ pub(crate) fn values(matches: &ArgMatches) -> Map<String, Value> {
     }
 }
 
-pub(crate) fn defaults() -> Map<String, Value> {
-    let matches = DEFINITION.clone().try_get_matches_from(None::<&str>);
-    matches.as_ref().map(values).unwrap_or_default()
+/// Returns the default of every option, by key.
+pub(crate) fn defaults() -> &'static Map<String, Value> {
+    static DEFAULTS: LazyLock<Map<String, Value>> = LazyLock::new(|| {
+        let matches = DEFINITION.clone().try_get_matches_from(None::<&str>);
+        matches.as_ref().map(values).unwrap_or_default()
+    });
+    &DEFAULTS
 }
 
 /// Parses the value of an option. Several `texts` are the items of a list.

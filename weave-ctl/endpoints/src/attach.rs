@@ -520,7 +520,7 @@ impl State {
             None => Labelling::Unknown(NOT_DESCRIBED),
         };
         warnings.extend(self.control.admit(port, labelling).await?);
-        Ok(warnings.iter().map(ToString::to_string).collect())
+        Ok(warnings)
     }
 }
 

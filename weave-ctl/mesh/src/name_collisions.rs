@@ -33,7 +33,7 @@ pub struct Collision {
     pub outcome: Outcome,
 }
 
-/// What becomes of a collision.
+/// Resolution of a name collision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Outcome {
     #[error("this host takes another name by itself")]

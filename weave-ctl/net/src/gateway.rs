@@ -22,7 +22,7 @@ use super::{NetError, Netns, barrier, ipv6};
 
 /// Name of the nftables tables.
 pub(crate) const TABLE: &str = "weave";
-/// Their families.
+/// Address families that have a table called [`TABLE`].
 const TABLE_FAMILIES: [&str; 3] = ["ip", "ip6", barrier::FAMILY];
 
 /// Purpose of an address of the bridge. Each admits all that those before it admit.

@@ -19,7 +19,7 @@ use crate::world::World;
 
 const OVERRULED: &str = "but the kernel decides otherwise, which counts: see 'weave doctor'";
 
-/// What the rules of one end decide about a connection.
+/// Policy verdict for one end of a connection, with its reason.
 #[derive(Clone, Debug)]
 pub struct Ruling {
     /// One of the actions of [`Verdict`].

@@ -27,7 +27,7 @@ pub(super) fn checked(config: &Config) -> Result<Option<DnsOptions>, Failure> {
         domain.push('.');
     }
     LocalDomain::new(&domain, config.dns_ttl).map_err(|e| failed(e.to_string()))?;
-    // The domain is passed on in tokens, and by `dns-config` to the command line of Docker.
+    // The domain is passed on in tokens, and by `dns-args` to the command line of Docker.
     domain.parse::<Hostname>().map_err(|e| failed(e.to_string()))?;
     let listen = config
         .dns_listen_address

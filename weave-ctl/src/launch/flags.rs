@@ -34,7 +34,7 @@ pub struct LaunchArgs {
     /// Resume unless peers or a password are given; set by the systemd unit
     #[arg(long, hide = true)]
     pub(super) service: bool,
-    /// What the launch that has started this daemon has decided, as JSON
+    /// Configuration and launch mode as JSON; set by 'weave launch' for its daemon
     #[arg(long, hide = true)]
     pub(super) plan: Option<String>,
     /// Run the daemon in the foreground

@@ -154,10 +154,7 @@ fn derive(layers: &Layers, env: &Env) -> Result<LaunchOptions, Failure> {
         },
         trusted_subnets,
         peers_behind,
-        ipam: ipam(&config)?.map(|ipam| IpamOptions {
-            range_is_default,
-            ..ipam
-        }),
+        ipam: ipam(&config, range_is_default)?,
         dns: dns::checked(&config)?,
         plugin: plugin::checked(&config, &docker_api, env),
         kubernetes: None,
@@ -222,7 +219,7 @@ fn level(text: &str) -> Result<tracing::level_filters::LevelFilter, Failure> {
     })
 }
 
-fn ipam(config: &Config) -> Result<Option<IpamOptions>, Failure> {
+fn ipam(config: &Config, range_is_default: bool) -> Result<Option<IpamOptions>, Failure> {
     let set = |value: &Option<String>| value.as_ref().is_some_and(|v| !v.is_empty());
     let range = config.ipalloc_range.as_str();
     if range.is_empty() {
@@ -256,7 +253,7 @@ fn ipam(config: &Config) -> Result<Option<IpamOptions>, Failure> {
     }
     Ok(Some(IpamOptions {
         range,
-        range_is_default: false,
+        range_is_default,
         ipv6: match config.ipalloc_range6.as_deref() {
             None | Some(NO_PREFIX | "") => None,
             Some(prefix) => Some(Ipv6Range::new(range, prefix).map_err(fatal)?),

@@ -15,7 +15,7 @@ use crate::{Env, Failure, Outcome, block_on, need_root, note};
 
 const PASSWORD_FILE: &str = "password-file";
 
-/// What `weave launch` passes to its daemon. The daemon gets it again after a crash or a reboot.
+/// Configuration and launch mode that `weave launch` passes to its daemon, also after a crash or a reboot.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Plan {
     pub(super) layers: Layers,
@@ -26,7 +26,7 @@ pub(super) struct Plan {
 #[derive(Default)]
 pub(super) struct Configured {
     pub(super) layers: Layers,
-    /// That of the last launch.
+    /// Saved configuration of the last launch.
     pub(super) previous: Option<Layers>,
     /// Messages for the user.
     pub(super) notes: Vec<String>,
