@@ -15,7 +15,7 @@ main() {
 
     while [ $# -gt 0 ]; do
         case $1 in
-        --prefix) prefix=${2:?--prefix needs a folder} ;;
+        --prefix) prefix=${2:?--prefix needs a directory} ;;
         --from) url=${2:?--from needs an address} ;;
         *) fail "usage: sh install.sh [--prefix DIR] [--from URL]" ;;
         esac
@@ -72,7 +72,7 @@ fetch() {
         cp "$(dirname "$0")/$1" "$2"
         return
     fi
-    [ -n "$url" ] || fail "put $1 beside this script, or name the address of its folder with --from"
+    [ -n "$url" ] || fail "put $1 beside this script, or name the address of its directory with --from"
     echo "Downloading $url/$1"
     if command -v curl >/dev/null; then
         curl --fail --silent --show-error --location --output "$2" "$url/$1" || fail "the download has failed"

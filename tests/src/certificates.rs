@@ -7,7 +7,7 @@ use anyhow::Result;
 
 use crate::lab::Host;
 
-/// Script that creates the certificates. The folder `client/` has the file names that Docker clients expect.
+/// Script that creates the certificates. The directory `client/` has the file names that Docker clients expect.
 const SCRIPT: &str = r#"
 mkdir -p "$1/client" && cd "$1" &&
 openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=authority -keyout ca-key.pem -out ca.pem || exit 1
@@ -20,20 +20,20 @@ done 2>/dev/null
 cp ca.pem client/ && cp client.pem client/cert.pem && cp client-key.pem client/key.pem
 "#;
 
-/// Folder with the certificates of one authority.
+/// Directory with the certificates of one authority.
 #[derive(Debug)]
 pub struct Certificates(PathBuf);
 
 impl Certificates {
-    /// Creates the certificates in a folder of the host.
+    /// Creates the certificates in a directory of the host.
     ///
     /// # Errors
     /// If `openssl` is missing or fails.
-    pub fn make(host: &Host, folder: &Path) -> Result<Self> {
-        fs::create_dir_all(folder)?;
-        host.exec(&["sh", "-c", SCRIPT, "sh", &folder.display().to_string()])?
+    pub fn make(host: &Host, directory: &Path) -> Result<Self> {
+        fs::create_dir_all(directory)?;
+        host.exec(&["sh", "-c", SCRIPT, "sh", &directory.display().to_string()])?
             .ok()?;
-        Ok(Self(folder.to_owned()))
+        Ok(Self(directory.to_owned()))
     }
 
     /// Returns the options of a server that requires client certificates.
@@ -48,9 +48,9 @@ impl Certificates {
         self.options("client")
     }
 
-    /// Returns the folder for `DOCKER_CERT_PATH`.
+    /// Returns the directory for `DOCKER_CERT_PATH`.
     #[must_use]
-    pub fn client_folder(&self) -> PathBuf {
+    pub fn client_directory(&self) -> PathBuf {
         self.0.join("client")
     }
 

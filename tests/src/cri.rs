@@ -31,8 +31,8 @@ echo '[{"Config": "config.json", "RepoTags": ["localhost/pause:1"], "Layers": ["
 tar -cf - manifest.json config.json layer.tar | ctr --address "$1/cri.sock" --namespace k8s.io images import -
 "#;
 
-/// Creates mount and PID namespaces for a container runtime, with their own /run and /var/lib. The folder `image` in
-/// [`engine::folder`] is a root directory with `/bin/busybox`.
+/// Creates mount and PID namespaces for a container runtime, with their own /run and /var/lib. The directory `image` in
+/// [`engine::directory`] is a root directory with `/bin/busybox`.
 ///
 /// # Errors
 /// As [`Engine::prepare`].
@@ -43,9 +43,9 @@ pub fn namespaces(host: &Host) -> Result<Engine<'_>> {
 }
 
 fn run_script(engine: &Engine<'_>, script: &str) -> Result<String> {
-    let folder = engine::folder(engine.host())?;
+    let directory = engine::directory(engine.host())?;
     process::run(
-        engine.command("sh")?.args(["-ec", script, "sh"]).arg(folder),
+        engine.command("sh")?.args(["-ec", script, "sh"]).arg(directory),
         LIMIT,
     )?
     .ok()
@@ -65,8 +65,8 @@ impl<'a> Containerd<'a> {
     /// If a program is missing, or containerd does not start.
     pub fn start(host: &'a Host, bin: &Path, conf: &Path) -> Result<Self> {
         need("curl")?;
-        let (engine, folder) = (namespaces(host)?, engine::folder(host)?);
-        let (socket, file) = (folder.join("cri.sock"), folder.join("containerd.toml"));
+        let (engine, directory) = (namespaces(host)?, engine::directory(host)?);
+        let (socket, file) = (directory.join("cri.sock"), directory.join("containerd.toml"));
         let config = format!(
             r#"version = 2
             disabled_plugins = ["io.containerd.internal.v1.opt"]

@@ -35,7 +35,7 @@ exec runc "$@"
 "#;
 
 /// Script of the first process in the engine's namespaces, which also adopts orphaned processes. It mounts separate
-/// folders where containerd keeps its sockets (/run/containerd), where Docker searches for plugins
+/// directories where containerd keeps its sockets (/run/containerd), where Docker searches for plugins
 /// (/run/docker/plugins), and for what managed plugins mount from the host.
 const INIT: &str = r#"
 mkdir -p /run/containerd /run/docker "$1/plugins" "$1/lib"
@@ -46,22 +46,22 @@ sleep infinity & : > "$1/ready"
 while :; do wait; done
 "#;
 
-/// Script that creates the image `box`, with busybox and a few commands. `$1` is a folder for temporary files.
+/// Script that creates the image `box`, with busybox and a few commands. `$1` is a directory for temporary files.
 pub(crate) const IMPORT: &str = r#"
 cd "$1" && mkdir -p image/bin && cp "$(command -v busybox)" image/bin/busybox &&
 for name in sh sleep ping ip true; do ln -s busybox image/bin/$name; done &&
 tar -C image -cf image.tar . && docker import image.tar box"#;
 
-/// Script that starts dockerd. Its first arguments are a folder and a control group. The options only keep the engines
+/// Script that starts dockerd. Its first arguments are a directory and a control group. The options only keep the engines
 /// of a machine apart: bridge, forwarding and firewall rules are Docker's defaults, as on the hosts of users.
 const DOCKERD: &str = r#"
-folder=$1 group=$2
+directory=$1 group=$2
 shift 2
 # dockerd runs itself again for each container, and would spend a third of that time collecting garbage.
 export GOGC=400
-exec dockerd --host "unix://$folder/docker.sock" --data-root "$folder/data" --exec-root "$folder/exec" \
-    --pidfile "$folder/pid" --exec-opt native.cgroupdriver=cgroupfs --cgroup-parent "/$group" \
-    --add-runtime "lab=$folder/runtime" --default-runtime lab "$@"
+exec dockerd --host "unix://$directory/docker.sock" --data-root "$directory/data" --exec-root "$directory/exec" \
+    --pidfile "$directory/pid" --exec-opt native.cgroupdriver=cgroupfs --cgroup-parent "/$group" \
+    --add-runtime "lab=$directory/runtime" --default-runtime lab "$@"
 "#;
 
 /// Docker engine on a virtual host.
@@ -119,7 +119,7 @@ impl<'a> Engine<'a> {
         let mut engine = Self::start_with_tcp_args(host, address, &extra_args)?;
         engine.docker_env.extend([
             ("DOCKER_TLS_VERIFY", "1".to_owned()),
-            ("DOCKER_CERT_PATH", tls.client_folder().display().to_string()),
+            ("DOCKER_CERT_PATH", tls.client_directory().display().to_string()),
         ]);
         Ok(engine)
     }
@@ -156,16 +156,16 @@ impl<'a> Engine<'a> {
         for program in ["dockerd", "containerd", "runc", "docker", "busybox"] {
             need(program)?;
         }
-        let folder = folder(host)?;
-        let runtime = folder.join("runtime");
+        let directory = directory(host)?;
+        let runtime = directory.join("runtime");
         fs::write(&runtime, RUNTIME)?;
         fs::set_permissions(&runtime, fs::Permissions::from_mode(0o755))?;
-        let text = folder.display().to_string();
+        let text = directory.display().to_string();
         #[rustfmt::skip]
         let init = host.spawn(&["unshare", "--mount", "--propagation=slave", "--pid", "--uts", "--fork", "--kill-child", "--mount-proc",
                                 "sh", "-c", INIT, "sh", &text, &host.name()])?;
         let ready = wait_for("the namespaces of the engine", LIMIT, || {
-            Ok(folder.join("ready").exists().then_some(()))
+            Ok(directory.join("ready").exists().then_some(()))
         });
         ready.with_context(|| init.printed().unwrap_or_default())?;
         Ok(Self {
@@ -185,14 +185,14 @@ impl<'a> Engine<'a> {
     }
 
     fn start_dockerd_with(&mut self, extra_args: &[&str]) -> Result<()> {
-        let folder = folder(self.host)?.display().to_string();
+        let directory = directory(self.host)?.display().to_string();
         let mut command = self.command("sh")?;
-        command.args(["-c", DOCKERD, "sh", &folder, self.host.netns()]);
+        command.args(["-c", DOCKERD, "sh", &directory, self.host.netns()]);
         command.args(extra_args);
         let dockerd = Background::start(&mut command)?;
         let up = wait_for("the Docker engine", LIMIT, || {
             // The client takes much more processor time than this check.
-            UnixStream::connect(format!("{folder}/docker.sock"))?;
+            UnixStream::connect(format!("{directory}/docker.sock"))?;
             self.docker(&["version"])?.ok().map(Some)
         });
         up.with_context(|| dockerd.printed().unwrap_or_default())?;
@@ -206,7 +206,7 @@ impl<'a> Engine<'a> {
     /// If it does not end.
     pub fn stop_dockerd(&mut self) -> Result<()> {
         let dockerd = self.dockerd.take().context("dockerd does not run")?;
-        let pid = fs::read_to_string(folder(self.host)?.join("pid"))?;
+        let pid = fs::read_to_string(directory(self.host)?.join("pid"))?;
         process::run(self.command("kill")?.args(["-TERM", pid.trim()]), LIMIT)?.ok()?;
         dockerd.finish(LIMIT).map(drop)
     }
@@ -234,7 +234,7 @@ impl<'a> Engine<'a> {
     }
 
     /// Launches the weave daemon like [`Host::launch`], but in the engine's namespaces, where it finds the containers'
-    /// processes and Docker's plugin folder.
+    /// processes and Docker's plugin directory.
     ///
     /// # Errors
     /// As [`Host::launch`].
@@ -254,9 +254,9 @@ impl<'a> Engine<'a> {
     }
 
     fn import(&self) -> Result<()> {
-        let folder = folder(self.host)?.display().to_string();
+        let directory = directory(self.host)?.display().to_string();
         self.host
-            .exec(&["sh", "-c", IMPORT, "sh", &folder])?
+            .exec(&["sh", "-c", IMPORT, "sh", &directory])?
             .ok()
             .map(drop)
     }
@@ -388,12 +388,12 @@ pub fn need(program: &str) -> Result<()> {
     }
 }
 
-/// Returns the folder for the files of the host's engine.
+/// Returns the directory for the files of the host's engine.
 ///
 /// # Errors
-/// If the folder does not exist.
-pub fn folder(host: &Host) -> Result<PathBuf> {
-    let folder = host.run_dir().with_file_name("docker");
-    ensure!(folder.is_dir(), "the lab has no folder for Docker");
-    Ok(folder)
+/// If the directory does not exist.
+pub fn directory(host: &Host) -> Result<PathBuf> {
+    let directory = host.run_dir().with_file_name("docker");
+    ensure!(directory.is_dir(), "the lab has no directory for Docker");
+    Ok(directory)
 }

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
-use weave_report::Peer;
+use weave_api_types::Peer;
 
 use crate::lab::Host;
 use crate::process::{self, LIMIT, wait_for};
@@ -233,13 +233,13 @@ fn compile() -> Result<PathBuf> {
     let target = current_exe
         .ancestors()
         .nth(3)
-        .context("the program is not in a target folder")?;
-    let folder = target.join("mesh-peer");
-    fs::create_dir_all(&folder)?;
+        .context("the program is not in a target directory")?;
+    let directory = target.join("mesh-peer");
+    fs::create_dir_all(&directory)?;
     // Other tests run in separate processes and may build or start the program at the same time.
-    let lock = File::create(folder.join("lock"))?;
+    let lock = File::create(directory.join("lock"))?;
     lock.lock()?;
-    let program = folder.join("mesh-peer");
+    let program = directory.join("mesh-peer");
     let mut command = Command::new("go");
     command
         .args(["build", "-o"])
@@ -249,7 +249,7 @@ fn compile() -> Result<PathBuf> {
         .env("GO111MODULE", "off")
         .env("GOPATH", "/usr/share/gocode")
         .env("GOFLAGS", "")
-        .env("GOCACHE", folder.join("cache"));
+        .env("GOCACHE", directory.join("cache"));
     process::run(&mut command, 3 * LIMIT)?.ok()?;
     Ok(program)
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use socket2::{Domain, SockRef, Socket, Type};
-use weave_report::policy::Policy;
+use weave_api_types::policy::Policy;
 
 use crate::lab::{Container, Host, Lab, netns};
 use crate::process::{LIMIT, Output, wait_for};

@@ -9,7 +9,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::engine::{Engine, GATEWAY, folder};
+use crate::engine::{Engine, GATEWAY, directory};
 use crate::lab::Host;
 use crate::process::{self, LIMIT, Output};
 
@@ -59,12 +59,12 @@ impl<'a> World<'a> {
         self.engine.host().run_dir().join("weave.sock")
     }
 
-    /// Returns a folder for files of the test.
+    /// Returns a directory for files of the test.
     ///
     /// # Errors
-    /// If the folder does not exist.
+    /// If the directory does not exist.
     pub fn files(&self) -> Result<PathBuf> {
-        folder(self.engine.host())
+        directory(self.engine.host())
     }
 
     /// Returns a command that will run on the host with the proxy in `DOCKER_HOST`.

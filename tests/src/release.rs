@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use crate::lab::{Host, target_dir};
 use crate::process::{self, LIMIT};
 
-/// Folder with the files; removed when dropped.
+/// Directory with the files; removed when dropped.
 #[derive(Debug)]
 pub struct Release(TempDir);
 
@@ -46,14 +46,14 @@ impl Release {
         dist.arg("--program")
             .arg(program)
             .arg("--out")
-            .arg(release.folder());
+            .arg(release.directory());
         process::run(&mut dist, 2 * LIMIT)?.ok()?;
         Ok(release)
     }
 
-    /// Returns the folder with the files.
+    /// Returns the directory with the files.
     #[must_use]
-    pub fn folder(&self) -> PathBuf {
+    pub fn directory(&self) -> PathBuf {
         self.0.path().join("dist")
     }
 
@@ -62,7 +62,9 @@ impl Release {
     /// # Errors
     /// If there is none.
     pub fn file(&self, ending: &str) -> Result<PathBuf> {
-        let mut files = fs::read_dir(self.folder())?.flatten().map(|entry| entry.path());
+        let mut files = fs::read_dir(self.directory())?
+            .flatten()
+            .map(|entry| entry.path());
         files
             .find(|path| path.to_string_lossy().ends_with(ending))
             .with_context(|| format!("the release has no *{ending}"))

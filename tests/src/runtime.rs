@@ -15,7 +15,7 @@ use crate::lab::{Container, Host, netns};
 /// Runtime on one host.
 pub struct Runtime<'a> {
     host: &'a Host,
-    /// Folder with the plugins.
+    /// Directory with the plugins.
     bin: PathBuf,
 }
 
@@ -50,25 +50,25 @@ impl Answer {
 }
 
 impl<'a> Runtime<'a> {
-    /// Installs the plugins on a host, in its own folder.
+    /// Installs the plugins on a host, in its own directory.
     ///
     /// # Errors
     /// If `weave-ctl cni install` fails.
     pub fn new(host: &'a Host) -> Result<Self> {
-        let folder = host.run_dir().join("cni-test");
-        let (bin, conf) = (folder.join("bin"), folder.join("net.d"));
+        let directory = host.run_dir().join("cni-test");
+        let (bin, conf) = (directory.join("bin"), directory.join("net.d"));
         let (bin_dir, conf_dir) = (bin.display().to_string(), conf.display().to_string());
         host.weave(&["cni", "install", "--bin-dir", &bin_dir, "--conf-dir", &conf_dir])?
             .ok()?;
         Ok(Self { host, bin })
     }
 
-    /// Folder with the plugins.
+    /// Directory with the plugins.
     pub fn bin(&self) -> &PathBuf {
         &self.bin
     }
 
-    /// Folder with the network configuration.
+    /// Directory with the network configuration.
     pub fn conf(&self) -> PathBuf {
         self.bin.with_file_name("net.d")
     }
@@ -78,14 +78,14 @@ impl<'a> Runtime<'a> {
         self.host
     }
 
-    /// Adds plugins of the CNI project to the folder with the plugins.
+    /// Adds plugins of the CNI project to the directory with the plugins.
     ///
     /// # Errors
     /// If they are not installed.
     pub fn add_reference_plugins(&self) -> Result<()> {
-        let folder = reference_plugins()?;
+        let directory = reference_plugins()?;
         for name in ["bridge", "host-local", "loopback", "portmap"] {
-            std::os::unix::fs::symlink(folder.join(name), self.bin.join(name))?;
+            std::os::unix::fs::symlink(directory.join(name), self.bin.join(name))?;
         }
         Ok(())
     }
@@ -209,24 +209,25 @@ impl<'a> Runtime<'a> {
     /// Returns the file names of the requests that the plugin has saved while no daemon ran.
     ///
     /// # Errors
-    /// If the folder cannot be read.
+    /// If the directory cannot be read.
     pub fn saved_requests(&self) -> Result<Vec<String>> {
-        let folder = self.host.data_dir().join("cni");
-        if !folder.exists() {
+        let directory = self.host.data_dir().join("cni");
+        if !directory.exists() {
             return Ok(Vec::new());
         }
-        let names = fs::read_dir(folder)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
+        let names =
+            fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
         names.collect()
     }
 }
 
-/// Returns the folder with the plugins of the CNI project.
+/// Returns the directory with the plugins of the CNI project.
 fn reference_plugins() -> Result<PathBuf> {
     let path = std::env::var("CNI_PATH").unwrap_or_default();
-    let folders = path.split(':').chain(["/usr/lib/cni", "/opt/cni/bin"]);
-    let mut found = folders
+    let directories = path.split(':').chain(["/usr/lib/cni", "/opt/cni/bin"]);
+    let mut found = directories
         .map(PathBuf::from)
-        .filter(|folder| folder.join("portmap").exists());
+        .filter(|directory| directory.join("portmap").exists());
     let missing = "has no plugin portmap: apt-get install containernetworking-plugins";
     found.next().ok_or_else(|| anyhow::anyhow!(missing))
 }

@@ -18,7 +18,7 @@ const PROGRAM: &str = "/lib/systemd/systemd";
 const BINARY: &str = "/usr/local/bin/weave-ctl";
 
 /// Script that creates control groups in each hierarchy, with names that `lab::sweep` removes. `$1` is the host's
-/// folder, `$2` its name; the other arguments are for [`BOOT`].
+/// directory, `$2` its name; the other arguments are for [`BOOT`].
 const CREATE_CGROUPS: &str = r#"
 for hierarchy in /sys/fs/cgroup/*/ /sys/fs/cgroup/; do
     [ -e "$hierarchy/cgroup.procs" ] || continue
@@ -31,8 +31,8 @@ done
 exec unshare --mount --uts --ipc --pid --cgroup --fork --kill-child sh -c "$3" sh "$@"
 "#;
 
-/// Script that creates the root file system and starts systemd. `$1` is the host's folder, `$2` its name, `$4` the path
-/// of `weave-ctl`, or empty to leave weave out, `$5` the folder of its service units.
+/// Script that creates the root file system and starts systemd. `$1` is the host's directory, `$2` its name, `$4` the path
+/// of `weave-ctl`, or empty to leave weave out, `$5` the directory of its service units.
 const BOOT: &str = r#"
 set -e
 mount --make-rprivate /
@@ -58,7 +58,7 @@ else
         mount -t cgroup -o "$hierarchy" cgroup "root/sys/fs/cgroup/$name"
     done
 fi
-for folder in run tmp var/lib; do mount -t tmpfs tmpfs "root/$folder"; done
+for directory in run tmp var/lib; do mount -t tmpfs tmpfs "root/$directory"; done
 mount -t tmpfs -o mode=755 tmpfs root/dev
 mkdir root/dev/pts root/dev/shm root/dev/net
 mount -t devpts -o newinstance,ptmxmode=666 devpts root/dev/pts
@@ -125,16 +125,18 @@ impl<'a> Systemd<'a> {
         for program in ["dockerd", "containerd", "runc", "docker", "busybox"] {
             need(program)?;
         }
-        let docker = crate::engine::folder(host)?;
-        let folder = docker.parent().context("the folder for Docker has no parent")?;
+        let docker = crate::engine::directory(host)?;
+        let directory = docker
+            .parent()
+            .context("the directory for Docker has no parent")?;
         fs::write(docker.join("runtime"), RUNTIME)?;
-        fs::create_dir_all(folder.join("units"))?;
-        fs::write(folder.join("units/lab.target"), TARGET)?;
-        fs::write(folder.join("units/docker.service"), DOCKER)?;
+        fs::create_dir_all(directory.join("units"))?;
+        fs::write(directory.join("units/lab.target"), TARGET)?;
+        fs::write(directory.join("units/docker.service"), DOCKER)?;
         let text = |path: &Path| path.display().to_string();
         let units = crate::lab::repository().join("contrib/systemd");
         #[rustfmt::skip]
-        let init = host.spawn(&["sh", "-c", CREATE_CGROUPS, "sh", &text(folder), host.netns(), BOOT,
+        let init = host.spawn(&["sh", "-c", CREATE_CGROUPS, "sh", &text(directory), host.netns(), BOOT,
                                 &text(program), &text(&units)])?;
         let systemd = Self { host, init };
         let up = wait_for("systemd", LIMIT, || {

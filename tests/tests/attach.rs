@@ -229,7 +229,7 @@ fn ps_finds_containers_among_more_namespaces_than_it_may_open() {
     Plan::mesh(1).test("many-netns", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&[])?;
-        // Attached containers are spread among the others, because a folder may be listed in any order.
+        // Attached containers are spread among the others, because a directory may be listed in any order.
         let mut attached = Vec::new();
         for group in 0..8 {
             attached.push(host.attached(&format!("c{group}"))?.0);

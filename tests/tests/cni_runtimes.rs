@@ -63,12 +63,12 @@ fn cnitool_adds_checks_and_deletes() {
         );
         let pod = host.container("pod")?;
         let cnitool = |verb: &str| {
-            // cnitool keeps results in /var/lib/cni, so a private mount namespace puts the test's folder at /var/lib.
+            // cnitool keeps results in /var/lib/cni, so a private mount namespace puts the test's directory at /var/lib.
             let script = "mount --bind \"$0\" /var/lib && exec \"$@\"";
             let mut command = host.command("unshare")?;
             command
                 .args(["--mount", "sh", "-c", script])
-                .arg(engine::folder(host)?)
+                .arg(engine::directory(host)?)
                 .arg(&program)
                 .args([verb, "weave"])
                 .arg(netns::path(pod.netns()))
@@ -144,8 +144,8 @@ fn podman_attaches_containers() {
          }| {
             need("podman")?;
             let host = runtime.host();
-            let (namespaces, folder) = (cri::namespaces(host)?, engine::folder(host)?);
-            let (bin, conf, file) = (runtime.bin(), runtime.conf(), folder.join("containers.conf"));
+            let (namespaces, directory) = (cri::namespaces(host)?, engine::directory(host)?);
+            let (bin, conf, file) = (runtime.bin(), runtime.conf(), directory.join("containers.conf"));
             let config = format!(
                 r#"containers = {{ default_ulimits = ["nofile=1024:1024", "nproc=1024:1024"] }}
             engine = {{ cgroup_manager = "cgroupfs", events_logger = "none", runtime = "runc" }}
@@ -167,7 +167,7 @@ fn podman_attaches_containers() {
             let rest = format!(
                 "--network weave --cgroup-parent /{} --rootfs {}/image /bin/busybox",
                 host.netns(),
-                folder.display()
+                directory.display()
             );
             podman(&format!(
                 "run --detach --name web --ip {CHOSEN} --publish 8080:80 {rest} httpd -f"

@@ -1,7 +1,7 @@
 //! Test of the Compose file in docs/compose.md, unchanged, on three Docker engines.
 
 use anyhow::{Context, Result, ensure};
-use weave_tests::engine::{Engine, folder, need};
+use weave_tests::engine::{Engine, directory, need};
 use weave_tests::lab::{Lab, Plan};
 use weave_tests::process::{LIMIT, wait_for};
 
@@ -22,8 +22,8 @@ impl<'a> Server<'a> {
     fn start(lab: &'a Lab, number: usize) -> Result<Self> {
         let host = lab.host(number)?;
         let engine = Engine::start(host)?;
-        let folder = folder(host)?;
-        host.exec(&["sh", "-c", IMAGES, "sh", &folder.display().to_string()])?
+        let directory = directory(host)?;
+        host.exec(&["sh", "-c", IMAGES, "sh", &directory.display().to_string()])?
             .ok()?;
         let (_, rest) = PAGE
             .split_once("```yaml\n")
@@ -31,7 +31,7 @@ impl<'a> Server<'a> {
         let (text, _) = rest
             .split_once("```")
             .context("the Compose file in docs/compose.md has no end")?;
-        let project = folder.join("shop");
+        let project = directory.join("shop");
         std::fs::create_dir_all(&project)?;
         let file = project.join("docker-compose.yml");
         std::fs::write(&file, text)?;

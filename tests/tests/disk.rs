@@ -1,4 +1,4 @@
-//! Full, read-only and emptied data folders: only requests that must be saved fail, and the daemon recovers when the
+//! Full, read-only and emptied data directories: only requests that must be saved fail, and the daemon recovers when the
 //! disk does.
 
 use std::fs;
@@ -11,17 +11,17 @@ use weave_tests::lab::{Host, Lab, Plan, netns};
 use weave_tests::load::{self, Answer, CONTROL, Request};
 use weave_tests::process::{self, LIMIT, wait_for};
 
-/// Small file system, mounted at a folder.
+/// Small file system, mounted at a directory.
 struct Disk(PathBuf);
 
 impl Disk {
-    fn mount(folder: PathBuf) -> Result<Self> {
-        let disk = Self(folder);
+    fn mount(directory: PathBuf) -> Result<Self> {
+        let disk = Self(directory);
         disk.run(&["mount", "-t", "tmpfs", "-o", "size=12m", "tmpfs"])?;
         Ok(disk)
     }
 
-    /// Runs a program with the folder appended to its arguments.
+    /// Runs a program with the directory appended to its arguments.
     fn run(&self, args: &[&str]) -> Result<()> {
         let (program, args) = args.split_first().context("no program")?;
         let mut command = Command::new(program);
@@ -51,7 +51,7 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // A lazy unmount works even with open files, after which the lab can remove the folder.
+        // A lazy unmount works even with open files, after which the lab can remove the directory.
         let _ = self.run(&["umount", "-l"]);
     }
 }
@@ -170,7 +170,7 @@ fn allocations_resume_after_a_read_only_or_emptied_disk() {
         disk.run(&["mount", "-o", "remount,rw"])?;
         wait_allocated(host, "b")?;
 
-        // After all files in the folder are deleted, the running daemon saves its complete state again, so the next
+        // After all files in the directory are deleted, the running daemon saves its complete state again, so the next
         // daemon knows all allocations.
         for entry in fs::read_dir(host.data_dir())? {
             let path = entry?.path();

@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, UdpSocket};
 
 use anyhow::{Context, Result, ensure};
-use weave_tests::engine::{Engine, GATEWAY, folder, need};
+use weave_tests::engine::{Engine, GATEWAY, directory, need};
 use weave_tests::lab::{Host, Lab, Plan, Underlay, netns};
 use weave_tests::process::{self, LIMIT, wait_for};
 
@@ -53,8 +53,8 @@ impl<'a> World<'a> {
             need(program)?;
         }
         let engine = Engine::start(host)?;
-        let folder = folder(host)?.display().to_string();
-        host.exec(&["sh", "-c", IMAGE, "sh", &folder])?.ok()?;
+        let directory = directory(host)?.display().to_string();
+        host.exec(&["sh", "-c", IMAGE, "sh", &directory])?.ok()?;
         Ok(Self { engine })
     }
 

@@ -17,15 +17,15 @@ const SMALL_SUBNET: &str = "10.32.200.0/28";
 /// Creates containers whose command waits until they are attached, with the same options that the API proxy uses.
 struct WaitingContainers<'a> {
     engine: &'a Engine<'a>,
-    folder: String,
+    directory: String,
 }
 
 impl<'a> WaitingContainers<'a> {
     fn new(engine: &'a Engine<'a>, host: &Host, variant: &str) -> Self {
-        let folder = host.data_dir().join("wait").join(variant);
+        let directory = host.data_dir().join("wait").join(variant);
         Self {
             engine,
-            folder: format!("{}:/w:ro", folder.display()),
+            directory: format!("{}:/w:ro", directory.display()),
         }
     }
 
@@ -36,7 +36,7 @@ impl<'a> WaitingContainers<'a> {
             "--network",
             "none",
             "-v",
-            &self.folder,
+            &self.directory,
             "--entrypoint",
             "/w/w",
         ];
@@ -62,8 +62,8 @@ fn wait_address(engine: &Engine<'_>, name: &str) -> Result<String> {
 fn import_bare(host: &Host) -> Result<()> {
     let script = r#"cd "$1" && mkdir -p bare && cp "$(command -v busybox)" bare/busybox &&
         tar -C bare -cf bare.tar . && docker import bare.tar bare"#;
-    let folder = engine::folder(host)?.display().to_string();
-    host.exec(&["sh", "-c", script, "sh", &folder])?.ok().map(drop)
+    let directory = engine::directory(host)?.display().to_string();
+    host.exec(&["sh", "-c", script, "sh", &directory])?.ok().map(drop)
 }
 
 /// Checks that waiting works without a shell and libraries, for any user, and with a read-only root file system, and
@@ -233,7 +233,7 @@ fn check_short_lived_containers(
             n=$((n + 5))
         done"#;
     let mut command = host.command("sh")?;
-    command.args(["-c", script, "sh", &waiting.folder, SMALL_SUBNET]);
+    command.args(["-c", script, "sh", &waiting.directory, SMALL_SUBNET]);
     let printed_text = process::run(&mut command, 2 * CONTAINER_LIMIT)?.ok()?;
     ensure!(printed_text.is_empty(), "{printed_text}");
     wait_for("the addresses to be released", CONTAINER_LIMIT, || {
@@ -324,7 +324,7 @@ fn containers_are_attached_before_their_command_starts() {
             Ok((!engine.owned()?.contains(&cidr)).then_some(()))
         })?;
 
-        // `reset` empties the data folder, which includes the waiting programs.
+        // `reset` empties the data directory, which includes the waiting programs.
         engine.weave(&["reset"])?.ok()?;
         let left: Vec<_> = fs::read_dir(host.data_dir())?
             .flatten()

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use weave_tests::engine::{folder, need};
+use weave_tests::engine::{directory, need};
 use weave_tests::lab::{Host, Lab, Plan, netns};
 use weave_tests::process::{Output, wait_for};
 use weave_tests::proxied::World;
@@ -425,14 +425,14 @@ fn users_of_docker_learn_what_is_not_attached_or_not_isolated() {
         world.engine.docker(&["network", "rm", "own"])?.ok()?;
 
         // The proxy leaves the network of a Compose project alone. `weave env`, Docker's client and `doctor` say so.
-        let project = folder(host)?.join("shop");
+        let project = directory(host)?.join("shop");
         std::fs::create_dir_all(&project)?;
         let services = "services: {web: {image: box, command: sleep 1000, stop_signal: SIGKILL}}\n";
         let up = |text: &str| {
             std::fs::write(project.join("docker-compose.yml"), text)?;
             let script = r#"cd "$0" && eval "$("$1" env)" && docker-compose up -d"#;
-            let [folder, weave] = [&project, host.binary()].map(|path| path.display().to_string());
-            let output = host.exec(&["sh", "-c", script, &folder, &weave])?;
+            let [directory, weave] = [&project, host.binary()].map(|path| path.display().to_string());
+            let output = host.exec(&["sh", "-c", script, &directory, &weave])?;
             ensure!(output.success(), "{output}");
             Ok(output.stderr)
         };

@@ -252,12 +252,12 @@ fn too_few_open_files_are_refused_and_the_minimum_is_enough_for_a_policy() {
 fn launch_requires_root() {
     Plan::mesh(1).test("not-root", |lab: &Lab| {
         let host = lab.host(1)?;
-        // The program is copied, because other users cannot read the build folder.
-        let folder = host.run_dir().join("../bin");
-        std::fs::create_dir_all(&folder)?;
-        let copy = folder.join("weave-ctl");
+        // The program is copied, because other users cannot read the build directory.
+        let directory = host.run_dir().join("../bin");
+        std::fs::create_dir_all(&directory)?;
+        let copy = directory.join("weave-ctl");
         std::fs::copy(host.binary(), &copy)?;
-        for path in [&folder, &copy] {
+        for path in [&directory, &copy] {
             std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755))?;
         }
         // 65534 is the ID of the user `nobody` and of its group.

@@ -71,7 +71,7 @@ fn the_status_names_a_docker_that_hangs() {
         let engine = Engine::start(host)?;
         engine.launch(&[])?;
         let signal = |name| {
-            let pid = fs::read_to_string(engine::folder(host)?.join("pid"))?;
+            let pid = fs::read_to_string(engine::directory(host)?.join("pid"))?;
             run(engine.command("kill")?.args([name, pid.trim()]), LIMIT)?.ok()
         };
         let wait_status = |is_named| {
@@ -89,7 +89,7 @@ fn the_status_names_a_docker_that_hangs() {
     });
 }
 
-/// Runs a test on two hosts, of which the first has [`WRAPPER`]s in the given folder.
+/// Runs a test on two hosts, of which the first has [`WRAPPER`]s in the given directory.
 fn with_wrappers(name: &str, test: fn(&Lab, &Path) -> Result<()>) -> Result<()> {
     let dir = tempfile::tempdir()?;
     for program in [

@@ -499,7 +499,7 @@ fn a_network_moves_from_its_password_to_keys_without_a_lost_packet() {
             third.weave(&["stop"])?.ok()?;
             [third.run_dir(), third.data_dir()]
                 .iter()
-                .try_for_each(|folder| fs::remove_file(folder.join(FILE)))?;
+                .try_for_each(|directory| fs::remove_file(directory.join(FILE)))?;
             refused(
                 third.weave(&["launch", "--resume"])?,
                 "the key of this host is lost",

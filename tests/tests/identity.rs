@@ -103,7 +103,7 @@ fn a_third_peer_detects_a_copied_data_directory() {
     });
 }
 
-/// Copies all files of a folder. Its subfolders do not contain the peer name.
+/// Copies all files of a directory. Its subdirectories do not contain the peer name.
 fn copy(from: &Path, to: &Path) -> Result<()> {
     for entry in fs::read_dir(from)? {
         let path = entry?.path();

@@ -357,20 +357,20 @@ fn a_browser_shows_the_map_and_takes_names_for_text() {
     let hostile = closed().arg(&format!("--nickname={HOSTILE}"));
     Plan::mesh(2).without_keys().options(closed()).host_options(2, hostile).test("map", |lab: &Lab| {
         need("chromium")?;
-        let ([client, _, server], host, folder) = (App::launch_trio(lab)?, lab.host(1)?, tempfile::tempdir()?);
+        let ([client, _, server], host, directory) = (App::launch_trio(lab)?, lab.host(1)?, tempfile::tempdir()?);
         apply(host, &[deny_egress("client", "server")])?;
         client.cannot_connect(&server.listen(80)?)?;
         let map = host.spawn(&[&host.binary().to_string_lossy(), "map"])?;
         let address = wait_for("the address", LIMIT, || Ok(map.printed()?.split_whitespace().find(|word| word.starts_with("http")).map(str::to_owned)))?;
         let (root, _token) = address.trim_end_matches('/').rsplit_once('/').context("no token")?;
         ensure!(!host.exec(&["curl", "-sf", &format!("{root}/data")])?.success());
-        let file = folder.path().join("map.html").display().to_string();
+        let file = directory.path().join("map.html").display().to_string();
         let shows = |page: &str, parts: &[&str]| {
             wait_for(page, 4 * LIMIT, || {
                 host.weave(&["map", "--output", &file])?.ok()?;
                 // The tests run as root, for whom Chromium has no sandbox.
                 let options = "--headless --no-sandbox --disable-gpu --disable-background-networking --disable-component-update --virtual-time-budget=1500 --dump-dom";
-                let document = host.sh(&format!("chromium {options} --user-data-dir={} '{page}'", folder.path().display()))?;
+                let document = host.sh(&format!("chromium {options} --user-data-dir={} '{page}'", directory.path().display()))?;
                 let (shown, _scripts) = document.split_once("</main>").context("no page")?;
                 ensure!(parts.iter().all(|part| shown.contains(part)) && !shown.contains("><img src=\"x\""), "{shown}");
                 Ok(Some(()))

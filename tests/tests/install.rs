@@ -128,17 +128,17 @@ fn the_script_installs_a_download_and_refuses_a_changed_one() {
         let host = lab.host(1)?;
         need("busybox")?;
         let (release, elsewhere) = (Release::make(host, "archive", 1)?, tempfile::tempdir()?);
-        let (folder, prefix) = (
-            release.folder().display().to_string(),
+        let (directory, prefix) = (
+            release.directory().display().to_string(),
             elsewhere.path().join("prefix"),
         );
-        host.sh(&format!("cd {folder}; sha256sum --check --strict SHA256SUMS"))?;
-        let server = host.spawn(&["busybox", "httpd", "-f", "-p", "127.0.0.1:8080", "-h", &folder])?;
+        host.sh(&format!("cd {directory}; sha256sum --check --strict SHA256SUMS"))?;
+        let server = host.spawn(&["busybox", "httpd", "-f", "-p", "127.0.0.1:8080", "-h", &directory])?;
         wait_for("the server", LIMIT, || {
             Ok(netns::listens(server.pid(), 8080).then_some(()))
         })?;
         let line = format!(
-            "sh -s -- --prefix {} --from http://127.0.0.1:8080 < {folder}/install.sh",
+            "sh -s -- --prefix {} --from http://127.0.0.1:8080 < {directory}/install.sh",
             prefix.display()
         );
         let install = || host.exec(&["env", "no_proxy=127.0.0.1", "sh", "-c", &line]);
@@ -166,7 +166,7 @@ fn the_script_installs_a_download_and_refuses_a_changed_one() {
     });
 }
 
-/// Copies `weave-ctl` alone into a folder of the host, and returns its path.
+/// Copies `weave-ctl` alone into a directory of the host, and returns its path.
 fn copy_program(host: &Host) -> Result<String> {
     let path = host.run_dir().with_file_name("weave-ctl").display().to_string();
     host.exec(&["strip", "-o", &path, &host.binary().display().to_string()])?

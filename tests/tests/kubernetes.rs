@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use weave_report::Ipam;
+use weave_api_types::Ipam;
 use weave_tests::kubernetes::{Cluster, PORT, Pod, Reply, contrib, eventually, programs, request_tcp};
 use weave_tests::lab::{Host, Plan, Underlay, netns};
 

@@ -85,7 +85,7 @@ fn removing_a_lab_kills_its_processes() {
         drop(inner);
         ensure!(
             !netns::path(host.netns()).exists() && !host.run_dir().exists(),
-            "the removed lab left a namespace or folder"
+            "the removed lab left a namespace or directory"
         );
         // The process is gone, or is a zombie (state `Z`) that its parent has not reaped yet.
         // A dying process leaves its namespace before it becomes a zombie.

@@ -19,7 +19,7 @@ const OLD_ADDRESS: &str = "10.32.0.1";
 /// Report of Weave Net that contains a DNS name for this address.
 const REPORT: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
-    "/../weave-ctl/testkit/fixtures/golden/06-connect-unreachable.h1.report.json"
+    "/testkit/fixtures/golden/06-connect-unreachable.h1.report.json"
 );
 
 /// Creates the interfaces that exist after `weave stop` of Weave Net: the bridge, the veth pair for packet capture, and
@@ -111,7 +111,7 @@ fn check_takeover(underlay: Underlay) {
         create_weave_net_interfaces(first, old.netns())?;
         add_outdated_entries(first, &old, &far, &there.to_string())?;
         let source =
-            Path::new(env!("CARGO_MANIFEST_DIR")).join("../weave-ctl/daemon/src/legacy/testdata/weavedata.db");
+            Path::new(env!("CARGO_MANIFEST_DIR")).join("../weave-ctl/daemon/daemon/src/legacy/testdata/weavedata.db");
         let file = first.data_dir().join("weavedata.db");
         fs::copy(&source, &file)?;
         fs::copy(REPORT, first.data_dir().join("weave-report.json"))?;
@@ -219,7 +219,7 @@ fn launch_refuses_an_unusable_state_file_of_weave_net() {
             let host = lab.host(1)?;
             let file = host.data_dir().join("weavedata.db");
             let source = Path::new(env!("CARGO_MANIFEST_DIR"))
-                .join("../weave-ctl/daemon/src/legacy/testdata/weavedata.db");
+                .join("../weave-ctl/daemon/daemon/src/legacy/testdata/weavedata.db");
             fs::copy(&source, &file)?;
 
             // A state file of another peer is refused, and the error names that peer.
@@ -280,7 +280,7 @@ fn stop_for_weave_net_prepares_the_host_for_weave_net() {
                     "{links}"
                 );
                 ensure!(links.contains("vethwe-bridge"), "{links}");
-                ensure!(!host.bpf_dir().exists(), "the folder of BPF pins still exists");
+                ensure!(!host.bpf_dir().exists(), "the directory of BPF pins still exists");
                 let rules = host.exec(&["nft", "list", "ruleset"])?.ok()?;
                 ensure!(
                     !rules.contains("table inet weave") && !rules.contains("table ip weave"),

@@ -4,8 +4,8 @@
 use std::net::UdpSocket;
 
 use anyhow::{Context, Result, ensure};
-use weave_report::FastDatapath;
-use weave_report::fastdp::{OpenVswitch, UNCHECKED};
+use weave_api_types::FastDatapath;
+use weave_api_types::fastdp::{OpenVswitch, UNCHECKED};
 use weave_tests::endpoints::{
     Endpoint, attach_all, bulk_tcp_both_ways, check_no_loss, first_and_last, implied_ipv6, ping_size,
     wait_all_pings, wait_answers, wait_broadcast_answers, wait_large_ping,

@@ -4,7 +4,7 @@
 use std::net::{Ipv4Addr, UdpSocket};
 
 use anyhow::{Context, Result, ensure};
-use weave_tests::engine::{Engine, folder};
+use weave_tests::engine::{Engine, directory};
 use weave_tests::lab::{Host, Lab, Plan, netns};
 use weave_tests::process::{self, LIMIT, wait_for};
 
@@ -137,7 +137,7 @@ fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
         one.weave(&["stop"])?.ok()?;
         let networks = one.docker(&["network", "ls"])?.ok()?;
         ensure!(!networks.contains("weave"), "{networks}");
-        let left = std::fs::read_dir(folder(lab.host(1)?)?.join("plugins"))?.count();
+        let left = std::fs::read_dir(directory(lab.host(1)?)?.join("plugins"))?.count();
         ensure!(left == 0, "sockets of the plugins still exist");
 
         // After a reset, the host can start as a new one, even if containers still run.
@@ -481,7 +481,7 @@ fn docker_does_not_block_while_no_daemon_runs() {
 
         // Without containers, `stop` leaves no socket behind.
         engine.weave(&["stop"])?.ok()?;
-        let left = std::fs::read_dir(folder(host)?.join("plugins"))?.count();
+        let left = std::fs::read_dir(directory(host)?.join("plugins"))?.count();
         ensure!(left == 0, "sockets of the plugins still exist");
         Ok(())
     });
@@ -497,10 +497,10 @@ fn the_number_of_threads_does_not_grow_with_containers() {
         launch(&[&engine], &[])?;
         engine.run_with("box", &["--net=weave", "--name=first"])?;
         let pid = engine.weave(&["report", "-f", "{{.Process.PID}}"])?.ok()?;
-        // Counts entries of the daemon's folder in /proc. The process ID is valid only in Docker's PID namespace.
-        let count_in_proc = |folder: &str| -> Result<usize> {
+        // Counts entries of the daemon's directory in /proc. The process ID is valid only in Docker's PID namespace.
+        let count_in_proc = |directory: &str| -> Result<usize> {
             let mut list = engine.command("ls")?;
-            list.arg(format!("/proc/{}/{folder}", pid.trim()));
+            list.arg(format!("/proc/{}/{directory}", pid.trim()));
             let listed = process::run(&mut list, LIMIT)?.ok()?;
             Ok(listed.lines().count())
         };

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use weave_image as image;
-use weave_tests::engine::{Engine, folder};
+use weave_tests::engine::{Engine, directory};
 use weave_tests::lab::{Lab, Plan};
 use weave_tests::process::{self, LIMIT, wait_for};
 
@@ -53,7 +53,7 @@ fn a_swarm_service_on_two_hosts_uses_the_managed_plugin() {
         .ok()?;
 
         // Both hosts enable the plugin, in parallel because creating it is slow.
-        let plugin_dir = folder(lab.host(1)?)?.join("managed");
+        let plugin_dir = directory(lab.host(1)?)?.join("managed");
         image::rootfs(&plugin_dir.join("rootfs"), lab.host(1)?.binary())?;
         image::add_plugin_config(&plugin_dir)?;
         std::thread::scope(|scope| {
@@ -110,7 +110,7 @@ fn enable_plugin(engine: &Engine, plugin_dir: &Path) -> Result<()> {
     let mut create = host.command("docker")?;
     create.args(["plugin", "create", "weave:test"]).arg(plugin_dir);
     process::run(&mut create, COMPRESSION_LIMIT)?.ok()?;
-    let docker = format!("docker.source={}", folder(host)?.join("docker.sock").display());
+    let docker = format!("docker.source={}", directory(host)?.join("docker.sock").display());
     // The hosts of a lab have the same machine ID, so their default peer names would be the same.
     let args = format!("EXTRA_ARGS=--name {}", host.peer_name());
     engine
@@ -125,8 +125,8 @@ fn the_container_image_runs_the_daemon() {
     Plan::mesh(1).test("image", |lab: &Lab| {
         let host = lab.host(1)?;
         let engine = Engine::start(host)?;
-        let folder = folder(host)?;
-        let (rootfs, to) = (folder.join("rootfs"), folder.join("image.tar"));
+        let directory = directory(host)?;
+        let (rootfs, to) = (directory.join("rootfs"), directory.join("image.tar"));
         image::rootfs(&rootfs, host.binary())?;
         image::archive(
             &rootfs,
@@ -143,8 +143,8 @@ fn the_container_image_runs_the_daemon() {
         let mount = |path: &Path, to: &str| format!("--volume={}:{to}", path.display());
         #[rustfmt::skip]
         engine.docker(&["run", "--detach", "--name=weave", "--privileged", "--net=host", "--pid=host",
-                        &mount(&folder.join("docker.sock"), "/var/run/docker.sock"),
-                        &mount(&folder.join("plugins"), "/run/docker/plugins"),
+                        &mount(&directory.join("docker.sock"), "/var/run/docker.sock"),
+                        &mount(&directory.join("plugins"), "/run/docker/plugins"),
                         &mount(&host.data_dir(), "/var/lib/weave"), "--volume=/sys/fs/bpf:/sys/fs/bpf",
                         "weave:test", "launch", "--name", &host.peer_name()])?.ok()?;
         let status = wait_for("the daemon in the container", LIMIT, || {

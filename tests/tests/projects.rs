@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 
 use anyhow::{Context, Result, ensure};
-use weave_tests::engine::{Engine, folder, need};
+use weave_tests::engine::{Engine, directory, need};
 use weave_tests::lab::{Lab, Plan};
 use weave_tests::process::{self, LIMIT, wait_for};
 
@@ -13,9 +13,9 @@ for name in nginx postgres python; do
     docker import --change 'CMD ["sh", "-c", "trap exit TERM; sleep 100000 & wait"]' image.tar $name
 done"#;
 
-/// Runs a script beside the engine, in its folder.
+/// Runs a script beside the engine, in its directory.
 fn sh(engine: &Engine<'_>, script: &str) -> Result<String> {
-    let script = format!("cd {}; {script}", folder(engine.host())?.display());
+    let script = format!("cd {}; {script}", directory(engine.host())?.display());
     let printed = process::run(engine.command("sh")?.args(["-ec", &script]), LIMIT)?.ok()?;
     Ok(printed.trim().to_owned())
 }
@@ -68,7 +68,7 @@ fn two_projects_keep_their_names_apart() {
             sh(engine, IMAGES)?;
             for project in ["shop", "wiki"] {
                 let (_, rest) = PAGE.split_once(&format!("# {project}/compose.yaml\n")).context("no file")?;
-                let dir = folder(engine.host())?.join(project);
+                let dir = directory(engine.host())?.join(project);
                 std::fs::create_dir_all(&dir)?;
                 std::fs::write(dir.join("docker-compose.yml"), rest.split("```").next().context("no end")?)?;
             }

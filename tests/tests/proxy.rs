@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use weave_tests::certificates::Certificates;
-use weave_tests::engine::{Engine, GATEWAY, folder};
+use weave_tests::engine::{Engine, GATEWAY, directory};
 use weave_tests::lab::{Lab, Plan};
 use weave_tests::process::{self, Background, LIMIT, wait_for};
 use weave_tests::proxied::{INTERFACE, SLEEP, World};
@@ -637,7 +637,7 @@ fn the_proxy_starts_after_docker() {
 fn the_proxy_connects_to_docker_with_tls() {
     Plan::mesh(1).without_keys().test("dockertls", |lab: &Lab| {
         let host = lab.host(1)?;
-        let files = folder(host)?;
+        let files = directory(host)?;
         let tls = Certificates::make(host, &files.join("tls"))?;
         let engine = Engine::start_with_tls(host, "127.0.0.1:2376", &tls)?;
         let listen = format!("-H=unix://{}", host.run_dir().join("weave.sock").display());
@@ -671,7 +671,7 @@ fn the_proxy_connects_to_docker_with_tls() {
         command
             .args(["launch", "--proxy", &listen, "--docker-api=tcp://127.0.0.1:2376"])
             .env("DOCKER_TLS_VERIFY", "1")
-            .env("DOCKER_CERT_PATH", other.client_folder());
+            .env("DOCKER_CERT_PATH", other.client_directory());
         let message = process::run(&mut command, LIMIT)?.fails_with(1)?;
         let expected = "Could not start proxy: no Docker at tcp://127.0.0.1:2376: invalid peer certificate";
         ensure!(message.contains(expected), "{message}");

@@ -9,7 +9,7 @@ use weave_tests::process::{self, LIMIT, wait_for};
 use weave_tests::proxied::{INTERFACE, World, raw};
 
 /// Script that creates images whose program prints its arguments: `nothing` without ENTRYPOINT and CMD, `e` with
-/// ENTRYPOINT, `c` with CMD, `ec` with both. The user of the image `user` is not root. `$1` is a folder for temporary
+/// ENTRYPOINT, `c` with CMD, `ec` with both. The user of the image `user` is not root. `$1` is a directory for temporary
 /// files.
 const IMAGES: &str = r#"
 cd "$1" && cp -r image shown && mkdir -p shown/etc && echo app:x:4711:4711::/:/bin/sh > shown/etc/passwd &&
@@ -38,9 +38,10 @@ cat said.*"#;
 /// Checks that containers run the same command as with plain Docker, for all combinations of entry points and commands
 /// in images and requests.
 fn check_entry_points_and_commands(world: &World<'_>) -> Result<()> {
-    let folder = world.files()?.display().to_string();
-    let run =
-        |mut command: Command| process::run(command.args(["-c", COMBINATIONS, "sh", &folder]), LIMIT)?.ok();
+    let directory = world.files()?.display().to_string();
+    let run = |mut command: Command| {
+        process::run(command.args(["-c", COMBINATIONS, "sh", &directory]), LIMIT)?.ok()
+    };
     let direct = run(world.engine.host().command("sh")?)?;
     // Make sure that the script works at all. The line has exit status, image, empty option and command, and output.
     ensure!(
@@ -189,11 +190,11 @@ fn check_host_names(world: &World<'_>) -> Result<()> {
 fn containers_run_the_same_commands_as_without_the_proxy() {
     Plan::mesh(1).test("proxycommands", |lab: &Lab| {
         let world = World::start(lab.host(1)?)?;
-        let folder = world.files()?.display().to_string();
+        let directory = world.files()?.display().to_string();
         world
             .engine
             .host()
-            .exec(&["sh", "-c", IMAGES, "sh", &folder])?
+            .exec(&["sh", "-c", IMAGES, "sh", &directory])?
             .ok()?;
         world.launch(&[])?;
         check_entry_points_and_commands(&world)?;

@@ -7,7 +7,7 @@ use std::os::unix::net::UnixListener;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use weave_tests::engine::{Engine, folder};
+use weave_tests::engine::{Engine, directory};
 use weave_tests::lab::{Lab, Plan, netns};
 use weave_tests::process::{self, Background, LIMIT, wait_for};
 use weave_tests::proxied::{INTERFACE, World};
@@ -237,7 +237,7 @@ fn the_proxy_listens_on_tcp_if_docker_does() {
             world.stop()?;
         }
         ensure!(
-            folder(host)?.join("docker.sock").exists(),
+            directory(host)?.join("docker.sock").exists(),
             "Docker's own socket was removed"
         );
         Ok(())

@@ -34,8 +34,8 @@ fn host_state(host: &Host) -> Result<Vec<String>> {
             )
         })
         .collect();
-    for folder in std::fs::read_dir(host.bpf_dir())?.flatten() {
-        for pin in std::fs::read_dir(folder.path())?.flatten() {
+    for directory in std::fs::read_dir(host.bpf_dir())?.flatten() {
+        for pin in std::fs::read_dir(directory.path())?.flatten() {
             let name = pin.file_name().to_string_lossy().into_owned();
             let kind = name.trim_end_matches(|c: char| c.is_ascii_digit());
             all.push(format!("pin {kind}"));

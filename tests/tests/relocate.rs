@@ -13,7 +13,7 @@ use weave_tests::engine::{self, Engine};
 use weave_tests::lab::{Host, Lab, Plan, netns};
 use weave_tests::process::{self, LIMIT, wait_for};
 
-/// Script that gives a host its own podman configuration and storage in the folder `$1`. `$2` is the host's name.
+/// Script that gives a host its own podman configuration and storage in the directory `$1`. `$2` is the host's name.
 const CONFIGURE: &str = r#"
 cd "$1"
 weave-ctl cni install --bin-dir "$1/cni" --conf-dir "$1/networks"
@@ -39,11 +39,11 @@ END
 
 /// Configures podman, and returns the path of a script that runs a command line on the host, as ssh would.
 fn login(host: &Host) -> Result<String> {
-    let folder = engine::folder(host)?.display().to_string();
-    host.exec(&["sh", "-ec", CONFIGURE, "sh", &folder, &host.name()])?
+    let directory = engine::directory(host)?.display().to_string();
+    host.exec(&["sh", "-ec", CONFIGURE, "sh", &directory, &host.name()])?
         .ok()?;
     let mut script = format!(
-        "cd {folder}\nexport CONTAINERS_CONF=$PWD/containers.conf CONTAINERS_STORAGE_CONF=$PWD/storage.conf\n"
+        "cd {directory}\nexport CONTAINERS_CONF=$PWD/containers.conf CONTAINERS_STORAGE_CONF=$PWD/storage.conf\n"
     );
     for (name, value) in host.command("sh")?.get_envs() {
         writeln!(
@@ -58,7 +58,7 @@ fn login(host: &Host) -> Result<String> {
         "exec nsenter --net={} sh -ec \"$*\"",
         netns::path(host.netns()).display()
     )?;
-    let path = format!("{folder}/login");
+    let path = format!("{directory}/login");
     fs::write(&path, script)?;
     Ok(path)
 }

@@ -38,8 +38,8 @@ fn a_host_keeps_its_password_and_its_options() {
         let option = format!("--password-file={}", file.display());
         host.launch(&[&option, "--nickname=first", "--allow-mcast=false"])?;
         for name in ["weave-password", "weave-options.json"] {
-            for folder in [&data, &run] {
-                ensure!(fs::metadata(folder.join(name))?.permissions().mode() & 0o777 == 0o600);
+            for directory in [&data, &run] {
+                ensure!(fs::metadata(directory.join(name))?.permissions().mode() & 0o777 == 0o600);
             }
         }
         let check = |status: String, nickname: &str| {
@@ -93,12 +93,12 @@ fn a_host_keeps_its_password_and_its_options() {
             Ok(())
         };
         host.weave(&["stop"])?.ok()?;
-        for folder in [&data, &run] {
-            fs::write(folder.join("weave-password"), "")?;
+        for directory in [&data, &run] {
+            fs::write(directory.join("weave-password"), "")?;
         }
         check_refused("weave-password exists")?;
-        for folder in [&data, &run] {
-            fs::remove_dir_all(folder)?;
+        for directory in [&data, &run] {
+            fs::remove_dir_all(directory)?;
         }
         check_refused("the bridge weave is marked")?;
 
@@ -118,8 +118,8 @@ fn a_host_keeps_its_password_and_its_options() {
 
         // Without its saved options, nothing shows that the network was open.
         host.weave(&["stop"])?.ok()?;
-        for folder in [&data, &run] {
-            fs::remove_file(folder.join("weave-options.json"))?;
+        for directory in [&data, &run] {
+            fs::remove_file(directory.join("weave-options.json"))?;
         }
         host.weave(&["launch", "--resume"])?.fails_with(78)?;
         let refusal = host
@@ -151,16 +151,16 @@ fn lost_policies_and_labels_open_nothing() {
         // Without its documents, the daemon leaves the kernel's rules alone, also after another restart.
         relaunch(host, || Ok(fs::remove_dir_all(host.data_dir())?), &["--resume"])?;
         wait_doctor(host, "the saved policies are lost")?;
-        let folder = host.run_dir().with_file_name("policies");
-        fs::create_dir(&folder)?;
+        let directory = host.run_dir().with_file_name("policies");
+        fs::create_dir(&directory)?;
         fs::write(
-            folder.join("a.json"),
+            directory.join("a.json"),
             network_policy("filed", "nobody", json!({})).to_string(),
         )?;
         relaunch(
             host,
             || Ok(()),
-            &["--resume", &format!("--policy-dir={}", folder.display())],
+            &["--resume", &format!("--policy-dir={}", directory.display())],
         )?;
         wait_doctor(host, "the saved policies are lost")?;
         client.connect(&listener)?;
@@ -182,8 +182,8 @@ fn lost_policies_and_labels_open_nothing() {
         client.connect(&listener)?;
         outsider.cannot_connect(&listener)?;
 
-        // A missing folder withdraws nothing.
-        fs::remove_dir_all(&folder)?;
+        // A missing directory withdraws nothing.
+        fs::remove_dir_all(&directory)?;
         wait_doctor(host, "its documents stay in force")?;
         ensure!(policy::report(host)?.documents == 3);
         Ok(())

@@ -313,7 +313,7 @@ fn sleeve_is_used_without_permission_for_bpf() {
         ensure!(doctor.contains("can use each other's addresses"), "{doctor}");
         ensure!(
             !host.bpf_dir().exists() || std::fs::read_dir(host.bpf_dir())?.next().is_none(),
-            "the folder of BPF pins is not empty"
+            "the directory of BPF pins is not empty"
         );
         Ok(())
     });
@@ -380,10 +380,10 @@ fn stop_and_reset_remove_the_tap_device_and_close_the_port() {
         });
 }
 
-/// Returns all files in `folder` and its subfolders that contain `text`.
-fn files_with(folder: &Path, text: &str) -> Vec<String> {
+/// Returns all files in `directory` and its subdirectories that contain `text`.
+fn files_with(directory: &Path, text: &str) -> Vec<String> {
     let mut found = Vec::new();
-    for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {
+    for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
         let path = entry.path();
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
             found.extend(files_with(&path, text));
@@ -424,9 +424,9 @@ fn the_password_appears_in_no_output_file_or_command_line() {
         first.wait_connection_to(third, &[ENCRYPTED])?;
 
         for host in lab.hosts() {
-            for folder in [host.run_dir(), host.data_dir()] {
+            for directory in [host.run_dir(), host.data_dir()] {
                 // The saved password has mode 0600, as tests/tests/saved_options.rs checks.
-                let mut found = files_with(&folder, SECRET);
+                let mut found = files_with(&directory, SECRET);
                 found.retain(|file| !file.ends_with("weave-password"));
                 ensure!(found.is_empty(), "the password is in {found:?}");
             }

@@ -1,7 +1,7 @@
 //! `attach --allow-source`: containers that send from more than their own addresses.
 
 use anyhow::{Result, ensure};
-use weave_tests::engine::{Engine, folder, need};
+use weave_tests::engine::{Engine, directory, need};
 use weave_tests::lab::{Container, Host, Lab, Plan};
 use weave_tests::process::{self, Background, LIMIT, wait_for};
 
@@ -19,7 +19,7 @@ fn wait_doctor(host: &Host, parts: &[&str]) -> Result<()> {
 
 /// Runs this machine's keepalived in the network namespace of the container `lb`.
 fn keepalived(engine: &Engine<'_>, interface: &str, priority: u8) -> Result<Background> {
-    let dir = folder(engine.host())?.display().to_string();
+    let dir = directory(engine.host())?.display().to_string();
     let config = format!(
         "vrrp_instance lb {{\n interface {interface}\n virtual_router_id 7\n priority {priority}\n advert_int 1\n \
          garp_master_refresh 1\n virtual_ipaddress {{\n {FLOATING}/12\n }}\n}}\n"
@@ -57,7 +57,7 @@ fn keepalived_fails_over_between_two_hosts() {
         // The label of an image allows nothing.
         let import = format!(
             "docker import -c 'LABEL weave.allow-source=any' {}/image.tar evil",
-            folder(one.host())?.display()
+            directory(one.host())?.display()
         );
         process::run(one.command("sh")?.args(["-c", &import]), LIMIT)?.ok()?;
         one.run_with(
@@ -86,7 +86,7 @@ fn keepalived_fails_over_between_two_hosts() {
         let _backup = keepalived(&two, "ethwe", 100)?;
         drop(master);
         // The shell that has started keepalived is not its only process.
-        let end = format!("kill $(cat {}/*.pid) || true", folder(one.host())?.display());
+        let end = format!("kill $(cat {}/*.pid) || true", directory(one.host())?.display());
         process::run(one.command("sh")?.args(["-c", &end]), LIMIT)?.ok()?;
         one.docker(&["stop", "--time=0", "lb"])?.ok()?;
         wait_served_by(&two)?;

@@ -172,8 +172,8 @@ fn reset_restores_the_state_of_the_host() {
             "the container still has its interface"
         );
         let mut left = Vec::new();
-        for folder in [host.bpf_dir(), &host.run_dir(), &host.data_dir()] {
-            for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {
+        for directory in [host.bpf_dir(), &host.run_dir(), &host.data_dir()] {
+            for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
                 left.push(entry.path());
             }
         }

@@ -2,9 +2,9 @@
 
 use weave_endpoints::command::{Attach, Changed, Detach};
 use weave_endpoints::{Error, Options, Wanted};
-use weave_net::bandwidth::Limits;
-use weave_net::hosts_file::StaticHost;
-use weave_net::{NetError, Netlink};
+use weave_linux::bandwidth::Limits;
+use weave_linux::hosts_file::StaticHost;
+use weave_linux::{NetError, Netlink};
 use weave_types::sources::Sources;
 
 use super::{Env, Failure, Outcome, address, container, need_root, note, out, owner};

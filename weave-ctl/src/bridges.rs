@@ -4,7 +4,7 @@
 
 use std::io::IsTerminal as _;
 
-use weave_net::{NetError, Netlink, bridge, interconnect};
+use weave_linux::{NetError, Netlink, bridge, interconnect};
 
 use super::advice::how_to_start;
 use super::terminal::wording;

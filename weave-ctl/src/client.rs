@@ -343,7 +343,7 @@ impl Client {
     }
 
     /// Returns the daemon's report.
-    pub async fn report(&self) -> Result<weave_report::Report, Failure> {
+    pub async fn report(&self) -> Result<weave_api_types::Report, Failure> {
         let text = self.outcome(self.request_report().await)?;
         serde_json::from_str(&text).map_err(|e| failure!("cannot read the daemon's report: {e}"))
     }

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
-use weave_cni::folders::{BIN_DIR, CONF_DIR, CONFIG, PORTMAP};
+use weave_cni::directories::{BIN_DIR, CONF_DIR, CONFIG, PORTMAP};
 
 use super::reset::remove;
 use super::{Failure, Outcome, note, out};
@@ -31,13 +31,13 @@ pub(crate) struct CniArgs {
 #[derive(Debug, clap::Subcommand)]
 enum Step {
     /// Install or update the plugin; an existing network configuration is left unchanged
-    Install(Folders),
+    Install(Directories),
     /// Remove the plugin and its network configuration
-    Uninstall(Folders),
+    Uninstall(Directories),
 }
 
 #[derive(Debug, clap::Args)]
-struct Folders {
+struct Directories {
     /// Directory of network configurations
     #[arg(long, value_name = "DIR", default_value = CONF_DIR)]
     conf_dir: PathBuf,
@@ -53,19 +53,19 @@ struct Folders {
 
 pub(super) fn cni(args: &CniArgs) -> Outcome {
     match &args.step {
-        Step::Install(folders) => install(folders),
-        Step::Uninstall(folders) => uninstall(folders),
+        Step::Install(directories) => install(directories),
+        Step::Uninstall(directories) => uninstall(directories),
     }
     .map_err(Failure::error)
 }
 
-fn install(folders: &Folders) -> io::Result<()> {
+fn install(directories: &Directories) -> io::Result<()> {
     let program = weave_embedded::RUNTIME_PLUGIN.bytes().map_err(io::Error::other)?;
     for name in PLUGINS {
-        replace(&folders.bin_dir.join(name), &program, 0o755)?;
+        replace(&directories.bin_dir.join(name), &program, 0o755)?;
     }
-    remove(&folders.conf_dir.join(OLD_CONFIG))?;
-    let config = folders.conf_dir.join(CONFIG);
+    remove(&directories.conf_dir.join(OLD_CONFIG))?;
+    let config = directories.conf_dir.join(CONFIG);
     if config.exists() {
         let config = config.display();
         note(&format!("{config} already exists and was left unchanged"));
@@ -74,28 +74,28 @@ fn install(folders: &Folders) -> io::Result<()> {
         let hairpin = std::env::var("HAIRPIN_MODE").map_or(true, |mode| mode != "false");
         replace(&config, default_config(hairpin).as_bytes(), 0o644)?;
     }
-    if !folders.bin_dir.join(PORTMAP).exists() {
+    if !directories.bin_dir.join(PORTMAP).exists() {
         note(&format!(
             "{} has no plugin \"{PORTMAP}\", which the configuration needs: install the standard CNI plugins there \
              (Debian: apt-get install containernetworking-plugins, in /usr/lib/cni)",
-            folders.bin_dir.display()
+            directories.bin_dir.display()
         ));
     }
     Ok(())
 }
 
-fn uninstall(folders: &Folders) -> io::Result<()> {
+fn uninstall(directories: &Directories) -> io::Result<()> {
     // The configuration goes first: without it, runtimes do not look for the plugin.
-    let config = folders.conf_dir.join(CONFIG);
+    let config = directories.conf_dir.join(CONFIG);
     let is_ours = |text: String| text.contains(PLUGINS[0]);
     if fs::read_to_string(&config).is_ok_and(is_ours) {
         remove(&config)?;
     }
     for name in PLUGINS {
-        remove(&folders.bin_dir.join(name))?;
+        remove(&directories.bin_dir.join(name))?;
     }
     // Binaries of Weave Net 2, to which the names above were links.
-    let entries = fs::read_dir(&folders.bin_dir).into_iter().flatten().flatten();
+    let entries = fs::read_dir(&directories.bin_dir).into_iter().flatten().flatten();
     let old = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("weave-plugin-"));
     old.map(|entry| entry.path()).try_for_each(|file| remove(&file))
 }
@@ -118,11 +118,11 @@ fn default_config(hairpin: bool) -> String {
 
 /// Writes a file atomically and prints its path.
 fn replace(file: &Path, content: &[u8], mode: u32) -> io::Result<()> {
-    let folder = file.parent().unwrap_or(Path::new("/"));
-    fs::create_dir_all(folder).map_err(|error| failed("create", folder, &error))?;
+    let directory = file.parent().unwrap_or(Path::new("/"));
+    fs::create_dir_all(directory).map_err(|error| failed("create", directory, &error))?;
     // Runtimes ignore files with unknown extensions, so they never read the temporary file.
     let name = file.file_name().unwrap_or_default().to_string_lossy();
-    let new = folder.join(format!(".{name}.new"));
+    let new = directory.join(format!(".{name}.new"));
     let written = fs::write(&new, content)
         .and_then(|()| fs::set_permissions(&new, Permissions::from_mode(mode)))
         .and_then(|()| fs::File::open(&new)?.sync_all())

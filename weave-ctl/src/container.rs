@@ -5,8 +5,8 @@ use serde::de::DeserializeOwned;
 use weave_docker::DockerContainer;
 use weave_endpoints::command::Target;
 use weave_endpoints::{Error, Record};
-use weave_net::NetError;
-use weave_net::container::{self, Container};
+use weave_linux::NetError;
+use weave_linux::container::{self, Container};
 
 use super::client::Client;
 use super::relocate::podman;

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weave_endpoints::command::Name;
-use weave_net::NetError;
-use weave_net::container::netns_id_text;
+use weave_linux::NetError;
+use weave_linux::container::netns_id_text;
 
 use super::names::{self, Names};
 use super::{Env, Failure, Outcome, container, need_root};

@@ -2,9 +2,9 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use weave_dns::client;
-use weave_net::{Netlink, bridge};
-use weave_report::Report;
+use weave_api_types::Report;
+use weave_linux::{Netlink, bridge};
+use weave_names::client;
 use weave_types::hostname::{Hostname, strip_domain};
 
 use super::client::DISABLED;

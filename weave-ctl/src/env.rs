@@ -54,11 +54,11 @@ pub struct Env {
     pub docker_bridge: String,
     /// `WEAVE_FOREGROUND` is set: `launch` runs the daemon in the foreground, as in the container image.
     pub foreground: bool,
-    /// `WEAVE_PLUGIN_DIR`: folder in which Docker looks for plugins.
+    /// `WEAVE_PLUGIN_DIR`: directory in which Docker looks for plugins.
     pub plugin_dir: PathBuf,
     /// `WEAVE_BRIDGE`: name of the weave bridge.
     pub bridge: String,
-    /// Folders for data, sockets and BPF pins.
+    /// Directories for data, sockets and BPF pins.
     pub paths: Paths,
     /// Warnings about variables that have no effect.
     pub notes: Vec<String>,
@@ -105,7 +105,7 @@ impl DockerEnv {
             client,
             given_proxy_host: set("PROXY_HOST"),
             original: lookup("ORIG_DOCKER_HOST"),
-            cert_dir: tls::client_folder(lookup),
+            cert_dir: tls::client_directory(lookup),
         }
     }
 

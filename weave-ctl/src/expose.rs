@@ -1,9 +1,9 @@
 //! `weave expose` and `weave hide` (cli.md 4.10).
 
 use weave_endpoints::Wanted;
-use weave_net::expose::OWNER;
-use weave_net::gateway::Use;
-use weave_net::{NetError, Netlink, expose as exposed_addresses};
+use weave_linux::expose::OWNER;
+use weave_linux::gateway::Use;
+use weave_linux::{NetError, Netlink, expose as exposed_addresses};
 use weave_types::address::{IpNetwork, ipv4};
 
 use super::address;

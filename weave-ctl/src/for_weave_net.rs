@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use weave_daemon::legacy::Export;
 use weave_daemon::lock::Lock;
 use weave_docker::{DockerError, copy_into, has_container};
-use weave_net::migration::{self, WeaveNetMode};
-use weave_net::{NetError, Netlink, pair};
+use weave_linux::migration::{self, WeaveNetMode};
+use weave_linux::{NetError, Netlink, pair};
 use weave_types::file::replace_private;
 use weave_types::paths::absolute;
 
@@ -79,8 +79,9 @@ impl Destination {
             let content = std::fs::read(&export.path).map_err(|why| failed(&why))?;
             match self {
                 Self::Container(docker) => {
-                    let folder = format!("/{DATA_CONTAINER}");
-                    let copied = copy_into(docker, DATA_CONTAINER, &folder, "weavedata.db", &content).await;
+                    let directory = format!("/{DATA_CONTAINER}");
+                    let copied =
+                        copy_into(docker, DATA_CONTAINER, &directory, "weavedata.db", &content).await;
                     copied.map_err(|why| failed(&why))?;
                 }
                 Self::File(path) => replace_private(path, &content).map_err(|why| failed(&why))?,

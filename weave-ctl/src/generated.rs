@@ -32,7 +32,7 @@ enum Shell {
 #[command(hide = true, after_help = "Example:\n  weave man /usr/local/share/man/man1")]
 pub(crate) struct ManArgs {
     /// Existing directory for the manual pages
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 pub(super) fn completion(args: &CompletionArgs) -> Outcome {
@@ -78,18 +78,18 @@ fn complete() -> clap::Command {
 }
 
 pub(super) fn man(args: &ManArgs) -> Outcome {
-    let written = clap_mangen::generate_to(Command::command(), &args.folder);
-    written.and_then(|()| examples(&args.folder)).map_err(|error| {
-        let folder = args.folder.display();
-        failure!("cannot write manual pages to {folder}: {error}")
+    let written = clap_mangen::generate_to(Command::command(), &args.directory);
+    written.and_then(|()| examples(&args.directory)).map_err(|error| {
+        let directory = args.directory.display();
+        failure!("cannot write manual pages to {directory}: {error}")
     })
 }
 
 /// Adds the examples to a manual page under a heading of their own, which the generator does not support.
-fn examples(folder: &Path) -> io::Result<()> {
+fn examples(directory: &Path) -> io::Result<()> {
     let command = Command::command();
     for command in command.get_subcommands().filter(|c| !c.is_hide_set()) {
-        let page = folder.join(format!("weave-{}.1", command.get_name()));
+        let page = directory.join(format!("weave-{}.1", command.get_name()));
         let text = fs::read_to_string(&page)?;
         let mut text = text.replacen(".SH EXTRA\n", ".SH NOTES\n", 1);
         for title in ["Examples:\n", "Example:\n"] {
@@ -128,19 +128,19 @@ mod tests {
 
     #[test]
     fn every_command_has_a_manual_page() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let args = ManArgs {
-            folder: folder.path().to_owned(),
+            directory: directory.path().to_owned(),
         };
         man(&args).unwrap();
-        let read = |name: &str| fs::read_to_string(folder.path().join(name)).unwrap();
+        let read = |name: &str| fs::read_to_string(directory.path().join(name)).unwrap();
         assert!(read("weave.1").contains("weave\\-status(1)"));
         for command in Command::command().get_subcommands().filter(|c| !c.is_hide_set()) {
             let page = read(&format!("weave-{}.1", command.get_name()));
             assert!(page.contains("\n.SH EXAMPLES\n.nf\n  "), "{}", command.get_name());
         }
         let nowhere = ManArgs {
-            folder: folder.path().join("none"),
+            directory: directory.path().join("none"),
         };
         assert_eq!(man(&nowhere).unwrap_err().code, 1);
     }

@@ -4,13 +4,13 @@ use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use weave_handle::peer_names::ParsedPeers;
+use weave_api_types::hosts::{Host, Network};
+use weave_linux::link::container_bridges;
+use weave_linux::{Netlink, underlay};
 use weave_mesh::roster::token::{MAX_ADDRESSES, TOKEN_PREFIX, Token, is_address};
 use weave_mesh::roster::{Hex, PublicKey, SecretKey};
-use weave_net::link::container_bridges;
-use weave_net::{Netlink, underlay};
 use weave_node::TrustRequest;
-use weave_report::hosts::{Host, Network};
+use weave_node_handle::peer_names::ParsedPeers;
 use weave_types::socket_address::is_link_local;
 use weave_types::{table, units};
 

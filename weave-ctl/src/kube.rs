@@ -11,8 +11,8 @@ use weave_kube::api::Api;
 use weave_kube::secret::Shared;
 use weave_kube::settings::Settings;
 use weave_kube::startup::{self, LocalState, Source, Start};
-use weave_net::Netlink;
-use weave_net::bridge::is_port;
+use weave_linux::Netlink;
+use weave_linux::bridge::is_port;
 use weave_types::paths::absolute;
 
 use super::launch::DEFAULT_RANGE;
@@ -74,9 +74,9 @@ pub(super) fn kube(args: KubeArgs, env: &Env) -> Outcome {
 
 /// Returns the content of the Secret with which this node has last run.
 fn last_secret(env: &Env) -> Option<Shared> {
-    let folders = vec![env.paths.data_dir.clone()];
+    let directories = vec![env.paths.data_dir.clone()];
     Some(Shared {
-        password: SavedPassword { folders }.load()?.current,
+        password: SavedPassword { directories }.load()?.current,
         encrypts: !env.paths.data_dir.join(UNENCRYPTED).exists(),
     })
 }

@@ -6,9 +6,9 @@ use std::time::Duration;
 use weave_daemon::host_key;
 use weave_daemon::inventory::Inventory;
 use weave_daemon::saved_password::SavedPassword;
+use weave_linux::Netlink;
+use weave_linux::bridge::is_port;
 use weave_mesh::roster::{Credentials, Role};
-use weave_net::Netlink;
-use weave_net::bridge::is_port;
 
 use crate::launch::saved;
 use crate::{Env, Failure, Outcome, container, note};
@@ -18,11 +18,11 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Lists what will be lost, if anything, and fails unless the user agrees.
 pub(super) async fn confirm(env: &Env) -> Outcome {
-    let folders = saved::folders(&env.paths, None);
+    let directories = saved::directories(&env.paths, None);
     let mut losses = containers(env).await?;
-    if let Ok(Some(credentials)) = host_key::load(&folders) {
+    if let Ok(Some(credentials)) = host_key::load(&directories) {
         losses.extend(membership(&credentials).map(str::to_owned));
-    } else if (SavedPassword { folders }).evidence().is_some() {
+    } else if (SavedPassword { directories }).evidence().is_some() {
         losses.push("the saved password: a later launch is unencrypted unless you give it again".to_owned());
     }
     losses.extend(Inventory::read(&env.paths).items);

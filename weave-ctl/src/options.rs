@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use weave_api_types::Report;
 use weave_config::{Origin, file};
 use weave_daemon::options::LaunchOptions;
 use weave_docker::options::Run;
-use weave_report::Report;
 use weave_types::table;
 
 use super::launch::layers::Layers;

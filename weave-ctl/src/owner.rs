@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 use weave_endpoints::Wanted;
-use weave_net::{Netlink, ipv6, overlap};
+use weave_linux::{Netlink, ipv6, overlap};
 use weave_types::address::{Cidr, IpNetwork, ipv4};
 
 use super::client::{Client, segment};

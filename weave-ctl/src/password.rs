@@ -4,8 +4,8 @@ use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
+use weave_api_types::password::PasswordChange;
 use weave_mesh::crypto::Password;
-use weave_report::password::PasswordChange;
 use zeroize::Zeroizing;
 
 use super::launch::{check_password, read_password};

@@ -42,7 +42,7 @@ pub(super) async fn env(args: EnvArgs, env: &Env) -> Outcome {
     Ok(())
 }
 
-/// Says what to do if the current folder has a Compose project that the proxy will not attach. The proxy warns as well,
+/// Says what to do if the current directory has a Compose project that the proxy will not attach. The proxy warns as well,
 /// but Compose 1 does not print that.
 fn note_compose_file() {
     let is_unattached = |text: String| !text.contains("weave") && !text.contains("network_mode");

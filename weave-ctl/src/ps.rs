@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use weave_endpoints::{Record, Runtime};
-use weave_net::bandwidth::Limits;
-use weave_net::expose::OWNER as EXPOSE;
-use weave_net::identity::Identity;
-use weave_net::link::Link;
-use weave_net::{Mac, NetError, Netlink, expose, mac_text, ps as attached};
+use weave_linux::bandwidth::Limits;
+use weave_linux::expose::OWNER as EXPOSE;
+use weave_linux::identity::Identity;
+use weave_linux::link::Link;
+use weave_linux::{Mac, NetError, Netlink, expose, mac_text, ps as attached};
 use weave_types::address::IpNetwork;
 
 use super::client::NOT_RUNNING;

@@ -56,7 +56,7 @@ fn current_context(docker: &DockerEnv) -> Option<String> {
 /// Endpoint of a Docker context, from the configuration of the `docker` command; `None` for the default endpoint.
 fn context_endpoint(config_dir: &Path, name: &str) -> Option<String> {
     let all = fs::read_dir(config_dir.join("contexts/meta")).ok()?.flatten();
-    let mut all = all.filter_map(|folder| read_json::<Value>(&folder.path().join("meta.json")));
+    let mut all = all.filter_map(|directory| read_json::<Value>(&directory.path().join("meta.json")));
     let found = all.find(|context| context.get("Name").and_then(Value::as_str) == Some(name))?;
     found["Endpoints"]["docker"]["Host"].as_str().map(str::to_owned)
 }
@@ -150,12 +150,12 @@ mod tests {
 
     #[test]
     fn docker_contexts_are_respected() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         for (name, host) in [
             ("far", "ssh://root@192.0.2.7"),
             ("near", "unix:///run/user/1/docker.sock"),
         ] {
-            let context = folder
+            let context = directory
                 .path()
                 .join("contexts/meta")
                 .join(format!("digest-of-{name}"));
@@ -164,13 +164,17 @@ mod tests {
             fs::write(context.join("meta.json"), text.to_string()).unwrap();
         }
         let refused = |vars: &[(&str, &str)]| {
-            let folder = [("DOCKER_CONFIG", folder.path().to_str().unwrap())];
-            let env = env(&[&folder[..], vars].concat());
+            let directory = [("DOCKER_CONFIG", directory.path().to_str().unwrap())];
+            let env = env(&[&directory[..], vars].concat());
             check(&env, "status").is_err()
         };
         assert!(!refused(&[]) && !refused(&[("DOCKER_CONTEXT", "default")]));
         assert!(refused(&[("DOCKER_CONTEXT", "far")]) && !refused(&[("DOCKER_CONTEXT", "near")]));
-        fs::write(folder.path().join("config.json"), r#"{"currentContext": "far"}"#).unwrap();
+        fs::write(
+            directory.path().join("config.json"),
+            r#"{"currentContext": "far"}"#,
+        )
+        .unwrap();
         assert!(refused(&[]) && !refused(&[("DOCKER_CONTEXT", "near")]));
         assert!(!refused(&[("DOCKER_HOST", "unix:///var/run/docker.sock")]));
         assert!(!refused(&[("DOCKER_CLIENT_ARGS", "--context=near")]));

@@ -8,9 +8,9 @@ use weave_daemon::lock::Lock;
 use weave_daemon::standby;
 use weave_docker::plugin::network::KeepFor;
 use weave_docker::plugin::record::{PluginRecord, is_in_use};
-use weave_docker::wait_folders::WaitFolders;
-use weave_net::xfrm::Xfrm;
-use weave_net::{NetError, Netlink, bridge, firewall, gateway, interconnect};
+use weave_docker::wait_directories::WaitDirectories;
+use weave_linux::xfrm::Xfrm;
+use weave_linux::{NetError, Netlink, bridge, firewall, gateway, interconnect};
 use weave_overlay::fastdp::attach;
 use weave_overlay::fastdp::datapath::vxlan_name;
 
@@ -140,7 +140,7 @@ pub(super) async fn remove_all(paths: &Paths, bridge: &str) {
 /// filter.
 pub(super) async fn withdraw(nl: &Netlink, bridge: &str) -> Result<(), NetError> {
     // The VXLAN devices go first: without IPsec policies and firewall rules they would send unencrypted packets.
-    weave_net::openvswitch::devices::remove(nl).await?;
+    weave_linux::openvswitch::devices::remove(nl).await?;
     if let Some(bridge) = nl.find_link(bridge).await? {
         bridge::delete_vxlans(nl, &bridge).await?;
     }
@@ -159,18 +159,18 @@ pub(super) async fn withdraw(nl: &Netlink, bridge: &str) -> Result<(), NetError>
         attach::remove_filter(&link.name);
         weave_overlay::policy::remove_filters(&link.name);
     }
-    warn_on_error(weave_net::barrier::remove(nl, bridge).await);
+    warn_on_error(weave_linux::barrier::remove(nl, bridge).await);
     let rules = gateway::clear(nl.ns()).await;
     let others = firewall::clear(nl.ns(), bridge).await;
     let joined = interconnect::clear(nl.ns()).await;
-    let services = weave_net::service::clear(nl).await;
+    let services = weave_linux::service::clear(nl).await;
     rules.and(others).and(joined).and(services)
 }
 
 /// Removes weave's files. Removing the BPF pins also makes the kernel detach the programs.
 fn remove_files(paths: &Paths) {
     warn_on_error(remove(&paths.bpf_dir));
-    warn_on_error(remove(&WaitFolders::root(&paths.data_dir)));
+    warn_on_error(remove(&WaitDirectories::root(&paths.data_dir)));
     warn_on_error(remove(&paths.saved_requests()));
     let has_standby = standby::is_running(&paths.run_dir);
     for dir in [&paths.data_dir, &paths.run_dir] {
@@ -211,7 +211,7 @@ pub(super) fn has_data(paths: &Paths) -> bool {
         .any(|file| !standby::owns_file(file))
 }
 
-/// Files of weave in a folder: data, log, lock and sockets all have names that begin with `weave`. The saved options and
+/// Files of weave in a directory: data, log, lock and sockets all have names that begin with `weave`. The saved options and
 /// password are left out, because a Kubernetes node that discards its data must keep them.
 fn our_files(dir: &Path) -> Vec<std::path::PathBuf> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();

@@ -2,12 +2,12 @@
 
 use std::net::Ipv4Addr;
 
+use weave_api_types::Report;
 use weave_endpoints::{Record, Wanted};
-use weave_net::expose::OWNER;
-use weave_net::gateway::Use;
-use weave_net::service::{Kind, Listen, Target};
-use weave_net::{Netlink, bridge};
-use weave_report::Report;
+use weave_linux::expose::OWNER;
+use weave_linux::gateway::Use;
+use weave_linux::service::{Kind, Listen, Target};
+use weave_linux::{Netlink, bridge};
 use weave_types::address::{Cidr, IpNetwork, ipv4};
 
 use super::client::segment;

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use tokio::net::TcpStream;
-use weave_report::{PeerConnection, Report, Router};
+use weave_api_types::{PeerConnection, Report, Router};
 
 use super::client::{Client, segment};
 use super::{Env, Outcome, note, out};
@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn listen_addresses_of_a_peer() {
-        let router = golden::report::<weave_report::Report>("04-three-dns.h1").router;
+        let router = golden::report::<weave_api_types::Report>("04-three-dns.h1").router;
         let other = router.peers.iter().find(|peer| peer.name != router.name).unwrap();
         let addresses = |peer: &str| super::addresses(&router, peer);
         let found = addresses(&other.name).unwrap();

@@ -440,7 +440,7 @@ fn every_command_has_examples() {
 
 #[tokio::test]
 async fn status_pages_as_json() {
-    let report: weave_report::Report = golden::report("04-three-dns.h1");
+    let report: weave_api_types::Report = golden::report("04-three-dns.h1");
     let control = control(router_with(report.clone())).await;
     for (args, page) in [
         ("status -o json", Page::Summary),

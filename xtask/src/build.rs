@@ -53,8 +53,8 @@ pub fn embedded() -> Result<()> {
 /// its path.
 pub fn release(arch: Arch) -> Result<PathBuf> {
     cross::set_up(arch)?;
-    let folder = target().join(triple(arch));
-    ebpf::build(&setup::pinned_compiler()?, arch, &folder.join("embedded"))?;
+    let directory = target().join(triple(arch));
+    ebpf::build(&setup::pinned_compiler()?, arch, &directory.join("embedded"))?;
     let mut flags = remapped_paths();
     flags.push("-Ctarget-feature=+crt-static".to_owned());
     // Packed relocations save 1.5 MB. A static program applies them itself, which glibc does since 2.36.
@@ -64,9 +64,9 @@ pub fn release(arch: Arch) -> Result<PathBuf> {
     }
     let mut command = cargo_for(arch, "build");
     command.args(["--release", "--locked", "--package=weave-ctl"]);
-    command.env(EMBEDDED_DIR, folder.join("embedded"));
+    command.env(EMBEDDED_DIR, directory.join("embedded"));
     compile(command.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f")))?;
-    Ok(folder.join("release/weave-ctl"))
+    Ok(directory.join("release/weave-ctl"))
 }
 
 /// Returns the command `cargo SUBCOMMAND` for development builds.

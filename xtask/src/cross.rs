@@ -20,7 +20,7 @@ fn c_compiler(arch: Arch) -> String {
 
 fn has_standard_library(arch: Arch) -> bool {
     let library = output_of("rustc", &["--print", "target-libdir", "--target", &triple(arch)]);
-    library.is_some_and(|folder| Path::new(&folder).exists())
+    library.is_some_and(|directory| Path::new(&directory).exists())
 }
 
 /// Installs the C compiler and the libraries for an architecture.

@@ -1,4 +1,4 @@
-//! Builds the files that `weave-ctl` contains (weave-ctl/embedded): the BPF objects and the two helper programs.
+//! Builds the files that `weave-ctl` contains (weave-ctl/dataplane/embedded): the BPF objects and the two helper programs.
 
 use std::env;
 use std::fs;
@@ -13,27 +13,27 @@ use crate::shell::{compile, output_of, remapped_paths, remove_cargo_env, root, r
 use crate::toolchain::{self, Compiler};
 use crate::vm::Arch;
 
-/// Environment variable that tells the build of `weave-ctl` the folder of the files.
+/// Environment variable that tells the build of `weave-ctl` the directory of the files.
 pub const EMBEDDED_DIR: &str = "WEAVE_EMBEDDED_DIR";
 /// Programs that run without the host's libraries: in containers, and as the plugin of container runtimes.
 const HELPERS: [&str; 2] = ["weave-wait", "weave-plugin"];
 
-/// Brings the files in `folder` up to date. The helpers are built for `arch`; the BPF programs suit all architectures.
-pub fn build(compiler: &Compiler, arch: Arch, folder: &Path) -> Result<()> {
-    fs::create_dir_all(folder)?;
-    build_helpers(arch, folder)?;
+/// Brings the files in `directory` up to date. The helpers are built for `arch`; the BPF programs suit all architectures.
+pub fn build(compiler: &Compiler, arch: Arch, directory: &Path) -> Result<()> {
+    fs::create_dir_all(directory)?;
+    build_helpers(arch, directory)?;
     let linker = setup::linker(compiler)?;
     let built = target().join("ebpf/bpfel-unknown-none/release/weave-ebpf");
     compile(command(compiler, &linker).args(["--features", "log"]))?;
-    update(&folder.join("weave-debug.bpf.o"), &stripped(compiler, &built)?)?;
+    update(&directory.join("weave-debug.bpf.o"), &stripped(compiler, &built)?)?;
     compile(&mut command(compiler, &linker))?;
-    update(&folder.join("weave.bpf.o"), &stripped(compiler, &built)?)?;
+    update(&directory.join("weave.bpf.o"), &stripped(compiler, &built)?)?;
     let linker = output_of(&linker, &["--version"]).unwrap_or_default();
     let versions = format!("{}, LLVM {}, {linker}", compiler.version, compiler.llvm);
-    update(&folder.join("bpf-compiler.txt"), versions.as_bytes())
+    update(&directory.join("bpf-compiler.txt"), versions.as_bytes())
 }
 
-fn build_helpers(arch: Arch, folder: &Path) -> Result<()> {
+fn build_helpers(arch: Arch, directory: &Path) -> Result<()> {
     let flags = ["-Ctarget-feature=+crt-static", "-Crelocation-model=static"].map(str::to_owned);
     let flags = [&flags[..], &remapped_paths()].concat();
     let mut command = cargo_for(arch, "build");
@@ -44,7 +44,7 @@ fn build_helpers(arch: Arch, folder: &Path) -> Result<()> {
     HELPERS.into_iter().try_for_each(|name| {
         let built = target().join(triple(arch)).join("wait").join(name);
         update(
-            &folder.join(name),
+            &directory.join(name),
             &fs::read(&built).with_context(|| built.display().to_string())?,
         )
     })

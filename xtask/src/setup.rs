@@ -344,7 +344,7 @@ fn install_linker(compiler: &Compiler) -> Result<PathBuf> {
     );
     let root = toolchain::linker_root(compiler.llvm);
     let library = compiler.llvm_library()?;
-    let folder = library.parent().context("the LLVM library has no folder")?;
+    let directory = library.parent().context("the LLVM library has no directory")?;
     let prefix = root.join("llvm");
     fs::create_dir_all(prefix.join("lib"))?;
     link(&library, &prefix.join("lib/libLLVM.so"))?;
@@ -370,9 +370,12 @@ fn install_linker(compiler: &Compiler) -> Result<PathBuf> {
         .env("CARGO_PROFILE_RELEASE_OPT_LEVEL", "0")
         .env("CARGO_PROFILE_RELEASE_DEBUG", "0")
         .env("CARGO_PROFILE_RELEASE_LTO", "off");
-    if !folder.starts_with("/usr/lib") && !folder.starts_with("/lib") {
+    if !directory.starts_with("/usr/lib") && !directory.starts_with("/lib") {
         // The loader does not search the libraries of a toolchain by itself.
-        command.env("RUSTFLAGS", format!("-Clink-arg=-Wl,-rpath,{}", folder.display()));
+        command.env(
+            "RUSTFLAGS",
+            format!("-Clink-arg=-Wl,-rpath,{}", directory.display()),
+        );
     }
     crate::shell::run(&mut command).context("bpf-linker could not be built")?;
     toolchain::linker(compiler.llvm).context("bpf-linker was built but is not where it should be")

@@ -67,34 +67,34 @@ pub fn need_node_programs() -> Result<()> {
     setup::need(&runtime.chain(NODES).collect::<Vec<_>>())
 }
 
-/// Fills the cache of a source unless it is complete. Returns the folder with the programs.
+/// Fills the cache of a source unless it is complete. Returns the directory with the programs.
 pub fn install(source: Source) -> Result<PathBuf> {
     let home = || Some(Path::new(&env::var_os("HOME")?).join(".cache"));
     let cache = env::var_os("XDG_CACHE_HOME").map(PathBuf::from).or_else(home);
     let cache = cache
         .context("set HOME or XDG_CACHE_HOME")?
         .join("weave-kubernetes");
-    let folder = cache.join(match source {
+    let directory = cache.join(match source {
         Source::CondaForge => "conda-forge",
         Source::Debian => "debian",
     });
     fs::create_dir_all(&cache)?;
     // Other copies of the repository use the same cache.
-    let lock = fs::File::create(folder.with_extension("lock"))?;
+    let lock = fs::File::create(directory.with_extension("lock"))?;
     lock.lock()?;
-    let complete = folder.join("complete");
+    let complete = directory.join("complete");
     if !complete.exists() {
         match source {
-            Source::CondaForge => from_conda_forge(&folder, &PACKAGES)?,
-            Source::Debian => from_debian(&folder)?,
+            Source::CondaForge => from_conda_forge(&directory, &PACKAGES)?,
+            Source::Debian => from_debian(&directory)?,
         }
         fs::write(complete, "")?;
     }
-    Ok(folder.join("bin"))
+    Ok(directory.join("bin"))
 }
 
-/// Installs packages of conda-forge into a folder.
-pub(crate) fn from_conda_forge(folder: &Path, packages: &[&str]) -> Result<()> {
+/// Installs packages of conda-forge into a directory.
+pub(crate) fn from_conda_forge(directory: &Path, packages: &[&str]) -> Result<()> {
     let mut command = Command::new(find("micromamba").context("micromamba is not installed")?);
     println!("  installing from conda-forge: {}", packages.join(" "));
     command.args([
@@ -105,16 +105,16 @@ pub(crate) fn from_conda_forge(folder: &Path, packages: &[&str]) -> Result<()> {
         "--channel=conda-forge",
         "--prefix",
     ]);
-    run_command(command.arg(folder).args(packages))
+    run_command(command.arg(directory).args(packages))
 }
 
-fn from_debian(folder: &Path) -> Result<()> {
+fn from_debian(directory: &Path) -> Result<()> {
     setup::need(&BUILDERS)?;
     println!(
         "  building Kubernetes in {} (once; 15 minutes on two cores, 4 GB)",
-        folder.display()
+        directory.display()
     );
-    fs::create_dir_all(folder)?;
-    fs::write(folder.join("build.sh"), include_str!("build-kubernetes.sh"))?;
-    run_command(Command::new("sh").args(["-e", "build.sh"]).current_dir(folder))
+    fs::create_dir_all(directory)?;
+    fs::write(directory.join("build.sh"), include_str!("build-kubernetes.sh"))?;
+    run_command(Command::new("sh").args(["-e", "build.sh"]).current_dir(directory))
 }

@@ -38,15 +38,15 @@ pub fn cargo() -> Command {
     command
 }
 
-/// Returns the flags of rustc that make a program independent of the folders in which it is built.
+/// Returns the flags of rustc that make a program independent of the directories in which it is built.
 pub fn remapped_paths() -> Vec<String> {
     let home = env::var_os("CARGO_HOME").map(PathBuf::from);
     let home = home.or_else(|| Some(env::home_dir()?.join(".cargo")));
-    let folders = home
+    let directories = home
         .map(|home| (home, "/cargo"))
         .into_iter()
         .chain([(root().to_owned(), "/weave")]);
-    folders
+    directories
         .map(|(from, to)| format!("--remap-path-prefix={}={to}", from.display()))
         .collect()
 }

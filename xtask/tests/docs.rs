@@ -35,14 +35,14 @@ fn root() -> PathBuf {
 /// Returns the text of all checked files by their path from the root.
 fn files() -> Result<BTreeMap<PathBuf, String>> {
     let (root, mut found) = (root(), BTreeMap::new());
-    let mut folders = vec![PathBuf::new()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(root.join(&folder))? {
+    let mut directories = vec![PathBuf::new()];
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(root.join(&directory))? {
             let entry = entry?;
-            let (name, path) = (entry.file_name(), folder.join(entry.file_name()));
+            let (name, path) = (entry.file_name(), directory.join(entry.file_name()));
             if entry.file_type()?.is_dir() {
                 if name != "target" && !name.to_string_lossy().starts_with('.') {
-                    folders.push(path);
+                    directories.push(path);
                 }
             } else if path
                 .extension()
@@ -221,10 +221,10 @@ fn links(text: &str) -> Vec<String> {
         .collect()
 }
 
-/// Resolves a link on a page in `folder`.
-fn target(folder: &Path, link: &str) -> PathBuf {
+/// Resolves a link on a page in `directory`.
+fn target(directory: &Path, link: &str) -> PathBuf {
     let mut target = PathBuf::new();
-    for part in folder.join(link).components() {
+    for part in directory.join(link).components() {
         match part {
             Component::ParentDir => drop(target.pop()),
             part => target.push(part),
@@ -266,28 +266,28 @@ fn links_lead_somewhere() -> Result<()> {
 }
 
 /// Returns the paths from the root of the repository that a page names in backquotes.
-fn paths<'a>(text: &'a str, folders: &BTreeSet<String>) -> Vec<&'a str> {
+fn paths<'a>(text: &'a str, directories: &BTreeSet<String>) -> Vec<&'a str> {
     let quoted = text.lines().flat_map(|line| line.split('`').skip(1).step_by(2));
     let is_path = |text: &&str| {
         let first = text.split_once('/').map(|(first, _)| first);
-        first.is_some_and(|first| folders.contains(first)) && !text.contains([' ', '*', '{', '…'])
+        first.is_some_and(|first| directories.contains(first)) && !text.contains([' ', '*', '{', '…'])
     };
     quoted.filter(is_path).collect()
 }
 
 #[test]
 fn files_that_are_named_exist() -> Result<()> {
-    let mut folders = BTreeSet::new();
+    let mut directories = BTreeSet::new();
     for entry in fs::read_dir(root())? {
         let entry = entry?;
         if entry.file_type()?.is_dir() && entry.file_name() != "target" {
-            folders.insert(entry.file_name().to_string_lossy().into_owned());
+            directories.insert(entry.file_name().to_string_lossy().into_owned());
         }
     }
     let (mut wrong, mut right) = (Vec::new(), 0);
     for (page, text) in files()? {
         if page.extension().is_some_and(|kind| kind == "md") {
-            for path in paths(&text, &folders) {
+            for path in paths(&text, &directories) {
                 match root().join(path).exists() {
                     true => right += 1,
                     false => wrong.push(format!("{}: {path}", page.display())),
@@ -454,8 +454,8 @@ fn the_checks_see_what_they_are_for() -> Result<()> {
     ensure!(join_lines("/// see wire.md\n    /// 4.2 now") == "see wire.md 4.2 now");
     ensure!(anchor(" 12. Differences from Weave Net 2.8") == "12-differences-from-weave-net-28");
     ensure!(links("[a](b.md#c) `x` [d](e)\n```\n[no](f)\n```\n") == ["b.md#c", "e"]);
-    let folders = BTreeSet::from(["a".to_owned()]);
-    ensure!(paths("`a/b.rs` a/c `a/*` `d/e` and `a/f/`", &folders) == ["a/b.rs", "a/f/"]);
+    let directories = BTreeSet::from(["a".to_owned()]);
+    ensure!(paths("`a/b.rs` a/c `a/*` `d/e` and `a/f/`", &directories) == ["a/b.rs", "a/f/"]);
     let page = "# T\na\nb\n\n    code\n\n## S\n| h |\n|---|\n| r |\n\n- c\n  d\n- e\n## U\nf\n";
     ensure!(claims(page, None) == ["a b", "| r |", "- c d", "- e", "f"]);
     ensure!(claims(page, Some("S")) == ["| r |", "- c d", "- e"]);
@@ -479,7 +479,7 @@ fn the_node_needs_no_runtime() -> Result<()> {
     let (libraries, errors) = (String::from_utf8(tree.stdout)?, String::from_utf8(tree.stderr)?);
     ensure!(libraries.contains("weave-mesh"), "{errors}");
     ensure!(
-        !libraries.contains("tokio") && !libraries.contains("weave-net"),
+        !libraries.contains("tokio") && !libraries.contains("weave-linux"),
         "{libraries}"
     );
     Ok(())

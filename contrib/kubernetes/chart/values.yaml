@@ -10,7 +10,7 @@ env: {}
 # password that only keeps strangers out.
 passwordSecret: ""
 
-# Folders of the nodes in which the container runtime looks for plugins and for their configuration.
+# Directories of the nodes in which the container runtime looks for plugins and for their configuration.
 cniBinDir: /opt/cni/bin
 cniConfDir: /etc/cni/net.d
 

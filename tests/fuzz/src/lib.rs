@@ -37,11 +37,11 @@ pub const TARGETS: [Target; 15] = [
     }),
     (
         "dns_message",
-        weave_dns::fuzzing::message,
-        weave_dns::fuzzing::messages,
+        weave_names::fuzzing::message,
+        weave_names::fuzzing::messages,
     ),
-    ("dns_names", weave_dns::fuzzing::names, || {
-        vec![vector("dns-two"), weave_dns::fuzzing::records()]
+    ("dns_names", weave_names::fuzzing::names, || {
+        vec![vector("dns-two"), weave_names::fuzzing::records()]
     }),
     ("policy_documents", weave_policy::fuzzing::documents, || {
         vec![weave_policy::fuzzing::DOCUMENTS.into()]

@@ -8,7 +8,6 @@ mod requests;
 use std::time::Duration;
 
 use rand::RngExt;
-use weave_dns::zone::SharedZone;
 use weave_ipam::allocator::Allocator;
 use weave_ipam::mode::InitMode;
 use weave_mesh::ConnId;
@@ -17,6 +16,7 @@ use weave_mesh::crypto::{Password, SessionKey};
 use weave_mesh::handshake::Features;
 use weave_mesh::passwords::{Passwords, Proofs};
 use weave_mesh::roster::Hex;
+use weave_names::zone::SharedZone;
 use weave_node::{
     AddressConfig, Config, ConnectionCommand, Greeting, Handshake, HostKey, Input, Node, Output, Saved,
     Targets, Time, policy,

@@ -72,7 +72,7 @@ fn kind(body: &[u8]) -> Kind {
     let known = [
         TOPOLOGY,
         CHANNEL,
-        weave_dns::names::CHANNEL,
+        weave_names::names::CHANNEL,
         weave_policy::gossip::CHANNEL,
     ]
     .into_iter()

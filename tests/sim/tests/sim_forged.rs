@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use weave_dns::names::{self, Names};
 use weave_ipam::allocator::{self, Allocator, Config};
 use weave_ipam::message::State;
 use weave_ipam::mode::InitMode;
@@ -18,6 +17,7 @@ use weave_mesh::gossip::TOPOLOGY;
 use weave_mesh::message::{Envelope, Message};
 use weave_mesh::records::{Standing, highest_timestamp};
 use weave_mesh::summary::encode_topology;
+use weave_names::names::{self, Names};
 use weave_policy::document::Document;
 use weave_policy::gossip::{self as policy, PolicyChannel};
 use weave_policy::records::{Endpoint, Records};
@@ -98,7 +98,7 @@ impl Application for Host {
         records
             .set_endpoints(now, [(0, endpoint(self.node, "real", 1))].into_iter())
             .unwrap();
-        records.set_folder(now, &[].into()).unwrap();
+        records.set_directory(now, &[].into()).unwrap();
         self.policy.send_changes(out);
     }
 }

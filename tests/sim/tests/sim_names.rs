@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use rand::RngExt;
-use weave_dns::entry::Id;
-use weave_dns::names::{CHANNEL, Filter, Names, TOMBSTONE_LIFE};
 use weave_mesh::channel::{Channel, ChannelContext, Channels};
+use weave_names::entry::Id;
+use weave_names::names::{CHANNEL, Filter, Names, TOMBSTONE_LIFE};
 use weave_sim::{Application, Faults, MeshWorld, Settings, name, node_of};
 
 const DOMAIN: &str = "weave.local.";

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use weave_report::{Report, State};
+use weave_api_types::{Report, State};
 
 use super::http;
 use super::world::{Member, World};
@@ -50,7 +50,7 @@ fn agree(lab: &Lab, reports: &[Report]) -> Result<()> {
 
 fn check_report(
     report: &Report,
-    ring: &[weave_report::RingEntry],
+    ring: &[weave_api_types::RingEntry],
     names: &BTreeSet<String>,
     others: &BTreeSet<&str>,
 ) -> Result<()> {
@@ -101,7 +101,7 @@ fn check_report(
         .ipam
         .as_ref()
         .context("the report contains no address allocation")?;
-    let plain = |ring: &[weave_report::RingEntry]| -> Vec<(String, u64, String, u64)> {
+    let plain = |ring: &[weave_api_types::RingEntry]| -> Vec<(String, u64, String, u64)> {
         ring.iter()
             .map(|e| (e.token.clone(), e.size, e.peer.clone(), e.version))
             .collect()

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use weave_report::Report;
+use weave_api_types::Report;
 
 use crate::lab::{Host, netns};
 use crate::load::{self, CONTROL};

@@ -177,7 +177,7 @@ impl PackagedChaos {
 
 /// Returns the process ID of the daemon, if it answers.
 fn daemon(host: &Systemd<'_>) -> Result<u32> {
-    let report: weave_report::Report = serde_json::from_str(&host.sh("weave report")?)?;
+    let report: weave_api_types::Report = serde_json::from_str(&host.sh("weave report")?)?;
     Ok(report.process.context("the report names no process")?.pid)
 }
 

@@ -1,4 +1,4 @@
-# Control plane of the lab's cluster. Runs in the cluster's folder; $ADDRESS is that of the API server.
+# Control plane of the lab's cluster. Runs in the cluster's directory; $ADDRESS is that of the API server.
 keep etcd --data-dir=etcd --unsafe-no-fsync --experimental-watch-progress-notify-interval=2s
 # The certificate and key that the API server creates for itself serve all purposes.
 keep kube-apiserver --etcd-servers=http://127.0.0.1:2379 --advertise-address="$ADDRESS" --cert-dir=pki \

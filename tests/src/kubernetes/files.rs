@@ -18,7 +18,7 @@ pub const BOX: &str = "docker.io/library/busybox:1.29";
 /// Image that the end-to-end tests of Kubernetes 1.20 run.
 const AGNHOST: &str = "k8s.gcr.io/e2e-test-images/agnhost:2.21";
 
-/// Returns the folder with the programs that `cargo xtask setup --kubernetes` has selected.
+/// Returns the directory with the programs that `cargo xtask setup --kubernetes` has selected.
 ///
 /// # Errors
 /// If there is none.
@@ -35,8 +35,8 @@ pub fn contrib(name: &str) -> PathBuf {
         .join(name)
 }
 
-/// Creates the cluster's folder with everything but the images.
-pub(super) fn write(lab: &Lab, folder: &Path, programs: &Path) -> Result<()> {
+/// Creates the cluster's directory with everything but the images.
+pub(super) fn write(lab: &Lab, directory: &Path, programs: &Path) -> Result<()> {
     for program in [
         "containerd",
         "runc",
@@ -47,10 +47,10 @@ pub(super) fn write(lab: &Lab, folder: &Path, programs: &Path) -> Result<()> {
     ] {
         need(program)?;
     }
-    fs::create_dir(folder)?;
-    symlink(programs, folder.join("bin"))?;
-    fs::write(folder.join("runtime"), RUNTIME)?;
-    fs::set_permissions(folder.join("runtime"), fs::Permissions::from_mode(0o755))?;
+    fs::create_dir(directory)?;
+    symlink(programs, directory.join("bin"))?;
+    fs::write(directory.join("runtime"), RUNTIME)?;
+    fs::set_permissions(directory.join("runtime"), fs::Permissions::from_mode(0o755))?;
     let server = format!("https://{}:6443", lab.host(1)?.ipv4()?);
     let node = |host: &Host| {
         (
@@ -64,40 +64,46 @@ pub(super) fn write(lab: &Lab, folder: &Path, programs: &Path) -> Result<()> {
     // The token of a user is simply its name, which is safe because only root can enter the lab's network.
     for (name, user, group) in lab.hosts().iter().map(node).chain([admin]) {
         tokens += &format!("{name},{user},{user},{group}\n");
-        let cluster = json!({"server": server, "certificate-authority": folder.join("pki/apiserver.crt")});
+        let cluster = json!({"server": server, "certificate-authority": directory.join("pki/apiserver.crt")});
         let config = json!({
             "apiVersion": "v1", "kind": "Config", "current-context": "lab",
             "contexts": [{"name": "lab", "context": {"cluster": "lab", "user": name}}],
             "clusters": [{"name": "lab", "cluster": cluster}],
             "users": [{"name": name, "user": {"token": name}}],
         });
-        fs::write(folder.join(format!("{name}.conf")), config.to_string())?;
+        fs::write(directory.join(format!("{name}.conf")), config.to_string())?;
     }
-    Ok(fs::write(folder.join("tokens.csv"), tokens)?)
+    Ok(fs::write(directory.join("tokens.csv"), tokens)?)
 }
 
 /// Writes the images that each node imports.
-pub(super) fn images(host: &Host, folder: &Path) -> Result<()> {
-    let [weave, busybox] = ["weave", "busybox"].map(|name| folder.join("images").join(name));
+pub(super) fn images(host: &Host, directory: &Path) -> Result<()> {
+    let [weave, busybox] = ["weave", "busybox"].map(|name| directory.join("images").join(name));
     image::rootfs(&weave, host.binary())?;
     image::archive(
         &weave,
         IMAGE,
         HOST_ARCH,
         &image::weave_container(),
-        &folder.join("weave.tar"),
+        &directory.join("weave.tar"),
     )?;
     let script = r#"mkdir -p "$1/bin" "$1/tmp" && cp "$(command -v busybox)" "$1/bin" &&
         chroot "$1" /bin/busybox --install -s /bin"#;
     host.exec(&["sh", "-c", script, "sh", &busybox.display().to_string()])?
         .ok()?;
     let sleep = json!({"Env": ["PATH=/bin"], "Cmd": ["sleep", "2147483647"], "StopSignal": "SIGKILL"});
-    image::archive(&busybox, BOX, HOST_ARCH, &sleep, &folder.join("busybox.tar"))?;
-    let agnhost = folder.join("bin/agnhost");
+    image::archive(&busybox, BOX, HOST_ARCH, &sleep, &directory.join("busybox.tar"))?;
+    let agnhost = directory.join("bin/agnhost");
     if agnhost.exists() {
         fs::copy(agnhost, busybox.join("agnhost"))?;
         let pause = json!({"Env": ["PATH=/bin"], "Entrypoint": ["/agnhost"], "Cmd": ["pause"]});
-        image::archive(&busybox, AGNHOST, HOST_ARCH, &pause, &folder.join("agnhost.tar"))?;
+        image::archive(
+            &busybox,
+            AGNHOST,
+            HOST_ARCH,
+            &pause,
+            &directory.join("agnhost.tar"),
+        )?;
     }
-    Ok(fs::remove_dir_all(folder.join("images"))?)
+    Ok(fs::remove_dir_all(directory.join("images"))?)
 }

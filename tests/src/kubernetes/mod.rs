@@ -32,18 +32,18 @@ const SUPERVISOR_FUNCTION: &str = "keep() { while :; do \"$@\" >>\"$1.log\" 2>&1
 /// Handle of the cluster on a lab. All its state is in files.
 pub struct Cluster<'a> {
     lab: &'a Lab,
-    /// Folder with credentials, images, and the data and logs of the control plane.
-    folder: PathBuf,
+    /// Directory with credentials, images, and the data and logs of the control plane.
+    directory: PathBuf,
 }
 
 impl<'a> Cluster<'a> {
-    /// Starts a cluster without a pod network, from the programs in the folder `programs`. Waits for all nodes.
+    /// Starts a cluster without a pod network, from the programs in the directory `programs`. Waits for all nodes.
     ///
     /// # Errors
     /// If a program is missing, or the cluster does not start.
     pub fn start(lab: &'a Lab, programs: &Path) -> Result<Self> {
         let (cluster, first) = (Self::from_lab(lab)?, lab.host(1)?);
-        files::write(lab, &cluster.folder, programs)?;
+        files::write(lab, &cluster.directory, programs)?;
         netns::ip(&[
             "-n",
             &lab.underlay(),
@@ -62,8 +62,8 @@ impl<'a> Cluster<'a> {
             host.exec(&["ip", "route", "add", "unreachable", "169.254.0.0/16"])?
                 .ok()?;
         }
-        cluster.spawn(first, &cluster.folder, include_str!("control-plane.sh"))?;
-        files::images(first, &cluster.folder)?;
+        cluster.spawn(first, &cluster.directory, include_str!("control-plane.sh"))?;
+        files::images(first, &cluster.directory)?;
         lab.hosts().iter().try_for_each(|host| cluster.boot(host))?;
         let names: Vec<String> = lab
             .hosts()
@@ -80,8 +80,8 @@ impl<'a> Cluster<'a> {
     /// # Errors
     /// If the lab has no hosts.
     pub fn from_lab(lab: &'a Lab) -> Result<Self> {
-        let folder = lab.host(1)?.run_dir().with_file_name("cluster");
-        Ok(Self { lab, folder })
+        let directory = lab.host(1)?.run_dir().with_file_name("cluster");
+        Ok(Self { lab, directory })
     }
 
     /// Returns the lab, whose hosts have the names of the nodes.
@@ -91,7 +91,7 @@ impl<'a> Cluster<'a> {
 
     /// Returns the administrator's kubeconfig, which works in the network namespaces of the hosts.
     pub fn kubeconfig(&self) -> PathBuf {
-        self.folder.join("admin.conf")
+        self.directory.join("admin.conf")
     }
 
     /// Returns a command for a client of the cluster, such as `kubectl` or `helm`.
@@ -107,22 +107,22 @@ impl<'a> Cluster<'a> {
     /// Returns a command with an empty environment: the variables of the lab would mislead the CNI plugin.
     fn command(&self, host: &Host, program: &str) -> Result<Command> {
         let mut command = Command::new(program);
-        let path = format!("{}/bin:/usr/sbin:/usr/bin:/sbin:/bin", self.folder.display());
-        command.env_clear().env("PATH", path).env("HOME", &self.folder);
+        let path = format!("{}/bin:/usr/sbin:/usr/bin:/sbin:/bin", self.directory.display());
+        command.env_clear().env("PATH", path).env("HOME", &self.directory);
         netns::enter(&mut command, host.netns())?;
         Ok(command)
     }
 
-    /// Starts a script in a folder. The script outlives this process.
-    fn spawn(&self, host: &Host, folder: &Path, script: &str) -> Result<()> {
-        fs::create_dir_all(folder)?;
-        let log = File::create(folder.join("script.log"))?;
+    /// Starts a script in a directory. The script outlives this process.
+    fn spawn(&self, host: &Host, directory: &Path, script: &str) -> Result<()> {
+        fs::create_dir_all(directory)?;
+        let log = File::create(directory.join("script.log"))?;
         let mut command = self.command(host, "sh")?;
         command
             .args(["-ec", &[SUPERVISOR_FUNCTION, script].concat()])
-            .current_dir(folder)
+            .current_dir(directory)
             .process_group(0);
-        command.env("CLUSTER", &self.folder).envs([
+        command.env("CLUSTER", &self.directory).envs([
             ("NAME", host.name()),
             ("ADDRESS", host.ipv4()?.to_string()),
             ("GROUP", host.netns().to_owned()),
@@ -191,7 +191,7 @@ impl<'a> Cluster<'a> {
     /// # Errors
     /// If the API server refuses one.
     pub fn apply(&self, objects: &[Value]) -> Result<()> {
-        let file = tempfile::NamedTempFile::new_in(&self.folder)?;
+        let file = tempfile::NamedTempFile::new_in(&self.directory)?;
         fs::write(
             &file,
             json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string(),
@@ -230,7 +230,7 @@ impl<'a> Cluster<'a> {
         let known = text
             .split("---\n")
             .filter(|object| !object.contains(ADMISSION_POLICY));
-        let file = self.folder.join("weave.yaml");
+        let file = self.directory.join("weave.yaml");
         fs::write(&file, Vec::from_iter(known).join("---\n"))?;
         Ok(file)
     }
@@ -266,12 +266,12 @@ impl<'a> Cluster<'a> {
     pub fn diagnose(&self) -> String {
         let script = "kubectl get nodes,pods,services --all-namespaces --output=wide --request-timeout=20s
             kubectl get events --all-namespaces --field-selector=type=Warning --request-timeout=20s | grep -v DNS | tail -n 20
-            for folder; do
-                tail -n 5 \"$folder\"/*.log
-                tail -v -n 30 \"$folder\"/disk/var/log/pods/*weave-net*/weave/*.log
+            for directory; do
+                tail -n 5 \"$directory\"/*.log
+                tail -v -n 30 \"$directory\"/disk/var/log/pods/*weave-net*/weave/*.log
             done 2>/dev/null | cut -c -300";
         let output = self.client("sh").and_then(|mut command| {
-            command.args(["-c", script, "sh"]).arg(&self.folder);
+            command.args(["-c", script, "sh"]).arg(&self.directory);
             process::run(command.args(self.lab.hosts().iter().map(disk)), TIMEOUT)
         });
         output.map_or_else(
@@ -281,7 +281,7 @@ impl<'a> Cluster<'a> {
     }
 }
 
-/// Returns the folder with all files of a node.
+/// Returns the directory with all files of a node.
 pub fn disk(host: &Host) -> PathBuf {
     host.run_dir().with_file_name("node")
 }

@@ -1,5 +1,5 @@
-# First process of the node $NAME at $ADDRESS. Runs in the node's folder, which stands for its disk. $CLUSTER is the
-# cluster's folder.
+# First process of the node $NAME at $ADDRESS. Runs in the node's directory, which stands for its disk. $CLUSTER is the
+# cluster's directory.
 read -r pid _ </proc/self/stat # the old /proc has the ID outside the node
 echo "$pid" >pid
 [ -e /sys/fs/cgroup/cgroup.controllers ] && version=2 || version=1
@@ -22,13 +22,13 @@ else
 fi
 
 # The node sees the programs of this machine, but changes none of its files.
-for folder in etc opt; do
-    mkdir -p $folder .$folder
-    mount -t overlay -o "lowerdir=/$folder,upperdir=$PWD/$folder,workdir=$PWD/.$folder" overlay /$folder
+for directory in etc opt; do
+    mkdir -p $directory .$directory
+    mount -t overlay -o "lowerdir=/$directory,upperdir=$PWD/$directory,workdir=$PWD/.$directory" overlay /$directory
 done
-for folder in /var/lib /var/log /etc/cni /opt/cni; do
-    mkdir -p "disk$folder" $folder
-    mount --bind "disk$folder" $folder
+for directory in /var/lib /var/log /etc/cni /opt/cni; do
+    mkdir -p "disk$directory" $directory
+    mount --bind "disk$directory" $directory
 done
 mkdir -p /opt/cni/bin /etc/cni/net.d
 cp /usr/lib/cni/loopback /usr/lib/cni/portmap /opt/cni/bin

@@ -26,10 +26,10 @@ const BUS: &str = r#"<!DOCTYPE busconfig PUBLIC "-//freedesktop//DTD D-Bus Bus C
 
 /// Path of the host's D-Bus socket; it exists only while firewalld is in use.
 pub(super) fn bus(host: &Host) -> PathBuf {
-    folder(host).join("bus")
+    directory(host).join("bus")
 }
 
-fn folder(host: &Host) -> PathBuf {
+fn directory(host: &Host) -> PathBuf {
     host.run_dir().with_file_name("firewalld")
 }
 
@@ -51,17 +51,17 @@ impl<'a> Firewalld<'a> {
             need(program)?;
         }
         host_firewall::filter_bridged(host.netns());
-        let folder = folder(host);
-        fs::create_dir_all(folder.join("etc"))?;
+        let directory = directory(host);
+        fs::create_dir_all(directory.join("etc"))?;
         let text = |path: &Path| path.display().to_string();
-        let config = folder.join("bus.conf");
+        let config = directory.join("bus.conf");
         fs::write(&config, BUS.replace("SOCKET", &text(&bus(host))))?;
         let config = format!("--config-file={}", text(&config));
         let bus_daemon = host.spawn(&["dbus-daemon", &config, "--nofork", "--nopidfile"])?;
         wait_for("the D-Bus socket", LIMIT, || Ok(bus(host).exists().then_some(())))?;
         #[rustfmt::skip]
-        let daemon = host.spawn(&["firewalld", "--nofork", "--nopid", "--system-config", &text(&folder.join("etc")),
-                                  "--log-file", &text(&folder.join("log"))])?;
+        let daemon = host.spawn(&["firewalld", "--nofork", "--nopid", "--system-config", &text(&directory.join("etc")),
+                                  "--log-file", &text(&directory.join("log"))])?;
         let firewalld = Self {
             host,
             _daemon: daemon,

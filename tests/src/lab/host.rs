@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
+use weave_api_types::Report;
 use weave_mesh::roster::Credentials;
-use weave_report::Report;
 
 use super::{Container, Options, Underlay, firewalld, host_firewall, netns, sweep, underlay};
 use crate::endpoints::Endpoint;
 use crate::load::{self, CONTROL};
 use crate::process::{self, Background, LIMIT, Output};
 
-/// Virtual host: a network namespace with its own folders for runtime files, data and BPF pins.
+/// Virtual host: a network namespace with its own directories for runtime files, data and BPF pins.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Host {
     number: u8,
@@ -40,8 +40,8 @@ impl Host {
         let state = sweep::state_root().join(&netns);
         let pins = Path::new(sweep::BPF_ROOT).join(&netns);
         netns::create(&netns)?;
-        for folder in ["run", "data", "docker/plugins"] {
-            fs::create_dir_all(state.join(folder))?;
+        for directory in ["run", "data", "docker/plugins"] {
+            fs::create_dir_all(state.join(directory))?;
         }
         Ok(Self {
             number,
@@ -234,7 +234,7 @@ impl Host {
         host_firewall::open(&self.netns, protocol, port)
     }
 
-    /// Returns a command that will run on the host, with `weave-ctl` in its PATH, and with the host's folders in its
+    /// Returns a command that will run on the host, with `weave-ctl` in its PATH, and with the host's directories in its
     /// environment.
     ///
     /// # Errors
@@ -476,10 +476,10 @@ impl Host {
     }
 
     fn log_files(&self) -> Vec<PathBuf> {
-        let folders = [self.run_dir(), self.data_dir()];
-        let entries = folders
+        let directories = [self.run_dir(), self.data_dir()];
+        let entries = directories
             .iter()
-            .flat_map(|folder| fs::read_dir(folder).into_iter().flatten().flatten());
+            .flat_map(|directory| fs::read_dir(directory).into_iter().flatten().flatten());
         entries
             .map(|entry| entry.path())
             .filter(|path| path.extension().is_some_and(|ext| ext == "log"))

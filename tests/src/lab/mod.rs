@@ -134,7 +134,7 @@ impl Plan {
         }
     }
 
-    /// Uses a `weave-ctl` other than the one in the folder of this program.
+    /// Uses a `weave-ctl` other than the one in the directory of this program.
     pub fn binary(self, path: impl Into<PathBuf>) -> Self {
         Self {
             binary: Some(path.into()),
@@ -393,12 +393,12 @@ pub fn repository() -> &'static Path {
     tests.parent().unwrap_or(tests)
 }
 
-/// Returns Cargo's target folder, in which `cargo xtask` keeps the programs that it has built or downloaded.
+/// Returns Cargo's target directory, in which `cargo xtask` keeps the programs that it has built or downloaded.
 pub fn target_dir() -> PathBuf {
     repository().join(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
 }
 
-/// Returns the path of `weave-ctl` from the same build. It is in `target/PROFILE/`, and tests are one folder below.
+/// Returns the path of `weave-ctl` from the same build. It is in `target/PROFILE/`, and tests are one directory below.
 fn default_binary() -> Result<PathBuf> {
     let current_exe = std::env::current_exe()?;
     let found = current_exe

@@ -1,6 +1,6 @@
 //! Removes everything that belongs to a lab, also after a panic, Ctrl-C, or a killed test process.
 //!
-//! The names of all namespaces, BPF folders and state folders of a lab start with the lab's prefix. Removing a lab
+//! The names of all namespaces, BPF directories and state directories of a lab start with the lab's prefix. Removing a lab
 //! means removing everything with this prefix.
 
 use std::collections::BTreeSet;
@@ -17,7 +17,7 @@ use crate::process::wait_for;
 
 pub(super) const BPF_ROOT: &str = "/sys/fs/bpf";
 
-/// Returns the folder that contains the state folders of virtual hosts.
+/// Returns the directory that contains the state directories of virtual hosts.
 pub(super) fn state_root() -> PathBuf {
     std::env::temp_dir()
 }
@@ -64,7 +64,7 @@ fn remove_cgroups(prefix: &str) -> Result<()> {
     result
 }
 
-/// Removes a control group. Only folders can be removed in this file system; their files disappear with them.
+/// Removes a control group. Only directories can be removed in this file system; their files disappear with them.
 fn remove_cgroup(path: &Path) -> std::io::Result<()> {
     for entry in fs::read_dir(path)?.flatten() {
         if entry.file_type()?.is_dir() {

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use serde_json::{Value, json};
 use weave_policy::workload::{Labels, NAMESPACE_LABEL, Port};
 
-pub const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/netpol");
+pub const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/netpol");
 
 #[derive(Clone, PartialEq)]
 pub struct Pod {
@@ -56,7 +56,7 @@ fn key(kind: &Value, metadata: &Value) -> String {
 
 /// Returns the content of cases.json.
 pub fn recorded() -> Value {
-    serde_json::from_slice(&std::fs::read(format!("{FOLDER}/cases.json")).unwrap()).unwrap()
+    serde_json::from_slice(&std::fs::read(format!("{DIRECTORY}/cases.json")).unwrap()).unwrap()
 }
 
 /// Returns the steps of all cases whose ID begins with `prefix`.

@@ -1,4 +1,4 @@
-//! `weave policy` and the policy folder, as a user sees them.
+//! `weave policy` and the policy directory, as a user sees them.
 
 use std::io::Write as _;
 
@@ -167,18 +167,18 @@ fn denials_are_explained_counted_and_logged() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_folder_publishes_and_withdraws_its_documents() {
+fn a_directory_publishes_and_withdraws_its_documents() {
     Plan::mesh(2)
         .without_keys()
         .dual_stack()
-        .test("pol-folder", |lab| {
+        .test("pol-directory", |lab| {
             let (one, two, dir) = (lab.host(1)?, lab.host(2)?, tempfile::tempdir()?);
             let (file, option) = (
                 dir.path().join("web.yaml"),
                 format!("--policy-dir={}", dir.path().display()),
             );
 
-            // A file in the folder is published to the other host.
+            // A file in the directory is published to the other host.
             std::fs::write(&file, ALLOW_WEB)?;
             one.launch(&[&option])?;
             two.launch(&[&one.address().to_string()])?;
@@ -200,7 +200,7 @@ fn a_folder_publishes_and_withdraws_its_documents() {
             std::fs::remove_file(&file)?;
             wait_text("No policies", || list(two))?;
 
-            // A document from `policy apply` overrides the one with the same name in the folder.
+            // A document from `policy apply` overrides the one with the same name in the directory.
             std::fs::write(
                 &file,
                 format!("{ALLOW_WEB}---\n{}", ALLOW_WEB.replace("allow-web", "second")),

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use weave_tests::engine::{GATEWAY, folder};
+use weave_tests::engine::{GATEWAY, directory};
 use weave_tests::lab::{Plan, netns};
 use weave_tests::policy::{App, apply, network_policy, receive_sender_address};
 use weave_tests::process::{LIMIT, wait_for};
@@ -12,7 +12,7 @@ use weave_tests::proxied::World;
 
 /// Creates an image with the files of `box` and these instructions of a Dockerfile.
 fn import(world: &World<'_>, name: &str, instructions: &[&str]) -> Result<()> {
-    let files = folder(world.engine.host())?
+    let files = directory(world.engine.host())?
         .join("image.tar")
         .display()
         .to_string();
@@ -185,7 +185,7 @@ fn all_addresses_that_an_image_asks_for_are_validated() {
         // An image does not join the network by imitating a container of the proxy.
         let imitation = "mkdir $0/image/w && printf '#!/bin/sh\\nexec \"$@\"' >$0/image/w/w && chmod +x $0/image/w/w &&
             tar -C $0/image -cf $0/image.tar .";
-        host.exec(&["sh", "-ec", imitation, &folder(host)?.display().to_string()])?.ok()?;
+        host.exec(&["sh", "-ec", imitation, &directory(host)?.display().to_string()])?.ok()?;
         import(&world, "imitation", &[r#"ENTRYPOINT ["/w/w"]"#, "VOLUME /w"])?;
         world.engine.run_with("imitation", &["--name=imitation"])?;
         // The daemon handles this later start after the earlier one.

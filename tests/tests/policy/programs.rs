@@ -160,7 +160,7 @@ fn two_thousand_random_policies_agree_with_the_oracle() {
     with_kernel("pol-random", |kernel| {
         engine::need("python3")?;
         let seed = std::env::var("WEAVE_POLICY_SEED").unwrap_or_else(|_| "1".to_owned());
-        let script = format!("{}/generate.py", cases::FOLDER);
+        let script = format!("{}/generate.py", cases::DIRECTORY);
         let file = process::run(
             Command::new("python3").args(["-B", &script, &seed, "350"]),
             5 * process::LIMIT,

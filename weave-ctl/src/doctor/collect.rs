@@ -8,17 +8,17 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
+use weave_api_types::{Connection, Report};
 use weave_daemon::lock::Lock;
 use weave_daemon::store::{self, Store, StoreError};
-use weave_dns::server::PORT;
 use weave_doctor::HostFacts;
 use weave_doctor::facts::{Answer, Bridge, CutOff, Data, Disk, PortRules, PortUser};
-use weave_net::bridge::{HOST_END, TAP};
-use weave_net::firewall::{Traffic, blocking_chains, mesh_ports};
-use weave_net::link::Link;
-use weave_net::{Netlink, overlap, routes, time_limit, underlay};
+use weave_linux::bridge::{HOST_END, TAP};
+use weave_linux::firewall::{Traffic, blocking_chains, mesh_ports};
+use weave_linux::link::Link;
+use weave_linux::{Netlink, overlap, routes, time_limit, underlay};
+use weave_names::server::PORT;
 use weave_overlay::fastdp::attach::{self, Hook};
-use weave_report::{Connection, Report};
 use weave_types::sources::Sources;
 
 use super::listeners::{self, LISTEN, UNCONNECTED};
@@ -58,7 +58,7 @@ pub(super) async fn collect(env: &Env) -> Observations {
         kernel: kernel(),
         no_bpffs: (!in_bpffs(&env.paths.bpf_dir)).then(|| env.paths.bpf_dir.display().to_string()),
         no_tun: !Path::new("/dev/net/tun").exists(),
-        no_portmap: weave_cni::folders::missing_portmap(),
+        no_portmap: weave_cni::directories::missing_portmap(),
         no_object: weave_embedded::BPF_OBJECT.bytes().err().map(|e| e.to_string()),
         bridge_name: env.bridge.clone(),
         disk: disk(report.as_ref(), &env.paths),

@@ -4,10 +4,10 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use std::time::Duration;
 
 use serde_json::Value;
-use weave_dns::server::PORT;
+use weave_api_types::Dns;
 use weave_docker::get_from_default_host as get;
 use weave_doctor::facts::DnsConflicts;
-use weave_report::Dns;
+use weave_names::server::PORT;
 
 /// Time limit for all requests to Docker.
 const TIMEOUT: Duration = Duration::from_secs(5);

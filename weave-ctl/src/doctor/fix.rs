@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use weave_doctor::Fix;
-use weave_net::bridge::HOST_END;
-use weave_net::{NetError, Netlink, bridge};
+use weave_linux::bridge::HOST_END;
+use weave_linux::{NetError, Netlink, bridge};
 
 use crate::{Env, Failure};
 

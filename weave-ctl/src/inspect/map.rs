@@ -42,7 +42,7 @@ fn page(snapshot: &str) -> String {
         .replace("NONCE", &nonce)
         .replace("/* STYLE */", include_str!("map/style.css"))
         .replace("/* SCRIPT */", include_str!("map/map.js"));
-    page.replacen("SNAPSHOT", &weave_report::escape_html(snapshot), 1)
+    page.replacen("SNAPSHOT", &weave_api_types::escape_html(snapshot), 1)
 }
 
 pub(crate) async fn map(args: MapArgs, env: &Env) -> Outcome {

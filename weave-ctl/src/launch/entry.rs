@@ -6,11 +6,11 @@ use weave_config::{Layer, Origin, accept_boolean_value};
 use weave_daemon::host_key;
 use weave_daemon::lock::Lock;
 use weave_daemon::options::LaunchOptions;
-use weave_handle::peer_names;
 use weave_mesh::roster::token::{DamagedToken, TOKEN_PREFIX, Token};
 use weave_mesh::roster::{Applicant, Credentials, Role, Roster, SecretKey};
 use weave_mesh::transport::{self, Issuer};
 use weave_node::TrustRequest;
+use weave_node_handle::peer_names;
 
 use super::layers::Layers;
 use super::{Flags, LaunchArgs, RUNNING, range, saved};
@@ -130,7 +130,7 @@ fn check_unchanged(wanted: &Layers, env: &Env) -> Outcome {
 }
 
 /// Returns the cluster of the running daemon; `None` if that has no host keys.
-fn running_cluster(env: &Env) -> Result<Option<weave_report::hosts::Network>, Failure> {
+fn running_cluster(env: &Env) -> Result<Option<weave_api_types::hosts::Network>, Failure> {
     let cluster = block_on(env.client().report())?.network;
     match cluster.as_ref().and_then(|cluster| cluster.shut_out.as_ref()) {
         Some(why) => Err(failure!("ERROR: {why}")),
@@ -242,8 +242,8 @@ impl Entry {
     /// Gives this host a key and saves it. Returns the peers to dial. After an error nothing has changed.
     pub(super) fn enter(&self, options: &LaunchOptions) -> Result<Vec<String>, Failure> {
         let failed = |error: anyhow::Error| failure!("ERROR: {error:#}");
-        let folders = &options.saved_password.folders;
-        let saved = host_key::load(folders).map_err(failed)?;
+        let directories = &options.saved_password.directories;
+        let saved = host_key::load(directories).map_err(failed)?;
         let roster = saved.as_ref().map(|saved| &saved.roster);
         let own = saved.as_ref().and_then(|saved| saved.own());
         match (self, own.zip(roster)) {
@@ -284,7 +284,7 @@ impl Entry {
             nickname: options.nickname.clone(),
         };
         let save = |roster| {
-            host_key::save(folders, &Credentials::new(key.clone(), roster))
+            host_key::save(directories, &Credentials::new(key.clone(), roster))
                 .map_err(|error| failed(error.context("cannot save this host's key")))
         };
         let Self::Join(token) = self else {

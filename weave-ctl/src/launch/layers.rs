@@ -48,14 +48,14 @@ impl Layers {
         Layer::effective(&self.in_order())
     }
 
-    /// Returns the [`saved::folders`] of a host with this configuration.
-    pub(super) fn folders(&self, paths: &Paths) -> Vec<PathBuf> {
+    /// Returns the [`saved::directories`] of a host with this configuration.
+    pub(super) fn directories(&self, paths: &Paths) -> Vec<PathBuf> {
         let data_dir = self
             .in_order()
             .into_iter()
             .rev()
             .find_map(|layer| layer.value("data-dir")?.as_str());
-        saved::folders(paths, data_dir.map(Path::new))
+        saved::directories(paths, data_dir.map(Path::new))
     }
 
     /// Returns the options that have another value than in `running`, and concern the daemon.

@@ -6,11 +6,11 @@ use std::time::Duration;
 use weave_config::{Config, NO_PREFIX, Origin};
 use weave_daemon::options::{IpamOptions, LaunchOptions, PolicyOptions};
 use weave_daemon::saved_password::SavedPassword;
-use weave_handle::peer_names::ParsedPeers;
 use weave_ipam::mode::InitMode;
 use weave_ipam::reclaim::MIN_RECLAIM_AFTER;
 use weave_kube::settings::Settings;
 use weave_mesh::roster::token::TOKEN_PREFIX;
+use weave_node_handle::peer_names::ParsedPeers;
 use weave_overlay::backend::Choice;
 use weave_overlay::fastdp::esp::KeyLifetime;
 use weave_types::address::Cidr;
@@ -150,7 +150,7 @@ fn derive(layers: &Layers, env: &Env) -> Result<LaunchOptions, Failure> {
         password: None,
         host_key: config.host_key,
         saved_password: SavedPassword {
-            folders: saved::folders(&env.paths, config.data_dir.as_deref()),
+            directories: saved::directories(&env.paths, config.data_dir.as_deref()),
         },
         trusted_subnets,
         peers_behind,

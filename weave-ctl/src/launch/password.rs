@@ -9,9 +9,9 @@ use std::path::Path;
 
 use weave_daemon::options::LaunchOptions;
 
+use weave_linux::Netlink;
+use weave_linux::marks::Mark;
 use weave_mesh::crypto::Password;
-use weave_net::Netlink;
-use weave_net::marks::Mark;
 use zeroize::Zeroizing;
 
 use super::flags::LaunchArgs;

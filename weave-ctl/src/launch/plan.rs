@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 use weave_config::{Layer, Origin, STICKY, file};
 use weave_daemon::host_key;
-use weave_net::{Netlink, ipv6};
+use weave_linux::{Netlink, ipv6};
 
 use super::entry::Entry;
 use super::flags::{LaunchArgs, Mode};
@@ -59,7 +59,7 @@ pub(super) fn configure(
         given: given.clone(),
         ..Layers::default()
     };
-    let folders = found.folders(&env.paths);
+    let directories = found.directories(&env.paths);
 
     let mut manager = args.manager();
     if service::resumes(args, env) {
@@ -67,11 +67,11 @@ pub(super) fn configure(
         manager = Some(Origin::Systemd);
     }
     let is_member =
-        entry.is_some() && matches!(host_key::load(&folders), Ok(Some(ours)) if ours.own().is_some());
+        entry.is_some() && matches!(host_key::load(&directories), Ok(Some(ours)) if ours.own().is_some());
     let keeps_all = is_member || (args.mode.resume && args.manager().is_none());
 
     let mut this = Configured::default();
-    match saved::load(&folders) {
+    match saved::load(&directories) {
         Ok(previous) => this.previous = previous,
         // The launch is refused later, with a better message.
         Err(_) if need_root().is_err() => {}

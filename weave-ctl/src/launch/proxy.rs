@@ -126,9 +126,11 @@ fn is_proxy_address(args: &Config, host: &str, run_dir: &Path) -> bool {
     let given: Vec<ListenAddress> = given.collect();
     match host.parse() {
         Ok(ListenAddress::Unix(path)) => {
-            let real = |folder: &Path| folder.canonicalize().unwrap_or_else(|_| folder.to_owned());
+            let real = |directory: &Path| directory.canonicalize().unwrap_or_else(|_| directory.to_owned());
             let socket = path.file_name().is_some_and(|name| name == SOCKET);
-            let in_run_dir = path.parent().is_some_and(|folder| real(folder) == real(run_dir));
+            let in_run_dir = path
+                .parent()
+                .is_some_and(|directory| real(directory) == real(run_dir));
             socket && in_run_dir || given.contains(&ListenAddress::Unix(path))
         }
         Ok(ListenAddress::Tcp(address)) if given.is_empty() => port(&address) == port(DEFAULT_TCP_ADDRESS),

@@ -4,8 +4,8 @@
 use std::net::IpAddr;
 
 use weave_daemon::options::LaunchOptions;
-use weave_handle::peer_names::ParsedPeers;
-use weave_net::{NetError, Netlink, overlap, underlay};
+use weave_linux::{NetError, Netlink, overlap, underlay};
+use weave_node_handle::peer_names::ParsedPeers;
 use weave_types::address::{Cidr, IpNetwork};
 
 use super::entry::Entry;

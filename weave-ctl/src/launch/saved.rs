@@ -15,12 +15,12 @@ const FILE: &str = "weave-options.json";
 
 /// Returns the directories that hold a copy of the options and the password. The run directory is first, because it can be
 /// written when the disk cannot. The data directory of the environment is where a launch without options looks.
-pub(crate) fn folders(paths: &Paths, data_dir: Option<&Path>) -> Vec<PathBuf> {
-    let mut folders = vec![paths.run_dir.clone()];
-    folders.extend(data_dir.map(absolute));
-    folders.push(paths.data_dir.clone());
-    folders.dedup();
-    folders
+pub(crate) fn directories(paths: &Paths, data_dir: Option<&Path>) -> Vec<PathBuf> {
+    let mut directories = vec![paths.run_dir.clone()];
+    directories.extend(data_dir.map(absolute));
+    directories.push(paths.data_dir.clone());
+    directories.dedup();
+    directories
 }
 
 /// Returns whether a file holds the options, the password or the key.
@@ -30,9 +30,9 @@ pub(crate) fn is_saved_file(path: &Path) -> bool {
 }
 
 /// Returns the first copy that can be read; `None` if there is no copy.
-pub(super) fn load(folders: &[PathBuf]) -> Result<Option<Layers>, Failure> {
+pub(super) fn load(directories: &[PathBuf]) -> Result<Option<Layers>, Failure> {
     let mut result = Ok(None);
-    let paths = folders.iter().map(|folder| folder.join(FILE));
+    let paths = directories.iter().map(|directory| directory.join(FILE));
     for path in paths.filter(|path| path.exists()) {
         let damaged = |_| {
             io::Error::other(
@@ -54,18 +54,18 @@ pub(super) fn load(folders: &[PathBuf]) -> Result<Option<Layers>, Failure> {
 
 /// Returns the saved configuration; `None` if there is none.
 pub(crate) fn read(paths: &Paths) -> Result<Option<Layers>, Failure> {
-    load(&folders(paths, None))
+    load(&directories(paths, None))
 }
 
 /// Replaces all copies that can be written. Fails if one cannot.
 pub(crate) fn write(paths: &Paths, layers: &Layers) -> Result<(), Failure> {
     let text = serde_json::to_vec(layers).map_err(Failure::error)?;
     let mut result = Ok(());
-    for folder in layers.folders(paths) {
-        if let Err(error) = replace_private(&folder.join(FILE), &text) {
+    for directory in layers.directories(paths) {
+        if let Err(error) = replace_private(&directory.join(FILE), &text) {
             result = Err(failure!(
                 "cannot save the options in {}: {error}",
-                folder.display()
+                directory.display()
             ));
         }
     }
@@ -74,11 +74,11 @@ pub(crate) fn write(paths: &Paths, layers: &Layers) -> Result<(), Failure> {
 
 /// Removes the saved options, the password and the key. The configuration file stays.
 pub(crate) fn forget(paths: &Paths) -> io::Result<()> {
-    let folders = read(paths).ok().flatten().unwrap_or_default().folders(paths);
-    for folder in &folders {
+    let directories = read(paths).ok().flatten().unwrap_or_default().directories(paths);
+    for directory in &directories {
         for name in [FILE, host_key::FILE] {
-            crate::reset::remove(&folder.join(name))?;
+            crate::reset::remove(&directory.join(name))?;
         }
     }
-    SavedPassword { folders }.forget()
+    SavedPassword { directories }.forget()
 }

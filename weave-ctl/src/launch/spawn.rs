@@ -160,9 +160,9 @@ fn this_program() -> Result<Command, Failure> {
     let program = std::env::current_exe().map_err(|e| failed("find this program", &e))?;
     let mut command = Command::new(program);
     command.env_remove(PASSWORD);
-    if let Some(folder) = std::env::var_os(CERT_PATH_VARIABLE).filter(|folder| !folder.is_empty()) {
+    if let Some(directory) = std::env::var_os(CERT_PATH_VARIABLE).filter(|directory| !directory.is_empty()) {
         // The daemon changes its working directory.
-        command.env(CERT_PATH_VARIABLE, absolute(Path::new(&folder)));
+        command.env(CERT_PATH_VARIABLE, absolute(Path::new(&directory)));
     }
     Ok(command)
 }
@@ -180,15 +180,15 @@ pub(super) fn daemon_command(options: &LaunchOptions) -> Result<Command, Failure
     Ok(command)
 }
 
-/// Arguments for a daemon that may be restarted: the password is saved in a file in `folder`.
-fn restartable_args(options: &LaunchOptions, plan: &str, folder: &Path) -> Result<Vec<String>, Failure> {
+/// Arguments for a daemon that may be restarted: the password is saved in a file in `directory`.
+fn restartable_args(options: &LaunchOptions, plan: &str, directory: &Path) -> Result<Vec<String>, Failure> {
     let mut all = vec!["launch".to_owned(), "--foreground".to_owned()];
     if let Some(password) = &options.password {
         let passwords = options.saved_password.starting_with(password.clone());
-        let folders = vec![folder.to_owned()];
-        let saved = SavedPassword { folders }.save(&passwords);
+        let directories = vec![directory.to_owned()];
+        let saved = SavedPassword { directories }.save(&passwords);
         saved.map_err(|e| failed("save the password", &e))?;
-        let file = folder.join(saved_password::CURRENT);
+        let file = directory.join(saved_password::CURRENT);
         all.extend(["--password-file".to_owned(), file.display().to_string()]);
     }
     all.push(plan.to_owned());

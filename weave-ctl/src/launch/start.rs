@@ -6,12 +6,12 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use weave_api_types::fastdp::UNCHECKED;
 use weave_daemon::lock::{Lock, LockError};
 use weave_daemon::options::LaunchOptions;
 use weave_daemon::{absent_addresses, absent_resolv_conf, host_key, legacy, store};
-use weave_net::Netlink;
-use weave_net::firewall::blocking_chains;
-use weave_report::fastdp::UNCHECKED;
+use weave_linux::Netlink;
+use weave_linux::firewall::blocking_chains;
 
 use super::entry::Entry;
 use super::flags::LaunchArgs;
@@ -84,7 +84,7 @@ pub(crate) fn launch(
             .exec();
         bail!("cannot start the daemon: {error}");
     }
-    let credentials = match host_key::load(&options.saved_password.folders) {
+    let credentials = match host_key::load(&options.saved_password.directories) {
         Err(error) if options.host_key != Some(false) => return Err(fatal(format!("{error:#}"))),
         loaded => loaded.unwrap_or_default(),
     };

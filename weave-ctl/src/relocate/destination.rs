@@ -5,7 +5,7 @@ use std::io::{self, Read as _};
 
 use weave_endpoints::Wanted;
 use weave_endpoints::command::{Attach, Changed};
-use weave_net::restore_guard;
+use weave_linux::restore_guard;
 use weave_types::address::Cidr;
 
 use super::podman::{self, podman};

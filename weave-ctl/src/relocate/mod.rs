@@ -27,7 +27,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use weave_endpoints::{Record, Runtime};
-use weave_net::bandwidth::Limits;
+use weave_linux::bandwidth::Limits;
 use weave_types::address::{Cidr, ipv4};
 
 use self::podman::podman;
@@ -229,8 +229,8 @@ impl Archive {
             // The handler stays when the stream is dropped.
             drop(signal(SignalKind::from_raw(number)));
         }
-        let folder = env.paths.data_dir.display();
-        let path = format!("{folder}/move-{}.tar", std::process::id());
+        let directory = env.paths.data_dir.display();
+        let path = format!("{directory}/move-{}.tar", std::process::id());
         let mut options = OpenOptions::new();
         let created = options
             .write(true)

@@ -12,7 +12,7 @@ use tokio::process::Command;
 use crate::container::{self, Running};
 use crate::{Env, Failure, Outcome};
 
-/// Folder that exists once podman has run as root since the boot.
+/// Directory that exists once podman has run as root since the boot.
 const RUN_DIR: &str = "/run/libpod";
 /// Time limit of [`process_of`].
 const TIME_LIMIT: Duration = Duration::from_secs(10);

@@ -75,12 +75,12 @@ pub(crate) fn run(args: &[String], paths: &Paths) -> Outcome {
         let _ = io::stdin().read_to_end(&mut Vec::new());
         launched_flag.store(true, Ordering::Release);
     });
-    // Paths in the arguments are relative to the folder of `launch`. The supervisor itself must not keep a file
+    // Paths in the arguments are relative to the directory of `launch`. The supervisor itself must not keep a file
     // system busy.
-    let folder = std::env::current_dir().unwrap_or_else(|_| "/".into());
+    let directory = std::env::current_dir().unwrap_or_else(|_| "/".into());
     let _ = std::env::set_current_dir("/");
     let ended = block_on(async {
-        let supervised = supervise(args.get(1..).unwrap_or_default(), &folder, paths, &launched);
+        let supervised = supervise(args.get(1..).unwrap_or_default(), &directory, paths, &launched);
         supervised.await.map_err(failed)
     });
     if SUPERVISOR.pid(&paths.run_dir).map(i32::unsigned_abs) == Some(std::process::id()) {
@@ -94,7 +94,12 @@ pub(crate) fn run(args: &[String], paths: &Paths) -> Outcome {
 
 /// Runs the daemon and restarts it after each crash. Returns the exit status once the daemon ends without an error,
 /// finds another daemon running, ends before `launched` is set, or ends after the supervisor has received SIGTERM.
-async fn supervise(words: &[String], folder: &Path, paths: &Paths, launched: &AtomicBool) -> io::Result<u8> {
+async fn supervise(
+    words: &[String],
+    directory: &Path,
+    paths: &Paths,
+    launched: &AtomicBool,
+) -> io::Result<u8> {
     let mut terminated = signal(SignalKind::terminate())?;
     // An upgrade replaces the file, after which the kernel reports this path as deleted.
     let program = std::env::current_exe()?;
@@ -102,7 +107,7 @@ async fn supervise(words: &[String], folder: &Path, paths: &Paths, launched: &At
     loop {
         let started = Instant::now();
         let mut stopping = false;
-        let ended = match start(&program, words, folder, &paths.log()) {
+        let ended = match start(&program, words, directory, &paths.log()) {
             Ok((mut daemon, mut heartbeats)) => loop {
                 tokio::select! {
                     status = daemon.wait() => break status,
@@ -157,7 +162,7 @@ async fn wait_for_silence(heartbeats: &mut UnixStream) {
 fn start(
     program: &Path,
     words: &[String],
-    folder: &Path,
+    directory: &Path,
     log_path: &Path,
 ) -> io::Result<(Child, UnixStream)> {
     let (stdout, stderr) = log(log_path)?;
@@ -169,8 +174,8 @@ fn start(
         .stdin(OwnedFd::from(sender.into_std()?))
         .stdout(stdout)
         .stderr(stderr);
-    if folder.exists() {
-        daemon.current_dir(folder);
+    if directory.exists() {
+        daemon.current_dir(directory);
     }
     Ok((daemon.spawn()?, heartbeats))
 }

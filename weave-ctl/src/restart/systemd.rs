@@ -145,8 +145,8 @@ pub(crate) fn journal() -> Command {
 pub(crate) fn start(words: &[String], launch: &str, paths: &Paths, restarts: bool) -> io::Result<Child> {
     let program = std::env::current_exe()?;
     let words = std::iter::once(program.display().to_string()).chain(words.iter().cloned());
-    let folder = std::env::current_dir().unwrap_or_else(|_| "/".into());
-    let text = options(words, variables(launch), &folder, paths);
+    let directory = std::env::current_dir().unwrap_or_else(|_| "/".into());
+    let text = options(words, variables(launch), &directory, paths);
     let installed = match property("LoadState").as_str() {
         "loaded" => !is_generated(SERVICE),
         "not-found" => false,
@@ -221,7 +221,7 @@ fn variables(launch: &str) -> Vec<(String, String)> {
 fn options(
     words: impl Iterator<Item = String>,
     variables: Vec<(String, String)>,
-    folder: &Path,
+    directory: &Path,
     paths: &Paths,
 ) -> String {
     let mut text = format!(
@@ -234,10 +234,10 @@ fn options(
         };
         text += &format!("Environment={}\n", quoted(&format!("{name}={value}"), false));
     }
-    let folder = folder.display().to_string().replace('%', "%%");
+    let directory = directory.display().to_string().replace('%', "%%");
     // This setting cannot be quoted, and another user may have named the directory.
-    let folder = folder.replace(['\n', '\r', '\\'], "?");
-    text += &format!("WorkingDirectory=-{folder}\n");
+    let directory = directory.replace(['\n', '\r', '\\'], "?");
+    text += &format!("WorkingDirectory=-{directory}\n");
     text + &command_lines(words, paths)
 }
 

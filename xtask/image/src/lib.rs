@@ -22,8 +22,8 @@ pub const HOST_ARCH: &str = if cfg!(target_arch = "aarch64") {
 pub const PACKAGES: [&str; 3] = ["nftables", "iptables", "ipset"];
 /// Programs with which the daemon changes the packet filter.
 const TOOLS: [&str; 4] = ["nft", "xtables-nft-multi", "xtables-legacy-multi", "ipset"];
-/// Folders that the daemon or Docker expects.
-const FOLDERS: [&str; 10] = [
+/// Directories that the daemon or Docker expects.
+const DIRECTORIES: [&str; 10] = [
     "dev",
     "etc",
     "home/weave",
@@ -36,61 +36,61 @@ const FOLDERS: [&str; 10] = [
     "var/lib/weave",
 ];
 
-/// Adds `program` and the folders that it needs to the root file system in `folder`.
+/// Adds `program` and the directories that it needs to the root file system in `directory`.
 ///
 /// # Errors
 /// If a file is missing or cannot be written.
-pub fn add_program(folder: &Path, program: &Path) -> Result<()> {
-    for name in FOLDERS {
-        fs::create_dir_all(folder.join(name))?;
+pub fn add_program(directory: &Path, program: &Path) -> Result<()> {
+    for name in DIRECTORIES {
+        fs::create_dir_all(directory.join(name))?;
     }
-    copy_into(folder, program, Path::new(PROGRAM))?;
+    copy_into(directory, program, Path::new(PROGRAM))?;
     symlink(
         "weave-ctl",
-        path_in(folder, Path::new(PROGRAM)).with_file_name("weave"),
+        path_in(directory, Path::new(PROGRAM)).with_file_name("weave"),
     )?;
     // Documentation and scripts for Weave Net's DaemonSet use this path.
-    symlink(PROGRAM, folder.join("home/weave/weave"))?;
-    Ok(symlink("../run", folder.join("var/run"))?)
+    symlink(PROGRAM, directory.join("home/weave/weave"))?;
+    Ok(symlink("../run", directory.join("var/run"))?)
 }
 
-/// Creates a root file system for tests in `folder`, with the tools and libraries of this machine.
+/// Creates a root file system for tests in `directory`, with the tools and libraries of this machine.
 ///
 /// # Errors
 /// If a file is missing or cannot be written.
-pub fn rootfs(folder: &Path, program: &Path) -> Result<()> {
-    add_program(folder, program)?;
+pub fn rootfs(directory: &Path, program: &Path) -> Result<()> {
+    add_program(directory, program)?;
     // Debug symbols are removed to reduce the size of the image. A failure is harmless.
     let _larger = Command::new("strip")
-        .arg(path_in(folder, Path::new(PROGRAM)))
+        .arg(path_in(directory, Path::new(PROGRAM)))
         .status();
     let mut needed = libraries(program)?;
     for tool in TOOLS {
-        needed.append(&mut copy_tool(folder, tool)?);
+        needed.append(&mut copy_tool(directory, tool)?);
     }
     for library in needed {
-        copy_into(folder, &library, &library)?;
+        copy_into(directory, &library, &library)?;
     }
     // iptables loads a library for each match and target that it lists.
     let multiarch = format!("/usr/lib/{}-linux-gnu/xtables", std::env::consts::ARCH);
     for place in [&multiarch, "/usr/lib64/xtables", "/usr/lib/xtables"] {
         for entry in fs::read_dir(place).into_iter().flatten().flatten() {
-            copy_into(folder, &entry.path(), &entry.path())?;
+            copy_into(directory, &entry.path(), &entry.path())?;
         }
     }
     Ok(())
 }
 
 /// Copies a program, if it is installed, with the links to it. Returns its libraries.
-fn copy_tool(folder: &Path, name: &str) -> Result<BTreeSet<PathBuf>> {
+fn copy_tool(directory: &Path, name: &str) -> Result<BTreeSet<PathBuf>> {
     let places = ["/usr/sbin", "/sbin", "/usr/bin"].map(Path::new);
     let Some(place) = places.into_iter().find(|place| place.join(name).is_file()) else {
         return Ok(BTreeSet::new());
     };
-    copy_into(folder, &place.join(name), &Path::new("/usr/sbin").join(name))?;
+    copy_into(directory, &place.join(name), &Path::new("/usr/sbin").join(name))?;
     for entry in fs::read_dir(place)?.flatten() {
         if fs::read_link(entry.path()).is_ok_and(|target| target == Path::new(name)) {
-            symlink(name, folder.join("usr/sbin").join(entry.file_name()))?;
+            symlink(name, directory.join("usr/sbin").join(entry.file_name()))?;
         }
     }
     libraries(&place.join(name))
@@ -106,13 +106,13 @@ fn libraries(program: &Path) -> Result<BTreeSet<PathBuf>> {
     Ok(found.map(PathBuf::from).collect())
 }
 
-fn path_in(folder: &Path, path: &Path) -> PathBuf {
-    folder.join(path.strip_prefix("/").unwrap_or(path))
+fn path_in(directory: &Path, path: &Path) -> PathBuf {
+    directory.join(path.strip_prefix("/").unwrap_or(path))
 }
 
-fn copy_into(folder: &Path, from: &Path, to: &Path) -> Result<()> {
-    let to = path_in(folder, to);
-    fs::create_dir_all(to.parent().unwrap_or(folder))?;
+fn copy_into(directory: &Path, from: &Path, to: &Path) -> Result<()> {
+    let to = path_in(directory, to);
+    fs::create_dir_all(to.parent().unwrap_or(directory))?;
     fs::copy(from, &to).with_context(|| format!("cannot copy {} to {}", from.display(), to.display()))?;
     Ok(())
 }
@@ -193,12 +193,12 @@ pub fn archive(rootfs: &Path, tag: &str, arch: &str, container: &Value, to: &Pat
     Ok(fs::remove_dir_all(layout)?)
 }
 
-/// Writes members of a folder as an archive, which is compressed if its name ends with `gz`. The same files always
+/// Writes members of a directory as an archive, which is compressed if its name ends with `gz`. The same files always
 /// result in the same archive.
 ///
 /// # Errors
 /// If `tar` fails.
-pub fn tar(folder: &Path, members: &[&str], to: &Path) -> Result<()> {
+pub fn tar(directory: &Path, members: &[&str], to: &Path) -> Result<()> {
     let mut tar = Command::new("tar");
     tar.args([
         "--sort=name",
@@ -210,7 +210,7 @@ pub fn tar(folder: &Path, members: &[&str], to: &Path) -> Result<()> {
     ]);
     let status = tar
         .arg("-C")
-        .arg(folder)
+        .arg(directory)
         .arg("-cf")
         .arg(to)
         .args(members)
@@ -274,13 +274,13 @@ fn plugin_config() -> Value {
     })
 }
 
-/// Makes a folder that contains a `rootfs` ready for `docker plugin create`.
+/// Makes a directory that contains a `rootfs` ready for `docker plugin create`.
 ///
 /// # Errors
-/// If the folder cannot be written.
-pub fn add_plugin_config(folder: &Path) -> Result<()> {
+/// If the directory cannot be written.
+pub fn add_plugin_config(directory: &Path) -> Result<()> {
     fs::write(
-        folder.join("config.json"),
+        directory.join("config.json"),
         serde_json::to_string_pretty(&plugin_config())?,
     )?;
     Ok(())

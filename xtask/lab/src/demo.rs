@@ -137,8 +137,8 @@ fn map_entries(host: &Host) -> Result<String> {
     ))
 }
 
-fn files(folder: &Path, found: &mut Vec<PathBuf>) -> Result<()> {
-    for entry in fs::read_dir(folder).with_context(|| format!("no pins in {}", folder.display()))? {
+fn files(directory: &Path, found: &mut Vec<PathBuf>) -> Result<()> {
+    for entry in fs::read_dir(directory).with_context(|| format!("no pins in {}", directory.display()))? {
         let path = entry?.path();
         if path.is_dir() {
             files(&path, found)?;

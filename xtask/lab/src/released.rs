@@ -1,5 +1,5 @@
 //! Restart of an xtask command as a release build, for measurements: builds weave as it is released, and runs the
-//! same command again from weave's folder, which is where a lab looks for `weave-ctl`.
+//! same command again from weave's directory, which is where a lab looks for `weave-ctl`.
 
 use std::process::Command;
 

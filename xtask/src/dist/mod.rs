@@ -37,7 +37,7 @@ pub struct Arguments {
     /// Address at which downloads and images will be published; install.sh, chart and manifest then refer to it
     #[arg(long, value_name = "URL")]
     place: Option<Place>,
-    /// Folder for the files [default: target/dist]
+    /// Directory for the files [default: target/dist]
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
     /// Package this program instead of a release build, without the checks of a release
@@ -112,7 +112,7 @@ fn make(arguments: &Arguments, work: &Path, out: &Path) -> Result<()> {
         } else {
             program_for(arch)?
         };
-        let folder = work.join(arch.to_string());
+        let directory = work.join(arch.to_string());
         let files = tree::Sources {
             program: &program,
             generator: &generator,
@@ -120,13 +120,13 @@ fn make(arguments: &Arguments, work: &Path, out: &Path) -> Result<()> {
         };
         let name = format!("weave-{VERSION}-linux-{arch}");
         if wants(Kind::Archive) {
-            files.write(&folder.join(&name), "/usr/local")?;
+            files.write(&directory.join(&name), "/usr/local")?;
             let archive = out.join(format!("{name}.tar.gz"));
-            tar(&folder, &[&name], &archive)?;
+            tar(&directory, &[&name], &archive)?;
             archives += &format!("{}  {name}.tar.gz\n", sha256(&archive)?);
         }
         let package = packages::Package {
-            folder: folder.join("package"),
+            directory: directory.join("package"),
             arch,
             revision: arguments.revision.unwrap_or(1),
             files: &files,
@@ -137,7 +137,10 @@ fn make(arguments: &Arguments, work: &Path, out: &Path) -> Result<()> {
         if wants(Kind::Rpm) {
             package.rpm(out)?;
         }
-        let (plugin, rootfs) = (folder.join("weave-plugin"), folder.join("weave-plugin/rootfs"));
+        let (plugin, rootfs) = (
+            directory.join("weave-plugin"),
+            directory.join("weave-plugin/rootfs"),
+        );
         if wants(Kind::Image) || wants(Kind::Plugin) {
             root_file_system(&rootfs, &files, arch, work)?;
         }
@@ -154,7 +157,7 @@ fn make(arguments: &Arguments, work: &Path, out: &Path) -> Result<()> {
         if wants(Kind::Plugin) {
             weave_image::add_plugin_config(&plugin)?;
             tar(
-                &folder,
+                &directory,
                 &["weave-plugin"],
                 &out.join(format!("weave-{VERSION}-plugin-{arch}.tar.gz")),
             )?;
@@ -181,15 +184,15 @@ fn template(name: &str) -> Result<String> {
 }
 
 /// Creates the files of the image: the program, and Debian's packages of the tools that it runs.
-fn root_file_system(folder: &Path, files: &tree::Sources<'_>, arch: Arch, work: &Path) -> Result<()> {
+fn root_file_system(directory: &Path, files: &tree::Sources<'_>, arch: Arch, work: &Path) -> Result<()> {
     let debian = Archive::open(work, arch, &[IMAGE_SUITE, &format!("{IMAGE_SUITE}-security")])?;
     debian.download_with_dependencies(&weave_image::PACKAGES, false)?;
     debian.unpack(
-        folder,
+        directory,
         &["./usr/share/man", "./usr/share/locale", "*/gconv", "*/changelog*"],
     )?;
-    weave_image::add_program(folder, files.program)?;
-    files.write_licences(&folder.join("usr/share/doc/weave"))
+    weave_image::add_program(directory, files.program)?;
+    files.write_licences(&directory.join("usr/share/doc/weave"))
 }
 
 /// Writes the Helm chart and the manifest, with the name of the image.

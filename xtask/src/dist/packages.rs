@@ -25,7 +25,7 @@ chmod -R u=rwX,go=rX ."#;
 /// Packages of one architecture.
 pub struct Package<'a> {
     /// Working directory.
-    pub folder: PathBuf,
+    pub directory: PathBuf,
     pub arch: Arch,
     pub revision: u32,
     pub files: &'a Sources<'a>,
@@ -73,19 +73,19 @@ impl Package<'_> {
         for name in SCRIPTS {
             // rpmbuild expands macros in scripts.
             write_file(
-                &self.folder.join(name),
+                &self.directory.join(name),
                 self.fill(name)?.replace('%', "%%"),
                 0o644,
             )?;
         }
-        let spec = self.folder.join("weave.spec");
+        let spec = self.directory.join("weave.spec");
         write_file(&spec, self.fill("weave.spec")?, 0o644)?;
 
         let arch = self.arch.processor();
         let mut command = tool("rpmbuild");
         for definition in [
-            format!("_topdir {}", self.folder.display()),
-            format!("_dbpath {}/database", self.folder.display()),
+            format!("_topdir {}", self.directory.display()),
+            format!("_dbpath {}/database", self.directory.display()),
             format!("_rpmdir {}", out.display()),
             format!("_rpmfilename weave-{VERSION}.{arch}.rpm"),
         ] {
@@ -98,7 +98,7 @@ impl Package<'_> {
 
     /// Writes the files to install into a new directory, and returns its path.
     fn write_tree(&self, name: &str) -> Result<PathBuf> {
-        let tree = self.folder.join(name);
+        let tree = self.directory.join(name);
         self.files.write(&tree.join("usr"), "/usr")?;
         run(Command::new("gzip").arg("-9nr").arg(tree.join("usr/share/man")))?;
         Ok(tree)

@@ -7,7 +7,7 @@ use super::VERSION;
 /// Addresses of a release.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Place {
-    /// URL of the folder with the files; empty if they are not published.
+    /// URL of the directory with the files; empty if they are not published.
     pub downloads: String,
     /// Name and tag of the container image.
     pub image: String,

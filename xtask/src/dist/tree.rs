@@ -30,13 +30,13 @@ pub struct Sources<'a> {
 }
 
 impl Sources<'_> {
-    /// Writes all files into `folder`, for an installation at `prefix`.
-    pub fn write(&self, folder: &Path, prefix: &str) -> Result<()> {
-        write_file(&folder.join("bin/weave-ctl"), fs::read(self.program)?, 0o755)?;
+    /// Writes all files into `directory`, for an installation at `prefix`.
+    pub fn write(&self, directory: &Path, prefix: &str) -> Result<()> {
+        write_file(&directory.join("bin/weave-ctl"), fs::read(self.program)?, 0o755)?;
         for unit in UNITS {
             let text = fs::read_to_string(root().join("contrib/systemd").join(unit))?;
             write_file(
-                &folder.join("lib/systemd/system").join(unit),
+                &directory.join("lib/systemd/system").join(unit),
                 text.replace("/usr/local", prefix),
                 0o644,
             )?;
@@ -44,14 +44,14 @@ impl Sources<'_> {
         for (shell, file) in COMPLETIONS {
             let script = output_of(self.generator, &["completion", shell])
                 .context("weave-ctl writes no completions")?;
-            write_file(&folder.join("share").join(file), script + "\n", 0o644)?;
+            write_file(&directory.join("share").join(file), script + "\n", 0o644)?;
         }
-        let manual = folder.join("share/man/man1");
+        let manual = directory.join("share/man/man1");
         fs::create_dir_all(&manual)?;
         run(Command::new(self.generator).arg("man").arg(&manual))?;
         // TeX has a program `weave`, too.
         fs::rename(manual.join("weave.1"), manual.join("weave-ctl.1"))?;
-        let documents = folder.join("share/doc/weave");
+        let documents = directory.join("share/doc/weave");
         for page in fs::read_dir(root().join("docs"))?
             .flatten()
             .filter(|page| page.path().is_file())
@@ -62,19 +62,23 @@ impl Sources<'_> {
             .context("weave-ctl writes no configuration file")?;
         write_file(&documents.join("config.toml"), template + "\n", 0o644)?;
         self.write_licences(&documents)?;
-        run(Command::new("chmod").args(["-R", "u=rwX,go=rX"]).arg(folder))
+        run(Command::new("chmod").args(["-R", "u=rwX,go=rX"]).arg(directory))
     }
 
-    /// Writes the licences of weave and of its parts into a folder.
-    pub fn write_licences(&self, folder: &Path) -> Result<()> {
-        write_file(&folder.join("LICENSE"), fs::read(root().join("LICENSE"))?, 0o644)?;
-        write_file(&folder.join("THIRD-PARTY-LICENSES.txt"), self.notices, 0o644)
+    /// Writes the licences of weave and of its parts into a directory.
+    pub fn write_licences(&self, directory: &Path) -> Result<()> {
+        write_file(
+            &directory.join("LICENSE"),
+            fs::read(root().join("LICENSE"))?,
+            0o644,
+        )?;
+        write_file(&directory.join("THIRD-PARTY-LICENSES.txt"), self.notices, 0o644)
     }
 }
 
-/// Writes a file with these permissions, and creates its folder.
+/// Writes a file with these permissions, and creates its directory.
 pub fn write_file(path: &Path, content: impl AsRef<[u8]>, mode: u32) -> Result<()> {
-    fs::create_dir_all(path.parent().context("the file has no folder")?)?;
+    fs::create_dir_all(path.parent().context("the file has no directory")?)?;
     fs::write(path, content).with_context(|| path.display().to_string())?;
     Ok(fs::set_permissions(path, Permissions::from_mode(mode))?)
 }

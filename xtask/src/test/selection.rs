@@ -83,21 +83,21 @@ impl Target {
     /// other targets include all files in the directory of their root file.
     fn contains(&self, text: &str) -> bool {
         match self.src_path.parent() {
-            Some(folder) if !self.is("test") || self.src_path.ends_with("main.rs") => {
-                folder_contains(folder, text)
+            Some(directory) if !self.is("test") || self.src_path.ends_with("main.rs") => {
+                directory_contains(directory, text)
             }
             _ => {
                 file_contains(&self.src_path, text)
-                    || folder_contains(&self.src_path.with_extension(""), text)
+                    || directory_contains(&self.src_path.with_extension(""), text)
             }
         }
     }
 }
 
-fn folder_contains(folder: &Path, text: &str) -> bool {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+fn directory_contains(directory: &Path, text: &str) -> bool {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries.map(|entry| entry.path()).any(|path| match path.is_dir() {
-        true => folder_contains(&path, text),
+        true => directory_contains(&path, text),
         false => file_contains(&path, text),
     })
 }

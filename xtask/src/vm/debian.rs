@@ -15,18 +15,18 @@ const MIRROR_VARIABLE: &str = "DEBIAN_MIRROR";
 /// Keys with which Debian signs its package lists.
 pub const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 
-/// Package lists and downloads in a temporary folder, which is removed with this value.
+/// Package lists and downloads in a temporary directory, which is removed with this value.
 pub struct Archive {
-    folder: PathBuf,
+    directory: PathBuf,
     arch: Arch,
 }
 
 impl Archive {
-    /// Downloads the package lists of `suites`, such as `bookworm-security`, into a new folder below `parent`.
+    /// Downloads the package lists of `suites`, such as `bookworm-security`, into a new directory below `parent`.
     pub fn open(parent: &Path, arch: Arch, suites: &[&str]) -> Result<Self> {
-        let folder = parent.join("apt");
+        let directory = parent.join("apt");
         for part in ["lists/partial", "archives/partial"] {
-            fs::create_dir_all(folder.join(part))?;
+            fs::create_dir_all(directory.join(part))?;
         }
         let mut sources = String::new();
         for suite in suites {
@@ -34,9 +34,9 @@ impl Archive {
             let options = format!("[signed-by={KEYRING} check-valid-until=no]");
             sources += &format!("deb {options} {} {suite} main\n", mirror(suite)?);
         }
-        fs::write(folder.join("sources.list"), sources)?;
-        fs::write(folder.join("status"), "")?;
-        let archive = Self { folder, arch };
+        fs::write(directory.join("sources.list"), sources)?;
+        fs::write(directory.join("status"), "")?;
+        let archive = Self { directory, arch };
         // The exit status is ignored, because one available suite is enough. If all are missing, the search for a
         // package fails later.
         archive.apt("apt-get").args(["update", "-qq"]).status()?;
@@ -44,13 +44,13 @@ impl Archive {
     }
 
     fn apt(&self, program: &str) -> Command {
-        let (folder, arch) = (self.folder.display(), self.arch);
+        let (directory, arch) = (self.directory.display(), self.arch);
         let mut command = Command::new(program);
         for option in [
-            format!("Dir::State::lists={folder}/lists"),
-            format!("Dir::Cache={folder}"),
-            format!("Dir::Cache::pkgcache={folder}/packages.bin"),
-            format!("Dir::Etc::sourcelist={folder}/sources.list"),
+            format!("Dir::State::lists={directory}/lists"),
+            format!("Dir::Cache={directory}"),
+            format!("Dir::Cache::pkgcache={directory}/packages.bin"),
+            format!("Dir::Etc::sourcelist={directory}/sources.list"),
             format!("APT::Architecture={arch}"),
             format!("APT::Architectures={arch}"),
             "Dir::Etc::sourceparts=-".to_owned(),
@@ -59,11 +59,11 @@ impl Archive {
             "Acquire::IndexTargets::deb::DEP-11::DefaultEnabled=false".to_owned(),
             "APT::Sandbox::User=root".to_owned(),
             "Debug::NoLocking=true".to_owned(),
-            format!("Dir::State::status={folder}/status"),
+            format!("Dir::State::status={directory}/status"),
         ] {
             command.arg("-o").arg(option);
         }
-        command.current_dir(self.folder.join("archives"));
+        command.current_dir(self.directory.join("archives"));
         command
     }
 
@@ -91,7 +91,7 @@ impl Archive {
     /// Downloads packages with their dependencies. Those that this host has installed are left out if `for_host`.
     pub fn download_with_dependencies(&self, packages: &[&str], for_host: bool) -> Result<()> {
         if for_host {
-            fs::copy("/var/lib/dpkg/status", self.folder.join("status"))?;
+            fs::copy("/var/lib/dpkg/status", self.directory.join("status"))?;
         }
         let options = ["install", "-qq", "--download-only", "--no-install-recommends"];
         run(self.apt("apt-get").args(options).args(packages))
@@ -99,12 +99,12 @@ impl Archive {
 
     /// Unpacks all downloaded packages, without the files that match one of tar's patterns in `excluded`.
     pub fn unpack(self, into: &Path, excluded: &[&str]) -> Result<()> {
-        // Debian has merged these folders into /usr, and packages use both names.
+        // Debian has merged these directories into /usr, and packages use both names.
         for name in ["bin", "sbin", "lib"] {
             fs::create_dir_all(into.join("usr").join(name))?;
             std::os::unix::fs::symlink(Path::new("usr").join(name), into.join(name))?;
         }
-        for entry in fs::read_dir(self.folder.join("archives"))? {
+        for entry in fs::read_dir(self.directory.join("archives"))? {
             let file = entry?.path();
             if file.extension().is_none_or(|extension| extension != "deb") {
                 continue;
@@ -124,7 +124,7 @@ impl Archive {
 
 impl Drop for Archive {
     fn drop(&mut self) {
-        let _only_disk_space = fs::remove_dir_all(&self.folder);
+        let _only_disk_space = fs::remove_dir_all(&self.directory);
     }
 }
 

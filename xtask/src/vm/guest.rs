@@ -99,9 +99,9 @@ pub struct Guest {
     pub arch: Arch,
     /// Version of the kernel, as `uname -r` prints it.
     pub release: String,
-    /// Folder with the unpacked kernel.
+    /// Directory with the unpacked kernel.
     pub(super) kernel: PathBuf,
-    /// Folder that the machine sees as `/`.
+    /// Directory that the machine sees as `/`.
     pub(super) root: PathBuf,
 }
 
@@ -136,10 +136,10 @@ impl Guest {
         }
     }
 
-    /// Writes the initial RAM disk into an empty folder, and returns its path. `variables` are shell assignments for
+    /// Writes the initial RAM disk into an empty directory, and returns its path. `variables` are shell assignments for
     /// `init.sh`.
-    pub(super) fn ram_disk(&self, folder: &Path, variables: &str) -> Result<PathBuf> {
-        let files = folder.join("files");
+    pub(super) fn ram_disk(&self, directory: &Path, variables: &str) -> Result<PathBuf> {
+        let files = directory.join("files");
         fs::create_dir_all(&files)?;
         fs::copy(self.kernel.join("bin/busybox"), files.join("busybox"))?;
         fs::write(files.join("init"), include_str!("init.sh"))?;
@@ -165,7 +165,7 @@ impl Guest {
         }
         let pack = "chmod +x init && ls | cpio --quiet -o -H newc > ../initrd";
         run(Command::new("sh").args(["-c", pack]).current_dir(&files))?;
-        Ok(folder.join("initrd"))
+        Ok(directory.join("initrd"))
     }
 
     /// Returns a command for qemu. A missing qemu is unpacked instead of installed, because Debian's package conflicts
@@ -179,18 +179,18 @@ impl Guest {
             Arch::Amd64 => "qemu-system-x86",
             Arch::Arm64 => "qemu-system-arm",
         };
-        let folder = cached(package, |to| {
+        let directory = cached(package, |to| {
             let release = host_release().with_context(|| format!("install {program}"))?;
             let archive = Archive::open(to, Arch::HOST, &[&release, &format!("{release}-security")])?;
             archive.download_with_dependencies(&[package], true)?;
             archive.unpack(to, &[])
         })?;
-        let libraries = folder.join(format!("usr/lib/{}-linux-gnu", Arch::HOST.processor()));
-        let mut command = Command::new(folder.join("usr/bin").join(program));
+        let libraries = directory.join(format!("usr/lib/{}-linux-gnu", Arch::HOST.processor()));
+        let mut command = Command::new(directory.join("usr/bin").join(program));
         command.env("QEMU_MODULE_DIR", libraries.join("qemu"));
         command.env("LD_LIBRARY_PATH", libraries);
         for firmware in ["usr/share/qemu", "usr/share/seabios"] {
-            command.arg("-L").arg(folder.join(firmware));
+            command.arg("-L").arg(directory.join(firmware));
         }
         Ok(command)
     }
@@ -211,22 +211,22 @@ pub fn unpack_open_vswitch() -> Result<()> {
     unpacked.map(drop)
 }
 
-/// Returns a folder below `target/kernels`, which `fill` fills unless an earlier call has succeeded.
+/// Returns a directory below `target/kernels`, which `fill` fills unless an earlier call has succeeded.
 fn cached(name: &str, fill: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
     let parent = target().join("kernels");
     fs::create_dir_all(&parent)?;
     let lock = File::create(parent.join(format!("{name}.lock")))?;
     lock.lock()?;
-    let (folder, partial) = (parent.join(name), parent.join(format!("{name}.partial")));
-    if !folder.exists() {
+    let (directory, partial) = (parent.join(name), parent.join(format!("{name}.partial")));
+    if !directory.exists() {
         println!("  downloading {name} from Debian, once");
         if partial.exists() {
             fs::remove_dir_all(&partial)?;
         }
         fill(&partial)?;
-        fs::rename(&partial, &folder)?;
+        fs::rename(&partial, &directory)?;
     }
-    Ok(folder.canonicalize()?)
+    Ok(directory.canonicalize()?)
 }
 
 fn release(kernel: &Path) -> Result<String> {

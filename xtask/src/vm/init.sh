@@ -1,6 +1,6 @@
 #!/busybox sh
 # First process of a virtual machine: mounts the host's files, then runs the commands that arrive at the virtio port.
-# /variables names folders of the host: ROOT, KERNEL, REPOSITORY, TARGET.
+# /variables names directories of the host: ROOT, KERNEL, REPOSITORY, TARGET.
 set -e
 /busybox mkdir -p /bin /proc /host /memory /new
 /busybox mount -t proc proc /proc

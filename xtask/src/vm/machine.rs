@@ -35,8 +35,8 @@ pub const NANOSECONDS_PER_INSTRUCTION: u128 = 2;
 pub struct Machine {
     qemu: Child,
     lines: Receiver<String>,
-    /// Folder with the RAM disk and the kernel's messages.
-    folder: PathBuf,
+    /// Directory with the RAM disk and the kernel's messages.
+    directory: PathBuf,
 }
 
 impl Machine {
@@ -102,8 +102,8 @@ impl Machine {
     fn start(guest: &Guest, processor: &[&str], cable: Option<&UnixStream>, limit: Duration) -> Result<Self> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
-        let folder = target().join(format!("machines/{}-{number}", std::process::id()));
-        let folders = [
+        let directory = target().join(format!("machines/{}-{number}", std::process::id()));
+        let directories = [
             ("ROOT", &*guest.root),
             ("KERNEL", &guest.kernel),
             ("REPOSITORY", root()),
@@ -130,9 +130,9 @@ impl Machine {
             .arg("-kernel")
             .arg(guest.image())
             .arg("-initrd")
-            .arg(guest.ram_disk(&folder, &folders.concat())?)
+            .arg(guest.ram_disk(&directory, &directories.concat())?)
             .args(["-append", &format!("console={console} {KERNEL_OPTIONS}")])
-            .args(["-serial", &format!("file:{}/console", folder.display())])
+            .args(["-serial", &format!("file:{}/console", directory.display())])
             .args([
                 "-virtfs",
                 "local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap",
@@ -153,7 +153,11 @@ impl Machine {
             let mut lines = output.split(b'\n').map_while(Result::ok);
             lines.try_for_each(|line| sender.send(String::from_utf8_lossy(&line).into_owned()))
         });
-        let mut machine = Self { qemu, lines, folder };
+        let mut machine = Self {
+            qemu,
+            lines,
+            directory,
+        };
         machine.stream("true", limit, |line| println!("{line}"))?;
         Ok(machine)
     }
@@ -165,11 +169,11 @@ impl Machine {
     /// If the machine crashes, or the script runs longer than `limit`. The machine is then useless.
     pub fn stream(&mut self, script: &str, limit: Duration, mut print: impl FnMut(&str)) -> Result<i32> {
         let input = self.qemu.stdin.as_mut().context("qemu has no input")?;
-        let (folder, script) = (quote(&root().to_string_lossy()), quote(script));
+        let (directory, script) = (quote(&root().to_string_lossy()), quote(script));
         // If qemu has ended, its output ends as well, which is reported below.
         let _ended = writeln!(
             input,
-            "cd {folder} && sh -c {script} </dev/null; echo \"{END}$?\""
+            "cd {directory} && sh -c {script} </dev/null; echo \"{END}$?\""
         );
         let start = Instant::now();
         let problem = loop {
@@ -186,7 +190,7 @@ impl Machine {
                 }
             }
         };
-        let console = fs::read(self.folder.join("console")).unwrap_or_default();
+        let console = fs::read(self.directory.join("console")).unwrap_or_default();
         let last = String::from_utf8_lossy(&console[console.len().saturating_sub(6000)..]);
         bail!("the virtual machine {problem}. Last messages of its kernel:\n{last}")
     }
@@ -207,7 +211,7 @@ impl Drop for Machine {
     fn drop(&mut self) {
         let _already_gone = self.qemu.kill();
         let _reaped = self.qemu.wait();
-        let _only_disk_space = fs::remove_dir_all(&self.folder);
+        let _only_disk_space = fs::remove_dir_all(&self.directory);
     }
 }
 

@@ -8,7 +8,7 @@ use rand::RngExt;
 use serde_json::json;
 use weave_node::Input;
 use weave_node::policy::{
-    Enforcement, Folder, PolicyInput, PolicyOutput, PortChange, PortInfo, Sender, Snapshot,
+    Directory, Enforcement, PolicyInput, PolicyOutput, PortChange, PortInfo, Sender, Snapshot,
 };
 use weave_policy::document::Document;
 use weave_types::address::{Address, Cidr};
@@ -79,11 +79,11 @@ impl World<Daemon> {
         let indexes = ports.values().map(|(ifindex, _)| *ifindex).collect();
         let scan = PortChange::Scanned(ports.values().copied().map(port).collect(), indexes);
         self.tell(node, Input::Policy(PolicyInput::Ports(scan)));
-        let folder = Folder {
+        let directory = Directory {
             files: Some(BTreeMap::new()),
-            ..Folder::default()
+            ..Directory::default()
         };
-        self.tell(node, Input::Policy(PolicyInput::Folder(folder)));
+        self.tell(node, Input::Policy(PolicyInput::Directory(directory)));
         for (id, (ifindex, _)) in ports {
             self.send_request(node, ClientRequest::Admit(id, ifindex));
         }

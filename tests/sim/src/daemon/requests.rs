@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use weave_dns::names::Filter;
 use weave_ipam::operations::ClaimOptions;
+use weave_names::names::Filter;
 use weave_node::policy::{Labelling, PolicyRequest};
 use weave_node::{Detail, Input, Reply, Request, RequestError, RequestId, Targets};
 use weave_policy::records::Endpoint;
@@ -140,7 +140,7 @@ impl World<Daemon> {
             (ClientRequest::Report, Ok(Reply::Report(_))) => {}
             (ClientRequest::Name(name, exists), Ok(_)) => {
                 let key = weave_node::names::key(
-                    &weave_dns::entry::Scope::Plain.mark(NAME_OWNER),
+                    &weave_names::entry::Scope::Plain.mark(NAME_OWNER),
                     address(node).ip(),
                     &format!("{name}.{DOMAIN}"),
                 );

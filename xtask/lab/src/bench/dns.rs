@@ -83,9 +83,9 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     println!("{machine}");
     let lab = super::paths::for_benchmark(Plan::mesh(2)).build("bench-dns")?;
     let (host, other) = (lab.host(1)?, lab.host(2)?);
-    let folder = host.data_dir();
-    fs::create_dir_all(&folder)?;
-    let resolv = folder.join("upstream.conf");
+    let directory = host.data_dir();
+    fs::create_dir_all(&directory)?;
+    let resolv = directory.join("upstream.conf");
     fs::write(&resolv, format!("nameserver {UPSTREAM}\n"))?;
     let launch = ["--docker-api=", "--resolv-conf", &path(&resolv)?];
     host.launch(&launch)?;
@@ -108,7 +108,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         "another peer answers for a new name after {} ms",
         text(propagation, 1)
     );
-    let dnsmasq = start_dnsmasq(host, arguments.names, &folder)?;
+    let dnsmasq = start_dnsmasq(host, arguments.names, &directory)?;
     let theirs = sample(dnsmasq.pid().cast_signed())?.memory;
     println!("dnsmasq: {theirs:.1} MB with the same names");
 
@@ -116,7 +116,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     for kind in kinds(arguments.names) {
         heading(kind.what);
         let _upstream = upstream(host, kind.upstream_ttl)?;
-        let queries = folder.join("questions");
+        let queries = directory.join("questions");
         let lines: String = (0..kind.count)
             .map(|i| format!("{} A\n", (kind.name)(i)))
             .collect();
@@ -210,8 +210,8 @@ fn upstream(host: &Host, ttl: u32) -> Result<Background> {
 }
 
 /// Starts dnsmasq with the same names and upstream server, and a cache for all queried names.
-fn start_dnsmasq(host: &Host, names: u32, folder: &Path) -> Result<Background> {
-    let hosts = folder.join("hosts");
+fn start_dnsmasq(host: &Host, names: u32, directory: &Path) -> Result<Background> {
+    let hosts = directory.join("hosts");
     let lines: String = (0..names)
         .map(|i| format!("{} {}\n", address(i), local(i)))
         .collect();

@@ -29,13 +29,13 @@ pub enum Rival {
 /// Downloads and unpacks the rivals, unless an earlier run has. Nothing of sid is installed. Returns their versions.
 pub fn download() -> Result<String> {
     setup::need(&[("wg", "wireguard-tools")])?;
-    let (folder, versions) = (folder(), folder().join("versions"));
+    let (directory, versions) = (directory(), directory().join("versions"));
     if !versions.exists() {
-        let _missing = fs::remove_dir_all(&folder);
-        let sid = Archive::open(&folder, Arch::HOST, &["sid"])?;
+        let _missing = fs::remove_dir_all(&directory);
+        let sid = Archive::open(&directory, Arch::HOST, &["sid"])?;
         sid.download(&["wireguard-go", "nebula"].map(str::to_owned))?;
         let mut found = Vec::new();
-        for file in fs::read_dir(folder.join("apt/archives"))?.flatten() {
+        for file in fs::read_dir(directory.join("apt/archives"))?.flatten() {
             let file = file.path().display().to_string();
             if file.ends_with(".deb") {
                 found.extend(output_of(
@@ -44,20 +44,20 @@ pub fn download() -> Result<String> {
                 ));
             }
         }
-        sid.unpack(&folder, &[])?;
+        sid.unpack(&directory, &[])?;
         found.sort();
         fs::write(&versions, found.join(" and "))?;
     }
     Ok(fs::read_to_string(versions)?)
 }
 
-fn folder() -> PathBuf {
+fn directory() -> PathBuf {
     target().join("tools/rivals")
 }
 
 /// Returns the path of a rival's program.
 pub fn program(name: &str) -> String {
-    folder().join("usr/bin").join(name).display().to_string()
+    directory().join("usr/bin").join(name).display().to_string()
 }
 
 /// Both daemons of a tunnel; killed when dropped.
@@ -130,7 +130,7 @@ struct End {
     container: Container,
     /// First three bytes of the container's subnet.
     subnet: [u8; 3],
-    /// Name of the tunnel's interface. wireguard-go names its control socket after it, in a folder that all labs share,
+    /// Name of the tunnel's interface. wireguard-go names its control socket after it, in a directory that all labs share,
     /// so the name contains this process's ID.
     device: String,
     /// Beginning of the paths of keys and settings.

@@ -26,7 +26,7 @@ pub enum ConformanceSuite {
         /// Run only the tests whose names contain this text
         #[arg(long, default_value = "")]
         focus: String,
-        /// Folder with Kubernetes, after everything was built
+        /// Directory with Kubernetes, after everything was built
         #[arg(long, hide = true)]
         built: Option<PathBuf>,
     },

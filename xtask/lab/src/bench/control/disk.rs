@@ -22,8 +22,8 @@ pub struct Disk {
 }
 
 /// Measures in the given directory, in a file whose blocks are already allocated.
-pub fn measure(folder: &Path) -> Result<Disk> {
-    let path = folder.join("fdatasync-probe");
+pub fn measure(directory: &Path) -> Result<Disk> {
+    let path = directory.join("fdatasync-probe");
     let file = File::create_new(&path)?;
     // The kernel frees the file when it is closed.
     std::fs::remove_file(&path)?;

@@ -1,0 +1,215 @@
+//! Conflicts: IPAM rings of other peers that cannot be merged with this peer's (control.md 1.8). Conflicts are
+//! recorded and reported, and do not close the connection.
+//!
+//! Topology and traffic still cross between both sides. IPAM data does not, until the cause is removed: one
+//! side was reset or adopted the other's ring (`adopt.rs`).
+
+use std::time::Duration;
+
+use tracing::{info, warn};
+use weave_mesh::channel::ChannelContext;
+use weave_types::Now;
+use weave_types::address::Range;
+use weave_types::name::PeerName;
+
+use super::allocator::Allocator;
+use super::duplicates::Duplicates;
+use super::ring::{Ring, RingError};
+
+/// Maximum number of conflicts remembered.
+pub(crate) const MAX_CONFLICTS: usize = 16;
+/// Time that a conflict outlives the connection to its peer, which may have closed the connection because of the
+/// conflict.
+const EXPIRY: Duration = Duration::from_secs(600);
+
+/// Contradictions between this peer and others.
+#[derive(Debug, Default)]
+pub(super) struct Conflicts {
+    /// Rings that cannot be merged with this peer's, the latest last.
+    pub(crate) rings: Vec<Conflict>,
+    pub(crate) duplicates: Duplicates,
+}
+
+/// Cause of a conflict.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// Different peers in the first division.
+    Seeds,
+    /// Different `--ipalloc-range`.
+    Range,
+    /// Range in use by two owners.
+    Entries,
+    /// A Weave Net peer refuses this peer's ring, although this peer can merge that peer's ring.
+    Refused,
+}
+
+/// Peer whose ring cannot be merged with this peer's.
+#[derive(Debug, Clone)]
+pub struct Conflict {
+    pub peer: PeerName,
+    /// Error text, worded as in Weave Net.
+    pub text: String,
+    pub(crate) since: Now,
+    pub(crate) kind: Kind,
+    /// Latest ring received from the peer.
+    pub(super) ring: Ring,
+    /// Number of consecutive states that showed the conflict.
+    seen: u32,
+    absent_since: Option<Now>,
+}
+
+impl Conflicts {
+    fn end(&mut self, is_over: impl FnMut(&mut Conflict) -> bool) {
+        for conflict in self.rings.extract_if(.., is_over).filter(Conflict::is_confirmed) {
+            info!("the conflict with {} is over", conflict.peer);
+        }
+    }
+}
+
+impl Conflict {
+    /// Returns advice for the administrator on the conflict.
+    #[must_use]
+    pub(crate) fn remedy(&self) -> String {
+        match self.kind {
+            Kind::Range => "both sides need the same --ipalloc-range: on the side that is to change, \
+                            'weave reset' and 'weave join'; without host keys, launch with the password and the other's range"
+                .to_owned(),
+            Kind::Seeds | Kind::Entries | Kind::Refused => {
+                "'weave doctor' tells which side is to give up its address ring, and how".to_owned()
+            }
+        }
+    }
+
+    /// Returns whether the conflict is confirmed. Two messages that cross can look like a refusal, so a
+    /// refusal must be seen twice.
+    fn is_confirmed(&self) -> bool {
+        self.kind != Kind::Refused || self.seen > 1
+    }
+}
+
+impl Allocator {
+    /// Returns the confirmed conflicts with reachable peers.
+    pub fn conflicts(&self) -> impl Iterator<Item = &Conflict> {
+        let present = |c: &&Conflict| c.is_confirmed() && c.absent_since.is_none();
+        self.conflicts.rings.iter().filter(present)
+    }
+
+    pub(super) fn in_conflict(&self, peer: PeerName) -> bool {
+        let mut rings = self.conflicts.rings.iter();
+        rings.any(|c| c.peer == peer && c.is_confirmed())
+    }
+
+    /// Records that the ring `theirs` could not be merged.
+    pub(super) fn on_conflict(
+        &mut self,
+        out: &dyn ChannelContext,
+        theirs: &Ring,
+        error: &RingError,
+        kind: Kind,
+    ) {
+        let text = self.explain(theirs, error);
+        let (us, peer) = (self.config.name, theirs.peer);
+        if peer == us {
+            return;
+        }
+        let found = self.conflicts.rings.iter().position(|c| c.peer == peer);
+        let previous = found.map(|index| self.conflicts.rings.remove(index));
+        let old = previous.as_ref().filter(|c| c.kind == kind);
+        let conflict = Conflict {
+            peer,
+            since: old.map_or(out.now(), |c| c.since),
+            kind,
+            ring: theirs.clone(),
+            seen: old.map_or(1, |c| c.seen.saturating_add(1)),
+            absent_since: None,
+            text,
+        };
+        let logged = previous.is_some_and(|c| c.is_confirmed() && c.text == conflict.text);
+        if conflict.is_confirmed() && !logged {
+            warn!(
+                "conflict with {peer}: {}. Remedy: {}",
+                conflict.text,
+                conflict.remedy()
+            );
+        }
+        if self.conflicts.rings.len() >= MAX_CONFLICTS {
+            self.conflicts.rings.remove(0);
+        }
+        self.conflicts.rings.push(conflict);
+        self.announce_addresses(out.now());
+    }
+
+    /// Ends the conflict with `peer`, whose state is compatible with this peer's ring.
+    pub(super) fn end_conflict(&mut self, peer: PeerName) {
+        self.conflicts.end(|c| c.peer == peer);
+    }
+
+    /// Ends the conflicts that a change of this peer's ring has resolved, judged by the latest ring of each
+    /// peer.
+    pub(super) fn remove_resolved_conflicts(&mut self) {
+        let (ring, space) = (&self.ring, &self.space);
+        let in_use = |range: Range| space.count_free(range) != range.size();
+        let is_resolved = |c: &mut Conflict| {
+            let merged = ring.clone().merge(&c.ring, in_use).is_ok();
+            merged && (c.kind != Kind::Refused || ring.refused_by(&c.ring).is_none())
+        };
+        self.conflicts.end(is_resolved);
+    }
+
+    /// Forgets conflicts with peers that have been unreachable for long.
+    pub(super) fn expire_conflicts(&mut self, out: &dyn ChannelContext) {
+        let now = out.now();
+        self.conflicts.rings.retain_mut(|conflict| {
+            let since = conflict.absent_since.unwrap_or(now);
+            conflict.absent_since = (!out.is_known(conflict.peer)).then_some(since);
+            conflict.absent_since.is_none() || now.saturating_sub(since) < EXPIRY
+        });
+    }
+
+    /// Returns the error text as worded in Weave Net, with nicknames (control.md 1.7).
+    fn explain(&self, theirs: &Ring, error: &RingError) -> String {
+        let peers = |names: &[PeerName]| {
+            let names = names.iter().map(|name| self.full_name(*name));
+            names.collect::<Vec<_>>().join(" ")
+        };
+        match error {
+            RingError::DifferentSeeds => {
+                let (received, ours) = (peers(&theirs.seeds), peers(&self.ring.seeds));
+                format!(
+                    "IP allocation was seeded by different peers (received: [{received}], ours: [{ours}])"
+                )
+            }
+            RingError::DifferentRange => {
+                use super::allocator::range_text;
+                let (received, ours) = (range_text(theirs.range), range_text(self.ring.range));
+                format!("Incompatible IP allocation ranges (received: {received}, ours: {ours})")
+            }
+            other => other.to_string(),
+        }
+    }
+
+    pub(super) fn report_conflicts(&self, now: Now) -> Vec<weave_api_types::IpamConflict> {
+        let rings = self.conflicts().map(|c| weave_api_types::IpamConflict {
+            peer: c.peer.to_string(),
+            nickname: self.peers.nickname(c.peer),
+            text: c.text.clone(),
+            remedy: c.remedy(),
+            ranges_differ: c.kind == Kind::Range,
+            since_seconds: now.saturating_sub(c.since).as_secs(),
+        });
+        rings.collect()
+    }
+
+    pub(super) fn report_lost(&self, now: Now) -> Vec<weave_api_types::LostAddress> {
+        let lost = self.orphans.lost.iter();
+        let lost = lost.map(|(addr, lost)| weave_api_types::LostAddress {
+            ident: lost.id.clone(),
+            address: std::net::Ipv4Addr::from(*addr).to_string(),
+            peer: lost.owner.to_string(),
+            nickname: self.peers.nickname(lost.owner),
+            their_ident: String::new(),
+            since_seconds: now.saturating_sub(lost.since).as_secs(),
+        });
+        lost.chain(self.report_duplicates(now)).collect()
+    }
+}

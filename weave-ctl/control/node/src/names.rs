@@ -1,0 +1,338 @@
+//! WeaveDNS names (control.md 2.3): their registration, the answers that follow from them, and their keys in the store. A
+//! name lasts until the user removes it, or until its container ends.
+
+pub(crate) mod remote;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use serde_json::Value;
+use weave_mesh::channel::ChannelContext;
+use weave_names::entry::{Id, Scope};
+use weave_names::gaps::Gaps;
+use weave_names::names::{ChangedAnswers, Filter, Names};
+use weave_names::zone::{Answer, Zone};
+use weave_types::Now;
+use weave_types::address::Cidr;
+use weave_types::ipv6_range::Ipv6Range;
+use weave_types::name::PeerName;
+
+use self::remote::RemoteNames;
+use crate::{ContainerLife, RequestError, Updates, is_docker_id};
+
+/// Prefix of the keys of names. The value is `true`, or `false` for a name that the user has removed.
+pub const PREFIX: &str = "name:";
+
+/// Returns the key of a name in the store: the prefix and `ADDRESS HOSTNAME CONTAINER`, with the address in hexadecimal.
+/// The container ID is that of [`Scope::mark`]; only it may contain spaces.
+#[must_use]
+pub fn key(container: &str, addr: IpAddr, hostname: &str) -> String {
+    let addr = match addr {
+        IpAddr::V4(addr) => format!("{:08x}", u32::from(addr)),
+        IpAddr::V6(addr) => format!("{:032x}", u128::from(addr)),
+    };
+    format!("{PREFIX}{addr} {hostname} {container}")
+}
+
+/// Returns the container, the address and the host name in a [`key`].
+#[must_use]
+pub fn decode(key: &str) -> Option<(&str, IpAddr, &str)> {
+    let mut parts = key.strip_prefix(PREFIX)?.splitn(3, ' ');
+    let digits = parts.next()?;
+    let addr = match digits.len() {
+        32 => Ipv6Addr::from(u128::from_str_radix(digits, 16).ok()?).into(),
+        _ => Ipv4Addr::from(u32::from_str_radix(digits, 16).ok()?).into(),
+    };
+    let hostname = parts.next()?;
+    Some((parts.next()?, addr, hostname))
+}
+
+/// Returns the IPv6 address that an address implies in the range of its peer.
+fn implied(range: Option<&Ipv6Range>, addr: Ipv4Addr) -> Option<Ipv6Addr> {
+    let cidr = Cidr {
+        addr: addr.into(),
+        prefix_len: 32,
+    };
+    range?.implied(cidr).map(|address| address.ip())
+}
+
+/// Changed answers of the DNS server.
+#[derive(Debug, Default)]
+pub struct ZoneUpdate {
+    /// Live answers, and the projects that have had the name.
+    names: Vec<(String, Vec<Answer>, Vec<Scope>)>,
+    /// Host names by address, for reverse lookups.
+    addresses: Vec<(IpAddr, Option<(String, Scope)>)>,
+    /// What the zone lacks from now on, if that has changed.
+    gaps: Option<Gaps>,
+}
+
+impl ZoneUpdate {
+    /// Writes the changes into the server's table.
+    pub fn apply(self, zone: &mut Zone) {
+        if let Some(gaps) = self.gaps {
+            zone.gaps = gaps;
+        }
+        for (name, answers, former) in self.names {
+            zone.set(&name, answers);
+            zone.set_former(&name, former);
+        }
+        for (addr, entry) in self.addresses {
+            let entry = entry.as_ref().map(|(name, scope)| (name.as_str(), scope.clone()));
+            zone.set_reverse(addr, entry);
+        }
+    }
+}
+
+/// Names of all hosts.
+pub(crate) struct NameTable {
+    names: Names,
+    own: PeerName,
+    /// IPv6 range of this host's containers.
+    ipv6: Option<Ipv6Range>,
+    /// Reachable peers, whose names answers prefer, and the names that are expected from them.
+    pub(crate) remote: RemoteNames,
+    /// IPv6 range of each peer, from which the answers in the zone were derived.
+    ipv6_ranges: BTreeMap<PeerName, Ipv6Range>,
+    /// Keys of names of Docker containers that the user removed; they are not registered automatically again.
+    removed: BTreeSet<String>,
+    /// Docker containers with names from an earlier run, which may have ended meanwhile.
+    restored: BTreeSet<String>,
+    unsaved: Updates,
+}
+
+impl NameTable {
+    pub(crate) fn new(own: PeerName, domain: &str, ipv6: Option<Ipv6Range>, remote: RemoteNames) -> Self {
+        Self {
+            names: Names::new(own, domain),
+            own,
+            ipv6,
+            remote,
+            ipv6_ranges: BTreeMap::new(),
+            removed: BTreeSet::new(),
+            restored: BTreeSet::new(),
+            unsaved: Updates::new(),
+        }
+    }
+
+    pub(crate) fn names(&self) -> &Names {
+        &self.names
+    }
+
+    pub(crate) fn channel(&mut self) -> &mut Names {
+        &mut self.names
+    }
+
+    /// Restores the saved names, which are given by their keys without the prefix.
+    pub(crate) fn restore(&mut self, out: &mut dyn ChannelContext, saved: BTreeMap<String, bool>) {
+        for (name, is_live) in saved {
+            let key = format!("{PREFIX}{name}");
+            let Some((container, addr, hostname)) = decode(&key).filter(|_| is_live) else {
+                self.removed.insert(key);
+                continue;
+            };
+            // Weave Net has saved no scope. Runtimes tell it when their containers are looked at.
+            let (owner, scope) = Scope::split(container);
+            let marked = match scope {
+                Scope::WeaveNet => Scope::Plain.mark(owner),
+                _ => scope.mark(owner),
+            };
+            if marked != container {
+                self.unsaved.insert(key.clone(), None);
+                self.unsaved
+                    .insert(self::key(&marked, addr, hostname), Some(Value::Bool(true)));
+            }
+            if let Err(error) = self.names.register(out, &marked, addr, hostname) {
+                tracing::warn!(%error, "cannot register {hostname} again");
+            }
+            self.restored
+                .extend(is_docker_id(owner).then(|| owner.to_owned()));
+        }
+        if let Some(range) = self.ipv6 {
+            // Cannot fail: the table is new, so it is not full.
+            let _ = self.names.register_range(out, range);
+        }
+        // The changes need not be saved, because the names have just come from the store.
+        self.names.take_changes();
+    }
+
+    /// Registers a name. With `unless_removed`, one that the user has removed is skipped.
+    pub(crate) fn add(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        (owner, scope): (&str, &Scope),
+        (addr, name): (IpAddr, &str),
+        unless_removed: bool,
+    ) -> Result<(), RequestError> {
+        let marked = scope.mark(owner);
+        let is_removed = |id, hostname: &str| self.removed.contains(&key(id, addr, hostname));
+        if unless_removed
+            && let Some(hostname) = self.names.qualify(name)
+            && (is_removed(owner, &hostname) || is_removed(&marked, &hostname))
+        {
+            return Ok(());
+        }
+        self.names
+            .register(out, &marked, addr, name)
+            .map_err(RequestError::bad)
+    }
+
+    /// Removes names. Those of Docker containers are marked as removed, or the next launch would register them again.
+    pub(crate) fn remove(&mut self, out: &mut dyn ChannelContext, filter: &Filter) {
+        self.collect_changes();
+        self.names.remove(out, filter);
+        for (id, _) in self.names.take_changes() {
+            let key = key(id.marked_container(), id.ip(), id.hostname());
+            let is_marked = is_docker_id(id.container());
+            self.removed.extend(is_marked.then(|| key.clone()));
+            self.unsaved.insert(key, is_marked.then_some(Value::Bool(false)));
+        }
+    }
+
+    /// Removes the names of containers that have ended.
+    pub(crate) fn on_container(&mut self, out: &mut dyn ChannelContext, life: &ContainerLife) {
+        let has_ended = |container: &str| match life {
+            ContainerLife::Died(id) => container == id,
+            ContainerLife::Running { ids, .. } => ids.iter().all(|id| id != container),
+            ContainerLife::Started(_) | ContainerLife::Destroyed(_) => false,
+        };
+        match life {
+            ContainerLife::Died(id) => self.names.remove_container(out, id),
+            ContainerLife::Running { ids, first: false } => {
+                self.names.remove_stopped_containers(out, ids, is_docker_id)
+            }
+            // Only names from an earlier run are checked against the first list. Others may be newer than the list.
+            ContainerLife::Running { first: true, .. } => {
+                let restored = std::mem::take(&mut self.restored);
+                for id in restored.iter().filter(|id| has_ended(id)) {
+                    self.names.remove_container(out, id);
+                }
+            }
+            ContainerLife::Started(_) | ContainerLife::Destroyed(_) => return,
+        }
+        let is_obsolete =
+            |key: &String| decode(key).is_none_or(|(container, ..)| has_ended(Scope::split(container).0));
+        self.unsaved
+            .extend(self.removed.extract_if(.., is_obsolete).map(|key| (key, None)));
+    }
+
+    /// Takes the AAAA records from names whose containers lack the implied IPv6 address.
+    pub(crate) fn set_container_ipv6(&mut self, out: &mut dyn ChannelContext, present: &BTreeSet<Ipv6Addr>) {
+        let lacks = |addr| implied(self.ipv6.as_ref(), addr).is_some_and(|ip| !present.contains(&ip));
+        self.names.mark_ipv4_only(out, lacks);
+    }
+
+    /// Sets the peers to which a route leads.
+    pub(crate) fn set_reachable(&mut self, out: &mut dyn ChannelContext, mut routed: BTreeSet<PeerName>) {
+        routed.remove(&self.own);
+        let new = self.remote.set_routed(out.now(), routed);
+        self.names.update_origins(&new);
+        self.names.merge_pending(out);
+    }
+
+    fn collect_changes(&mut self) {
+        for (id, is_live) in self.names.take_changes() {
+            let key = key(id.marked_container(), id.ip(), id.hostname());
+            if is_live {
+                self.removed.remove(&key);
+            }
+            self.unsaved.insert(key, is_live.then_some(Value::Bool(true)));
+        }
+    }
+
+    /// Returns the changes to save.
+    pub(crate) fn take_unsaved(&mut self) -> Updates {
+        self.collect_changes();
+        std::mem::take(&mut self.unsaved)
+    }
+
+    /// Returns the answers that have changed since the last call.
+    pub(crate) fn take_zone_update(&mut self, now: Now) -> Option<ZoneUpdate> {
+        let names = &mut self.names;
+        let unreachable = self.remote.expire(now);
+        if !unreachable.is_empty() {
+            names.update_origins(&unreachable);
+        }
+        let mut changed = names.take_changed_answers();
+        let is_remote = |peer: &PeerName| *peer != self.own;
+        for name in &changed.names {
+            let origins = names.answers(name).map(Id::origin).filter(is_remote);
+            self.remote.set_origins(now, name, origins.collect());
+        }
+        for addr in &changed.addrs {
+            let origin = names.reverse(*addr).map(Id::origin).filter(is_remote);
+            self.remote
+                .set_origins(now, &addr.to_string(), BTreeSet::from_iter(origin));
+        }
+        let gaps = self.remote.take_gaps(now);
+        if changed == ChangedAnswers::default() && gaps.is_none() {
+            return None;
+        }
+        if changed.has_ipv6_ranges() {
+            let ranges = names.ipv6_ranges();
+            let peers = ranges.keys().chain(self.ipv6_ranges.keys()).copied();
+            let differ = |peer: &PeerName| ranges.get(peer) != self.ipv6_ranges.get(peer);
+            names.update_origins(&peers.filter(differ).collect());
+            changed.names.append(&mut names.take_changed_answers().names);
+            self.ipv6_ranges = ranges;
+        }
+        let mut update = ZoneUpdate {
+            gaps,
+            ..ZoneUpdate::default()
+        };
+        for name in &changed.names {
+            let answers = names.answers(name).map(|id| {
+                let origin = id.origin();
+                let (addr, ipv6) = match id.ip() {
+                    IpAddr::V4(addr) if names.is_ipv4_only(id) => (Some(addr), None),
+                    IpAddr::V4(addr) => (Some(addr), implied(self.ipv6_ranges.get(&origin), addr)),
+                    IpAddr::V6(addr) => (None, Some(addr)),
+                };
+                let local = origin == self.own;
+                Answer {
+                    addr,
+                    ipv6,
+                    origin,
+                    local,
+                    reachable: local || self.remote.is_reachable(origin),
+                    scope: id.scope(),
+                }
+            });
+            update
+                .names
+                .push((name.to_string(), answers.collect(), names.former_projects(name)));
+        }
+        for addr in changed.addrs {
+            let hostname = names
+                .reverse(addr)
+                .map(|id| (id.hostname().to_owned(), id.scope()));
+            // This host's IPv6 range is used for all addresses: peers should have the same one, and `weave doctor`
+            // reports those that do not.
+            if let IpAddr::V4(addr) = addr
+                && let Some(implied) = implied(self.ipv6.as_ref(), addr)
+            {
+                update.addresses.push((implied.into(), hostname.clone()));
+            }
+            update.addresses.push((addr, hostname));
+        }
+        Some(update)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_can_be_decoded() {
+        let addrs = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+        for container in ["weave:extern", "netns:/run/a b", ""] {
+            for addr in addrs {
+                let key = key(container, addr, "db.weave.local.");
+                assert_eq!(decode(&key), Some((container, addr, "db.weave.local.")));
+            }
+        }
+        assert!(key("c", addrs[0], "db.").starts_with("name:7f000001 "));
+        assert_eq!(decode("name:nonsense"), None);
+    }
+}

@@ -1,0 +1,331 @@
+//! Requests: which part executes each, and what its answer waits for.
+
+use std::net::Ipv4Addr;
+
+use weave_api_types::password::PasswordChange;
+use weave_ipam::allocator::Allocator;
+use weave_ipam::operations::{IpamError, MAX_PENDING};
+use weave_ipam::takeover_channel::TakeoverMessage;
+use weave_mesh::channel::ChannelContext;
+use weave_mesh::crypto::Password;
+use weave_mesh::summary::PeerSummary;
+use weave_names::entry::Scope;
+use weave_names::names::Filter;
+use weave_types::address::{Address, Cidr};
+use weave_types::connection::ConnectionError;
+
+use super::{Node, Stage};
+use crate::addresses::Addresses;
+use crate::passwords::REVOKED;
+use crate::report::Sources;
+use crate::saving::{TargetChange, Then};
+use crate::{Output, Reply, Request, RequestError, RequestId, Save, Time};
+
+/// Time at which a request is answered.
+enum When {
+    Now(Reply),
+    /// After the allocator's changes so far are saved.
+    AddressesSaved(Result<Reply, RequestError>),
+    /// After all other changes so far are saved.
+    Updated,
+    /// A part answers.
+    Later,
+}
+
+impl Node {
+    pub(super) fn on_request(&mut self, time: Time, id: RequestId, request: Request) {
+        let when = match &mut self.stage {
+            Stage::Starting { delayed, .. } if request.waits_for_start() && delayed.len() < MAX_PENDING => {
+                return delayed.push((id, request));
+            }
+            Stage::Starting { .. } | Stage::Renamed if request.waits_for_start() => {
+                Err(RequestError::Stopping)
+            }
+            _ => self.execute(time, id, request),
+        };
+        match when {
+            Ok(When::Now(reply)) => self.out.push(Output::Answer(id, Ok(reply))),
+            Ok(When::AddressesSaved(result)) => self.held.answers.push((id, result)),
+            Ok(When::Updated) => self.saving.answer_when_updated(id),
+            Ok(When::Later) => {}
+            Err(error) => self.out.push(Output::Answer(id, Err(error))),
+        }
+    }
+
+    pub(super) fn cancel(&mut self, id: RequestId) {
+        if let Stage::Starting { delayed, .. } = &mut self.stage {
+            delayed.retain(|(other, _)| *other != id);
+        }
+        if let Some(addresses) = &mut self.gossip.parts.addresses {
+            addresses.cancel(id);
+        }
+        self.gossip.parts.policy.cancel(id);
+    }
+
+    fn execute(&mut self, time: Time, id: RequestId, request: Request) -> Result<When, RequestError> {
+        match request {
+            Request::Allocate {
+                owner,
+                subnet,
+                preferred,
+                is_container,
+                early,
+            } => self.ask_allocator(time, (id, early), |allocator, out| {
+                let subnet = subnet.unwrap_or(allocator.default_subnet());
+                allocator.allocate_preferring(out, id, &owner, (subnet, preferred), is_container);
+            }),
+            Request::Confirm { owner, cidr } => self.use_allocator(time, |allocator, _| {
+                let is_owned = allocator.has_address(&owner, cidr.addr);
+                is_owned.then_some(()).ok_or(IpamError::NotSaved)
+            }),
+            Request::Claim { owner, cidr, options } => {
+                self.ask_allocator(time, (id, false), |allocator, out| {
+                    allocator.claim(out, id, &owner, cidr, options)
+                })
+            }
+            Request::Lookup { owner, subnet } => self.use_allocator(time, |allocator, _| {
+                let lost = allocator.lookup_lost(&owner, subnet);
+                Ok([allocator.lookup(&owner, subnet), lost].concat())
+            }),
+            Request::AddressesOf(owner) => Ok(When::Now(self.addresses_of(&owner).into())),
+            Request::ReleaseOwned { owner, addr } => {
+                let owned = self.addresses_of(&owner).into_iter().map(|cidr| cidr.addr);
+                for addr in owned.filter(|owned| addr.is_none_or(|only| only == *owned)) {
+                    let when = self.release_addresses(time, &owner, Some(addr))?;
+                    if matches!(when, When::AddressesSaved(Err(_))) {
+                        return Ok(when);
+                    }
+                }
+                Ok(When::AddressesSaved(Ok(().into())))
+            }
+            Request::Owners => self.use_allocator(time, |allocator, _| Ok(allocator.owned())),
+            Request::Release { owner, addr } => self.release_addresses(time, &owner, addr),
+            Request::TakeFree(cidr) => self.use_allocator(time, |allocator, _| allocator.take_free(cidr)),
+            Request::Spare(addr, span) => {
+                self.with_addresses(time, |addresses, _| {
+                    addresses.allocator_mut().spare(time.now, addr, span)
+                })?;
+                Ok(When::Now(().into()))
+            }
+            Request::Prime => {
+                self.ask_allocator(time, (id, false), |allocator, out| allocator.prime(out, id))
+            }
+            Request::Adopt(peer) => self.ask_allocator(time, (id, false), |allocator, out| {
+                allocator.adopt(out, id, peer.as_deref())
+            }),
+            Request::Depart => self.depart(time),
+            Request::RemovePeer { peer, force } => self.remove_peer(time, id, &peer, force),
+            Request::Connect(targets) => Ok(self.queue_targets(id, TargetChange::Connect(targets))),
+            Request::Forget(peers) => Ok(self.queue_targets(id, TargetChange::Forget(peers))),
+            Request::Trust(request) => {
+                let (trust, around) = self.gossip.trust_with_surroundings(time);
+                let text = trust.execute(&around, request).map_err(RequestError::bad)?;
+                self.answer_when_saved(id, text);
+                Ok(When::Later)
+            }
+            Request::ChangePassword(_) | Request::FinishPassword { .. }
+                if self.gossip.parts.trust.locked().is_some() =>
+            {
+                Err(RequestError::bad(
+                    "this network uses host keys, and no password: 'weave revoke' excludes a host",
+                ))
+            }
+            Request::ChangePassword(new) => self.change_password(time, id, new),
+            Request::FinishPassword { force } => {
+                let (text, revoked) = self.keyring.finish(force)?;
+                revoked
+                    .into_iter()
+                    .for_each(|conn| self.close(time, conn, ConnectionError::other(REVOKED)));
+                Ok(self.save_passwords(id, text.to_owned()))
+            }
+            Request::AddName {
+                owner,
+                scope,
+                addr,
+                name,
+                unless_removed,
+            } => {
+                self.saving.check()?;
+                let scope = scope.or_else(|| {
+                    let workload = self.gossip.parts.policy.ports().workload_at(addr);
+                    workload
+                        .filter(|_| !owner.starts_with("weave:"))
+                        .map(|workload| Scope::of(&workload.namespace))
+                });
+                let scope = scope.unwrap_or_default();
+                let added = self.gossip.names(time, |names, out| {
+                    names.add(out, (&owner, &scope), (addr, &name), unless_removed)
+                });
+                added.transpose().map(|_| When::Updated)
+            }
+            Request::RemoveNames(filter) => {
+                self.saving.check()?;
+                self.gossip.names(time, |names, out| names.remove(out, &filter));
+                Ok(When::Updated)
+            }
+            Request::Names => {
+                let table = self.gossip.parts.names.iter();
+                let all = table.flat_map(|table| table.names().names());
+                let all = all.map(|(id, state)| (id.clone(), state));
+                Ok(When::Now(Reply::Names(all.collect())))
+            }
+            Request::Policy(request) => {
+                let (policy, context) = self.gossip.policy(time);
+                let reply = policy.request(&context, id, request)?;
+                Ok(reply.map_or(When::Later, When::Now))
+            }
+            Request::Save { key, value } => {
+                self.saving.update([(key, value)]);
+                Ok(When::Updated)
+            }
+            Request::Flush => {
+                self.saving.update(self.gossip.parts.policy.take_unsaved(time));
+                Ok(When::Updated)
+            }
+            Request::RetryDisk => {
+                self.saving.retry(Some(id));
+                Ok(When::Later)
+            }
+            Request::Started => Ok(When::Now(().into())),
+            Request::Report(detail) => {
+                let sources = Sources {
+                    time,
+                    config: &self.config,
+                    identity: &self.identity,
+                    paths: &self.paths,
+                    keyring: &self.keyring,
+                    unsaved: self.saving.failure(),
+                };
+                let report = sources.report(&mut self.gossip, detail);
+                Ok(When::Now(Box::new(report).into()))
+            }
+        }
+    }
+
+    fn addresses_of(&self, owner: &str) -> Vec<Cidr> {
+        let addresses = self.gossip.parts.addresses.as_ref();
+        addresses.map_or_else(Vec::new, |addresses| addresses.of(owner))
+    }
+
+    fn with_addresses<T>(
+        &mut self,
+        time: Time,
+        act: impl FnOnce(&mut Addresses, &mut dyn ChannelContext) -> T,
+    ) -> Result<T, RequestError> {
+        self.gossip
+            .addresses(time, act)
+            .ok_or_else(|| RequestError::bad("IP address allocation is disabled"))
+    }
+
+    /// Starts a request that the allocator answers. `early`: see [`Request::Allocate`].
+    fn ask_allocator(
+        &mut self,
+        time: Time,
+        (id, early): (RequestId, bool),
+        ask: impl FnOnce(&mut Allocator, &mut dyn ChannelContext),
+    ) -> Result<When, RequestError> {
+        self.with_addresses(time, |addresses, out| ask(addresses.ask(id, early), out))?;
+        Ok(When::Later)
+    }
+
+    /// Executes a request whose result is known at once, but may rest on changes that are not saved yet.
+    fn use_allocator<T: Into<Reply>>(
+        &mut self,
+        time: Time,
+        act: impl FnOnce(&mut Allocator, &mut dyn ChannelContext) -> Result<T, IpamError>,
+    ) -> Result<When, RequestError> {
+        let result = self.with_addresses(time, |addresses, out| act(addresses.allocator_mut(), out))?;
+        Ok(When::AddressesSaved(result.map(Into::into).map_err(Into::into)))
+    }
+
+    /// Releases addresses with the names at them, which must not resolve to the next owner.
+    fn release_addresses(
+        &mut self,
+        time: Time,
+        owner: &str,
+        addr: Option<Address>,
+    ) -> Result<When, RequestError> {
+        let mut released = Vec::new();
+        let when = self.use_allocator(time, |allocator, _| {
+            let owned = allocator.addresses_of(owner).to_vec();
+            match addr {
+                Some(addr) => allocator.free(owner, addr)?,
+                None => allocator.free_all(owner)?,
+            }
+            released = addr.map_or_else(|| owned.iter().map(|cidr| cidr.addr).collect(), |addr| vec![addr]);
+            Ok(())
+        });
+        for addr in released {
+            let filter = Filter {
+                container: Some(owner.to_owned()),
+                addr: Some(Ipv4Addr::from(addr).into()),
+                name: None,
+            };
+            self.gossip.names(time, |names, out| names.remove(out, &filter));
+        }
+        when
+    }
+
+    fn depart(&mut self, time: Time) -> Result<When, RequestError> {
+        // A broadcast waits while the routes change, and the daemon may have stopped by then.
+        let peer = self.identity.name;
+        let peers = self.mesh().membership(time.now).peers;
+        for other in peers.into_iter().filter(|other| *other != peer) {
+            self.gossip
+                .send_takeover(time, Some(other), &TakeoverMessage::Left { peer });
+        }
+        if self.allocator().is_none() {
+            return Ok(When::Now(().into()));
+        }
+        self.use_allocator(time, |allocator, out| match allocator.is_read_only() {
+            true => Err(IpamError::NotSaved),
+            false => {
+                allocator.depart(out);
+                Ok(())
+            }
+        })
+    }
+
+    fn remove_peer(
+        &mut self,
+        time: Time,
+        id: RequestId,
+        peer: &str,
+        force: bool,
+    ) -> Result<When, RequestError> {
+        let is_match = |known: &PeerSummary| known.nickname == peer || known.name.to_string() == peer;
+        if !self.mesh().peers().any(is_match) {
+            // Stops dialling the peer, even if it has no address space to take over.
+            self.gossip.mesh.mark_left(peer);
+        }
+        if self.allocator().is_none() {
+            return Ok(When::Now(Reply::Removed(None)));
+        }
+        self.ask_allocator(time, (id, false), |allocator, out| {
+            allocator.remove_peer(out, id, peer, force)
+        })
+    }
+
+    fn queue_targets(&mut self, id: RequestId, change: TargetChange) -> When {
+        self.saving.retarget(id, change);
+        When::Later
+    }
+
+    fn change_password(&mut self, time: Time, id: RequestId, new: Password) -> Result<When, RequestError> {
+        for conn in self.keyring.change(new)? {
+            self.prove_password(time, conn);
+        }
+        Ok(self.save_passwords(id, PasswordChange::text(self.keyring.progress().as_ref())))
+    }
+
+    /// Puts the passwords in force for new connections, and answers with `text` once they are saved.
+    fn save_passwords(&mut self, id: RequestId, text: String) -> When {
+        let Some(passwords) = self.keyring.passwords().cloned() else {
+            return When::Now(text.into());
+        };
+        self.greet();
+        self.saving
+            .start(Save::Passwords(passwords), Then::Tell(id, text));
+        When::Later
+    }
+}

@@ -1,0 +1,259 @@
+//! The mesh with the parts that gossip over it. A part can send only while the mesh lends it its channel.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use weave_ipam::allocator::{self, Allocator};
+use weave_ipam::takeover_channel::{self, TakeoverChannel, TakeoverMessage};
+use weave_mesh::ConnId;
+use weave_mesh::channel::{Channel, ChannelContext, Channels};
+use weave_mesh::core::{Input, Mesh, Output};
+use weave_mesh::message::Message;
+use weave_mesh::outgoing::has_local_state;
+use weave_names::names;
+use weave_policy::gossip as policy;
+use weave_types::name::PeerName;
+
+use crate::Time;
+use crate::addresses::Addresses;
+use crate::mailbox::{self, Mailbox};
+use crate::multicast::{self, Multicast};
+use crate::names::NameTable;
+use crate::node::distant;
+use crate::policy::{Context, Policy};
+use crate::trust::{self, Surroundings, Trust};
+
+/// Parts with a gossip channel.
+pub(crate) struct Parts {
+    /// `None` if address allocation is disabled.
+    pub(crate) addresses: Option<Addresses>,
+    /// Messages about takeovers of address space.
+    pub(crate) takeovers: TakeoverChannel,
+    /// `None` if WeaveDNS is disabled.
+    pub(crate) names: Option<NameTable>,
+    pub(crate) policy: Policy,
+    pub(crate) multicast: Multicast,
+    pub(crate) mailbox: Mailbox,
+    /// Messages of distant peers.
+    pub(crate) distant: Mailbox,
+    pub(crate) trust: Trust,
+}
+
+impl Channels for Parts {
+    fn names(&self) -> Vec<&'static str> {
+        // A host without address allocation uses the takeover channel to say that it leaves.
+        let mut names = Vec::from_iter(self.addresses.is_some().then_some(allocator::CHANNEL));
+        names.push(takeover_channel::CHANNEL);
+        names.extend(self.names.is_some().then_some(names::CHANNEL));
+        names.extend([policy::CHANNEL, multicast::CHANNEL]);
+        names.extend([mailbox::CHANNEL, distant::CHANNEL]);
+        names.extend(self.trust.is_enabled().then_some(trust::CHANNEL));
+        names
+    }
+
+    fn get(&mut self, name: &str) -> Option<&mut dyn Channel> {
+        match (name, &mut self.addresses, &mut self.names) {
+            (allocator::CHANNEL, Some(addresses), _) => Some(addresses.allocator_mut()),
+            (takeover_channel::CHANNEL, ..) => Some(&mut self.takeovers),
+            (names::CHANNEL, _, Some(names)) => Some(names.channel()),
+            (policy::CHANNEL, ..) => Some(self.policy.channel()),
+            (multicast::CHANNEL, ..) => Some(&mut self.multicast),
+            (mailbox::CHANNEL, ..) => Some(&mut self.mailbox),
+            (distant::CHANNEL, ..) => Some(&mut self.distant),
+            (trust::CHANNEL, ..) if self.trust.is_enabled() => Some(&mut self.trust),
+            _ => None,
+        }
+    }
+}
+
+/// Mesh and parts, with the mesh's outputs that the node has not handled yet.
+pub(crate) struct Gossip {
+    pub(crate) mesh: Mesh,
+    pub(crate) parts: Parts,
+    outputs: VecDeque<Output>,
+}
+
+impl Gossip {
+    pub(crate) fn new(mut mesh: Mesh, parts: Parts) -> Self {
+        mesh.register_channels(parts.names());
+        Self {
+            mesh,
+            parts,
+            outputs: VecDeque::new(),
+        }
+    }
+
+    pub(crate) fn allocator(&self) -> Option<&Allocator> {
+        self.parts.addresses.as_ref().map(Addresses::allocator)
+    }
+
+    pub(crate) fn handle(&mut self, time: Time, input: Input) {
+        self.outputs
+            .extend(self.mesh.handle(time.now, time.unix_s(), input, &mut self.parts));
+    }
+
+    /// Sends a message to a neighbour, past the channels.
+    pub(crate) fn send(&mut self, time: Time, conn: ConnId, message: Message) {
+        self.handle(time, Input::Send { conn, message });
+    }
+
+    pub(crate) fn next_output(&mut self) -> Option<Output> {
+        self.outputs.pop_front()
+    }
+
+    /// Returns the next encoded message for a connection.
+    pub(crate) fn poll_send(&mut self, time: Time, conn: ConnId) -> Option<Vec<u8>> {
+        self.mesh.poll_send(conn, time.unix_s(), &mut self.parts)
+    }
+
+    /// Returns whether a message of the peer `own` may tell of changes of the allocator.
+    pub(crate) fn tells_of_addresses(own: PeerName, body: &[u8]) -> bool {
+        [allocator::CHANNEL, takeover_channel::CHANNEL]
+            .iter()
+            .any(|channel| has_local_state(body, own, channel))
+    }
+
+    /// Lends a part its channel.
+    pub(crate) fn with<R>(
+        &mut self,
+        time: Time,
+        channel: &'static str,
+        act: impl FnOnce(&mut Parts, &mut dyn ChannelContext) -> R,
+    ) -> R {
+        let (result, outputs) =
+            self.mesh
+                .with_context(time.now, time.unix_s(), channel, &mut self.parts, act);
+        self.outputs.extend(outputs);
+        result
+    }
+
+    /// Lends the allocator its channel. Returns `None` if address allocation is disabled.
+    pub(crate) fn addresses<R>(
+        &mut self,
+        time: Time,
+        act: impl FnOnce(&mut Addresses, &mut dyn ChannelContext) -> R,
+    ) -> Option<R> {
+        self.with(time, allocator::CHANNEL, |parts, out| {
+            Some(act(parts.addresses.as_mut()?, out))
+        })
+    }
+
+    /// Same as [`Self::addresses`], for work that needs only the allocator and has no result.
+    pub(crate) fn with_allocator(
+        &mut self,
+        time: Time,
+        act: impl FnOnce(&mut Allocator, &mut dyn ChannelContext),
+    ) {
+        self.addresses(time, |addresses, out| act(addresses.allocator_mut(), out));
+    }
+
+    /// Lends the names their channel. Returns `None` if WeaveDNS is disabled.
+    pub(crate) fn names<R>(
+        &mut self,
+        time: Time,
+        act: impl FnOnce(&mut NameTable, &mut dyn ChannelContext) -> R,
+    ) -> Option<R> {
+        self.with(time, names::CHANNEL, |parts, out| {
+            Some(act(parts.names.as_mut()?, out))
+        })
+    }
+
+    /// Lends multicast its channel.
+    pub(crate) fn multicast(
+        &mut self,
+        time: Time,
+        act: impl FnOnce(&mut Multicast, &mut dyn ChannelContext),
+    ) {
+        self.with(time, multicast::CHANNEL, |parts, out| {
+            act(&mut parts.multicast, out)
+        });
+    }
+
+    /// Lends the host keys their channel.
+    pub(crate) fn trust<R>(
+        &mut self,
+        time: Time,
+        act: impl FnOnce(&mut Trust, &mut dyn ChannelContext) -> R,
+    ) -> R {
+        self.with(time, trust::CHANNEL, |parts, out| act(&mut parts.trust, out))
+    }
+
+    /// Returns the host keys, with what they may read of the other parts.
+    pub(crate) fn trust_with_surroundings(&mut self, time: Time) -> (&mut Trust, Surroundings<'_>) {
+        let (now, owners) = (time.unix_s(), self.owners());
+        let (mesh, policies) = (&self.mesh, &self.parts.policy.channel().records);
+        let around = Surroundings {
+            now,
+            mesh,
+            owners,
+            policies,
+        };
+        (&mut self.parts.trust, around)
+    }
+
+    /// Returns the peers that own address space.
+    pub(crate) fn owners(&self) -> BTreeSet<PeerName> {
+        self.allocator()
+            .map(|allocator| allocator.ring().owners())
+            .unwrap_or_default()
+    }
+
+    /// Sends a message to the mailbox of a peer, if a route leads there.
+    pub(crate) fn mail(&mut self, time: Time, to: PeerName, message: Vec<u8>) {
+        self.with(time, mailbox::CHANNEL, |_, out| drop(out.unicast(to, message)));
+    }
+
+    /// Returns network policy, with what it may read of the other parts.
+    pub(crate) fn policy(&mut self, time: Time) -> (&mut Policy, Context<'_>) {
+        let context = Context {
+            time,
+            mesh: &self.mesh,
+            allocator: self.parts.addresses.as_ref().map(Addresses::allocator),
+            names: self.parts.names.as_ref().map(NameTable::names),
+        };
+        (&mut self.parts.policy, context)
+    }
+
+    /// Sends the changed records and the receipts of network policy.
+    pub(crate) fn send_policy(&mut self, time: Time) {
+        if self.parts.policy.has_unsent() {
+            self.with(time, policy::CHANNEL, |parts, out| parts.policy.send(out));
+        }
+    }
+
+    /// Passes received takeover messages to the allocator, and sends its own.
+    pub(crate) fn relay_takeovers(&mut self, time: Time) {
+        for (from, message) in self.parts.takeovers.take_received() {
+            self.forget_departed(time, &message);
+            self.with_allocator(time, |allocator, out| {
+                allocator.on_takeover_message(out, from, message)
+            });
+        }
+        let allocator = self.parts.addresses.as_mut().map(Addresses::allocator_mut);
+        for (to, message) in allocator.map_or_else(Vec::new, Allocator::take_takeover_messages) {
+            self.send_takeover(time, to, &message);
+        }
+    }
+
+    /// Sends a takeover message to one peer, or to all.
+    pub(crate) fn send_takeover(&mut self, time: Time, to: Option<PeerName>, message: &TakeoverMessage) {
+        self.forget_departed(time, message);
+        self.with(time, takeover_channel::CHANNEL, |_, out| match to {
+            None => out.broadcast(Arc::new(message.encode())),
+            // The peer that asked may have disconnected.
+            Some(to) => drop(out.unicast(to, message.encode())),
+        });
+    }
+
+    /// Forgets a peer that has left the cluster for good, and its containers.
+    fn forget_departed(&mut self, time: Time, message: &TakeoverMessage) {
+        if let TakeoverMessage::Left { peer } = message {
+            self.mesh.mark_left(&peer.to_string());
+            self.names(time, |names, out| names.channel().mark_departed(out, *peer));
+            // With host keys, labels are not withdrawn on another host's word while their own host is there.
+            if self.parts.trust.locked().is_none() {
+                self.parts.policy.forget_host(time, *peer);
+            }
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! Password of the network, and its change without interrupting connections (see `weave_mesh::passwords`).
+
+use std::collections::BTreeMap;
+
+use weave_api_types::password::{PasswordChange, PasswordMatch};
+use weave_mesh::ConnId;
+use weave_mesh::crypto::Password;
+use weave_mesh::handshake::Dialect;
+use weave_mesh::handshake::Features;
+use weave_mesh::passwords::{Passwords, Proof, Proofs};
+use weave_mesh::roster::{PublicKey, SecretKey};
+
+use crate::RequestError;
+
+/// Reason why a connection with the previous password is closed.
+pub(crate) const REVOKED: &str = "its password is no longer accepted";
+
+/// Other end of an encrypted connection.
+struct Remote {
+    /// `NAME(NICKNAME)`.
+    label: String,
+    is_weave_net: bool,
+    proofs: Proofs,
+    /// Whether it has been sent the proof of this host's key.
+    knows_key: bool,
+}
+
+/// Passwords of this host, and what is known about those of its neighbours.
+pub(crate) struct Keyring {
+    /// Accepted passwords, none of them empty; `None` without encryption.
+    passwords: Option<Passwords>,
+    remotes: BTreeMap<ConnId, Remote>,
+}
+
+impl Keyring {
+    pub(crate) fn new(passwords: Option<Passwords>) -> Self {
+        Self {
+            passwords,
+            remotes: BTreeMap::new(),
+        }
+    }
+
+    pub(crate) fn passwords(&self) -> Option<&Passwords> {
+        self.passwords.as_ref()
+    }
+
+    /// Adds a connection. Returns `false` if its password was revoked during the handshake.
+    pub(crate) fn admit(&mut self, conn: ConnId, features: &Features, proofs: Option<Proofs>) -> bool {
+        let Some(proofs) = proofs else { return true };
+        let remote = Remote {
+            label: format!("{}({})", features.name, features.nickname),
+            is_weave_net: features.dialect() == Dialect::WeaveNet,
+            proofs,
+            knows_key: false,
+        };
+        let is_accepted = self.compare(&remote) != PasswordMatch::Different;
+        self.remotes.extend(is_accepted.then_some((conn, remote)));
+        is_accepted
+    }
+
+    pub(crate) fn remove(&mut self, conn: ConnId) {
+        self.remotes.remove(&conn);
+    }
+
+    /// Handles a neighbour's proof of its current password.
+    pub(crate) fn receive(&mut self, conn: ConnId, proof: Proof) {
+        self.remotes
+            .entry(conn)
+            .and_modify(|remote| remote.proofs.receive(proof));
+    }
+
+    /// Returns the proof of the current password for a neighbour, unless it has one already.
+    pub(crate) fn take_proof(&mut self, conn: ConnId) -> Option<Proof> {
+        let remote = self.remotes.get_mut(&conn).filter(|one| !one.is_weave_net)?;
+        remote.proofs.update(&self.passwords.as_ref()?.current)
+    }
+
+    /// Returns the proof of this host's key for a neighbour, unless it has one already.
+    pub(crate) fn take_key_proof(&mut self, conn: ConnId, key: &SecretKey) -> Option<String> {
+        let remote = self.remotes.get_mut(&conn).filter(|one| !one.is_weave_net)?;
+        (!std::mem::replace(&mut remote.knows_key, true)).then(|| remote.proofs.prove_key(key))
+    }
+
+    /// Returns the host key that a neighbour has proved.
+    pub(crate) fn proved_key(&self, conn: ConnId, proof: &str) -> Option<PublicKey> {
+        self.remotes.get(&conn)?.proofs.proved_key(proof)
+    }
+
+    fn compare(&self, remote: &Remote) -> PasswordMatch {
+        let has = |password| remote.proofs.remote_has(password);
+        match &self.passwords {
+            Some(passwords) if has(&passwords.current) => PasswordMatch::Same,
+            Some(passwords) if passwords.previous.as_ref().is_some_and(has) => PasswordMatch::Previous,
+            _ => PasswordMatch::Different,
+        }
+    }
+
+    /// Compares a neighbour's password with that of this host.
+    pub(crate) fn password_of(&self, conn: ConnId) -> Option<PasswordMatch> {
+        Some(self.compare(self.remotes.get(&conn)?))
+    }
+
+    /// Starts a change. Returns the connections that need a new proof.
+    pub(crate) fn change(&mut self, new: Password) -> Result<Vec<ConnId>, RequestError> {
+        let Some(passwords) = &mut self.passwords else {
+            return Err(RequestError::bad(
+                "this host was launched without a password: all hosts must be relaunched with one",
+            ));
+        };
+        if new.is_empty() {
+            return Err(RequestError::bad("the new password is empty"));
+        }
+        let weave_net = self.remotes.values().filter(|remote| remote.is_weave_net);
+        let weave_net: Vec<&str> = weave_net.map(|remote| remote.label.as_str()).collect();
+        if !weave_net.is_empty() {
+            return Err(RequestError::BadRequest(format!(
+                "these hosts run Weave Net, which accepts only one password and would be locked out: {}",
+                weave_net.join(", ")
+            )));
+        }
+        if new != passwords.current {
+            *passwords = passwords.change_to(new);
+            tracing::info!("the password was changed; the previous one is still accepted");
+        }
+        Ok(self.remotes.keys().copied().collect())
+    }
+
+    /// Ends a change. Returns the text for the user, and the connections to close: with `force`, those of neighbours
+    /// that still have another password.
+    pub(crate) fn finish(&mut self, force: bool) -> Result<(&'static str, Vec<ConnId>), RequestError> {
+        let Some(change) = self.progress().filter(|change| change.begun) else {
+            let text = "No change of the password is under way on this host.\n";
+            return Ok((text, Vec::new()));
+        };
+        if !force && !change.is_complete() {
+            let text = PasswordChange::text(Some(&change));
+            return Err(RequestError::BadRequest(format!(
+                "{text}'weave password finish --force' disconnects them."
+            )));
+        }
+        let differs = |conn: &ConnId| self.password_of(*conn) != Some(PasswordMatch::Same);
+        let others = self.remotes.keys().copied().filter(differs).collect();
+        self.passwords = self.passwords.as_ref().map(Passwords::finish_change);
+        tracing::info!("the previous password is no longer accepted");
+        let text = "The previous password is no longer accepted on this host.\n";
+        Ok((text, others))
+    }
+
+    /// Returns the progress of a change; `None` if none is in progress here or at a neighbour.
+    pub(crate) fn progress(&self) -> Option<PasswordChange> {
+        let labels = |wanted| {
+            let remotes = self.remotes.values().filter(|one| self.compare(one) == wanted);
+            let mut labels: Vec<String> = remotes.map(|remote| remote.label.clone()).collect();
+            labels.sort();
+            labels
+        };
+        let change = PasswordChange {
+            begun: self.passwords.as_ref()?.previous.is_some(),
+            previous: labels(PasswordMatch::Previous),
+            different: labels(PasswordMatch::Different),
+        };
+        (change.begun || !change.is_complete()).then_some(change)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use weave_mesh::crypto::SessionKey;
+    use weave_types::name::PeerName;
+
+    use super::*;
+
+    /// A handshake may begin before a password is revoked and end after it.
+    #[test]
+    fn connections_with_a_revoked_password_are_rejected() {
+        let [old, new] = ["old", "new"].map(|text| text.parse::<Password>().unwrap());
+        let features = Features {
+            name: PeerName::from_u64(2).unwrap(),
+            nickname: String::new(),
+            uid: 2,
+            conn_id: 0,
+            short_id: None,
+            trusted: false,
+            overlays: None,
+            extra: [(
+                weave_mesh::channel::FEATURE_IMPLEMENTATION.to_owned(),
+                String::new(),
+            )]
+            .into(),
+        };
+        let proofs = || Some(Proofs::new(&SessionKey::new([7; 32]), true, &old));
+        let mut keyring = Keyring::new(Some(Passwords {
+            current: old.clone(),
+            previous: None,
+        }));
+        assert!(keyring.admit(1, &features, proofs()));
+        keyring.change(new).unwrap();
+        assert!(keyring.admit(2, &features, proofs()));
+        assert!(keyring.finish(false).is_err());
+        assert_eq!(keyring.finish(true).unwrap().1, [1, 2]);
+        assert!(!keyring.admit(3, &features, proofs()));
+        assert!(Keyring::new(None).admit(4, &features, None));
+    }
+}

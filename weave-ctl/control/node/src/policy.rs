@@ -1,0 +1,615 @@
+//! Network policy: collects changes from all sources, has them enforced, and answers the requests that wait for that
+//! (control.md 6).
+
+mod events;
+mod members;
+mod ports;
+mod status;
+mod waiting;
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::Value;
+use weave_ipam::allocator::Allocator;
+use weave_ipam::operations::EXPOSE;
+use weave_mesh::channel::ChannelContext;
+use weave_mesh::core::Mesh;
+use weave_mesh::roster::Credentials;
+use weave_names::entry::Scope;
+use weave_names::names::Names;
+use weave_paths::heartbeat_timing::next_multiple;
+use weave_policy::document::Document;
+use weave_policy::gossip::{PolicyChannel, Receipts};
+use weave_policy::kubernetes::Cluster;
+use weave_policy::records::{Endpoint, Records};
+use weave_policy::world::{LocalPort, World};
+use weave_types::Now;
+use weave_types::ipv6_range::Ipv6Range;
+use weave_types::name::PeerName;
+
+pub use events::{
+    Directory, Enforcement, Labelling, PolicyInput, PolicyOutput, PolicyRequest, PolicyView, PortChange,
+    Snapshot,
+};
+use members::Members;
+use ports::Ports;
+pub use ports::{FreeSources, PortInfo, Sender};
+use waiting::Waiter;
+
+use crate::{InvalidValue, Output, Reply, RequestError, RequestId, Saved, Time, Updates};
+
+// Prefixes of keys in the store.
+const RECORD_PREFIX: &str = "policy:record:";
+const PORT_PREFIX: &str = "policy:port:";
+const OBJECT_PREFIX: &str = "policy:object:";
+/// Key that exists while [`Policy::documents_lost`] is set.
+const LOST_KEY: &str = "policy:lost";
+
+/// Reason why the rules in the kernel are left alone.
+const DOCUMENTS_LOST: &str = "the saved policies are lost, so the kernel keeps its earlier rules; connect this host to \
+                              one that has the policies, or give all of them to one 'weave policy apply'";
+
+const ONLY_KUBECTL: &str = "in Kubernetes only the API server's policies count: use 'kubectl apply'";
+
+/// Interval of the periodic tasks while anything waits for them, and otherwise.
+const TICK: Duration = Duration::from_secs(1);
+const IDLE_TICK: Duration = Duration::from_secs(5);
+/// Interval at which old records are removed, and this host's are renewed if necessary.
+const SWEEP: Duration = Duration::from_secs(3600);
+/// Maximum wait at the start for a neighbour's documents. Weave Net peers send none.
+const DOCUMENTS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum further wait of the first rules for the labels of running containers, which the rules would block.
+const LABELS_TIMEOUT: Duration = Duration::from_secs(3);
+/// Delay after a failure to enforce the policy.
+const RETRY: Duration = Duration::from_secs(10);
+
+/// Settings of network policy.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Config {
+    /// Whether policies and the labels of pods come from the API server of Kubernetes.
+    pub is_kubernetes: bool,
+    /// Whether an earlier daemon has left rules in the kernel.
+    pub is_enabled: bool,
+    /// Range of the containers' IPv6 addresses; `None` for IPv4 only.
+    pub ipv6: Option<Ipv6Range>,
+}
+
+/// State of the other parts that network policy reads.
+pub(crate) struct Context<'a> {
+    pub(crate) time: Time,
+    pub(crate) mesh: &'a Mesh,
+    pub(crate) allocator: Option<&'a Allocator>,
+    pub(crate) names: Option<&'a Names>,
+}
+
+impl Context<'_> {
+    /// Returns the peers that own address space.
+    fn owners(&self) -> BTreeSet<PeerName> {
+        let ring = self.allocator.map(Allocator::ring);
+        ring.map(|ring| ring.owners()).unwrap_or_default()
+    }
+}
+
+/// Attempt to enforce one revision of the policy.
+#[derive(Default)]
+struct Attempt {
+    revision: u64,
+    at: Now,
+    world: Arc<World>,
+    result: Enforcement,
+}
+
+/// State of network policy on one host.
+pub(crate) struct Policy {
+    own: PeerName,
+    is_kubernetes: bool,
+    channel: PolicyChannel,
+    ports: Ports,
+    cluster: Cluster,
+    members: Members,
+    host_addresses: BTreeSet<IpAddr>,
+    /// Additional source addresses of containers, with the revision for which they were found; `None` at the start.
+    sources: Option<(u64, FreeSources)>,
+    /// Policy directory; `None` until it has been read.
+    directory: Option<Directory>,
+    /// Number of the latest change.
+    revision: u64,
+    /// Latest attempt that has ended.
+    last: Attempt,
+    /// Attempt in progress, with the receipts that other hosts get after it.
+    enforcing: Option<(Attempt, Receipts)>,
+    /// Receipts to send, each with whether the rules are enforced.
+    receipts: Vec<(Receipts, bool)>,
+    /// Time at which the wait for a neighbour's documents ends; `None` while the node starts.
+    known_from: Option<Now>,
+    waiters: Vec<Waiter>,
+    /// Changes that are not queued for the disk yet. While no policy exists they wait for the next tick, so that saving
+    /// them does not slow down the attaching of containers.
+    unsaved: Updates,
+    /// Whether the kernel has rules whose documents are missing from the store.
+    documents_lost: bool,
+    /// Whether this host has left the cluster. It then publishes no containers, also not to correct their withdrawal.
+    has_left: bool,
+    /// Number of errors since the start, for the report.
+    errors: u64,
+    last_tick: Now,
+    next_sweep: Now,
+}
+
+impl Policy {
+    pub(crate) fn restore(
+        time: Time,
+        (own, uid): (PeerName, u64),
+        config: Config,
+        saved: &Saved,
+    ) -> Result<Self, InvalidValue> {
+        let lines = saved.prefixed::<String>(RECORD_PREFIX)?;
+        let mut records = Records::restore(own, time.unix_ms, lines.values().map(String::as_str));
+        records.run = uid;
+        let objects = saved.prefixed::<Value>(OBJECT_PREFIX)?;
+        let mut unsaved = Updates::new();
+        // Kubernetes needs no such flag, because no rule is written before the API server has listed its objects.
+        let documents_lost = config.is_enabled
+            && !config.is_kubernetes
+            && (saved.values.contains_key(LOST_KEY) || objects.is_empty() && !records.knows_documents());
+        unsaved.insert(LOST_KEY.to_owned(), documents_lost.then_some(Value::Bool(true)));
+        let result = Enforcement {
+            is_enabled: config.is_enabled,
+            ..Enforcement::default()
+        };
+        Ok(Self {
+            own,
+            is_kubernetes: config.is_kubernetes,
+            channel: PolicyChannel::new(records),
+            ports: Ports::restore(saved.prefixed(PORT_PREFIX)?, config.is_kubernetes),
+            cluster: Cluster::restore(objects.values().filter(|_| config.is_kubernetes)),
+            members: Members::restore(saved, config.ipv6)?,
+            host_addresses: BTreeSet::new(),
+            sources: None,
+            directory: None,
+            revision: 1,
+            last: Attempt {
+                result,
+                ..Attempt::default()
+            },
+            enforcing: None,
+            receipts: Vec::new(),
+            known_from: None,
+            waiters: Vec::new(),
+            unsaved,
+            documents_lost,
+            has_left: false,
+            errors: 0,
+            last_tick: time.now,
+            next_sweep: time.now + SWEEP,
+        })
+    }
+
+    pub(crate) fn channel(&mut self) -> &mut PolicyChannel {
+        &mut self.channel
+    }
+
+    pub(crate) fn ports(&self) -> &Ports {
+        &self.ports
+    }
+
+    pub(crate) fn topology_changed(&mut self) {
+        self.members.mark_stale();
+    }
+
+    pub(crate) fn set_host_addresses(&mut self, addresses: BTreeSet<IpAddr>) {
+        self.host_addresses = addresses;
+        self.revision += 1;
+    }
+
+    /// Follows a change of the roster. Returns whether neighbours may have records that this host lacks now.
+    pub(crate) fn set_credentials(&mut self, time: Time, credentials: Arc<Credentials>) -> bool {
+        let is_incomplete = self.channel.records.set_credentials(credentials);
+        if self.ports.is_scanned() {
+            self.publish_containers(time);
+        }
+        self.ring_changed();
+        is_incomplete
+    }
+
+    /// Notes a change of the address ring, which decides with host keys whose labels count.
+    pub(crate) fn ring_changed(&mut self) {
+        self.revision += u64::from(self.channel.records.locked().is_some());
+    }
+
+    /// Withdraws the labels of the containers of a host that has left for good.
+    pub(crate) fn forget_host(&mut self, time: Time, host: PeerName) {
+        if let Err(why) = self.channel.records.forget_host(time.unix_ms, host) {
+            tracing::warn!("{why}");
+        }
+    }
+
+    pub(crate) fn has_unsent(&self) -> bool {
+        self.channel.has_unsent() || !self.receipts.is_empty()
+    }
+
+    /// Sends changed records and receipts.
+    pub(crate) fn send(&mut self, out: &mut dyn ChannelContext) {
+        if self.channel.has_unsent() {
+            self.channel.send_changes(out);
+        }
+        for (receipts, is_enforced) in self.receipts.drain(..) {
+            receipts.send(out, is_enforced);
+        }
+    }
+
+    pub(crate) fn next_deadline(&self) -> Now {
+        let is_waited_for = self.last.revision != self.revision
+            || !self.waiters.is_empty()
+            || !self.unsaved.is_empty()
+            || self.members.is_stale();
+        next_multiple(self.last_tick, if is_waited_for { TICK } else { IDLE_TICK })
+    }
+
+    pub(crate) fn handle(&mut self, context: &Context<'_>, input: PolicyInput) {
+        match input {
+            PolicyInput::Ports(change) => self.ports.change(change),
+            PolicyInput::Directory(mut directory) => {
+                let known = self
+                    .directory
+                    .take()
+                    .map(|known| known.problems)
+                    .unwrap_or_default();
+                directory
+                    .problems
+                    .extend(directory.publish(&mut self.channel.records, context.time));
+                for problem in directory
+                    .problems
+                    .iter()
+                    .filter(|problem| !known.contains(problem))
+                {
+                    self.errors += 1;
+                    tracing::warn!("policy file refused; its earlier documents stay in force: {problem}");
+                }
+                self.directory = Some(directory);
+            }
+            PolicyInput::Cluster(update) => {
+                for problem in self.cluster.update(update) {
+                    self.errors += 1;
+                    tracing::warn!("{problem}");
+                }
+                self.channel.has_other_documents |= self.has_policies();
+                self.find_pods(context);
+            }
+            PolicyInput::Enforced(result) => {
+                if let Some((attempt, receipts)) = self.enforcing.take() {
+                    self.finish(Attempt { result, ..attempt }, receipts);
+                }
+            }
+            PolicyInput::KernelChanged => self.revision += 1,
+        }
+    }
+
+    /// Executes a request. Returns `None` if [`Self::flush`] answers it later.
+    pub(crate) fn request(
+        &mut self,
+        context: &Context<'_>,
+        id: RequestId,
+        request: PolicyRequest,
+    ) -> Result<Option<Reply>, RequestError> {
+        let (records, unix_ms, mut port) = (&mut self.channel.records, context.time.unix_ms, None);
+        match request {
+            PolicyRequest::View => return Ok(Some(Box::new(self.view(context)).into())),
+            PolicyRequest::HasSynced => return Ok(Some(self.cluster.has_synced().into())),
+            PolicyRequest::Labels(ifindex) => {
+                let endpoint = self.ports.get(ifindex).and_then(|port| port.endpoint.clone());
+                return Ok(Some(endpoint.into()));
+            }
+            PolicyRequest::IsUsedRemotely(address) => {
+                let mut others = records.remote_endpoints();
+                let is_used = others.any(|(_, other)| other.addresses.contains(&address));
+                return Ok(Some(is_used.into()));
+            }
+            PolicyRequest::Apply(_) if self.is_kubernetes => return Err(RequestError::bad(ONLY_KUBECTL)),
+            PolicyRequest::Apply(documents) => {
+                records.apply(unix_ms, documents).map_err(RequestError::bad)?;
+                self.documents_found();
+            }
+            PolicyRequest::Delete(ids) => {
+                records.delete(unix_ms, ids).map_err(RequestError::bad)?;
+                self.documents_found();
+            }
+            PolicyRequest::Leave => {
+                self.has_left = true;
+                self.publish_containers(context.time);
+            }
+            PolicyRequest::Enforced if self.documents_lost => return Err(RequestError::bad(DOCUMENTS_LOST)),
+            PolicyRequest::Enforced => {}
+            PolicyRequest::EnforceAgain if !self.last.result.is_enabled || self.is_kubernetes => {
+                return Ok(Some(Reply::Warnings(Vec::new())));
+            }
+            PolicyRequest::EnforceAgain => self.revision += 1,
+            PolicyRequest::Admit(ifindex, labelling) => {
+                self.label(context, ifindex, labelling);
+                self.find_pods(context);
+                port = Some(ifindex);
+            }
+        }
+        self.answer_when_enforced(context, id, port);
+        Ok(None)
+    }
+
+    /// Passes the changes since the last call on to the kernel, and answers requests. Returns the values to save.
+    pub(crate) fn flush(
+        &mut self,
+        context: &Context<'_>,
+        is_started: bool,
+        out: &mut Vec<Output>,
+    ) -> Updates {
+        let is_tick = self.next_deadline() <= context.time.now;
+        if is_tick {
+            self.tick(context);
+        }
+        self.collect_changes(context.time);
+        if self.documents_lost && self.channel.has_received && self.channel.records.knows_documents() {
+            self.documents_found();
+        }
+        // Names have no revision.
+        if self.ports.is_scanned()
+            && (is_tick || self.sources.as_ref().is_none_or(|(at, _)| *at != self.revision))
+        {
+            self.update_sources(context, out);
+        }
+        if self.ports.take_first_scan() && self.last.result.is_enabled {
+            out.push(Output::Policy(PolicyOutput::Adopt(Box::new(self.world(context)))));
+        }
+        if self.last.revision != self.revision
+            && self.enforcing.is_none()
+            && is_started
+            && self.knows_sources(context)
+        {
+            self.enforce(context, out);
+        }
+        self.answer_waiters(context, out);
+        match !self.unsaved.is_empty() && (is_tick || self.has_policies()) {
+            true => std::mem::take(&mut self.unsaved),
+            false => Updates::new(),
+        }
+    }
+
+    /// Returns the addresses that this host and the containers of other hosts have been given. Those of Weave Net's hosts are
+    /// known only by their names.
+    fn given_elsewhere(&self, context: &Context<'_>) -> BTreeSet<IpAddr> {
+        let mut given = self.host_addresses.clone();
+        let records = &self.channel.records;
+        for endpoint in self.members.remote_containers(context, records, |_| true) {
+            given.extend(&endpoint.addresses);
+        }
+        for (id, state) in context.names.into_iter().flat_map(Names::names) {
+            let is_of_container = id.scope() == Scope::WeaveNet && id.container() != "weave:extern";
+            if state.is_live() && (is_of_container || id.container() == EXPOSE) {
+                given.insert(id.ip());
+            }
+        }
+        given
+    }
+
+    /// Tells the kernel which additional source addresses containers may use, if that has changed.
+    fn update_sources(&mut self, context: &Context<'_>, out: &mut Vec<Output>) {
+        let free = self.ports.free_sources(|| self.given_elsewhere(context));
+        let known = self.sources.take().map(|(_, known)| known);
+        if known.as_ref() != Some(&free) {
+            // The filters of network policy check the source addresses too.
+            self.revision += u64::from(known.is_some());
+            out.push(Output::Policy(PolicyOutput::Sources(free.clone())));
+        }
+        self.sources = Some((self.revision, free));
+    }
+
+    /// Returns all changes that are not queued for the disk yet.
+    pub(crate) fn take_unsaved(&mut self, time: Time) -> Updates {
+        self.collect_changes(time);
+        std::mem::take(&mut self.unsaved)
+    }
+
+    fn tick(&mut self, context: &Context<'_>) {
+        let Time { now, unix_ms } = context.time;
+        self.last_tick = now;
+        let may_withdraw = self.channel.records.may_administer();
+        let departed = self
+            .members
+            .departed(context, &self.channel.records, self.channel.is_in_use());
+        for host in departed.into_iter().filter(|_| may_withdraw) {
+            tracing::info!(
+                "{host} has left, or runs Weave Net: the labels of its containers no longer count"
+            );
+            self.forget_host(context.time, host);
+        }
+        let has_changed = self
+            .members
+            .review(context, &mut self.channel.records, &mut self.unsaved);
+        let is_retry_due = self.last.result.first_error().is_some() && self.last.at + RETRY <= now;
+        self.revision += u64::from(has_changed || is_retry_due);
+        if self.next_sweep <= now {
+            self.next_sweep = now + SWEEP;
+            self.channel.records.expire(unix_ms);
+            self.publish_containers(context.time);
+        }
+    }
+
+    /// Lets the known documents replace the rules in the kernel again.
+    fn documents_found(&mut self) {
+        if std::mem::take(&mut self.documents_lost) {
+            self.unsaved.insert(LOST_KEY.to_owned(), None);
+            self.revision += 1;
+        }
+    }
+
+    /// Takes the changes of ports, records and Kubernetes objects, and starts a new revision if there are any.
+    fn collect_changes(&mut self, time: Time) {
+        let ports = self.ports.take_changes();
+        // Other hosts may send records in this host's name: forged ones, or those of an earlier run.
+        let is_contradicted = self.channel.take_contradicted();
+        if !ports.is_empty() || is_contradicted {
+            self.publish_containers(time);
+        }
+        let directory = self.directory.as_ref().filter(|_| is_contradicted);
+        if let Some(why) = directory.and_then(|directory| directory.publish(&mut self.channel.records, time))
+        {
+            tracing::warn!("{why}");
+        }
+        let (records, objects) = (self.channel.records.take_changes(), self.cluster.take_changes());
+        self.revision += (ports.len() + records.len() + objects.len()) as u64;
+        for (name, value) in ports {
+            self.unsaved.insert(format!("{PORT_PREFIX}{name}"), value);
+        }
+        for (key, line) in records {
+            let key = format!("{RECORD_PREFIX}{key:016x}");
+            self.unsaved.insert(key, line.map(Value::from));
+        }
+        for (name, value) in objects {
+            self.unsaved.insert(format!("{OBJECT_PREFIX}{name}"), value);
+        }
+    }
+
+    fn publish_containers(&mut self, time: Time) {
+        let endpoints = self.ports.endpoints().filter(|_| !self.has_left);
+        if let Err(why) = self.channel.records.set_endpoints(time.unix_ms, endpoints) {
+            self.errors += 1;
+            tracing::warn!("{why}");
+        }
+    }
+
+    fn label(&mut self, context: &Context<'_>, ifindex: u32, labelling: Labelling) {
+        // The latest holder of an address wins. `since` is therefore set later than that of all earlier holders, even
+        // if the clocks of their hosts are ahead. Hosts that are not present lose anyway.
+        let port = self.ports.get(ifindex);
+        let addresses = port.map(ports::Port::addresses).unwrap_or_default();
+        let earlier = self.channel.records.remote_endpoints().filter(|(host, other)| {
+            other.addresses.iter().any(|address| addresses.contains(address))
+                && context.mesh.peer(*host).is_some()
+        });
+        let since = earlier
+            .map(|(_, other)| other.since.saturating_add(1))
+            .fold(context.time.unix_ms, u64::max);
+        self.ports.label(ifindex, labelling, since);
+    }
+
+    /// Labels the ports of pods that are known by their addresses only.
+    fn find_pods(&mut self, context: &Context<'_>) {
+        let found = self.ports.unlabelled().filter_map(|(ifindex, _, labelling)| {
+            let Labelling::PodAt(addresses) = labelling else {
+                return None;
+            };
+            let mut pod = self.cluster.endpoint_with(addresses)?;
+            pod.addresses.clone_from(addresses);
+            Some((ifindex, pod))
+        });
+        for (ifindex, pod) in Vec::from_iter(found) {
+            self.label(context, ifindex, Labelling::Known(pod));
+        }
+    }
+
+    /// Returns the documents from hosts. In Kubernetes none count, because they would get round its access control.
+    fn published(&self) -> impl Iterator<Item = &Arc<Document>> {
+        let all = self.channel.records.documents();
+        all.filter(|_| !self.is_kubernetes)
+            .map(|published| published.document)
+    }
+
+    /// Returns the documents with rules, from all sources.
+    fn policies(&self) -> impl Iterator<Item = &Arc<Document>> {
+        let all = self.cluster.documents().chain(self.published());
+        all.filter(|document| document.is_policy())
+    }
+
+    fn has_policies(&self) -> bool {
+        self.policies().next().is_some()
+    }
+
+    /// Returns whether the sources have delivered documents and labels. Until then the kernel keeps the rules that it has.
+    fn knows_sources(&mut self, context: &Context<'_>) -> bool {
+        if self.directory.is_none()
+            || !self.ports.is_scanned()
+            || self.is_kubernetes && !self.cluster.is_known()
+        {
+            return false;
+        }
+        let now = context.time.now;
+        let is_alone = || context.mesh.membership(now).neighbours.is_empty();
+        let known_from = *self
+            .known_from
+            .get_or_insert_with(|| if is_alone() { now } else { now + DOCUMENTS_TIMEOUT });
+        let awaits_labels = now < known_from + LABELS_TIMEOUT
+            && !self.last.result.is_enabled
+            && self.has_policies()
+            && self.ports.iter().any(|(_, port)| port.is_unasked());
+        (self.channel.has_received || known_from <= now) && !awaits_labels
+    }
+
+    /// Returns a snapshot of everything that verdicts depend on.
+    fn world(&self, context: &Context<'_>) -> World {
+        let (cluster, records) = (&self.cluster, &self.channel.records);
+        let mut world = World::default();
+        world.host.clone_from(&self.host_addresses);
+        world.documents.extend(self.published().cloned());
+        let settled = cluster.fill(&mut world);
+        // A node tells of a new pod before the API server does. It cannot contradict the API server.
+        let counts =
+            |endpoint: &Endpoint| !settled.is_claimed_by(endpoint) && !cluster.has_addresses(endpoint);
+        for endpoint in self.members.remote_containers(context, records, counts) {
+            world.set_holder(&endpoint.addresses, cluster.holder(endpoint).as_ref());
+        }
+        for (ifindex, port) in self.ports.iter() {
+            let holder = port.endpoint.as_ref().and_then(|own| cluster.holder(own));
+            let addresses = port.addresses();
+            world.set_holder(&addresses, holder.as_ref());
+            let local = LocalPort {
+                workload: holder.map(|holder| holder.workload),
+                addresses,
+                netns_id: port.info.netns_id,
+            };
+            world.ports.insert(ifindex, local);
+        }
+        world.finish()
+    }
+
+    /// Has the current revision written to the kernel.
+    fn enforce(&mut self, context: &Context<'_>, out: &mut Vec<Output>) {
+        let mut attempt = Attempt {
+            revision: self.revision,
+            at: context.time.now,
+            ..Attempt::default()
+        };
+        let receipts = self.channel.take_receipts();
+        if self.documents_lost {
+            attempt.result.is_enabled = true;
+            attempt.result.failure = Some(DOCUMENTS_LOST.to_owned());
+        } else if self.last.result.is_enabled || self.has_policies() {
+            attempt.world = Arc::new(self.world(context));
+            out.push(Output::Policy(PolicyOutput::Enforce(Snapshot {
+                world: Arc::clone(&attempt.world),
+                ports: self.ports.iter().map(|(_, port)| port.info.clone()).collect(),
+                sources: self.sources.clone().unwrap_or_default().1,
+                is_first: !self.last.result.is_enabled,
+            })));
+            self.enforcing = Some((attempt, receipts));
+            return;
+        } else if self.last.revision == 0 {
+            out.push(Output::Policy(PolicyOutput::Unused));
+        }
+        self.finish(attempt, receipts);
+    }
+
+    fn finish(&mut self, attempt: Attempt, receipts: Receipts) {
+        let error = attempt.result.first_error();
+        if !receipts.is_empty() {
+            self.receipts.push((receipts, error.is_none()));
+        }
+        if let Some(why) = error {
+            self.errors += 1;
+            if self.last.result.first_error() != error {
+                tracing::error!("cannot enforce network policy: {why}");
+            }
+        }
+        self.last = attempt;
+    }
+}

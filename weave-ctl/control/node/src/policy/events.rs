@@ -1,0 +1,151 @@
+//! Inputs, outputs and requests of network policy.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use weave_policy::document::{Document, DocumentId};
+use weave_policy::kubernetes::Update;
+use weave_policy::records::{Endpoint, Records};
+use weave_policy::world::World;
+
+use super::{FreeSources, PortInfo};
+use crate::Time;
+
+/// Event for network policy.
+pub enum PolicyInput {
+    Ports(PortChange),
+    /// The policy directory has been read, for the first time or after a change.
+    Directory(Directory),
+    /// The API server of Kubernetes has reported a change.
+    Cluster(Update),
+    /// Result of [`PolicyOutput::Enforce`].
+    Enforced(Enforcement),
+    /// Another program has changed the rules in the kernel.
+    KernelChanged,
+}
+
+/// Change of the interfaces through which containers are attached to this host.
+#[derive(Debug, Clone)]
+pub enum PortChange {
+    /// A port is new or has changed.
+    Seen(PortInfo),
+    /// The port with this interface index has been deleted.
+    Deleted(u32),
+    /// All ports in the bridge, and the indices of all interfaces of the host.
+    Scanned(Vec<PortInfo>, Vec<u32>),
+}
+
+/// Content of the policy directory.
+#[derive(Debug, Default)]
+pub struct Directory {
+    /// Documents by file, `None` for an invalid file; `None` if the directory cannot be listed.
+    pub files: Option<BTreeMap<String, Option<Vec<Document>>>>,
+    pub problems: Vec<String>,
+    /// Error about a directory that does not exist, which is normal on a host that never had one.
+    pub missing: Option<String>,
+}
+
+impl Directory {
+    /// Publishes the differences between the directory and this host's records. Returns the error, if any.
+    pub(super) fn publish(&self, records: &mut Records, time: Time) -> Option<String> {
+        let published = records.set_directory(time.unix_ms, self.files.as_ref()?);
+        published.err().map(|error| error.to_string())
+    }
+}
+
+/// Result of an attempt to enforce the policy.
+#[derive(Debug, Default)]
+pub struct Enforcement {
+    /// Whether the kernel has rules now.
+    pub is_enabled: bool,
+    /// Reason why the rules in the kernel could not be updated.
+    pub failure: Option<String>,
+    /// Reasons why ports have no filters, by interface index.
+    pub failed_ports: BTreeMap<u32, String>,
+    /// Interface indices of the ports that are closed, because their rules do not fit into the kernel.
+    pub too_large: Vec<u32>,
+}
+
+impl Enforcement {
+    /// Returns the general failure, or else that of the first port without filters.
+    pub(super) fn first_error(&self) -> Option<&String> {
+        self.failure.as_ref().or(self.failed_ports.values().next())
+    }
+}
+
+/// Command of network policy for the kernel.
+#[derive(Debug)]
+pub enum PolicyOutput {
+    /// The rules that an earlier daemon has left stand for this state, so that a restart alone resets no connection.
+    Adopt(Box<World>),
+    /// Writes rules. [`PolicyInput::Enforced`] must follow before the next one is output.
+    Enforce(Snapshot),
+    /// The sources have been read for the first time, and have no policy.
+    Unused,
+    /// Sets the additional source addresses of the containers of this host.
+    Sources(FreeSources),
+}
+
+/// Input from which the kernel's rules are made.
+#[derive(Debug)]
+pub struct Snapshot {
+    pub world: Arc<World>,
+    pub ports: Vec<PortInfo>,
+    pub sources: FreeSources,
+    /// Whether the kernel has no rules yet.
+    pub is_first: bool,
+}
+
+/// Knowledge about the container behind a port.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Labelling {
+    /// Replaces the labels that the port has.
+    Known(Endpoint),
+    /// The port keeps the labels that it has. Without any, policies block it; the text says why.
+    Unknown(&'static str),
+    /// A port without labels belongs to the pod to which Kubernetes gives one of these addresses.
+    PodAt(Vec<IpAddr>),
+}
+
+/// Request about network policy. Unless another reply is named, it is answered with warnings once all changes so far
+/// are enforced, on this host and on the others.
+pub enum PolicyRequest {
+    Apply(Vec<Document>),
+    Delete(Vec<DocumentId>),
+    /// Labels the port with this interface index. The request fails if the container must not be attached, because its
+    /// rules cannot be enforced.
+    Admit(u32, Labelling),
+    /// Withdraws the labels of this host's containers, because the host leaves the cluster for good.
+    Leave,
+    /// Only waits.
+    Enforced,
+    /// Takes account of a change of the addresses of the bridge.
+    EnforceAgain,
+    /// Returns a [`PolicyView`].
+    View,
+    /// Returns whether the API server of Kubernetes has listed its objects since the start.
+    HasSynced,
+    /// Returns the container behind the port with this interface index.
+    Labels(u32),
+    /// Returns whether a container of another host has this address.
+    IsUsedRemotely(IpAddr),
+}
+
+impl PolicyRequest {
+    pub(crate) fn waits_for_start(&self) -> bool {
+        !matches!(self, Self::View | Self::HasSynced | Self::EnforceAgain)
+    }
+}
+
+/// Current state of network policy, for explanations.
+#[derive(Debug)]
+pub struct PolicyView {
+    pub world: World,
+    /// Documents from commands and directories, each with `FILE on HOST` or `applied on HOST`.
+    pub sources: BTreeMap<DocumentId, String>,
+    /// Documents from Kubernetes.
+    pub of_cluster: Vec<DocumentId>,
+    /// One line for each document of a policy directory that a command has overridden.
+    pub overridden: String,
+}

@@ -1,0 +1,118 @@
+//! Network policy in the report, and in explanations.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use weave_api_types::policy as report;
+use weave_policy::records::Published;
+use weave_types::name::PeerName;
+
+use super::{Context, Labelling, ONLY_KUBECTL, Policy, PolicyView};
+
+impl Policy {
+    /// Returns the report without the kernel's counters; `None` while network policy is not in use.
+    pub(crate) fn report(&self) -> Option<report::Policy> {
+        let mut problems = Vec::from_iter(
+            self.directory
+                .iter()
+                .flat_map(|directory| directory.problems.clone()),
+        );
+        let is_from_directory =
+            |published: Published<'_>| published.origin == self.own && published.file.is_some();
+        if let Some(why) = self
+            .directory
+            .as_ref()
+            .and_then(|directory| directory.missing.as_ref())
+            && self.channel.records.documents().any(is_from_directory)
+        {
+            problems.push(format!(
+                "{why}; its documents stay in force until it is back, or 'weave policy delete' withdraws them"
+            ));
+        }
+        if let count @ 1.. = self.members.dropped_documents() {
+            problems.push(format!("{count} documents of unreachable hosts were dropped for lack of room; delete those that are forged"));
+        }
+        problems.extend(self.cluster.problems());
+        if self.is_kubernetes
+            && let count @ 1.. = self.channel.records.documents().count()
+        {
+            problems.push(format!(
+                "{count} documents from 'weave policy apply' or a policy directory are ignored, because {ONLY_KUBECTL}, \
+                 and 'weave policy delete' for these"
+            ));
+        }
+        let closed = self.last.result.too_large.iter().filter_map(|ifindex| {
+            let endpoint = self.ports.get(*ifindex)?.endpoint.as_ref()?;
+            Some(report::ClosedContainer {
+                namespace: endpoint.workload.namespace.clone(),
+                name: endpoint.workload.name.clone(),
+                pod: endpoint.pod.clone(),
+            })
+        });
+        let closed = Vec::from_iter(closed);
+        for one in &closed {
+            problems.push(format!("{}/{}: {}", one.namespace, one.name, report::TOO_LARGE));
+        }
+        if self.is_kubernetes && !self.cluster.has_synced() {
+            problems.push(
+                "the API server has not listed pods and policies yet; the stored ones apply".to_owned(),
+            );
+        }
+        // An enforced policy may select containers whose labels are unknown.
+        if self.last.world.enforced_on(None).is_some() {
+            problems.extend(self.ports.unlabelled().map(|(_, name, labelling)| {
+                let why = if let Labelling::Unknown(why) = labelling { why } else { "no pod has its address" };
+                format!("traffic of the container on interface {name} is denied, because its labels are unknown: {why}")
+            }));
+        }
+        let report = report::Policy {
+            documents: self.policies().count(),
+            audited: self.policies().filter(|document| document.is_audit).count(),
+            trouble: self.last.result.first_error().cloned(),
+            problems,
+            closed,
+            errors: self.errors + self.channel.refused,
+            usage: report::PolicyUsage::default(),
+        };
+        (self.is_kubernetes || report != report::Policy::default()).then_some(report)
+    }
+
+    /// Returns the names of the containers of all hosts, by host and address.
+    pub(crate) fn container_names(&self) -> BTreeMap<(PeerName, IpAddr), &str> {
+        let ports = self.ports.iter().map(|(_, port)| port);
+        let local = ports.filter_map(|port| Some((self.own, port.addresses(), port.endpoint.as_ref()?)));
+        let remote = self.channel.records.remote_endpoints();
+        let remote = remote.map(|(host, endpoint)| (host, endpoint.addresses.clone(), endpoint));
+        let all = local.chain(remote).flat_map(|(host, addresses, endpoint)| {
+            let name = endpoint.workload.name.as_str();
+            addresses.into_iter().map(move |address| ((host, address), name))
+        });
+        all.collect()
+    }
+
+    pub(super) fn view(&self, context: &Context<'_>) -> PolicyView {
+        let source = |published: &Published<'_>| {
+            let host = context.mesh.peer(published.origin);
+            let host = host.map_or_else(|| published.origin.to_string(), |peer| peer.nickname.clone());
+            format!("{} on {host}", published.file.unwrap_or("applied"))
+        };
+        let note = |file: Published<'_>| {
+            let (id, source) = (&file.document.id, source(&file));
+            format!(
+                "Note: a command has overridden {id} in {source}; change or apply that file to put it back in force.\n"
+            )
+        };
+        let records = &self.channel.records;
+        let mut world = self.world(context);
+        self.cluster.add_services(&mut world);
+        PolicyView {
+            world,
+            sources: records
+                .documents()
+                .map(|published| (published.document.id.clone(), source(&published)))
+                .collect(),
+            of_cluster: self.cluster.documents().map(|one| one.id.clone()).collect(),
+            overridden: records.overridden_files().map(note).collect(),
+        }
+    }
+}

@@ -1,0 +1,353 @@
+//! The node's part of the report. The daemon adds what only the kernel and its other parts know.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::{Duration, UNIX_EPOCH};
+
+use serde_json::{Value, json};
+use weave_api_types::{Attempt, Connection, FastDatapath, Process, Remote, Report, Router, State};
+use weave_ipam::allocator::CHANNEL;
+use weave_mesh::ConnId;
+use weave_mesh::channel_traffic::ChannelTraffic;
+use weave_mesh::core::Mesh;
+use weave_mesh::events::Sent;
+use weave_mesh::gossip::TOPOLOGY;
+use weave_mesh::handshake::{CLASSIC, KEYS};
+use weave_mesh::status::{ConnectionStatus, Retry};
+use weave_names::entry::{Id, State as NameState};
+use weave_paths::sleeve::SLEEVE;
+use weave_paths::switch::FASTDP;
+use weave_paths::{PathStatus, Paths};
+use weave_types::fallback::Fallback;
+use weave_types::name::{PeerName, ShortId};
+
+use crate::parts::Gossip;
+use crate::passwords::Keyring;
+use crate::{Config, PeerIdentity, Time};
+
+/// Level of detail of a report.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Detail {
+    /// Complete report.
+    All,
+    /// Data for the metrics only. Leaves out the large parts: connections of other peers, routes, MAC addresses and
+    /// names. These grow with the square of the number of peers, or with the number of containers in the cluster.
+    Metrics,
+}
+
+/// Report of a node, with the keys by which the daemon finds the rest.
+#[derive(Debug, Clone)]
+pub struct NodeReport {
+    pub report: Report,
+    pub detail: Detail,
+    /// Path of each entry of the report's connections, if it has one.
+    pub paths: Vec<Option<ReportedPath>>,
+    /// Peers by short ID.
+    pub short_ids: BTreeMap<u32, PeerName>,
+    /// Names of this host's containers, by the interface index of their port.
+    pub ports: BTreeMap<u32, String>,
+    /// Names of the containers of all hosts, by address; empty for [`Detail::Metrics`].
+    pub holders: BTreeMap<IpAddr, String>,
+}
+
+/// Keys of a neighbour in the data path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReportedPath {
+    pub conn: ConnId,
+    /// Short ID, if the connection tries the fast path.
+    pub fast_path: Option<ShortId>,
+}
+
+/// Parts of the node besides those that gossip.
+pub(crate) struct Sources<'a> {
+    pub(crate) time: Time,
+    pub(crate) config: &'a Config,
+    pub(crate) identity: &'a PeerIdentity,
+    pub(crate) paths: &'a Paths,
+    pub(crate) keyring: &'a Keyring,
+    /// Reason why nothing can be saved.
+    pub(crate) unsaved: Option<&'a str>,
+}
+
+impl Sources<'_> {
+    pub(crate) fn report(&self, gossip: &mut Gossip, detail: Detail) -> NodeReport {
+        let ipv6_prefix = self.config.ipv6.map(|range| range.prefix().to_string());
+        let ipam = gossip.addresses(self.time, |addresses, out| addresses.allocator().report(out));
+        let (trust, around) = gossip.trust_with_surroundings(self.time);
+        let (network, ours) = (trust.report(&around, detail), trust.credentials().cloned());
+        let trees = (detail == Detail::All).then(|| gossip.mesh.broadcast_routes());
+        let trees = trees.unwrap_or_default().into_iter();
+        let broadcast_routes = trees.map(|(source, tree)| weave_api_types::BroadcastRoute {
+            source: source.to_string(),
+            via: tree.to.iter().map(ToString::to_string).collect(),
+        });
+        let (mesh, mtu) = (&gossip.mesh, self.paths.mtu());
+        let statuses = mesh.connections_status(self.time.now).into_iter();
+        let (connections, paths) = statuses.map(|status| self.connection(gossip, status)).unzip();
+        let waits_for_ring = gossip.allocator().is_some_and(|allocator| !allocator.has_ring());
+        let is_data_lost = self.identity.had_ring && self.identity.renamed.is_none() && waits_for_ring;
+        let is_locked = ours.as_ref().is_some_and(|ours| ours.is_locked());
+        let report = Report {
+            ready: true,
+            version: weave_types::VERSION.to_owned(),
+            router: Router {
+                protocol_min_version: if is_locked { KEYS } else { CLASSIC },
+                protocol_max_version: if ours.is_some() { KEYS } else { CLASSIC },
+                connections,
+                broadcast_routes: broadcast_routes.collect(),
+                ..self.router(mesh, detail)
+            },
+            network,
+            ipam: ipam.map(|ipam| weave_api_types::Ipam { ipv6_prefix, ..ipam }),
+            dns: self.dns(gossip, detail),
+            policy: gossip.parts.policy.report(),
+            gossip: Some(traffic(gossip)),
+            fast_datapath: Some(FastDatapath {
+                is_disabled: self.config.paths.no_fastdp == Some(Fallback::Disabled),
+                mtu: weave_api_types::Overlay {
+                    bytes: mtu.bytes(),
+                    reason: mtu.reason().to_owned(),
+                },
+                ..FastDatapath::default()
+            }),
+            process: Some(Process {
+                unsaved: self.unsaved.map(str::to_owned),
+                connection_limit: self.config.conn_limit as u64,
+                is_data_lost,
+                trouble: Vec::from_iter(is_data_lost.then(|| weave_api_types::waiting::DATA_LOST.to_owned())),
+                ..Process::default()
+            }),
+            ..Report::default()
+        };
+        let short_ids = mesh
+            .peers()
+            .filter_map(|peer| Some((mesh.short_id_of(peer.name)?.get().into(), peer.name)));
+        let holders = (detail == Detail::All).then(|| gossip.parts.policy.container_names());
+        let holders = holders.into_iter().flatten();
+        let holders = holders.map(|((_, address), name)| (address, name.to_owned()));
+        NodeReport {
+            report,
+            detail,
+            ports: gossip.parts.policy.ports().names(),
+            holders: holders.collect(),
+            paths,
+            short_ids: short_ids.collect(),
+        }
+    }
+
+    fn router(&self, mesh: &Mesh, detail: Detail) -> Router {
+        let (all, now) = (detail == Detail::All, self.time.now);
+        let nickname = |name| mesh.peer(name).map_or("", |peer| &peer.nickname).to_owned();
+        let connection = |c: &weave_mesh::summary::ConnectionSummary| weave_api_types::PeerConnection {
+            name: c.name.to_string(),
+            nick_name: nickname(c.name),
+            address: c.remote_addr.clone(),
+            outbound: c.outbound,
+            established: c.established,
+        };
+        let peers = mesh.peers().map(|peer| weave_api_types::Peer {
+            name: peer.name.to_string(),
+            nick_name: peer.nickname.clone(),
+            uid: peer.uid,
+            short_id: peer.short_id.map_or(0, ShortId::get),
+            version: peer.version,
+            connections: Vec::from_iter(peer.connections.iter().take_while(|_| all).map(connection)),
+        });
+        let routes = mesh.unicast_routes().take_while(|_| all);
+        let unicast_routes = routes.map(|(dest, via)| weave_api_types::UnicastRoute {
+            dest: dest.to_string(),
+            via: via.map_or_else(|| "00:00:00:00:00:00".to_owned(), |via| via.to_string()),
+        });
+        let distant = |(peer, via): (PeerName, Option<PeerName>)| {
+            let via = via.filter(|_| mesh.connection_to(peer).is_none())?;
+            let status = self.paths.distant_status(now, peer);
+            Some(weave_api_types::DistantPeer {
+                name: peer.to_string(),
+                nick_name: nickname(peer),
+                relay: nickname(via),
+                address: status.direct.ok(),
+                reason: status.direct.err().map(str::to_owned),
+                is_end_to_end: self.paths.is_end_to_end(),
+                mtu: status.mtu,
+            })
+        };
+        let collisions = mesh.collisions(now).map(|collision| weave_api_types::Collision {
+            name: self.identity.name.to_string(),
+            nick_name: collision.nickname.clone(),
+            address: collision.address.map(|a| a.to_string()).unwrap_or_default(),
+            seconds_ago: now.saturating_sub(collision.last).as_secs(),
+            outcome: collision.outcome.to_string(),
+            resolves_itself: collision.outcome.resolves_itself(),
+        });
+        let overlays = self.config.paths.overlays().into_iter();
+        let diagnostics = overlays.map(|overlay| match overlay {
+            FASTDP => (FASTDP.to_owned(), json!({ "Vports": null, "Flows": null })),
+            _ => (SLEEVE.to_owned(), Value::Null),
+        });
+        Router {
+            protocol: "weave".to_owned(),
+            encryption: self.config.paths.is_encrypted,
+            password_change: self.keyring.progress(),
+            peer_discovery: self.config.discovery,
+            name: self.identity.name.to_string(),
+            nick_name: nickname(self.identity.name),
+            port: self.config.paths.port,
+            peers: peers.collect(),
+            unicast_routes: unicast_routes.collect(),
+            termination_count: mesh.termination_count(),
+            targets: mesh.targets().map(str::to_owned).collect(),
+            unresolved: mesh
+                .unresolved()
+                .map(|(target, error)| (target.to_owned(), error.map(str::to_owned)))
+                .collect(),
+            overlay_diagnostics: diagnostics.collect(),
+            distant_peers: mesh.unicast_routes().filter_map(distant).collect(),
+            translated_addresses: self.paths.translated_addresses().into_iter().collect(),
+            renamed: self.identity.renamed.clone(),
+            collisions: collisions.collect(),
+            ..Router::default()
+        }
+    }
+
+    fn connection(&self, gossip: &Gossip, status: ConnectionStatus) -> (Connection, Option<ReportedPath>) {
+        let path = status.conn.and_then(|conn| self.paths.status(conn));
+        let wait = match status.retry {
+            Some(Retry::In(wait)) => Some(wait),
+            _ => None,
+        };
+        let error = status.error.as_ref().map(ToString::to_string).unwrap_or_default();
+        let info = match (status.state, &status.remote) {
+            (State::Established | State::Pending, Some((name, nickname))) => {
+                let (sealed, overlay) = path.as_ref().map_or((None, "none"), |p| (p.sealed, p.name));
+                Connection::peer_info(sealed, overlay, &format!("{name}({nickname})"))
+            }
+            (State::Failed, _) => Connection::failed_info(
+                &error,
+                wait.map(|wait| UNIX_EPOCH + Duration::from_millis(self.time.unix_ms) + wait),
+            ),
+            (State::Retrying, _) => error,
+            _ => String::new(),
+        };
+        let mut connection = Connection {
+            address: status.address.to_string(),
+            outbound: status.outbound,
+            state: status.state,
+            info,
+            attrs: None,
+            remote: None,
+            attempt: status.error.map(|error| Attempt {
+                error: error.to_string(),
+                code: error.kind,
+                retry_seconds: wait.map(|wait| wait.as_secs()),
+            }),
+        };
+        let (Some(conn), Some((name, nickname)), Some(path)) = (status.conn, status.remote, path) else {
+            return (connection, None);
+        };
+        // Weave Net closes a connection after an address allocation conflict, so users look for the conflict here.
+        let conflict = gossip
+            .allocator()
+            .and_then(|allocator| allocator.conflicts().find(|conflict| conflict.peer == name));
+        let failure = path
+            .failure
+            .as_ref()
+            .map(|why| format!("no overlay works: {why}"));
+        if failure.is_some() {
+            connection.state = State::Pending;
+        }
+        let mut reason = failure.or_else(|| path.detour.clone());
+        if reason.is_none() && path.name != FASTDP {
+            reason = path.fallback.as_ref().map(ToString::to_string);
+        }
+        let way = |is_direct| if is_direct { "direct" } else { "stack" };
+        let password = self.keyring.password_of(conn);
+        let attrs = [
+            ("name", json!(path.name)),
+            ("mtu", json!(path.mtu)),
+            ("narrow", json!(path.narrow)),
+            ("encrypted", json!(path.sealed.filter(|sealed| *sealed))),
+            ("reason", json!(reason)),
+            ("way", json!(path.is_direct.map(way))),
+            ("password", json!(password.and_then(|how| how.as_str()))),
+            ("conflict", json!(conflict.map(|conflict| &conflict.text))),
+        ];
+        let attrs = attrs.into_iter().filter(|(_, value)| !value.is_null());
+        connection.attrs = Some(attrs.map(|(key, value)| (key.to_owned(), value)).collect());
+        let fast_path = gossip.mesh.short_id_of(name).filter(|_| path.has_fast_path);
+        connection.remote = Some(self.remote(name, nickname, path));
+        (connection, Some(ReportedPath { conn, fast_path }))
+    }
+
+    fn remote(&self, name: PeerName, nick_name: String, path: PathStatus) -> Remote {
+        Remote {
+            name: name.to_string(),
+            nick_name,
+            implementation: path.implementation,
+            mtu: path.remote_mtu,
+            ipv6_prefix: path.ipv6_prefix,
+            path_mtu: path.path_mtu,
+            overlay: path.overlay.map_or("none", |_| path.name).to_owned(),
+            overlay_seconds: self.time.now.saturating_sub(path.since).as_secs(),
+            is_over_tcp: path.is_over_tcp,
+            needs_daemon: path.needs_daemon,
+            fallback: path.fallback,
+            failure: path.failure,
+            ..Remote::default()
+        }
+    }
+
+    fn dns(&self, gossip: &Gossip, detail: Detail) -> Option<weave_api_types::Dns> {
+        let names = gossip.parts.names.as_ref()?.names();
+        let mut dns = weave_api_types::Dns {
+            domain: names.domain().to_owned(),
+            ..weave_api_types::Dns::default()
+        };
+        if detail == Detail::Metrics {
+            let ours =
+                |(id, state): &(&Id, NameState)| id.origin() == self.identity.name && state.tombstone == 0;
+            dns.own_live = Some(names.names().filter(ours).count());
+            return Some(dns);
+        }
+        let containers = gossip.parts.policy.container_names();
+        for (id, state) in names.names() {
+            let container = containers.get(&(id.origin(), id.ip()));
+            dns.entries.push(weave_api_types::DnsEntry {
+                hostname: id.hostname().to_owned(),
+                origin: id.origin().to_string(),
+                container_id: id.container().to_owned(),
+                container_name: container.map(|name| (*name).to_owned()),
+                namespace: id.scope().project().map(str::to_owned),
+                address: id.ip().to_string(),
+                version: state.version,
+                tombstone: state.tombstone,
+            });
+        }
+        Some(dns)
+    }
+}
+
+/// Returns the counters of gossip.
+fn traffic(gossip: &Gossip) -> weave_api_types::Gossip {
+    let volume = |sent: Sent| weave_api_types::Volume {
+        messages: sent.messages,
+        bytes: sent.bytes,
+    };
+    let refused = gossip.mesh.counters();
+    let channel = |(name, traffic): (&'static str, &ChannelTraffic)| {
+        let sent = traffic.sent().map(|(kind, sent)| (kind.to_owned(), volume(sent)));
+        let channel = weave_api_types::Channel {
+            sent: sent.into(),
+            received: volume(traffic.received),
+            skipped: match (name, gossip.allocator()) {
+                (TOPOLOGY, _) => refused.topology_messages_skipped,
+                (CHANNEL, Some(allocator)) => allocator.messages_skipped(),
+                _ => 0,
+            },
+        };
+        (name.to_owned(), channel)
+    };
+    weave_api_types::Gossip {
+        channels: gossip.mesh.gossip_traffic().map(channel).collect(),
+        refused: refused.named().map(|(why, n)| (why.to_owned(), n)).into(),
+    }
+}

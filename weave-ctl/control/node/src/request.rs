@@ -1,0 +1,238 @@
+//! Requests of clients, and their answers.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use serde_json::Value;
+use weave_ipam::adopt::Adopted;
+pub use weave_ipam::operations::RequestId;
+use weave_ipam::operations::{ClaimOptions, IpamError};
+use weave_mesh::crypto::Password;
+use weave_mesh::targets::ResolvedPeer;
+use weave_names::entry::{Id, Scope, State};
+use weave_names::names::Filter;
+use weave_policy::records::Endpoint;
+use weave_types::address::{Address, Cidr};
+
+use crate::policy::{PolicyRequest, PolicyView};
+use crate::{Detail, NodeReport, TrustRequest};
+
+/// Request to a node. The answer is [`Reply::Done`] unless another is named, and follows once its changes are saved.
+pub enum Request {
+    /// Allocates an address, in the default subnet for `None`: [`Reply::Address`]. The addresses of a container are
+    /// released when it ends. With `early` the answer does not wait for the disk; [`Request::Confirm`] does.
+    Allocate {
+        owner: String,
+        subnet: Option<Cidr>,
+        /// Address to take if it is free.
+        preferred: Option<Address>,
+        is_container: bool,
+        early: bool,
+    },
+    /// Waits until an address that was allocated early is saved.
+    Confirm {
+        owner: String,
+        cidr: Cidr,
+    },
+    /// Records an address that the client has chosen.
+    Claim {
+        owner: String,
+        cidr: Cidr,
+        options: ClaimOptions,
+    },
+    /// Returns the addresses of an owner, in the default subnet for `None`: [`Reply::Addresses`].
+    Lookup {
+        owner: String,
+        subnet: Option<Cidr>,
+    },
+    /// Returns the addresses of an owner in all subnets, also unsaved ones; none without address allocation:
+    /// [`Reply::Addresses`].
+    AddressesOf(String),
+    /// Returns all owners: [`Reply::Owners`].
+    Owners,
+    /// Releases one address of an owner, or all, with the names at them.
+    Release {
+        owner: String,
+        addr: Option<Address>,
+    },
+    /// Same as [`Request::Release`], but succeeds if there is nothing to release.
+    ReleaseOwned {
+        owner: String,
+        addr: Option<Address>,
+    },
+    /// Takes an address for no owner, if it is free in this host's space: [`Reply::Flag`].
+    TakeFree(Cidr),
+    /// Keeps an address from other containers for a time after its release, unless no other one is free.
+    Spare(Address, Duration),
+    /// Waits until the address ring exists.
+    Prime,
+    /// Joins the address ring of a peer with another ring: [`Reply::Adopted`].
+    Adopt(Option<String>),
+    /// Gives all address space to another peer.
+    Depart,
+    /// Takes over the address space of a peer that has left: [`Reply::Removed`].
+    RemovePeer {
+        peer: String,
+        force: bool,
+    },
+    /// Adds peers to dial.
+    Connect(Targets),
+    /// Stops dialling peers, given as the user wrote them.
+    Forget(Vec<String>),
+    /// Starts a change of the password: [`Reply::Text`] about the hosts that still have to be changed.
+    ChangePassword(Password),
+    /// Stops accepting the previous password: [`Reply::Text`]. `force`: also if neighbours still use it.
+    FinishPassword {
+        force: bool,
+    },
+    /// Command about host keys: [`Reply::Text`].
+    Trust(TrustRequest),
+    /// Registers a DNS name. With `unless_removed`, a name that the user has removed is skipped.
+    AddName {
+        owner: String,
+        /// `None` for that of the container at the address.
+        scope: Option<Scope>,
+        addr: IpAddr,
+        name: String,
+        unless_removed: bool,
+    },
+    RemoveNames(Filter),
+    /// Returns the DNS names of all hosts: [`Reply::Names`].
+    Names,
+    Policy(PolicyRequest),
+    /// Saves a value of another part of the daemon together with the node's own; `None` removes the key.
+    Save {
+        key: String,
+        value: Option<Value>,
+    },
+    /// Waits until names, policies and other values are saved.
+    Flush,
+    /// Tries again to save, after a failure of the disk.
+    RetryDisk,
+    /// Waits until the start is complete.
+    Started,
+    /// Returns [`Reply::Report`].
+    Report(Detail),
+}
+
+impl Request {
+    /// Returns whether the answer depends on the peers and the attached containers, which a starting node lacks.
+    pub(crate) fn waits_for_start(&self) -> bool {
+        match self {
+            Self::Policy(request) => request.waits_for_start(),
+            Self::Connect(_) | Self::Forget(_) | Self::Flush | Self::RetryDisk | Self::Report(_) => false,
+            _ => true,
+        }
+    }
+}
+
+/// Peers to dial.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Targets {
+    /// Peers that were given as addresses.
+    pub known: Vec<ResolvedPeer>,
+    /// Peers whose host names have to be looked up.
+    pub names: Vec<String>,
+    /// Whether all earlier targets are forgotten.
+    pub replace: bool,
+}
+
+impl Targets {
+    /// Returns the peers as the user wrote them.
+    pub fn texts(&self) -> impl Iterator<Item = &String> {
+        self.known.iter().map(|peer| &peer.text).chain(&self.names)
+    }
+}
+
+/// Failed request. The HTTP interface sends the text as the body of its response.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RequestError {
+    /// The request is invalid, or not possible in this state.
+    #[error("{0}")]
+    BadRequest(String),
+    /// The host has refused the change.
+    #[error("{0}")]
+    Internal(String),
+    /// The change could not be written to disk.
+    #[error("{0}")]
+    NotSaved(String),
+    /// The container has ended meanwhile (control.md 1.10).
+    #[error("cancelled")]
+    Cancelled,
+    #[error("weave is stopping")]
+    Stopping,
+}
+
+impl RequestError {
+    /// Returns [`Self::BadRequest`] with the text of an error.
+    pub fn bad(error: impl std::fmt::Display) -> Self {
+        Self::BadRequest(error.to_string())
+    }
+
+    /// Returns [`Self::Internal`] with the text of an error.
+    pub fn internal(error: impl std::fmt::Display) -> Self {
+        Self::Internal(error.to_string())
+    }
+}
+
+impl From<IpamError> for RequestError {
+    fn from(error: IpamError) -> Self {
+        match error {
+            IpamError::NotSaved => Self::NotSaved(error.to_string()),
+            error => Self::bad(error),
+        }
+    }
+}
+
+/// Answer with the request that it belongs to.
+pub(crate) type Answer = (RequestId, Result<Reply, RequestError>);
+
+/// Defines [`Reply`], with conversions from and to the value of each variant.
+macro_rules! replies {
+    ($($(#[$doc:meta])* $variant:ident($value:ty),)*) => {
+        /// Result of a [`Request`].
+        pub enum Reply {
+            $($(#[$doc])* $variant($value),)*
+        }
+
+        $(
+            impl From<$value> for Reply {
+                fn from(value: $value) -> Self {
+                    Self::$variant(value)
+                }
+            }
+
+            impl TryFrom<Reply> for $value {
+                type Error = RequestError;
+
+                fn try_from(reply: Reply) -> Result<Self, RequestError> {
+                    match reply {
+                        Reply::$variant(value) => Ok(value),
+                        _ => Err(RequestError::internal(concat!("the reply is not ", stringify!($variant)))),
+                    }
+                }
+            }
+        )*
+    };
+}
+
+replies! {
+    Done(()),
+    Address(Cidr),
+    Addresses(Vec<Cidr>),
+    /// Owners with their addresses.
+    Owners(Vec<(String, Vec<Cidr>)>),
+    Adopted(Adopted),
+    /// Number of addresses that were taken over; `None` without address allocation.
+    Removed(Option<u32>),
+    /// Text for the user.
+    Text(String),
+    Names(Vec<(Id, State)>),
+    /// Warnings for the user.
+    Warnings(Vec<String>),
+    Policy(Box<PolicyView>),
+    /// Container behind a port, if known.
+    Labels(Option<Endpoint>),
+    Flag(bool),
+    Report(Box<NodeReport>),
+}

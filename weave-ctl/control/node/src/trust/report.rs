@@ -1,0 +1,71 @@
+//! The part of the report about host keys.
+
+use weave_api_types::hosts::{Host, Network};
+use weave_mesh::roster::{Refusal, Role};
+use weave_types::name::PeerName;
+
+use super::Trust;
+use super::commands::{Surroundings, report_name};
+use crate::Detail;
+
+const CLONE: &str = "this host is a clone: another one has its key, and was there first. Run 'weave reset', and 'weave join' with a new token";
+
+impl Trust {
+    /// Returns the reason why this host takes no part in its network, with the remedy.
+    pub(crate) fn shut_out(&self) -> Option<String> {
+        match self.credentials()?.own()?.role {
+            Role::Revoked => Some(Refusal::Revoked.to_string()),
+            Role::Void => Some("the admin who has invited this host was revoked: run 'weave reset', and 'weave join' with a new token".to_owned()),
+            Role::Member | Role::Admin => self.is_clone.then(|| CLONE.to_owned()),
+        }
+    }
+
+    pub(crate) fn report(&self, around: &Surroundings<'_>, detail: Detail) -> Option<Network> {
+        let (ours, mesh) = (self.credentials()?, around.mesh);
+        let roster = &ours.roster;
+        let row = |nick_name, name: PeerName, key, role: &str, is_in: bool| {
+            let known = mesh.remembered(name).filter(|_| is_in);
+            let addresses = known.iter().flat_map(|peer| &peer.addresses);
+            Host {
+                nick_name,
+                name: name.to_string(),
+                key,
+                role: role.to_owned(),
+                addresses: addresses.map(ToString::to_string).collect(),
+                last_seen_seconds: match mesh.peer(name).filter(|_| is_in) {
+                    Some(_) => Some(0),
+                    None => known.map(|peer| around.now.abs_diff(peer.seen).max(1)),
+                },
+            }
+        };
+        let admitted = roster.hosts().iter().map(|(key, host)| {
+            let role = format!("{:?}", host.role).to_lowercase();
+            let nickname = host.nickname.clone();
+            row(nickname, host.name, key.to_string(), &role, host.is_member())
+        });
+        let others = self.not_enrolled(around).into_iter();
+        let others =
+            others.map(|name| row(report_name(mesh, name), name, String::new(), "not enrolled", true));
+        let mut hosts = Vec::from_iter(admitted.chain(others).take_while(|_| detail == Detail::All));
+        hosts.sort_by(|a, b| a.nick_name.cmp(&b.nick_name));
+
+        let mut warnings = Vec::from_iter(roster.spared().map(|host| {
+            format!("a revocation of {} is void, because its signer was revoked: revoke it again if it should be out", host.nickname)
+        }));
+        if !ours.is_locked() {
+            warnings.push("the password still lets everybody in who has it: run 'weave lock' on an admin when all hosts are enrolled".to_owned());
+        } else if roster.admins().next().is_none() {
+            let advice =
+                "no admin is left: run 'weave recover' on a member, and then apply the policies again";
+            warnings.push(advice.to_owned());
+        }
+        Some(Network {
+            fingerprint: roster.root().fingerprint().to_string(),
+            key: ours.key.public().to_string(),
+            locked: ours.is_locked(),
+            shut_out: self.shut_out(),
+            warnings,
+            hosts,
+        })
+    }
+}

@@ -1,0 +1,223 @@
+//! Records that a member which has been taken over sends.
+#![allow(clippy::unwrap_used)]
+
+use std::sync::Arc;
+
+use weave_mesh::records::Standing;
+use weave_mesh::roster::{Applicant, Credentials, Hex, Purpose, Roster, SecretKey, Statement};
+use weave_types::name::PeerName;
+
+use crate::records::{Endpoint, Entry, Records};
+use crate::workload::Workload;
+use crate::yaml;
+
+const ADMIN: u8 = 1;
+const MEMBER: u8 = 2;
+const OBSERVER: u8 = 3;
+
+fn secret(number: u8) -> SecretKey {
+    Hex([number; 32]).into()
+}
+
+fn name(number: u8) -> PeerName {
+    PeerName::from_u64(number.into()).unwrap()
+}
+
+/// Returns a roster in which the member and the observer are the only other hosts.
+fn roster(is_locked: bool) -> Roster {
+    let host = |number| Applicant {
+        name: name(number),
+        nickname: String::new(),
+    };
+    let admit = |number| {
+        secret(ADMIN).sign(
+            Purpose::Roster,
+            &Statement::Admit {
+                key: secret(number).public(),
+                host: host(number),
+                admin: false,
+                token: None,
+            },
+        )
+    };
+    let founded = Roster::found(&secret(0), (secret(ADMIN).public(), host(ADMIN)), is_locked).unwrap();
+    founded
+        .with([admit(MEMBER), admit(OBSERVER)].iter().map(String::as_str))
+        .unwrap()
+}
+
+/// Returns the records of a host that calls itself `origin`, signs with the key `signer`, and obeys no rule.
+fn publisher(origin: u8, signer: Option<u8>) -> Records {
+    let mut records = Records::restore(name(origin), 1, [].into_iter());
+    signer.map(|signer| records.set_credentials(Arc::new(Credentials::new(secret(signer), roster(false)))));
+    records
+}
+
+/// Returns an observer that has been sent all these records.
+fn observe(sent: &Records) -> Records {
+    let mut records = Records::restore(name(OBSERVER), 1, [].into_iter());
+    records.set_credentials(Arc::new(Credentials::new(secret(OBSERVER), roster(true))));
+    for entry in sent.entries.values() {
+        let _may_be_refused = records.merge(Entry::decode(&entry.line, 1).unwrap(), true);
+    }
+    records
+}
+
+fn apply(records: &mut Records) {
+    let text = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: p}, spec: {podSelector: {}}}";
+    records.apply(1, yaml::parse("p", text).unwrap()).unwrap();
+}
+
+#[test]
+fn only_documents_that_an_admin_has_signed_count() {
+    for (origin, signer, counts) in [
+        (ADMIN, Some(ADMIN), true),
+        (MEMBER, Some(MEMBER), false),
+        (ADMIN, Some(MEMBER), false),
+        (ADMIN, None, false),
+    ] {
+        let mut sent = publisher(origin, signer);
+        apply(&mut sent);
+        assert_eq!(
+            observe(&sent).documents().count(),
+            usize::from(counts),
+            "{origin} {signer:?}"
+        );
+    }
+}
+
+#[test]
+fn labels_count_only_from_their_host_and_for_its_own_addresses() {
+    let owner = |address: std::net::IpAddr| match address.to_string().as_str() {
+        "10.32.0.1" => Some(name(ADMIN)),
+        "10.32.0.2" => Some(name(MEMBER)),
+        _ => None,
+    };
+    for (origin, signer, address, counts) in [
+        (MEMBER, Some(MEMBER), "10.32.0.2", true),
+        (MEMBER, Some(MEMBER), "10.32.0.1", false),
+        (ADMIN, Some(MEMBER), "10.32.0.1", false),
+        (ADMIN, None, "10.32.0.1", false),
+        // An address outside the range belongs to no host.
+        (MEMBER, Some(MEMBER), "192.0.2.1", true),
+    ] {
+        let workload = Workload {
+            name: "c".to_owned(),
+            namespace: "default".to_owned(),
+            ..Workload::default()
+        };
+        let endpoint = Endpoint {
+            addresses: vec![address.parse().unwrap()],
+            ..Endpoint::of_container(workload)
+        };
+        let mut sent = publisher(origin, signer);
+        sent.set_endpoints(1, [(0, endpoint)].into_iter()).unwrap();
+        let count = observe(&sent)
+            .credible_endpoints(1, |_| Standing::Present, owner, |_| true)
+            .len();
+        assert_eq!(count, usize::from(counts), "{origin} {signer:?} {address}");
+    }
+}
+
+#[test]
+fn the_founder_keeps_its_earlier_policies() {
+    let mut records = publisher(ADMIN, None);
+    apply(&mut records);
+    let host = Applicant {
+        name: name(ADMIN),
+        nickname: String::new(),
+    };
+    let alone = Roster::found(&secret(0), (secret(ADMIN).public(), host), true).unwrap();
+    records.set_credentials(Arc::new(Credentials::new(secret(ADMIN), alone)));
+    assert_eq!(observe(&records).documents().count(), 1);
+}
+
+fn directory(records: &mut Records, now: u64, has_file: bool) -> Result<(), crate::error::PolicyError> {
+    let text = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: p}, spec: {podSelector: {}}}";
+    let file = has_file.then(|| ("p.yaml".to_owned(), Some(yaml::parse("p.yaml", text).unwrap())));
+    records.set_directory(now, &file.into_iter().collect())
+}
+
+fn copy(from: &Records, to: &mut Records) {
+    for entry in from.entries.values() {
+        to.merge(Entry::decode(&entry.line, u64::MAX).unwrap(), true)
+            .unwrap();
+    }
+}
+
+#[test]
+fn a_file_that_has_moved_to_an_admin_leaves_no_policy_behind() {
+    let (mut member, mut admin) = (publisher(MEMBER, Some(MEMBER)), publisher(ADMIN, Some(ADMIN)));
+    directory(&mut member, 1, true).unwrap();
+    let lock = secret(ADMIN).sign(
+        Purpose::Roster,
+        &Statement::Lock {
+            keeps: member.unauthorised(&roster(false)),
+        },
+    );
+    let locked = roster(false).with([lock.as_str()].into_iter()).unwrap();
+    member.set_credentials(Arc::new(Credentials::new(secret(MEMBER), locked.clone())));
+    admin.set_credentials(Arc::new(Credentials::new(secret(ADMIN), locked)));
+    copy(&member, &mut admin);
+    directory(&mut member, 2, false).unwrap();
+    assert_eq!(admin.documents().count(), 1);
+    directory(&mut admin, 3, true).unwrap();
+    directory(&mut admin, 4, false).unwrap();
+    assert_eq!(admin.documents().count(), 0);
+}
+
+#[test]
+fn an_answer_to_a_revocation_removes_no_policy() {
+    let mut sent = publisher(ADMIN, Some(ADMIN));
+    apply(&mut sent);
+    let mut observer = observe(&sent);
+    let sign = |by, statement| secret(by).sign(Purpose::Roster, &statement);
+    let (key, host) = (
+        secret(MEMBER).public(),
+        Applicant {
+            name: name(MEMBER),
+            nickname: String::new(),
+        },
+    );
+    let lines = [
+        sign(
+            0,
+            Statement::Admit {
+                key,
+                host,
+                admin: true,
+                token: None,
+            },
+        ),
+        sign(
+            ADMIN,
+            Statement::Revoke {
+                key,
+                keeps: [].into(),
+            },
+        ),
+        sign(
+            MEMBER,
+            Statement::Revoke {
+                key: secret(ADMIN).public(),
+                keeps: roster(true)
+                    .chain(secret(OBSERVER).public())
+                    .iter()
+                    .map(|line| Hex::hash_of(line.as_bytes()))
+                    .collect(),
+            },
+        ),
+    ];
+    let contested = roster(true).with(lines.iter().map(String::as_str)).unwrap();
+    observer.set_credentials(Arc::new(Credentials::new(secret(OBSERVER), contested)));
+    assert_eq!(observer.documents().count(), 1);
+}
+
+#[test]
+fn records_are_asked_for_again_only_after_some_have_become_void() {
+    let mut records = publisher(MEMBER, None);
+    apply(&mut records);
+    let locked = Arc::new(Credentials::new(secret(MEMBER), roster(true)));
+    assert!(records.set_credentials(Arc::clone(&locked)));
+    assert!(!records.set_credentials(locked));
+}

@@ -1,0 +1,274 @@
+//! Gossip channel `weave-policy` (control.md 6.4): spreads the [`Records`], and confirms to their origin that they are
+//! enforced. A message consists of lines of JSON. Weave Net peers relay the channel without reading it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use weave_mesh::channel::ChannelContext;
+use weave_mesh::reconcile::Stamp;
+use weave_mesh::record_set::{Keys, RecordSet};
+use weave_mesh::records::{Limits, Standing};
+use weave_mesh::serial;
+use weave_types::name::PeerName;
+
+use crate::records::{Entry, LIMITS, Records};
+
+/// Name of the mesh channel.
+pub const CHANNEL: &str = "weave-policy";
+/// Size from which no further record is added to a message, in bytes. Messages have at most 10 MiB (wire.md 2).
+const MAX_MESSAGE: usize = 6 << 20;
+
+/// Versions of records, by key.
+type Versions = BTreeMap<u64, u64>;
+
+/// Records received from other hosts, to be confirmed once they are enforced.
+#[derive(Default)]
+pub struct Receipts(BTreeMap<PeerName, Versions>);
+
+impl Receipts {
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Sends the confirmations. `enforced`: whether the kernel has the rules that follow from the records.
+    pub fn send(self, out: &mut dyn ChannelContext, enforced: bool) {
+        for (origin, versions) in self.0 {
+            let confirmation = serde_json::to_vec(&Confirmation { versions, enforced });
+            // An origin that cannot be reached does not wait for this host.
+            let _ = out.unicast(origin, confirmation.unwrap_or_default());
+        }
+    }
+}
+
+/// Unicast to the origin of records.
+#[derive(Default, Serialize, Deserialize)]
+struct Confirmation {
+    versions: Versions,
+    enforced: bool,
+}
+
+/// Change of this host that others have yet to confirm.
+#[derive(Default)]
+pub struct Delivery {
+    versions: Versions,
+    /// Hosts that have not confirmed it.
+    pub missing: BTreeSet<PeerName>,
+    /// Hosts that have received it, but cannot enforce it.
+    pub failed: BTreeSet<PeerName>,
+}
+
+/// State of the channel.
+pub struct PolicyChannel {
+    pub records: Records,
+    /// Keys for [`RecordSet::unannounced`].
+    changed: Keys,
+    receipts: Receipts,
+    /// Confirmations that deliveries wait for.
+    confirmed: BTreeMap<PeerName, Confirmation>,
+    /// Whether another host has replaced a record of this host.
+    is_contradicted: bool,
+    /// Whether this host's records have been sent since documents exist.
+    has_announced: bool,
+    /// Whether a neighbour has sent its records, or had none that are newer.
+    pub has_received: bool,
+    /// Whether documents exist that do not come by gossip.
+    pub has_other_documents: bool,
+    /// Number of records that were refused.
+    pub refused: u64,
+}
+
+impl PolicyChannel {
+    #[must_use]
+    pub fn new(records: Records) -> Self {
+        Self {
+            records,
+            changed: Keys::new(),
+            receipts: Receipts::default(),
+            confirmed: BTreeMap::new(),
+            is_contradicted: false,
+            has_announced: false,
+            has_received: false,
+            has_other_documents: false,
+            refused: 0,
+        }
+    }
+
+    /// Returns whether any policy document exists or has existed. Until then nobody needs the labels of containers.
+    #[must_use]
+    pub fn is_in_use(&self) -> bool {
+        self.has_other_documents || self.records.knows_documents()
+    }
+
+    /// Returns whether [`Self::send_changes`] has something to do.
+    #[must_use]
+    pub fn has_unsent(&self) -> bool {
+        !self.records.unsent.is_empty() || self.is_in_use() && !self.has_announced
+    }
+
+    /// Returns whether another host has replaced a record of this host, which must then publish its containers and its
+    /// directory again. Clears the flag.
+    pub fn take_contradicted(&mut self) -> bool {
+        std::mem::take(&mut self.is_contradicted)
+    }
+
+    /// Sends this host's changes to all others.
+    pub fn send_changes(&mut self, out: &mut dyn ChannelContext) {
+        let mut keys = std::mem::take(&mut self.records.unsent);
+        if self.is_in_use() && !std::mem::replace(&mut self.has_announced, true) {
+            // All of this host's records are sent once: hosts behind Weave Net peers received none while no document
+            // existed.
+            keys.extend(self.records.own_entries().map(Entry::key));
+        }
+        self.broadcast(out, keys);
+    }
+
+    /// Returns a [`Delivery`] that waits for all reachable hosts with containers to confirm the unsent changes. Sends
+    /// nothing itself.
+    pub fn delivery(&self, is_reachable: impl Fn(PeerName) -> bool) -> Delivery {
+        let version = |key: &u64| {
+            let entry = self.records.entries.get(key)?;
+            (entry.record.origin == self.records.own).then_some((*key, entry.stamp.version))
+        };
+        let hosts = self.records.hosts().into_keys();
+        Delivery {
+            versions: self.records.unsent.iter().filter_map(version).collect(),
+            missing: hosts.filter(|host| is_reachable(*host)).collect(),
+            failed: BTreeSet::new(),
+        }
+    }
+
+    /// Removes the hosts that have confirmed from each delivery. The caller must pass all pending deliveries, because
+    /// the confirmations are discarded once none of them is waiting.
+    pub fn check<'a>(&mut self, deliveries: impl Iterator<Item = &'a mut Delivery>) {
+        let mut is_needed = false;
+        for delivery in deliveries {
+            delivery.missing.retain(|host| {
+                let confirmation = self.confirmed.get(host);
+                if confirmation.is_some_and(|confirmation| !confirmation.enforced) {
+                    delivery.failed.insert(*host);
+                }
+                let confirmed = |key| confirmation?.versions.get(key);
+                delivery.versions.iter().any(|(key, version)| {
+                    confirmed(key).is_none_or(|has| serial::order(*has, *version, u64::MAX).is_lt())
+                })
+            });
+            is_needed |= !delivery.missing.is_empty();
+        }
+        if !is_needed {
+            self.confirmed.clear();
+        }
+    }
+
+    /// Returns the records that were received since the last call. Without documents nobody waits for confirmations.
+    pub fn take_receipts(&mut self) -> Receipts {
+        let receipts = std::mem::take(&mut self.receipts);
+        match self.is_in_use() {
+            true => receipts,
+            false => Receipts::default(),
+        }
+    }
+}
+
+fn now_ms(out: &dyn ChannelContext) -> u64 {
+    out.unix_now().unsigned_abs().saturating_mul(1000)
+}
+
+impl RecordSet for PolicyChannel {
+    const LIMITS: Limits = LIMITS;
+
+    fn receive(&mut self, out: &mut dyn ChannelContext, payload: &[u8]) -> (Keys, Keys) {
+        self.has_received = true;
+        let (mut valid, mut new) = (Keys::new(), Keys::new());
+        for line in str::from_utf8(payload).unwrap_or("?").lines() {
+            let merged = Entry::decode(line, now_ms(out)).and_then(|entry| {
+                let (key, origin, version) = (entry.key(), entry.record.origin, entry.stamp.version);
+                valid.insert(key);
+                let standing = match out.is_known(origin) {
+                    true => Standing::Present,
+                    false => self.records.standing(origin).min(Standing::Absent),
+                };
+                let known = self.records.entries.get(&key).map(|known| known.record.origin);
+                if known.is_none() && entry.has_expired(now_ms(out), standing) {
+                    return Ok(());
+                }
+                self.records.shares.set_standing(origin, standing);
+                let is_first_hand = out.neighbour().is_some_and(|neighbour| neighbour.name == origin);
+                if self.records.merge(entry, is_first_hand)? {
+                    new.insert(key);
+                    // Keys are hashes, so a record of another origin can be made to replace one of this host.
+                    self.is_contradicted |= [Some(origin), known].contains(&Some(self.records.own));
+                    if origin != self.records.own {
+                        self.receipts.0.entry(origin).or_default().insert(key, version);
+                    }
+                }
+                Ok(())
+            });
+            if let Err(why) = merged {
+                self.refused += 1;
+                if self.refused.is_power_of_two() {
+                    tracing::warn!(
+                        "skipping another host's record of network policy, {} so far: {why}",
+                        self.refused
+                    );
+                }
+            }
+        }
+        valid.retain(|key| self.records.entries.contains_key(key));
+        (valid, new)
+    }
+
+    fn lines(&self, keys: &mut dyn Iterator<Item = u64>) -> Vec<u8> {
+        let mut lines = Vec::new();
+        for entry in keys.filter_map(|key| self.records.entries.get(&key)) {
+            lines.extend(entry.line.as_bytes());
+            lines.push(b'\n');
+            if lines.len() >= MAX_MESSAGE {
+                break;
+            }
+        }
+        lines
+    }
+
+    fn keys(&self) -> Keys {
+        self.records.entries.keys().copied().collect()
+    }
+
+    fn version(&self, key: u64) -> Option<Stamp> {
+        self.records.entries.get(&key).map(|entry| entry.stamp)
+    }
+
+    fn unannounced(&mut self) -> &mut Keys {
+        &mut self.changed
+    }
+
+    fn goes_first(&self, key: u64) -> bool {
+        let entry = self.records.entries.get(&key);
+        entry.and_then(Entry::document_id).is_some()
+    }
+
+    /// A starting neighbour waits to hear that there are no documents.
+    fn is_silent(&self) -> bool {
+        false
+    }
+
+    /// Neighbours that only relay the channel are spared the labels as long as no document needs them.
+    fn is_relayed(&self) -> bool {
+        self.is_in_use()
+    }
+
+    fn on_message(&mut self, out: &mut dyn ChannelContext, from: PeerName, payload: &[u8]) {
+        if out.is_known(from)
+            && let Ok(Confirmation { versions, enforced }) = serde_json::from_slice(payload)
+        {
+            let confirmed = self.confirmed.entry(from).or_default();
+            let is_known = |(key, _): &(u64, u64)| self.records.entries.contains_key(key);
+            confirmed.versions.extend(versions.into_iter().filter(is_known));
+            confirmed.enforced = enforced;
+        }
+    }
+
+    fn on_agreement(&mut self) {
+        self.has_received = true;
+    }
+}

@@ -1,0 +1,556 @@
+//! Records that all hosts share by gossip: policy documents, and the labels and addresses of containers (control.md
+//! 6.4).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use weave_mesh::reconcile::{Stamp, hash};
+use weave_mesh::records::{Limits, Shares, Standing, correction, highest_timestamp};
+use weave_mesh::roster::{Credentials, PublicKey, Purpose};
+use weave_types::name::PeerName;
+
+use crate::PolicyError;
+use crate::document::{Document, DocumentId};
+use crate::workload::{Workload, check_name};
+
+/// Number of records among which a host divides its containers. Because the number is fixed, ended containers leave no
+/// tombstones behind.
+const BUCKETS: u8 = 16;
+/// Maximum size of one encoded record, in bytes.
+const MAX_RECORD: usize = 2 << 20;
+/// Limits of the channel, in bytes.
+pub(crate) const LIMITS: Limits = Limits {
+    per_origin: 32 << 20,
+    total: 64 << 20,
+    reserve: 8 << 20,
+    ..Limits::NO_RECORDS
+};
+/// Memory that a record takes besides its content, in bytes.
+const OVERHEAD: usize = 512;
+pub(crate) const DAY_MS: u64 = 24 * 3600 * 1000;
+/// Age at which the containers of an absent host are forgotten. Each host renews its records daily.
+const ABSENT_MS: u64 = 7 * DAY_MS;
+/// Age at which the deletion of a document is forgotten. A host that returns later brings the document back.
+const DELETED_MS: u64 = 365 * DAY_MS;
+
+/// Interface of a container.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Endpoint {
+    #[serde(with = "crate::workload::shared")]
+    pub workload: Arc<Workload>,
+    /// UID of the Kubernetes pod, or empty if the runtime gave none. The labels of a pod come from the API server.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pod: Option<String>,
+    pub addresses: Vec<IpAddr>,
+    /// Time of the attachment in Unix milliseconds. It decides between equally credible claims to an address.
+    pub since: u64,
+}
+
+impl Endpoint {
+    /// Describes a container; addresses and time are filled in later.
+    #[must_use]
+    pub fn of_container(workload: Workload) -> Self {
+        Self {
+            workload: Arc::new(workload),
+            pod: None,
+            addresses: Vec::new(),
+            since: 0,
+        }
+    }
+
+    /// Describes a Kubernetes pod; addresses and time are filled in later.
+    #[must_use]
+    pub fn of_pod(namespace: &str, name: &str, uid: &str) -> Self {
+        let (namespace, name) = (namespace.to_owned(), name.to_owned());
+        Self {
+            pod: Some(uid.to_owned()),
+            ..Self::of_container(Workload {
+                name,
+                namespace,
+                ..Workload::default()
+            })
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Content {
+    /// `run`: UID of the daemon that has published the endpoints; 0 if there are none.
+    Endpoints {
+        bucket: u8,
+        endpoints: Vec<Endpoint>,
+        #[serde(default)]
+        run: u64,
+    },
+    /// `file`: name of the file in the origin's policy directory, or `None` for `policy apply`. `source`: `None` once
+    /// deleted.
+    Document {
+        id: DocumentId,
+        file: Option<String>,
+        source: Option<Value>,
+    },
+}
+
+/// Unit of gossip. Of two records with one key, the later version wins.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Record {
+    pub(crate) origin: PeerName,
+    /// Unix milliseconds, or one more than the version that the record replaces.
+    version: u64,
+    content: Content,
+}
+
+impl Content {
+    fn key(&self, origin: PeerName) -> u64 {
+        let name = match self {
+            Self::Endpoints { bucket, .. } => format!("{origin} {bucket}"),
+            Self::Document { id, file: None, .. } => id.to_string(),
+            Self::Document { id, .. } => format!("{origin} {id}"),
+        };
+        hash(name.as_bytes())
+    }
+}
+
+/// Checked record.
+pub(crate) struct Entry {
+    pub(crate) record: Record,
+    /// Encoded record, as its origin wrote it.
+    pub(crate) line: String,
+    pub(crate) stamp: Stamp,
+    /// Host key that has signed the line.
+    pub(crate) signer: Option<PublicKey>,
+    pub(crate) document: Option<Arc<Document>>,
+}
+
+impl Entry {
+    /// Checks a record. `now`: the time in Unix milliseconds.
+    pub(crate) fn decode(line: &str, now: u64) -> Result<Self, PolicyError> {
+        if line.len() > MAX_RECORD {
+            return Err(PolicyError::TooLarge("it".to_owned(), MAX_RECORD));
+        }
+        let mut record: Record =
+            serde_json::from_str(line).map_err(|_| PolicyError::Record("it is not a record"))?;
+        if record.version > highest_timestamp(now) {
+            return Err(PolicyError::Record("its version is too high"));
+        }
+        let (is_valid, document) = match &mut record.content {
+            Content::Endpoints {
+                bucket, endpoints, ..
+            } => (
+                *bucket < BUCKETS && endpoints.iter().all(|endpoint| endpoint.workload.is_printable()),
+                None,
+            ),
+            Content::Document { id, file, source } => {
+                let document = source.take().as_ref().map(Document::parse).transpose()?;
+                let is_named = document
+                    .as_ref()
+                    .map_or(check_name(&id.name).is_ok(), |document| document.id == *id);
+                (
+                    is_named && !file.iter().any(|file| file.contains(char::is_control)),
+                    document.map(Arc::new),
+                )
+            }
+        };
+        let stamp = Stamp {
+            version: record.version,
+            tag: hash(line.as_bytes()) as u32,
+        };
+        let line = line.to_owned();
+        is_valid
+            .then_some(Self {
+                signer: Purpose::Policy.signer(&line),
+                record,
+                line,
+                stamp,
+                document,
+            })
+            .ok_or(PolicyError::Record("it has invalid names"))
+    }
+
+    pub(crate) fn key(&self) -> u64 {
+        self.record.content.key(self.record.origin)
+    }
+
+    pub(crate) fn size(&self) -> usize {
+        self.line.len() + OVERHEAD
+    }
+
+    fn is_newer_than(&self, other: &Self) -> bool {
+        self.stamp > other.stamp
+    }
+
+    /// `standing`: that of the origin.
+    pub(crate) fn has_expired(&self, now_ms: u64, standing: Standing) -> bool {
+        let age = now_ms.saturating_sub(self.record.version);
+        match self.record.content {
+            Content::Endpoints { .. } => match standing {
+                Standing::Present => false,
+                Standing::Absent => age > ABSENT_MS,
+                // A version in the future would never grow old.
+                Standing::Stranger => now_ms.abs_diff(self.record.version) > ABSENT_MS,
+            },
+            Content::Document { .. } => self.document.is_none() && age > DELETED_MS,
+        }
+    }
+
+    pub(crate) fn endpoints(&self) -> &[Endpoint] {
+        match &self.record.content {
+            Content::Endpoints { endpoints, .. } => endpoints,
+            Content::Document { .. } => &[],
+        }
+    }
+
+    pub(crate) fn document_id(&self) -> Option<&DocumentId> {
+        match &self.record.content {
+            Content::Document { id, .. } => Some(id),
+            Content::Endpoints { .. } => None,
+        }
+    }
+
+    fn published(&self) -> Option<Published<'_>> {
+        Some(Published {
+            document: self.document.as_ref()?,
+            origin: self.record.origin,
+            file: self.file(),
+        })
+    }
+
+    fn file(&self) -> Option<&str> {
+        match &self.record.content {
+            Content::Document { file, .. } => file.as_deref(),
+            Content::Endpoints { .. } => None,
+        }
+    }
+}
+
+/// Document with the host and the file from which it comes.
+pub struct Published<'a> {
+    pub document: &'a Arc<Document>,
+    /// Host on which it was published.
+    pub origin: PeerName,
+    /// Name of the file in that host's directory; `None` for `policy apply`.
+    pub file: Option<&'a str>,
+}
+
+/// Copy of all hosts' records. Times are Unix milliseconds.
+pub struct Records {
+    pub(crate) own: PeerName,
+    /// UID of this daemon in the topology, which shows other hosts that its containers are published by a live daemon.
+    pub run: u64,
+    pub(crate) entries: BTreeMap<u64, Entry>,
+    /// Keys of the records of each document: one for `policy apply`, and one for each host that has it in its directory.
+    by_document: BTreeMap<DocumentId, BTreeSet<u64>>,
+    pub(crate) shares: Shares,
+    /// Keys of the records that this host has changed and not sent yet.
+    pub(crate) unsent: BTreeSet<u64>,
+    /// Keys of all records that have changed since [`Self::take_changes`].
+    changes: BTreeSet<u64>,
+    /// Key that signs this host's records, and the roster that decides whose records count.
+    pub(crate) credentials: Option<Arc<Credentials>>,
+    /// Whether a record was refused for its signature since the roster last changed.
+    pub(crate) has_refused: bool,
+}
+
+impl Records {
+    /// Starts with the lines that [`Self::take_changes`] returned to an earlier daemon.
+    pub fn restore<'a>(own: PeerName, now: u64, saved: impl Iterator<Item = &'a str>) -> Self {
+        let (entries, by_document, unsent, changes) = Default::default();
+        let mut records = Self {
+            own,
+            run: 0,
+            entries,
+            by_document,
+            shares: Shares::new(own, LIMITS),
+            unsent,
+            changes,
+            credentials: None,
+            has_refused: false,
+        };
+        for line in saved {
+            match Entry::decode(line, now) {
+                Ok(entry) => records.set(entry.key(), Some(entry)),
+                Err(why) => tracing::warn!("skipping a saved record of network policy: {why}"),
+            }
+        }
+        records.changes.clear();
+        records
+    }
+
+    /// Returns the keys of the records that have changed, each with its encoding, or `None` if it is gone.
+    pub fn take_changes(&mut self) -> Vec<(u64, Option<String>)> {
+        let keys = std::mem::take(&mut self.changes).into_iter();
+        keys.map(|key| (key, self.entries.get(&key).map(|entry| entry.line.clone())))
+            .collect()
+    }
+
+    /// Adds a record unless a newer one is there; returns whether it was added. `is_first_hand`: its origin has sent it.
+    pub(crate) fn merge(&mut self, entry: Entry, is_first_hand: bool) -> Result<bool, PolicyError> {
+        let (origin, known) = (entry.record.origin, self.entries.get(&entry.key()));
+        if known.is_some_and(|known| !entry.is_newer_than(known)) {
+            return Ok(false);
+        }
+        // Keys are hashes, so a member could choose a name for which its record takes the place of another.
+        let displaces = |known: &Entry| {
+            known.document_id() != entry.document_id()
+                || entry.document_id().is_none() && known.record.origin != origin
+        };
+        if !self.is_authorised(&entry) || self.locked().is_some() && known.is_some_and(displaces) {
+            self.has_refused = true;
+            return Err(PolicyError::Record(
+                "it is not signed by a host that may publish it",
+            ));
+        }
+        // This host must see the version of a forged list of its containers in order to correct it. There are only few.
+        if origin != self.own || entry.document_id().is_some() {
+            self.check_room(origin, std::slice::from_ref(&entry), is_first_hand)?;
+        }
+        self.set(entry.key(), Some(entry));
+        Ok(true)
+    }
+
+    fn check_room(&self, origin: PeerName, new: &[Entry], is_first_hand: bool) -> Result<(), PolicyError> {
+        let replaced = new.iter().filter_map(|entry| self.entries.get(&entry.key()));
+        let replaced = replaced.filter(|entry| entry.record.origin == origin);
+        let more = new.iter().map(Entry::size).sum::<usize>();
+        let more = more.saturating_sub(replaced.map(Entry::size).sum());
+        match self.shares.admits(origin, more, is_first_hand) {
+            true => Ok(()),
+            false => Err(PolicyError::Full(LIMITS.per_origin >> 20, LIMITS.total >> 20)),
+        }
+    }
+
+    pub(crate) fn set(&mut self, key: u64, entry: Option<Entry>) {
+        self.changes.insert(key);
+        // The new record is counted first, so that its origin keeps its standing.
+        if let Some(entry) = &entry {
+            self.shares.add(entry.record.origin, entry.size());
+        }
+        if let Some(old) = self.entries.remove(&key) {
+            self.shares.remove(old.record.origin, old.size());
+            if let Some(id) = old.document_id()
+                && let Some(keys) = self.by_document.get_mut(id)
+                && keys.remove(&key)
+                && keys.is_empty()
+            {
+                self.by_document.remove(id);
+            }
+        }
+        if let Some(entry) = entry {
+            if let Some(id) = entry.document_id() {
+                self.by_document.entry(id.clone()).or_default().insert(key);
+            }
+            self.entries.insert(key, entry);
+        }
+    }
+
+    /// Publishes records, all or none. They win over all that this host knows, whatever the clocks say.
+    fn publish(&mut self, now: u64, origin: PeerName, contents: Vec<Content>) -> Result<(), PolicyError> {
+        let entry = |content: Content| {
+            let (name, competing_keys) = match &content {
+                Content::Document { id, .. } => (id.to_string(), self.by_document.get(id)),
+                Content::Endpoints { .. } => ("the labels of this host's containers".to_owned(), None),
+            };
+            let competing_keys = competing_keys.into_iter().flatten().copied();
+            let competing = competing_keys
+                .chain([content.key(origin)])
+                .filter_map(|key| self.entries.get(&key));
+            let version = competing.fold(now, |version, existing| {
+                correction(version, existing.stamp.version, true, u64::MAX).unwrap_or(version)
+            });
+            let record = Record {
+                origin,
+                version,
+                content,
+            };
+            let line = match &self.credentials {
+                Some(credentials) => credentials.key.sign(Purpose::Policy, &record),
+                None => serde_json::to_string(&record).unwrap_or_default(),
+            };
+            Entry::decode(&line, u64::MAX).map_err(|why| why.at(format!("cannot publish {name}")))
+        };
+        let entries: Vec<Entry> = contents.into_iter().map(entry).collect::<Result<_, _>>()?;
+        if !entries.iter().all(|entry| self.is_authorised(entry)) {
+            return Err(PolicyError::NotAdmin);
+        }
+        // A withdrawal always succeeds, because it is the way out of a full store.
+        let has_content = |entry: &Entry| entry.document.is_some() || !entry.endpoints().is_empty();
+        if entries.iter().any(has_content) {
+            self.check_room(origin, &entries, true)?;
+        }
+        for entry in entries {
+            self.unsent.insert(entry.key());
+            self.set(entry.key(), Some(entry));
+        }
+        Ok(())
+    }
+
+    /// Publishes documents for `policy apply`.
+    ///
+    /// # Errors
+    /// Fails, without any change, if they are too large. So do the other functions that publish.
+    pub fn apply(&mut self, now: u64, documents: Vec<Document>) -> Result<(), PolicyError> {
+        let content = |Document { id, source, .. }| Content::Document {
+            id,
+            file: None,
+            source: Some(source),
+        };
+        self.publish(now, self.own, documents.into_iter().map(content).collect())
+    }
+
+    /// Withdraws documents, wherever they were published.
+    pub fn delete(&mut self, now: u64, ids: Vec<DocumentId>) -> Result<(), PolicyError> {
+        let content = |id| Content::Document {
+            id,
+            file: None,
+            source: None,
+        };
+        self.publish(now, self.own, ids.into_iter().map(content).collect())
+    }
+
+    pub(crate) fn own_entries(&self) -> impl Iterator<Item = &Entry> {
+        let all = self.entries.values();
+        all.filter(|entry| entry.record.origin == self.own)
+    }
+
+    /// Publishes the changes of this host's policy directory. `files` has the documents of each file, or `None` for a
+    /// file with a mistake, whose earlier documents stay.
+    pub fn set_directory(
+        &mut self,
+        now: u64,
+        files: &BTreeMap<String, Option<Vec<Document>>>,
+    ) -> Result<(), PolicyError> {
+        let own = self.own_entries();
+        let before =
+            own.filter_map(|entry| Some((entry.document_id()?, (entry.file()?, entry.document.as_deref()?))));
+        let mut before: BTreeMap<_, _> = before.collect();
+        let content = |id: &DocumentId, file: &str, source| Content::Document {
+            id: id.clone(),
+            file: Some(file.to_owned()),
+            source,
+        };
+        let mut contents = Vec::new();
+        for (file, documents) in files {
+            for document in documents.iter().flatten() {
+                if before.remove(&document.id) != Some((file, document)) {
+                    contents.push(content(&document.id, file, Some(document.source.clone())));
+                }
+            }
+        }
+        let removed = before
+            .into_iter()
+            .filter(|(_, (file, _))| !matches!(files.get(*file), Some(None)) && self.may_administer());
+        contents.extend(removed.map(|(id, (file, _))| content(id, file, None)));
+        self.publish(now, self.own, contents)
+    }
+
+    /// Publishes the containers of this host. Each comes with a stable number, which selects its record. A record is
+    /// published only if it has changed or is more than a day old.
+    pub fn set_endpoints(
+        &mut self,
+        now: u64,
+        endpoints: impl Iterator<Item = (u32, Endpoint)>,
+    ) -> Result<(), PolicyError> {
+        let mut buckets = vec![Vec::new(); BUCKETS.into()];
+        for (number, endpoint) in endpoints {
+            buckets[number as usize % usize::from(BUCKETS)].push(endpoint);
+        }
+        let changed = (0..).zip(buckets).filter_map(|(bucket, endpoints)| {
+            let has_any = !endpoints.is_empty();
+            let run = if has_any { self.run } else { 0 };
+            let content = Content::Endpoints {
+                bucket,
+                endpoints,
+                run,
+            };
+            let known = self.entries.get(&content.key(self.own));
+            let is_due = known.map_or(has_any, |Entry { record, signer, .. }| {
+                let is_unsigned = signer.is_none() && self.credentials.is_some();
+                record.content != content || is_unsigned || now.saturating_sub(record.version) > DAY_MS
+            });
+            is_due.then_some(content)
+        });
+        self.publish(now, self.own, changed.collect())
+    }
+
+    /// Withdraws the containers of a host that no longer keeps them up to date.
+    pub fn forget_host(&mut self, now: u64, host: PeerName) -> Result<(), PolicyError> {
+        // The news may be forged. Another host corrects the withdrawal, but this one would not notice its own.
+        if host == self.own {
+            return Ok(());
+        }
+        let empty = (0..BUCKETS).map(|bucket| Content::Endpoints {
+            bucket,
+            endpoints: Vec::new(),
+            run: 0,
+        });
+        let has_any = |content: &Content| {
+            self.entries
+                .get(&content.key(host))
+                .is_some_and(|e| !e.endpoints().is_empty())
+        };
+        self.publish(now, host, empty.filter(has_any).collect())
+    }
+
+    /// Removes old deletions, and the containers of hosts that have been absent for long.
+    pub fn expire(&mut self, now: u64) {
+        // A deletion by `policy delete` is kept while the document has another record, which could otherwise come back
+        // into force.
+        let hides_file = |entry: &Entry| {
+            let keys = entry.document_id().and_then(|id| self.by_document.get(id));
+            entry.file().is_none() && keys.is_some_and(|keys| keys.len() > 1)
+        };
+        let old = self
+            .entries
+            .values()
+            .filter(|entry| entry.has_expired(now, self.standing(entry.record.origin)) && !hides_file(entry));
+        for key in old.map(Entry::key).collect::<Vec<_>>() {
+            self.set(key, None);
+        }
+    }
+
+    /// Returns the documents in force, ordered by their IDs.
+    pub fn documents(&self) -> impl Iterator<Item = Published<'_>> {
+        self.by_document.values().filter_map(|keys| {
+            // A deleted file withdraws only its own publication.
+            let entries = self.without_orphans(keys).into_iter();
+            let entries = entries.filter(|entry| entry.document.is_some() || entry.file().is_none());
+            entries
+                .reduce(|a, b| if b.is_newer_than(a) { b } else { a })?
+                .published()
+        })
+    }
+
+    /// Returns the documents in directories that a later `policy apply` or `policy delete` has put out of force.
+    pub fn overridden_files(&self) -> impl Iterator<Item = Published<'_>> {
+        self.by_document.values().flat_map(|keys| {
+            let entries = || self.without_orphans(keys).into_iter();
+            let command = entries().find(|entry| entry.file().is_none());
+            let is_overridden = move |file: &&Entry| {
+                command
+                    .is_some_and(|command| command.is_newer_than(file) && command.document != file.document)
+            };
+            entries().filter(is_overridden).filter_map(Entry::published)
+        })
+    }
+
+    /// Returns the other hosts that have containers, each with the UID of the daemon that has published them.
+    #[must_use]
+    pub fn hosts(&self) -> BTreeMap<PeerName, u64> {
+        let all = self.entries.values();
+        let used = all.filter_map(|Entry { record, .. }| match &record.content {
+            Content::Endpoints { endpoints, run, .. } if !endpoints.is_empty() => Some((record.origin, *run)),
+            _ => None,
+        });
+        used.filter(|(host, _)| *host != self.own).collect()
+    }
+
+    /// Returns whether any document exists or has been deleted.
+    #[must_use]
+    pub fn knows_documents(&self) -> bool {
+        !self.by_document.is_empty()
+    }
+}

@@ -1,0 +1,414 @@
+//! Tests of reading documents, of the records and of the Kubernetes objects. The verdicts are tested in the kernel:
+//! tests/tests/policy.
+#![allow(clippy::unwrap_used)]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use proptest::prelude::*;
+use serde_json::{Value, json};
+use weave_mesh::records::Standing;
+use weave_types::name::PeerName;
+
+use crate::compile::Compiler;
+use crate::document::Document;
+use crate::kubernetes::{Change, Cluster, Kind, Update};
+use crate::records::{Endpoint, Entry, Records};
+use crate::world::{LocalPort, World};
+use crate::yaml;
+
+const HEAD: &str =
+    "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: a, namespace: y}\nspec:\n";
+
+fn policy(spec: &str) -> Document {
+    yaml::parse("f", &format!("{HEAD}  {spec}")).unwrap().remove(0)
+}
+
+fn host(number: u64) -> Records {
+    Records::restore(PeerName::from_u64(number).unwrap(), 0, std::iter::empty())
+}
+
+fn send(from: &Records, to: &mut Records) {
+    for entry in from.entries.values() {
+        to.merge(Entry::decode(&entry.line, 0).unwrap(), true).unwrap();
+    }
+}
+
+fn sources(records: &Records) -> Vec<Value> {
+    records
+        .documents()
+        .map(|published| published.document.source.clone())
+        .collect()
+}
+
+#[test]
+fn mistakes_are_reported_with_line_and_reason() {
+    for (spec, expected) in [
+        (
+            "podselector: {}",
+            "f:5: spec.podselector: unknown field; known here: podSelector",
+        ),
+        (
+            "podSelector:\n    matchLabels:\n      a: b\n      a.b/c: 1",
+            "f:8: spec.podSelector.matchLabels.a.b/c: must be a text",
+        ),
+        ("policyTypes: [ingress]", "must be Ingress or Egress"),
+        ("ingress: {}", "must be a list"),
+        ("ingress:\n  -", "spec.ingress[0]: is empty"),
+        ("ingress: [{from: [{}]}]", "needs either ipBlock"),
+        (
+            "ingress: [{from: [{ipBlock: {cidr: 10.0.0.1}}]}]",
+            "is not an address block",
+        ),
+        (
+            "ingress: [{from: [{ipBlock: {cidr: '::/0', except: [10.0.0.0/8]}}]}]",
+            "inside ::/0",
+        ),
+        ("ingress: [{ports: [{port: '80'}]}]", "without quotes"),
+        ("ingress: [{ports: [{port: 0}]}]", "from 1 to 65535"),
+        ("ingress: [{ports: [{port: .nan}]}]", "f:5: "),
+        (
+            "ingress: [{ports: [{port: 90, endPort: 80}]}]",
+            "from 90 to 65535",
+        ),
+        (
+            "podSelector: {matchExpressions: [{key: a, operator: In}]}",
+            "need values",
+        ),
+        ("ingress: []\n  ingress: [{}]", "f:6: not valid YAML"),
+        ("ingress: [", "not valid YAML"),
+        (&"[".repeat(100_000), "not valid YAML"),
+        (
+            &format!("ingress: []\n---\n{HEAD}  egress: []"),
+            "f:7: NetworkPolicy y/a is there twice",
+        ),
+    ] {
+        let error = yaml::parse("f", &format!("{HEAD}  {spec}\n"))
+            .unwrap_err()
+            .to_string();
+        assert!(error.contains(expected), "{spec:.80}: {error}");
+    }
+    assert!(yaml::parse("f", "# nothing\n---\n").unwrap().is_empty());
+}
+
+proptest! {
+    #[test]
+    fn damaged_documents_and_records_cause_no_panic(at in 0..600_usize, new in "[ -~\n]{0,4}") {
+        let mut records = host(1);
+        records.apply(1, vec![policy("egress: [{to: [{ipBlock: {cidr: 10.0.0.0/8}}], ports: [{port: 1, endPort: 9}]}]")]).unwrap();
+        for mut text in [sources(&records)[0].to_string(), records.take_changes().remove(0).1.unwrap()] {
+            text.replace_range(at % text.len()..=at % text.len(), &new);
+            let _ = (yaml::parse("f", &text), Entry::decode(&text, 0));
+        }
+    }
+
+    #[test]
+    fn the_last_change_wins_whatever_the_clocks_say(changes in prop::collection::vec((any::<bool>(), 0..3_u8, 0..1_u64 << 50), 1..12)) {
+        let (mut one, mut other) = (host(1), host(2));
+        for (port, (swap, operation, clock)) in (1..).zip(changes) {
+            if swap {
+                std::mem::swap(&mut one, &mut other);
+            }
+            let document = policy(&format!("ingress: [{{ports: [{{port: {port}}}]}}]"));
+            let expected = Vec::from_iter((operation != 0).then(|| document.source.clone()));
+            match operation {
+                0 => one.delete(clock, vec![document.id]),
+                1 => one.apply(clock, vec![document]),
+                _ => one.set_directory(clock, &[("f".to_owned(), Some(vec![document]))].into()),
+            }.unwrap();
+            send(&other, &mut one);
+            send(&one, &mut other);
+            prop_assert_eq!([sources(&one), sources(&other)], [expected.clone(), expected]);
+        }
+    }
+}
+
+#[test]
+fn a_deleted_file_withdraws_only_its_own_publication() {
+    let (mut one, mut two) = (host(1), host(2));
+    for (now, records) in [(1, &mut one), (2, &mut two)] {
+        records
+            .set_directory(now, &[("f".to_owned(), Some(vec![policy("{}")]))].into())
+            .unwrap();
+    }
+    two.set_directory(3, &BTreeMap::new()).unwrap();
+    send(&two, &mut one);
+    assert_eq!(sources(&one).len(), 1);
+    one.set_directory(4, &BTreeMap::new()).unwrap();
+    assert!(sources(&one).is_empty());
+}
+
+#[test]
+fn containers_that_come_and_go_leave_nothing() {
+    let (mut one, mut two) = (host(1), host(2));
+    for number in 0..200 {
+        one.set_endpoints(1, [(number, Endpoint::of_pod("n", "p", ""))].into_iter())
+            .unwrap();
+        send(&one, &mut two);
+    }
+    assert_eq!((two.entries.len(), two.remote_endpoints().count()), (16, 1));
+    two.forget_host(1, one.own).unwrap();
+    assert_eq!(two.remote_endpoints().count(), 0);
+    two.review(|_| Standing::Absent);
+    two.expire(1 << 40);
+    assert!(two.entries.is_empty());
+}
+
+#[test]
+fn the_most_credible_claim_to_an_address_comes_last() {
+    // Host number, and time of the attachment. Host 6 owns the address.
+    let claims = [(2, 9), (3, u64::MAX), (4, 1), (5, 2), (6, 0), (7, 0), (8, 9)];
+    let mut records = host(1);
+    for (number, since) in claims {
+        let mut other = host(number);
+        let endpoint = Endpoint {
+            since,
+            addresses: vec![[10, 32, 0, 1].into()],
+            ..Endpoint::of_pod("n", &number.to_string(), "")
+        };
+        other.set_endpoints(1, [(0, endpoint)].into_iter()).unwrap();
+        send(&other, &mut records);
+    }
+    let standing = |host| match host {
+        _ if host == self::host(2).own => Standing::Stranger,
+        _ if host >= self::host(7).own => Standing::Present,
+        _ => Standing::Absent,
+    };
+    let ranked = records.credible_endpoints(1, standing, |_| PeerName::from_u64(6), |_| true);
+    let names: String = ranked
+        .iter()
+        .map(|endpoint| endpoint.workload.name.as_str())
+        .collect();
+    assert_eq!(names, "345678");
+}
+
+fn pod(name: &str, app: &str, ip: &str) -> Value {
+    json!({"metadata": {"namespace": "y", "name": name, "uid": name, "labels": {"app": app, "name": name}}, "status": {"podIP": ip}})
+}
+
+fn cluster_with(objects: &[(Kind, Value)]) -> Cluster {
+    let mut cluster = Cluster::default();
+    for kind in Kind::ALL {
+        assert!(!cluster.is_known());
+        let items = objects
+            .iter()
+            .filter(|(of, _)| *of == kind)
+            .map(|(_, value)| value.clone());
+        assert!(
+            cluster
+                .update(Update::new(kind, &Change::ReplaceAll(items.collect())))
+                .is_empty()
+        );
+    }
+    cluster
+}
+
+fn world(cluster: &Cluster) -> World {
+    let mut world = World::default();
+    world.host.insert([192, 168, 0, 1].into());
+    cluster.fill(&mut world);
+    world.finish()
+}
+
+fn to_db() -> (Kind, Value) {
+    (
+        Kind::NetworkPolicy,
+        policy("policyTypes: [Egress]\n  egress: [{to: [{podSelector: {matchLabels: {app: db}}}], ports: [{port: 5432}]}]").source,
+    )
+}
+
+/// Returns a world whose only port is that of the pod at 10.0.0.1.
+fn on_node(cluster: &Cluster) -> World {
+    let mut world = world(cluster);
+    let addresses = vec![[10, 0, 0, 1].into()];
+    let workload = Some(Arc::clone(&world.holders[&addresses[0]].workload));
+    world.ports.insert(
+        1,
+        LocalPort {
+            workload,
+            addresses,
+            netns_id: None,
+        },
+    );
+    world
+}
+
+fn is_allowed(cluster: &Cluster, from: &str, to: &str, port: &str) -> bool {
+    let mut world = world(cluster);
+    cluster.add_services(&mut world);
+    let question = (from, to, port.parse().unwrap());
+    let reply = crate::explain::check::<crate::PolicyError>(&world, question, &[], |_| unreachable!());
+    !reply.unwrap().denied
+}
+
+#[test]
+fn a_check_follows_a_service_as_kube_proxy_does() {
+    let endpoint = |ip, ready| json!({"addresses": [ip], "conditions": {"ready": ready}});
+    let metadata = json!({"namespace": "y", "name": "db", "labels": {"kubernetes.io/service-name": "db"}});
+    let spec = json!({"clusterIP": "10.96.0.5", "externalIPs": ["192.0.2.7"], "ports": [{"port": 80, "nodePort": 30080}]});
+    let mut service = json!({"metadata": metadata, "spec": spec});
+    let slice = |is_ready| {
+        let endpoints = [endpoint("10.0.0.1", true), endpoint("10.0.0.2", is_ready)];
+        json!({"metadata": metadata, "ports": [{"port": 5432}], "endpoints": endpoints})
+    };
+    let mut cluster = cluster_with(&[
+        to_db(),
+        (Kind::Pod, pod("one", "db", "10.0.0.1")),
+        (Kind::Pod, pod("two", "other", "10.0.0.2")),
+        (Kind::Pod, pod("client", "client", "10.0.0.3")),
+        (Kind::Service, service.clone()),
+        (Kind::EndpointSlice, slice(false)),
+    ]);
+    let allowed = |cluster: &Cluster| {
+        [
+            ("10.96.0.5", "80"),
+            ("192.168.0.1", "30080"),
+            ("192.0.2.7", "80"),
+            ("10.96.0.5", "5432"),
+        ]
+        .map(|(ip, port)| is_allowed(cluster, "client", ip, port))
+    };
+    assert_eq!(allowed(&cluster), [true, true, true, false]);
+
+    // The stored objects apply until the API server has listed everything again.
+    let saved = cluster.take_changes();
+    let mut restored = Cluster::restore(saved.iter().flat_map(|(_, value)| value));
+    restored.update(Update::new(Kind::NetworkPolicy, &Change::ReplaceAll(Vec::new())));
+    assert!(!is_allowed(&restored, "client", "two", "5432"));
+
+    cluster.update(Update::new(Kind::EndpointSlice, &Change::Upsert(slice(true))));
+    assert_eq!(allowed(&cluster), [false; 4]);
+    cluster.update(Update::new(Kind::EndpointSlice, &Change::Upsert(slice(false))));
+    service["metadata"]["labels"]["service.kubernetes.io/headless"] = "".into();
+    cluster.update(Update::new(Kind::Service, &Change::Upsert(service)));
+    assert!(!is_allowed(&cluster, "client", "192.0.2.7", "80"));
+    assert!(cluster.take_changes().is_empty(), "no rule depends on a Service");
+    assert!(
+        cluster
+            .holder(&Endpoint::of_pod("y", "one", "uid of a newer pod"))
+            .is_none()
+    );
+}
+
+#[test]
+fn a_node_is_also_the_address_of_its_bridge() {
+    let node = json!({
+        "metadata": {"name": "n", "annotations": {crate::kubernetes::BRIDGE_ANNOTATION: "10.0.0.9"}},
+        "status": {"addresses": [{"type": "InternalIP", "address": "192.168.0.2"}, {"type": "ExternalIP", "address": "198.51.100.1"}]},
+    });
+    for (block, expected) in [
+        ("cidr: 192.168.0.0/24", true),
+        ("cidr: 198.51.100.0/24", false),
+        ("cidr: 0.0.0.0/0, except: [10.0.0.0/8]", false),
+    ] {
+        let document = policy(&format!("ingress: [{{from: [{{ipBlock: {{{block}}}}}]}}]")).source;
+        let cluster = cluster_with(&[
+            (Kind::NetworkPolicy, document),
+            (Kind::Node, node.clone()),
+            (Kind::Pod, pod("one", "db", "10.0.0.1")),
+        ]);
+        assert_eq!(is_allowed(&cluster, "10.0.0.9", "one", "80"), expected, "{block}");
+        let tables = Compiler::default().compile(&on_node(&cluster));
+        let identity = tables.addresses[&std::net::IpAddr::from([10, 0, 0, 9]).into()].identity;
+        let mut verdicts = tables.verdicts.iter().filter(|(key, _)| key.identity == identity);
+        assert_eq!(
+            verdicts.any(|(_, verdict)| verdict.action == 0),
+            expected,
+            "{block}"
+        );
+    }
+}
+
+#[test]
+fn pods_like_known_ones_change_only_their_addresses() {
+    let mut cluster = cluster_with(&[
+        to_db(),
+        (Kind::Pod, pod("one", "db", "10.0.0.1")),
+        (Kind::Pod, pod("two", "db", "10.0.0.2")),
+    ]);
+    let (mut compiler, earlier) = (Compiler::default(), on_node(&cluster));
+    let mut tables = compiler.compile(&earlier);
+    cluster.update(Update::new(
+        Kind::Pod,
+        &Change::Upsert(pod("three", "db", "10.0.0.3")),
+    ));
+    cluster.update(Update::new(Kind::Pod, &Change::Delete(pod("two", "db", ""))));
+    let later = on_node(&cluster);
+    let changes = compiler.changes(&tables, &earlier, &later).unwrap();
+    assert_eq!(changes.len(), 2);
+    for (block, identity) in changes {
+        tables.addresses.remove(&block);
+        tables
+            .addresses
+            .extend(identity.map(|identity| (block, identity)));
+    }
+    assert_eq!(tables, compiler.compile(&later));
+
+    cluster.update(Update::new(
+        Kind::Pod,
+        &Change::Upsert(pod("four", "unknown", "10.0.0.4")),
+    ));
+    assert_eq!(compiler.changes(&tables, &later, &on_node(&cluster)), None);
+}
+
+#[test]
+fn rules_that_do_not_fit_close_only_their_pods() {
+    let blocks = (0..600).map(|n| json!({"ipBlock": {"cidr": format!("11.{}.{}.0/24", n / 256, n % 256)}}));
+    let ports = (1..600).map(|n| json!({"port": 2 * n}));
+    let mut large = to_db().1;
+    large["metadata"]["name"] = "large".into();
+    large["spec"] = json!({
+        "podSelector": {"matchLabels": {"app": "db"}},
+        "ingress": [{"from": Vec::from_iter(blocks), "ports": Vec::from_iter(ports)}],
+    });
+    let mut world = on_node(&cluster_with(&[
+        to_db(),
+        (Kind::NetworkPolicy, large),
+        (Kind::Pod, pod("one", "db", "10.0.0.1")),
+        (Kind::Pod, pod("two", "web", "10.0.0.2")),
+    ]));
+    let workload = world.workload([10, 0, 0, 2].into()).cloned().map(Arc::new);
+    world.ports.insert(
+        2,
+        LocalPort {
+            workload,
+            ..LocalPort::default()
+        },
+    );
+    let tables = Compiler::default().compile(&world);
+    assert_eq!(tables.too_large, [1].into());
+    let closed = tables
+        .verdicts
+        .iter()
+        .filter(|(key, _)| key.rule_set == tables.ports[&1].rule_sets[0]);
+    assert!(
+        closed
+            .map(|(_, verdict)| *verdict)
+            .eq([weave_common::policy::Verdict::TOO_LARGE])
+    );
+}
+
+#[test]
+fn the_size_of_the_rules_does_not_depend_on_the_number_of_pods() {
+    let mut compiler = Compiler::default();
+    let [few, many] = [2, 200].map(|count| {
+        let pods = (0..count).map(|n| {
+            (
+                Kind::Pod,
+                pod(&format!("p{n}"), ["db", "web"][n % 2], &format!("10.0.0.{n}")),
+            )
+        });
+        let mut world = world(&cluster_with(&Vec::from_iter(pods.chain([to_db()]))));
+        let ports = world.holders.values().map(|holder| LocalPort {
+            workload: Some(Arc::clone(&holder.workload)),
+            ..LocalPort::default()
+        });
+        world.ports = (0..).zip(ports).collect();
+        compiler.compile(&world)
+    });
+    assert_eq!(few.verdicts, many.verdicts);
+    assert_eq!(
+        BTreeSet::from_iter(many.ports.values().map(|port| port.rule_sets)).len(),
+        1
+    );
+}

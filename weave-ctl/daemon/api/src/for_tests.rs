@@ -1,0 +1,159 @@
+//! A real node for tests of the HTTP interface and its clients. It has no host and no peers, and its saves succeed at
+//! once.
+
+#![allow(clippy::unwrap_used)]
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::{Duration, Instant};
+
+use axum::Router;
+use futures_util::FutureExt as _;
+use weave_api_types::Report;
+use weave_ipam::mode::InitMode;
+use weave_node::{AddressConfig, Config, Input, Node, Output, PeerIdentity, Saved, Time};
+use weave_node_handle::Inbox;
+use weave_paths::mtu::Mtu;
+use weave_types::name::PeerName;
+
+use crate::http::{Control, Status, control_router};
+
+/// ID of a container that Docker reports as ended.
+pub const ENDED: &str = "ended";
+
+/// Returns the settings of a single host that owns 10.32.0.0/12.
+#[must_use]
+pub fn config() -> Config {
+    let (name, range) = (PeerName::from_u64(1).unwrap(), "10.32.0.0/12".parse().unwrap());
+    Config {
+        nickname: "host1".to_owned(),
+        is_name_given: true,
+        discovery: true,
+        conn_limit: 0,
+        targets: weave_node::Targets::default(),
+        passwords: None,
+        host_key: Default::default(),
+        addresses: Some(AddressConfig {
+            range,
+            default_subnet: range,
+            init: InitMode::Seed(vec![name]),
+            reclaim_after: None,
+        }),
+        ipv6: None,
+        domain: Some("weave.local.".to_owned()),
+        policy: weave_node::policy::Config::default(),
+        paths: weave_paths::Config {
+            name,
+            port: 6783,
+            is_encrypted: false,
+            no_fastdp: None,
+            has_sleeve: true,
+            has_aes: false,
+            sleeve_enforces_mtu: false,
+            mtu: Mtu::fixed(1376),
+            inherited: BTreeMap::new(),
+        },
+        seed: 1,
+        secrets: weave_mesh::secrets::SecretSource::simulated(1),
+    }
+}
+
+/// Returns the settings of a host without address allocation and WeaveDNS.
+#[must_use]
+pub fn bare_config() -> Config {
+    Config {
+        addresses: None,
+        domain: None,
+        ..config()
+    }
+}
+
+/// Starts a node, which runs as long as the result or a clone of it exists.
+#[must_use]
+pub fn start(config: Config) -> Control {
+    let (node, inbox) = weave_node_handle::channel();
+    let control = Control {
+        node,
+        port: config.paths.port,
+        default_subnet: config
+            .addresses
+            .as_ref()
+            .map(|addresses| addresses.default_subnet),
+        domain: config.domain.clone(),
+        dns_lookup_address: Some(Arc::new(|| "172.17.0.1:53".parse().unwrap())),
+        dns_address: Some(Arc::new(|| "172.17.0.1:53".parse().unwrap())),
+        has_ended: Arc::new(|id| std::future::ready(id == ENDED).boxed()),
+    };
+    tokio::spawn(run(config, inbox));
+    control
+}
+
+async fn run(config: Config, mut inbox: Inbox) {
+    let started = Instant::now();
+    let time = || Time {
+        now: started.elapsed(),
+        unix_ms: 1_700_000_000_000,
+    };
+    let saved = Saved {
+        identity: PeerIdentity::new(config.paths.name),
+        addresses: None,
+        values: BTreeMap::new(),
+    };
+    let mut node = Node::new(time(), config, saved).unwrap();
+    loop {
+        node.flush(time());
+        let outputs = node.take_outputs();
+        let wait = if outputs.is_empty() {
+            Duration::from_millis(20)
+        } else {
+            Duration::ZERO
+        };
+        for output in outputs {
+            match output {
+                Output::Answer(id, result) => inbox.answer(id, result),
+                Output::Save(_) => node.handle(time(), Input::Saved(Ok(()))),
+                Output::FindAttached => node.handle(time(), Input::Attached(Vec::new())),
+                _ => {}
+            }
+        }
+        match tokio::time::timeout(wait, inbox.next()).await {
+            Ok(Some(input)) => node.handle(time(), input),
+            Ok(None) => return,
+            Err(_) => {}
+        }
+    }
+}
+
+/// Returns a source of status that always has this report.
+#[must_use]
+pub fn recorded(report: Report) -> Status {
+    Status {
+        report: Arc::new(move |_| std::future::ready(Ok(report.clone())).boxed()),
+        is_ready: Arc::new(AtomicBool::new(true)),
+        joined: tokio::sync::watch::channel(Ok(())).1,
+    }
+}
+
+/// Returns the control routes of a node, with its own report.
+pub fn router(control: &Control) -> Router {
+    let node = control.node.clone();
+    let report = move |detail| {
+        let node = node.clone();
+        async move { Ok(node.report(detail).await?.report) }.boxed()
+    };
+    control_router(
+        control.clone(),
+        Status {
+            report: Arc::new(report),
+            is_ready: Arc::new(AtomicBool::new(true)),
+            joined: tokio::sync::watch::channel(Ok(())).1,
+        },
+        Router::new(),
+    )
+}
+
+/// Returns the control routes of a new node, with a recorded report.
+pub fn router_with(report: Report) -> Router {
+    control_router(start(config()), recorded(report), Router::new())
+}

@@ -1,0 +1,252 @@
+//! Metrics in the text format of Prometheus (control.md 3.5), both Weave Net's and additional ones.
+
+mod page;
+mod policy;
+mod process;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use page::Page;
+use weave_api_types::{FastDatapath, Gossip, Ipam, Report, State};
+
+const COUNTER: &str = "counter";
+const GAUGE: &str = "gauge";
+
+/// Renders all metrics of a report.
+#[must_use]
+pub(crate) fn render(report: &Report) -> String {
+    let mut page = Page::default();
+    process::process(&mut page);
+    if let Some(process) = &report.process {
+        let help = "1 while nothing can be saved: the disk is full, read-only or failing.";
+        page.gauge("weave_disk_refuses", help, u8::from(process.unsaved.is_some()));
+    }
+    router(&mut page, report);
+    neighbours(&mut page, report);
+    fallbacks(&mut page, report);
+    if let Some(dns) = &report.dns {
+        let us = &report.router.name;
+        let ours = || dns.entries.iter().filter(|e| e.tombstone == 0 && e.origin == *us);
+        let count = dns.own_live.unwrap_or_else(|| ours().count());
+        page.gauge("weave_dns_entries", "Number of DNS entries.", count);
+        let queries = dns.queries.iter().map(|(outcome, n)| (outcome.as_str(), *n));
+        let help = "DNS queries by outcome.";
+        page.labelled(("weave_dns_queries_total", help, COUNTER), "outcome", queries);
+    }
+    if let Some(fastdp) = &report.fast_datapath {
+        fast_datapath(&mut page, fastdp);
+    }
+    if let Some(sleeve) = &report.sleeve {
+        let help = "Number of packets seen by sleeve.";
+        let counters = sleeve.counters.iter().map(|(verdict, n)| (verdict.as_str(), *n));
+        page.labelled(("weave_sleeve_packets_total", help, COUNTER), "verdict", counters);
+    }
+    if let Some(repairs) = &report.repairs {
+        let help =
+            "Settings of weave on this host that another program changed or deleted, and that were restored.";
+        let counts = repairs.counts.iter().map(|(kind, n)| (kind.as_str(), *n));
+        page.labelled(("weave_repairs_total", help, COUNTER), "kind", counts);
+    }
+    if let Some(policy_report) = &report.policy {
+        policy::policy(&mut page, policy_report);
+    }
+    if !report.services.is_empty() {
+        let help = "Errors of a service of 'weave service', and addresses of its targets that are down.";
+        let services = report.services.iter();
+        let counts = services.map(|service| (service.listen.as_str(), service.problems().count() as u64));
+        page.labelled(("weave_service_problems", help, GAUGE), "port", counts);
+    }
+    if let Some(gossip_report) = &report.gossip {
+        gossip(&mut page, gossip_report);
+    }
+    if let Some(ipam_report) = &report.ipam {
+        ipam(&mut page, ipam_report);
+    }
+    page.text
+}
+
+fn router(page: &mut Page, report: &Report) {
+    let router = &report.router;
+    let help = "Number of peer-to-peer connections terminated.";
+    page.counter(
+        "weave_connection_terminations_total",
+        help,
+        router.termination_count,
+    );
+    // Count unencrypted and encrypted connections by state and overlay.
+    let mut counts: BTreeMap<(State, &str), [u64; 2]> = BTreeMap::new();
+    for connection in &router.connections {
+        let overlay = connection.overlay().unwrap_or("unknown");
+        let encrypted = connection.attrs.as_ref().and_then(|attrs| attrs.get("encrypted"));
+        let encrypted = encrypted.is_some_and(|value| *value == true);
+        counts.entry((connection.state, overlay)).or_default()[usize::from(encrypted)] += 1;
+    }
+    if counts.is_empty() {
+        return;
+    }
+    page.family("weave_connections", "Number of peer-to-peer connections.", GAUGE);
+    for ((state, overlay), [clear, encrypted]) in counts {
+        for (encryption, count) in [("", clear), ("yes", encrypted)] {
+            let labels = [
+                ("encryption", encryption),
+                ("state", state.as_str()),
+                ("type", overlay),
+            ];
+            page.sample("weave_connections", &labels, count);
+        }
+    }
+}
+
+/// Traffic and round-trip time per neighbour.
+fn neighbours(page: &mut Page, report: &Report) {
+    type Pick = fn(&weave_api_types::Traffic) -> [u64; 2];
+    let families: [(&str, &str, Pick); 2] = [
+        (
+            "weave_peer_bytes_total",
+            "Bytes received from and sent to neighbours, UDP payload.",
+            |t| [t.bytes_in, t.bytes_out],
+        ),
+        (
+            "weave_peer_packets_total",
+            "UDP packets received from and sent to neighbours.",
+            |t| [t.packets_in, t.packets_out],
+        ),
+    ];
+    for (name, help, pick) in families {
+        let samples = report.router.remotes().flat_map(|(_, remote)| {
+            remote.traffic.iter().flat_map(move |(overlay, traffic)| {
+                let [received, sent] = pick(traffic);
+                [("in", received), ("out", sent)].map(|(direction, n)| {
+                    let labels = vec![
+                        ("direction", direction),
+                        ("nickname", remote.nick_name.as_str()),
+                        ("overlay", overlay.as_str()),
+                        ("peer", remote.name.as_str()),
+                    ];
+                    (labels, n)
+                })
+            })
+        });
+        page.samples((name, help, COUNTER), samples);
+    }
+    let round_trips = report.router.remotes().filter_map(|(_, remote)| {
+        let micros = remote.round_trip_micros?;
+        let labels = vec![
+            ("nickname", remote.nick_name.as_str()),
+            ("peer", remote.name.as_str()),
+        ];
+        #[allow(clippy::cast_precision_loss)] // far below 2^52
+        Some((labels, micros as f64 / 1e6))
+    });
+    let help = "Round-trip time to a neighbour over TCP, measured with its latest message.";
+    page.samples(("weave_peer_round_trip_seconds", help, GAUGE), round_trips);
+}
+
+/// Connections that do not use the fast path, each with its reason.
+fn fallbacks(page: &mut Page, report: &Report) {
+    let samples = report.router.connections.iter().filter_map(|c| {
+        let (overlay, reason) = (c.overlay().filter(|name| *name != "fastdp")?, c.attr("reason")?);
+        let mut labels = vec![("address", c.address.as_str())];
+        if let Some(remote) = &c.remote {
+            labels.push(("nickname", &remote.nick_name));
+            labels.push(("peer", &remote.name));
+        }
+        labels.extend([("reason", reason), ("type", overlay)]);
+        Some((labels, 1))
+    });
+    let help = "Connections that do not use the fast path, by reason.";
+    page.samples(("weave_connection_fallback", help, GAUGE), samples);
+}
+
+fn fast_datapath(page: &mut Page, fastdp: &FastDatapath) {
+    let help = "Number of packets seen by the fast path.";
+    let counters = fastdp.counters.iter().map(|(verdict, n)| (verdict.as_str(), *n));
+    page.labelled(("weave_fastdp_packets_total", help, COUNTER), "verdict", counters);
+    if let Some(ovs) = &fastdp.open_vswitch {
+        page.gauge("weave_flows", "Number of FastDP flows.", ovs.flows);
+        let help = "Number of packets that Open vSwitch has looked up.";
+        let lookups = [("hit", ovs.hit), ("missed", ovs.missed), ("lost", ovs.lost)].into_iter();
+        page.labelled(("weave_ovs_lookups_total", help, COUNTER), "result", lookups);
+        let help = "Flows that another program deleted or added, and that were repaired.";
+        page.counter("weave_ovs_flow_repairs_total", help, ovs.repairs);
+    }
+    let maps = || fastdp.maps.iter();
+    let help = "Number of entries of the BPF maps.";
+    let entries = maps().map(|map| (map.name.as_str(), map.entries));
+    page.labelled(("weave_bpf_map_entries", help, GAUGE), "map", entries);
+    let help = "Maximum number of entries of the BPF maps.";
+    let most = maps().map(|map| (map.name.as_str(), map.most));
+    page.labelled(("weave_bpf_map_max_entries", help, GAUGE), "map", most);
+    let help = "Entries of BPF maps that another program changed, and that were restored.";
+    let repairs = fastdp.repairs.iter().map(|map| (map.name.as_str(), map.entries));
+    page.labelled(("weave_bpf_map_repairs_total", help, COUNTER), "map", repairs);
+}
+
+fn gossip(page: &mut Page, gossip: &Gossip) {
+    type Pick = fn(&weave_api_types::Volume) -> u64;
+    let units: [(&str, &str, Pick); 2] = [
+        ("bytes", "Bytes of gossip", |v| v.bytes),
+        ("messages", "Gossip messages", |v| v.messages),
+    ];
+    for (unit, what, pick) in units {
+        let sent = gossip.channels.iter().flat_map(|(name, channel)| {
+            let labels = move |kind| vec![("channel", name.as_str()), ("kind", kind)];
+            let kinds = channel.sent.iter();
+            kinds.map(move |(kind, volume)| (labels(kind), pick(volume)))
+        });
+        let (name, help) = (format!("weave_gossip_sent_{unit}_total"), format!("{what} sent."));
+        page.samples((&name, &help, COUNTER), sent);
+        let received = gossip.channels.iter();
+        let received = received.map(|(name, channel)| (name.as_str(), pick(&channel.received)));
+        let name = format!("weave_gossip_received_{unit}_total");
+        let help = format!("{what} received.");
+        page.labelled((&name, &help, COUNTER), "channel", received);
+    }
+    let skipped = gossip.channels.iter();
+    let skipped = skipped.map(|(name, channel)| (name.as_str(), channel.skipped));
+    let help = "Invalid gossip messages.";
+    page.labelled(("weave_gossip_skipped_total", help, COUNTER), "channel", skipped);
+    let refused = gossip.refused.iter().map(|(reason, n)| (reason.as_str(), *n));
+    let help = "Gossip refused or dropped, in messages or, where the reason says so, entries.";
+    page.labelled(("weave_gossip_refused_total", help, COUNTER), "reason", refused);
+}
+
+fn ipam(page: &mut Page, ipam: &Ipam) {
+    let unreachable = || ipam.entries.iter().filter(|e| !e.is_known_peer);
+    let peers: BTreeSet<&str> = unreachable().map(|e| e.peer.as_str()).collect();
+    let addresses: u64 = unreachable().map(|e| e.size).sum();
+    #[allow(clippy::cast_precision_loss)] // a percentage
+    let percent = addresses as f64 * 100.0 / ipam.range_num_ips.max(1) as f64;
+    let help = "Number of addresses in use here and on another host.";
+    page.gauge("weave_ipam_duplicate_addresses", help, ipam.lost.len());
+    let help = "Number of pending allocates.";
+    page.gauge("weave_ipam_pending_allocates", help, ipam.pending_allocates.len());
+    let help = "Number of pending claims.";
+    page.gauge("weave_ipam_pending_claims", help, ipam.pending_claims.len());
+    let help = "Number of unreachable peers.";
+    page.gauge("weave_ipam_unreachable_count", help, peers.len());
+    let help = "Percentage of IP addresses owned  by unreachable peers.";
+    page.gauge("weave_ipam_unreachable_percentage", help, percent);
+    page.family("weave_ips", "Number of IP addresses.", "gauge");
+    page.sample("weave_ips", &[("state", "local-used")], ipam.active_ips);
+    owners(page, ipam);
+    let help = "Size of IP address space used by allocator.";
+    page.gauge("weave_max_ips", help, ipam.range_num_ips);
+}
+
+/// Number of addresses in the ring by owner.
+fn owners(page: &mut Page, ipam: &Ipam) {
+    let samples = crate::status::shares(ipam, "").into_iter().map(|share| {
+        let reachable = if share.known { "yes" } else { "no" };
+        let labels = vec![
+            ("nickname", share.nickname),
+            ("peer", share.peer),
+            ("reachable", reachable),
+        ];
+        (labels, share.addresses)
+    });
+    let help = "Addresses of the range that each peer owns.";
+    page.samples(("weave_ipam_owned_ips", help, GAUGE), samples);
+}

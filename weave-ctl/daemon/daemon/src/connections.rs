@@ -1,0 +1,581 @@
+//! Tokio tasks that dial, accept, read and write the TCP control connections. The node makes all decisions.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::time::{Duration, Instant};
+
+use futures_util::future::BoxFuture;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{mpsc, watch};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::timeout;
+use weave_mesh::ConnId;
+use weave_mesh::core::{CompletedHandshake, Input as MeshInput};
+use weave_mesh::crypto::Password;
+use weave_mesh::passwords::Passwords;
+use weave_mesh::sanitize::STRANGER;
+use weave_mesh::transport::{
+    self, Accepted, Connected, HandshakeFailure, Reader, Reservation, Stream, Writer,
+};
+use weave_node::{ConnectionCommand, Greeting, Handshake, Input, NodeReport};
+use weave_node_handle::peer_names;
+use weave_types::connection::{ConnectionError, ErrorKind};
+use weave_types::trusted::TrustedSubnets;
+
+use crate::admission::{Admission, Admitted, Ticket};
+use crate::known_addresses::KnownAddresses;
+
+/// Delay after an error of the listening socket.
+const ERROR_DELAY: Duration = Duration::from_millis(50);
+/// Minimum interval between log lines about rejected connections.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// Time limit for sending the last message of a connection.
+const LAST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Capacity of the queue of events; tasks wait when it is full.
+const CAPACITY: usize = 1024;
+
+/// Event of a task.
+pub(crate) enum Event {
+    /// A handshake has succeeded, with the address that was dialled and this host's number for the connection. The connection
+    /// has no ID yet.
+    Connected(Box<(Connected, Accepted)>, Option<SocketAddr>, u64),
+    /// A handshake has ended in a refusal, with these records.
+    Refused(Vec<String>),
+    /// Input for the mesh, with the memory that is reserved for a received message.
+    Mesh(MeshInput, Option<Reservation>),
+    Sent(ConnId),
+}
+
+impl From<MeshInput> for Event {
+    fn from(input: MeshInput) -> Self {
+        Self::Mesh(input, None)
+    }
+}
+
+/// State shared by the tasks that dial, accept, read and write connections.
+struct Shared {
+    events: mpsc::Sender<Event>,
+    greeting: watch::Sender<Greeting>,
+    trusted_subnets: TrustedSubnets,
+    known: KnownAddresses,
+    /// Source address of dialled connections; `None` for any.
+    host: Option<IpAddr>,
+    /// Default port of peers.
+    port: u16,
+}
+
+/// All TCP control connections of this host.
+pub(crate) struct Connections {
+    shared: Arc<Shared>,
+    events: mpsc::Receiver<Event>,
+    next: ConnId,
+    /// Connections that the mesh has neither accepted nor rejected yet.
+    unstarted: BTreeMap<ConnId, Connected>,
+    live: BTreeMap<ConnId, Live>,
+}
+
+struct Live {
+    writer: mpsc::UnboundedSender<Vec<u8>>,
+    /// Round-trip time in microseconds; 0 until measured.
+    round_trip: Arc<AtomicU32>,
+    /// Whether the peer has proven itself: frames flow over an overlay of this connection.
+    proven: Arc<AtomicBool>,
+    /// Reader and writer. Dropping both resets the connection, as Weave Net does.
+    _tasks: JoinSet<()>,
+}
+
+impl Connections {
+    /// Creates the table of a host that listens at this address (`None` for all) and port.
+    pub(crate) fn new(
+        greeting: Greeting,
+        trusted_subnets: TrustedSubnets,
+        host: Option<IpAddr>,
+        port: u16,
+    ) -> Self {
+        let (sender, events) = mpsc::channel(CAPACITY);
+        let shared = Shared {
+            events: sender,
+            greeting: watch::Sender::new(greeting),
+            trusted_subnets,
+            known: KnownAddresses::default(),
+            // `--host ::` stands for all addresses, including IPv4, so it does not restrict the source address.
+            host: host.filter(|host| *host != Ipv6Addr::UNSPECIFIED),
+            port,
+        };
+        Self {
+            shared: Arc::new(shared),
+            events,
+            next: 1 << 32,
+            unstarted: BTreeMap::new(),
+            live: BTreeMap::new(),
+        }
+    }
+
+    /// Returns a receiver of what handshakes announce and accept.
+    pub(crate) fn greeting(&self) -> watch::Receiver<Greeting> {
+        self.shared.greeting.subscribe()
+    }
+
+    /// Returns the task that accepts connections. It runs until aborted.
+    pub(crate) fn accept(
+        &self,
+        listener: BoxFuture<'static, (TcpListener, weave_sockets::Claim)>,
+    ) -> impl Future<Output = ()> + use<> {
+        let shared = Arc::clone(&self.shared);
+        async move {
+            let (listener, _claim) = listener.await;
+            accept(shared, listener).await;
+        }
+    }
+
+    /// Waits for events, and returns at most `limit`. Cancel-safe.
+    pub(crate) async fn next(&mut self, limit: usize) -> Vec<Event> {
+        let mut events = Vec::new();
+        self.events.recv_many(&mut events, limit).await;
+        events
+    }
+
+    /// Turns an event into the node's input. A new connection gets its ID; one that carries frames goes to `take_stream` instead,
+    /// with its ticket.
+    pub(crate) fn register(
+        &mut self,
+        event: Event,
+        take_stream: impl FnOnce(u64, Stream),
+    ) -> Option<(Input, Option<Reservation>)> {
+        let ((mut connected, accepted), dialled, our_conn_id) = match event {
+            Event::Mesh(input, reservation) => return Some((Input::Mesh(input), reservation)),
+            Event::Sent(conn) => return Some((Input::Sent(conn), None)),
+            Event::Refused(records) => return Some((Input::Refused(records), None)),
+            Event::Connected(done, dialled, our_conn_id) => (*done, dialled, our_conn_id),
+        };
+        self.next += 1;
+        let input = match accepted {
+            Accepted::Stream(ticket) => {
+                take_stream(ticket, connected.into());
+                return None;
+            }
+            Accepted::Applicant(key, secret, host) => Input::Applicant(self.next, (key, secret, host)),
+            Accepted::Peer(features) => Input::Connected(Box::new(Handshake {
+                mesh: CompletedHandshake {
+                    conn: self.next,
+                    outbound: dialled.is_some(),
+                    dialled,
+                    remote: connected.remote,
+                    features,
+                    our_conn_id,
+                },
+                local: connected.local.ip(),
+                key: connected.key.take(),
+                session: connected.session.take(),
+                proofs: connected.proofs.take(),
+                is_trusted: connected.trusted_by_us,
+            })),
+        };
+        self.unstarted.insert(self.next, connected);
+        Some((input, None))
+    }
+
+    /// Carries out a command of the node. Commands for a closed connection do nothing.
+    pub(crate) fn execute(&mut self, command: ConnectionCommand) {
+        let shared = &self.shared;
+        match command {
+            ConnectionCommand::Dial { target, names } => {
+                if !names.is_empty() {
+                    shared.known.remember([target.ip()]);
+                }
+                tokio::spawn(Arc::clone(shared).dial(target, names));
+            }
+            ConnectionCommand::Resolve(name) => drop(tokio::spawn(Arc::clone(shared).resolve(name))),
+            ConnectionCommand::Start(conn) => {
+                let Some(Connected { reader, writer, .. }) = self.unstarted.remove(&conn) else {
+                    return;
+                };
+                let ((queue, bodies), round_trip) = (mpsc::unbounded_channel(), Arc::<AtomicU32>::default());
+                let (proven, mut tasks) = (reader.authenticated(), JoinSet::new());
+                tasks.spawn(read(Arc::clone(shared), conn, reader, Arc::clone(&round_trip)));
+                tasks.spawn(write(Arc::clone(shared), conn, writer, bodies));
+                let live = Live {
+                    writer: queue,
+                    round_trip,
+                    proven,
+                    _tasks: tasks,
+                };
+                self.live.insert(conn, live);
+            }
+            ConnectionCommand::Send(conn, body) => {
+                drop(self.live.get(&conn).map(|live| live.writer.send(body)))
+            }
+            ConnectionCommand::SendAndClose(conn, body) => self.send_and_close(conn, body),
+            ConnectionCommand::Joined(conn, result) => {
+                self.send_and_close(conn, transport::join_answer(result))
+            }
+            ConnectionCommand::Proven(conn) => {
+                if let Some(live) = self.live.get(&conn) {
+                    live.proven.store(true, Ordering::Relaxed);
+                }
+            }
+            ConnectionCommand::Close(conn) => drop((self.unstarted.remove(&conn), self.live.remove(&conn))),
+            ConnectionCommand::Greeting(greeting) => drop(shared.greeting.send_replace(*greeting)),
+            ConnectionCommand::KnownPeers(addresses) => shared.known.remember(addresses),
+        }
+    }
+
+    fn send_and_close(&mut self, conn: ConnId, body: Vec<u8>) {
+        if let Some(connected) = self.unstarted.remove(&conn) {
+            tokio::spawn(async move { timeout(LAST_MESSAGE_TIMEOUT, connected.send_and_close(&body)).await });
+        }
+    }
+
+    /// Adds the latest round-trip times to a report.
+    pub(crate) fn add_round_trips(&self, node: &mut NodeReport) {
+        for (connection, path) in node.report.router.connections.iter_mut().zip(&node.paths) {
+            let live = path.and_then(|path| self.live.get(&path.conn));
+            if let Some((remote, live)) = connection.remote.as_mut().zip(live) {
+                let micros = live.round_trip.load(Ordering::Relaxed);
+                remote.round_trip_micros = (micros > 0).then_some(micros.into());
+            }
+        }
+    }
+}
+
+impl Shared {
+    /// Queues an event, waiting while the queue is full. Does nothing after the loop has ended.
+    async fn send(&self, event: impl Into<Event>) {
+        let _ = self.events.send(event.into()).await;
+    }
+
+    /// Reports that a connection has failed.
+    async fn closed(&self, conn: ConnId, error: transport::TransportError) {
+        let error = ConnectionError::other(error);
+        self.send(MeshInput::Closed { conn, error }).await;
+    }
+
+    /// Returns the greeting for one connection.
+    fn greeting_for(&self, remote: SocketAddr) -> Greeting {
+        let mut greeting = self.greeting.borrow().clone();
+        greeting.features.conn_id = u64::from_ne_bytes(weave_mesh::secrets::fresh());
+        greeting.features.trusted = self.trusted_subnets.contains(remote.ip());
+        greeting
+    }
+
+    /// Dials a target. `names` are the configured peers at this address, as the user wrote them. Host names are looked up
+    /// first, and an address that none of them has any more is not dialled.
+    #[tracing::instrument(skip_all, fields(address = %target))]
+    async fn dial(self: Arc<Self>, target: SocketAddr, names: Vec<String>) {
+        let mut moved = 0;
+        for text in &names {
+            if let Some(peer) = peer_names::resolve_again(text, target, self.port, self.host).await {
+                tracing::info!("{text} is at {} now, no longer at {target}", peer.addr.ip());
+                moved += 1;
+                self.send(MeshInput::Resolved(peer)).await;
+            }
+        }
+        if moved > 0 && moved == names.len() {
+            let error = ConnectionError::other(format!("{} has another address now", names.join(", ")));
+            return self.send(dial_failed(target, error, false)).await;
+        }
+        self.send(self.connect(target).await).await;
+    }
+
+    /// Connects and performs the handshake. A peer that refuses is dialled again with what else it may accept: the password
+    /// while the network moves to keys, and the previous password during a change.
+    async fn connect(&self, target: SocketAddr) -> Event {
+        let greeting = self.greeting.borrow().clone();
+        let (mut password, mut previous) = both(greeting.passwords.as_ref());
+        let mut credentials = greeting.credentials.as_deref();
+        loop {
+            let stream = match transport::dial(target, self.host).await {
+                Ok(stream) => stream,
+                Err(error) => {
+                    let kind = match error.kind() {
+                        std::io::ErrorKind::ConnectionRefused => ErrorKind::Refused,
+                        _ => ErrorKind::Unreachable,
+                    };
+                    return dial_failed(target, ConnectionError::new(kind, error), false);
+                }
+            };
+            let ours = self.greeting_for(target).features;
+            let is_moving = password.is_some() && credentials.is_some_and(|ours| !ours.is_locked());
+            match transport::greet(stream, &ours, (password, None), credentials, true).await {
+                Ok(done) => return Event::Connected(Box::new(done), Some(target), ours.conn_id),
+                Err(HandshakeFailure::Password { .. }) if previous.is_some() => password = previous.take(),
+                Err(HandshakeFailure::Unwelcome(..)) if is_moving => credentials = None,
+                Err(error) => return dial_failed(target, self.explain(error).await, true),
+            }
+        }
+    }
+
+    /// Performs the handshake of an accepted connection.
+    async fn answer(self: Arc<Self>, stream: TcpStream, remote: SocketAddr) -> Event {
+        let ours = self.greeting_for(remote);
+        let (passwords, credentials) = (both(ours.passwords.as_ref()), ours.credentials.as_deref());
+        match transport::greet(stream, &ours.features, passwords, credentials, false).await {
+            Ok(done) => Event::Connected(Box::new(done), None, ours.features.conn_id),
+            Err(error) => MeshInput::AcceptFailed {
+                remote: transport::canonical(remote),
+                error: self.explain(error).await,
+            }
+            .into(),
+        }
+    }
+
+    /// Returns the error for a failure, and passes on the records that have come with it.
+    async fn explain(&self, error: HandshakeFailure) -> ConnectionError {
+        let reported = ConnectionError::new(error.kind(), &error);
+        if let HandshakeFailure::Refused { records, .. } | HandshakeFailure::Unwelcome(_, _, records) = error
+        {
+            self.send(Event::Refused(records)).await;
+        }
+        reported
+    }
+
+    /// Looks up the host name of a configured peer.
+    async fn resolve(self: Arc<Self>, name: String) {
+        let input = match peer_names::resolve(&name, self.port, self.host).await {
+            Ok(peer) => MeshInput::Resolved(peer),
+            Err(error) => {
+                let error = error.to_string();
+                MeshInput::ResolveFailed { name, error }
+            }
+        };
+        self.send(input).await;
+    }
+}
+
+/// Returns the event of a failed dial. `connected`: TCP was connected.
+fn dial_failed(target: SocketAddr, error: ConnectionError, connected: bool) -> Event {
+    MeshInput::DialFailed {
+        target,
+        error,
+        connected,
+    }
+    .into()
+}
+
+/// Returns the current password and the previous one.
+fn both(passwords: Option<&Passwords>) -> (Option<&Password>, Option<&Password>) {
+    passwords.map_or((None, None), |all| (Some(&all.current), all.previous.as_ref()))
+}
+
+async fn read(shared: Arc<Shared>, conn: ConnId, mut reader: Reader, round_trip: Arc<AtomicU32>) {
+    loop {
+        let message = match reader.next().await {
+            Ok(message) => message,
+            Err(error) => return shared.closed(conn, error).await,
+        };
+        let micros = reader.round_trip().map_or(0, |time| time.as_micros());
+        round_trip.store(u32::try_from(micros).unwrap_or(u32::MAX), Ordering::Relaxed);
+        let input = MeshInput::Received { conn, message };
+        shared.send(Event::Mesh(input, reader.take_reservation())).await;
+    }
+}
+
+async fn write(
+    shared: Arc<Shared>,
+    conn: ConnId,
+    mut writer: Writer,
+    mut bodies: mpsc::UnboundedReceiver<Vec<u8>>,
+) {
+    while let Some(body) = bodies.recv().await {
+        if let Err(error) = writer.send(&body).await {
+            return shared.closed(conn, error).await;
+        }
+        shared.send(Event::Sent(conn)).await;
+    }
+}
+
+/// Accepts connections and performs their handshakes. A source that connects too often is disconnected at once. When
+/// too many handshakes are in progress, a new one replaces the oldest.
+async fn accept(shared: Arc<Shared>, listener: TcpListener) {
+    let started = Instant::now();
+    let mut admission = Admission::default();
+    let mut logged_at = None::<Instant>;
+    let mut handshakes = JoinSet::new();
+    let mut active = BTreeMap::<Ticket, AbortHandle>::new();
+    loop {
+        tokio::select! {
+            Some(ended) = handshakes.join_next() => {
+                active.retain(|ticket, handshake| {
+                    let is_active = !handshake.is_finished();
+                    if !is_active {
+                        admission.done(*ticket);
+                    }
+                    is_active
+                });
+                if let Ok(event) = ended {
+                    shared.send(event).await;
+                }
+            }
+            accepted = listener.accept() => match accepted {
+                Ok((stream, remote)) => {
+                    let source = remote.ip().to_canonical();
+                    let admitted = admission.admit(started.elapsed(), source, shared.known.contains(source));
+                    let evicted = admitted.and_then(|admitted| admitted.evicted);
+                    if let Some(handshake) = evicted.and_then(|ticket| active.remove(&ticket)) {
+                        handshake.abort();
+                    }
+                    if (admitted.is_none() || evicted.is_some())
+                        && logged_at.is_none_or(|at| at.elapsed() > LOG_INTERVAL)
+                    {
+                        logged_at = Some(Instant::now());
+                        let count = admission.take_rejected();
+                        tracing::warn!(target: STRANGER, "too many connection attempts: rejected {count}; the latest attempt came from {source}");
+                    }
+                    let Some(Admitted { ticket, .. }) = admitted else { continue };
+                    active.insert(ticket, handshakes.spawn(Arc::clone(&shared).answer(stream, remote)));
+                }
+                Err(error) => {
+                    // Out of file descriptors, or the connection has already ended.
+                    tracing::warn!(%error, "cannot accept a connection");
+                    tokio::time::sleep(ERROR_DELAY).await;
+                }
+            },
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use tokio::io::AsyncWriteExt;
+    use weave_mesh::handshake::{Features, HEADER};
+    use weave_types::name::PeerName;
+
+    use super::*;
+
+    fn features(number: u64) -> Features {
+        Features {
+            name: PeerName::from_u64(number).unwrap(),
+            nickname: String::new(),
+            uid: number,
+            conn_id: 0,
+            short_id: None,
+            trusted: false,
+            overlays: None,
+            extra: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the connections of a host that accepts at the returned port of 127.0.0.1 until the tasks are dropped.
+    fn host(passwords: Option<Passwords>, trusted: TrustedSubnets) -> (Connections, SocketAddr, JoinSet<()>) {
+        let connections = Connections::new(
+            Greeting {
+                features: features(1),
+                passwords,
+                credentials: None,
+            },
+            trusted,
+            None,
+            0,
+        );
+        let (listener, mut tasks) = (transport::listen(None, 0).unwrap(), JoinSet::new());
+        let address = SocketAddr::from(([127, 0, 0, 1], listener.local_addr().unwrap().port()));
+        tasks.spawn(accept(Arc::clone(&connections.shared), listener));
+        (connections, address, tasks)
+    }
+
+    async fn next_handshake(connections: &mut Connections) -> Handshake {
+        loop {
+            let event = connections.next(1).await.remove(0);
+            if let Some((Input::Connected(handshake), _)) = connections.register(event, |_, _| {}) {
+                return *handshake;
+            }
+        }
+    }
+
+    /// 18 sources occupy all handshake slots and send nothing after the header. An unknown peer and a known peer still
+    /// connect, and so does a peer that shares an address with the silent sources.
+    #[tokio::test]
+    async fn silent_connections_do_not_block_new_peers() {
+        let (mut connections, to_us, _tasks) = host(None, TrustedSubnets::default());
+        connections.execute(ConnectionCommand::KnownPeers(vec!["127.0.0.3".parse().unwrap()]));
+        let from = |host: String| transport::dial(to_us, Some(host.parse().unwrap()));
+        let mut silent = Vec::new();
+        for n in 0..18 * 16 {
+            let mut stream = from(format!("127.0.1.{}", n % 18)).await.unwrap();
+            let _may_be_gone = stream.write_all(&HEADER).await;
+            silent.push(stream);
+        }
+        for (uid, host) in [(2, "127.0.0.2"), (3, "127.0.0.3"), (4, "127.0.1.4")] {
+            let stream = from(host.to_owned()).await.unwrap();
+            transport::perform_handshake(stream, &features(uid), None, true)
+                .await
+                .unwrap();
+            assert_eq!(next_handshake(&mut connections).await.mesh.features.uid, uid);
+        }
+    }
+
+    /// During a password change, a host without the new password is still reached.
+    #[tokio::test]
+    async fn a_peer_with_the_previous_password_is_reached() {
+        let [old, new] = ["old", "new"].map(|text| text.parse::<Password>().unwrap());
+        let passwords = Passwords {
+            current: new,
+            previous: Some(old.clone()),
+        };
+        let (mut connections, _, _tasks) = host(Some(passwords), TrustedSubnets::default());
+        let listener = transport::listen(Some([127, 0, 0, 1].into()), 0).unwrap();
+        let target = listener.local_addr().unwrap();
+        let accepting = tokio::spawn(async move {
+            let mut refused = 0;
+            loop {
+                let (stream, _) = listener.accept().await.unwrap();
+                match transport::perform_handshake(stream, &features(2), Some(&old), false).await {
+                    Ok(handshake) => return (handshake, refused),
+                    Err(_) => refused += 1,
+                }
+            }
+        });
+        connections.execute(ConnectionCommand::Dial {
+            target,
+            names: Vec::new(),
+        });
+        let handshake = next_handshake(&mut connections).await;
+        assert_eq!(handshake.mesh.features.uid, 2);
+        let ((other_end, _), refused) = accepting.await.unwrap();
+        assert!(handshake.session == other_end.session && refused == 1);
+    }
+
+    /// The host has a password and trusts 127.0.0.2 only.
+    #[tokio::test]
+    async fn trust_depends_on_the_remote_address() {
+        let password: Password = "p".parse().unwrap();
+        let passwords = Passwords {
+            current: password.clone(),
+            previous: None,
+        };
+        let (mut connections, to_us, _tasks) = host(Some(passwords), "127.0.0.2/32".parse().unwrap());
+        for (host, trusted) in [("127.0.0.2", true), ("127.0.0.3", false)] {
+            let host: IpAddr = host.parse().unwrap();
+            let stream = transport::dial(to_us, Some(host)).await.unwrap();
+            let (_kept, announced) =
+                transport::perform_handshake(stream, &features(2), Some(&password), true)
+                    .await
+                    .unwrap();
+            assert_eq!(announced.trusted, trusted, "accepted from {host}");
+
+            let remote_listener = transport::listen(Some(host), 0).unwrap();
+            connections.execute(ConnectionCommand::Dial {
+                target: remote_listener.local_addr().unwrap(),
+                names: Vec::new(),
+            });
+            let (stream, _) = remote_listener.accept().await.unwrap();
+            let (_kept_too, announced) =
+                transport::perform_handshake(stream, &features(2), Some(&password), false)
+                    .await
+                    .unwrap();
+            assert_eq!(announced.trusted, trusted, "dialled {host}");
+
+            for _ in 0..2 {
+                let handshake = next_handshake(&mut connections).await;
+                assert_eq!(
+                    (handshake.mesh.remote.ip(), handshake.is_trusted),
+                    (host, trusted)
+                );
+                assert!(handshake.session.is_some());
+            }
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! The daemon's loop. It feeds the [`Node`] and passes its outputs on, and waits for nothing but the next event.
+
+use std::sync::Arc;
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
+
+use anyhow::Context as _;
+use weave_node::{Input, Node, Output, Reply, Time};
+use weave_node_handle::Inbox;
+use weave_paths::PathInput;
+use weave_reconciler::PathDriver;
+use weave_store::Store;
+
+use crate::connections::{Connections, Event};
+use crate::saver::{Saver, Storage};
+use crate::watchdog::{self, Watchdog};
+
+/// Maximum number of events of one queue in one turn, so that saving and answering are not delayed for long.
+const BATCH: usize = 256;
+
+/// Reason why the daemon ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ExitReason {
+    /// The overlay stops; containers on this host still reach each other.
+    Stop,
+    /// The kernel keeps forwarding until the next daemon takes over.
+    HandOver,
+    /// The host has a new peer name; the next daemon starts at once.
+    Renamed,
+}
+
+/// Returns the time for a node whose monotonic clock began at `started`.
+pub(crate) fn time_since(started: Instant) -> Time {
+    let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    Time {
+        now: started.elapsed(),
+        unix_ms: u64::try_from(unix.as_millis()).unwrap_or(u64::MAX),
+    }
+}
+
+/// The node, and everything that carries out its outputs.
+pub(crate) struct Daemon {
+    node: Node,
+    started: Instant,
+    inbox: Inbox,
+    connections: Connections,
+    paths: PathDriver,
+    saver: Saver,
+    store: Arc<Store>,
+    /// Failure of the disk, as the node knows it.
+    disk_failure: Option<String>,
+    /// Set once the node has been told to stop.
+    exit: Option<ExitReason>,
+}
+
+impl Daemon {
+    pub(crate) fn new(
+        (node, started): (Node, Instant),
+        inbox: Inbox,
+        connections: Connections,
+        paths: PathDriver,
+        storage: Storage,
+    ) -> anyhow::Result<Self> {
+        Ok(Self {
+            node,
+            started,
+            inbox,
+            connections,
+            paths,
+            store: Arc::clone(&storage.store),
+            saver: Saver::start(storage)?,
+            disk_failure: None,
+            exit: None,
+        })
+    }
+
+    /// Runs until `stop` completes or the host takes a new peer name, and everything is saved.
+    pub(crate) async fn run(
+        mut self,
+        watchdog: Watchdog,
+        stop: impl Future<Output = ExitReason>,
+    ) -> anyhow::Result<ExitReason> {
+        let mut stop = std::pin::pin!(stop);
+        let mut timer = std::pin::pin!(tokio::time::sleep_until(self.started.into()));
+        let mut heartbeat = tokio::time::interval(watchdog::INTERVAL);
+        heartbeat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            self.finish_turn();
+            if let Some(reason) = self.exit.filter(|_| self.node.has_ended()) {
+                return Ok(reason);
+            }
+            let deadline = self.node.next_deadline().map(|at| (self.started + at).into());
+            if let Some(deadline) = deadline.filter(|at| *at != timer.deadline()) {
+                timer.as_mut().reset(deadline);
+            }
+            tokio::select! {
+                reason = &mut stop, if self.exit.is_none() => self.stop(reason),
+                Some(input) = self.inbox.next() => {
+                    self.check_disk();
+                    self.handle(input);
+                    for _ in 1..BATCH {
+                        let Some(input) = self.inbox.try_next() else { break };
+                        self.handle(input);
+                    }
+                }
+                events = self.connections.next(BATCH) => events.into_iter().for_each(|event| self.on_connection(event)),
+                heartbeats = self.paths.heartbeats() => {
+                    for heartbeat in heartbeats.context("cannot wait for heartbeats")? {
+                        self.handle(Input::Path(PathInput::Heartbeat(heartbeat)));
+                    }
+                }
+                result = self.saver.saved() => {
+                    self.check_disk();
+                    self.handle(Input::Saved(result?));
+                }
+                _ = heartbeat.tick() => watchdog.feed(),
+                () = &mut timer, if deadline.is_some() => {}
+            }
+        }
+    }
+
+    fn handle(&mut self, input: Input) {
+        self.node.handle(time_since(self.started), input);
+    }
+
+    fn on_connection(&mut self, event: Event) {
+        // The memory of a received message stays reserved until the message has been handled.
+        let take_stream = |ticket, stream| self.paths.accept_stream(ticket, stream);
+        if let Some((input, _reservation)) = self.connections.register(event, take_stream) {
+            self.handle(input);
+        }
+    }
+
+    fn stop(&mut self, reason: ExitReason) {
+        self.exit.get_or_insert(reason);
+        self.handle(Input::Stop {
+            will_restart: reason == ExitReason::Renamed,
+        });
+    }
+
+    /// Tells the node if the disk has failed or works again. Other parts write to the store too.
+    fn check_disk(&mut self) {
+        let failure = self.store.write_failure();
+        if failure != self.disk_failure {
+            self.disk_failure.clone_from(&failure);
+            self.handle(Input::Disk(failure));
+        }
+    }
+
+    /// Carries out everything that follows from the inputs so far.
+    fn finish_turn(&mut self) {
+        let mut has_new_inputs = true;
+        while std::mem::take(&mut has_new_inputs) {
+            self.node.flush(time_since(self.started));
+            for output in self.node.take_outputs() {
+                has_new_inputs |= self.execute(output);
+            }
+        }
+    }
+
+    /// Carries out an output. Returns whether that has given the node another input.
+    fn execute(&mut self, output: Output) -> bool {
+        match output {
+            Output::Connection(command) => self.connections.execute(command),
+            Output::Path(command) => {
+                if let Some(input) = self.paths.execute(command) {
+                    self.handle(input);
+                    return true;
+                }
+            }
+            Output::Policy(command) => self.paths.enforce(command),
+            Output::Zone(update) => self.inbox.update_zone(update),
+            Output::Save(save) => self.saver.save(save),
+            Output::Answer(id, mut result) => {
+                if let Ok(Reply::Report(report)) = &mut result {
+                    self.connections.add_round_trips(report);
+                }
+                self.inbox.answer(id, result);
+            }
+            Output::FindAttached => self.paths.find_attached(),
+            Output::GivenPeers(peers) => self.paths.set_given_peers(peers),
+            Output::OwnRanges(ranges) => self.paths.set_own_ranges(ranges),
+            Output::Multicast(filters) => self.paths.set_filters(&filters),
+            Output::Mail(from, message) => self.inbox.deliver(from, message),
+            Output::Renamed => {
+                self.stop(ExitReason::Renamed);
+                return true;
+            }
+        }
+        false
+    }
+}

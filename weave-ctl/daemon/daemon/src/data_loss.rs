@@ -1,0 +1,127 @@
+//! Detects a host that has lost its data directory. Such a host must not create a new address ring while another host may
+//! have the old one. Evidence of an earlier installation is a small file in the data directory, the copy of the
+//! remembered peers in the run directory, or containers that are still attached.
+
+use std::path::{Path, PathBuf};
+
+use serde_json::Value;
+use weave_api_types::waiting::DATA_LOST;
+use weave_linux::bridge::is_port;
+use weave_linux::link::Link;
+use weave_linux::{NetError, Netlink};
+use weave_types::name::PeerName;
+use weave_types::paths::Paths;
+
+/// Name of a file in the data directory that contains the peer name of a host with an address ring. `weave reset`
+/// removes all files whose names begin with `weave`.
+const MEMBER_FILE: &str = "weave.member";
+
+/// Evidence of an earlier installation.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct PreviousInstallation {
+    /// Earlier peer name, if known.
+    pub(crate) name: Option<PeerName>,
+    /// Description of the evidence for the log.
+    evidence: &'static str,
+}
+
+impl PreviousInstallation {
+    /// Looks for evidence of an earlier installation on a host without saved state.
+    pub(crate) async fn find(paths: &Paths, nl: &Netlink) -> Result<Option<Self>, NetError> {
+        let found = |name, evidence| Ok(Some(Self { name, evidence }));
+        if let Ok(text) = std::fs::read_to_string(paths.data_dir.join(MEMBER_FILE)) {
+            return found(text.trim().parse().ok(), "it has belonged to an address ring");
+        }
+        if read_peers(paths, false).is_some() || read_peers(paths, true).is_some() {
+            return found(None, "it has had peers");
+        }
+        // `weave reset` keeps the interfaces of Docker networks, but they are then not ports of a bridge.
+        let is_attached =
+            |link: &Link| is_port(&link.name) && link.master.is_some() && link.identity().is_some();
+        match nl.links().await?.iter().any(is_attached) {
+            true => found(None, "containers are attached"),
+            false => Ok(None),
+        }
+    }
+
+    pub(crate) fn warn(&self, store: &Path) {
+        tracing::warn!(
+            "{} is empty or was missing, but this host has run weave before: {}. {DATA_LOST}",
+            store.display(),
+            self.evidence
+        );
+    }
+}
+
+/// Returns the file with a copy of the remembered peers. Like running containers, it lasts until the next boot. Peers
+/// that have joined without a password are kept apart, because they must not be dialled with one.
+pub(crate) fn peers_file(paths: &Paths, is_encrypted: bool) -> PathBuf {
+    paths.run_dir.join(match is_encrypted {
+        true => "weave-peers.json",
+        false => "weave-peers-open.json",
+    })
+}
+
+/// Reads [`peers_file`]; `None` if it lists no peer.
+pub(crate) fn read_peers(paths: &Paths, is_encrypted: bool) -> Option<Value> {
+    let text = std::fs::read(peers_file(paths, is_encrypted)).ok()?;
+    let peers: Vec<weave_mesh::address_book::KnownPeer> = serde_json::from_slice(&text).ok()?;
+    (!peers.is_empty()).then(|| serde_json::json!(peers))
+}
+
+/// Writes [`MEMBER_FILE`] for a host that has an address ring.
+pub(crate) fn write_member_file(data_dir: &Path, name: PeerName) -> std::io::Result<()> {
+    let (path, text) = (data_dir.join(MEMBER_FILE), format!("{name}\n"));
+    if std::fs::read_to_string(&path).is_ok_and(|known| known == text) {
+        Ok(())
+    } else {
+        std::fs::write(&path, text)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use weave_linux::Netns;
+    use weave_linux::identity::Identity;
+    use weave_testkit::{in_new_netns, run};
+
+    use super::*;
+
+    #[tokio::test]
+    #[ignore = "needs root"]
+    async fn a_previous_installation_is_detected() {
+        let ns = in_new_netns(|| Netns::current().unwrap());
+        let nl = Netlink::open(&ns).await.unwrap();
+        let ip = async |args| ns.run(move || run("ip", args)).await.unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let [data_dir, run_dir, bpf_dir] = [(); 3].map(|()| dir.path().to_owned());
+        let paths = Paths {
+            data_dir,
+            run_dir,
+            bpf_dir,
+        };
+        assert_eq!(PreviousInstallation::find(&paths, &nl).await.unwrap(), None);
+        // Interface left by Weave Net 2, whose data are imported.
+        ip("link add vethwepl1 type veth peer name x").await;
+        assert_eq!(PreviousInstallation::find(&paths, &nl).await.unwrap(), None);
+        let port = nl.link("vethwepl1").await.unwrap();
+        let identity = Identity::new([2, 0, 0, 0, 0, 1], []);
+        identity.write(&nl, port.index).await.unwrap();
+        // State after `weave reset` on a host with a Docker network.
+        assert_eq!(PreviousInstallation::find(&paths, &nl).await.unwrap(), None);
+        ip("link add weave type bridge").await;
+        ip("link set vethwepl1 master weave").await;
+        assert_eq!(
+            PreviousInstallation::find(&paths, &nl)
+                .await
+                .unwrap()
+                .unwrap()
+                .name,
+            None
+        );
+        std::fs::write(dir.path().join(MEMBER_FILE), "02:00:00:00:00:07\n").unwrap();
+        let found = PreviousInstallation::find(&paths, &nl).await.unwrap().unwrap();
+        assert_eq!(found.name, PeerName::from_u64(0x0200_0000_0007));
+    }
+}

@@ -1,0 +1,71 @@
+//! Start of the interfaces of containers (`weave-endpoints`), and of the adapters of their runtimes.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+use tokio::task::JoinSet;
+use weave_cni::execute::Cni;
+use weave_docker::service::{Prepared, Running};
+use weave_endpoints::control::ControlPlane;
+use weave_endpoints::{Endpoints, Settings};
+
+use crate::options::LaunchOptions;
+
+/// Interfaces of containers, and the adapters of their runtimes.
+pub(crate) struct Containers {
+    pub(crate) endpoints: Endpoints,
+    pub(crate) cni: Cni,
+    docker: Prepared,
+    dns: Option<weave_names::server::Handle>,
+}
+
+/// Returns the launch options that concern Docker.
+pub(crate) fn docker_settings(options: &LaunchOptions) -> weave_docker::service::Settings {
+    weave_docker::service::Settings {
+        api: options.docker_api.clone(),
+        plugin: options.plugin.clone(),
+        proxy: options.proxy.clone(),
+        bridge: options.config.docker_bridge.clone(),
+        managed: options.managed,
+        standby: options.standby,
+        paths: options.paths.clone(),
+    }
+}
+
+impl Containers {
+    /// Starts with the records that an earlier daemon has `saved`. Requests wait for [`Self::start`].
+    pub(crate) fn new(
+        options: &LaunchOptions,
+        control: ControlPlane,
+        saved: BTreeMap<String, Value>,
+        docker: Prepared,
+    ) -> Self {
+        let settings = Settings {
+            bridge: options.config.weave_bridge.clone(),
+            default_subnet: options.ipam.as_ref().map(|ipam| ipam.default_subnet),
+            ipv6: options.ipv6(),
+            domain: options.dns.as_ref().map(|dns| dns.domain.clone()),
+            is_dns_address_chosen: options.dns.as_ref().is_some_and(|dns| dns.listen.is_some()),
+            is_kubernetes: options.policy.kubernetes,
+            allows_ip_annotation: options.config.ip_annotation,
+            follows_docker: !options.docker_api.is_empty(),
+        };
+        let dns = control.dns.clone();
+        let endpoints = Endpoints::new(settings, control, saved);
+        let cni = Cni::new(endpoints.clone(), options.paths.saved_requests());
+        Self {
+            endpoints,
+            cni,
+            docker,
+            dns,
+        }
+    }
+
+    /// Starts all tasks, once the loop answers requests. Those in the set end when it is dropped.
+    pub(crate) async fn start(self) -> anyhow::Result<(Running, JoinSet<()>)> {
+        let mut tasks = JoinSet::new();
+        tasks.spawn(self.endpoints.clone().run());
+        tasks.spawn(self.cni.detach_pending());
+        Ok((self.docker.start(self.endpoints, self.dns).await?, tasks))
+    }
+}

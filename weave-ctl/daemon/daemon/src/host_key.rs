@@ -1,0 +1,104 @@
+//! The credentials of a host between its runs (control.md 10): its key, the roster and its invitations. Like the password,
+//! they have a complete copy in each of several directories.
+
+use std::path::PathBuf;
+use std::{fs, io};
+
+use anyhow::{Context as _, bail};
+use weave_mesh::roster::{Credentials, SecretKey};
+use weave_node::{HostKey, PeerIdentity};
+use weave_store::Store;
+use weave_types::file::replace_private;
+use weave_types::name::PeerName;
+use zeroize::Zeroizing;
+
+use crate::options::LaunchOptions;
+
+/// Name of the file.
+pub const FILE: &str = "weave-credentials.json";
+/// Flag in the store that is `yes` once this host has a key.
+pub(crate) const HAS_KEY: &str = "has-key";
+
+/// Returns the first copy that can be read; `None` if there is no copy.
+///
+/// # Errors
+/// Fails if there are copies, but none can be read.
+pub fn load(directories: &[PathBuf]) -> anyhow::Result<Option<Credentials>> {
+    let files = directories.iter().map(|directory| directory.join(FILE));
+    let copies = files.filter(|file| file.symlink_metadata().is_ok()).map(|file| {
+        let read = fs::read(&file).and_then(|bytes| {
+            // The parser's message could quote the key.
+            serde_json::from_slice(&Zeroizing::new(bytes)).map_err(|_| io::Error::other("it is damaged"))
+        });
+        read.with_context(|| format!("cannot read this host's key from {}; restore it, or run 'weave reset --force' and join again", file.display()))
+    });
+    copies.reduce(|first, next| first.or(next)).transpose()
+}
+
+/// Saves the credentials in all directories that can be written.
+///
+/// # Errors
+/// Fails if one of them cannot.
+pub fn save(directories: &[PathBuf], credentials: &Credentials) -> anyhow::Result<()> {
+    let text = Zeroizing::new(serde_json::to_vec(credentials)?);
+    let save_in = |directory: &PathBuf| {
+        replace_private(&directory.join(FILE), &text)
+            .map_err(|error| anyhow::anyhow!("{}: {error}", directory.display()))
+    };
+    Vec::from_iter(directories.iter().map(save_in))
+        .into_iter()
+        .collect()
+}
+
+/// Returns the peer name to which a new key is bound: the given one, the one of an earlier launch, or a random one. The
+/// machine's IDs would give a clone, and a host that was reset, the name of a member.
+///
+/// # Errors
+/// Fails if the saved state cannot be read.
+pub fn name_for_new_key(options: &LaunchOptions) -> anyhow::Result<PeerName> {
+    let file = Some(options.paths.data_dir.join(weave_store::FILE_NAME)).filter(|file| file.exists());
+    let saved = file.map(|file| Store::open(file)?.load()).transpose()?;
+    let known = options.name.or_else(|| Some(saved?.identity?.name));
+    Ok(known.unwrap_or_else(|| PeerIdentity::name_of(rand::random())))
+}
+
+/// Returns the key with which the daemon starts.
+///
+/// # Errors
+/// Fails if the host has had a key and lost it. It would otherwise accept the password again, or everybody.
+pub(crate) fn at_start(
+    options: &LaunchOptions,
+    store: &Store,
+    has_password: bool,
+) -> anyhow::Result<HostKey> {
+    let directories = &options.saved_password.directories;
+    let had_key = store.load()?.flags.get(HAS_KEY).is_some_and(|flag| flag == "yes");
+    if options.host_key == Some(false) {
+        let files = directories.iter().map(|directory| directory.join(FILE));
+        for file in files.filter(|file| file.exists()) {
+            fs::remove_file(&file).with_context(|| format!("cannot remove {}", file.display()))?;
+        }
+        had_key.then(|| store.set_flag(HAS_KEY, "no")).transpose()?;
+        return Ok(HostKey::None);
+    }
+    Ok(match load(directories)? {
+        Some(_) if options.kubernetes.is_some() => bail!(
+            "this host has a key, which Kubernetes nodes do not use: run 'weave reset --force' on it first"
+        ),
+        Some(credentials) => match credentials.own().zip(options.name) {
+            Some((own, name)) if own.name != name => bail!(
+                "--name is {name}, but the key of this host is bound to {}: leave --name out",
+                own.name
+            ),
+            _ => HostKey::Saved(credentials.into()),
+        },
+        None if had_key || options.host_key == Some(true) => {
+            bail!(
+                "the key of this host is lost: restore {FILE} in {}, or run 'weave reset --force' and join again",
+                options.paths.data_dir.display()
+            )
+        }
+        None if has_password && options.kubernetes.is_none() => HostKey::Spare(SecretKey::generate()),
+        None => HostKey::None,
+    })
+}

@@ -1,0 +1,161 @@
+//! List of what the user has set up on this host, and no other host can restore: services, exposed subnets, and the names
+//! of `dns-add`. It is kept outside the store, so that it can say what was lost with the store, or what `reset` deletes.
+//!
+//! Each new list gets the next version, which is saved in the store first. A store with a lower version than the list has
+//! therefore been deleted, or replaced by a backup.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use weave_endpoints::Record;
+use weave_linux::expose::network_of;
+use weave_linux::gateway::Use;
+use weave_node::names;
+use weave_store::{Store, StoreError};
+use weave_types::file::{read_json, replace_private};
+use weave_types::paths::Paths;
+
+/// Name of the file, in both the run directory and the data directory.
+const FILE: &str = "weave-inventory.json";
+/// Flag in the store with the version of the list.
+const VERSION: &str = "inventory";
+/// Beginning of the owners of names that belong to no container.
+const NO_CONTAINER: &str = "weave:";
+/// Minimum time between two updates, each of which reads the whole store.
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// Content of the file.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Inventory {
+    version: u64,
+    /// Descriptions for people, such as `the name db.weave.local (192.0.2.7)`.
+    pub items: BTreeSet<String>,
+}
+
+impl Inventory {
+    /// Returns the first copy that can be read, or an empty list.
+    #[must_use]
+    pub fn read(paths: &Paths) -> Self {
+        let mut directories = [&paths.run_dir, &paths.data_dir].into_iter();
+        directories
+            .find_map(|directory| read_json(&directory.join(FILE)))
+            .unwrap_or_default()
+    }
+
+    fn of(store: &Store) -> Result<Self, StoreError> {
+        let stored = store.load()?;
+        let mut items = BTreeSet::new();
+        for service in &stored.services {
+            let targets = Vec::from_iter(service.targets.iter().map(ToString::to_string)).join(" ");
+            items.insert(format!(
+                "the service '{} {} {targets}'",
+                service.kind.name(),
+                service.listen
+            ));
+        }
+        for exposed in stored
+            .exposed
+            .iter()
+            .filter(|one| one.uses.contains(&Use::Expose))
+        {
+            items.insert(format!("the exposed address in {}", network_of(exposed.cidr)));
+        }
+        let describe = |name: &str, of: &str| format!("the name {} ({of})", name.trim_end_matches('.'));
+        for record in stored.attached.values().flat_map(Record::deserialize) {
+            items.extend(
+                record
+                    .chosen
+                    .names
+                    .iter()
+                    .map(|(name, _)| describe(name, &record.container.name)),
+            );
+        }
+        for key in store.load_prefixed::<bool>(names::PREFIX)?.keys() {
+            if let Some((owner, address, name)) = names::decode(&format!("{}{key}", names::PREFIX))
+                && owner.starts_with(NO_CONTAINER)
+            {
+                items.insert(describe(name, &address.to_string()));
+            }
+        }
+        let version = stored.flags.get(VERSION).and_then(|text| text.parse().ok());
+        Ok(Self {
+            version: version.unwrap_or(0),
+            items,
+        })
+    }
+}
+
+/// Keeps the list current, and knows what was lost before this start.
+pub(crate) struct Keeper {
+    store: Arc<Store>,
+    paths: Paths,
+    lost: watch::Sender<BTreeSet<String>>,
+    /// Held during an update: the last one of a daemon may meet one of the task.
+    updating: Mutex<()>,
+}
+
+impl Keeper {
+    /// Compares the list with the store, and logs what is lost.
+    pub(crate) fn new(store: &Arc<Store>, paths: &Paths) -> Result<Arc<Self>, StoreError> {
+        let listed = Inventory::read(paths);
+        let current = Inventory::of(store)?;
+        let lost = if current.version < listed.version {
+            &listed.items - &current.items
+        } else {
+            BTreeSet::new()
+        };
+        for item in &lost {
+            tracing::warn!("{item} was lost with this host's data: add it again");
+        }
+        Ok(Arc::new(Self {
+            store: Arc::clone(store),
+            paths: paths.clone(),
+            lost: watch::Sender::new(lost),
+            updating: Mutex::default(),
+        }))
+    }
+
+    /// Returns the lost items that have not been added again.
+    pub(crate) fn lost(&self) -> BTreeSet<String> {
+        self.lost.borrow().clone()
+    }
+
+    /// Follows the store until aborted.
+    pub(crate) async fn run(self: Arc<Self>) {
+        loop {
+            self.store.changed().await;
+            let keeper = Arc::clone(&self);
+            let _ = tokio::task::spawn_blocking(move || keeper.update()).await;
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+
+    /// Writes the list if it has changed. Blocks for as long as the disk takes.
+    pub(crate) fn update(&self) {
+        let _alone = self.updating.lock();
+        // The store reports a failing disk, and the next change tries again.
+        if let Err(error) = self.write() {
+            tracing::debug!(%error, "cannot write {FILE}");
+        }
+    }
+
+    fn write(&self) -> anyhow::Result<()> {
+        let listed = Inventory::read(&self.paths);
+        let mut current = Inventory::of(&self.store)?;
+        self.lost
+            .send_modify(|lost| lost.retain(|item| !current.items.contains(item)));
+        if current.items == listed.items {
+            return Ok(());
+        }
+        current.version = current.version.max(listed.version).saturating_add(1);
+        self.store.set_flag(VERSION, &current.version.to_string())?;
+        let text = serde_json::to_vec(&current)?;
+        for directory in [&self.paths.run_dir, &self.paths.data_dir] {
+            replace_private(&directory.join(FILE), &text)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,151 @@
+//! Tasks of the daemon on a Kubernetes node: sets up the bridge, and watches nodes and network policies
+//! (control.md 5.6).
+
+mod health;
+mod password;
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use futures_util::StreamExt as _;
+use futures_util::future::OptionFuture;
+use nix::sys::signal::{Signal, raise};
+use tokio::sync::{mpsc, oneshot, watch};
+use weave_api::http::{Readiness, Status};
+use weave_kube::agent::{self, RingIsLost};
+use weave_kube::api::Api;
+use weave_kube::settings::Settings;
+use weave_linux::firewall::weave_net_rules;
+use weave_linux::gateway::Use;
+use weave_linux::time_limit;
+use weave_mesh::crypto::Password;
+use weave_node::policy::{PolicyInput, PolicyRequest};
+use weave_node::{Input, Request, RequestError};
+use weave_node_handle::NodeHandle;
+use weave_policy::kubernetes::Update;
+use weave_reconciler::HostHandle;
+
+/// Delay before a failed step is repeated.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Time limit of `weave expose`, which waits for an address and for the firewall.
+const EXPOSE_LIMIT: Duration = Duration::from_secs(120);
+
+/// What the tasks need of the daemon.
+pub(super) struct Parts {
+    pub(super) settings: Settings,
+    pub(super) node: NodeHandle,
+    pub(super) host: HostHandle,
+    pub(super) status: Status,
+    pub(super) readiness: watch::Sender<Readiness>,
+    /// If the password follows the cluster's Secret: the one in use, and the queue that restarts the daemon with a first one.
+    pub(super) secret: Option<(Option<Password>, mpsc::Sender<Password>)>,
+}
+
+/// Runs until the daemon stops.
+pub(super) async fn run(parts: Parts) {
+    let Parts {
+        settings,
+        node,
+        host,
+        status,
+        readiness,
+        secret,
+    } = parts;
+    if node.ask::<()>(Request::Started).await.is_err() {
+        return;
+    }
+    let api = retry("create a Kubernetes API client", Api::new).await;
+    let (set_ready, ready) = oneshot::channel();
+    let bridge = async {
+        readiness.send_modify(|state| {
+            *state = Err("the node has no address in the pod network yet: see 'weave doctor'".to_owned())
+        });
+        retry("give the bridge an address", || expose(&settings, &node)).await;
+        let addresses = Vec::from_iter(host.addresses(Use::Expose).iter().map(|one| one.ip().to_string()));
+        let _ = set_ready.send(addresses.join(","));
+        health::wait_joined(&api, &settings.node, &status, &readiness).await;
+        readiness.send_modify(|state| *state = Ok(()));
+    };
+    let old_rules = async {
+        if readiness.subscribe().wait_for(Result::is_ok).await.is_err() {
+            return;
+        }
+        // The firewall rules of Weave Net stay until this daemon enforces the network policies.
+        if settings.policies && policy_enforced(&node).await.is_err() {
+            return;
+        }
+        retry("remove the rules of Weave Net", || async {
+            Ok(weave_net_rules::remove(host.netlink().ns()).await?)
+        })
+        .await;
+    };
+    let membership = async {
+        let addresses = async { ready.await.unwrap_or_default() };
+        let port = host.config().port;
+        let RingIsLost = agent::run(api.clone(), &settings, node.clone(), port, addresses).await;
+        tracing::warn!(
+            "no node with the address ring is left: exiting, to create a new ring after the restart"
+        );
+        let _ = raise(Signal::SIGTERM);
+    };
+    let policies = async {
+        let mut changes = weave_kube::policy::changes(&api);
+        while settings.policies
+            && let Some((kind, change)) = changes.next().await
+        {
+            let update = tokio::task::block_in_place(|| Update::new(kind, &change));
+            node.tell(Input::Policy(PolicyInput::Cluster(update))).await;
+        }
+    };
+    let own_secret = settings.password_secret.as_ref().filter(|_| secret.is_some());
+    let publishing = OptionFuture::from(own_secret.map(|name| password::publish(&api, name)));
+    let following = secret
+        .as_ref()
+        .map(|(current, restart)| password::follow(&api, &node, current.clone(), restart));
+    let refilling = secret.is_some().then(|| password::keep_filled(&api));
+    let events = health::report_events(&api, &settings.node, &status);
+    tokio::join!(
+        bridge,
+        old_rules,
+        membership,
+        policies,
+        publishing,
+        OptionFuture::from(following),
+        OptionFuture::from(refilling),
+        events
+    );
+}
+
+/// Waits until the kernel enforces the policies that the API server has listed.
+async fn policy_enforced(node: &NodeHandle) -> Result<(), RequestError> {
+    let warnings = || node.policy::<Vec<String>>(PolicyRequest::Enforced);
+    while !(node.policy(PolicyRequest::HasSynced).await? && warnings().await?.is_empty()) {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    Ok(())
+}
+
+/// Gives the bridge its addresses. `WEAVE_EXPOSE_IP` contains arguments of `weave expose`, so that command is run.
+async fn expose(settings: &Settings, node: &NodeHandle) -> Result<()> {
+    node.insist::<()>(|| Request::Prime).await?;
+    let mut command = tokio::process::Command::new(std::env::current_exe()?);
+    command.args(["--local", "expose"]).args(&settings.expose);
+    let output =
+        time_limit::within(EXPOSE_LIMIT, "weave expose", command.kill_on_drop(true).output()).await??;
+    let errors = String::from_utf8_lossy(&output.stderr);
+    let first = errors.lines().next().unwrap_or_default();
+    ensure!(output.status.success(), "{first}");
+    Ok(())
+}
+
+/// Repeats a step until it succeeds.
+async fn retry<T, F: Future<Output = Result<T>>>(action: &str, step: impl Fn() -> F) -> T {
+    loop {
+        match step().await {
+            Ok(value) => return value,
+            Err(error) => tracing::warn!("cannot {action}, trying again: {error:#}"),
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}

@@ -1,0 +1,100 @@
+//! What Kubernetes learns of a node's state: the readiness of its pod, and Events.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+use weave_api::http::{Readiness, Status};
+use weave_api_types::State;
+use weave_api_types::policy::TOO_LARGE;
+use weave_kube::api::{Api, Subject, cause};
+use weave_node::Detail;
+
+/// Interval of the checks until the node has joined.
+const JOIN_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval at which problems are looked for.
+const CHECK_INTERVAL: Duration = Duration::from_secs(15);
+/// Time for which a finding must last. Shorter ones are a part of rollouts and of changes of the password.
+const LASTING: Duration = Duration::from_secs(40);
+/// Findings whose advice is wrong here: Kubernetes knows which nodes are down, and their addresses are reclaimed.
+const NOT_FOR_NODES: [&str; 3] = ["owner-unreachable", "target-unreachable", "peers-lost"];
+/// Interval at which an Event is repeated. Kubernetes forgets it after an hour.
+const REPEAT: Duration = Duration::from_secs(30 * 60);
+/// Maximum number of Events in one check.
+const MAX_EVENTS: usize = 20;
+
+/// Waits until this node reaches another one, or no other one is up. That is asked only once for each start: two nodes that
+/// have lost each other would otherwise take turns in being ready.
+pub(super) async fn wait_joined(
+    api: &Api,
+    node: &str,
+    status: &Status,
+    readiness: &watch::Sender<Readiness>,
+) {
+    for round in 0u32.. {
+        let report = (status.report)(Detail::Metrics).await;
+        let mut connections = report.iter().flat_map(|report| &report.router.connections);
+        if connections.any(|connection| connection.state == State::Established) {
+            return;
+        }
+        if round % 8 == 0 {
+            let why = match api.other_ready_node(node).await {
+                Ok(None) => return,
+                Ok(Some(other)) => {
+                    format!("this node reaches no other, although {other} is up: see 'weave doctor'")
+                }
+                Err(error) => format!("this node reaches no other: {}", cause(&error)),
+            };
+            readiness.send_modify(|state| *state = Err(why));
+        }
+        sleep(JOIN_INTERVAL).await;
+    }
+}
+
+/// Reports problems and warnings of `weave doctor` as Events of the node, and closed pods as Events of these. Runs for ever.
+pub(super) async fn report_events(api: &Api, node: &str, status: &Status) {
+    let (mut sent, mut since) = (BTreeMap::<_, Instant>::new(), BTreeMap::<_, Instant>::new());
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        release_memory();
+        let Ok(report) = (status.report)(Detail::All).await else {
+            continue;
+        };
+        let closed = report.policy.iter().flat_map(|policy| &policy.closed);
+        let of_pods = closed.filter_map(|pod| {
+            let subject = Subject::Pod([pod.namespace.clone(), pod.name.clone(), pod.pod.clone()?]);
+            Some(((subject, "policy-too-large"), TOO_LARGE.to_owned()))
+        });
+        let mut events: BTreeMap<_, _> = of_pods.collect();
+        let earlier = std::mem::take(&mut since);
+        for (id, text) in weave_doctor::lasting(&report, weave_cni::directories::missing_portmap()) {
+            let first = *since
+                .entry(id)
+                .or_insert(earlier.get(id).copied().unwrap_or_else(Instant::now));
+            if first.elapsed() >= LASTING && !NOT_FOR_NODES.contains(&id) {
+                events.entry((Subject::Node, id)).or_insert(text);
+            }
+        }
+        sent.retain(|key, at| events.contains_key(key) && at.elapsed() < REPEAT);
+        events.retain(|key, _| !sent.contains_key(key));
+        for ((subject, id), text) in events.into_iter().take(MAX_EVENTS) {
+            match api.warn(node, &subject, id, &text).await {
+                Ok(()) => drop(sent.insert((subject, id), Instant::now())),
+                Err(error) => {
+                    tracing::debug!("cannot create an Event: {}", cause(&error));
+                    break;
+                }
+            }
+        }
+    }
+}
+
+/// Returns free memory to the kernel. A list of all pods takes several times what is kept of it, and glibc would hold on to that.
+fn release_memory() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: the function has no preconditions.
+    unsafe {
+        libc::malloc_trim(0);
+    }
+}

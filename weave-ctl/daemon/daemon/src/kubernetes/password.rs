@@ -1,0 +1,92 @@
+//! Changes of the password in the cluster's Secret.
+
+use futures_util::StreamExt as _;
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+use weave_kube::api::Api;
+use weave_kube::secret::{Found, SECRET, Shared};
+use weave_mesh::crypto::Password;
+use weave_node::Request;
+use weave_node_handle::NodeHandle;
+
+use super::{RETRY_DELAY, retry};
+
+/// Copies the password in the operator's own Secret to that of the cluster, whenever it changes.
+pub(super) async fn publish(api: &Api, name: &str) {
+    let mut states = api.watch_secret(name);
+    while let Some(state) = states.next().await {
+        let Found::Filled(Shared { password, .. }) = state else {
+            tracing::warn!(
+                "the Secret {name} has no password, so new pods of weave cannot start. Create it again"
+            );
+            continue;
+        };
+        let shared = Shared {
+            password,
+            encrypts: true,
+        };
+        retry("share the new password", || api.share(|_| Some(shared.clone()))).await;
+    }
+}
+
+/// Puts the last content back into the Secret whenever it is emptied, as by `kubectl replace`, or deleted and applied again.
+/// New nodes would otherwise start without a password.
+pub(super) async fn keep_filled(api: &Api) {
+    let mut states = api.watch_secret(SECRET);
+    let mut last = None;
+    while let Some(state) = states.next().await {
+        match (state, &last) {
+            (Found::Filled(shared), _) => last = Some(shared),
+            (Found::Empty, Some(last)) => {
+                let refill = || api.share(|found| Some(found.unwrap_or(last).clone()));
+                retry("put the password back into its Secret", refill).await;
+            }
+            (Found::Missing, Some(_)) => tracing::warn!(
+                "the Secret {SECRET} was deleted: running nodes keep the password, but new ones cannot join. Apply weave's \
+                 manifest or chart again"
+            ),
+            _ => {}
+        }
+    }
+}
+
+/// Uses the password of the cluster instead of `current`. A daemon without one has to start again, which `restart` asks for.
+pub(super) async fn follow(
+    api: &Api,
+    node: &NodeHandle,
+    current: Option<Password>,
+    restart: &mpsc::Sender<Password>,
+) {
+    let mut passwords = api.watch_secret(SECRET).filter_map(|state| {
+        std::future::ready(match state {
+            Found::Filled(shared) => Some(shared.password),
+            _ => None,
+        })
+    });
+    let Some(mut current) = current else {
+        if let Some(first) = passwords.next().await {
+            let _stops_anyway = restart.send(first).await;
+        }
+        return;
+    };
+    // An earlier daemon may have left a change unfinished.
+    let mut is_changing = true;
+    loop {
+        tokio::select! {
+            Some(new) = passwords.next() => {
+                if new != current {
+                    tracing::info!("the Secret {SECRET} has a new password");
+                    if let Err(why) = node.ask::<String>(Request::ChangePassword(new.clone())).await {
+                        tracing::warn!("{why}");
+                    }
+                    (current, is_changing) = (new, true);
+                }
+            }
+            // This fails as long as a neighbour has the previous password.
+            () = sleep(RETRY_DELAY), if is_changing => {
+                is_changing = node.ask::<String>(Request::FinishPassword { force: false }).await.is_err();
+            }
+            else => return,
+        }
+    }
+}

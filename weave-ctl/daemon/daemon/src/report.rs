@@ -1,0 +1,89 @@
+//! Report for `/report`, `/status` and `/metrics`: that of the node, to which each other part adds its own.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use nix::sys::resource::{Resource, getrlimit};
+use weave_api_types::{Notice, Report};
+use weave_linux::time_limit;
+use weave_names::server::{PORT, REDIRECTED_PORT};
+use weave_node::{Detail, RequestError};
+use weave_node_handle::NodeHandle;
+use weave_reconciler::HostHandle;
+use weave_services::Services;
+
+use crate::inventory::Keeper;
+use crate::option_warnings::absent_addresses;
+use crate::options::LaunchOptions;
+
+/// Parts that the report describes.
+pub(crate) struct Reporter {
+    pub(crate) options: LaunchOptions,
+    pub(crate) started: Instant,
+    /// Number of consecutive starts after a crash.
+    pub(crate) restarts: u32,
+    pub(crate) standby: crate::standby::Link,
+    pub(crate) watchdog: crate::watchdog::Watchdog,
+    pub(crate) port_conflicts: crate::start::PortConflicts,
+    pub(crate) node: NodeHandle,
+    pub(crate) host: HostHandle,
+    pub(crate) inventory: Arc<Keeper>,
+    pub(crate) services: Services,
+    pub(crate) endpoints: weave_endpoints::Endpoints,
+    pub(crate) docker: weave_docker::service::Status,
+    pub(crate) dns: Option<weave_names::server::Handle>,
+}
+
+impl Reporter {
+    /// Returns why WeaveDNS has port 53, although it should leave that free.
+    fn dns_port_fallback(&self) -> Option<String> {
+        if !self.options.dns.as_ref()?.is_redirected {
+            return None;
+        }
+        let address = self
+            .dns
+            .as_ref()?
+            .addresses()
+            .into_iter()
+            .find(|address| address.port() == PORT)?;
+        Some(format!(
+            "WeaveDNS has bound {address}, because another process had port {REDIRECTED_PORT}. Stop that process, and run 'weave restart'"
+        ))
+    }
+
+    pub(crate) async fn report(&self, detail: Detail) -> Result<Report, RequestError> {
+        let mut report = self.host.complete(self.node.report(detail).await?).await?;
+        report.services = self.services.status();
+        self.docker.fill(&mut report);
+        report
+            .notices
+            .extend(self.inventory.lost().into_iter().map(Notice::Lost));
+        let not_isolated = self.endpoints.not_isolated().into_iter();
+        report.notices.extend(not_isolated.map(Notice::NotIsolated));
+        if let (Some(dns), Some(server), Some(options)) = (&mut report.dns, &self.dns, &self.options.dns) {
+            (dns.upstream, dns.address, dns.ttl) =
+                (server.upstream(), server.address().to_string(), options.ttl);
+            dns.sockets = server.addresses();
+            dns.taken = server.taken_addresses();
+            let counts = server.counts().named();
+            dns.queries = counts.map(|(how, count)| (how.to_owned(), count)).into();
+        }
+        let process = report.process.get_or_insert_default();
+        (process.pid, process.restarts) = (std::process::id(), self.restarts);
+        process.uptime_seconds = self.started.elapsed().as_secs();
+        process.data_dir = self.options.paths.data_dir.display().to_string();
+        process.open_files = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count) as u64;
+        process.open_files_limit = getrlimit(Resource::RLIMIT_NOFILE).unwrap_or_default().0;
+        process
+            .trouble
+            .extend(absent_addresses(&self.options).iter().map(ToString::to_string));
+        process.trouble.extend(self.standby.failure());
+        process.trouble.extend(self.watchdog.failure());
+        process.trouble.extend(self.dns_port_fallback());
+        process.trouble.extend(self.port_conflicts.describe());
+        process.trouble.extend(self.options.file_error.clone());
+        let late = time_limit::reached();
+        process.trouble.extend(late.iter().map(ToString::to_string));
+        Ok(report)
+    }
+}

@@ -1,0 +1,129 @@
+//! The password of a host between its runs (control.md 8.3). Each directory holds a complete copy, so that the loss of
+//! one does not open the host.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use sha2::{Digest as _, Sha256};
+use weave_mesh::crypto::Password;
+use weave_mesh::passwords::Passwords;
+use weave_types::file::replace_private;
+
+/// File with the password and a newline.
+pub const CURRENT: &str = "weave-password";
+/// File with the previous password, while a change is under way.
+const PREVIOUS: &str = "weave-password-previous";
+/// File with the hashes of the passwords that `password change` has replaced, one in each line. It exists even if there
+/// are none, as evidence in case [`CURRENT`] is lost.
+const REPLACED: &str = "weave-password-replaced";
+/// Names of all files.
+pub const FILES: [&str; 3] = [CURRENT, PREVIOUS, REPLACED];
+
+/// Location of the saved password.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SavedPassword {
+    /// Directories with a copy, in the order in which they are read.
+    pub directories: Vec<PathBuf>,
+}
+
+impl SavedPassword {
+    /// Returns the first copy that can be read.
+    #[must_use]
+    pub fn load(&self) -> Option<Passwords> {
+        self.directories.iter().find_map(|directory| {
+            Some(Passwords {
+                current: read(&directory.join(CURRENT))?,
+                previous: read(&directory.join(PREVIOUS)),
+            })
+        })
+    }
+
+    /// Returns the passwords of a daemon that starts with `current`. An unfinished change to that password continues.
+    #[must_use]
+    pub fn starting_with(&self, current: Password) -> Passwords {
+        let saved = self.load().filter(|saved| saved.current == current);
+        let previous = saved.and_then(|saved| saved.previous);
+        Passwords { current, previous }
+    }
+
+    /// Returns a file which shows that this host has had a password, even if it is empty or cannot be read.
+    #[must_use]
+    pub fn evidence(&self) -> Option<PathBuf> {
+        self.files().find(|file| file.symlink_metadata().is_ok())
+    }
+
+    /// Returns whether `password change` has replaced this password.
+    #[must_use]
+    pub fn was_replaced(&self, password: &Password) -> bool {
+        self.replaced().contains(&hash(password))
+    }
+
+    fn replaced(&self) -> BTreeSet<String> {
+        let text = |directory: &PathBuf| fs::read_to_string(directory.join(REPLACED)).unwrap_or_default();
+        let all: String = self.directories.iter().map(text).collect();
+        all.lines().map(str::to_owned).collect()
+    }
+
+    /// Saves the passwords in all directories that can be written.
+    ///
+    /// # Errors
+    /// Fails if one of them cannot.
+    pub fn save(&self, passwords: &Passwords) -> io::Result<()> {
+        let mut replaced = self.replaced();
+        replaced.extend(passwords.previous.as_ref().map(hash));
+        replaced.remove(&hash(&passwords.current));
+        let replaced: String = replaced.into_iter().map(|hash| hash + "\n").collect();
+        let save_in = |directory: &Path| {
+            match &passwords.previous {
+                Some(previous) => write(&directory.join(PREVIOUS), previous)?,
+                None => remove(&directory.join(PREVIOUS))?,
+            }
+            write(&directory.join(CURRENT), &passwords.current)?;
+            replace_private(&directory.join(REPLACED), replaced.as_bytes())
+        };
+        let results = self.directories.iter().map(|directory| {
+            save_in(directory).map_err(|error| io::Error::other(format!("{}: {error}", directory.display())))
+        });
+        results.collect::<Vec<_>>().into_iter().collect()
+    }
+
+    /// Removes all files that can be removed.
+    ///
+    /// # Errors
+    /// Fails if one of them cannot.
+    pub fn forget(&self) -> io::Result<()> {
+        let results: Vec<_> = self.files().map(|file| remove(&file)).collect();
+        results.into_iter().collect()
+    }
+
+    fn files(&self) -> impl Iterator<Item = PathBuf> {
+        let directories = self.directories.iter();
+        directories.flat_map(|directory| FILES.map(|name| directory.join(name)))
+    }
+}
+
+fn hash(password: &Password) -> String {
+    let hash = Sha256::new_with_prefix(b"weave replaced password\0").chain_update(password.as_bytes());
+    hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn read(path: &Path) -> Option<Password> {
+    let line = Password::new(fs::read(path).ok()?);
+    let bytes = line.as_bytes().strip_suffix(b"\n")?;
+    (!bytes.is_empty()).then(|| Password::new(bytes.to_vec()))
+}
+
+fn write(path: &Path, password: &Password) -> io::Result<()> {
+    // The line is a `Password` so that it is wiped from memory.
+    let line = Password::new([password.as_bytes(), b"\n"].concat());
+    replace_private(path, line.as_bytes())
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    // On a read-only disk, removing fails even for a file that does not exist.
+    match path.symlink_metadata() {
+        Ok(_) => fs::remove_file(path),
+        Err(_) => Ok(()),
+    }
+}

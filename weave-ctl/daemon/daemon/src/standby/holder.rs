@@ -1,0 +1,223 @@
+//! The sockets of the standby process, and the tasks that answer on them.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use nix::sys::stat::fstat;
+use socket2::SockRef;
+use tokio::sync::oneshot;
+use weave_docker::service::standby as docker;
+use weave_names::fallback;
+use weave_sockets::{DnsPart, Key, SocketFile};
+
+use super::descriptor_store;
+use super::schedule::{Daemon, Duty};
+
+/// Maximum number of waiting connections that are closed in one step, so that a flood doesn't delay other duties.
+const MAX_REFUSED: usize = 256;
+
+/// Creator of a socket.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Creator {
+    Weave,
+    /// `weave-plugin.socket`, which also removes it.
+    Systemd,
+}
+
+struct Held {
+    socket: Arc<OwnedFd>,
+    file: Option<SocketFile>,
+    creator: Creator,
+    /// Whether the connected daemon answers on this socket.
+    is_served: bool,
+    /// Time since the last heartbeat of a daemon that served this socket.
+    unserved: Duration,
+    /// Dropping this stops the task that answers in the daemon's place.
+    responder: Option<oneshot::Sender<()>>,
+}
+
+/// State of the standby process. Its methods must be called inside a tokio runtime.
+pub(super) struct Holder {
+    pub(super) daemon: Daemon,
+    pub(super) data_dir: PathBuf,
+    sockets: BTreeMap<Key, Held>,
+}
+
+impl Holder {
+    pub(super) fn new(data_dir: PathBuf) -> Self {
+        Self {
+            daemon: Daemon::EXPECTED,
+            data_dir,
+            sockets: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn sockets(&self) -> Vec<(Key, Arc<OwnedFd>)> {
+        let copy = |(key, held): (&Key, &Held)| (key.clone(), Arc::clone(&held.socket));
+        self.sockets.iter().map(copy).collect()
+    }
+
+    /// Holds a socket, in place of any other with the same key.
+    pub(super) fn hold(&mut self, key: Key, socket: OwnedFd, creator: Creator) {
+        let inode = |socket: &OwnedFd| fstat(socket).map(|status| status.st_ino);
+        match self.sockets.get(&key) {
+            Some(held) if inode(&held.socket) == inode(&socket) => return,
+            Some(_) => descriptor_store::remove(&key),
+            None => {}
+        }
+        if creator == Creator::Weave {
+            descriptor_store::add(&key, &socket);
+        }
+        let held = Held {
+            socket: Arc::new(socket),
+            file: SocketFile::of(&key),
+            creator,
+            is_served: false,
+            unserved: Duration::ZERO,
+            responder: None,
+        };
+        self.sockets.insert(key, held);
+    }
+
+    pub(super) fn set_served(&mut self, key: &Key, is_served: bool) {
+        if let Some(held) = self.sockets.get_mut(key) {
+            held.is_served = is_served;
+            held.heartbeat();
+        }
+    }
+
+    /// Closes a socket that the daemon no longer wants, unless Docker may still call there.
+    pub(super) fn release(&mut self, key: &Key) {
+        if matches!(key, Key::Plugin { .. }) && docker::has_networks(&self.data_dir) {
+            self.set_served(key, false);
+        } else {
+            self.close(key);
+        }
+    }
+
+    fn close(&mut self, key: &Key) {
+        if self
+            .sockets
+            .get(key)
+            .is_none_or(|held| held.creator == Creator::Systemd)
+        {
+            return;
+        }
+        descriptor_store::remove(key);
+        if let Some(file) = self.sockets.remove(key).and_then(|held| held.file) {
+            file.remove();
+        }
+    }
+
+    /// Gives the containers' queries back to Docker's DNS server, and closes all sockets.
+    pub(super) fn close_all(&mut self) {
+        for (key, socket) in self.sockets() {
+            docker::end_redirect(&key, &socket);
+            self.close(&key);
+        }
+    }
+
+    pub(super) fn heartbeat(&mut self) {
+        self.sockets.values_mut().for_each(Held::heartbeat);
+    }
+
+    /// Handles the end of the daemon's connection.
+    pub(super) fn disconnect(&mut self, next: Daemon) {
+        self.daemon = next;
+        for held in self.sockets.values_mut() {
+            held.is_served = false;
+        }
+        self.advance(Duration::ZERO);
+    }
+
+    /// Returns whether neither a daemon nor Docker will need this process again.
+    pub(super) fn is_finished(&self) -> bool {
+        self.daemon == Daemon::Stopped && !docker::has_networks(&self.data_dir)
+    }
+
+    /// Lets time pass, and carries out the duty for each socket.
+    pub(super) fn advance(&mut self, elapsed: Duration) {
+        self.daemon.advance(elapsed);
+        let mut obsolete = Vec::new();
+        for (key, held) in &mut self.sockets {
+            held.unserved += elapsed;
+            match self.daemon.duty(key, held.unserved) {
+                Duty::Hold => held.responder = None,
+                Duty::Answer => held.answer(key, self.daemon, &self.data_dir),
+                Duty::Close => obsolete.push(key.clone()),
+            }
+        }
+        for key in obsolete {
+            self.close(&key);
+        }
+    }
+}
+
+impl Held {
+    fn heartbeat(&mut self) {
+        if self.is_served {
+            self.unserved = Duration::ZERO;
+            self.responder = None;
+        }
+    }
+
+    fn answer(&mut self, key: &Key, daemon: Daemon, data_dir: &Path) {
+        if matches!(key, Key::Tcp(_) | Key::Unix(_)) {
+            return self.refuse_connections();
+        }
+        if self.responder.as_ref().is_some_and(|stop| !stop.is_closed()) {
+            return;
+        }
+        let (stop, stopped) = oneshot::channel();
+        self.responder = Some(stop);
+        let responder = respond(
+            key.clone(),
+            Arc::clone(&self.socket),
+            daemon,
+            data_dir.to_owned(),
+            stopped,
+        );
+        tokio::spawn(async {
+            if let Err(error) = responder.await {
+                tracing::warn!(%error, "cannot answer in the daemon's place");
+            }
+        });
+    }
+
+    /// Closes waiting connections, so that their clients don't hang. All held listeners are non-blocking.
+    fn refuse_connections(&self) {
+        for _ in 0..MAX_REFUSED {
+            if SockRef::from(&self.socket).accept().is_err() {
+                return;
+            }
+        }
+    }
+}
+
+async fn respond(
+    key: Key,
+    socket: Arc<OwnedFd>,
+    daemon: Daemon,
+    data_dir: PathBuf,
+    stopped: oneshot::Receiver<()>,
+) -> io::Result<()> {
+    let socket = socket.try_clone()?;
+    let stopped = stopped.map(drop);
+    match key {
+        Key::Plugin { path, has_ipam } => {
+            docker::serve(socket.into(), &path, has_ipam, &data_dir, stopped).await
+        }
+        Key::Container(_, DnsPart::Udp) => {
+            fallback::serve_udp(socket.into(), daemon.expected_within(), stopped).await
+        }
+        Key::Container(_, DnsPart::Tcp) => {
+            fallback::serve_tcp(socket.into(), daemon.expected_within(), stopped).await
+        }
+        _ => Ok(()),
+    }
+}

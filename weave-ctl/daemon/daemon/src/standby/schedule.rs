@@ -1,0 +1,112 @@
+//! Decides what the standby process does with each socket.
+//!
+//! A daemon is *expected* when the process starts, *connected* from its first message on, and expected again or
+//! *stopped* when its connection ends. A daemon that is expected for too long counts as stopped.
+//!
+//! Durations are sums of the standby process's own ticks. Time in which the whole host stood still doesn't count.
+
+use std::time::Duration;
+
+use weave_names::server::{PORT, REDIRECTED_PORT};
+use weave_sockets::{DnsPart, Key};
+
+/// Failover delay for Docker's calls. With one tick added, this stays below 5 s.
+const DOCKER_DELAY: Duration = Duration::from_secs(4);
+/// Failover delay for a container's DNS queries. Resolvers repeat a query after 5 s.
+const DNS_DELAY: Duration = Duration::from_secs(3);
+/// Time that the watchdog needs to replace a hung daemon.
+const RECOVERY_TIME: Duration = Duration::from_secs(25);
+/// Delay before other clients are refused.
+const CLIENT_DELAY: Duration = Duration::from_secs(10);
+/// Timeout after which the host's ports are freed if no daemon has tried to start.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// State of the daemon, as the standby process sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Daemon {
+    Expected { absence: Duration },
+    Connected,
+    Stopped,
+}
+
+/// Action for a socket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Duty {
+    /// Leave its requests to the daemon, or to the next one.
+    Hold,
+    /// Answer its requests in the daemon's place.
+    Answer,
+    Close,
+}
+
+impl Daemon {
+    pub(super) const EXPECTED: Self = Self::Expected {
+        absence: Duration::ZERO,
+    };
+
+    pub(super) fn advance(&mut self, elapsed: Duration) {
+        match self {
+            Self::Expected { absence } if *absence >= RESTART_TIMEOUT => *self = Self::Stopped,
+            Self::Expected { absence } => *absence += elapsed,
+            Self::Connected | Self::Stopped => {}
+        }
+    }
+
+    pub(super) fn is_connected(self) -> bool {
+        self == Self::Connected
+    }
+
+    /// Returns how long it's worth waiting for a daemon that has just stopped answering.
+    pub(super) fn expected_within(self) -> Duration {
+        if self == Self::Stopped {
+            Duration::ZERO
+        } else {
+            RECOVERY_TIME
+        }
+    }
+
+    /// Returns the duty for a socket that no daemon has served for the time `unserved`.
+    pub(super) fn duty(self, key: &Key, unserved: Duration) -> Duty {
+        let is_stopped = self == Self::Stopped;
+        let is_overdue = !self.is_connected() && unserved >= CLIENT_DELAY;
+        match key {
+            Key::Container(_, DnsPart::Redirect) => Duty::Hold,
+            Key::Container(..) if is_stopped || unserved >= DNS_DELAY => Duty::Answer,
+            Key::Plugin { .. } if is_stopped || unserved >= DOCKER_DELAY => Duty::Answer,
+            Key::Tcp(_) | Key::Udp(..) | Key::Unix(_) if is_stopped => Duty::Close,
+            Key::Tcp(_) | Key::Unix(_) if is_overdue => Duty::Answer,
+            // A resolver moves on to its next server at once if this port is closed, and only root can get its queries.
+            Key::Udp(address, _) if is_overdue && matches!(address.port(), PORT | REDIRECTED_PORT) => {
+                Duty::Close
+            }
+            _ => Duty::Hold,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn docker_is_answered_in_time_in_every_state() {
+        let key = Key::Plugin {
+            path: "/p".into(),
+            has_ipam: true,
+        };
+        for daemon in [Daemon::EXPECTED, Daemon::Connected, Daemon::Stopped] {
+            assert_eq!(daemon.duty(&key, Duration::from_millis(4500)), Duty::Answer);
+        }
+        assert_eq!(Daemon::EXPECTED.duty(&key, Duration::from_secs(3)), Duty::Hold);
+    }
+
+    #[test]
+    fn ports_are_freed_if_no_daemon_comes() {
+        let key = Key::Udp(([0, 0, 0, 0], 6783).into(), 0);
+        let mut daemon = Daemon::EXPECTED;
+        daemon.advance(RESTART_TIMEOUT);
+        assert_eq!(daemon.duty(&key, RESTART_TIMEOUT), Duty::Hold);
+        daemon.advance(Duration::from_secs(1));
+        assert_eq!(daemon.duty(&key, RESTART_TIMEOUT), Duty::Close);
+    }
+}

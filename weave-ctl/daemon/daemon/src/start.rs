@@ -1,0 +1,498 @@
+//! Start and stop of the daemon. Steps that may fail come first; changes to the host are undone if a later step fails.
+
+mod listeners;
+mod saved_state;
+mod settings;
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use futures_util::FutureExt as _;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use weave_api::http::{self, Status};
+use weave_api::launched::Launched;
+use weave_endpoints::control::ControlPlane;
+use weave_inspect::Inspector;
+use weave_linux::Netlink;
+use weave_mesh::crypto::Password;
+use weave_mesh::passwords::Passwords;
+use weave_names::server::Server;
+use weave_node::{HostKey, Node, Request};
+use weave_node_handle::NodeHandle;
+use weave_reconciler::Guarded;
+use weave_services::Services;
+use weave_store::Store;
+
+pub(crate) use listeners::PortConflicts;
+use listeners::{Listeners, Pending};
+use saved_state::{InitialPeers, STOPPED, SavedState};
+pub use saved_state::{STOP_FILE, check_options};
+
+use crate::connections::Connections;
+use crate::daemon::{Daemon, ExitReason, time_since};
+use crate::endpoints::{Containers, docker_settings};
+use crate::option_warnings::{absent_addresses, absent_resolv_conf};
+use crate::options::LaunchOptions;
+use crate::report::Reporter;
+use crate::saver::Storage;
+use crate::standby::Link;
+use crate::watchdog::Watchdog;
+
+/// Limit of open files for this process.
+const MAX_OPEN_FILES: u64 = 65_536;
+/// Lowest limit with which the daemon starts. With much less, BPF programs do not load, and containers have no policy.
+const MIN_OPEN_FILES: u64 = 1024;
+
+/// Runs the daemon in the foreground until SIGINT or SIGTERM. After SIGUSR1 the daemon ends, but the kernel keeps
+/// forwarding all traffic.
+pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
+    crate::logging::init(options.log_level, options.config.log_format);
+    if let Some(error) = &options.file_error {
+        tracing::warn!("{error}");
+    }
+    raise_file_limit()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .context("cannot start")?;
+    let is_service = std::env::var_os("INVOCATION_ID").is_some() && std::os::unix::process::parent_id() == 1;
+    let is_supervised = is_service || options.launch.is_some();
+    let ended = runtime.block_on(async {
+        let mut signals = Signals::new(&options)?;
+        let (standby, connect) = Link::new(options.paths.clone(), is_supervised);
+        let watchdog = Watchdog::start(standby.clone())?;
+        if options.standby {
+            watchdog
+                .cover_start(tokio::task::spawn_blocking(connect))
+                .await??;
+        } else {
+            drop(connect);
+        }
+        let store = Arc::new(Store::open(options.paths.data_dir.join(weave_store::FILE_NAME))?);
+        let mut passwords = take_passwords(&mut options);
+        // A new peer name or a first password ends the daemon, and starts another one in this process.
+        loop {
+            let daemon = run_once(
+                options.clone(),
+                &mut passwords,
+                &store,
+                &mut signals,
+                &standby,
+                &watchdog,
+            );
+            let reason = watchdog.cover_start(Box::pin(daemon)).await?;
+            options.password = signals.first_password.take();
+            if options.password.is_some() {
+                tracing::info!("=== restarting with a password ===");
+                passwords = take_passwords(&mut options);
+            } else if reason == ExitReason::Renamed {
+                tracing::info!("=== restarting with another peer name ===");
+            } else {
+                let is_restarted = signals.is_terminated && is_supervised;
+                standby.exit(is_restarted || reason == ExitReason::HandOver).await;
+                return anyhow::Ok(is_restarted);
+            }
+            options.resume = true;
+        }
+    });
+    // A blocked name lookup may keep a thread busy.
+    runtime.shutdown_timeout(Duration::from_millis(100));
+    // `weave stop` sends SIGINT. After SIGTERM, the supervisor or systemd must see that signal as the cause of the end:
+    // they then restart the daemon, unless they are stopping it themselves.
+    if ended? {
+        // SAFETY: the default action runs no code of this process.
+        unsafe {
+            libc::signal(libc::SIGTERM, libc::SIG_DFL);
+            libc::raise(libc::SIGTERM);
+        }
+    }
+    Ok(())
+}
+
+/// Takes the password out of the options, because it may change at run time, and saves it for the next start. Without
+/// one, the saved password is removed: `launch` has made sure that the user wants this.
+fn take_passwords(options: &mut LaunchOptions) -> Option<Passwords> {
+    let saved = &options.saved_password;
+    let given = options.password.take();
+    let passwords = given.map(|current| saved.starting_with(current));
+    let updated = match &passwords {
+        Some(passwords) => saved.save(passwords),
+        None => saved.forget(),
+    };
+    if let Err(error) = updated {
+        tracing::warn!(%error, "cannot update the saved password");
+    }
+    passwords
+}
+
+/// Raises the limit on open files, as the default of 1024 can be exhausted by incoming connections.
+///
+/// # Errors
+/// If the hard limit is too low for the daemon.
+pub fn raise_file_limit() -> anyhow::Result<()> {
+    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).context("cannot read the limit on open files")?;
+    anyhow::ensure!(
+        hard >= MIN_OPEN_FILES,
+        "weave may open only {hard} files, and needs at least {MIN_OPEN_FILES}. Raise the limit: 'ulimit -n {MAX_OPEN_FILES}' \
+         in a shell, LimitNOFILE= in a systemd unit, --ulimit nofile= for a container."
+    );
+    if let Err(error) = setrlimit(Resource::RLIMIT_NOFILE, soft.max(hard.min(MAX_OPEN_FILES)), hard) {
+        tracing::warn!(%error, "cannot raise the limit on open files");
+    }
+    Ok(())
+}
+
+/// Signal handlers, registered once so that no signal is lost.
+struct Signals {
+    hand_over: Signal,
+    interrupt: Signal,
+    terminate: Signal,
+    /// Meaning of SIGTERM. Kubernetes sends it for every update, during which the pods keep running.
+    sigterm_reason: ExitReason,
+    /// Whether SIGTERM has been received.
+    is_terminated: bool,
+    /// Queue for a password that the cluster has got since the start.
+    passwords: (mpsc::Sender<Password>, mpsc::Receiver<Password>),
+    /// Password with which the daemon has to start again.
+    first_password: Option<Password>,
+}
+
+impl Signals {
+    fn new(options: &LaunchOptions) -> anyhow::Result<Self> {
+        Ok(Self {
+            hand_over: signal(SignalKind::user_defined1())?,
+            interrupt: signal(SignalKind::interrupt())?,
+            terminate: signal(SignalKind::terminate())?,
+            is_terminated: false,
+            passwords: mpsc::channel(1),
+            first_password: None,
+            sigterm_reason: match options.kubernetes {
+                Some(_) => ExitReason::HandOver,
+                None => ExitReason::Stop,
+            },
+        })
+    }
+
+    async fn next(&mut self) -> ExitReason {
+        tokio::select! {
+            _ = self.interrupt.recv() => ExitReason::Stop,
+            _ = self.terminate.recv() => {
+                self.is_terminated = true;
+                self.sigterm_reason
+            }
+            _ = self.hand_over.recv() => ExitReason::HandOver,
+            Some(password) = self.passwords.1.recv() => {
+                self.first_password = Some(password);
+                ExitReason::HandOver
+            }
+        }
+    }
+}
+
+/// Sockets and devices of the daemon, whose creation may fail.
+struct Resources {
+    listeners: Listeners,
+    docker: weave_docker::service::Prepared,
+    host: weave_reconciler::Prepared,
+    dns: Option<Server>,
+}
+
+impl Resources {
+    /// Opens all resources. If that fails on a host without a weave bridge, the host is left as it was.
+    async fn open(
+        options: &LaunchOptions,
+        guarded: &Guarded,
+        node: &NodeHandle,
+        store: &Arc<Store>,
+        saved: &SavedState,
+        port_conflicts: &PortConflicts,
+    ) -> anyhow::Result<Self> {
+        let mut has_devices = false;
+        let opened = async {
+            let listeners = Listeners::open(options, port_conflicts).await?;
+            let mut docker = weave_docker::service::Prepared::new(docker_settings(options)).await?;
+            has_devices = true;
+            let host = guarded
+                .prepare(node, store, saved.short_id, &saved.stored.exposed)
+                .await?;
+            let dns = listeners::start_dns(options, node)?;
+            docker.listen()?;
+            anyhow::Ok(Self {
+                listeners,
+                docker,
+                host,
+                dns,
+            })
+        };
+        let opened = opened.await;
+        if opened.is_err() {
+            guarded.undo(has_devices).await;
+        }
+        opened
+    }
+}
+
+/// Runs one daemon, from its options to its end. `passwords` are updated with the changes that it has made.
+async fn run_once(
+    mut options: LaunchOptions,
+    passwords: &mut Option<Passwords>,
+    store: &Arc<Store>,
+    signals: &mut Signals,
+    standby: &Link,
+    watchdog: &Watchdog,
+) -> anyhow::Result<ExitReason> {
+    tracing::info!("weave  {}", weave_types::VERSION);
+    // A full disk must not prevent the start, so failed writes are delayed instead of refused.
+    store.set_strict(false);
+    write_launch_file(&options.paths.run_dir, Launched::begin);
+    let nl = Netlink::current().await?;
+    let bridge = nl.find_link(&options.config.weave_bridge).await?;
+    let host_key = crate::host_key::at_start(&options, store, passwords.is_some())?;
+    let mut is_encrypted = passwords.is_some();
+    if let HostKey::Saved(credentials) = &host_key {
+        (is_encrypted, options.name) = (true, credentials.own().map(|own| own.name).or(options.name));
+        listeners::leave_dns_port_free(&mut options, &nl).await;
+    }
+    let saved = SavedState::load(&options, store, &nl, bridge.as_ref(), is_encrypted).await?;
+    let initial = InitialPeers::choose(&mut options, &saved, matches!(host_key, HostKey::Saved(_)))?;
+    let warnings = absent_addresses(&options).into_iter();
+    for line in warnings
+        .map(|absent| absent.to_string())
+        .chain(absent_resolv_conf(&options))
+    {
+        tracing::warn!("{line}");
+    }
+    let (handle, mut inbox) = weave_node_handle::channel();
+    let port_conflicts = PortConflicts::default();
+    let mut config = settings::host(&options, saved.identity.name, is_encrypted);
+    config.udp_port_user = port_conflicts.check_udp(options.config.port);
+    let guarded = Guarded::new(config, nl, bridge).await;
+    let Resources {
+        listeners,
+        docker,
+        host: prepared,
+        dns,
+    } = Resources::open(&options, &guarded, &handle, store, &saved, &port_conflicts).await?;
+    let (host, dns_handle) = (prepared.handle().clone(), dns.as_ref().map(Server::handle));
+    if let Some(ipam) = &mut options.ipam {
+        ipam.ipv6 = host.config().ipv6;
+    }
+    initial.save(store, &options.paths.run_dir)?;
+
+    let (started, docker_status) = (Instant::now(), docker.status());
+    let has_rules = host.policy().is_enabled().await;
+    let secrets = (passwords.clone(), host_key);
+    let config = settings::node(&options, &initial, secrets, prepared.paths(), has_rules);
+    let mut node = Node::new(time_since(started), config, store.saved(saved.identity)?)
+        .map_err(|error| store.damaged(&error))?;
+    let control = ControlPlane {
+        node: handle.clone(),
+        host: host.clone(),
+        store: Arc::clone(store),
+        dns: dns_handle.clone(),
+    };
+    let containers = Containers::new(&options, control, saved.stored.attached, docker);
+    // The node learns the state of the host before anything else.
+    let endpoints = containers.endpoints.clone();
+    let starting = prepared.run(started, dns_handle.clone(), move |port| {
+        endpoints.port_vanished(port)
+    });
+    let mut starting = std::pin::pin!(starting);
+    let (mut host_tasks, paths) = loop {
+        tokio::select! {
+            running = &mut starting => break running?,
+            Some(input) = inbox.next() => node.handle(time_since(started), input),
+        }
+    };
+    while let Some(input) = inbox.try_next() {
+        node.handle(time_since(started), input);
+    }
+
+    let mut tasks = JoinSet::new();
+    let trusted = options.trusted_subnets.clone();
+    let connections = Connections::new(node.greeting(), trusted, options.config.host, options.config.port);
+    let greeting = connections.greeting();
+    tasks.spawn(connections.accept(listeners.mesh));
+    let storage = Storage {
+        store: Arc::clone(store),
+        password: options.saved_password.clone(),
+        data_dir: options.paths.data_dir.clone(),
+        peers_file: crate::data_loss::peers_file(&options.paths, is_encrypted),
+    };
+    let daemon = Daemon::new((node, started), inbox, connections, paths, storage)?;
+    let (stop, stopped) = watch::channel(None);
+    let mut running = tokio::spawn(daemon.run(watchdog.clone(), reason(stopped.clone())));
+
+    let domain = options.dns.as_ref().map(|dns| dns.domain.as_str());
+    let endpoints = containers.endpoints.clone();
+    let (services, task) = Services::new(&handle, &host, store, endpoints, domain, saved.stored.services);
+    tasks.spawn(task);
+    let inventory = crate::inventory::Keeper::new(store, &options.paths)?;
+    tasks.spawn(Arc::clone(&inventory).run());
+    let reporter = Reporter {
+        inventory: Arc::clone(&inventory),
+        options: options.clone(),
+        started,
+        restarts: initial.restarts,
+        standby: standby.clone(),
+        watchdog: watchdog.clone(),
+        port_conflicts,
+        node: handle.clone(),
+        host: host.clone(),
+        services,
+        endpoints: containers.endpoints.clone(),
+        docker: docker_status,
+        dns: dns_handle,
+    };
+    let (readiness, joined) = watch::channel(match options.kubernetes {
+        Some(_) => Err("the node is starting".to_owned()),
+        None => Ok(()),
+    });
+    let (status, servers) = serve_http(
+        listeners.http,
+        (reporter, joined),
+        &containers,
+        &stopped,
+        (&mut tasks, is_encrypted),
+    );
+    if let Some(settings) = options.kubernetes.clone() {
+        let password = passwords.as_ref().map(|passwords| passwords.current.clone());
+        tasks.spawn(crate::kubernetes::run(crate::kubernetes::Parts {
+            settings,
+            node: handle.clone(),
+            host: host.clone(),
+            status: status.clone(),
+            readiness,
+            secret: options
+                .follows_secret
+                .then(|| (password, signals.passwords.0.clone())),
+        }));
+    }
+    let launched = Launched {
+        bridge: options.config.weave_bridge.clone(),
+        http_addr: Some(options.config.http_addr.clone()),
+    };
+    write_launch_file(&options.paths.run_dir, |run_dir| launched.write(run_dir));
+
+    // If the request fails, the loop has ended by itself and returns the reason.
+    let mut docker = None;
+    let mut serving = None;
+    if handle.ask::<()>(Request::Started).await.is_ok() {
+        serving = Some(standby.start_serving().await);
+        docker = Some(containers.start().await?);
+        store.set_strict(true);
+        status.is_ready.store(true, Ordering::Release);
+        // Ignored unless systemd is listening.
+        let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
+        weave_docker::service::write_restart_sentinel();
+    }
+
+    let ended = tokio::select! {
+        ended = &mut running => Ok(ended),
+        error = host_tasks.failure() => return Err(error),
+        reason = signals.next() => Err(reason),
+    };
+    drop(serving);
+    stop.send_replace(Some(ended.as_ref().err().copied().unwrap_or(ExitReason::Stop)));
+    docker.iter().for_each(|(docker, _)| docker.begin_stop());
+    let ended = match ended {
+        Ok(ended) => ended,
+        Err(_) => {
+            tracing::info!("=== received SIGINT/SIGTERM ===");
+            let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
+            running.await
+        }
+    };
+    let reason = ended.context("the daemon's loop has failed")??;
+    if let Err(error) = store.set_flag(STOPPED, "yes") {
+        tracing::warn!(
+            %error, "cannot save that the daemon has stopped; the next launch will assume a crash"
+        );
+    }
+    // Last attempt to save delayed changes.
+    store.recover();
+    inventory.update();
+    let host_stopped = host_tasks.stop(reason == ExitReason::HandOver).await;
+    servers.join_all().await;
+    if let Some((docker, _tasks)) = docker {
+        docker.stop().await;
+    }
+    if let Some(dns) = dns {
+        dns.stop().await;
+    }
+    // The tasks are awaited, so that the mesh port is closed before the next daemon opens it.
+    tasks.shutdown().await;
+    tracing::info!("*** exiting");
+    passwords.clone_from(&greeting.borrow().passwords);
+    host_stopped.map(|()| reason)
+}
+
+/// Starts the HTTP servers for control, status and metrics. Returns their source, and their tasks.
+fn serve_http(
+    listeners: [Vec<Pending<http::Listener>>; 3],
+    (reporter, joined): (Reporter, watch::Receiver<http::Readiness>),
+    containers: &Containers,
+    stopped: &watch::Receiver<Option<ExitReason>>,
+    (tasks, is_encrypted): (&mut JoinSet<()>, bool),
+) -> (Status, JoinSet<()>) {
+    let control = settings::control(&reporter.options, &reporter.node, reporter.dns.clone());
+    let reporter = Arc::new(reporter);
+    let parts = Arc::clone(&reporter);
+    let report = move |detail| {
+        let reporter = Arc::clone(&reporter);
+        async move { reporter.report(detail).await }.boxed()
+    };
+    let status = Status {
+        report: Arc::new(report),
+        is_ready: Arc::new(AtomicBool::new(false)),
+        joined,
+    };
+    let allows_inspection = is_encrypted || parts.options.config.allow_inspection;
+    let own = (parts.options.nickname.clone(), allows_inspection);
+    let (inspector, task) = Inspector::new(&parts.node, &parts.host, status.report.clone(), own);
+    tasks.spawn(task);
+    let others = http::host_routes(&parts.node, &parts.host, &parts.services, inspector);
+    let control = http::control_router(control, status.clone(), others);
+    let endpoints = http::endpoints::routes(containers.endpoints.clone(), containers.cni.clone());
+    let mut servers = JoinSet::new();
+    let routers = [
+        control.merge(endpoints),
+        http::status_router(status.clone()),
+        http::metrics_router(status.clone()),
+    ];
+    for (listeners, router) in listeners.into_iter().zip(routers) {
+        for listener in listeners {
+            let mut stop = Box::pin(reason(stopped.clone()).map(drop));
+            let router = router.clone();
+            servers.spawn(async move {
+                tokio::select! {
+                    listener = listener => http::serve(listener, router, stop).await,
+                    () = &mut stop => {}
+                }
+            });
+        }
+    }
+    (status, servers)
+}
+
+/// Completes with the reason when the daemon has to stop.
+async fn reason(mut stopped: watch::Receiver<Option<ExitReason>>) -> ExitReason {
+    let reason = stopped.wait_for(Option::is_some).await;
+    reason.ok().and_then(|reason| *reason).unwrap_or(ExitReason::Stop)
+}
+
+/// Writes the file in which commands find the addresses of this daemon.
+fn write_launch_file(run_dir: &Path, write: impl FnOnce(&Path) -> std::io::Result<()>) {
+    if let Err(error) = write(run_dir) {
+        tracing::warn!(
+            %error, "cannot write the launch file; commands may need --http-addr and --weave-bridge"
+        );
+    }
+}

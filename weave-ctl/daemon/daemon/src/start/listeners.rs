@@ -1,0 +1,239 @@
+//! Listening sockets: the mesh, the HTTP interfaces and WeaveDNS.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{Ipv6Addr, SocketAddr};
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Context;
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use weave_api::http::{CONTROL_SOCKET, Guard, Listener};
+use weave_linux::Netlink;
+use weave_linux::firewall::dns_redirect;
+use weave_mesh::transport;
+use weave_names::answer::LocalDomain;
+use weave_names::server::{Config, Listen, PORT, REDIRECTED_PORT, Server};
+use weave_node_handle::NodeHandle;
+use weave_sockets::{Claim, Key, ports};
+
+use crate::options::LaunchOptions;
+
+/// Interval between attempts to get a port that another user occupies.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A listener that is ready at once, or when another user has given up its port.
+pub(super) type Pending<T> = BoxFuture<'static, T>;
+
+/// Ports of the daemon that unprivileged users occupy. Clones share the list.
+#[derive(Clone, Default)]
+pub(crate) struct PortConflicts(watch::Sender<BTreeSet<String>>);
+
+impl PortConflicts {
+    /// Returns a sentence for each conflict.
+    pub(crate) fn describe(&self) -> BTreeSet<String> {
+        self.0.borrow().clone()
+    }
+
+    fn add(&self, text: String) {
+        tracing::warn!("{text}");
+        self.0.send_if_modified(|all| all.insert(text));
+    }
+
+    /// Returns the user who occupies sleeve's UDP port, and records that conflict.
+    pub(super) fn check_udp(&self, port: u16) -> Option<u32> {
+        let uid = ports::unprivileged_udp_user(port)?;
+        self.add(format!(
+            "a process of user {uid} occupied UDP port {port} when weave started, so sleeve uses TCP. \
+             Find it with 'ss -uap sport = {port}', stop it, and run 'weave restart'"
+        ));
+        Some(uid)
+    }
+
+    /// Opens a listener with `bind`, or keeps trying if an unprivileged user occupies the TCP port of `address`.
+    async fn open<T, Bound>(
+        &self,
+        address: &str,
+        bind: impl Fn() -> Bound + Send + 'static,
+    ) -> io::Result<Pending<T>>
+    where
+        T: Send + 'static,
+        Bound: Future<Output = io::Result<T>> + Send,
+    {
+        match bind().await {
+            Err(error) if ports::is_tcp_conflict_with_user(address, &error) => {}
+            bound => return Ok(std::future::ready(bound?).boxed()),
+        }
+        let text = format!(
+            "another user's process occupies TCP {address}. Find it with 'ss -tap' and stop it; weave then listens there"
+        );
+        self.add(text.clone());
+        let conflicts = self.0.clone();
+        Ok(Box::pin(async move {
+            loop {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+                if let Ok(listener) = bind().await {
+                    conflicts.send_if_modified(|all| all.remove(&text));
+                    return listener;
+                }
+            }
+        }))
+    }
+
+    /// Opens HTTP listeners on a comma-separated list of addresses.
+    async fn open_http(
+        &self,
+        addresses: &str,
+        guard: Option<&Guard>,
+    ) -> anyhow::Result<Vec<Pending<Listener>>> {
+        let mut listeners = Vec::new();
+        for address in addresses
+            .split(',')
+            .map(str::trim)
+            .filter(|address| !address.is_empty())
+        {
+            let owned = address.to_owned();
+            let guard = guard.cloned();
+            listeners.push(
+                self.open(address, move || bind_http(owned.clone(), guard.clone()))
+                    .await?,
+            );
+        }
+        Ok(listeners)
+    }
+}
+
+async fn bind_http(address: String, guard: Option<Guard>) -> io::Result<Listener> {
+    let bound = Listener::bind(&address).await;
+    let bound = bound.map_err(|error| io::Error::new(error.source.kind(), error.to_string()))?;
+    let listener = bound.ok_or(io::ErrorKind::InvalidInput)?;
+    Ok(match guard {
+        Some(guard) => listener.guarded(guard),
+        None => listener,
+    })
+}
+
+/// Listening sockets of the mesh and the HTTP APIs.
+pub(super) struct Listeners {
+    pub(super) mesh: Pending<(TcpListener, Claim)>,
+    /// Control, status and metrics.
+    pub(super) http: [Vec<Pending<Listener>>; 3],
+}
+
+impl Listeners {
+    pub(super) async fn open(options: &LaunchOptions, conflicts: &PortConflicts) -> anyhow::Result<Self> {
+        let weave_config::Config { host, port, .. } = *options.config;
+        let address = SocketAddr::new(host.unwrap_or(Ipv6Addr::UNSPECIFIED.into()), port);
+        let bind_mesh = move || async move {
+            let (listener, claim) =
+                weave_sockets::open(Key::Tcp(address), || transport::listen(host, port)?.into_std())?;
+            Ok((TcpListener::from_std(listener)?, claim))
+        };
+        let mesh = conflicts.open(&address.to_string(), bind_mesh).await.with_context(|| {
+            format!(
+                "cannot listen for peers on TCP port {port}: is another weave running on this host? Choose another \
+                 port with --port"
+            )
+        })?;
+        let guard = Guard {
+            bridge: options.config.weave_bridge.clone(),
+            ranges: options.ipam.iter().flat_map(|ipam| ipam.ranges()).collect(),
+        };
+        let mut control = conflicts
+            .open_http(&options.config.http_addr, Some(&guard))
+            .await?;
+        // Commands prefer this socket, which only root and the group that owns it can open.
+        let socket = options.paths.run_dir.join(CONTROL_SOCKET);
+        let is_given = |address: &str| Path::new(address.trim()) == socket;
+        if !control.is_empty() && !options.config.http_addr.split(',').any(is_given) {
+            match bind_http(socket.display().to_string(), None).await {
+                Ok(listener) => control.push(std::future::ready(listener).boxed()),
+                Err(error) => tracing::warn!("{error}"),
+            }
+        }
+        let http = [
+            control,
+            conflicts
+                .open_http(&options.config.status_addr, Some(&guard))
+                .await?,
+            // Not guarded: metrics are often read by a Prometheus in a container.
+            conflicts.open_http(&options.config.metrics_addr, None).await?,
+        ];
+        for (what, address) in [
+            ("control", &options.config.http_addr),
+            ("status", &options.config.status_addr),
+        ] {
+            if !address.is_empty() {
+                tracing::info!("Listening for HTTP {what} messages on {address}");
+            }
+        }
+        Ok(Self { mesh, http })
+    }
+}
+
+/// Starts the DNS server, unless WeaveDNS is disabled. The host tells it the addresses that containers can reach.
+pub(super) fn start_dns(options: &LaunchOptions, node: &NodeHandle) -> anyhow::Result<Option<Server>> {
+    let Some(dns) = &options.dns else { return Ok(None) };
+    let config = Config {
+        local: LocalDomain::new(&dns.domain, dns.ttl)?,
+        listen: match dns.listen {
+            Some(address) => Listen::At(address),
+            None if dns.is_redirected => Listen::Redirected,
+            None => Listen::Follow(PORT),
+        },
+        fallback_timeout: dns.fallback_timeout,
+        resolv_conf: dns.resolv_conf.clone(),
+        upstream_port: PORT,
+    };
+    // Queries may arrive before the node runs.
+    node.zone().write().gaps = weave_names::gaps::Gaps::Everything;
+    node.zone().write().awaits_docker = !options.docker_api.is_empty();
+    let started = Server::start(config, node.zone().clone());
+    started.map(Some).context("Unable to start dns server")
+}
+
+/// Keeps WeaveDNS from binding port 53, unless the user has chosen its address. For hosts with a key, which need not behave
+/// like Weave Net.
+pub(super) async fn leave_dns_port_free(options: &mut LaunchOptions, nl: &Netlink) {
+    let traffic = options.traffic();
+    let Some(dns) = options.dns.as_mut().filter(|dns| dns.listen.is_none()) else {
+        return;
+    };
+    match dns_redirect::check_support(nl.ns(), &traffic, REDIRECTED_PORT).await {
+        Ok(()) => dns.is_redirected = true,
+        Err(error) => tracing::warn!(
+            %error, "WeaveDNS binds port {PORT}. To leave it free, install nftables and the kernel module nft_socket"
+        ),
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn every_address_of_a_list_gets_a_listener() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("s");
+        let conflicts = PortConflicts::default();
+        let list = format!("127.0.0.1:0, ,{}", socket.display());
+        let listeners = conflicts.open_http(&list, None).await.unwrap();
+        assert_eq!(listeners.len(), 2);
+        assert_eq!(socket.metadata().unwrap().permissions().mode() & 0o777, 0o660);
+        drop(listeners);
+        assert!(!socket.exists());
+        assert!(conflicts.open_http("", None).await.unwrap().is_empty());
+        assert!(
+            conflicts
+                .open_http("127.0.0.1:0,/no/such/directory/s", None)
+                .await
+                .is_err()
+        );
+    }
+}

@@ -1,0 +1,109 @@
+//! Settings of each part, from the launch options.
+
+use std::sync::Arc;
+
+use futures_util::FutureExt as _;
+use weave_api::http::{Control, DnsAddress, HasEnded};
+use weave_config::Mtu;
+use weave_mesh::passwords::Passwords;
+use weave_names::server::REDIRECTED_PORT;
+use weave_node::{AddressConfig, HostKey};
+use weave_node_handle::NodeHandle;
+use weave_types::name::PeerName;
+
+use super::saved_state::InitialPeers;
+use crate::options::LaunchOptions;
+
+pub(super) fn host(options: &LaunchOptions, name: PeerName, is_encrypted: bool) -> weave_reconciler::Config {
+    weave_reconciler::Config {
+        name,
+        options: Arc::clone(&options.config),
+        host: options.config.host,
+        port: options.config.port,
+        bridge: options.config.weave_bridge.clone(),
+        docker_bridge: options.config.docker_bridge.clone(),
+        uses_docker: !options.docker_api.is_empty(),
+        is_kubernetes: options.kubernetes.is_some(),
+        mtu: match options.config.mtu {
+            Mtu::Auto => None,
+            Mtu::Bytes(bytes) => Some(bytes.into()),
+        },
+        range: options.ipam.as_ref().map(|ipam| ipam.range),
+        ipv6: options.ipv6(),
+        traffic: options.traffic(),
+        dns_redirect: options
+            .dns
+            .as_ref()
+            .and_then(|dns| dns.is_redirected.then_some(REDIRECTED_PORT)),
+        datapath: options.datapath,
+        xdp: options.xdp,
+
+        udp_port_user: None,
+
+        is_encrypted,
+        key_lifetime: options.key_lifetime,
+        trusted_subnets: options.trusted_subnets.clone(),
+        peers_behind: options.peers_behind.clone(),
+        policy: options.policy.clone(),
+        paths: options.paths.clone(),
+    }
+}
+
+/// Returns the settings of the node. `has_rules`: an earlier daemon has left rules of network policy in the kernel.
+pub(super) fn node(
+    options: &LaunchOptions,
+    initial: &InitialPeers,
+    (passwords, host_key): (Option<Passwords>, HostKey),
+    paths: &weave_paths::Config,
+    has_rules: bool,
+) -> weave_node::Config {
+    weave_node::Config {
+        nickname: options.nickname.clone(),
+        is_name_given: options.name.is_some(),
+        discovery: !options.config.no_discovery,
+        conn_limit: options.config.conn_limit as usize,
+        targets: initial.targets.clone(),
+        passwords,
+        host_key,
+        addresses: options.ipam.as_ref().map(|ipam| AddressConfig {
+            range: ipam.range,
+            default_subnet: ipam.default_subnet,
+            init: ipam.init.clone(),
+            reclaim_after: ipam.reclaim_after,
+        }),
+        ipv6: options.ipv6(),
+        domain: options.dns.as_ref().map(|dns| dns.domain.clone()),
+        policy: weave_node::policy::Config {
+            is_kubernetes: options.policy.kubernetes,
+            is_enabled: has_rules,
+            ipv6: options.ipv6(),
+        },
+        paths: paths.clone(),
+        seed: rand::random(),
+        secrets: weave_mesh::secrets::SecretSource::System,
+    }
+}
+
+/// Returns the state of the HTTP routes that the node answers.
+pub(super) fn control(
+    options: &LaunchOptions,
+    node: &NodeHandle,
+    dns: Option<weave_names::server::Handle>,
+) -> Control {
+    let docker = options.docker_api.clone();
+    let has_ended: HasEnded = Arc::new(move |id| {
+        let (docker, id) = (docker.clone(), id.to_owned());
+        async move { !docker.is_empty() && weave_docker::has_ended(&docker, &id).await }.boxed()
+    });
+    Control {
+        node: node.clone(),
+        port: options.config.port,
+        default_subnet: options.ipam.as_ref().map(|ipam| ipam.default_subnet),
+        domain: options.dns.as_ref().map(|dns| dns.domain.clone()),
+        dns_lookup_address: dns
+            .clone()
+            .map(|server| -> DnsAddress { Arc::new(move || server.lookup_address()) }),
+        dns_address: dns.map(|server| -> DnsAddress { Arc::new(move || server.address()) }),
+        has_ended,
+    }
+}

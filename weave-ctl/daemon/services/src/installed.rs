@@ -1,0 +1,247 @@
+//! Port forwarding of `weave service`, as installed on this host. Reads the host's network state for the planner, then
+//! applies its plans: sets up NAT rules, userspace proxies and reply routes in containers, and deletes stale connection
+//! tracking entries.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+use weave_linux::firewall::mesh_ports;
+use weave_linux::identity::Identity;
+use weave_linux::link::Link;
+use weave_linux::service::conntrack::{self, Flow};
+use weave_linux::service::rules::{self, Forward, Frontend};
+use weave_linux::service::{self, Kind, Protocol, Service, reply_route};
+use weave_linux::{NetError, Netlink, ipv6, underlay};
+use weave_policy::explain::Forwarded;
+use weave_reconciler::policy::Enforced;
+use weave_reconciler::{HostHandle, TrafficRules};
+use weave_types::address::IpNetwork;
+
+use super::plan::{HostState, Plan, Planner, Route};
+use super::relay::Relay;
+use super::targets::Findings;
+
+/// Time after which the routes in a container are written again, as the container may have changed them.
+const ROUTE_AGE: Duration = Duration::from_secs(30);
+
+/// State of all services in the kernel.
+pub(super) struct Installed {
+    nl: Netlink,
+    traffic_rules: TrafficRules,
+    policy: Enforced,
+    bridge: String,
+    /// Ranges from which containers get their addresses.
+    ranges: Vec<IpNetwork>,
+    /// Interfaces as of the latest [`Installed::read_host`].
+    links: Vec<Link>,
+    relays: BTreeMap<Frontend, Relay>,
+    /// Results of [`reply_route::ensure`] with their time, by interface index, server and protocol.
+    reply_routes: BTreeMap<(u32, SocketAddr, Protocol), (bool, Instant)>,
+    /// Addresses from which this host reaches the targets.
+    sources: BTreeMap<IpAddr, IpAddr>,
+    /// Targets of all frontends, for `weave policy check`.
+    pub(super) forwarded: watch::Sender<Vec<Forwarded>>,
+    forwards: Vec<Forward>,
+    /// Rules as the kernel listed them after their installation; `None` if they are not installed.
+    listed: Option<String>,
+}
+
+impl Installed {
+    pub(super) fn new(host: &HostHandle) -> Self {
+        let range: Vec<IpNetwork> = host.config().range.into_iter().map(Into::into).collect();
+        Self {
+            nl: host.netlink().clone(),
+            traffic_rules: host.traffic_rules().clone(),
+            policy: host.policy().enforced().clone(),
+            bridge: host.config().bridge.clone(),
+            ranges: ipv6::complete(host.config().ipv6, &range),
+            links: Vec::new(),
+            relays: BTreeMap::new(),
+            reply_routes: BTreeMap::new(),
+            sources: BTreeMap::new(),
+            forwarded: watch::Sender::default(),
+            forwards: Vec::new(),
+            listed: None,
+        }
+    }
+
+    /// Takes over the rules of the previous daemon. Returns whether there are any.
+    pub(super) async fn adopt(&mut self) -> bool {
+        self.listed = rules::list(self.nl.ns()).await;
+        self.listed.is_some()
+    }
+
+    /// Returns whether another program has changed the rules. If so, they are marked as not installed, so that the next
+    /// [`Installed::apply`] restores them.
+    pub(super) async fn forget_if_changed(&mut self) -> bool {
+        let found = rules::list(self.nl.ns()).await;
+        let changed = self.listed.take_if(|listed| found.as_ref() != Some(listed));
+        changed.is_some()
+    }
+
+    pub(super) async fn read_host(&mut self) -> Result<HostState, NetError> {
+        self.links = self.nl.links().await?;
+        let named = |(index, ip): (u32, IpAddr)| {
+            let link = self.links.iter().find(|link| link.index == index)?;
+            Some((link.name.clone(), ip))
+        };
+        let addresses = underlay::addresses(&self.nl).await?;
+        Ok(HostState {
+            bridge: self.bridge.clone(),
+            addresses: addresses.into_iter().filter_map(named).collect(),
+            external: mesh_ports::external_devices(&self.nl, &self.links, &self.bridge).await,
+            forwarding: service::forwarding(self.nl.ns()).await,
+        })
+    }
+
+    /// Returns the plans of the services, after adding the routes that they need in containers.
+    pub(super) async fn plan(&mut self, services: &[(&Service, Findings)]) -> Result<Vec<Plan>, NetError> {
+        let mut plans = Vec::new();
+        self.sources.clear();
+        self.reply_routes
+            .retain(|_, (_, written)| !services.is_empty() && written.elapsed() < ROUTE_AGE);
+        if services.is_empty() {
+            return Ok(plans);
+        }
+        let host = &self.read_host().await?;
+        for (service, findings) in services {
+            let mut routes = BTreeMap::new();
+            for address in findings.addresses() {
+                routes.insert(address, self.route(service, host, address).await);
+            }
+            let planner = Planner {
+                service,
+                host,
+                findings,
+                routes,
+            };
+            plans.push(planner.plan());
+        }
+        Ok(plans)
+    }
+
+    async fn route(&mut self, service: &Service, host: &HostState, target: SocketAddr) -> Route {
+        let frontends = host.frontends(&service.listen);
+        if frontends.iter().any(|(address, _)| *address == target) {
+            return Route::Unusable("the target is the service itself");
+        }
+        let path = underlay::path_to(&self.nl, target.ip()).await;
+        self.sources
+            .extend(path.iter().map(|path| (target.ip(), path.source)));
+        match path {
+            Ok(path) if path.local => Route::Local,
+            Ok(path) if path.device == self.bridge => {
+                Route::Overlay(self.route_replies(service, target).await)
+            }
+            _ if self.ranges.iter().any(|range| range.contains(target.ip())) => Route::Unusable(
+                "this host has no address in its subnet: run 'weave expose --for-services net:SUBNET'",
+            ),
+            Ok(_) => Route::External,
+            Err(_) => Route::Unusable("no route"),
+        }
+    }
+
+    /// Routes the replies of a container on this host through the bridge. Returns the protocols for which that worked.
+    async fn route_replies(&mut self, service: &Service, target: SocketAddr) -> Vec<Protocol> {
+        let addresses = |link: &Link| Some(Identity::from_alias(link.alias.as_deref()?)?.addrs);
+        let has_target = |link: &&Link| addresses(link).is_some_and(|all| all.contains(&target.ip()));
+        let port = self.links.iter().find(has_target);
+        let mut routed = Vec::new();
+        let Some(port) = port.filter(|_| service.kind != Kind::Import && !service.masquerade) else {
+            return routed;
+        };
+        for protocol in service.listen.protocols() {
+            let (is_routed, _) = match self.reply_routes.entry((port.index, target, protocol)) {
+                Entry::Occupied(known) => *known.get(),
+                Entry::Vacant(new) => {
+                    let result = reply_route::ensure(&self.nl, port, target, protocol).await;
+                    let result = result.inspect_err(|error| tracing::debug!("{error}"));
+                    *new.insert((result.unwrap_or(false), Instant::now()))
+                }
+            };
+            routed.extend(is_routed.then_some(protocol));
+        }
+        routed
+    }
+
+    /// Carries the plans out, and adds failures of single services to their status. `keep_rules`: leaves the NAT rules
+    /// of the previous daemon in place.
+    pub(super) async fn apply(&mut self, plans: &mut [Plan], keep_rules: bool) -> Result<(), NetError> {
+        let forwards = self.update_relays(plans).await;
+        let mut forwarded = Vec::new();
+        for (&(frontend, protocol), choice) in plans.iter().flat_map(|plan| &plan.frontends) {
+            forwarded.extend(choice.targets.iter().map(|target| Forwarded {
+                frontend,
+                protocol: protocol as u8,
+                target: *target,
+                source: *self.sources.get(&target.ip()).unwrap_or(&frontend.ip()),
+            }));
+        }
+        self.forwarded.send_replace(forwarded);
+        let frontends: BTreeSet<Frontend> = self.relays.keys().copied().collect();
+        self.traffic_rules.admit_services(frontends).await;
+        if keep_rules || forwards == self.forwards && self.listed.is_some() != plans.is_empty() {
+            return Ok(());
+        }
+        let ns = self.nl.ns();
+        match plans {
+            [] => service::clear(&self.nl).await?,
+            _ => rules::apply(ns, &forwards).await?,
+        }
+        let old = std::mem::replace(&mut self.forwards, forwards.clone());
+        if let Err(error) = conntrack::delete(ns, move |flow| is_stale(flow, &old, &forwards)).await {
+            tracing::warn!(%error, "UDP clients of services may stay with their previous targets");
+        }
+        self.listed = rules::list(ns).await;
+        Ok(())
+    }
+
+    /// Gives each frontend (listen address and protocol) a relay with the current targets, and stops all other relays.
+    /// Returns the NAT rules of the frontends.
+    async fn update_relays(&mut self, plans: &mut [Plan]) -> Vec<Forward> {
+        let (mut running, mut forwards) = (std::mem::take(&mut self.relays), Vec::new());
+        for plan in plans {
+            for (frontend, choice) in &plan.frontends {
+                let relay = match running.remove(frontend) {
+                    Some(relay) => Ok(relay),
+                    // An address has moved to the interface of another service with the same port.
+                    None if self.relays.contains_key(frontend) => Err(std::io::ErrorKind::AddrInUse.into()),
+                    None => Relay::start(*frontend, &self.policy),
+                };
+                let (address, protocol) = frontend;
+                let explain = |error| format!("cannot listen at {address}/{protocol}: {error}");
+                let Ok(relay) = relay.map_err(|error| plan.status.errors.push(explain(error))) else {
+                    continue;
+                };
+                relay.targets.send_replace(choice.targets.clone());
+                forwards.push(Forward {
+                    frontend: *frontend,
+                    interfaces: plan.interfaces.clone(),
+                    is_public: plan.is_public,
+                    shut_interfaces: plan.shut_interfaces.clone(),
+                    destinations: choice.in_kernel.clone(),
+                    relay: relay.address,
+                    refuses: choice.targets.is_empty(),
+                });
+                self.relays.insert(*frontend, relay);
+            }
+        }
+        forwards
+    }
+}
+
+/// Returns whether a flow must end after the rules have changed from `old` to `new`: all flows of a removed service, and
+/// UDP flows that the new rules would not create. TCP connections stay with their server.
+fn is_stale(flow: Flow, old: &[Forward], new: &[Forward]) -> bool {
+    let Some(forward) = new.iter().find(|forward| forward.frontend == flow.frontend) else {
+        return old.iter().any(|forward| forward.frontend == flow.frontend);
+    };
+    let mut destinations = forward.destinations.iter();
+    let is_valid = destinations.any(|to| {
+        to.address == flow.destination && (to.keeps_client || flow.seen_as.ip() != flow.client.ip())
+    });
+    flow.frontend.1 == Protocol::Udp && !is_valid && flow.destination != forward.relay
+}

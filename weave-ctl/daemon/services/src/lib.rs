@@ -1,0 +1,200 @@
+//! Exported, imported and routed ports (`weave service`, docs/services.md).
+//!
+//! One task owns the list of services. Each service has a `targets` task that looks its targets up and `probe`s them.
+//! From their findings `plan` decides where connections go, and `installed` puts that into the kernel and into the
+//! `relay`s. Without services no task wakes up.
+
+mod installed;
+mod plan;
+mod probe;
+mod relay;
+mod requests;
+mod sessions;
+mod targets;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::{mpsc, oneshot, watch};
+use weave_api_types::service::ServiceStatus;
+use weave_endpoints::Endpoints;
+use weave_linux::NetError;
+use weave_linux::service::{Listen, Service, Target};
+use weave_node::RequestError;
+use weave_node_handle::NodeHandle;
+use weave_policy::explain::Forwarded;
+use weave_reconciler::HostHandle;
+use weave_store::Store;
+
+use self::installed::Installed;
+use self::targets::{Resolver, WatchedService};
+
+/// Interval at which the addresses, routes and settings of the host are read again.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// Time after the start during which the rules of the previous daemon stay while a target has no address: names arrive
+/// from other peers only after the connections are made.
+const START_GRACE: Duration = Duration::from_secs(20);
+/// Maximum time for which a command waits for the first lookup of its targets.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+type Answer = oneshot::Sender<Result<(), RequestError>>;
+
+/// Change of the services of this host (control.md 7.6).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ServiceChange {
+    /// Adds a service; adding an identical one again is not an error.
+    Add(Service),
+    /// Replaces the targets of a service.
+    Bind(Listen, Vec<Target>),
+    Remove(Listen),
+}
+
+/// Handle of the task that owns the services. Cheap to clone.
+#[derive(Clone)]
+pub struct Services {
+    changes: mpsc::Sender<(ServiceChange, Answer)>,
+    status: watch::Receiver<Vec<ServiceStatus>>,
+    forwarded: watch::Receiver<Vec<Forwarded>>,
+}
+
+impl Services {
+    /// Returns the handle, and the task, which restores the saved services and runs until aborted.
+    /// `domain` is that of WeaveDNS.
+    pub fn new(
+        node: &NodeHandle,
+        host: &HostHandle,
+        store: &Arc<Store>,
+        endpoints: Endpoints,
+        domain: Option<&str>,
+        saved: Vec<Service>,
+    ) -> (Self, impl Future<Output = ()> + Send + use<>) {
+        let (changes, requests) = mpsc::channel(1);
+        let worker = Worker {
+            services: Vec::new(),
+            resolver: Arc::new(Resolver::new(node.clone(), host.clone(), endpoints, domain)),
+            installed: Installed::new(host),
+            host: host.clone(),
+            store: Arc::clone(store),
+            status: watch::Sender::default(),
+            grace: None,
+        };
+        let services = Self {
+            changes,
+            status: worker.status.subscribe(),
+            forwarded: worker.installed.forwarded.subscribe(),
+        };
+        let task = worker.run(saved, requests);
+        (services, task)
+    }
+
+    /// Adds, changes or removes a service. The change is in effect and saved when this returns.
+    pub async fn change(&self, change: ServiceChange) -> Result<(), RequestError> {
+        let (answer, result) = oneshot::channel();
+        let _ = self.changes.send((change, answer)).await;
+        result.await.unwrap_or(Err(RequestError::Stopping))
+    }
+
+    /// Returns where the connections of all services go.
+    pub fn forwarded(&self) -> Vec<Forwarded> {
+        self.forwarded.borrow().clone()
+    }
+
+    /// Returns the state of all services.
+    pub fn status(&self) -> Vec<ServiceStatus> {
+        self.status.borrow().clone()
+    }
+}
+
+struct Worker {
+    services: Vec<Arc<WatchedService>>,
+    resolver: Arc<Resolver>,
+    installed: Installed,
+    host: HostHandle,
+    store: Arc<Store>,
+    status: watch::Sender<Vec<ServiceStatus>>,
+    /// End of [`START_GRACE`], while the rules of the previous daemon are in place.
+    grace: Option<Instant>,
+}
+
+impl Worker {
+    async fn run(mut self, saved: Vec<Service>, mut requests: mpsc::Receiver<(ServiceChange, Answer)>) {
+        let mut firewall = self.host.firewall_changes();
+        self.services = saved.into_iter().map(|service| self.watch(service)).collect();
+        self.grace = self.installed.adopt().await.then(|| Instant::now() + START_GRACE);
+        loop {
+            // The status shows the error, and the next turn tries again.
+            let _ = self.refresh().await;
+            let is_used = !self.services.is_empty();
+            tokio::select! {
+                request = requests.recv() => match request {
+                    Some((change, answer)) => drop(answer.send(self.change(change).await)),
+                    None => return,
+                },
+                Ok(()) = firewall.changed(), if is_used => self.repair().await,
+                () = self.resolver.found.notified() => {}
+                () = tokio::time::sleep(INTERVAL), if is_used => {}
+            }
+        }
+    }
+
+    /// Returns the running watcher of an unchanged service, or starts one.
+    fn watch(&self, service: Service) -> Arc<WatchedService> {
+        let mut all = self.services.iter();
+        let running = all.find(|watched| watched.service == service).cloned();
+        running.unwrap_or_else(|| Arc::new(WatchedService::start(service, self.resolver.clone())))
+    }
+
+    async fn change(&mut self, change: ServiceChange) -> Result<(), RequestError> {
+        let host = self.installed.read_host().await.map_err(RequestError::internal)?;
+        let mut list = Vec::from_iter(self.services.iter().map(|watched| watched.service.clone()));
+        requests::apply(&mut list, change, &host, self.host.config().port)?;
+        let new: Vec<Arc<WatchedService>> = list.iter().map(|service| self.watch(service.clone())).collect();
+        // The old targets serve the clients until the new ones are known.
+        let looked_up = futures_util::future::join_all(new.iter().map(|watched| watched.first_findings()));
+        let _ = tokio::time::timeout(LOOKUP_TIMEOUT, looked_up).await;
+        let old = std::mem::replace(&mut self.services, new);
+        self.grace = None;
+        let mut done = self.refresh().await.map_err(RequestError::internal);
+        if done.is_ok() {
+            let saved = self.store.write(move |store| store.save_services(&list)).await;
+            done = saved.map_err(|error| RequestError::NotSaved(error.to_string()));
+        }
+        if done.is_err() {
+            self.services = old;
+            // The first error is reported.
+            let _ = self.refresh().await;
+        }
+        done
+    }
+
+    async fn repair(&mut self) {
+        if self.installed.forget_if_changed().await {
+            self.grace = None;
+            let repaired = self.refresh().await;
+            let fault = "the firewall rules of services had been changed";
+            self.host.repairs().add("rules", fault, repaired);
+        }
+    }
+
+    /// Brings kernel, relays and status in line with the services and with what is known about their targets.
+    async fn refresh(&mut self) -> Result<(), NetError> {
+        let services = Vec::from_iter(self.services.iter().map(|one| (&one.service, one.findings())));
+        let is_incomplete = services.iter().any(|(_, found)| found.addresses().is_empty());
+        self.grace = self.grace.filter(|end| is_incomplete && Instant::now() < *end);
+        let mut plans = self.installed.plan(&services).await?;
+        let applied = self.installed.apply(&mut plans, self.grace.is_some()).await;
+        let mut status: Vec<ServiceStatus> = plans.into_iter().map(|plan| plan.status).collect();
+        for service in &mut status {
+            let error = applied.as_ref().err();
+            service.errors.extend(error.map(ToString::to_string));
+        }
+        let before = self.status.send_replace(status.clone());
+        let known: Vec<String> = before.iter().flat_map(ServiceStatus::problems).collect();
+        for problem in status.iter().flat_map(ServiceStatus::problems) {
+            if !known.contains(&problem) {
+                tracing::info!("service {problem}");
+            }
+        }
+        applied
+    }
+}

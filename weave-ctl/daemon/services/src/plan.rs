@@ -1,0 +1,234 @@
+//! Decides where the connections of a service go, and describes the result for the status. No I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use weave_api_types::service::{ServiceStatus, TargetStatus};
+use weave_linux::service::rules::{Destination, Frontend};
+use weave_linux::service::{Kind, Listen, ListenScope, Protocol, Service};
+
+use super::targets::Findings;
+
+/// Settings that enable forwarding of IPv4 and of IPv6.
+const FORWARDING: [(&str, &str); 2] = [
+    ("IPv4", "net.ipv4.ip_forward"),
+    ("IPv6", "net.ipv6.conf.all.forwarding"),
+];
+
+/// Network configuration of this host.
+pub(super) struct HostState {
+    /// Name of the weave bridge.
+    pub(super) bridge: String,
+    /// Addresses with the name of their interface, without link-local ones.
+    pub(super) addresses: Vec<(String, IpAddr)>,
+    /// Interfaces that lead to other machines.
+    pub(super) external: BTreeSet<String>,
+    /// Whether the kernel forwards IPv4 and IPv6.
+    pub(super) forwarding: [bool; 2],
+}
+
+impl HostState {
+    /// Returns the frontends of a service: each address and protocol at which it listens now.
+    pub(super) fn frontends(&self, listen: &Listen) -> BTreeSet<Frontend> {
+        let listens = |(interface, ip): &&(String, IpAddr)| match &listen.place {
+            ListenScope::Bridge => *interface == self.bridge,
+            ListenScope::Everywhere => *interface != self.bridge,
+            ListenScope::Interface(name) => interface == name,
+            ListenScope::Address(any) if any.is_unspecified() => {
+                *interface != self.bridge && any.is_ipv4() == ip.is_ipv4()
+            }
+            ListenScope::Address(address) => address == ip,
+        };
+        let addresses = self.addresses.iter().filter(listens);
+        let addresses = addresses.map(|(_, ip)| SocketAddr::new(*ip, listen.port));
+        let frontends =
+            addresses.flat_map(|address| listen.protocols().map(move |protocol| (address, protocol)));
+        frontends.collect()
+    }
+
+    /// Returns the interfaces whose clients the kernel forwards.
+    fn interfaces(&self, service: &Service) -> BTreeSet<String> {
+        match service.kind {
+            Kind::Import => BTreeSet::from([self.bridge.clone()]),
+            Kind::Export | Kind::Route => &self.external - &self.shut_interfaces(service),
+        }
+    }
+
+    /// Returns the interfaces to other machines that a service does not name, although it names one.
+    fn shut_interfaces(&self, service: &Service) -> BTreeSet<String> {
+        let ListenScope::Interface(named) = &service.listen.place else {
+            return BTreeSet::new();
+        };
+        let is_shut = |name: &&String| *name != named && *name != "lo";
+        self.external.iter().filter(is_shut).cloned().collect()
+    }
+}
+
+/// Route from this host to an address of a target.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Route {
+    /// The address belongs to this host.
+    Local,
+    /// Through the bridge. For the listed protocols the target routes all its replies through this host, so the address
+    /// of the client need not be masqueraded.
+    Overlay(Vec<Protocol>),
+    /// Through another interface.
+    External,
+    /// The address cannot be used, for this reason.
+    Unusable(&'static str),
+}
+
+/// Decisions for one service.
+pub(super) struct Plan {
+    /// Interfaces whose clients the kernel forwards.
+    pub(super) interfaces: BTreeSet<String>,
+    /// Whether clients at other interfaces are served too.
+    pub(super) is_public: bool,
+    /// Exceptions from `is_public`.
+    pub(super) shut_interfaces: BTreeSet<String>,
+    pub(super) frontends: BTreeMap<Frontend, Choice>,
+    pub(super) status: ServiceStatus,
+}
+
+/// Targets of one frontend.
+pub(super) struct Choice {
+    pub(super) targets: Vec<SocketAddr>,
+    /// The same targets if the kernel can forward to all of them; otherwise empty.
+    pub(super) in_kernel: Vec<Destination>,
+}
+
+/// Input of the decisions for one service.
+pub(super) struct Planner<'a> {
+    pub(super) service: &'a Service,
+    pub(super) host: &'a HostState,
+    pub(super) findings: &'a Findings,
+    pub(super) routes: BTreeMap<SocketAddr, Route>,
+}
+
+impl Planner<'_> {
+    pub(super) fn plan(&self) -> Plan {
+        let Self { service, host, .. } = self;
+        let (mut frontends, mut notes) = (BTreeMap::new(), BTreeSet::new());
+        for frontend in host.frontends(&service.listen) {
+            let targets = self.choose(frontend);
+            let in_kernel = targets.iter().map(|target| self.destination(frontend, *target));
+            let mut in_kernel = in_kernel.collect::<Option<Vec<_>>>().unwrap_or_default();
+            let family = usize::from(frontend.0.is_ipv6());
+            if !in_kernel.is_empty() && !host.forwarding[family] {
+                in_kernel.clear();
+                let (name, setting) = FORWARDING[family];
+                notes.insert(format!(
+                    "the daemon relays {name}; the kernel is faster: sysctl {setting}=1"
+                ));
+            }
+            frontends.insert(frontend, Choice { targets, in_kernel });
+        }
+        let no_address = match service.kind {
+            Kind::Import => {
+                "this host has no address on the weave network: run 'weave expose --for-services'"
+            }
+            Kind::Export | Kind::Route => "this host has no such address or interface at present",
+        };
+        let status = ServiceStatus {
+            kind: service.kind.name().to_owned(),
+            listen: service.listen.to_string(),
+            targets: self.describe_targets(&frontends),
+            errors: Vec::from_iter(frontends.is_empty().then(|| no_address.to_owned())),
+            notes: notes.into_iter().collect(),
+        };
+        Plan {
+            interfaces: host.interfaces(service),
+            is_public: service.kind != Kind::Import,
+            shut_interfaces: host.shut_interfaces(service),
+            frontends,
+            status,
+        }
+    }
+
+    /// Returns the targets of a frontend: preferably those that are up, and among them those of the same address family.
+    /// If all are down, all are tried, so that the first one to return serves its clients before the next probe.
+    fn choose(&self, (address, protocol): Frontend) -> Vec<SocketAddr> {
+        let is_usable = |(_, route): &(_, &Route)| !matches!(route, Route::Unusable(_));
+        let usable = self.routes.iter().filter(is_usable).map(|(target, _)| *target);
+        let rank = |target: SocketAddr| {
+            let is_down = self.failure(target, protocol).is_some();
+            (is_down, target.is_ipv4() != address.is_ipv4())
+        };
+        let best = usable.clone().map(rank).min();
+        usable.filter(|target| Some(rank(*target)) == best).collect()
+    }
+
+    fn failure(&self, target: SocketAddr, protocol: Protocol) -> Option<String> {
+        match self.routes.get(&target)? {
+            Route::Unusable(why) => Some((*why).to_owned()),
+            _ => Some(self.findings.health.get(&target)?.failure(protocol)?.to_string()),
+        }
+    }
+
+    /// Returns how the kernel forwards to a target; `None` if only the relay can.
+    fn destination(&self, (frontend, protocol): Frontend, address: SocketAddr) -> Option<Destination> {
+        let keeps_client = match self.routes.get(&address)? {
+            // The bridge sends no frame from the overlay back into it.
+            Route::Overlay(_) if self.service.kind == Kind::Import => return None,
+            Route::Overlay(returning) => returning.contains(&protocol),
+            Route::External => false,
+            Route::Local | Route::Unusable(_) => return None,
+        };
+        (frontend.is_ipv4() == address.is_ipv4() && !frontend.ip().is_loopback()).then_some(Destination {
+            address,
+            keeps_client,
+        })
+    }
+
+    fn describe_targets(&self, frontends: &BTreeMap<Frontend, Choice>) -> Vec<TargetStatus> {
+        let mut all = Vec::new();
+        for (position, target) in self.service.targets.iter().enumerate() {
+            let named = TargetStatus {
+                name: target.to_string(),
+                ..TargetStatus::default()
+            };
+            let addresses = match self.findings.lookups.get(&position) {
+                Some(Ok(addresses)) => addresses,
+                other => {
+                    let down = other.and_then(|lookup| lookup.clone().err());
+                    all.push(TargetStatus { down, ..named });
+                    continue;
+                }
+            };
+            let is_up = |ipv4| {
+                let mut family = addresses.iter().filter(|address| address.is_ipv4() == ipv4);
+                family.any(|address| self.down(*address).is_none())
+            };
+            // Many servers listen on one address family only, which is no fault.
+            let is_shown = |address: &&SocketAddr| is_up(address.is_ipv4()) || !is_up(address.is_ipv6());
+            for address in addresses.iter().filter(is_shown) {
+                let kept = Destination {
+                    address: *address,
+                    keeps_client: true,
+                };
+                let keeping = frontends
+                    .iter()
+                    .filter(|(_, choice)| choice.in_kernel.contains(&kept));
+                all.push(TargetStatus {
+                    address: Some(*address),
+                    checked: self.findings.health.contains_key(address),
+                    down: self.down(*address),
+                    sees_client: keeping.map(|((_, protocol), _)| protocol.to_string()).collect(),
+                    ..named.clone()
+                });
+            }
+        }
+        all
+    }
+
+    /// Returns why an address is down; `None` if it is up. If only one of the two protocols fails, the text names it.
+    fn down(&self, address: SocketAddr) -> Option<String> {
+        let protocols = self.service.listen.protocols();
+        let mut failures = protocols.map(|protocol| Some((protocol, self.failure(address, protocol)?)));
+        let (protocol, why) = failures.clone().flatten().next()?;
+        match failures.all(|failure| failure.is_some()) {
+            true => Some(why),
+            false => Some(format!("{protocol}: {why}")),
+        }
+    }
+}

@@ -1,0 +1,323 @@
+//! Userspace proxy for the connections that the kernel cannot forward: between IPv4 and IPv6, from and to loopback
+//! addresses, back to the interface they came from, and all of them while IP forwarding is off.
+//!
+//! The target sees this host instead of the client, so the relay applies network policy itself.
+
+use std::collections::HashMap;
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::AsRawFd;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::io::Interest;
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
+use tokio::sync::{Notify, oneshot, watch};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use weave_common::policy::stamp;
+use weave_linux::service::Protocol;
+use weave_linux::service::rules::Frontend;
+use weave_policy::workload::Port;
+use weave_policy::world::World;
+use weave_sockets::{Claim, Key};
+use weave_types::sockopt;
+
+use super::sessions::Sessions;
+use weave_reconciler::policy::Enforced;
+
+/// First port of relays, above the kernel's default range for clients (`ip_local_port_range`).
+const FIRST_PORT: u16 = 61_000;
+/// Number of ports at which the search for a free one may begin.
+const PORTS: u16 = 4_000;
+/// TCP connections and UDP clients of all relays, limited so that they cannot use up the daemon's file descriptors. A
+/// session ends when its entry is dropped.
+static SESSIONS: Mutex<Sessions<oneshot::Sender<()>>> = Mutex::new(Sessions::new(4096));
+/// Time limit for connecting to a target.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time after which a silent UDP client is forgotten, as in the kernel (`nf_conntrack_udp_timeout_stream`).
+const UDP_IDLE: Duration = Duration::from_secs(120);
+/// Delay after an error of a listening socket, which prevents a busy loop.
+const ERROR_DELAY: Duration = Duration::from_millis(100);
+/// Maximum length of a datagram, in bytes.
+const MAX_DATAGRAM: usize = 65_535;
+
+/// Listening socket for one frontend. Dropping it ends all its connections.
+pub(super) struct Relay {
+    pub(super) address: SocketAddr,
+    /// Addresses to which new connections go in turn.
+    pub(super) targets: watch::Sender<Vec<SocketAddr>>,
+    _task: JoinSet<()>,
+    /// The rules that lead to the port outlive the daemon, so no other program may get it during a restart.
+    _claim: Claim,
+}
+
+impl Relay {
+    /// Listens at the frontend's IP address, on a high port. The port is derived from the frontend's port, so that the
+    /// next daemon chooses the same one.
+    pub(super) fn start((frontend, protocol): Frontend, policy: &Enforced) -> io::Result<Self> {
+        let (targets, mut task) = (watch::Sender::default(), JoinSet::new());
+        for port in (FIRST_PORT + frontend.port() % PORTS..=u16::MAX).filter(|port| *port != frontend.port())
+        {
+            let address = SocketAddr::new(frontend.ip(), port);
+            let balancer = Balancer {
+                frontend_port: frontend.port(),
+                protocol,
+                targets: targets.subscribe(),
+                policy: policy.subscribe(),
+                count: 0,
+            };
+            match listen(address, balancer, &mut task) {
+                Err(error) if error.kind() == ErrorKind::AddrInUse => {}
+                started => {
+                    return started.map(|claim| Self {
+                        _claim: claim,
+                        address,
+                        targets,
+                        _task: task,
+                    });
+                }
+            }
+        }
+        Err(ErrorKind::AddrInUse.into())
+    }
+}
+
+/// Opens a socket, and adds the task that serves it.
+fn listen(address: SocketAddr, balancer: Balancer, task: &mut JoinSet<()>) -> io::Result<Claim> {
+    match balancer.protocol {
+        Protocol::Tcp => {
+            let (listener, claim) = weave_sockets::listen_tcp(address)?;
+            task.spawn(serve_tcp(TcpListener::from_std(listener)?, balancer));
+            Ok(claim)
+        }
+        Protocol::Udp => {
+            let (socket, claim) =
+                weave_sockets::open(Key::Udp(address, 0), || std::net::UdpSocket::bind(address))?;
+            socket.set_nonblocking(true)?;
+            task.spawn(serve_udp(Arc::new(UdpSocket::from_std(socket)?), balancer));
+            Ok(claim)
+        }
+    }
+}
+
+/// Round robin over the current targets.
+struct Balancer {
+    frontend_port: u16,
+    protocol: Protocol,
+    targets: watch::Receiver<Vec<SocketAddr>>,
+    policy: watch::Receiver<Option<Arc<World>>>,
+    count: usize,
+}
+
+impl Balancer {
+    /// Returns a place for a new session; `None` if there is no target, or if network policy denies the next one. The
+    /// kernel does not try another target either.
+    async fn admit(&mut self, client: IpAddr) -> Option<Session> {
+        let world = self.policy.wait_for(Option::is_some).await.ok()?.clone()?;
+        self.count = self.count.wrapping_add(1);
+        let targets = self.targets.borrow();
+        let target = *targets.get(self.count.checked_rem(targets.len())?)?;
+        let (protocol, number) = (self.protocol as u8, target.port());
+        let port = Port { protocol, number };
+        if !world.allows(client, target.ip(), port) {
+            let server = target.ip();
+            tracing::debug!("network policy denies {client} -> {server} {port} through a service");
+            return None;
+        }
+        let (entry, evicted) = oneshot::channel();
+        Some(Session {
+            id: sessions().add((self.frontend_port, client), entry),
+            frontend_port: self.frontend_port,
+            client,
+            target,
+            port,
+            evicted,
+            policy: self.policy.clone(),
+        })
+    }
+}
+
+fn sessions() -> MutexGuard<'static, Sessions<oneshot::Sender<()>>> {
+    SESSIONS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Permission to relay between a client and a target. Dropping it frees its place in [`SESSIONS`].
+struct Session {
+    id: u64,
+    frontend_port: u16,
+    client: IpAddr,
+    target: SocketAddr,
+    port: Port,
+    evicted: oneshot::Receiver<()>,
+    policy: watch::Receiver<Option<Arc<World>>>,
+}
+
+impl Session {
+    /// Waits until the session has lost its place, or network policy forbids it.
+    async fn revoked(&mut self) {
+        let allows = |world: &World| world.allows(self.client, self.target.ip(), self.port);
+        let is_forbidden = |world: &Option<Arc<World>>| !world.as_deref().is_some_and(allows);
+        tokio::select! {
+            _ = &mut self.evicted => {}
+            _ = self.policy.wait_for(is_forbidden) => {}
+        }
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        sessions().remove((self.frontend_port, self.client), self.id);
+    }
+}
+
+/// Lets a socket's packets pass the rules for the bridge's addresses, and the ingress rules of this host's containers.
+fn trust(socket: &impl AsRawFd) -> io::Result<()> {
+    let priority = stamp::TRUSTED.cast_signed();
+    sockopt::set(socket, libc::SOL_SOCKET, libc::SO_PRIORITY, priority)
+}
+
+/// Returns a TCP socket that may connect to a target.
+pub(super) fn tcp_socket(target: SocketAddr) -> io::Result<TcpSocket> {
+    let socket = match target {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    trust(&socket).map(|()| socket)
+}
+
+/// Returns a UDP socket that exchanges datagrams with `target` only.
+pub(super) async fn connect_udp(target: SocketAddr) -> io::Result<UdpSocket> {
+    let any: IpAddr = match target {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let socket = UdpSocket::bind((any, 0)).await?;
+    trust(&socket)?;
+    socket.connect(target).await?;
+    Ok(socket)
+}
+
+async fn serve_tcp(listener: TcpListener, mut balancer: Balancer) {
+    let mut tasks = JoinSet::new();
+    loop {
+        let Ok((mut client, from)) = listener.accept().await else {
+            sleep(ERROR_DELAY).await;
+            continue;
+        };
+        while tasks.try_join_next().is_some() {}
+        let session = balancer.admit(from.ip()).await;
+        tasks.spawn(async move {
+            let is_complete = match session {
+                Some(mut session) => tokio::select! {
+                    copied = copy(&mut client, session.target) => copied.is_ok(),
+                    () = session.revoked() => false,
+                },
+                None => false,
+            };
+            if !is_complete {
+                // The client gets a reset, so that it does not take the failure for the end of the data.
+                let _ = client.set_zero_linger();
+            }
+        });
+    }
+}
+
+async fn copy(client: &mut TcpStream, target: SocketAddr) -> io::Result<()> {
+    let mut server = timeout(CONNECT_TIMEOUT, tcp_socket(target)?.connect(target)).await??;
+    for stream in [&*client, &server] {
+        stream.set_nodelay(true)?;
+        sockopt::set(stream, libc::SOL_SOCKET, libc::SO_KEEPALIVE, 1)?;
+    }
+    tokio::io::copy_bidirectional(client, &mut server).await.map(drop)
+}
+
+/// Socket towards the target for one UDP client. Dropping it ends the session.
+struct UdpClient {
+    server: Arc<UdpSocket>,
+    target: SocketAddr,
+    /// Keeps the session alive when the client sends.
+    used: Arc<Notify>,
+    replies: tokio::task::AbortHandle,
+}
+
+impl Drop for UdpClient {
+    fn drop(&mut self) {
+        self.replies.abort();
+    }
+}
+
+/// Passes a target's datagrams to the client until the session is revoked or idle.
+async fn relay_replies(
+    mut session: Session,
+    server: Arc<UdpSocket>,
+    (listener, client): (Arc<UdpSocket>, SocketAddr),
+    used: Arc<Notify>,
+) {
+    let replies = async {
+        loop {
+            tokio::select! {
+                () = used.notified() => continue,
+                () = sleep(UDP_IDLE) => return,
+                ready = server.ready(Interest::READABLE) => if ready.is_err() { return },
+            }
+            // Idle sessions hold no buffer.
+            let mut reply = Vec::with_capacity(MAX_DATAGRAM);
+            if server.try_recv_buf(&mut reply).is_ok() {
+                let _ = listener.send_to(&reply, client).await;
+            }
+        }
+    };
+    tokio::select! {
+        () = replies => {}
+        () = session.revoked() => {}
+    }
+}
+
+async fn serve_udp(listener: Arc<UdpSocket>, mut balancer: Balancer) {
+    let (mut clients, mut tasks) = (HashMap::<SocketAddr, UdpClient>::new(), JoinSet::new());
+    let mut datagram = Vec::with_capacity(MAX_DATAGRAM);
+    loop {
+        datagram.clear();
+        let received = tokio::select! {
+            biased;
+            Some(ended) = tasks.join_next() => {
+                if let Ok(client) = ended && clients.get(&client).is_some_and(|known| known.replies.is_finished()) {
+                    clients.remove(&client);
+                }
+                continue;
+            }
+            received = listener.recv_buf_from(&mut datagram) => received,
+        };
+        let Ok((_, client)) = received else {
+            sleep(ERROR_DELAY).await;
+            continue;
+        };
+        let mut known = clients
+            .remove(&client)
+            .filter(|known| balancer.targets.borrow().contains(&known.target));
+        if known.is_none()
+            && let Some(session) = balancer.admit(client.ip()).await
+            && let Ok(server) = connect_udp(session.target).await
+        {
+            let (target, server, used) = (session.target, Arc::new(server), Arc::<Notify>::default());
+            let replies = relay_replies(session, server.clone(), (listener.clone(), client), used.clone());
+            let replies = tasks.spawn(async move {
+                replies.await;
+                client
+            });
+            known = Some(UdpClient {
+                server,
+                target,
+                used,
+                replies,
+            });
+        }
+        if let Some(known) = known {
+            known.used.notify_one();
+            // UDP may lose datagrams.
+            let _ = known.server.send(&datagram).await;
+            clients.insert(client, known);
+        }
+    }
+}

@@ -1,0 +1,242 @@
+//! Follows the targets of a service: their addresses, and whether servers answer there.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use weave_endpoints::Endpoints;
+use weave_linux::service::{Kind, Service, Target};
+use weave_linux::{NetError, container, ps};
+use weave_names::zone::{Ambiguous, Answer};
+use weave_node::Request;
+use weave_node_handle::NodeHandle;
+use weave_reconciler::HostHandle;
+
+use super::probe::{self, Health};
+
+/// Interval of probes, and of lookups outside WeaveDNS. WeaveDNS reports its changes at once.
+const INTERVAL: Duration = Duration::from_secs(3);
+/// Minimum time between two lookups in WeaveDNS.
+const PAUSE: Duration = Duration::from_millis(20);
+/// Time for which a command waits for the first probes.
+const FIRST_PROBES_TIMEOUT: Duration = Duration::from_millis(300);
+/// Maximum number of addresses of one target.
+const MAX_ADDRESSES: usize = 128;
+
+/// Addresses of a target, or the reason why it has none.
+type Lookup = Result<BTreeSet<SocketAddr>, String>;
+
+/// Knowledge about the targets of one service.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Findings {
+    /// Lookups that have finished, by the position of their target.
+    pub(super) lookups: BTreeMap<usize, Lookup>,
+    /// Results of the latest probes.
+    pub(super) health: BTreeMap<SocketAddr, Health>,
+}
+
+impl Findings {
+    /// Returns the addresses of all targets.
+    pub(super) fn addresses(&self) -> BTreeSet<SocketAddr> {
+        self.lookups.values().flatten().flatten().copied().collect()
+    }
+}
+
+/// Service whose targets are followed until this value is dropped.
+pub(super) struct WatchedService {
+    pub(super) service: Service,
+    findings: watch::Sender<Findings>,
+    _tasks: JoinSet<()>,
+}
+
+impl WatchedService {
+    pub(super) fn start(service: Service, resolver: Arc<Resolver>) -> Self {
+        let (findings, mut tasks) = (watch::Sender::<Findings>::default(), JoinSet::new());
+        for (position, target) in service.targets.iter().cloned().enumerate() {
+            let resolver = resolver.clone();
+            tasks.spawn(resolver.follow(service.kind, target, position, findings.clone()));
+        }
+        if service.check {
+            tasks.spawn(resolver.check(service.clone(), findings.clone()));
+        }
+        Self {
+            service,
+            findings,
+            _tasks: tasks,
+        }
+    }
+
+    pub(super) fn findings(&self) -> Findings {
+        self.findings.borrow().clone()
+    }
+
+    /// Waits until all targets were looked up, and briefly for their probes.
+    pub(super) async fn first_findings(&self) {
+        let mut findings = self.findings.subscribe();
+        let is_looked_up = |found: &Findings| found.lookups.len() == self.service.targets.len();
+        let _ = findings.wait_for(is_looked_up).await;
+        let is_probed =
+            |found: &Findings| !self.service.check || found.health.len() == found.addresses().len();
+        let _ = timeout(FIRST_PROBES_TIMEOUT, findings.wait_for(is_probed)).await;
+    }
+}
+
+/// Sources of addresses: WeaveDNS, the containers of this host, and the host's resolver, in this order.
+pub(super) struct Resolver {
+    /// Notified when the findings of any service have changed.
+    pub(super) found: Notify,
+    node: NodeHandle,
+    host: HostHandle,
+    endpoints: Endpoints,
+    /// Domain of WeaveDNS in lower case, without the final dot; `None` if disabled.
+    domain: Option<String>,
+}
+
+impl Resolver {
+    pub(super) fn new(
+        node: NodeHandle,
+        host: HostHandle,
+        endpoints: Endpoints,
+        domain: Option<&str>,
+    ) -> Self {
+        Self {
+            found: Notify::new(),
+            node,
+            host,
+            endpoints,
+            domain: domain.map(|domain| domain.trim_matches('.').to_ascii_lowercase()),
+        }
+    }
+
+    /// Keeps the lookup of one target up to date.
+    async fn follow(
+        self: Arc<Self>,
+        kind: Kind,
+        target: Target,
+        position: usize,
+        findings: watch::Sender<Findings>,
+    ) {
+        let publish = |found: Result<Vec<IpAddr>, String>| {
+            let with_port = |ip| SocketAddr::new(ip, target.port);
+            let lookup: Lookup =
+                found.map(|ips| ips.into_iter().take(MAX_ADDRESSES).map(with_port).collect());
+            if findings.send_if_modified(|all| all.lookups.insert(position, lookup.clone()) != Some(lookup)) {
+                self.found.notify_one();
+            }
+        };
+        if let Ok(ip) = target.host.parse() {
+            return publish(Ok(vec![ip]));
+        }
+        let mut zone_changed = self.node.zone_changes();
+        let (mut fallback, mut due) = (Err(String::new()), Instant::now());
+        loop {
+            let found = self.lookup_in_weave_dns(&target.host).await;
+            let answers = found.clone().unwrap_or_default();
+            if let Err(ambiguous) = found {
+                publish(Err(ambiguous.to_string()));
+            } else if answers.is_empty() {
+                if due <= Instant::now() {
+                    // Known addresses outlast a failure of Docker or of the name servers.
+                    let outside = self.lookup_outside_weave_dns(kind, &target.host).await;
+                    fallback = outside.unwrap_or_else(|why| fallback.or(Err(why)));
+                    due = Instant::now() + INTERVAL;
+                }
+                publish(fallback.clone());
+            } else {
+                let ips = answers
+                    .iter()
+                    .flat_map(|answer| [answer.addr.map(IpAddr::V4), answer.ipv6.map(IpAddr::V6)]);
+                publish(Ok(ips.flatten().collect()));
+                (fallback, due) = (Err(String::new()), Instant::now());
+            }
+            sleep(PAUSE).await;
+            let _ = timeout(INTERVAL, zone_changed.changed()).await;
+        }
+    }
+
+    /// Returns the answers for a name. After a start, it waits for those that other hosts have yet to send.
+    async fn lookup_in_weave_dns(&self, host: &str) -> Result<Vec<Answer>, Ambiguous> {
+        let Some(domain) = &self.domain else {
+            return Ok(Vec::new());
+        };
+        if self.node.ask::<()>(Request::Started).await.is_err() {
+            // The daemon is stopping, and the rules must stay as they are.
+            return std::future::pending().await;
+        }
+        while self.node.zone().expects(host, domain) {
+            sleep(PAUSE).await;
+        }
+        self.node.zone().lookup(host, domain)
+    }
+
+    /// Looks up a name that WeaveDNS lacks. The outer error means that no reliable answer is available now; the inner
+    /// one, that the name does not exist.
+    async fn lookup_outside_weave_dns(
+        &self,
+        kind: Kind,
+        host: &str,
+    ) -> Result<Result<Vec<IpAddr>, String>, String> {
+        let container_ips = self.lookup_container(host).await;
+        let name = host.trim_end_matches('.').to_ascii_lowercase();
+        let is_ours = matches!(&self.domain, Some(domain) if name.ends_with(&format!(".{domain}")));
+        // An export must not resolve to a machine in the host's search domain while its container is stopped.
+        let is_external = !is_ours && !host.contains(':') && (kind == Kind::Import || host.contains('.'));
+        let unknown = "no such name in WeaveDNS, and no such attached container on this host".to_owned();
+        match container_ips {
+            Ok(ips) if !ips.is_empty() => Ok(Ok(ips)),
+            _ if is_external => {
+                let found = tokio::net::lookup_host((host, 0)).await;
+                let found = found.map_err(|e| e.to_string())?;
+                Ok(Ok(found.map(|address| address.ip().to_canonical()).collect()))
+            }
+            _ => Ok(Err(unknown)),
+        }
+    }
+
+    async fn lookup_container(&self, name: &str) -> Result<Vec<IpAddr>, NetError> {
+        let Some(found) = container::resolve(name).transpose()? else {
+            return Ok(self.endpoints.addresses_of(name));
+        };
+        let interfaces = ps::attached(self.host.netlink(), &self.host.config().bridge, &found.ns).await?;
+        let addresses = interfaces.iter().flat_map(ps::AttachedInterface::addresses);
+        Ok(addresses.map(|address| address.ip()).collect())
+    }
+
+    /// Probes all addresses of a service at intervals, and new ones at once.
+    async fn check(self: Arc<Self>, service: Service, findings: watch::Sender<Findings>) {
+        let (mut changes, protocol) = (findings.subscribe(), service.listen.protocol);
+        let (mut probes, mut running) = (FuturesUnordered::new(), BTreeSet::new());
+        let probe = |address, delay| async move {
+            sleep(delay).await;
+            (address, probe::health(address, protocol).await)
+        };
+        loop {
+            let addresses = changes.borrow_and_update().addresses();
+            findings.send_if_modified(|all| {
+                let gone = all
+                    .health
+                    .extract_if(.., |address, _| !addresses.contains(address));
+                gone.count() > 0
+            });
+            let new = addresses.iter().filter(|address| running.insert(**address));
+            probes.extend(new.map(|address| probe(*address, Duration::ZERO)));
+            let (address, health) = tokio::select! {
+                Some(result) = probes.next() => result,
+                _ = changes.changed() => continue,
+            };
+            if !addresses.contains(&address) {
+                running.remove(&address);
+                continue;
+            }
+            probes.push(probe(address, INTERVAL));
+            if findings.send_if_modified(|all| all.health.insert(address, health.clone()) != Some(health)) {
+                self.found.notify_one();
+            }
+        }
+    }
+}

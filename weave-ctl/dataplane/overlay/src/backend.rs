@@ -1,0 +1,103 @@
+//! Interface of the fast path's two back ends: BPF programs ([`crate::fastdp`]) and Open vSwitch ([`crate::ovs`]). Both
+//! forward according to the tables of [`crate::forwarding`], and look the same to other hosts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use anyhow::Result;
+use weave_common::{NeighbourTraffic, NextHop};
+use weave_linux::Mac;
+
+use crate::fastdp::datapath::Datapath;
+use crate::forwarding::Tables;
+use crate::ovs::OpenVswitch;
+
+/// Back end requested with `--datapath`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Choice {
+    /// BPF, or else Open vSwitch, or else no fast path.
+    #[default]
+    Auto,
+    /// BPF programs.
+    Bpf,
+    /// Open vSwitch.
+    Ovs,
+}
+
+impl Choice {
+    /// Returns the choice with this name on the command line.
+    #[must_use]
+    pub fn from_name(name: &str) -> Option<Self> {
+        match name {
+            "auto" | "" => Some(Self::Auto),
+            "bpf" => Some(Self::Bpf),
+            "ovs" => Some(Self::Ovs),
+            _ => None,
+        }
+    }
+}
+
+/// MAC address that the fast path has learnt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LearntMac {
+    pub mac: Mac,
+    /// Short ID of its peer; `None` for this host.
+    pub peer: Option<u32>,
+    /// Time since the address was last seen.
+    pub age: Duration,
+}
+
+/// Part of the kernel that exchanges VXLAN with other hosts. Its state outlives the daemon. Methods fail if the kernel
+/// refuses.
+pub trait Backend: Send + Sync {
+    /// Adds the VXLAN device for a UDP port, or replaces it. The first device is the main one.
+    fn add_vxlan(&mut self, name: &str, ifindex: u32, port: u16) -> Result<()>;
+
+    /// Returns the interface indices of all VXLAN devices, by UDP port.
+    fn vxlans(&self) -> &BTreeMap<u16, u32>;
+
+    /// Sets the TAP through which frames are exchanged with sleeve.
+    fn set_sleeve(&mut self, name: &str, ifindex: u32) -> Result<()>;
+
+    /// Sets the short ID of this host.
+    fn set_short_id(&mut self, id: u16) -> Result<()>;
+
+    /// Sets the MAC addresses of this host's containers, which no other peer may claim.
+    fn set_container_macs(&mut self, macs: &BTreeSet<Mac>);
+
+    /// Returns the next hops that an earlier daemon has left and that still carry traffic, by short ID.
+    fn inherited_next_hops(&self) -> Result<BTreeMap<u32, NextHop>>;
+
+    /// Makes the kernel forward by these tables.
+    fn apply(&mut self, tables: &Tables) -> Result<()>;
+
+    /// Ends the exchange of frames with other hosts.
+    fn stop(&mut self) -> Result<()>;
+
+    /// Returns the next hops in use, by short ID.
+    fn next_hops(&self) -> Result<BTreeMap<u32, NextHop>>;
+
+    /// Returns all known MAC addresses.
+    fn learnt_macs(&self) -> Result<Vec<LearntMac>>;
+
+    /// Returns whether a frame has been sent to a neighbour since the last call.
+    fn take_sent_flag(&mut self, short_id: u16) -> Result<bool>;
+
+    /// Returns a neighbour's traffic counters, counted since the neighbour got this short ID.
+    fn traffic(&self, short_id: u16) -> Result<NeighbourTraffic>;
+
+    /// Returns the numbers of packets by verdict, with the names of [`weave_common::Counters`].
+    fn verdicts(&self) -> Result<BTreeMap<&'static str, u64>>;
+
+    /// Returns the BPF programs, or the reason why there are none. With Open vSwitch they only validate sources and
+    /// enforce network policy.
+    fn programs(&self) -> Result<&Datapath, &str>;
+
+    /// Returns the BPF programs, if there are any.
+    fn programs_mut(&mut self) -> Option<&mut Datapath>;
+
+    /// Returns the back end if it is Open vSwitch.
+    fn open_vswitch(&self) -> Option<&OpenVswitch> {
+        None
+    }
+}

@@ -1,0 +1,93 @@
+//! Sender of heartbeats on the fast path: UDP packets with DF set and without checksum (wire.md 8.1, 8.6).
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+
+use nix::sys::socket::setsockopt;
+use nix::sys::socket::sockopt::SndBufForce;
+use socket2::{Domain, Socket, Type};
+use weave_common::{Heartbeat, NextHop, ip_addr};
+use weave_linux::arp::packet_address;
+use weave_types::sockopt;
+
+/// Length of the VXLAN header, in bytes.
+const VXLAN_LEN: usize = 8;
+/// Size of the packet socket's buffer, in bytes: the heartbeats to all neighbours are due at once.
+const SEND_BUFFER: usize = 4 << 20;
+/// Maximum number of sockets. A limit is needed, because peers decide which address of this host they connect to.
+const MAX_SOCKETS: usize = 64;
+
+/// Sockets that send heartbeats by the way of containers' frames.
+#[derive(Debug, Default)]
+pub struct Sender {
+    /// Packet socket, which hands frames to the BPF programs.
+    frames: Option<Socket>,
+    /// UDP sockets by local address, for Open vSwitch, whose packets take the host's stack as theirs do.
+    sockets: BTreeMap<IpAddr, UdpSocket>,
+}
+
+impl Sender {
+    /// Has the BPF programs send a heartbeat to a next hop. `packet` is its UDP payload.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of the kernel, which does not tell whether the packet has left.
+    pub fn send_by_programs(&mut self, hop: &NextHop, packet: &mut [u8]) -> io::Result<()> {
+        let frame = packet.get_mut(VXLAN_LEN..).unwrap_or_default();
+        let place = frame.get_mut(Heartbeat::HOP_OFFSET..Heartbeat::HOP_OFFSET + size_of::<NextHop>());
+        place
+            .ok_or(io::ErrorKind::InvalidInput)?
+            .copy_from_slice(hop.as_bytes());
+        // The kernel adds headers only to what it takes for an IP packet.
+        let is_direct = frame.get(Heartbeat::KIND_OFFSET) == Some(&(Heartbeat::DIRECT as u8));
+        let protocol = if is_direct { libc::ETH_P_IP as u16 } else { 0 };
+        let socket = match &mut self.frames {
+            Some(socket) => socket,
+            none => {
+                // Protocol 0: the socket receives nothing.
+                let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), None)?;
+                // A smaller buffer only loses some heartbeats of a large network.
+                let _ = setsockopt(&socket, SndBufForce, &SEND_BUFFER);
+                none.insert(socket)
+            }
+        };
+        socket
+            .send_to(frame, &packet_address(hop.vxlan_ifindex, protocol)?)
+            .map(drop)
+    }
+
+    /// Sends the UDP payload `payload` to a next hop, from a socket.
+    ///
+    /// # Errors
+    ///
+    /// Returns `EMSGSIZE` if the payload is longer than the path's MTU, and other errors of the kernel.
+    pub fn send(&mut self, hop: &NextHop, payload: &[u8]) -> io::Result<()> {
+        let (local, remote, port) = (ip_addr(hop.local_ip), ip_addr(hop.remote_ip), hop.port);
+        if !self.sockets.contains_key(&local) {
+            if self.sockets.len() >= MAX_SOCKETS {
+                self.sockets.clear();
+            }
+            self.sockets.insert(local, open(local)?);
+        }
+        let socket = self.sockets.get(&local).ok_or(io::ErrorKind::NotFound)?;
+        match socket.send_to(payload, SocketAddr::new(remote, port)) {
+            // This error refers to an earlier datagram: no process listens on the remote port yet.
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(()),
+            // The address may have been removed and added again. The next attempt opens a new socket.
+            Err(error) if error.raw_os_error() != Some(libc::EMSGSIZE) => {
+                self.sockets.remove(&local);
+                Err(error)
+            }
+            other => other.map(drop),
+        }
+    }
+}
+
+fn open(local: IpAddr) -> io::Result<UdpSocket> {
+    let socket = UdpSocket::bind(SocketAddr::new(local, 0))?;
+    socket.set_nonblocking(true)?;
+    sockopt::set_df(&socket, local, true)?;
+    sockopt::omit_checksum(&socket, local)?;
+    Ok(socket)
+}

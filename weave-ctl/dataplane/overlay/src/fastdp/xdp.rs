@@ -1,0 +1,223 @@
+//! XDP program on underlay interfaces. Attached only where native XDP does not slow down TCP, and never in
+//! place of another program.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+
+use aya::programs::links::{FdLink, PinnedLink};
+use aya::programs::xdp::XdpLink;
+use aya::programs::{Xdp, XdpMode};
+use weave_linux::driver::driver;
+
+use super::loader::links_dir;
+
+/// XDP mode requested with `--xdp`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum XdpPolicy {
+    /// Native mode on drivers that benefit from it, else off.
+    #[default]
+    Auto,
+    /// Native mode: in the driver.
+    Native,
+    /// Generic mode: in the network stack. Slower, meant for tests.
+    Generic,
+    /// No XDP program.
+    Off,
+}
+
+/// Error: unknown XDP mode.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("unknown XDP mode \"{0}\": use auto, native, generic or off")]
+pub struct UnknownMode(String);
+
+impl FromStr for XdpPolicy {
+    type Err = UnknownMode;
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        Ok(match text {
+            "auto" => Self::Auto,
+            "native" => Self::Native,
+            "generic" => Self::Generic,
+            "off" => Self::Off,
+            _ => return Err(UnknownMode(text.to_owned())),
+        })
+    }
+}
+
+/// State of XDP on one interface.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct XdpStatus {
+    /// `native`, `generic` or `off`.
+    pub mode: &'static str,
+    /// Reason why XDP is off, or tasks of the program.
+    pub reason: String,
+    /// The program relays packets between other peers.
+    pub(crate) relays: bool,
+}
+
+/// Drivers on which native XDP keeps the offloads that TCP needs. Virtual drivers disable some: veth disables
+/// TSO of its peer, virtio_net the guest offloads.
+const NATIVE_DRIVERS: [&str; 11] = [
+    "atlantic",
+    "bnxt_en",
+    "enic",
+    "gve",
+    "i40e",
+    "ice",
+    "igb",
+    "igc",
+    "ixgbe",
+    "mlx5_core",
+    "nfp",
+];
+
+/// Returns the XDP mode for a driver, and whether the program may relay. `None`: the interface has no known
+/// driver.
+///
+/// # Errors
+///
+/// Returns the reason why XDP stays off.
+fn decide(wanted: XdpPolicy, driver: Option<&str>) -> Result<(XdpMode, bool), String> {
+    let relays = driver.is_some_and(|d| NATIVE_DRIVERS.contains(&d));
+    match (wanted, driver) {
+        (XdpPolicy::Off, _) => Err("switched off".to_owned()),
+        (XdpPolicy::Native, _) => Ok((XdpMode::Driver, relays)),
+        (XdpPolicy::Generic, _) => Ok((XdpMode::Skb, false)),
+        (XdpPolicy::Auto, _) if relays => Ok((XdpMode::Driver, true)),
+        (XdpPolicy::Auto, Some("veth")) => {
+            Err("auto: native XDP on veth turns the peer's offloads off".to_owned())
+        }
+        (XdpPolicy::Auto, driver) => {
+            let driver = driver.unwrap_or("of this interface");
+            Err(format!(
+                "auto: native XDP on driver {driver} is not known to keep TCP's offloads"
+            ))
+        }
+    }
+}
+
+const MODES: [&str; 2] = ["native", "generic"];
+
+/// Returns the path of the pinned XDP link of an interface. The mode of a link cannot be changed, and is
+/// therefore part of the name.
+#[must_use]
+pub(crate) fn link_pin(bpf_dir: &Path, mode: &str, ifindex: u32) -> PathBuf {
+    links_dir(bpf_dir).join(format!("xdp-{mode}-{ifindex}"))
+}
+
+/// Detaches the program in all modes except `keep`.
+fn detach_others(bpf_dir: &Path, ifindex: u32, keep: Option<&str>) {
+    for mode in MODES.into_iter().filter(|mode| Some(*mode) != keep) {
+        let pin = link_pin(bpf_dir, mode, ifindex);
+        if pin.exists()
+            && let Err(error) = fs::remove_file(&pin)
+        {
+            tracing::warn!(%error, "cannot remove {}", pin.display());
+        }
+    }
+}
+
+/// Attaches the program to an interface in the requested mode. A failure is reported in the returned status.
+pub(crate) fn attach(
+    program: &mut Xdp,
+    bpf_dir: &Path,
+    interface: &str,
+    ifindex: u32,
+    wanted: XdpPolicy,
+) -> XdpStatus {
+    let off = |reason: String| XdpStatus {
+        mode: "off",
+        reason,
+        relays: false,
+    };
+    let (mode, relays) = match decide(wanted, driver(interface).as_deref()) {
+        Ok(decided) => decided,
+        Err(reason) => {
+            detach_others(bpf_dir, ifindex, None);
+            return off(reason);
+        }
+    };
+    let name = match mode {
+        XdpMode::Driver => MODES[0],
+        _ => MODES[1],
+    };
+    detach_others(bpf_dir, ifindex, Some(name));
+    let pin = link_pin(bpf_dir, name, ifindex);
+    if replace(program, &pin).is_err() {
+        let _ = fs::remove_file(&pin);
+        if let Err(error) = create(program, &pin, ifindex, mode) {
+            return off(format!("cannot attach in {name} mode to {interface}: {error:#}"));
+        }
+    }
+    let reason = if relays {
+        "drops VXLAN packets of unknown senders, relays"
+    } else {
+        "drops VXLAN packets of unknown senders"
+    };
+    XdpStatus {
+        mode: name,
+        reason: reason.to_owned(),
+        relays,
+    }
+}
+
+/// Replaces the program that an earlier daemon has attached.
+fn replace(program: &mut Xdp, pin: &Path) -> anyhow::Result<()> {
+    let link = XdpLink::try_from(FdLink::from(PinnedLink::from_pin(pin)?))?;
+    let id = program.attach_to_link(link)?;
+    // The pin keeps the link alive, so this descriptor can be closed.
+    drop(program.take_link(id)?);
+    Ok(())
+}
+
+fn create(program: &mut Xdp, pin: &Path, ifindex: u32, mode: XdpMode) -> anyhow::Result<()> {
+    pin.parent().map(fs::create_dir_all).transpose()?;
+    let id = program.attach_to_if_index(ifindex, mode)?;
+    FdLink::try_from(program.take_link(id)?)?.pin(pin)?;
+    Ok(())
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn auto_enables_native_mode_only_on_known_drivers() {
+        assert!(
+            decide(XdpPolicy::Auto, Some("veth"))
+                .unwrap_err()
+                .contains("offloads")
+        );
+        assert!(decide(XdpPolicy::Auto, None).is_err());
+        assert!(
+            decide(XdpPolicy::Auto, Some("virtio_net"))
+                .unwrap_err()
+                .contains("virtio_net")
+        );
+        assert!(matches!(
+            decide(XdpPolicy::Auto, Some("mlx5_core")),
+            Ok((XdpMode::Driver, true))
+        ));
+    }
+
+    #[test]
+    fn only_native_mode_on_known_drivers_relays() {
+        // Frames on virtual interfaces have partial checksums, which XDP_TX does not complete.
+        assert!(matches!(
+            decide(XdpPolicy::Native, None),
+            Ok((XdpMode::Driver, false))
+        ));
+        assert!(matches!(
+            decide(XdpPolicy::Generic, Some("mlx5_core")),
+            Ok((XdpMode::Skb, false))
+        ));
+        assert!(
+            "fast"
+                .parse::<XdpPolicy>()
+                .unwrap_err()
+                .to_string()
+                .contains("auto, native, generic or off")
+        );
+    }
+}

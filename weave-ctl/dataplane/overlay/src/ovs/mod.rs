@@ -1,0 +1,271 @@
+//! Open vSwitch as a back end of the fast path (docs/ovs.md): the kernel's module, without `ovs-vswitchd`.
+//!
+//! `rules` decides what happens to a frame, and `flows` stores these decisions within the limits of `quota`; these
+//! three modules do no I/O. `kernel` writes the flows to the kernel, in the format of `encoding`. The thread in
+//! `upcalls` receives the frames for which the kernel has no flow.
+
+mod encoding;
+mod flows;
+mod kernel;
+mod quota;
+mod rules;
+mod saved;
+#[cfg(test)]
+mod tests;
+mod upcalls;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use anyhow::{Context as _, Result, ensure};
+use weave_common::{Counters, Heartbeat, MAX_PORTS, NeighbourTraffic, NextHop};
+use weave_linux::Mac;
+use weave_linux::openvswitch::devices::DATAPATH;
+use weave_linux::openvswitch::{Client, Lookups, Upcalls};
+
+use crate::backend::{Backend, LearntMac};
+use crate::fastdp::datapath::{Datapath, DatapathError, vxlan_name};
+use crate::forwarding::Tables;
+use kernel::Kernel;
+pub use quota::MAX_FLOWS;
+use upcalls::{Queue, Receiver, Thread};
+
+/// Context of errors.
+const CANNOT_WRITE: &str = "cannot write the flows of Open vSwitch";
+
+/// Callback for received heartbeats, which must not block.
+pub type OnHeartbeat = Box<dyn Fn(Heartbeat) + Send + Sync>;
+
+/// State of the datapath.
+#[derive(Debug, Clone, Default)]
+pub struct Status {
+    /// Number of flows.
+    pub flows: usize,
+    pub lookups: Lookups,
+    /// Number of times that a socket for upcalls has overflowed.
+    pub overflows: u64,
+    /// Number of flows that another program had deleted or added.
+    pub repairs: u64,
+    /// Reason why the kernel's flows are not up to date.
+    pub error: Option<String>,
+}
+
+/// Controller of the datapath. The flows stay in the kernel when it is dropped.
+pub struct OpenVswitch {
+    kernel: Arc<Mutex<Kernel>>,
+    /// Netlink addresses of the sockets, in the order of [`Queue`].
+    queues: [u32; 4],
+    /// State of the thread until the first tables start it.
+    receiver: Option<Receiver>,
+    thread: Option<Thread>,
+    programs: Result<Datapath, String>,
+    vxlans: BTreeMap<u16, u32>,
+    hops_file: PathBuf,
+    /// Next hops in that file.
+    hops: BTreeMap<u32, NextHop>,
+}
+
+/// Locks the shared state. Poisoning is ignored, because the next [`Kernel::read_back`] corrects the kernel's flows.
+fn lock(kernel: &Mutex<Kernel>) -> MutexGuard<'_, Kernel> {
+    kernel.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl OpenVswitch {
+    /// Creates the controller. `programs` check packets, if this host permits BPF. `run_dir` is the directory for runtime
+    /// files, from which the next hops of an earlier daemon are read if it `adopts` that daemon's datapath.
+    ///
+    /// # Errors
+    /// Fails if sockets cannot be opened.
+    pub fn new(
+        client: Client,
+        programs: Result<Datapath, String>,
+        run_dir: &Path,
+        adopts: bool,
+        on_heartbeat: OnHeartbeat,
+    ) -> Result<Self> {
+        let sockets = [
+            Upcalls::open()?,
+            Upcalls::open()?,
+            Upcalls::open()?,
+            Upcalls::open()?,
+        ];
+        let queues = sockets.each_ref().map(Upcalls::address);
+        let heartbeats = queues[Queue::Heartbeats as usize];
+        let kernel = Arc::new(Mutex::new(Kernel::new(client, heartbeats)));
+        let hops_file = run_dir.join(saved::FILE_NAME);
+        if !adopts {
+            let _usually_absent = std::fs::remove_file(&hops_file);
+        }
+        Ok(Self {
+            kernel: Arc::clone(&kernel),
+            queues,
+            receiver: Some(Receiver {
+                sockets,
+                kernel,
+                on_heartbeat,
+            }),
+            thread: None,
+            programs,
+            vxlans: BTreeMap::new(),
+            hops: saved::read(&hops_file),
+            hops_file,
+        })
+    }
+
+    /// Returns the state of the datapath.
+    #[must_use]
+    pub fn status(&self) -> Status {
+        lock(&self.kernel).status.clone()
+    }
+
+    fn set_port(&self, number: u32, name: &str, ifindex: u32, queue: Queue) -> Result<()> {
+        let client = &mut lock(&self.kernel).client;
+        client
+            .direct_misses(self.queues[Queue::Bridge as usize])
+            .and_then(|()| client.set_port(number, name, ifindex, self.queues[queue as usize]))
+            .with_context(|| format!("cannot add {name} to the Open vSwitch datapath {DATAPATH}"))
+    }
+}
+
+impl Backend for OpenVswitch {
+    fn add_vxlan(&mut self, name: &str, ifindex: u32, port: u16) -> Result<()> {
+        let has_room = self.vxlans.len() < MAX_PORTS || self.vxlans.contains_key(&port);
+        ensure!(has_room, DatapathError::TooManyPorts(port));
+        self.set_port(port.into(), name, ifindex, Queue::Vxlan)?;
+        self.vxlans.insert(port, ifindex);
+        if let Ok(programs) = &mut self.programs {
+            programs.set_vxlan_ports(self.vxlans.keys().copied().collect())?;
+        }
+        Ok(())
+    }
+
+    fn vxlans(&self) -> &BTreeMap<u16, u32> {
+        &self.vxlans
+    }
+
+    fn set_sleeve(&mut self, name: &str, ifindex: u32) -> Result<()> {
+        self.set_port(encoding::SLEEVE_PORT, name, ifindex, Queue::Sleeve)
+    }
+
+    fn set_short_id(&mut self, id: u16) -> Result<()> {
+        let mut kernel = lock(&self.kernel);
+        kernel.flows.set_short_id(id.into());
+        kernel.write().context(CANNOT_WRITE)
+    }
+
+    fn set_container_macs(&mut self, macs: &BTreeSet<Mac>) {
+        let mut kernel = lock(&self.kernel);
+        kernel.flows.set_container_macs(macs);
+        let _repeated_later = kernel.write();
+    }
+
+    fn inherited_next_hops(&self) -> Result<BTreeMap<u32, NextHop>> {
+        Ok(self.hops.clone())
+    }
+
+    fn apply(&mut self, tables: &Tables) -> Result<()> {
+        let mut kernel = lock(&self.kernel);
+        kernel.flows.set_tables(tables);
+        if let Some(receiver) = self.receiver.take() {
+            match kernel.adopt() {
+                Ok(0) => {}
+                Ok(count) => tracing::info!("Adopted {count} flows of an earlier daemon"),
+                Err(error) => {
+                    kernel.has_stale_flows = true;
+                    tracing::warn!(%error, "cannot adopt the flows of an earlier daemon");
+                }
+            }
+            self.thread = Some(receiver.start().context("cannot start a thread")?);
+        }
+        let written = kernel.write().context(CANNOT_WRITE);
+        drop(kernel);
+        if self.hops != tables.peers {
+            self.hops.clone_from(&tables.peers);
+            if let Err(error) = saved::write(&self.hops_file, &self.hops) {
+                let file = self.hops_file.display();
+                tracing::warn!(%error, "cannot write {file}; a restart will interrupt the traffic");
+                let _maybe_absent = std::fs::remove_file(&self.hops_file);
+            }
+        }
+        if let Ok(programs) = &mut self.programs {
+            programs.apply(&Tables {
+                senders: tables.senders.clone(),
+                ..Tables::default()
+            })?;
+        }
+        written
+    }
+
+    fn stop(&mut self) -> Result<()> {
+        (self.receiver, self.thread) = (None, None);
+        // The ports are pointed to netlink address 0. Otherwise any local user could bind the address of a closed
+        // socket, and receive the frames that match no flow.
+        self.queues = [0; 4];
+        for (port, ifindex) in &self.vxlans {
+            let _maybe_deleted = self.set_port((*port).into(), &vxlan_name(*port), *ifindex, Queue::Vxlan);
+        }
+        lock(&self.kernel).flows.clear();
+        self.apply(&Tables::default())?;
+        // The kernel may also have flows that were never adopted, or whose deletion has failed.
+        match lock(&self.kernel).read_back() {
+            Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(()),
+            result => result.context(CANNOT_WRITE),
+        }
+    }
+
+    fn next_hops(&self) -> Result<BTreeMap<u32, NextHop>> {
+        // A flow that could not be deleted may still use a former next hop, whose encryption the caller would remove.
+        ensure!(
+            !lock(&self.kernel).has_stale_flows,
+            "outdated flows of Open vSwitch are not deleted yet"
+        );
+        Ok(self.hops.clone())
+    }
+
+    fn learnt_macs(&self) -> Result<Vec<LearntMac>> {
+        let kernel = lock(&self.kernel);
+        let now = kernel.now();
+        let macs = kernel.flows.rules().macs.iter().map(|(mac, location)| LearntMac {
+            mac: *mac,
+            peer: location.peer,
+            age: now.saturating_sub(location.last_seen),
+        });
+        Ok(macs.collect())
+    }
+
+    fn take_sent_flag(&mut self, short_id: u16) -> Result<bool> {
+        let kernel = &mut *lock(&self.kernel);
+        let (sent, id) = (&mut kernel.flows.statistics.sent, short_id.into());
+        // Traffic counts as going on until the counters are read again.
+        Ok(sent.get(&id).is_some_and(|at| *at >= kernel.read_at) || sent.remove(&id).is_some())
+    }
+
+    fn traffic(&self, short_id: u16) -> Result<NeighbourTraffic> {
+        let traffic = &lock(&self.kernel).flows.statistics.traffic;
+        Ok(traffic.get(&short_id.into()).copied().unwrap_or_default())
+    }
+
+    fn verdicts(&self) -> Result<BTreeMap<&'static str, u64>> {
+        let mut verdicts = match &self.programs {
+            Ok(programs) => programs.verdicts()?,
+            Err(_) => Counters::NAMES.map(|name| (name, 0)).into(),
+        };
+        for (name, count) in &lock(&self.kernel).flows.statistics.verdicts {
+            *verdicts.entry(name).or_default() += count;
+        }
+        Ok(verdicts)
+    }
+
+    fn programs(&self) -> Result<&Datapath, &str> {
+        self.programs.as_ref().map_err(String::as_str)
+    }
+
+    fn programs_mut(&mut self) -> Option<&mut Datapath> {
+        self.programs.as_mut().ok()
+    }
+
+    fn open_vswitch(&self) -> Option<&OpenVswitch> {
+        Some(self)
+    }
+}

@@ -1,0 +1,299 @@
+//! Forwarding rules: the decision for a frame, from the tables and the known MAC addresses (wire.md 6.9, 8.11). The
+//! rules are those of the BPF programs. No I/O.
+
+use std::collections::{BTreeSet, HashMap};
+use std::net::IpAddr;
+
+use weave_common::{FLOOD_SLEEVE, NextHop, host_ip, ip_addr};
+use weave_linux::Mac;
+use weave_types::Now;
+
+use crate::forwarding::Tables;
+use crate::sleeve::{OVS_LEAF_TAG, SPANNING_TREE};
+
+/// TTL of VXLAN packets that begin on this host (wire.md 8.1).
+const TTL: u8 = 64;
+/// Bits of a short ID.
+pub(super) const SHORT_ID_MASK: u32 = 0xfff;
+/// Destination that stands for all addresses whose first byte has the two lowest bits set: broadcast and IPv6
+/// multicast, but not the address of the spanning tree protocol.
+pub(super) const GROUPS: Mac = [3, 0, 0, 0, 0, 0];
+
+/// Outer headers of a received VXLAN packet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Outer {
+    /// UDP destination port.
+    pub port: u16,
+    pub remote: IpAddr,
+    pub local: IpAddr,
+    pub peers: Peers,
+    pub ttl: u8,
+    /// Whether one of weave's IPsec states has decrypted the packet.
+    pub decrypted: bool,
+}
+
+/// Short IDs of the destination and the source of a frame (wire.md 8.4).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Peers {
+    pub dst: u32,
+    pub src: u32,
+}
+
+/// Port at which a frame enters the datapath.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Ingress {
+    #[default]
+    Bridge,
+    /// TAP of sleeve. The first VLAN tag names the source peer.
+    Sleeve,
+    Vxlan(Outer),
+}
+
+/// Fields that a flow matches. The default is the smallest key.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Key {
+    pub ingress: Ingress,
+    /// Source and destination address; `None` for any.
+    pub macs: Option<[Mac; 2]>,
+    /// Type and control information of the first two VLAN tags. No flow can match frames with and without a tag.
+    pub tags: [Option<[u16; 2]>; 2],
+}
+
+/// Copy of a frame for a neighbour on the fast path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Tunnel {
+    /// Short ID of the neighbour.
+    pub via: u32,
+    /// UDP destination port.
+    pub port: u16,
+    pub remote: IpAddr,
+    pub local: IpAddr,
+    pub peers: Peers,
+    pub ttl: u8,
+    /// Maximum inner packet size in bytes; sleeve's threads fragment or refuse longer ones. `None`: the kernel
+    /// fragments the outer packet.
+    pub mtu: Option<u32>,
+}
+
+/// Treatment of the frames of a flow. Without any output they are dropped.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Decision {
+    /// Name of the counter, one of [`weave_common::Counters::NAMES`].
+    pub verdict: &'static str,
+    /// Source address of accepted frames, and the short ID of its peer; `None` for this host.
+    pub source: Option<(Mac, Option<u32>)>,
+    /// Short ID of the neighbour from which accepted VXLAN has come.
+    pub from: Option<u32>,
+    pub to_bridge: bool,
+    pub to_daemon: bool,
+    pub tunnels: Vec<Tunnel>,
+    /// Copy for sleeve. The destination of a flood is this host.
+    pub to_sleeve: Option<Peers>,
+}
+
+impl Decision {
+    fn new(verdict: &'static str) -> Self {
+        Self {
+            verdict,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn is_flood(&self) -> bool {
+        self.verdict.starts_with("flood")
+    }
+
+    pub(super) fn is_drop(&self) -> bool {
+        self.verdict.starts_with("drop_")
+    }
+}
+
+/// Location of a MAC address.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Location {
+    /// Short ID of the peer; `None` for this host.
+    pub peer: Option<u32>,
+    pub last_seen: Now,
+}
+
+/// Everything on which decisions depend.
+#[derive(Debug, Default)]
+pub(super) struct Rules {
+    /// Short ID of this host.
+    pub own_id: u32,
+    pub tables: Tables,
+    pub macs: HashMap<Mac, Location>,
+    /// Addresses of this host's containers.
+    pub interfaces: BTreeSet<Mac>,
+}
+
+/// Returns `reason` as an error if the condition holds.
+fn refuse_if(condition: bool, reason: &'static str) -> Result<(), &'static str> {
+    if condition { Err(reason) } else { Ok(()) }
+}
+
+/// Returns the addresses of a frame whose source address is valid.
+fn valid_macs(key: &Key) -> Result<[Mac; 2], &'static str> {
+    let macs = key.macs.filter(|[src, _]| src[0] & 1 == 0 && *src != [0; 6]);
+    macs.ok_or("drop_bad_source_mac")
+}
+
+fn tunnel(hop: &NextHop, peers: Peers, ttl: u8, mtu: Option<u32>) -> Tunnel {
+    Tunnel {
+        via: hop.via,
+        port: hop.port,
+        remote: ip_addr(hop.remote_ip),
+        local: ip_addr(hop.local_ip),
+        peers,
+        ttl,
+        mtu,
+    }
+}
+
+/// Sends frames to a next hop. `verdicts` are those for VXLAN and for sleeve.
+fn unicast(hop: &NextHop, peers: Peers, ttl: u8, verdicts: [&'static str; 2]) -> Decision {
+    match hop.flags & NextHop::SLEEVE {
+        0 => Decision {
+            tunnels: vec![tunnel(hop, peers, ttl, Some(hop.mtu))],
+            ..Decision::new(verdicts[0])
+        },
+        _ => Decision {
+            to_sleeve: Some(peers),
+            ..Decision::new(verdicts[1])
+        },
+    }
+}
+
+impl Rules {
+    /// Returns the key of the flow for a frame. One flow relays all frames between two peers, and one floods all
+    /// ARP requests and neighbour solicitations of a container.
+    pub(super) fn widen(&self, key: Key) -> Key {
+        let macs = match (key.ingress, key.macs) {
+            (Ingress::Vxlan(outer), _) if outer.peers.dst != self.own_id => None,
+            (_, Some([src, dst])) if dst[0] & GROUPS[0] == GROUPS[0] => Some([src, GROUPS]),
+            (_, macs) => macs,
+        };
+        Key { macs, ..key }
+    }
+
+    pub(super) fn decide(&self, key: &Key) -> Decision {
+        let decision = match (key.ingress, key.tags[0]) {
+            (Ingress::Bridge, _) => self.decide_from_bridge(key),
+            (Ingress::Vxlan(outer), _) => self.decide_from_vxlan(key, &outer),
+            (Ingress::Sleeve, Some([_, tag])) => {
+                let ttl = if tag & OVS_LEAF_TAG == 0 { TTL } else { 0 };
+                self.deliver(key, u32::from(tag) & SHORT_ID_MASK, ttl, "from_sleeve")
+            }
+            // The source peer has no short ID. Replies reach it as floods.
+            (Ingress::Sleeve, None) => Ok(Decision {
+                to_bridge: true,
+                ..Decision::new("bridge_in")
+            }),
+        };
+        decision.unwrap_or_else(Decision::new)
+    }
+
+    /// Returns the location of an address: `None` if unknown, `Some(None)` on this host, else the short ID of its peer.
+    pub(super) fn locate(&self, mac: Mac) -> Option<Option<u32>> {
+        match self.interfaces.contains(&mac) {
+            true => Some(None),
+            false => self.macs.get(&mac).map(|location| location.peer),
+        }
+    }
+
+    fn usable_next_hop(&self, peer: u32) -> Option<&NextHop> {
+        self.tables
+            .peers
+            .get(&peer)
+            .filter(|hop| hop.flags & NextHop::USABLE != 0)
+    }
+
+    fn decide_from_bridge(&self, key: &Key) -> Result<Decision, &'static str> {
+        let ([src_mac, dst_mac], src) = (valid_macs(key)?, self.own_id);
+        refuse_if(dst_mac == SPANNING_TREE, "drop_spanning_tree")?;
+        let decision = match self.locate(dst_mac) {
+            None => self.flood(src, TTL, "flood"),
+            Some(None) => Decision::new("drop_local_destination"),
+            Some(Some(dst)) => match self.usable_next_hop(dst) {
+                Some(hop) => unicast(hop, Peers { dst, src }, TTL, ["bridge_out", "to_sleeve"]),
+                None => Decision::new("drop_no_route"),
+            },
+        };
+        Ok(Decision {
+            source: Some((src_mac, None)),
+            ..decision
+        })
+    }
+
+    fn decide_from_vxlan(&self, key: &Key, outer: &Outer) -> Result<Decision, &'static str> {
+        let sender = self.tables.senders.get(&host_ip(outer.remote));
+        let needs_encryption = sender.is_some_and(|sender| sender.mark != 0);
+        refuse_if(needs_encryption && !outer.decrypted, "drop_unencrypted")?;
+        let from = sender.map(|sender| sender.short_id);
+        if key.macs == Some([[0; 6]; 2]) {
+            // A frame with zero MAC addresses is a heartbeat. Its sender may be unknown, as the address of a peer may
+            // change (wire.md 8.3).
+            return Ok(Decision {
+                from,
+                to_daemon: true,
+                ..Decision::new("heartbeat")
+            });
+        }
+        let (neighbour, Peers { dst, src }) = (from.ok_or("drop_unknown_sender")?, outer.peers);
+        refuse_if(src == self.own_id, "drop_own_source")?;
+        // Loops end by the TTL, by the spanning tree, and because nothing returns to its sender (wire.md 12.13).
+        let ttl = outer.ttl.saturating_sub(1);
+        let decision = if dst == self.own_id {
+            let tree = self.tables.floods.get(&src);
+            let on_tree = tree.is_some_and(|tree| tree.from == neighbour);
+            self.deliver(key, src, if on_tree { ttl } else { 0 }, "bridge_in")?
+        } else {
+            let hop = self.usable_next_hop(dst).ok_or("drop_no_route")?;
+            let leads_back = match hop.flags & NextHop::SLEEVE {
+                0 => hop.flags & NextHop::SHARED == 0 && ip_addr(hop.remote_ip) == outer.remote,
+                _ => hop.via == neighbour,
+            };
+            refuse_if(leads_back, "drop_returning")?;
+            refuse_if(ttl == 0, "drop_ttl")?;
+            unicast(hop, outer.peers, ttl, ["relay", "relay_sleeve"])
+        };
+        Ok(Decision { from, ..decision })
+    }
+
+    /// Delivers frames of peer `src` on this host. Floods also go on with `ttl`, unless that is 0.
+    fn deliver(&self, key: &Key, src: u32, ttl: u8, verdict: &'static str) -> Result<Decision, &'static str> {
+        let [src_mac, dst_mac] = valid_macs(key)?;
+        refuse_if(!self.tables.peers.contains_key(&src), "drop_unknown_source")?;
+        refuse_if(self.interfaces.contains(&src_mac), "drop_spoofed_mac")?;
+        let decision = match self.locate(dst_mac) {
+            Some(None) => Decision::new(verdict),
+            _ => self.flood(src, ttl, "flood_relay"),
+        };
+        Ok(Decision {
+            source: Some((src_mac, Some(src))),
+            to_bridge: true,
+            ..decision
+        })
+    }
+
+    /// Copies frames to the next hops in the spanning tree of `src`.
+    fn flood(&self, src: u32, ttl: u8, verdict: &'static str) -> Decision {
+        let mut decision = Decision::new(verdict);
+        let tree = self.tables.floods.get(&src).filter(|_| ttl > 0).into_iter();
+        for neighbour in tree.flat_map(|tree| tree.hops.iter().take(tree.count as usize)) {
+            let dst = u32::from(*neighbour);
+            if *neighbour == FLOOD_SLEEVE {
+                decision.to_sleeve = Some(Peers {
+                    dst: self.own_id,
+                    src,
+                });
+            } else if let Some(hop) = self.usable_next_hop(dst)
+                && hop.flags & NextHop::SLEEVE == 0
+            {
+                let mtu = (hop.flags & NextHop::NARROW != 0).then_some(hop.mtu);
+                decision.tunnels.push(tunnel(hop, Peers { dst, src }, ttl, mtu));
+            }
+        }
+        decision
+    }
+}

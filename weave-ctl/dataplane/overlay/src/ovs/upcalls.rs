@@ -1,0 +1,123 @@
+//! Thread that receives the upcalls of Open vSwitch (flow misses and heartbeats), and reads the flows back.
+
+use std::io::{self, PipeReader, PipeWriter};
+use std::os::fd::{AsFd, AsRawFd};
+use std::sync::{Arc, Mutex};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use weave_linux::openvswitch::Upcalls;
+
+use super::kernel::Kernel;
+use super::{OnHeartbeat, lock};
+
+/// Maximum number of upcalls from one socket before the others have their turn.
+const BATCH: usize = 64;
+/// If serving all sockets once takes longer than this, the thread pauses as in a flood, however few upcalls there were.
+const LONG_TURN: Duration = Duration::from_millis(5);
+/// Interval at which the flows are read back.
+const READ_BACK_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum pause after reading back, as a multiple of its duration. Large tables are read less often.
+const READ_BACK_PAUSE_FACTOR: u32 = 50;
+/// Maximum of that pause.
+const MAX_PAUSE: Duration = Duration::from_secs(10);
+
+/// Sources of upcalls. Each has its own socket, so that a flood from one does not displace the others.
+#[derive(Clone, Copy)]
+pub(super) enum Queue {
+    Heartbeats,
+    Bridge,
+    Sleeve,
+    Vxlan,
+}
+
+/// State of the thread.
+pub(super) struct Receiver {
+    /// Sockets in the order of [`Queue`].
+    pub sockets: [Upcalls; 4],
+    pub kernel: Arc<Mutex<Kernel>>,
+    pub on_heartbeat: OnHeartbeat,
+}
+
+/// Running thread, which ends when this value is dropped.
+pub(super) struct Thread(Option<(PipeWriter, JoinHandle<()>)>);
+
+impl Drop for Thread {
+    fn drop(&mut self) {
+        if let Some((stop, thread)) = self.0.take() {
+            drop(stop);
+            let _panic_was_printed = thread.join();
+        }
+    }
+}
+
+impl Receiver {
+    pub(super) fn start(self) -> io::Result<Thread> {
+        let (stopped, stop) = io::pipe()?;
+        let thread = thread::Builder::new().name("ovs-upcalls".to_owned());
+        Ok(Thread(Some((stop, thread.spawn(move || self.run(&stopped))?))))
+    }
+
+    fn run(mut self, stopped: &PipeReader) {
+        let (mut earliest, mut due) = (Instant::now(), Instant::now());
+        while self.wait(stopped, due.saturating_duration_since(Instant::now())) {
+            let (started, mut is_flooded) = (Instant::now(), false);
+            for queue in 0..self.sockets.len() {
+                match self.process_batch(queue) {
+                    Ok(()) => is_flooded = true,
+                    Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => {
+                        // A sudden flood of misses may mean that flows are gone.
+                        lock(&self.kernel).status.overflows += 1;
+                        due = earliest;
+                    }
+                    Err(_would_block) => {}
+                }
+            }
+            if is_flooded || started.elapsed() > LONG_TURN {
+                // Misses take at most half a core, and leave the lock to the daemon's loop.
+                thread::sleep(started.elapsed().min(READ_BACK_INTERVAL / 10));
+            }
+            let started = Instant::now();
+            if due <= started {
+                self.read_back();
+                earliest = Instant::now() + (started.elapsed() * READ_BACK_PAUSE_FACTOR).min(MAX_PAUSE);
+                due = earliest.max(started + READ_BACK_INTERVAL);
+            }
+        }
+    }
+
+    /// Waits for an upcall, at most for `limit`. Returns false if the thread has to end.
+    fn wait(&self, stopped: &PipeReader, limit: Duration) -> bool {
+        let [a, b, c, d] = self.sockets.each_ref().map(AsFd::as_fd);
+        let mut polled = [stopped.as_fd(), a, b, c, d].map(|fd| libc::pollfd {
+            fd: fd.as_raw_fd(),
+            events: libc::POLLIN,
+            revents: 0,
+        });
+        let milliseconds = limit.as_millis() as i32 + 1;
+        // SAFETY: the array has the given length. After an error no event is set, as after a timeout.
+        unsafe { libc::poll(polled.as_mut_ptr(), polled.len() as _, milliseconds) };
+        polled[0].revents == 0
+    }
+
+    /// Handles [`BATCH`] upcalls of one socket, or fails as [`Upcalls::receive`].
+    fn process_batch(&mut self, queue: usize) -> io::Result<()> {
+        for _ in 0..BATCH {
+            let [key, frame] = self.sockets[queue].receive()?;
+            let heartbeat = lock(&self.kernel).on_upcall(key, frame, queue != Queue::Heartbeats as usize);
+            if let Some(heartbeat) = heartbeat {
+                (self.on_heartbeat)(heartbeat);
+            }
+        }
+        Ok(())
+    }
+
+    fn read_back(&self) {
+        let mut kernel = lock(&self.kernel);
+        let failure = kernel.read_back().err().map(|error| error.to_string());
+        if let Some(error) = failure.as_ref().filter(|_| kernel.status.error.is_none()) {
+            tracing::warn!(%error, "cannot update the flows of Open vSwitch, trying again");
+        }
+        kernel.status.error = failure;
+    }
+}

@@ -1,0 +1,217 @@
+//! Properties checked by the fuzz targets `sleeve_*` in `tests/fuzz/`, and by ordinary tests with mutated input.
+//! See `weave-ctl/control/mesh/src/fuzzing.rs`.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use weave_mesh::crypto::SessionKey;
+use weave_types::Now;
+
+use super::packet::{self, Headers, SEALED_OVERHEAD};
+use super::seal::{OpenError, Opener, Sealer};
+use super::{PathEvent, Session, fragment, icmp};
+use weave_paths::heartbeat_timing::Intervals;
+use weave_paths::sleeve::forwarder::{Action, Forwarder};
+use weave_paths::sleeve::pmtu::MIN_MTU;
+
+/// Decodes any bytes as an unencrypted packet. Encoding the decoded records must give the same records.
+pub fn packet(data: &[u8]) {
+    let Ok((_, records)) = packet::split(data) else {
+        return;
+    };
+    assert!(
+        super::stream::packets(data)
+            .iter()
+            .all(|packet| packet.end <= data.len())
+    );
+    let mut joiner = super::pieces::Joiner::default();
+    let read: Vec<_> = packet::records(records).filter_map(Result::ok).collect();
+    let mut written = Vec::new();
+    for record in &read {
+        let _ = packet::kind(record.frame);
+        if let Some((piece, data)) = super::pieces::Piece::parse(record.frame) {
+            assert!(record.frame.starts_with(&piece.header()));
+            assert!(
+                joiner
+                    .add(record.src, piece, data)
+                    .is_none_or(|whole| whole.len() == usize::from(piece.total))
+            );
+        }
+        assert_eq!(
+            packet::append_record(&mut written, record.src, record.dst, record.frame),
+            Ok(())
+        );
+    }
+    assert!(packet::records(&written).eq(read.into_iter().map(Ok)));
+}
+
+/// Decrypts arbitrary bytes as an encrypted packet, which must fail. The same bytes, encrypted here, must be accepted
+/// once.
+pub fn open(data: &[u8]) {
+    let session = |outbound| Session {
+        key: SessionKey::new([7; 32]),
+        outbound,
+        aes_gcm: false,
+    };
+    let opener = Opener::new(&session(false));
+    let mut forged = data.to_vec();
+    assert!(opener.open(&mut forged).is_err());
+    assert_eq!(forged, data);
+
+    let mut sealed = vec![1; SEALED_OVERHEAD];
+    sealed.extend_from_slice(data);
+    assert_eq!(
+        Sealer::new(&session(true)).seal(data.len().is_multiple_of(2), &mut sealed),
+        Ok(())
+    );
+    assert!(
+        opener
+            .open(&mut sealed.clone())
+            .is_ok_and(|records| records == data)
+    );
+    assert_eq!(opener.open(&mut sealed), Err(OpenError::Replay));
+}
+
+/// Feeds a [`Forwarder`] with events in any order. Each event has three bytes: type and two bytes of data.
+pub fn forwarder(data: &[u8]) {
+    let first = data.first().copied().unwrap_or_default();
+    let address = |port| SocketAddr::from(([10, 0, 0, 1], port));
+    let remote = (first & 1 != 0).then_some(address(6783));
+    let intervals = if first & 2 != 0 {
+        Intervals::QUICK
+    } else {
+        Intervals::WEAVE_NET
+    };
+    let headers = Headers {
+        ipv6: false,
+        sealed: first & 4 != 0,
+    };
+    let mut now = Now::ZERO;
+    let mut forwarder = Forwarder::new(now, 1, remote, headers, intervals);
+    for [kind, high, low] in data.as_chunks::<3>().0 {
+        let value = u16::from_be_bytes([*high, *low]);
+        let before = (forwarder.usable(), forwarder.remote(), forwarder.limits());
+        let actions = match kind % 8 {
+            0 => forwarder.on_event(
+                now,
+                PathEvent::Heartbeat {
+                    conn_uid: u64::from(value & 1),
+                    from: address(value),
+                },
+            ),
+            1 => forwarder.on_event(now, PathEvent::FragmentationTest),
+            2 => forwarder.on_event(now, PathEvent::MtuTest { mtu: value }),
+            3 => forwarder.on_event(now, PathEvent::TooBig { path_mtu: value }),
+            4 => forwarder.on_control(now, *high, &value.to_be_bytes()[usize::from(low & 1)..]),
+            // The MTU in use is often the one under test.
+            5 => forwarder.on_control(now, 3, &forwarder.limits().mtu.to_be_bytes()),
+            6 => forwarder.on_reception_report(value & 1 != 0),
+            _ => {
+                now = match value {
+                    0..1000 => now + Duration::from_millis(u64::from(value)),
+                    _ => now.max(forwarder.next_deadline()),
+                };
+                let actions = forwarder.tick(now);
+                assert!(
+                    forwarder.next_deadline() > now,
+                    "the next deadline must be in the future"
+                );
+                actions
+            }
+        };
+        check(&forwarder, before, &actions);
+    }
+}
+
+type State = (bool, Option<SocketAddr>, super::Limits);
+
+/// Checks that every change is reported by an action, and that the limits stay within bounds.
+fn check(forwarder: &Forwarder, before: State, actions: &[Action]) {
+    let reported = |action| actions.contains(&action);
+    assert_eq!(before.0 != forwarder.usable(), reported(Action::Changed));
+    assert_eq!(before.1 != forwarder.remote(), reported(Action::Moved));
+    assert_eq!(before.2 != forwarder.limits(), reported(Action::Limits));
+    assert_eq!(forwarder.usable(), forwarder.problem().is_none());
+    let sends = actions.iter().any(|action| matches!(action, Action::Send(_)));
+    assert!(!sends || forwarder.remote().is_some());
+    let limits = forwarder.limits();
+    assert!(limits.mtu >= MIN_MTU && limits.max_payload <= packet::MAX_PAYLOAD);
+    assert!(actions.len() < 10);
+}
+
+/// Fragments any frame of a container, and creates an ICMP error for it. The first two bytes are the MTU.
+pub fn frame(data: &[u8]) {
+    let Some((mtu, frame)) = data.split_first_chunk::<2>() else {
+        return;
+    };
+    let (mtu, mut scratch) = (u16::from_be_bytes(*mtu), Vec::new());
+    let _ = packet::kind(frame);
+    let kind = match fragment::kind(frame) {
+        fragment::Kind::Ipv4 { .. } => fragment::Kind::Ipv4 { df: false },
+        other => other,
+    };
+    fragment::split(frame, mtu, &mut scratch, |piece| {
+        assert!(piece.len() <= usize::from(mtu) + packet::ETH_LEN);
+        assert_eq!(fragment::kind(piece), kind);
+    });
+    if let Some(answer) = icmp::too_big(frame, mtu) {
+        assert!(answer.len() <= packet::ETH_LEN + usize::from(icmp::IPV6_MIN_MTU));
+        assert_eq!(
+            icmp::too_big(&answer, 0),
+            None,
+            "no ICMP error is sent in reply to an ICMP error"
+        );
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use weave_testkit::damage::run;
+    use weave_types::name::PeerName;
+
+    use super::super::SpecialFrame;
+    use super::super::fragment::tests::frame as ipv4_frame;
+
+    fn packets() -> Vec<Vec<u8>> {
+        let [a, b] = [1, 2].map(|number| PeerName::from_u64(number).unwrap());
+        let mut packet = a.to_bytes().to_vec();
+        super::packet::append_special(&mut packet, a, b, SpecialFrame::Heartbeat { conn_uid: 1 });
+        super::packet::append_record(&mut packet, b, a, &[7; 60]).unwrap();
+        vec![packet[..42].to_vec(), packet]
+    }
+
+    #[test]
+    fn packet() {
+        run(super::packet, &packets());
+    }
+
+    #[test]
+    fn open() {
+        run(super::open, &packets());
+    }
+
+    #[test]
+    fn forwarder() {
+        // Heartbeat, acknowledgement, path MTU of 1500 bytes, its test, time, a smaller path MTU, more time.
+        let start = [[0, 0x1a, 0x7f], [4, 1, 0], [3, 5, 0xdc], [5, 0, 0], [7, 0xff, 0]];
+        let later = [[3, 5, 0x14], [5, 0, 0], [6, 0, 0], [0, 0, 1], [6, 0, 1]];
+        let ticks = [[7, 0xff, 0]; 40];
+        let history = [&start[..], &ticks, &later, &ticks].concat().concat();
+        let quick = [&[[0xff, 0, 0]], &start[..], &ticks].concat().concat();
+        run(super::forwarder, &[history, quick]);
+    }
+
+    #[test]
+    fn frame() {
+        let mtu = |frame: Vec<u8>| [&[4, 0x10][..], &frame].concat();
+        let mut ipv6 = ipv4_frame(0, 0, &[0; 1400], 0);
+        ipv6[12..21].copy_from_slice(&[0x86, 0xdd, 0x60, 0, 0, 0, 5, 0x60, 44]);
+        let frames = [
+            ipv4_frame(0, 0, &[1; 2000], 3),
+            ipv4_frame(8, 0x4000, &[1; 1400], 0),
+            ipv6,
+        ];
+        run(super::frame, &frames.map(mtu));
+    }
+}

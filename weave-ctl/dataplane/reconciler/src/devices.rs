@@ -1,0 +1,128 @@
+//! The bridge, its MTU, and the kind of interface that new containers get.
+
+use std::time::Duration;
+
+use weave_linux::bridge::{self, BridgeConfig};
+use weave_linux::link::Link;
+use weave_linux::openvswitch::devices::DATAPATH;
+use weave_linux::{NetError, Netlink, bridge_check, pair, ps};
+use weave_types::Now;
+
+use crate::handle::Shared;
+use crate::overlays::Overlays;
+use crate::{Config, Repairs};
+
+/// Interval at which the bridge's kernel settings are written again. The kernel does not report changes of them.
+const SETTINGS_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Returns how the bridge has to be, with this MTU in bytes.
+pub(crate) fn bridge_config(config: &Config, mtu: u32) -> BridgeConfig {
+    BridgeConfig {
+        name: config.bridge.clone(),
+        mac: config.name.to_bytes(),
+        mtu,
+        ipv6: config.ipv6,
+    }
+}
+
+/// Sets the MTU of the interfaces inside all attached containers, in bytes, in the background.
+pub(crate) fn set_guest_mtu(nl: &Netlink, bridge: &str, bytes: u32) {
+    let (nl, bridge) = (nl.clone(), bridge.to_owned());
+    tokio::spawn(async move {
+        if let Err(error) = ps::set_guest_mtu(&nl, &bridge, bytes).await {
+            tracing::warn!(%error, "cannot set the MTU of all containers to {bytes}");
+        }
+    });
+}
+
+/// State of the bridge.
+#[derive(Default)]
+pub(crate) struct Devices {
+    /// Interface index of the bridge, once known.
+    bridge: Option<u32>,
+    /// Overlay MTU, in bytes.
+    mtu: u32,
+    /// Whether the kernel has netkit; `None` until probed.
+    has_netkit: Option<bool>,
+    settings_due: Now,
+}
+
+impl Devices {
+    pub(crate) fn new(mtu: u32) -> Self {
+        Self {
+            mtu,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the interface index of the bridge, once known.
+    pub(crate) fn bridge(&self) -> Option<u32> {
+        self.bridge
+    }
+
+    /// Returns whether an interface is the bridge or an overlay's port.
+    pub(crate) fn is_ours(&self, host: &Shared, overlays: &Overlays, index: u32, name: &str) -> bool {
+        self.bridge == Some(index)
+            || name == host.config.bridge
+            || name == DATAPATH
+            || overlays.has_device(index)
+    }
+
+    /// Restores the bridge and its settings.
+    pub(crate) async fn repair_bridge(
+        &mut self,
+        host: &Shared,
+        now: Now,
+        repairs: &mut Repairs,
+    ) -> Result<Link, NetError> {
+        let (nl, config) = (&host.nl, bridge_config(&host.config, self.mtu));
+        let mut found = nl.find_link(&config.name).await?;
+        if found.is_none()
+            && let Some(index) = self.bridge
+            && let Some(renamed) = nl.link_by_index(index).await?
+        {
+            // A second bridge would have the same addresses.
+            bridge::rename(nl, &renamed, &config.name).await?;
+            found = nl.find_link(&config.name).await?;
+        }
+        if let Some(fault) = bridge_check::bridge_fault(&config, found.as_ref()) {
+            let result = bridge::ensure(nl, &config).await;
+            found = result.as_ref().ok().cloned().or(found);
+            let what = format!("the bridge {} {fault}", config.name);
+            repairs.add("bridge", what, result.map(drop));
+        } else if self.settings_due <= now {
+            self.settings_due = now + SETTINGS_INTERVAL;
+            bridge::apply_sysctls(nl, &config.name).await?;
+        }
+        let bridge = found.ok_or(NetError::NoBridge(config.name))?;
+        self.bridge = Some(bridge.index);
+        Ok(bridge)
+    }
+
+    /// Chooses the kind of interface that new containers get.
+    pub(crate) async fn choose_pairs(
+        &mut self,
+        host: &Shared,
+        overlays: &Overlays,
+        bridge: &Link,
+    ) -> Result<(), NetError> {
+        if self.has_netkit.is_none() && self.reason_for_veth(&host.config, overlays).is_none() {
+            self.has_netkit = Some(pair::has_netkit(&host.nl).await);
+        }
+        let netkit = self.reason_for_veth(&host.config, overlays).is_none();
+        pair::choose(&host.nl, bridge, netkit).await
+    }
+
+    /// Returns the reason why new containers get veth pairs; `None` if they get netkit pairs.
+    pub(crate) fn reason_for_veth(&self, config: &Config, overlays: &Overlays) -> Option<&'static str> {
+        if config.options.no_netkit {
+            Some("--no-netkit")
+        } else if !overlays.is_bpf() {
+            Some("netkit is faster only with BPF")
+        } else if config.is_encrypted && config.trusted_subnets.texts().next().is_none() {
+            Some("netkit is not faster with encryption")
+        } else {
+            (self.has_netkit == Some(false)).then_some("netkit needs Linux 6.10 with CONFIG_NETKIT")
+        }
+    }
+}

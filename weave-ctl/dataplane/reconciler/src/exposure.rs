@@ -1,0 +1,320 @@
+//! Addresses of the weave bridge (`weave expose`): saved, restored at start, and changed on request (control.md 7.4).
+
+use std::sync::Arc;
+
+use tokio::sync::{Mutex, watch};
+use weave_api_types::service::HostAddress;
+use weave_linux::barrier::Marking;
+use weave_linux::expose::{self, Exposed};
+use weave_linux::gateway::{self, Bridges, Use};
+use weave_linux::{NetError, Netlink, barrier, ipv6};
+use weave_node::RequestError;
+use weave_store::Store;
+use weave_types::address::{Cidr, IpNetwork};
+use weave_types::ipv6_range::Ipv6Range;
+
+use crate::{Config, Repairs, TrafficRules};
+
+/// Exposed addresses and their firewall rules.
+pub(crate) struct Exposure {
+    nl: Netlink,
+    bridges: Bridges,
+    store: Arc<Store>,
+    traffic_rules: TrafficRules,
+    /// Range that gives the bridge IPv6 addresses.
+    ipv6: Option<Ipv6Range>,
+    /// Exposed addresses, without the IPv6 addresses that are derived from the IPv4 ones.
+    list: Mutex<Vec<Exposed>>,
+    /// Copy of `list` for readers that must not wait for the firewall.
+    published: watch::Sender<Vec<Exposed>>,
+    /// Address ranges of this host for which traffic from outside is not masqueraded (`--no-masq-local`).
+    local: Mutex<Vec<Cidr>>,
+    /// Firewall rules as the kernel listed them after they were installed.
+    rules: Mutex<Option<String>>,
+    support: Mutex<Support>,
+}
+
+/// Which parts of the [`barrier`] have worked on this host; `None` before the first attempt.
+#[derive(Default)]
+struct Support {
+    filter: Option<bool>,
+    marking: Option<bool>,
+}
+
+/// Records the result of an attempt. On a kernel that has never accepted that part, the rules of nftables have to do.
+fn tolerate_unsupported(has_worked: &mut Option<bool>, result: Result<(), NetError>) -> Result<(), NetError> {
+    match (result, *has_worked) {
+        (Ok(()), _) => *has_worked = Some(true),
+        (Err(error), Some(true)) => return Err(error),
+        (Err(_), Some(false)) => {}
+        (Err(error), None) => {
+            tracing::warn!(%error, "a flush of the firewall would open this host to the weave network");
+            *has_worked = Some(false);
+        }
+    }
+    Ok(())
+}
+
+impl Exposure {
+    /// Restores the saved addresses and their rules. Errors are only logged.
+    pub(crate) async fn restore(
+        nl: &Netlink,
+        config: &Config,
+        traffic_rules: &TrafficRules,
+        store: &Arc<Store>,
+        list: Vec<Exposed>,
+    ) -> Self {
+        let exposure = Self {
+            nl: nl.clone(),
+            bridges: Bridges {
+                weave: config.bridge.clone(),
+                docker: config.docker_bridge.clone(),
+                is_kubernetes: config.is_kubernetes,
+                ranges: ipv6::complete(config.ipv6, config.range.map(IpNetwork::from).as_slice()),
+            },
+            traffic_rules: traffic_rules.clone(),
+            store: Arc::clone(store),
+            ipv6: config.ipv6,
+            list: Mutex::new(list.clone()),
+            published: watch::Sender::new(list.clone()),
+            local: Mutex::default(),
+            rules: Mutex::default(),
+            support: Mutex::default(),
+        };
+        if let Err(error) = exposure.apply(&list).await {
+            tracing::warn!(
+                %error, "cannot install the firewall rules between this host and the weave network"
+            );
+        }
+        for cidr in exposure.wanted_addresses(&list).await {
+            if let Err(error) = expose::add_address(&exposure.nl, &exposure.bridges.weave, cidr).await {
+                tracing::warn!(%error, "cannot restore the exposed address {cidr}");
+            }
+        }
+        exposure
+    }
+
+    /// Returns the entries, of both IP families, whose addresses the bridge should have.
+    async fn wanted(&self, list: &[Exposed]) -> Vec<Exposed> {
+        let rules = self.rules.lock().await;
+        let mut all = expose::complete(list, self.ipv6);
+        all.retain(|one| may_exist(one, rules.as_deref().unwrap_or_default()));
+        all
+    }
+
+    async fn wanted_addresses(&self, list: &[Exposed]) -> Vec<IpNetwork> {
+        self.wanted(list).await.iter().map(|one| one.cidr).collect()
+    }
+
+    /// Returns the addresses that have this use or a wider one.
+    pub(crate) fn addresses(&self, purpose: Use) -> Vec<IpNetwork> {
+        let list = self.published.borrow();
+        list.iter()
+            .filter(|one| one.uses.last() >= Some(&purpose))
+            .map(|one| one.cidr)
+            .collect()
+    }
+
+    /// Returns the addresses for the report.
+    pub(crate) fn status(&self) -> Vec<HostAddress> {
+        let describe = |one: &Exposed| HostAddress {
+            address: one.cidr.to_string(),
+            uses: one.uses.iter().map(|purpose| purpose.name().to_owned()).collect(),
+            admits: one.uses.last().map_or("", |widest| widest.admits()).to_owned(),
+        };
+        self.published.borrow().iter().map(describe).collect()
+    }
+
+    /// Sets the address ranges for which traffic from outside is not masqueraded.
+    pub(crate) async fn set_local_ranges(&self, local: Vec<Cidr>) -> Result<(), NetError> {
+        if *self.local.lock().await == local {
+            return Ok(());
+        }
+        let list = self.list.lock().await;
+        let before = std::mem::replace(&mut *self.local.lock().await, local);
+        if list.is_empty() {
+            return Ok(());
+        }
+        let applied = self.apply(&list).await;
+        if applied.is_err() {
+            *self.local.lock().await = before;
+        }
+        applied
+    }
+
+    /// Adds a use to addresses. Returns whether anything has changed.
+    pub(crate) async fn expose(
+        &self,
+        cidrs: &[IpNetwork],
+        purpose: Use,
+        masquerade: bool,
+    ) -> Result<bool, RequestError> {
+        let add = |list: &mut _, cidr| expose::add_use(list, cidr, purpose, masquerade);
+        // Other uses are asked for with each container or service, and cost nothing if they exist.
+        self.change(cidrs, add, purpose == Use::Expose).await
+    }
+
+    /// Removes one use from addresses, or all.
+    pub(crate) async fn hide(&self, cidrs: &[IpNetwork], purpose: Option<Use>) -> Result<bool, RequestError> {
+        let remove = |list: &mut _, cidr| expose::remove_use(list, cidr, purpose);
+        self.change(cidrs, remove, purpose.is_none()).await
+    }
+
+    async fn save(&self, list: &[Exposed]) -> Result<(), RequestError> {
+        let list = list.to_vec();
+        let saved = self.store.write(move |store| store.save_exposed(&list)).await;
+        saved.map_err(|error| RequestError::NotSaved(error.to_string()))
+    }
+
+    /// Restores exposed addresses and their routes that another program has removed.
+    pub(crate) async fn repair_addresses(&self, repairs: &mut Repairs) {
+        // The lock may be held by a call that waits for the firewall, and updates the bridge itself.
+        let Ok(list) = self.list.try_lock() else { return };
+        self.repair_barrier(&list, repairs).await;
+        if list.is_empty() {
+            return;
+        }
+        let (nl, name) = (&self.nl, &self.bridges.weave);
+        // A missing bridge must be restored first.
+        let Ok(bridge) = nl.link(name).await else { return };
+        let Ok(present) = expose::addresses(nl, &bridge).await else {
+            return;
+        };
+        for cidr in self.wanted_addresses(&list).await {
+            if cidr.is_ipv6() && bridge.mtu < ipv6::MIN_MTU {
+                continue;
+            }
+            // An interface has an IPv6 address only once, but an IPv4 address with several prefix lengths.
+            let is_same = |one: &IpNetwork| *one == cidr || cidr.is_ipv6() && one.ip() == cidr.ip();
+            if !present.iter().any(is_same) {
+                let what = format!("{name} had lost its address {cidr}");
+                repairs.add("exposed", what, expose::add_address(nl, name, cidr).await);
+                continue;
+            }
+            let restored = expose::restore_route(nl, &bridge, cidr).await;
+            if !matches!(restored, Ok(false)) {
+                let network = expose::network_of(cidr);
+                let what = format!("the route to {network} through {name} was gone");
+                repairs.add("exposed", what, restored.map(drop));
+            }
+        }
+    }
+
+    async fn repair_barrier(&self, list: &[Exposed], repairs: &mut Repairs) {
+        let name = &self.bridges.weave;
+        let is_supported = self.support.lock().await.filter == Some(true);
+        if is_supported && matches!(barrier::exists(&self.nl, name).await, Ok(false)) {
+            let restored = self.apply_barrier(list).await;
+            repairs.add("rules", format!("{name} had lost its filter"), restored);
+        }
+    }
+
+    async fn apply_barrier(&self, list: &[Exposed]) -> Result<(), NetError> {
+        let wanted = self.wanted(list).await;
+        let mut support = self.support.lock().await;
+        let marking = match support.marking {
+            Some(true) => Marking::Supported,
+            Some(false) | None => Marking::Unsupported,
+        };
+        let applied = barrier::apply(&self.nl, &self.bridges, &wanted, marking).await;
+        tolerate_unsupported(&mut support.filter, applied)
+    }
+
+    async fn apply_rules(&self, addresses: &[Exposed]) -> Result<(), NetError> {
+        let local: Vec<IpNetwork> = self.local.lock().await.iter().copied().map(Into::into).collect();
+        let local = ipv6::complete(self.ipv6, &local);
+        gateway::apply(self.nl.ns(), &self.bridges, addresses, &local).await?;
+        let installed = barrier::install_marking(self.nl.ns(), &self.bridges, addresses).await;
+        if addresses.is_empty() {
+            // Removing a table shows nothing about the kernel.
+            return installed;
+        }
+        tolerate_unsupported(&mut self.support.lock().await.marking, installed)
+    }
+
+    /// Reinstalls the rules if another program has changed or deleted them.
+    pub(crate) async fn repair_rules(&self, repairs: &mut Repairs) {
+        let list = self.list.lock().await;
+        let wanted = self.rules.lock().await.clone();
+        if list.is_empty() && wanted.is_none() {
+            // The host may lack nftables, which the start has logged and `doctor` reports.
+            let _ = self.apply(&list).await;
+        } else if wanted.is_none() || gateway::rules(self.nl.ns()).await != wanted {
+            let what =
+                "the firewall rules between this host and the weave network had been changed".to_owned();
+            repairs.add("rules", what, self.apply(&list).await);
+        }
+    }
+
+    /// Changes the entries of addresses in the list, on the disk and in the kernel. `always`: also if the list stays as it
+    /// is. Returns whether the list has changed.
+    ///
+    /// # Errors
+    /// Fails if the kernel or the disk refuses the change, which is then undone.
+    async fn change(
+        &self,
+        cidrs: &[IpNetwork],
+        edit: impl Fn(&mut Vec<Exposed>, IpNetwork),
+        always: bool,
+    ) -> Result<bool, RequestError> {
+        let mut list = self.list.lock().await;
+        let mut new = list.clone();
+        cidrs.iter().for_each(|cidr| edit(&mut new, *cidr));
+        if new == *list && !always {
+            return Ok(false);
+        }
+        self.save(&new).await?;
+        if let Err(error) = self.install(cidrs, &new, false).await {
+            // The first error is reported.
+            let _ = self.install(cidrs, &list, true).await;
+            let _ = self.save(&list).await;
+            return Err(RequestError::internal(error));
+        }
+        self.published.send_replace(new.clone());
+        Ok(std::mem::replace(&mut *list, new) != *list)
+    }
+
+    /// Installs the rules of a list, and adds or removes addresses accordingly. An address never exists without its
+    /// rules.
+    async fn install(&self, cidrs: &[IpNetwork], list: &[Exposed], is_undo: bool) -> Result<(), NetError> {
+        let (nl, name) = (&self.nl, &self.bridges.weave);
+        let (mut wanted, gone): (Vec<_>, Vec<_>) = cidrs
+            .iter()
+            .partition(|cidr| list.iter().any(|one| one.cidr == **cidr));
+        for address in ipv6::complete(self.ipv6, &gone) {
+            expose::remove_address(nl, name, address).await?;
+        }
+        let applied = self.apply(list).await;
+        if is_undo {
+            // The firewall may still fail, and then has the rules from before the change.
+            let protected = self.wanted_addresses(list).await;
+            wanted.retain(|cidr| protected.contains(cidr));
+        } else {
+            applied?;
+        }
+        let bridge = nl.find_link(name).await;
+        let mtu_allows_ipv6 = bridge.is_ok_and(|found| found.is_some_and(|link| link.mtu >= ipv6::MIN_MTU));
+        for address in ipv6::complete(self.ipv6.filter(|_| mtu_allows_ipv6), &wanted) {
+            expose::add_address(nl, name, address).await?;
+        }
+        Ok(())
+    }
+
+    async fn apply(&self, list: &[Exposed]) -> Result<(), NetError> {
+        let addresses = expose::complete(list, self.ipv6);
+        let applied = self.apply_rules(&addresses).await;
+        *self.rules.lock().await = gateway::rules(self.nl.ns()).await;
+        self.apply_barrier(list).await?;
+        match applied {
+            // `hide` must work without nftables.
+            Err(NetError::NoProgram(_)) if list.is_empty() => {}
+            applied => applied?,
+        }
+        self.traffic_rules.expose(gateway::subnets(&addresses)).await
+    }
+}
+
+/// Returns whether the bridge may have an address. Without its `rules`, the address would admit everybody.
+fn may_exist(address: &Exposed, rules: &str) -> bool {
+    address.uses.contains(&Use::Expose) || !gateway::listed_uses(rules, address.cidr).is_empty()
+}

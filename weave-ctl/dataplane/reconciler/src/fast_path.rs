@@ -1,0 +1,188 @@
+//! Starts the fast path: chooses between BPF and Open vSwitch, removes what the other back end has left behind, and
+//! creates the network devices.
+
+use anyhow::{Result, anyhow};
+use weave_api_types::fastdp::UNCHECKED;
+use weave_linux::bridge::{self, PortFlags};
+use weave_linux::link::Link;
+use weave_linux::openvswitch::devices::DATAPATH;
+use weave_linux::openvswitch::{Client, devices};
+use weave_linux::{Netlink, bridge_check};
+use weave_node::Input;
+use weave_node_handle::NodeHandle;
+use weave_overlay::backend::{Backend, Choice};
+use weave_overlay::fastdp::attach;
+use weave_overlay::fastdp::datapath::{Datapath, vxlan_name};
+use weave_overlay::ovs::OpenVswitch;
+use weave_paths::PathInput;
+use weave_types::name::ShortId;
+
+use super::overlays::one_line;
+use crate::Config;
+
+/// Back end of the fast path, or the reason why this host has none.
+pub(crate) type FastPath = Result<Box<dyn Backend>, String>;
+
+/// Everything that is needed to start a back end.
+pub(super) struct Start<'a> {
+    pub config: &'a Config,
+    pub nl: &'a Netlink,
+    pub bridge: &'a Link,
+    pub node: &'a NodeHandle,
+    pub short_id: ShortId,
+}
+
+impl Start<'_> {
+    /// Starts the back end that the options ask for.
+    ///
+    /// # Errors
+    /// Fails if `--datapath` names a back end that does not work.
+    pub(super) async fn run(&self) -> Result<FastPath> {
+        let refuse = |name: &str, error| {
+            anyhow!(
+                "--datapath={name}: {}. Without this option, weave uses whichever back end works",
+                one_line(&error)
+            )
+        };
+        let fast_path = match self.config.datapath {
+            _ if self.config.options.no_fastdp => {
+                tracing::info!("The fast path is disabled (--no-fastdp); frames take sleeve");
+                Err("--no-fastdp".to_owned())
+            }
+            Choice::Bpf => Ok(self.bpf().await.map_err(|error| refuse("bpf", error))?),
+            Choice::Ovs => Ok(self.ovs(None).await.map_err(|error| refuse("ovs", error))?),
+            Choice::Auto => self.auto().await,
+        };
+        if fast_path.is_err() {
+            self.clear_bpf().await;
+            if let Err(error) = devices::remove(self.nl).await {
+                tracing::warn!("{error}");
+            }
+        }
+        Ok(fast_path)
+    }
+
+    /// Tries BPF, then Open vSwitch.
+    async fn auto(&self) -> FastPath {
+        let no_bpf = match self.bpf().await {
+            Ok(backend) => return Ok(backend),
+            Err(error) => one_line(&error),
+        };
+        self.ovs(Some(no_bpf.clone())).await.map_err(|error| {
+            let why = match one_line(&error) {
+                no_ovs if no_ovs == no_bpf => no_bpf,
+                no_ovs => format!("{no_bpf}; and {no_ovs}"),
+            };
+            tracing::warn!("No fast path on this host ({why}); frames take sleeve, through userspace");
+            why
+        })
+    }
+
+    fn load_programs(&self) -> Result<Datapath> {
+        let config = self.config;
+        let mut datapath = Datapath::load(&config.paths.bpf_dir, config.xdp, config.is_kubernetes)?;
+        datapath.log_frames()?;
+        Ok(datapath)
+    }
+
+    async fn connect(&self, backend: &mut dyn Backend) -> Result<()> {
+        let port = self.config.vxlan_port();
+        receive_vxlan(backend, self.nl, self.bridge, self.config, port).await?;
+        backend.set_short_id(self.short_id.get())
+    }
+
+    async fn bpf(&self) -> Result<Box<dyn Backend>> {
+        let mut datapath = self.load_programs()?;
+        devices::remove(self.nl).await?;
+        self.connect(&mut datapath).await?;
+        datapath.set_copy_dscp(self.config.options.copy_dscp)?;
+        datapath.enable(true)?;
+        Ok(Box::new(datapath))
+    }
+
+    /// Starts the Open vSwitch back end. `no_bpf` is the reason why BPF does not work, if that is known already.
+    async fn ovs(&self, no_bpf: Option<String>) -> Result<Box<dyn Backend>> {
+        let client = Client::open(DATAPATH)?;
+        let adopts = self.nl.find_link(DATAPATH).await?.is_some();
+        if !adopts {
+            self.clear_bpf().await;
+        }
+        let load = || Ok(self.load_programs()?.without_forwarding()?);
+        let programs = no_bpf.map_or_else(|| load().map_err(|error| one_line(&error)), Err);
+        if programs.is_err() {
+            self.clear_bpf().await;
+        }
+        let node = self.node.clone();
+        let on_heartbeat =
+            Box::new(move |heartbeat| node.offer(Input::Path(PathInput::Heartbeat(heartbeat))));
+        let mut backend =
+            OpenVswitch::new(client, programs, &self.config.paths.run_dir, adopts, on_heartbeat)?;
+        self.connect(&mut backend).await?;
+        // The devices for peers with other ports would keep sending flow misses to the earlier daemon.
+        for link in self.nl.links().await? {
+            if let Some(port) = devices::vxlan_port(&link)
+                && backend.add_vxlan(&link.name, link.index, port).is_err()
+            {
+                self.nl.delete(&link).await?;
+            }
+        }
+        tracing::info!("The fast path uses the Open vSwitch datapath {DATAPATH}");
+        if self.config.options.copy_dscp {
+            tracing::warn!("Open vSwitch does not copy the DSCP: --copy-dscp applies to sleeve only");
+        }
+        if let Err(why) = backend.programs() {
+            tracing::warn!("{UNCHECKED} ({why})");
+        }
+        Ok(Box::new(backend))
+    }
+
+    /// Removes the BPF state of an earlier run, which would otherwise keep redirecting frames.
+    async fn clear_bpf(&self) {
+        let pins = &self.config.paths.bpf_dir;
+        if let Err(error) = weave_overlay::policy::pins::remove_others(pins)
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
+            tracing::warn!(%error, "cannot remove {}", pins.display());
+        }
+        let network = async {
+            // Filters, unlike pinned links, remain without their pins.
+            for link in self.nl.links().await? {
+                attach::remove_filter(&link.name);
+            }
+            bridge::delete_vxlans(self.nl, self.bridge).await
+        };
+        if let Err(error) = network.await {
+            tracing::warn!("{error}");
+        }
+    }
+}
+
+/// Creates the VXLAN device that receives on a UDP port, and adds it to the back end (wire.md 8.2).
+pub(super) async fn receive_vxlan(
+    backend: &mut dyn Backend,
+    nl: &Netlink,
+    bridge: &Link,
+    config: &Config,
+    port: u16,
+) -> Result<()> {
+    let name = vxlan_name(port);
+    let link = match backend.open_vswitch() {
+        Some(_) => devices::ensure_vxlan(nl, &name, port, bridge).await?,
+        None => bridge::ensure_vxlan(nl, &name, port, bridge, port == config.vxlan_port()).await?,
+    };
+    backend.add_vxlan(&name, link.index, port)
+}
+
+/// Returns the first fault of a VXLAN device or of sleeve's TAP. `flags` are its expected flags as a bridge
+/// port, which Open vSwitch ignores. `links` are all devices of the host.
+pub(super) fn port_fault(
+    backend: Option<&dyn Backend>,
+    found: Option<&Link>,
+    (bridge, flags): (&Link, PortFlags),
+    links: &[Link],
+) -> Option<&'static str> {
+    match backend.and_then(Backend::open_vswitch) {
+        Some(_) => devices::port_fault(found, bridge, links),
+        None => bridge_check::port_fault(found, bridge, Some(flags)),
+    }
+}

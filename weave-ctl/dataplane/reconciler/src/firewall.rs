@@ -1,0 +1,151 @@
+//! Tasks that keep the firewall rules of this daemon. Only they, and the requests that change rules, wait for `nft`,
+//! `iptables` and `firewall-cmd`.
+
+pub(crate) mod port_rules;
+pub(crate) mod traffic_rules;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+use weave_linux::firewall::subscription::Subscription;
+use weave_linux::link::Link;
+use weave_types::address::Cidr;
+
+use crate::Repairs;
+use crate::handle::Shared;
+use port_rules::PortRules;
+use traffic_rules::TrafficRules;
+
+/// Delay between a notification and the check, as rules usually change in groups.
+const PAUSE: Duration = Duration::from_millis(500);
+/// Minimum pause after a check, as a multiple of its duration: listing the rules of thousands of services is slow.
+const PAUSE_FACTOR: u32 = 20;
+/// Maximum pause after a check, which may have waited for a hanging program.
+const MAX_PAUSE: Duration = Duration::from_secs(60);
+/// Minimum delay after a repair, so that a conflict with another program does not cause a busy loop.
+const REPAIR_DELAY: Duration = Duration::from_secs(5);
+/// Interval between checks without a notification.
+const INTERVAL: Duration = Duration::from_secs(5);
+
+/// State of the host that the rules follow.
+#[derive(Clone, Default)]
+struct Wanted {
+    links: Arc<[Link]>,
+    /// Address ranges for which traffic from outside is not masqueraded.
+    ranges: Vec<Cidr>,
+    /// Peers that the operator has given.
+    peers: Vec<SocketAddr>,
+}
+
+/// Rules of the host, and what they are made from.
+pub(crate) struct Firewall {
+    pub(crate) port_rules: PortRules,
+    pub(crate) traffic_rules: TrafficRules,
+    wanted: watch::Sender<Wanted>,
+    changed: watch::Sender<()>,
+}
+
+impl Firewall {
+    pub(crate) fn new(port_rules: PortRules, traffic_rules: TrafficRules) -> Self {
+        Self {
+            port_rules,
+            traffic_rules,
+            wanted: watch::Sender::default(),
+            changed: watch::Sender::default(),
+        }
+    }
+
+    /// Returns a receiver that is notified when another program may have changed the firewall.
+    pub(crate) fn changes(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
+    }
+
+    /// Has the rules adapted to the host's interfaces.
+    pub(crate) fn adapt(&self, links: &[Link]) {
+        self.wanted.send_modify(|wanted| wanted.links = links.into());
+    }
+
+    /// Has traffic from outside to these ranges left unmasqueraded (`--no-masq-local`).
+    pub(crate) fn set_local_ranges(&self, ranges: Vec<Cidr>) {
+        self.wanted.send_modify(|wanted| wanted.ranges = ranges);
+    }
+
+    /// Has the mesh ports opened on the interfaces that lead to these peers.
+    pub(crate) fn set_given_peers(&self, peers: Vec<SocketAddr>) {
+        self.wanted.send_modify(|wanted| wanted.peers = peers);
+    }
+}
+
+/// Makes the rules follow the interfaces and ranges. Runs until aborted.
+pub(crate) async fn follow(host: Arc<Shared>) {
+    let mut wanted = host.firewall.wanted.subscribe();
+    loop {
+        let Wanted { links, ranges, peers } = wanted.borrow_and_update().clone();
+        if !links.is_empty() {
+            host.firewall.port_rules.adapt(&links, peers).await;
+            host.firewall.traffic_rules.adapt(&links).await;
+        }
+        if let Err(error) = host.exposure.set_local_ranges(ranges).await {
+            let fault = "the firewall rules of --no-masq-local are out of date";
+            host.repairs.add("rules", fault, Err(error));
+        }
+        let _ = wanted.changed().await;
+    }
+}
+
+/// Restores rules that another program has changed or deleted, and admits container traffic in a firewall that was
+/// started later. The rules are checked when nftables reports a change, and periodically for legacy iptables, which
+/// reports none. Runs until aborted.
+pub(crate) async fn repair(host: Arc<Shared>) {
+    let traffic_rules = &host.firewall.traffic_rules;
+    let mut subscription = None;
+    loop {
+        let is_poll = subscription.is_some();
+        if !is_poll {
+            // Subscribed before the check, so that no change is missed.
+            let subscribed = Subscription::subscribe(host.nl.ns()).await;
+            subscription = subscribed.inspect_err(|error| tracing::debug!("{error}")).ok();
+        }
+        let began = Instant::now();
+        let mut repairs = Repairs::default();
+        traffic_rules.repair(is_poll, &mut repairs).await;
+        if !is_poll {
+            host.firewall.changed.send_replace(());
+            host.exposure.repair_rules(&mut repairs).await;
+            host.firewall.port_rules.repair(&mut repairs).await;
+        }
+        let mut pause = (began.elapsed() * PAUSE_FACTOR).min(MAX_PAUSE);
+        if !repairs.is_empty() {
+            pause = pause.max(REPAIR_DELAY);
+            host.repairs.record(&repairs);
+        }
+        // The pause begins now: after a flush the host is open, so a quiet host must repair it without a long wait.
+        let checked = Instant::now();
+        if wait_for_change(subscription.as_ref(), traffic_rules).await {
+            subscription = None;
+        }
+        tokio::time::sleep(pause.saturating_sub(checked.elapsed()).max(PAUSE)).await;
+    }
+}
+
+/// Waits until the rules may have changed. Returns `true` if all rules have to be checked, and `false` if only legacy
+/// iptables is due for its periodic check.
+async fn wait_for_change(subscription: Option<&Subscription>, traffic_rules: &TrafficRules) -> bool {
+    let Some(subscription) = subscription else {
+        tokio::time::sleep(INTERVAL).await;
+        return true;
+    };
+    loop {
+        match tokio::time::timeout(INTERVAL, subscription.wait()).await {
+            Ok(Ok(())) => return true,
+            Ok(Err(error)) => {
+                tracing::debug!("{error}");
+                return true;
+            }
+            Err(_) if traffic_rules.needs_polling().await => return false,
+            Err(_) => {}
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! Firewall rules that keep containers and unprivileged users away from the mesh ports. Installed before the ports are
+//! opened, and updated when interfaces change or another program has changed the rules.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use tokio::sync::{Mutex, watch};
+use weave_linux::firewall::clear_vxlan::Encrypted;
+use weave_linux::firewall::mesh_ports::{self, Ports};
+use weave_linux::link::Link;
+use weave_linux::{NetError, Netlink};
+
+use crate::{Config, Repairs};
+
+/// Firewall rules that protect the mesh ports. Clones share the same state.
+#[derive(Clone)]
+pub(crate) struct PortRules {
+    nl: Netlink,
+    ports: Arc<Mutex<Ports>>,
+    installed: Arc<Mutex<Installed>>,
+    /// Neighbours that use ESP. They are set without waiting for the firewall.
+    encrypted: watch::Sender<BTreeSet<SocketAddr>>,
+}
+
+#[derive(Default)]
+struct Installed {
+    /// Script from which the rules were made; `None` if they could not be installed.
+    script: Option<String>,
+    /// Rules as the kernel listed them after installation.
+    listed: Option<String>,
+    /// Whether the failure to install the rules has been logged.
+    failure_logged: bool,
+}
+
+impl PortRules {
+    /// Installs the rules. Errors are only logged.
+    pub(crate) async fn install(nl: &Netlink, config: &Config) -> Self {
+        let rules = Self {
+            nl: nl.clone(),
+            ports: Arc::new(Mutex::new(Ports {
+                mesh: config.port,
+                bridge: config.bridge.clone(),
+                given: Vec::new(),
+                has_tenants: config.is_kubernetes,
+                behind: config.peers_behind.clone(),
+                encrypted: Encrypted::outside(config.trusted_subnets.clone()).filter(|_| config.is_encrypted),
+            })),
+            installed: Arc::default(),
+            encrypted: watch::Sender::default(),
+        };
+        rules.update(&*rules.ports.lock().await).await;
+        rules
+    }
+
+    async fn update(&self, ports: &Ports) {
+        match self.nl.links().await {
+            Ok(links) => self.install_for(&links, ports).await,
+            Err(error) => tracing::warn!("{error}"),
+        }
+    }
+
+    /// Sets the neighbours that use ESP. The future installs the rules against their unencrypted VXLAN, or against that of
+    /// the neighbours of a later call, and returns whether they are installed.
+    pub(crate) fn demand_encryption(
+        &self,
+        neighbours: BTreeSet<SocketAddr>,
+    ) -> impl Future<Output = bool> + use<> {
+        self.encrypted.send_replace(neighbours);
+        let rules = self.clone();
+        async move {
+            let mut ports = rules.ports.lock().await;
+            let Some(encrypted) = &mut ports.encrypted else {
+                return false;
+            };
+            let wanted = rules.encrypted.borrow().clone();
+            if std::mem::replace(&mut encrypted.neighbours, wanted) != encrypted.neighbours {
+                rules.update(&ports).await;
+            }
+            rules.installed.lock().await.script.is_some()
+        }
+    }
+
+    /// Reinstalls the rules if they do not match the interfaces and the given peers, or could not be installed before.
+    pub(crate) async fn adapt(&self, links: &[Link], given: Vec<SocketAddr>) {
+        let mut ports = self.ports.lock().await;
+        ports.given = given;
+        self.install_for(links, &ports).await;
+    }
+
+    async fn install_for(&self, links: &[Link], ports: &Ports) {
+        let script = mesh_ports::script(&self.nl, links, ports).await;
+        let mut installed = self.installed.lock().await;
+        if installed.script.as_ref() == Some(&script) {
+            return;
+        }
+        match self.reinstall(&mut installed, script).await {
+            Ok(()) => installed.failure_logged = false,
+            Err(_) if installed.failure_logged => {}
+            Err(error) => {
+                installed.failure_logged = true;
+                tracing::warn!(
+                    %error, "Containers and local users can reach the mesh ports of this and other hosts, and could impersonate this \
+                     host"
+                );
+            }
+        }
+    }
+
+    /// Reinstalls the rules if another program has changed or deleted them.
+    pub(crate) async fn repair(&self, repairs: &mut Repairs) {
+        let mut installed = self.installed.lock().await;
+        let Some(script) = installed.script.clone() else {
+            return;
+        };
+        // Nothing was listed if the rules were deleted right after their installation.
+        if installed.listed.is_none() || mesh_ports::list(self.nl.ns(), false).await != installed.listed {
+            let what = "the firewall rules that protect the mesh ports had been changed".to_owned();
+            repairs.add("rules", what, self.reinstall(&mut installed, script).await);
+        }
+    }
+
+    async fn reinstall(&self, installed: &mut Installed, script: String) -> Result<(), NetError> {
+        installed.script = None;
+        mesh_ports::apply(self.nl.ns(), script.clone()).await?;
+        installed.listed = mesh_ports::list(self.nl.ns(), false).await;
+        installed.script = Some(script);
+        Ok(())
+    }
+}

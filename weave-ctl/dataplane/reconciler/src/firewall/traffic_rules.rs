@@ -1,0 +1,135 @@
+//! Firewall rules that let container traffic pass the host's firewall. Updated when interfaces or exposed addresses
+//! change, and when another program has changed the firewall.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use tokio::sync::Mutex;
+use weave_linux::firewall::dns_redirect::DnsRedirect;
+use weave_linux::firewall::iptables::{self, Chains};
+use weave_linux::firewall::{Traffic, blocking_chains, firewalld};
+use weave_linux::gateway::Subnet;
+use weave_linux::link::Link;
+use weave_linux::service::rules::Frontend;
+use weave_linux::{NetError, Netlink};
+
+use crate::{Config, Repairs};
+
+/// Admitted traffic and installed rules. Clones share the same state.
+#[derive(Clone)]
+pub struct TrafficRules {
+    nl: Netlink,
+    docker: Arc<str>,
+    state: Arc<Mutex<State>>,
+}
+
+struct State {
+    traffic: Traffic,
+    chains: Chains,
+    dns: DnsRedirect,
+    /// Whether the failure to install the rules has been logged.
+    failure_logged: bool,
+}
+
+impl TrafficRules {
+    /// Installs the rules, including those for exposed subnets. Errors are only logged.
+    pub(crate) async fn install(nl: &Netlink, config: &Config, subnets: Vec<Subnet>) -> Self {
+        let state = State {
+            traffic: Traffic {
+                subnets,
+                has_aliases: config.is_encrypted && !config.options.no_esp && !config.options.no_fastdp,
+                ..config.traffic.clone()
+            },
+            chains: Chains::default(),
+            dns: DnsRedirect::new(config.dns_redirect),
+            failure_logged: false,
+        };
+        let rules = Self {
+            nl: nl.clone(),
+            docker: config.docker_bridge.as_str().into(),
+            state: Arc::new(Mutex::new(state)),
+        };
+        match nl.links().await {
+            Ok(links) => rules.adapt(&links).await,
+            Err(error) => tracing::warn!("{error}"),
+        }
+        let traffic = rules.state.lock().await.traffic.clone();
+        for obstacle in blocking_chains::find(nl, &traffic).await {
+            tracing::warn!("{obstacle}");
+        }
+        rules
+    }
+
+    /// Admits DNS queries from containers at new bridges.
+    pub(crate) async fn adapt(&self, links: &[Link]) {
+        let mut state = self.state.lock().await;
+        let before = state.traffic.dns_bridges.clone();
+        state.traffic.set_dns_bridges(links, &self.docker);
+        if state.traffic.dns_bridges != before {
+            let result = state.update(&self.nl, false).await;
+            state.log_failure(result.err());
+        }
+    }
+
+    /// Admits forwarded traffic from and to these exposed subnets.
+    ///
+    /// # Errors
+    /// Fails if the firewall refuses the rules.
+    pub(crate) async fn expose(&self, subnets: Vec<Subnet>) -> Result<(), NetError> {
+        let mut state = self.state.lock().await;
+        if state.traffic.subnets != subnets {
+            state.traffic.subnets = subnets;
+            state.update(&self.nl, false).await?;
+        }
+        Ok(())
+    }
+
+    /// Admits the connections of these services.
+    pub async fn admit_services(&self, services: BTreeSet<Frontend>) {
+        let mut state = self.state.lock().await;
+        if state.traffic.services != services {
+            state.traffic.services = services;
+            let result = state.update(&self.nl, false).await;
+            state.log_failure(result.err());
+        }
+    }
+
+    /// Reinstalls missing rules. `legacy_only`: checks only legacy iptables, which reports no changes.
+    pub(crate) async fn repair(&self, legacy_only: bool, repairs: &mut Repairs) {
+        let mut state = self.state.lock().await;
+        match state.update(&self.nl, legacy_only).await {
+            Ok(false) => state.failure_logged = false,
+            Ok(true) => repairs.add("rules", REPAIRED.to_owned(), Ok::<_, NetError>(())),
+            Err(error) => state.log_failure(Some(error)),
+        }
+    }
+
+    /// Returns whether legacy iptables is in use, which has to be checked periodically.
+    pub(crate) async fn needs_polling(&self) -> bool {
+        iptables::has_legacy(self.nl.ns()).await
+    }
+}
+
+/// Log text of a repair.
+const REPAIRED: &str = "the firewall rules that admit container traffic had been changed";
+
+impl State {
+    /// Installs missing rules. Returns whether another program had changed existing ones.
+    async fn update(&mut self, nl: &Netlink, legacy_only: bool) -> Result<bool, NetError> {
+        let chains = self.chains.reconcile(nl.ns(), &self.traffic, legacy_only).await;
+        if legacy_only {
+            return chains;
+        }
+        let dns = self.dns.reconcile(nl.ns(), &self.traffic).await;
+        let zone = firewalld::add_bridge(nl.ns(), &self.traffic.bridge).await;
+        Ok(chains? | dns? | zone?)
+    }
+
+    fn log_failure(&mut self, error: Option<NetError>) {
+        if let Some(error) = error
+            && !std::mem::replace(&mut self.failure_logged, true)
+        {
+            tracing::warn!(%error, "The firewall of this host may drop traffic between containers");
+        }
+    }
+}

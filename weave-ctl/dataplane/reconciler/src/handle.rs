@@ -1,0 +1,212 @@
+//! Handle through which other tasks use the host.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+use weave_api_types::Report;
+use weave_linux::firewall::refused;
+use weave_linux::gateway::Use;
+use weave_linux::link::Link;
+use weave_linux::{Netlink, ipv6, overlap, time_limit};
+use weave_node::policy::PolicyRequest;
+use weave_node::{Detail, NodeReport, RequestError};
+use weave_node_handle::NodeHandle;
+use weave_types::address::IpNetwork;
+
+use crate::exposure::Exposure;
+use crate::firewall::Firewall;
+use crate::multicast::Listeners;
+use crate::policy::Kernel;
+use crate::worker::Command;
+use crate::{Config, RepairLog, TrafficRules};
+
+/// Time for which a report waits for each task of the host. It then leaves out that task's part.
+const REPORT_LIMIT: Duration = Duration::from_secs(10);
+
+/// Handle of the host. Cheap to clone.
+#[derive(Clone)]
+pub struct HostHandle(pub(crate) Arc<Shared>);
+
+/// State shared by all tasks of the host. Each field is constant or guards its own state.
+pub(crate) struct Shared {
+    pub(crate) config: Config,
+    pub(crate) nl: Netlink,
+    pub(crate) node: NodeHandle,
+    pub(crate) repairs: RepairLog,
+    pub(crate) firewall: Firewall,
+    pub(crate) exposure: Exposure,
+    pub(crate) policy: Kernel,
+    /// Multicast groups for the worker to write.
+    pub(crate) listeners: watch::Sender<Listeners>,
+    /// Tells the task for multicast that an interface has changed.
+    pub(crate) links_changed: Notify,
+    pub(crate) commands: mpsc::UnboundedSender<Command>,
+    /// Number of commands that the worker has not taken yet.
+    pub(crate) backlog: AtomicUsize,
+}
+
+impl Shared {
+    /// Queues a command for the worker. Does nothing after it has ended.
+    pub(crate) fn send(&self, command: Command) {
+        self.backlog.fetch_add(1, Ordering::Relaxed);
+        let _ = self.commands.send(command);
+    }
+
+    pub(crate) async fn ask<T>(
+        &self,
+        command: impl FnOnce(oneshot::Sender<T>) -> Command,
+    ) -> Result<T, RequestError> {
+        let (answer, result) = oneshot::channel();
+        self.send(command(answer));
+        result.await.map_err(|_| RequestError::Stopping)
+    }
+}
+
+/// Token of a port that waits for its rules. While it exists, no repair brings the port up.
+pub struct PortHold(#[expect(dead_code, reason = "the worker has a weak reference")] pub(crate) Arc<()>);
+
+impl HostHandle {
+    /// Returns the settings in effect, which lack the IPv6 range if the host cannot use it.
+    #[must_use]
+    pub fn config(&self) -> &Config {
+        &self.0.config
+    }
+
+    /// Returns a netlink socket in the host's network namespace.
+    #[must_use]
+    pub fn netlink(&self) -> &Netlink {
+        &self.0.nl
+    }
+
+    /// Returns the record of automatic repairs.
+    #[must_use]
+    pub fn repairs(&self) -> &RepairLog {
+        &self.0.repairs
+    }
+
+    /// Returns the rules that let container traffic pass the host's firewall.
+    #[must_use]
+    pub fn traffic_rules(&self) -> &TrafficRules {
+        &self.0.firewall.traffic_rules
+    }
+
+    /// Returns a receiver that is notified when another program may have changed the firewall.
+    #[must_use]
+    pub fn firewall_changes(&self) -> watch::Receiver<()> {
+        self.0.firewall.changes()
+    }
+
+    /// Returns network policy as the kernel has it.
+    #[must_use]
+    pub fn policy(&self) -> &Kernel {
+        &self.0.policy
+    }
+
+    /// Waits until the host has handled all changes of interfaces and addresses that were made before the call. The node
+    /// learns of them before any later request.
+    ///
+    /// # Errors
+    /// Fails if the daemon stops.
+    pub async fn settle(&self) -> Result<(), RequestError> {
+        self.0.ask(Command::Settle).await
+    }
+
+    /// Applies source validation to the port of a container, as its alias describes it, and tells the node of the port.
+    ///
+    /// # Errors
+    /// Fails if the daemon stops.
+    pub async fn admit(&self, port: Link) -> Result<PortHold, RequestError> {
+        self.0.ask(|answer| Command::Admit(Box::new(port), answer)).await
+    }
+
+    /// Returns the addresses of the bridge that have this use or a wider one.
+    #[must_use]
+    pub fn addresses(&self, purpose: Use) -> Vec<IpNetwork> {
+        self.0.exposure.addresses(purpose)
+    }
+
+    /// Gives the bridge addresses for a use (`weave expose`).
+    ///
+    /// # Errors
+    /// Fails if an address would cut this host off from a peer, or if the kernel or the disk refuses the change, which is
+    /// then undone.
+    pub async fn expose(
+        &self,
+        cidrs: &[IpNetwork],
+        purpose: Use,
+        masquerade: bool,
+    ) -> Result<(), RequestError> {
+        self.check_peers_stay_reachable(cidrs).await?;
+        if self.0.exposure.expose(cidrs, purpose, masquerade).await? {
+            self.settle().await?;
+            // `status` and `doctor` report the warnings.
+            self.0
+                .node
+                .policy::<Vec<String>>(PolicyRequest::EnforceAgain)
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn check_peers_stay_reachable(&self, cidrs: &[IpNetwork]) -> Result<(), RequestError> {
+        // Each container asks for its gateway again, which must not cost a report.
+        let present = self.addresses(Use::Service);
+        let new = Vec::from_iter(cidrs.iter().copied().filter(|cidr| !present.contains(cidr)));
+        if new.is_empty() {
+            return Ok(());
+        }
+        let peers = self.0.node.report(Detail::All).await?.report.peer_addresses();
+        for address in ipv6::complete(self.config().ipv6, &new) {
+            let found = overlap::cut_off_peer(self.netlink(), &self.config().bridge, address, &peers).await;
+            if let Some(peer) = found.map_err(RequestError::internal)? {
+                return Err(RequestError::BadRequest(format!(
+                    "the address {address} would cut this host off from its peer at {peer}: choose a subnet that \
+                     includes neither that peer nor the router to it"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends one use of addresses of the bridge, or all uses (`weave hide`).
+    ///
+    /// # Errors
+    /// Same as [`Self::expose`].
+    pub async fn hide(&self, cidrs: &[IpNetwork], purpose: Option<Use>) -> Result<(), RequestError> {
+        if self.0.exposure.hide(cidrs, purpose).await? {
+            self.settle().await?;
+        }
+        Ok(())
+    }
+
+    /// Adds the state of the kernel to the node's report.
+    ///
+    /// # Errors
+    /// Fails if the daemon stops.
+    pub async fn complete(&self, report: NodeReport) -> Result<Report, RequestError> {
+        let (config, report) = (self.config(), Arc::new(report));
+        let asked = self.0.ask(|answer| Command::Report(Arc::clone(&report), answer));
+        let mut report = match time_limit::within(REPORT_LIMIT, "the kernel", asked).await {
+            Ok(complete) => complete?,
+            Err(_) => Report {
+                fast_datapath: None,
+                ..report.report.clone()
+            },
+        };
+        if let Some(policy) = &mut report.policy {
+            policy.usage = self.policy().usage().await;
+        }
+        report.router.trusted_subnets = config.trusted_subnets.texts().collect();
+        report.router.peers_behind = config.peers_behind.texts().collect();
+        for (address, device) in refused::senders(self.0.nl.ns()).await {
+            let text =
+                format!("weave's own firewall rules drop what {address} sends to its ports through {device}");
+            report.notices.insert(weave_api_types::Notice::PeerDropped(text));
+        }
+        report.host_addresses = self.0.exposure.status();
+        report.repairs = self.0.repairs.report();
+        Ok(report)
+    }
+}

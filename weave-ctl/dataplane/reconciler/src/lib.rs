@@ -1,0 +1,96 @@
+//! The host's side of weave: devices, BPF programs, IPsec states and firewall rules. Tasks of this crate make the kernel
+//! follow the commands of the node, tell the node what changes on the host, and repair what other programs break.
+//!
+//! | task | waits for | does |
+//! |---|---|---|
+//! | the caller's loop, through [`PathDriver`] | nothing | heartbeats, sleeve's tables |
+//! | worker | netlink, BPF | devices, ports, routes, tunnels, maps |
+//! | firewall | `nft`, `iptables`, `firewall-cmd` | rules |
+//! | multicast | netlink, namespaces | finds the groups of the containers |
+//! | policy | all of these | rules of network policy |
+
+mod devices;
+mod dns;
+mod driver;
+mod drops;
+mod esp;
+mod exposure;
+mod failures;
+mod fast_path;
+mod firewall;
+mod handle;
+mod multicast;
+mod overlays;
+pub mod policy;
+mod ports;
+mod repairs;
+mod report;
+mod routes;
+mod start;
+mod streams;
+mod tunnels;
+mod worker;
+
+use std::net::IpAddr;
+
+pub use driver::PathDriver;
+pub use firewall::traffic_rules::TrafficRules;
+pub use handle::{HostHandle, PortHold};
+pub use repairs::{RepairLog, Repairs};
+pub use start::{Guarded, Prepared, Running};
+use weave_linux::firewall::Traffic;
+use weave_overlay::backend::Choice;
+use weave_overlay::fastdp::esp::KeyLifetime;
+use weave_overlay::fastdp::xdp::XdpPolicy;
+use weave_types::address::Cidr;
+use weave_types::ipv6_range::Ipv6Range;
+use weave_types::name::PeerName;
+use weave_types::paths::Paths;
+use weave_types::trusted::TrustedSubnets;
+
+/// Settings of the host, from the launch options of the same names.
+#[derive(Debug, Clone)]
+pub struct Config {
+    /// Options as the user has set them.
+    pub options: std::sync::Arc<weave_config::Config>,
+    /// Peer name, which is also the MAC address of the bridge.
+    pub name: PeerName,
+    /// Listen address of the mesh; `None` for all addresses.
+    pub host: Option<IpAddr>,
+    /// TCP port of the mesh. The overlays use the same and the next UDP port.
+    pub port: u16,
+    /// Name of the weave bridge.
+    pub bridge: String,
+    /// Name of Docker's bridge.
+    pub docker_bridge: String,
+    pub uses_docker: bool,
+    pub is_kubernetes: bool,
+    /// Overlay MTU in bytes; `None` to derive it from the underlay.
+    pub mtu: Option<u32>,
+    /// Address range of the whole network; `None` without address allocation.
+    pub range: Option<Cidr>,
+    /// Range of the containers' IPv6 addresses; `None` for IPv4 only.
+    pub ipv6: Option<Ipv6Range>,
+    /// Container traffic that the host's firewall must let pass, as far as the options determine it.
+    pub traffic: Traffic,
+    /// Port of WeaveDNS to which queries for port 53 are redirected; `None` if it needs no such rules.
+    pub dns_redirect: Option<u16>,
+    pub datapath: Choice,
+    pub xdp: XdpPolicy,
+    /// Unprivileged user who occupies sleeve's UDP port.
+    pub udp_port_user: Option<u32>,
+    pub is_encrypted: bool,
+    pub key_lifetime: KeyLifetime,
+    pub trusted_subnets: TrustedSubnets,
+    pub peers_behind: TrustedSubnets,
+    pub policy: policy::Options,
+    pub paths: Paths,
+}
+
+impl Config {
+    /// Returns the UDP port on which this host receives VXLAN. Only the device for that port floods frames of unknown
+    /// destination; otherwise they would be sent twice.
+    fn vxlan_port(&self) -> u16 {
+        self.port.wrapping_add(1)
+    }
+}

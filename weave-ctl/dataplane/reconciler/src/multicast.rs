@@ -1,0 +1,141 @@
+//! The task that finds out to which multicast groups this host and its containers listen (docs/traffic.md).
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, sleep_until};
+use weave_linux::bridge::is_port;
+use weave_linux::link::Link;
+use weave_linux::listeners::{self, Reports};
+use weave_linux::{Mac, NetError, namespaces};
+use weave_node::Input;
+use weave_node::multicast::Groups;
+
+use crate::handle::Shared;
+use crate::ports;
+
+/// Number of groups above which a container gets all.
+const MAX_GROUPS: usize = 256;
+/// Interval at which all containers are read, for changes that cause no message.
+const REREAD: Duration = Duration::from_secs(60);
+/// Delay after which a new container is read again, when its runtime has finished; also the delay after an error.
+const SOON: Duration = Duration::from_secs(5);
+/// Shortest and longest pause after a reading. Between them it is four times as long as the reading, which limits the
+/// work that a container can cause.
+const PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
+
+/// Groups that the BPF programs let pass. Ports and neighbours that are not listed get all.
+#[derive(Clone, Default)]
+pub(crate) struct Listeners {
+    /// By interface index.
+    pub(crate) ports: BTreeMap<u32, Groups>,
+    /// By short ID.
+    pub(crate) neighbours: BTreeMap<u32, Groups>,
+}
+
+/// Port of a container as it was read.
+struct Port {
+    link: Link,
+    /// Source address of its messages; `None` if it may use any.
+    mac: Option<Mac>,
+    /// Whether `groups` need not be read again.
+    is_current: bool,
+    /// `None` for all groups.
+    groups: Option<Groups>,
+}
+
+/// Runs for ever.
+pub(crate) async fn follow(host: Arc<Shared>) {
+    loop {
+        let Err(error) = follow_bridge(&host).await;
+        tracing::debug!(%error, "this host gets all multicast for now");
+        host.listeners.send_modify(|listeners| listeners.ports.clear());
+        host.node.tell(Input::Groups(None)).await;
+        sleep(SOON).await;
+    }
+}
+
+/// Runs until the bridge is gone.
+async fn follow_bridge(host: &Shared) -> Result<Infallible, NetError> {
+    let bridge = host.nl.link(&host.config.bridge).await?;
+    let reports = Reports::open(host.nl.ns(), bridge.index).await?;
+    let (mut ports, mut due) = (BTreeMap::new(), Instant::now() + REREAD);
+    loop {
+        let began = Instant::now();
+        let found = host.nl.link_by_index(bridge.index).await?;
+        found.ok_or_else(|| NetError::NoBridge(bridge.name.clone()))?;
+        if read(host, bridge.index, &mut ports).await? {
+            due = due.min(began + SOON);
+        }
+        sleep((4 * began.elapsed()).clamp(PAUSE.0, PAUSE.1)).await;
+        // Messages of other hosts' containers pass the bridge too.
+        loop {
+            let senders = tokio::select! {
+                senders = reports.senders() => senders,
+                () = host.links_changed.notified() => break,
+                () = sleep_until(due) => None,
+            };
+            let Some(senders) = senders else {
+                due = Instant::now() + REREAD;
+                ports.values_mut().for_each(|port| port.is_current = false);
+                break;
+            };
+            let has_sent = |mac: Option<Mac>| mac.is_some_and(|mac| senders.contains(&mac));
+            for port in ports.values_mut() {
+                port.is_current &= !has_sent(port.mac);
+            }
+            if has_sent(bridge.mac) || ports.values().any(|port| !port.is_current) {
+                break;
+            }
+            sleep(PAUSE.0).await;
+        }
+    }
+}
+
+/// Reads the ports that are not current, and tells the node and the worker. Returns whether a port is new or has changed.
+async fn read(host: &Shared, bridge: u32, ports: &mut BTreeMap<u32, Port>) -> Result<bool, NetError> {
+    let mut links = host.nl.ports(bridge).await?;
+    // The ports of the overlays are isolated.
+    links.retain(|link| link.running && !link.port.is_some_and(|port| port.isolated));
+    let (mut earlier, mut has_changed) = (std::mem::take(ports), false);
+    let containers = tokio::sync::OnceCell::new();
+    for link in links {
+        let known = earlier.remove(&link.index).filter(|port| port.link == link);
+        has_changed |= known.is_none();
+        if let Some(port) = known.filter(|port| port.is_current) {
+            ports.insert(link.index, port);
+            continue;
+        }
+        // A port that weave has not made, or that may send in the name of others, may also listen for them.
+        let mac = ports::checked_mac(&host.config, &link).filter(|_| is_port(&link.name));
+        let mut groups = None;
+        if let (Some(_), Some(_), Some(index)) = (mac, link.peer_nsid, link.peer) {
+            let containers = containers.get_or_init(|| namespaces::by_nsid(&host.nl)).await;
+            if let Some(container) = containers.open(link.peer_nsid).await {
+                groups = listeners::joined_by_container(&container.ns, index).await;
+            }
+        }
+        groups.take_if(|groups| groups.len() > MAX_GROUPS);
+        let port = Port {
+            link,
+            mac,
+            groups,
+            is_current: true,
+        };
+        ports.insert(port.link.index, port);
+    }
+    let listed = ports
+        .iter()
+        .filter_map(|(index, port)| Some((*index, port.groups.clone()?)));
+    let listed: BTreeMap<u32, Groups> = listed.collect();
+    let mut all = listeners::joined(host.nl.ns(), bridge)
+        .await
+        .filter(|_| listed.len() == ports.len());
+    all.iter_mut()
+        .for_each(|all| all.extend(listed.values().flatten()));
+    host.listeners.send_modify(|listeners| listeners.ports = listed);
+    host.node.tell(Input::Groups(all)).await;
+    Ok(has_changed)
+}

@@ -1,0 +1,448 @@
+//! Overlays of this host: the fast path (VXLAN in the kernel), sleeve (userspace), or both. An overlay is available
+//! if it can be started.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+
+use anyhow::bail;
+use weave_common::NextHop;
+use weave_linux::bridge::{self, PortFlags, TAP};
+use weave_linux::link::Link;
+use weave_linux::openvswitch::devices;
+use weave_linux::{Mac, NetError, Netlink, migration};
+use weave_node::Input;
+use weave_node_handle::NodeHandle;
+use weave_overlay::backend::Backend;
+use weave_overlay::fastdp::attach::{self, Hook, Mode, PRIORITY};
+use weave_overlay::fastdp::datapath::{Datapath, Underlay, vxlan_name};
+use weave_overlay::ovs::OpenVswitch;
+use weave_overlay::sleeve::FrameSource;
+use weave_overlay::sleeve::engine::{self, Engine};
+use weave_paths::PathInput;
+use weave_paths::forwarding::Tables;
+use weave_types::Now;
+use weave_types::name::ShortId;
+
+use crate::devices::bridge_config;
+use crate::fast_path::{FastPath, Start, port_fault, receive_vxlan};
+use crate::handle::Shared;
+use crate::{Config, Repairs};
+
+/// Maximum number of sleeve threads. More gain nothing, as each flow stays on one thread.
+const MAX_WORKERS: usize = 8;
+
+/// Threads between the TAP device and UDP, which the daemon's loop shares with the worker.
+#[derive(Clone)]
+pub(crate) struct Sleeve(Arc<RwLock<Engine>>);
+
+impl Sleeve {
+    pub(crate) fn engine(&self) -> RwLockReadGuard<'_, Engine> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn engine_mut(&self) -> RwLockWriteGuard<'_, Engine> {
+        self.0.write().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Each overlay, or the reason why this host does not have it.
+pub(crate) struct Overlays {
+    /// BPF programs or Open vSwitch.
+    pub(crate) fastdp: FastPath,
+    pub(crate) sleeve: Result<Sleeve, String>,
+    short_id: ShortId,
+    /// Latest forwarding tables of the fast path.
+    tables: Option<Tables>,
+    /// Short IDs of the neighbours with traffic in the current period, and in the one before.
+    used: [BTreeSet<u16>; 2],
+}
+
+/// Finds an interface by index.
+fn find(links: &[Link], index: u32) -> Option<&Link> {
+    links.iter().find(|link| link.index == index)
+}
+
+impl Overlays {
+    /// Creates the bridge, removes the interfaces and rules of Weave Net 2, and starts both overlays.
+    ///
+    /// # Errors
+    /// Fails if no overlay is available, or if the back end that `--datapath` names does not work.
+    pub(crate) async fn start(
+        config: &Config,
+        nl: &Netlink,
+        node: &NodeHandle,
+        short_id: ShortId,
+        mtu: u32,
+    ) -> anyhow::Result<Self> {
+        let bridge = bridge::ensure(nl, &bridge_config(config, mtu)).await?;
+        match migration::from_weave_net(nl, &bridge).await {
+            Ok(removed) if removed.is_empty() => {}
+            Ok(removed) => tracing::info!(
+                "Removed interfaces and rules of Weave Net 2: {}",
+                removed.join(", ")
+            ),
+            Err(error) => tracing::warn!("{error}"),
+        }
+        let start = Start {
+            config,
+            nl,
+            bridge: &bridge,
+            node,
+            short_id,
+        };
+        let mut fastdp = start.run().await?;
+        let sleeve = start_sleeve(config, nl, &bridge, &mut fastdp, node.clone())
+            .await
+            .map_err(|error| one_line(&error));
+        match (&fastdp, &sleeve) {
+            (Err(fastdp), Err(sleeve)) => bail!(
+                "no overlay works on this host. Fast path: {fastdp}. Sleeve: {sleeve}. Launch as root, or in a \
+                 container with --privileged --net=host"
+            ),
+            (Ok(_), Err(why)) => {
+                tracing::warn!("No sleeve on this host ({why}): only the fast path carries frames")
+            }
+            _ => {}
+        }
+        let kind = fastdp.as_ref().map_or("bridge", |_| "bridged_fastdp");
+        tracing::info!("Bridge type is {kind}");
+        Ok(Self {
+            fastdp,
+            sleeve,
+            short_id,
+            tables: None,
+            used: Default::default(),
+        })
+    }
+
+    /// Ends the exchange of frames with other hosts.
+    pub(crate) fn stop(self) -> anyhow::Result<()> {
+        self.fastdp.map_or(Ok(()), |mut backend| backend.stop())
+    }
+
+    /// Returns the back end of the fast path, if there is one.
+    pub(crate) fn backend(&self) -> Option<&dyn Backend> {
+        Some(self.fastdp.as_ref().ok()?.as_ref())
+    }
+
+    /// Returns the threads of sleeve, if this host has them.
+    pub(crate) fn engine(&self) -> Option<RwLockReadGuard<'_, Engine>> {
+        Some(self.sleeve.as_ref().ok()?.engine())
+    }
+
+    /// Returns the BPF programs, if this host has them.
+    pub(crate) fn programs(&self) -> Option<&Datapath> {
+        self.fastdp.as_ref().ok()?.programs().ok()
+    }
+
+    /// Returns the BPF programs, if this host has them.
+    pub(crate) fn programs_mut(&mut self) -> Option<&mut Datapath> {
+        self.fastdp.as_mut().ok()?.programs_mut()
+    }
+
+    /// Returns whether BPF programs forward the frames of containers.
+    pub(crate) fn is_bpf(&self) -> bool {
+        self.fastdp.is_ok() && self.open_vswitch().is_none()
+    }
+
+    /// Returns the fast path if it is Open vSwitch.
+    pub(crate) fn open_vswitch(&self) -> Option<&OpenVswitch> {
+        self.fastdp.as_ref().ok()?.open_vswitch()
+    }
+
+    /// Returns whether the interface with this index is a VXLAN device or the TAP.
+    pub(crate) fn has_device(&self, index: u32) -> bool {
+        let has_vxlan = |backend: &dyn Backend| backend.vxlans().values().any(|vxlan| *vxlan == index);
+        self.backend().is_some_and(has_vxlan) || self.engine().is_some_and(|engine| engine.ifindex() == index)
+    }
+
+    pub(crate) fn set_short_id(&mut self, id: ShortId) -> anyhow::Result<()> {
+        self.short_id = id;
+        self.fastdp
+            .as_mut()
+            .map_or(Ok(()), |backend| backend.set_short_id(id.get()))
+    }
+
+    /// Makes the fast path forward by these tables.
+    pub(crate) fn set_tables(&mut self, tables: Tables) -> anyhow::Result<()> {
+        // Most changes of the topology leave this host's tables as they are.
+        if self.tables.as_ref() == Some(&tables) {
+            return Ok(());
+        }
+        let tables = self.tables.insert(tables);
+        self.fastdp
+            .as_mut()
+            .map_or(Ok(()), |backend| backend.apply(tables))?;
+        tables.renumbered.clear();
+        Ok(())
+    }
+
+    /// Writes the short ID and the tables again, after a failure.
+    pub(crate) fn write_again(&mut self) -> anyhow::Result<()> {
+        self.set_short_id(self.short_id)?;
+        self.tables
+            .take()
+            .map_or(Ok(()), |tables| self.set_tables(tables))
+    }
+
+    /// Sets the MAC addresses of this host's containers, which no other peer may claim.
+    pub(crate) fn set_container_macs(&mut self, macs: BTreeSet<Mac>) {
+        self.fastdp
+            .iter_mut()
+            .for_each(|backend| backend.set_container_macs(&macs));
+        if let Ok(sleeve) = &self.sleeve {
+            sleeve.engine().set_container_macs(macs);
+        }
+    }
+
+    /// Returns the short IDs of the neighbours to which the fast path has sent frames, if the node has to hear of them.
+    /// The BPF programs report the start of traffic themselves, so they are asked only when a period ends.
+    pub(crate) fn poll_traffic(&mut self, ends_period: bool) -> anyhow::Result<Option<BTreeSet<u16>>> {
+        let is_asked = ends_period || !self.is_bpf();
+        let (Ok(backend), Some(tables), true) = (&mut self.fastdp, &self.tables, is_asked) else {
+            return Ok(None);
+        };
+        let ([current, previous], mut has_started) = (&mut self.used, false);
+        let neighbours = tables.peers.iter().filter(|(id, hop)| hop.via == **id);
+        for id in neighbours.filter_map(|(id, _)| u16::try_from(*id).ok()) {
+            has_started |= backend.take_sent_flag(id)? && current.insert(id) && !previous.contains(&id);
+        }
+        if ends_period {
+            *previous = std::mem::take(current);
+        }
+        Ok((ends_period || has_started).then(|| &*current | &*previous))
+    }
+
+    /// Restores entries of the BPF maps that another program has changed, and replaces one port's clsact filter by a link.
+    pub(crate) fn check_maps(&mut self, now: Now) {
+        let Some(datapath) = self.programs_mut() else {
+            return;
+        };
+        if let Err(error) = datapath.confirm_listeners().and(datapath.repair(now)) {
+            tracing::debug!(%error, "cannot check the BPF maps, trying again");
+        }
+        if let Err(error) = datapath.link_next_port() {
+            // The container may have ended. Otherwise the next reconciliation attaches the program.
+            tracing::debug!("{error}");
+        }
+    }
+
+    /// Creates the VXLAN device that receives on a UDP port, if missing (wire.md 8.2).
+    pub(crate) async fn ensure_vxlan(&mut self, host: &Shared, port: u16) -> anyhow::Result<()> {
+        if let Ok(backend) = &mut self.fastdp
+            && !backend.vxlans().contains_key(&port)
+        {
+            let bridge = host.nl.link(&host.config.bridge).await?;
+            receive_vxlan(backend.as_mut(), &host.nl, &bridge, &host.config, port).await?;
+        }
+        Ok(())
+    }
+
+    /// Lets ESP arrive at sleeve's port, and gives the aliases of neighbours the route that the kernel needs before it looks at
+    /// IPsec policies. It leads to the TAP, so it ends with the daemon, and no packet without a policy leaves by it.
+    pub(crate) async fn prepare_esp_in_udp(&self, host: &Shared) -> anyhow::Result<()> {
+        let Ok(sleeve) = &self.sleeve else { return Ok(()) };
+        let tap = sleeve.engine_mut().receive_esp()?;
+        Ok(weave_linux::routes::add_for_ipsec(&host.nl, weave_types::ALIASES, tap).await?)
+    }
+
+    /// Restores the VXLAN devices. Returns whether any was broken, and may have another index now.
+    pub(crate) async fn repair_vxlans(
+        &mut self,
+        host: &Shared,
+        bridge: &Link,
+        links: &[Link],
+        repairs: &mut Repairs,
+    ) -> bool {
+        let (Ok(backend), mut was_broken) = (&mut self.fastdp, false) else {
+            return false;
+        };
+        for (port, index) in backend.vxlans().clone() {
+            let found = find(links, index);
+            let flags = PortFlags {
+                isolated: true,
+                flood: port == host.config.vxlan_port(),
+            };
+            let Some(fault) = port_fault(Some(backend.as_ref()), found, (bridge, flags), links) else {
+                continue;
+            };
+            let result = async {
+                match found {
+                    Some(link) if backend.open_vswitch().is_some() => {
+                        devices::prepare_port(&host.nl, link).await?
+                    }
+                    Some(link) if link.master != Some(bridge.index) => {
+                        bridge::remove_port(&host.nl, link).await?
+                    }
+                    _ => {}
+                }
+                receive_vxlan(backend.as_mut(), &host.nl, bridge, &host.config, port).await
+            };
+            repairs.add("overlay", format!("{} {fault}", vxlan_name(port)), result.await);
+            was_broken = true;
+        }
+        was_broken
+    }
+
+    /// Keeps GSO packets out of the VXLAN devices while ESP carries frames for a peer whose short ID makes some kernels
+    /// drop them; see [`ShortId::PREFERRED`]. Such peers run Weave Net.
+    pub(crate) async fn limit_gso(&self, nl: &Netlink, links: &[Link]) -> Result<(), NetError> {
+        let (Some(backend), Some(tables)) = (self.backend(), &self.tables) else {
+            return Ok(());
+        };
+        let mut low = tables.peers.range(..u32::from(ShortId::PREFERRED.start));
+        let refuses = low.any(|(_, hop)| hop.flags & NextHop::ENCRYPTED != 0);
+        let vxlans = backend.vxlans().values().filter_map(|index| find(links, *index));
+        for link in vxlans.filter(|link| link.refuses_gso != refuses) {
+            nl.refuse_gso(link, refuses).await?;
+        }
+        Ok(())
+    }
+
+    /// Restores the TAP device of sleeve.
+    pub(crate) async fn repair_tap(
+        &mut self,
+        host: &Shared,
+        bridge: &Link,
+        links: &[Link],
+        repairs: &mut Repairs,
+    ) {
+        let Ok(sleeve) = &self.sleeve else { return };
+        let found = find(links, sleeve.engine().ifindex());
+        let fault = port_fault(self.backend(), found, (bridge, tap_flags(&self.fastdp)), links);
+        let error = sleeve.engine().error();
+        let (fault, renew) = match (fault, error) {
+            (Some(fault), _) if found.is_none() => (fault.to_owned(), true),
+            (_, Some(error)) => (format!("did not work ({error})"), true),
+            (Some(fault), None) => (fault.to_owned(), false),
+            (None, None) => return,
+        };
+        let result = async {
+            if renew {
+                sleeve.engine_mut().restart()?;
+            }
+            let ifindex = sleeve.engine().ifindex();
+            add_tap_port(&host.config, ifindex, &mut self.fastdp, &host.nl, bridge).await
+        };
+        repairs.add("overlay", format!("{TAP} {fault}"), result.await);
+    }
+
+    /// Pins the maps again, and attaches the programs that another program has detached.
+    pub(crate) async fn repair_programs(&mut self, nl: &Netlink, links: &[Link], repairs: &mut Repairs) {
+        let Some(datapath) = self.programs_mut() else {
+            return;
+        };
+        let pinned = datapath.restore_pins();
+        if !matches!(pinned, Ok(0)) {
+            repairs.add("program", "the BPF maps were not pinned", pinned.map(drop));
+        }
+        let mode = datapath.mode();
+        for (hook, name, index) in datapath.hooks() {
+            let is_attached = match mode {
+                Mode::Clsact if hook != Hook::Netkit => {
+                    nl.has_filter(index, hook.is_egress(), PRIORITY).await.ok()
+                }
+                _ => attach::is_attached(hook, &name),
+            };
+            if is_attached == Some(false) {
+                let what = format!("{} was not attached to {name}", hook.program());
+                repairs.add("program", what, datapath.attach(hook, &name, index));
+            }
+        }
+        let lost = |(index, underlay): (&u32, &Underlay)| {
+            let link = find(links, *index)?;
+            (underlay.xdp.mode != "off" && !link.xdp).then(|| (*index, underlay.name.clone()))
+        };
+        let lost: Vec<(u32, String)> = datapath.underlays().iter().filter_map(lost).collect();
+        for (index, name) in lost {
+            let what = format!("the XDP program was not attached to {name}");
+            repairs.add("program", what, datapath.reattach_xdp(index));
+        }
+    }
+}
+
+/// Formats an error with its causes on one line. Further lines, such as the verifier's log, go to the debug log.
+pub(super) fn one_line(error: &anyhow::Error) -> String {
+    let mut causes = error.chain().map(ToString::to_string).peekable();
+    let mut distinct = Vec::new();
+    while let Some(cause) = causes.next() {
+        // Some errors include the text of their cause.
+        if !causes.peek().is_some_and(|next| cause.ends_with(next)) {
+            distinct.push(cause);
+        }
+    }
+    let text = distinct.join(": ");
+    let mut lines = text.lines();
+    let first = lines.next().unwrap_or_default().to_owned();
+    if lines.next().is_some() {
+        tracing::debug!("{text}");
+    }
+    first
+}
+
+async fn start_sleeve(
+    config: &Config,
+    nl: &Netlink,
+    bridge: &Link,
+    fastdp: &mut FastPath,
+    node: NodeHandle,
+) -> anyhow::Result<Sleeve> {
+    let source = match fastdp {
+        Ok(backend) if backend.open_vswitch().is_some() => FrameSource::Ovs,
+        Ok(_) => FrameSource::Bpf,
+        Err(_) => FrameSource::Bridge,
+    };
+    let workers = std::thread::available_parallelism()
+        .map_or(1, usize::from)
+        .min(MAX_WORKERS);
+    // Sleeve also works over TCP, so a user who occupies its port costs only speed. The report names the conflict.
+    let (host, port) = match config.udp_port_user {
+        Some(_) => (Some(std::net::Ipv4Addr::LOCALHOST.into()), 0),
+        None => (config.host, config.port),
+    };
+    let engine = Engine::start(
+        engine::Config {
+            own_name: config.name,
+            port,
+            host,
+            tap: TAP.to_owned(),
+            source,
+            workers,
+            copy_dscp: config.options.copy_dscp,
+        },
+        Arc::new(move |conn, arrived| node.offer(Input::Path(PathInput::Sleeve(conn, arrived)))),
+    )?;
+    add_tap_port(config, engine.ifindex(), fastdp, nl, bridge).await?;
+    Ok(Sleeve(Arc::new(RwLock::new(engine))))
+}
+
+/// Adds the TAP device of sleeve to the bridge, or to the datapath of Open vSwitch.
+async fn add_tap_port(
+    config: &Config,
+    ifindex: u32,
+    fastdp: &mut FastPath,
+    nl: &Netlink,
+    bridge: &Link,
+) -> anyhow::Result<()> {
+    let tap = nl.link(TAP).await?;
+    match fastdp {
+        Ok(backend) if backend.open_vswitch().is_some() => {
+            devices::prepare_port(nl, &tap).await?;
+            return backend.set_sleeve(TAP, ifindex);
+        }
+        // Configured before frames can arrive, so that each frame has its prefix.
+        Ok(backend) => backend.set_sleeve(TAP, ifindex)?,
+        Err(_) => weave_overlay::policy::guard_exit(&config.paths.bpf_dir, TAP)?,
+    }
+    bridge::add_overlay_port(nl, &tap, bridge, tap_flags(fastdp)).await?;
+    Ok(())
+}
+
+/// Returns the bridge port flags of the TAP device.
+fn tap_flags(fastdp: &FastPath) -> PortFlags {
+    PortFlags {
+        isolated: true,
+        // With BPF, the program of the VXLAN device also serves sleeve.
+        flood: fastdp.is_err(),
+    }
+}

@@ -1,0 +1,370 @@
+//! Network policy in the kernel: a task writes the rules, ends connections that they forbid, and repairs what other
+//! programs change.
+
+mod connections;
+mod denials;
+pub(crate) mod directory;
+mod routed;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::{Mutex, mpsc, watch};
+use tokio::task::block_in_place;
+use weave_common::policy::{AddressIdentity, PortRules, Settings, Verdict};
+use weave_linux::{NetError, Netlink, bridge, expose};
+use weave_node::policy::{Enforcement, PolicyInput, PolicyOutput, Snapshot};
+use weave_node::{Input, RequestError};
+use weave_overlay::fastdp::attach::Hook;
+use weave_overlay::policy::{Enforcer, Exit, FilteredPort, pins};
+use weave_policy::compile::{Compiler, Tables};
+use weave_policy::explain::{self, Forwarded, Probe};
+use weave_policy::request::Reply;
+use weave_policy::workload::Port;
+use weave_policy::world::World;
+
+use crate::Config;
+use crate::handle::Shared;
+use crate::overlays::one_line;
+use denials::RecentDenials;
+use routed::RoutedRules;
+
+/// Interval at which denied packets are read while the kernel has rules.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum interval at which maps and filters are checked.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Pause after a check, as a multiple of its duration. Large maps are checked less often.
+const CHECK_PAUSE_FACTOR: u32 = 300;
+/// Maximum interval at which maps and filters are checked.
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Options of network policy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Options {
+    /// Directory whose documents this host publishes.
+    pub dir: PathBuf,
+    /// Multicast needs no rule (control.md 6.7).
+    pub allow_multicast: bool,
+    /// Policies and the labels of pods come from the API server of Kubernetes.
+    pub kubernetes: bool,
+}
+
+/// Policy in force; `None` until the daemon knows it.
+pub type Enforced = watch::Sender<Option<Arc<World>>>;
+
+/// Network policy as the kernel has it.
+pub struct Kernel {
+    state: Mutex<State>,
+    enforced: Enforced,
+    /// Queue of the task. The node has at most one snapshot in it.
+    commands: (
+        mpsc::UnboundedSender<PolicyOutput>,
+        Mutex<mpsc::UnboundedReceiver<PolicyOutput>>,
+    ),
+    /// Counters as of the latest report.
+    usage: watch::Sender<weave_api_types::policy::PolicyUsage>,
+}
+
+#[derive(Default)]
+struct State {
+    bpf_dir: PathBuf,
+    bridge: String,
+    allow_multicast: bool,
+    /// Whether the BPF programs judge packets after their translation, as in Kubernetes. Otherwise nftables does that.
+    after_nat: bool,
+    routed: RoutedRules,
+    /// Loaded with the first policy.
+    enforcer: Option<Enforcer>,
+    compiler: Compiler,
+    /// Input and output of the latest compilation that reached the kernel.
+    world: Arc<World>,
+    ports: BTreeMap<u32, FilteredPort>,
+    tables: Tables,
+    /// Flags in the kernel; `None` if the maps have to be written in any case.
+    flags: Option<u32>,
+    recent: RecentDenials,
+    next_check: Option<Instant>,
+}
+
+/// Enforces the snapshots of the node, and keeps their rules in the kernel. Runs until aborted.
+pub(crate) async fn run(host: Arc<Shared>) {
+    let (kernel, mut firewall) = (&host.policy, host.firewall.changes());
+    let (mut commands, mut is_enabled) = (kernel.commands.1.lock().await, false);
+    let mut samples = tokio::time::interval(SAMPLE_INTERVAL);
+    samples.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        let fault = tokio::select! {
+            Some(command) = commands.recv() => {
+                match command {
+                    PolicyOutput::Adopt(world) => kernel.state.lock().await.world = Arc::from(world),
+                    PolicyOutput::Unused => drop(kernel.enforced.send_replace(Some(Arc::default()))),
+                    // The worker applies these; the filters get them with the next snapshot.
+                    PolicyOutput::Sources(_) => {}
+                    PolicyOutput::Enforce(snapshot) => {
+                        let result = kernel.enforce(&host, snapshot).await;
+                        is_enabled = result.is_enabled;
+                        host.node.tell(Input::Policy(PolicyInput::Enforced(result))).await;
+                    }
+                }
+                None
+            }
+            Ok(()) = firewall.changed() => {
+                let was_changed = kernel.state.lock().await.routed.was_changed(host.nl.ns()).await;
+                was_changed.then_some("the firewall rules of network policy had been changed")
+            }
+            _ = samples.tick(), if is_enabled => {
+                let was_changed = kernel.state.lock().await.maintain(&host.nl).await;
+                was_changed.then_some("the maps or filters of network policy had been changed")
+            }
+        };
+        if let Some(fault) = fault {
+            host.repairs.add("policy", fault, Ok::<_, NetError>(()));
+            host.node.tell(Input::Policy(PolicyInput::KernelChanged)).await;
+        }
+    }
+}
+
+impl Kernel {
+    pub(crate) fn new(config: &Config) -> Self {
+        let state = State {
+            bpf_dir: config.paths.bpf_dir.clone(),
+            bridge: config.bridge.clone(),
+            allow_multicast: config.policy.allow_multicast,
+            after_nat: config.policy.kubernetes,
+            ..State::default()
+        };
+        let (sender, receiver) = mpsc::unbounded_channel();
+        Self {
+            state: Mutex::new(state),
+            enforced: Enforced::default(),
+            commands: (sender, Mutex::new(receiver)),
+            usage: watch::Sender::default(),
+        }
+    }
+
+    /// Returns whether an earlier daemon has left rules in the kernel.
+    pub async fn is_enabled(&self) -> bool {
+        pins::is_enabled(&self.state.lock().await.bpf_dir)
+    }
+
+    /// Returns the policy in force, for traffic that the daemon relays itself.
+    pub fn enforced(&self) -> &Enforced {
+        &self.enforced
+    }
+
+    pub(crate) fn send(&self, command: PolicyOutput) {
+        let _ = self.commands.0.send(command);
+    }
+
+    async fn enforce(&self, host: &Shared, snapshot: Snapshot) -> Enforcement {
+        let world = snapshot.world;
+        self.enforced.send_replace(Some(Arc::clone(&world)));
+        let filtered = |port| crate::ports::filtered(&host.config, port, &snapshot.sources);
+        let ports = BTreeMap::from_iter(snapshot.ports.iter().map(|port| (port.ifindex, filtered(port))));
+        let mut state = self.state.lock().await;
+        match state.enforce(&host.nl, &world, &ports).await {
+            Ok(failed_ports) => Enforcement {
+                is_enabled: world.policies().next().is_some(),
+                failure: None,
+                failed_ports,
+                too_large: state.tables.too_large.iter().copied().collect(),
+            },
+            Err(error) => Enforcement {
+                is_enabled: pins::is_enabled(&state.bpf_dir),
+                failure: Some(one_line(&error)),
+                ..Enforcement::default()
+            },
+        }
+    }
+
+    /// Answers `weave policy check`.
+    ///
+    /// # Errors
+    /// Fails if the question names no container, or if the kernel cannot be asked.
+    pub async fn check(
+        &self,
+        world: &World,
+        question: (&str, &str, Port),
+        forwarded: &[Forwarded],
+    ) -> Result<Reply, RequestError> {
+        let mut state = self.state.lock().await;
+        let ask = |probe: &Probe| match &mut state.enforcer {
+            Some(enforcer) => enforcer
+                .test(probe.direction, &probe.into())
+                .map_err(|error| one_line(&error)),
+            None => Ok(Verdict::OPEN),
+        };
+        block_in_place(|| explain::check(world, question, forwarded, ask)).map_err(RequestError::bad)
+    }
+}
+
+/// Returns the interfaces besides containers' ports by which a translated packet can leave.
+async fn exits(nl: &Netlink, bridge: &str) -> Result<Vec<Exit>, NetError> {
+    let bridge = nl.link(bridge).await?;
+    // IPVS translates in the host's stack, from where a packet may take any interface.
+    let has_ipvs = std::path::Path::new("/proc/self/net/ip_vs").exists();
+    let others = nl.links().await?.into_iter().filter(|link| match link.master {
+        _ if bridge::is_port(&link.name) => false,
+        Some(master) => master == bridge.index,
+        None => has_ipvs && link.index != bridge.index && link.name != "lo",
+    });
+    let others = others.map(|link| (Hook::Exit, link.index, link.name));
+    Ok(others
+        .chain([(Hook::ToHost, bridge.index, bridge.name.clone())])
+        .collect())
+}
+
+impl State {
+    /// Logs denials. Returns whether another program has changed maps or filters, which the next snapshot restores.
+    async fn maintain(&mut self, nl: &Netlink) -> bool {
+        let start = Instant::now();
+        self.read_samples();
+        let Some(enforcer) = self.enforcer.as_mut().filter(|_| self.next_check < Some(start)) else {
+            return false;
+        };
+        let mut was_changed = block_in_place(|| enforcer.was_changed()).unwrap_or(true);
+        for (ifindex, hook) in enforcer.filters() {
+            let has_filter = nl.has_filter(ifindex, hook.is_egress(), hook.priority()).await;
+            if matches!(has_filter, Ok(false)) && matches!(nl.link_by_index(ifindex).await, Ok(Some(_))) {
+                enforcer.forget_filter((ifindex, hook));
+                was_changed = true;
+            }
+        }
+        if self.after_nat
+            && let Ok(exits) = exits(nl, &self.bridge).await
+        {
+            was_changed |= block_in_place(|| enforcer.set_exits(&exits)).is_err();
+        }
+        let pause = (start.elapsed() * CHECK_PAUSE_FACTOR).clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL);
+        self.next_check = Some(Instant::now() + pause);
+        self.flags = self.flags.filter(|_| !was_changed);
+        was_changed
+    }
+
+    /// Puts a snapshot in force, also for existing connections. Returns the ports that did not get their filters.
+    async fn enforce(
+        &mut self,
+        nl: &Netlink,
+        world: &Arc<World>,
+        ports: &BTreeMap<u32, FilteredPort>,
+    ) -> anyhow::Result<BTreeMap<u32, String>> {
+        // Pending samples of denied packets are read first, because they refer to rules and containers that this update
+        // may remove.
+        self.read_samples();
+        if self.after_nat && self.ports == *ports && block_in_place(|| self.follow_addresses(world))? {
+            return Ok(BTreeMap::new());
+        }
+        // Only a complete success lets the next change take the short way above.
+        self.ports.clear();
+        let (bridge, flags) = (nl.link(&self.bridge).await?, self.flags.take());
+        let routes = !self.after_nat && !expose::addresses(nl, &bridge).await?.is_empty();
+        let exits = match self.after_nat {
+            true => exits(nl, &self.bridge).await?,
+            false => Vec::new(),
+        };
+        // These rules come first, as they vouch for packets by the address of a container. Their failure does not keep
+        // the others from being updated.
+        let wanted = routes.then_some((world, bridge.name.as_str()));
+        let routed = self.routed.apply(nl.ns(), wanted).await;
+
+        let mut enforcer = match self.enforcer.take() {
+            Some(enforcer) => enforcer,
+            None => block_in_place(|| Enforcer::load(&self.bpf_dir, self.after_nat))?,
+        };
+        let written = async {
+            enforcer.flows.set_host_mac(bridge.mac.unwrap_or_default())?;
+            let tables = block_in_place(|| self.compiler.compile(world));
+            let untracked = connections::containers(nl, world, enforcer.untracked(&tables)).await;
+            let host = self.after_nat.then_some(nl.ns());
+            connections::track_accepted(&untracked, host, &mut enforcer).await;
+            let is_new = self.tables != tables;
+            let failed =
+                block_in_place(|| self.write(&mut enforcer, world, (tables, flags), (ports, &exits)))?;
+            // Further connections may have been accepted meanwhile.
+            connections::track_accepted(&untracked, host, &mut enforcer).await;
+            let earlier = std::mem::replace(&mut self.world, Arc::clone(world));
+            if (is_new || routes) && world.may_forbid_more_than(&earlier) {
+                let containers = connections::containers(nl, world, self.restricted().collect()).await;
+                let host = (routes || self.after_nat).then_some(nl.ns());
+                connections::end_forbidden(&containers, host, &mut enforcer, [&earlier, world]).await;
+            }
+            if failed.is_empty() {
+                self.ports.clone_from(ports);
+            }
+            anyhow::Ok(failed)
+        };
+        let written = written.await;
+        self.enforcer = Some(enforcer);
+        routed?;
+        written
+    }
+
+    /// Puts a snapshot in force in which only pods of other nodes have come or gone, by changing their addresses alone.
+    /// Returns false if that is not enough.
+    fn follow_addresses(&mut self, world: &Arc<World>) -> anyhow::Result<bool> {
+        let Some(enforcer) = self.enforcer.as_mut().filter(|_| self.flags.is_some()) else {
+            return Ok(false);
+        };
+        let Some(changes) = self.compiler.changes(&self.tables, &self.world, world) else {
+            return Ok(false);
+        };
+        // A pod with other labels may have connections to end.
+        let is_relabelled = |(block, new): &(_, Option<AddressIdentity>)| {
+            let both = self.tables.addresses.get(block).zip(*new);
+            both.is_some_and(|(old, new)| old.owner == new.owner && old.identity != new.identity)
+        };
+        if changes.iter().any(is_relabelled) {
+            return Ok(false);
+        }
+        let flags = self.flags.take();
+        enforcer.set_addresses(&changes)?;
+        for (block, identity) in changes {
+            match identity {
+                Some(identity) => self.tables.addresses.insert(block, identity),
+                None => self.tables.addresses.remove(&block),
+            };
+        }
+        (self.world, self.flags) = (Arc::clone(world), flags);
+        Ok(true)
+    }
+
+    /// Writes compiled rules to the kernel, which has the flags `written`. Returns the ports that did not get their filters.
+    fn write(
+        &mut self,
+        enforcer: &mut Enforcer,
+        world: &World,
+        (tables, written): (Tables, Option<u32>),
+        (ports, exits): (&BTreeMap<u32, FilteredPort>, &[Exit]),
+    ) -> anyhow::Result<BTreeMap<u32, String>> {
+        let (mut flags, mut failed) = (0, BTreeMap::new());
+        if world.policies().next().is_none() {
+            let ports = ports.values().map(|port| &port.name);
+            enforcer.disable(ports.chain(exits.iter().map(|exit| &exit.2)))?;
+        } else {
+            let flag = |is_set, flag| if is_set { flag } else { 0 };
+            flags = Settings::ENABLED
+                | flag(world.enforced_on(None).is_some(), Settings::CLOSE_UNKNOWN)
+                | flag(self.allow_multicast, Settings::ALLOW_MULTICAST)
+                | flag(self.after_nat, Settings::AFTER_NAT);
+            if self.after_nat {
+                enforcer.set_exits(exits)?;
+            }
+            failed = enforcer.set_ports(ports)?;
+            if written != Some(flags) || self.tables != tables {
+                enforcer.set_rules(&tables, flags)?;
+            }
+        }
+        (self.tables, self.flags) = (tables, Some(flags));
+        Ok(failed)
+    }
+
+    /// Returns the interface indices of the ports to which rules apply.
+    fn restricted(&self) -> impl Iterator<Item = u32> {
+        let ports = self.tables.ports.iter();
+        ports
+            .filter(|(_, port)| port.rule_sets != [PortRules::OPEN; 2])
+            .map(|(ifindex, _)| *ifindex)
+    }
+}

@@ -1,0 +1,213 @@
+//! Connections that exist when the policy changes: those that it forbids are ended, and those that the BPF programs have
+//! not tracked so far are entered into their tables.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use tokio::task::block_in_place;
+use weave_common::policy::{TCP, UDP};
+use weave_linux::connections::{self, Connection};
+use weave_linux::service::conntrack::{self, Flow};
+use weave_linux::{Netlink, Netns};
+use weave_overlay::policy::Enforcer;
+use weave_policy::Direction;
+use weave_policy::rules::{Decision, RuleSet};
+use weave_policy::workload::Port;
+use weave_policy::world::{LocalPort, World};
+
+/// Container of this host, whose sockets can be listed.
+pub(super) struct Container<'a> {
+    ifindex: u32,
+    port: &'a LocalPort,
+    ns: Netns,
+}
+
+/// Returns the containers behind the ports with these interface indices. Those that have ended are left out.
+pub(super) async fn containers<'a>(nl: &Netlink, world: &'a World, ports: Vec<u32>) -> Vec<Container<'a>> {
+    if ports.is_empty() {
+        return Vec::new();
+    }
+    let namespaces = weave_linux::namespaces::by_nsid(nl).await;
+    let mut found = Vec::new();
+    for ifindex in ports {
+        if let Some(port) = world.ports.get(&ifindex)
+            && let Some(ns) = namespaces.open(port.netns_id).await.map(|container| container.ns)
+        {
+            found.push(Container { ifindex, port, ns });
+        }
+    }
+    found
+}
+
+/// Returns the flows that connection tracking knows in a namespace, if `is_wanted`.
+async fn flows(ns: Option<&Netns>, is_wanted: impl Fn(&Flow) -> bool + Send + 'static) -> Vec<Flow> {
+    let Some(ns) = ns else { return Vec::new() };
+    conntrack::list(ns, is_wanted).await.unwrap_or_else(|error| {
+        tracing::warn!(
+            %error, "a change of network policy may interrupt translated connections, or miss them"
+        );
+        Vec::new()
+    })
+}
+
+/// Local and remote end of a socket.
+type Ends = (SocketAddr, SocketAddr);
+
+/// Ends of connections on the other side of a translation, by protocol and by the ends that a socket has.
+struct Translations(BTreeMap<(u8, Ends), Ends>);
+
+impl Translations {
+    async fn of(ns: Option<&Netns>) -> Self {
+        let mut all = BTreeMap::new();
+        for flow in flows(ns, Flow::is_translated).await {
+            let (frontend, protocol) = (flow.frontend.0, flow.frontend.1 as u8);
+            let to_target = (flow.seen_as, flow.destination);
+            let to_client = (frontend, flow.client);
+            all.insert((protocol, (flow.client, frontend)), to_target);
+            all.insert((protocol, (flow.destination, flow.seen_as)), to_client);
+        }
+        Self(all)
+    }
+
+    fn apply(&self, one: &Connection) -> Ends {
+        let ends = (one.local, one.remote);
+        *self.0.get(&(one.protocol, ends)).unwrap_or(&ends)
+    }
+}
+
+/// Enters the TCP connections that containers have accepted, so that they can go on sending under their first egress
+/// rules. `host`: namespace whose connection tracking knows all connections, also those of a pod in a virtual machine.
+pub(super) async fn track_accepted(
+    containers: &[Container<'_>],
+    host: Option<&Netns>,
+    enforcer: &mut Enforcer,
+) {
+    let is_tcp = |flow: &Flow| flow.frontend.1 as u8 == TCP;
+    let tracked = flows(host.filter(|_| !containers.is_empty()), is_tcp).await;
+    for container in containers {
+        let entered = async {
+            let sockets = container.connections().await?.into_iter();
+            let sockets = sockets.filter(|one| one.protocol == TCP && one.is_accepted);
+            let flows = tracked
+                .iter()
+                .filter(|flow| container.port.addresses.contains(&flow.destination.ip()));
+            let mut all = sockets
+                .map(|one| (one.local, one.remote))
+                .chain(flows.map(|flow| (flow.destination, flow.seen_as)));
+            block_in_place(|| {
+                all.try_for_each(|(local, remote)| enforcer.track(container.ifindex, local, remote))
+            })
+        };
+        if let Err(error) = entered.await {
+            let name = container.name();
+            tracing::warn!("existing connections to {name} pause until their clients send again: {error:#}");
+        }
+    }
+}
+
+/// Ends the connections that the old policy allowed and the new one denies. Their packets could otherwise pass as replies.
+/// `host`: namespace that may translate them.
+pub(super) async fn end_forbidden(
+    containers: &[Container<'_>],
+    host: Option<&Netns>,
+    enforcer: &mut Enforcer,
+    worlds: [&Arc<World>; 2],
+) {
+    let translations = Translations::of(host.filter(|_| !containers.is_empty())).await;
+    let mut forbidden = BTreeSet::new();
+    for container in containers {
+        container.end_forbidden(enforcer, worlds, &translations).await;
+        // Answers from a Service pass as long as connection tracking has the flow, even if no socket is connected.
+        let denies = denies(worlds[1], container.ifindex);
+        for (&(protocol, ends), &(_, remote)) in &translations.0 {
+            if protocol == UDP && container.port.addresses.contains(&ends.0.ip()) && denies(UDP, None, remote)
+            {
+                forbidden.insert(ends);
+            }
+        }
+    }
+    if let Some(host) = host.filter(|_| !forbidden.is_empty())
+        && let Err(error) = conntrack::delete(host, move |flow| {
+            forbidden.contains(&(flow.client, flow.frontend.0))
+        })
+        .await
+    {
+        tracing::warn!(%error, "UDP flows that network policy forbids now may go on in one direction");
+    }
+}
+
+impl Container<'_> {
+    /// Returns the connections between the container's weave addresses and other ends, as its port sees them. A sidecar
+    /// has its sockets behind a translation.
+    async fn connections(&self) -> std::io::Result<Vec<Connection>> {
+        let listed = self.ns.run(connections::list).await;
+        let mut all = listed.map_err(std::io::Error::other)??;
+        let translations = Translations::of(Some(&self.ns)).await;
+        let own = &self.port.addresses;
+        all.retain_mut(|one| {
+            (one.local, one.remote) = translations.apply(one);
+            let remote = one.remote.ip();
+            own.contains(&one.local.ip())
+                && !own.contains(&remote)
+                && !remote.is_multicast()
+                && !remote.is_loopback()
+        });
+        Ok(all)
+    }
+
+    fn name(&self) -> String {
+        let workload = self.port.workload.as_ref();
+        workload.map_or_else(|| "a container".to_owned(), ToString::to_string)
+    }
+
+    async fn end_forbidden(&self, enforcer: &mut Enforcer, worlds: [&Arc<World>; 2], host: &Translations) {
+        let ended = async {
+            let mut all = self.connections().await?;
+            block_in_place(|| {
+                let [was_denied, is_denied] = worlds.map(|world| denies(world, self.ifindex));
+                // A connection that exists although the old rules denied it was opened from the other end.
+                all.retain(|one| {
+                    let (accepted_at, (_, remote)) =
+                        (one.is_accepted.then_some(one.local.port()), host.apply(one));
+                    is_denied(one.protocol, accepted_at, remote)
+                        && !was_denied(one.protocol, accepted_at, remote)
+                });
+                for one in all.iter().filter(|one| one.protocol == TCP) {
+                    // If this fails, the other end notices by a timeout.
+                    let _ = enforcer.permit_reset(self.ifindex, one.local, one.remote);
+                }
+            });
+            let aborted = self.ns.run(move || connections::abort(&all).map(|()| all.len()));
+            aborted.await.map_err(std::io::Error::other)?
+        };
+        let name = self.name();
+        match ended.await {
+            Ok(0) => {}
+            Ok(count) => {
+                tracing::info!("Reset {count} connections of {name} that network policy forbids now")
+            }
+            Err(error) => tracing::warn!(
+                %error, "cannot reset the connections of {name} that network policy forbids now (the kernel needs \
+                 CONFIG_INET_DIAG_DESTROY); restart the container to end them"
+            ),
+        }
+    }
+}
+
+/// Returns a predicate: whether the rules of a port would keep a connection from beginning. It takes the protocol,
+/// the local port if the container has accepted the connection, and the other end.
+fn denies(world: &World, ifindex: u32) -> impl Fn(u8, Option<u16>, SocketAddr) -> bool {
+    let port = world.ports.get(&ifindex);
+    let workload = port.and_then(|port| port.workload.as_deref());
+    let sets =
+        workload.map(|workload| Direction::BOTH.map(|direction| RuleSet::new(world, workload, direction)));
+    move |protocol, accepted_at, remote| {
+        let Some([ingress, egress]) = &sets else {
+            return false;
+        };
+        let (rules, number) = accepted_at.map_or((egress, remote.port()), |port| (ingress, port));
+        let decision = rules.decide(remote.ip(), Port { protocol, number });
+        matches!(decision, Decision::Denied(_))
+    }
+}

@@ -1,0 +1,157 @@
+//! Denied packets in the log, in `weave policy watch`, and in the report (control.md 6.8).
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant, SystemTime};
+
+use weave_api_types::policy::{DeniedPackets, PolicyUsage};
+use weave_common::ip_addr;
+use weave_common::policy::{Denial, Verdict};
+use weave_overlay::policy::{Enforcer, pins};
+use weave_policy::Direction;
+use weave_policy::request::Reply;
+use weave_policy::workload::{Port, has_ports, protocol_name};
+use weave_types::calendar;
+
+use super::{Kernel, State};
+
+/// Number of lines that are kept for `weave policy watch`.
+const MAX_LINES: usize = 1000;
+/// Maximum number of denials in the log per [`LOG_PERIOD`].
+const MAX_LOGGED: usize = 30;
+const LOG_PERIOD: Duration = Duration::from_secs(10);
+
+/// Latest denials.
+#[derive(Default)]
+pub(super) struct RecentDenials {
+    lines: VecDeque<String>,
+    /// Number of lines since the start.
+    count: u64,
+    /// Times of the denials that were logged in the last [`LOG_PERIOD`].
+    logged: VecDeque<Instant>,
+}
+
+impl Kernel {
+    /// Answers `weave policy watch` with the lines added since `cursor`, which comes from the previous reply. Without a
+    /// cursor, the reply contains only the current cursor.
+    pub async fn denials_since(&self, cursor: Option<u64>) -> Reply {
+        let mut state = self.state.lock().await;
+        state.read_samples();
+        let RecentDenials { lines, count, .. } = &state.recent;
+        let new = count.saturating_sub(cursor.unwrap_or(*count)) as usize;
+        let added = lines.range(lines.len().saturating_sub(new)..);
+        let text: String = added.map(String::as_str).collect();
+        Reply {
+            cursor: *count,
+            ..text.into()
+        }
+    }
+
+    /// Reads the counters.
+    pub(crate) async fn usage(&self) -> PolicyUsage {
+        // The rules may be waiting for `nft`. The report then repeats the previous counters.
+        if let Ok(usage) = tokio::time::timeout(Duration::from_secs(1), self.read_usage()).await {
+            self.usage.send_replace(usage);
+        }
+        self.usage.borrow().clone()
+    }
+
+    async fn read_usage(&self) -> PolicyUsage {
+        let state = self.state.lock().await;
+        let Some(Enforcer { counters, flows, .. }) = &state.enforcer else {
+            return PolicyUsage::default();
+        };
+        let mut denied = Vec::new();
+        for (rule, packets) in counters.denied() {
+            if packets > 0 || state.tables.rules.contains_key(&rule) {
+                denied.push(state.rule(rule, packets));
+            }
+        }
+        let blocked = counters.blocked().into_iter().filter(|(_, count)| *count > 0);
+        let blocked = blocked.map(|(index, count)| {
+            let port = Port::from_index(index);
+            (protocol_name(port.protocol), port.number, count)
+        });
+        PolicyUsage {
+            restricted: state.restricted().count(),
+            rule_entries: state.tables.verdicts.len(),
+            flows: flows.fullest(),
+            flow_capacity: pins::flow_capacity().unwrap_or_default(),
+            denied,
+            blocked: blocked.collect(),
+        }
+    }
+}
+
+impl State {
+    /// Returns the names of a rule and its document, with a number of packets.
+    fn rule(&self, number: u32, packets: u64) -> DeniedPackets {
+        let name = self.tables.rules.get(&number);
+        let rule = match name {
+            Some(name) => &name.rule,
+            None if number == Verdict::CLOSED.rule => "container with unknown labels",
+            None if number == Verdict::SPOOFED.rule => "address that is not the container's",
+            None if number == Verdict::TOO_LARGE.rule => "container with too many rules",
+            None => "other rules",
+        };
+        DeniedPackets {
+            document: name.map(|name| name.document.to_string()).unwrap_or_default(),
+            rule: rule.to_owned(),
+            audit: name.is_some_and(|name| name.is_audit),
+            packets,
+        }
+    }
+
+    pub(super) fn read_samples(&mut self) {
+        while let Some(enforcer) = &mut self.enforcer
+            && let Some(denial) = enforcer.counters.next_sample()
+        {
+            self.report(&denial);
+        }
+    }
+
+    fn report(&mut self, denial: &Denial) {
+        let Denial { flow, verdict, .. } = denial;
+        let end = |address, port| SocketAddr::new(ip_addr(address), u16::from_be(port));
+        let mut ends = [
+            end(flow.local, flow.local_port),
+            end(flow.remote, flow.remote_port),
+        ];
+        if denial.direction == Direction::Ingress as u64 {
+            ends.reverse();
+        }
+        let protocol = flow.protocol as u8;
+        let [from, to] = ends.map(|end| match has_ports(protocol) {
+            true => end.to_string(),
+            false => end.ip().to_string(),
+        });
+        let [sender, receiver] = ends.map(|end| match self.world.workload(end.ip()) {
+            Some(name) => format!(" ({name})"),
+            None => String::new(),
+        });
+        let protocol = protocol_name(protocol).to_uppercase();
+        let DeniedPackets { document, rule, .. } = self.rule(verdict.rule, 0);
+        let is_denied = verdict.action == Verdict::DENY;
+        let comma = if document.is_empty() { "" } else { ", " };
+        let action = if is_denied { "denied" } else { "audit" };
+        let line = format!("{action} {protocol} {from}{sender} -> {to}{receiver}: {document}{comma}{rule}");
+
+        let recent = &mut self.recent;
+        recent.logged.retain(|at| at.elapsed() < LOG_PERIOD);
+        if recent.logged.len() < MAX_LOGGED {
+            recent.logged.push_back(Instant::now());
+            if is_denied {
+                // Same wording as Weave Net's network policy controller (NPC).
+                tracing::warn!("{protocol} connection from {from} to {to} blocked by Weave NPC.");
+            }
+            tracing::info!("network policy: {line}");
+        }
+        if recent.lines.len() == MAX_LINES {
+            recent.lines.pop_front();
+        }
+        recent
+            .lines
+            .push_back(format!("{} {line}\n", calendar::log_time(SystemTime::now())));
+        recent.count += 1;
+    }
+}

@@ -1,0 +1,106 @@
+//! Publishes the documents in this host's policy directory, and follows their changes.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tokio::task::spawn_blocking;
+use weave_config::POLICY_DIR;
+use weave_node::Input;
+use weave_node::policy::{Directory, PolicyInput};
+use weave_node_handle::NodeHandle;
+use weave_policy::yaml;
+
+/// Interval at which the directory is listed. Notifications would miss links, mounts, and a directory that appears later.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Time for which a changed directory must stay as it is, so that no half-written file is read.
+const SETTLE_TIME: Duration = Duration::from_millis(200);
+const EXTENSIONS: [&str; 3] = [".yaml", ".yml", ".json"];
+
+/// Inode, size and ctime (seconds, nanoseconds) by file name, `None` for an entry that is not a regular file; or the
+/// reason why the directory cannot be listed.
+type Listing = Result<BTreeMap<String, Option<(u64, u64, i64, i64)>>, (io::ErrorKind, String)>;
+
+/// Follows the directory until the task is aborted.
+pub(crate) async fn watch(dir: PathBuf, node: NodeHandle) {
+    if dir != Path::new(POLICY_DIR) && !dir.exists() {
+        tracing::warn!("the policy directory {} does not exist yet", dir.display());
+    }
+    let mut published: Option<Listing> = None;
+    loop {
+        let (dir, before) = (dir.clone(), published.clone());
+        if let Ok(Some((listing, contents))) = spawn_blocking(move || changes(&dir, before.as_ref())).await {
+            published = Some(listing);
+            node.tell(Input::Policy(PolicyInput::Directory(contents))).await;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Reads the directory if its listing differs from `before` and has stopped changing.
+fn changes(dir: &Path, before: Option<&Listing>) -> Option<(Listing, Directory)> {
+    let listing = list(dir);
+    if before == Some(&listing) {
+        return None;
+    }
+    let contents = read(dir, &listing);
+    // The first reading is used at once, because no container can be attached before it.
+    let is_stable = before.is_none() || {
+        std::thread::sleep(SETTLE_TIME);
+        list(dir) == listing
+    };
+    is_stable.then_some((listing, contents))
+}
+
+fn list(dir: &Path) -> Listing {
+    let failed = |error: io::Error| {
+        let why = format!("cannot read the policy directory {}: {error}", dir.display());
+        (error.kind(), why)
+    };
+    let entries = std::fs::read_dir(dir).map_err(failed)?;
+    let mut files = BTreeMap::new();
+    for entry in entries {
+        let name = entry.map_err(failed)?.file_name();
+        let name = name.to_string_lossy().replace(char::is_control, "?");
+        if !name.starts_with('.') && EXTENSIONS.iter().any(|extension| name.ends_with(extension)) {
+            let file = std::fs::metadata(dir.join(&name)).ok();
+            let file = file.filter(std::fs::Metadata::is_file);
+            let state = file.map(|file| (file.ino(), file.size(), file.ctime(), file.ctime_nsec()));
+            files.insert(name, state);
+        }
+    }
+    Ok(files)
+}
+
+fn read(dir: &Path, listing: &Listing) -> Directory {
+    let (mut files, mut owners) = (BTreeMap::new(), BTreeMap::new());
+    let (mut problems, mut missing) = (Vec::new(), None);
+    match listing.as_ref().err().cloned() {
+        Some((io::ErrorKind::NotFound, why)) => missing = Some(why),
+        error => problems.extend(error.map(|(_, why)| why)),
+    }
+    for (name, state) in listing.iter().flatten() {
+        let path = dir.join(name).display().to_string();
+        let text = state
+            .ok_or(io::Error::other("it is not a file"))
+            .and_then(|_| io::read_to_string(std::fs::File::open(&path)?.take(yaml::MAX_FILE as u64 + 1)));
+        let documents = text
+            .map_err(|error| format!("cannot read {path}: {error}"))
+            .and_then(|text| {
+                let documents = yaml::parse(&path, &text)?;
+                if let Some((id, other)) = documents.iter().find_map(|one| owners.get_key_value(&one.id)) {
+                    return Err(format!("{path}: {id} is also in {other}: rename or remove one"));
+                }
+                owners.extend(documents.iter().map(|document| (document.id.clone(), name)));
+                Ok(documents)
+            });
+        files.insert(name.clone(), documents.map_err(|why| problems.push(why)).ok());
+    }
+    Directory {
+        files: listing.is_ok().then_some(files),
+        problems,
+        missing,
+    }
+}

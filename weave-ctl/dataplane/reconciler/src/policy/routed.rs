@@ -1,0 +1,39 @@
+//! Rules of network policy in nftables, which a host needs only while its bridge has an address.
+
+use std::sync::Arc;
+
+use tokio::task::block_in_place;
+use weave_linux::firewall::policy_table;
+use weave_linux::{NetError, Netns};
+use weave_policy::netfilter;
+use weave_policy::world::World;
+
+/// Table of nftables as it is installed.
+#[derive(Default)]
+pub(super) struct RoutedRules {
+    /// Chains, empty for no table; `None` if the kernel's state is unknown.
+    chains: Option<String>,
+    /// Rules as the kernel listed them after their installation.
+    listed: Option<String>,
+}
+
+impl RoutedRules {
+    /// Installs the rules of a snapshot for the bridge with this name, or removes them.
+    pub(super) async fn apply(
+        &mut self,
+        ns: &Netns,
+        wanted: Option<(&Arc<World>, &str)>,
+    ) -> Result<(), NetError> {
+        let chains = wanted.and_then(|(world, bridge)| block_in_place(|| netfilter::chains(world, bridge)));
+        if self.chains.as_deref() != Some(chains.as_deref().unwrap_or_default()) {
+            policy_table::apply(ns, chains.as_deref()).await?;
+            (self.chains, self.listed) = (Some(chains.unwrap_or_default()), policy_table::list(ns).await);
+        }
+        Ok(())
+    }
+
+    /// Returns whether another program has changed the table. The next [`Self::apply`] repairs it.
+    pub(super) async fn was_changed(&mut self, ns: &Netns) -> bool {
+        self.listed.is_some() && policy_table::list(ns).await != self.listed && self.chains.take().is_some()
+    }
+}

@@ -1,0 +1,260 @@
+//! The parts of the report that come from the overlays.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::{Duration, SystemTime};
+
+use nix::time::ClockId;
+use weave_api_types::fastdp::{OpenVswitch, Refusal};
+use weave_api_types::{FastDatapath, Program, Report, Traffic, Underlay};
+use weave_common::{NextHop, ip_addr};
+use weave_linux::bridge::TAP;
+use weave_linux::mac_text;
+use weave_linux::openvswitch::devices::DATAPATH;
+use weave_node::{Detail, NodeReport, ReportedPath};
+use weave_overlay::backend::Backend;
+use weave_overlay::fastdp::datapath::Datapath;
+use weave_overlay::{ovs, sleeve};
+use weave_paths::sleeve::SLEEVE;
+use weave_paths::switch::FASTDP;
+use weave_types::Now;
+use weave_types::name::PeerName;
+
+use crate::Config;
+use crate::overlays::Overlays;
+use crate::ports::Ports;
+use crate::routes::Routes;
+
+/// Returns the node's report with the state of the overlays. `veth`: the reason why new containers get veth pairs.
+pub(crate) fn complete(
+    node: &NodeReport,
+    (config, now): (&Config, Now),
+    overlays: &Overlays,
+    routes: &Routes,
+    veth: Option<&str>,
+) -> Report {
+    let mut report = node.report.clone();
+    let known = node.report.router.peers.iter();
+    let peers = Peers {
+        short_ids: &node.short_ids,
+        nicknames: known.map(|peer| (&*peer.name, &*peer.nick_name)).collect(),
+    };
+    for (connection, path) in report.router.connections.iter_mut().zip(&node.paths) {
+        if let Some((remote, path)) = connection.remote.as_mut().zip(*path) {
+            remote.traffic = traffic(overlays, path);
+        }
+    }
+    report.router.interface = match overlays.fastdp {
+        Ok(_) if overlays.open_vswitch().is_some() => format!("{DATAPATH} (via ODP)"),
+        Ok(_) => format!("{} (via BPF)", config.bridge),
+        Err(_) => format!("{TAP} (via TAP)"),
+    };
+    if node.detail == Detail::All {
+        report.router.macs = macs(overlays, config.name, &peers);
+    }
+    let mut counters = counters(overlays);
+    report.sleeve = Some(match overlays.sleeve.as_ref().map(|sleeve| sleeve.engine()) {
+        Ok(engine) => weave_api_types::Sleeve {
+            trouble: engine.error(),
+            counters: counters.remove(SLEEVE).unwrap_or_default(),
+        },
+        Err(why) => weave_api_types::Sleeve {
+            trouble: Some(why.to_string()),
+            ..Default::default()
+        },
+    });
+    let fast = report.fast_datapath.get_or_insert_default();
+    let backend = overlays.fastdp.as_deref().map_err(|why| why.as_str());
+    match backend.and_then(Backend::programs) {
+        Ok(datapath) => add_programs(fast, datapath, now),
+        Err(why) => {
+            fast.program = Program {
+                loaded: false,
+                version: why.to_owned(),
+            }
+        }
+    }
+    if let Ok(backend) = backend {
+        let mut underlays = BTreeMap::new();
+        let mut add = |index, name: &str, mtu| {
+            let name = name.to_owned();
+            underlays.insert(index, Underlay { name, mtu });
+        };
+        match overlays.programs().map(Datapath::underlays) {
+            Some(all) => all.iter().for_each(|(index, u)| add(*index, &u.name, u.mtu)),
+            None => routes.iter().for_each(|r| add(r.ifindex, &r.device, r.mtu)),
+        }
+        fast.interfaces = veth.map_or("netkit".to_owned(), |why| format!("veth ({why})"));
+        fast.next_hops = next_hops(backend, &underlays, &peers);
+        fast.underlay = underlays.into_values().collect();
+        fast.counters = counters.remove(FASTDP).unwrap_or_default();
+        fast.open_vswitch = backend.open_vswitch().map(open_vswitch);
+    }
+    report
+}
+
+/// Returns the latest source address that was refused to each container.
+pub(crate) fn refusals(node: &NodeReport, overlays: &Overlays, ports: &Ports) -> Vec<Refusal> {
+    let Some((datapath, now)) = overlays.programs().zip(ClockId::CLOCK_MONOTONIC.now().ok()) else {
+        return Vec::new();
+    };
+    let describe = |(ifindex, refused): (u32, weave_common::Refusal)| {
+        let container = node.ports.get(&ifindex)?;
+        let address = (refused.ip != [0; 2]).then(|| ip_addr(refused.ip));
+        let holder = address.and_then(|address| node.holders.get(&address));
+        let is_own_mac = datapath.sources().get(&ifindex)?.mac == refused.mac;
+        // Such a frame is malformed or a router's; the counters show it, but no address is to blame.
+        if is_own_mac && (address.is_none() || holder == Some(container)) {
+            return None;
+        }
+        Some(Refusal {
+            container: container.clone(),
+            address,
+            mac: (!is_own_mac).then(|| mac_text(refused.mac)),
+            holder: holder.cloned(),
+            allowed: ports.allowed(ifindex).iter().map(ToString::to_string).collect(),
+            seconds_ago: Duration::from(now)
+                .saturating_sub(Duration::from_nanos(refused.time_ns))
+                .as_secs(),
+        })
+    };
+    let all = datapath.maps().refusals().unwrap_or_default();
+    all.into_iter().filter_map(describe).collect()
+}
+
+/// Returns the packet counters of the overlays that work, by overlay.
+pub(crate) fn counters(overlays: &Overlays) -> BTreeMap<&'static str, BTreeMap<String, u64>> {
+    let named = |(name, count): (&str, u64)| (name.to_owned(), count);
+    let fast = overlays.backend().and_then(|backend| backend.verdicts().ok());
+    let fast = fast.map(|counts| (FASTDP, counts.into_iter().map(named).collect()));
+    let names = sleeve::counters::Counters::NAMES.into_iter();
+    let slow = overlays.engine().map(|engine| engine.counters().values());
+    let slow = slow.map(|counts| (SLEEVE, names.zip(counts).map(named).collect()));
+    fast.into_iter().chain(slow).collect()
+}
+
+/// Names of the peers.
+struct Peers<'a> {
+    short_ids: &'a BTreeMap<u32, PeerName>,
+    /// Nicknames by name.
+    nicknames: BTreeMap<&'a str, &'a str>,
+}
+
+impl Peers<'_> {
+    fn nickname(&self, name: PeerName) -> String {
+        let nickname = self.nicknames.get(name.to_string().as_str());
+        nickname.copied().unwrap_or_default().to_owned()
+    }
+}
+
+/// Returns the traffic counters of a neighbour, by overlay.
+fn traffic(overlays: &Overlays, path: ReportedPath) -> BTreeMap<String, Traffic> {
+    let fastdp = overlays.backend().zip(path.fast_path);
+    let fastdp = fastdp.and_then(|(backend, id)| backend.traffic(id.get()).ok());
+    let sleeve = overlays.engine().and_then(|engine| engine.traffic(path.conn));
+    let fastdp = fastdp.map(|t| (FASTDP, [t.packets_in, t.bytes_in, t.packets_out, t.bytes_out]));
+    let sleeve = sleeve.map(|t| (SLEEVE, [t.packets_in, t.bytes_in, t.packets_out, t.bytes_out]));
+    let entry = |(overlay, [packets_in, bytes_in, packets_out, bytes_out]): (&str, [u64; 4])| {
+        let traffic = Traffic {
+            packets_in,
+            bytes_in,
+            packets_out,
+            bytes_out,
+        };
+        (overlay.to_owned(), traffic)
+    };
+    fastdp.into_iter().chain(sleeve).map(entry).collect()
+}
+
+/// Returns the learnt MAC addresses, sorted: those of the fast path, or those of sleeve if there is no fast path.
+fn macs(overlays: &Overlays, own: PeerName, peers: &Peers<'_>) -> Vec<weave_api_types::Mac> {
+    let mut macs: Vec<_> = match (&overlays.fastdp, &overlays.sleeve) {
+        (Ok(backend), _) => {
+            let owner = |id: Option<u32>| id.map_or(Some(own), |id| peers.short_ids.get(&id).copied());
+            let learnt = backend.learnt_macs().unwrap_or_default().into_iter();
+            learnt
+                .filter_map(|learnt| Some((learnt.mac, owner(learnt.peer)?, learnt.age)))
+                .collect()
+        }
+        (_, Ok(sleeve)) => {
+            let known = sleeve.engine().macs().into_iter();
+            known.map(|known| (known.mac, known.peer, known.age)).collect()
+        }
+        _ => Vec::new(),
+    };
+    macs.sort();
+    let now = SystemTime::now();
+    let entry = |(mac, owner, age): (_, PeerName, _)| weave_api_types::Mac {
+        mac: mac_text(mac),
+        name: owner.to_string(),
+        nick_name: peers.nickname(owner),
+        last_seen: weave_types::calendar::rfc3339(now.checked_sub(age).unwrap_or(SystemTime::UNIX_EPOCH)),
+    };
+    macs.into_iter().map(entry).collect()
+}
+
+fn open_vswitch(backend: &ovs::OpenVswitch) -> OpenVswitch {
+    let status = backend.status();
+    OpenVswitch {
+        datapath: DATAPATH.to_owned(),
+        flows: status.flows as u64,
+        max_flows: ovs::MAX_FLOWS as u64,
+        hit: status.lookups.hit,
+        missed: status.lookups.missed,
+        lost: status.lookups.lost,
+        overflows: status.overflows,
+        repairs: status.repairs,
+        trouble: status.error,
+    }
+}
+
+/// Fills in the fields about BPF programs and maps.
+fn add_programs(fast: &mut FastDatapath, datapath: &Datapath, now: Now) {
+    let first = datapath.underlays().values().next();
+    let xdp = first.map(|first| (first.xdp.mode, first.xdp.reason.as_str()));
+    let (mode, reason) = xdp.unwrap_or(("off", "no underlay interface in use yet"));
+    fast.xdp = weave_api_types::Xdp {
+        mode: mode.to_owned(),
+        reason: reason.to_owned(),
+    };
+    fast.attach = datapath.mode().to_string();
+    fast.program = Program {
+        loaded: true,
+        version: weave_types::VERSION.to_owned(),
+    };
+    for fill in datapath.maps().usage().iter().flatten() {
+        fast.maps.push(weave_api_types::MapFill {
+            name: fill.name.to_owned(),
+            entries: fill.entries as u64,
+            most: fill.capacity.into(),
+        });
+    }
+    for (name, repaired) in datapath.repairs().iter() {
+        fast.repairs.push(weave_api_types::MapRepairs {
+            name: name.to_owned(),
+            entries: repaired.entries,
+            times: repaired.times,
+            seconds_ago: (repaired.times > 0).then(|| now.saturating_sub(repaired.last).as_secs()),
+        });
+    }
+}
+
+fn next_hops(
+    backend: &dyn Backend,
+    underlays: &BTreeMap<u32, Underlay>,
+    peers: &Peers<'_>,
+) -> Vec<weave_api_types::NextHop> {
+    let hops = backend.next_hops().unwrap_or_default().into_iter();
+    let usable = hops.filter(|(_, hop)| hop.flags & (NextHop::USABLE | NextHop::SLEEVE) == NextHop::USABLE);
+    let describe = |(id, hop): (u32, NextHop)| {
+        let peer = peers.short_ids.get(&id)?;
+        Some(weave_api_types::NextHop {
+            peer: peer.to_string(),
+            nick_name: peers.nickname(*peer),
+            via: peers.short_ids.get(&hop.via).unwrap_or(peer).to_string(),
+            address: SocketAddr::new(ip_addr(hop.remote_ip), hop.port).to_string(),
+            interface: underlays.get(&hop.ifindex).map_or("", |u| &u.name).to_owned(),
+        })
+    };
+    usable.filter_map(describe).collect()
+}

@@ -1,0 +1,203 @@
+//! Underlay routes to the neighbours.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use weave_linux::steering::Steering;
+use weave_linux::{Mac, NetError, Netlink, underlay};
+use weave_mesh::ConnId;
+use weave_node::Input;
+use weave_paths::{NewPath, PathInput, UnderlayRoute};
+
+use crate::handle::Shared;
+use crate::overlays::Overlays;
+
+/// Neighbour whose route is followed.
+struct Followed {
+    local: IpAddr,
+    /// Address and UDP port of VXLAN.
+    remote: SocketAddr,
+    /// Index of the interface, if the remote address is link-local.
+    zone: Option<u32>,
+    has_fast_path: bool,
+    /// Route as the node knows it, with the address of its next hop.
+    route: Option<(UnderlayRoute, IpAddr)>,
+}
+
+/// Routes of all connections, and the rules and policies with which they were looked up.
+#[derive(Default)]
+pub(crate) struct Routes(BTreeMap<ConnId, Followed>, Option<Steering>);
+
+impl Routes {
+    pub(crate) fn add(&mut self, conn: ConnId, path: &NewPath) {
+        let followed = Followed {
+            local: path.local,
+            remote: SocketAddr::new(path.outer.unwrap_or(path.remote).ip(), path.remote.port()),
+            zone: path.zone,
+            has_fast_path: path.has_fast_path,
+            route: None,
+        };
+        self.0.insert(conn, followed);
+    }
+
+    pub(crate) fn remove(&mut self, conn: ConnId, overlays: &mut Overlays) -> anyhow::Result<()> {
+        self.0.remove(&conn);
+        self.write_local_addresses(overlays)
+    }
+
+    pub(crate) fn set_remote(&mut self, conn: ConnId, remote: IpAddr) {
+        self.0
+            .entry(conn)
+            .and_modify(|followed| followed.remote.set_ip(remote));
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &UnderlayRoute> {
+        self.0
+            .values()
+            .filter_map(|followed| Some(&followed.route.as_ref()?.0))
+    }
+
+    /// Returns whether a route leads through this interface.
+    pub(crate) fn uses(&self, ifindex: u32) -> bool {
+        self.iter().any(|route| route.ifindex == ifindex)
+    }
+
+    /// Looks up the route of one connection (`Some`) or of all, and attaches the fast path to new underlay interfaces.
+    /// `has_tunnels`: unencrypted VXLAN may have to be refused on them.
+    pub(crate) async fn resolve(
+        &mut self,
+        host: &Shared,
+        overlays: &mut Overlays,
+        has_tunnels: bool,
+        only: Option<ConnId>,
+    ) -> anyhow::Result<()> {
+        let known = self.1.take().filter(|_| only.is_some());
+        let steering = self.1.insert(match known {
+            Some(known) => known,
+            None => Steering::read(&host.nl).await,
+        });
+        let always = match (overlays.is_bpf(), host.config.options.no_direct) {
+            (false, _) => Some(""),
+            (true, no_direct) => no_direct.then_some("--no-direct"),
+        };
+        let wanted = only.unwrap_or(ConnId::MIN)..=only.unwrap_or(ConnId::MAX);
+        for (conn, followed) in self.0.range_mut(wanted) {
+            let vxlan = overlays
+                .backend()
+                .and_then(|backend| backend.vxlans().get(&followed.remote.port()).copied());
+            let input = match followed.look_up(&host.nl, vxlan, steering, always).await {
+                Ok(found) if followed.route.as_ref() == Some(&found) => continue,
+                Ok(found) => {
+                    let (route, _) = followed.route.insert(found);
+                    if let Some(datapath) = overlays.programs_mut().filter(|_| followed.has_fast_path)
+                        && let Err(error) = datapath
+                            .add_underlay(&route.device, route.ifindex, route.mtu)
+                            .and_then(|()| datapath.guard_underlay(route.ifindex, has_tunnels))
+                    {
+                        let name = &route.device;
+                        tracing::warn!(
+                            %error, "cannot attach the fast path to interface {name}; VXLAN packets take the kernel's path"
+                        );
+                    }
+                    PathInput::Route(*conn, route.clone())
+                }
+                Err(error) => {
+                    followed.route = None;
+                    PathInput::NoRoute(*conn, error.to_string())
+                }
+            };
+            host.node.tell(Input::Path(input)).await;
+        }
+        self.write_local_addresses(overlays)
+    }
+
+    /// Makes the kernel forget an MTU for a neighbour that is less than the length of a packet that has arrived, in bytes.
+    pub(crate) async fn correct_mtu(&self, nl: &Netlink, conn: ConnId, arrived: u32) {
+        let Some(flow) = self.0.get(&conn).map(Followed::flow) else {
+            return;
+        };
+        match underlay::forget_mtu_below(nl, flow, arrived).await {
+            Ok(None) => {}
+            Ok(Some(mtu)) => tracing::info!(
+                "an ICMP error has claimed an MTU of {mtu} for {}, but the path carries more",
+                flow.remote
+            ),
+            Err(error) => tracing::debug!("{error}"),
+        }
+    }
+
+    /// Tells the BPF programs the underlay addresses of this host that are in use.
+    fn write_local_addresses(&self, overlays: &mut Overlays) -> anyhow::Result<()> {
+        if let Some(datapath) = overlays.programs_mut() {
+            let addresses = BTreeSet::from_iter(self.0.values().map(|followed| followed.local));
+            datapath.set_local_ips(&Vec::from_iter(addresses))?;
+        }
+        Ok(())
+    }
+
+    /// Updates routes after a change in the kernel's neighbour table.
+    pub(crate) async fn on_neighbour(&mut self, host: &Shared, ip: IpAddr, ifindex: u32, mac: Option<Mac>) {
+        for (conn, followed) in &mut self.0 {
+            if let Some((route, next_hop)) = &mut followed.route
+                && (*next_hop, route.ifindex) == (ip, ifindex)
+                && std::mem::replace(&mut route.dst_mac, mac) != mac
+            {
+                host.node
+                    .tell(Input::Path(PathInput::Route(*conn, route.clone())))
+                    .await;
+            }
+        }
+    }
+}
+
+impl Followed {
+    fn flow(&self) -> underlay::Flow {
+        underlay::Flow {
+            local: Some(self.local),
+            zone: self.zone,
+            ports: Some((underlay::FIRST_SOURCE_PORT, self.remote.port())),
+            ..underlay::Flow::to(self.remote.ip())
+        }
+    }
+
+    /// `always`: reason why all packets of this host take its stack.
+    async fn look_up(
+        &self,
+        nl: &Netlink,
+        vxlan_ifindex: Option<u32>,
+        steering: &Steering,
+        always: Option<&str>,
+    ) -> Result<(UnderlayRoute, IpAddr), NetError> {
+        let flow = self.flow();
+        let path = underlay::path_of(nl, flow).await?;
+        let needs_stack = match always {
+            Some(why) => Some(why.to_owned()),
+            None => steering.objection(nl, flow, &path).await,
+        };
+        let next_hop = path.next_hop(self.remote.ip());
+        let neighbour = underlay::neighbour(nl, path.oif, next_hop)
+            .await?
+            .filter(|neighbour| neighbour.usable);
+        // The resolved address arrives as a notification.
+        if neighbour.is_none()
+            && let Err(error) = underlay::solicit(nl, path.oif, next_hop).await
+        {
+            tracing::debug!("{error}; the kernel resolves the address when it sends a packet");
+        }
+        let dst_mac = neighbour.and_then(|neighbour| neighbour.mac);
+        let route = UnderlayRoute {
+            ifindex: path.oif,
+            device: path.device,
+            mtu: path.mtu,
+            dst_mac,
+            src_mac: path.mac,
+            vxlan_ifindex,
+            needs_stack,
+        };
+        Ok((route, next_hop))
+    }
+}

@@ -1,0 +1,317 @@
+//! Start of the host, in three steps between which the daemon opens its sockets: [`Guarded`], [`Prepared`], [`Running`].
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use tokio::sync::mpsc;
+use tokio::task::{JoinHandle, JoinSet};
+use weave_linux::firewall::mesh_ports;
+use weave_linux::link::Link;
+use weave_linux::marks::Mark;
+use weave_linux::range_change::RangeChange;
+use weave_linux::watch::Watcher;
+use weave_linux::{NetError, Netlink, bridge, expose, gateway, ipv6, underlay};
+use weave_node_handle::NodeHandle;
+use weave_overlay::sleeve::has_aes_instructions;
+use weave_paths::mtu::Mtu;
+use weave_paths::sleeve::headers::Headers;
+use weave_store::Store;
+use weave_types::fallback::Fallback;
+use weave_types::name::ShortId;
+
+use crate::devices::set_guest_mtu;
+use crate::esp::Esp;
+use crate::exposure::Exposure;
+use crate::firewall::Firewall;
+use crate::firewall::port_rules::PortRules;
+use crate::handle::Shared;
+use crate::overlays::Overlays;
+use crate::policy::Kernel;
+use crate::ports::Ports;
+use crate::worker::{Command, Worker};
+use crate::{Config, HostHandle, PathDriver, RepairLog, TrafficRules};
+
+/// Host whose firewall keeps containers and users away from the mesh ports, which may be opened now.
+pub struct Guarded {
+    config: Config,
+    nl: Netlink,
+    /// Bridge as it was before the start.
+    bridge: Option<Link>,
+    port_rules: PortRules,
+}
+
+/// Host with its devices, overlays and exposed addresses, whose tasks have not started.
+pub struct Prepared {
+    handle: HostHandle,
+    commands: mpsc::UnboundedReceiver<Command>,
+    overlays: Overlays,
+    esp: Esp,
+    paths: weave_paths::Config,
+}
+
+/// Tasks of the host.
+pub struct Running {
+    handle: HostHandle,
+    worker: JoinHandle<anyhow::Result<()>>,
+    others: JoinSet<()>,
+}
+
+impl Guarded {
+    /// Installs the rules that protect the mesh ports. `bridge` is the weave bridge, if it exists.
+    pub async fn new(config: Config, nl: Netlink, bridge: Option<Link>) -> Self {
+        let port_rules = PortRules::install(&nl, &config).await;
+        Self {
+            config,
+            nl,
+            bridge,
+            port_rules,
+        }
+    }
+
+    /// Removes the firewall rules after a failed start, and after [`Self::prepare`] also devices and BPF state, unless the
+    /// host had a bridge before. State files stay, as they contain the peer name.
+    pub async fn undo(&self, has_prepared: bool) {
+        if self.bridge.is_some() {
+            return;
+        }
+        if let Err(error) = mesh_ports::clear(self.nl.ns()).await {
+            tracing::warn!("{error}");
+        }
+        if !has_prepared {
+            return;
+        }
+        if let Err(error) = bridge::delete_all(&self.nl, &self.config.bridge).await {
+            tracing::warn!("{error}");
+        }
+        if let Err(error) = gateway::clear(self.nl.ns()).await {
+            tracing::warn!("{error}");
+        }
+        let pins = &self.config.paths.bpf_dir;
+        if let Err(error) = std::fs::remove_dir_all(pins)
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
+            tracing::warn!(%error, "cannot remove {}", pins.display());
+        }
+    }
+
+    /// Creates the bridge and the overlays, and restores the exposed addresses: those in `saved`, and those found on an
+    /// existing bridge.
+    ///
+    /// # Errors
+    /// Fails if no overlay works, or if the back end that the settings name does not.
+    pub async fn prepare(
+        &self,
+        node: &NodeHandle,
+        store: &Arc<Store>,
+        short_id: ShortId,
+        saved: &[expose::Exposed],
+    ) -> anyhow::Result<Prepared> {
+        let (nl, mut config) = (&self.nl, self.config.clone());
+        let mut mtu = match config.mtu {
+            Some(bytes) => Mtu::fixed(bytes),
+            None => first_mtu(nl, &config).await?,
+        };
+        if let Some(link) = &self.bridge
+            && nl.links().await?.iter().any(|port| bridge::is_port(&port.name))
+        {
+            mtu.keep(link.mtu);
+        }
+        if config.ipv6.is_some()
+            && let Some(problem) = obstacle_to_ipv6(nl, &mtu).await
+        {
+            tracing::warn!("containers get no IPv6 addresses: {problem}");
+            config.ipv6 = None;
+        }
+        let overlays = Overlays::start(&config, nl, node, short_id, mtu.bytes()).await?;
+        // The mark tells a launch that finds none of weave's files whether this host has a password.
+        let marked = async {
+            let bridge = nl.link(&config.bridge).await?;
+            Mark::Encrypted.set(nl, &bridge, config.is_encrypted).await
+        };
+        marked.await.unwrap_or_else(|error| tracing::warn!("{error}"));
+        if self.bridge.as_ref().is_some_and(|link| link.mtu != mtu.bytes()) {
+            // The operator has asked for another MTU, or the containers' own is of no use.
+            set_guest_mtu(nl, &config.bridge, mtu.bytes());
+        }
+        let esp = Esp::adopt(nl).await;
+        let inherited = overlays.backend().map(|backend| backend.inherited_next_hops());
+        let mut inherited = inherited.transpose()?.unwrap_or_default();
+        if !inherited.is_empty() {
+            tracing::info!("Adopted {} next hops of an earlier daemon", inherited.len());
+        }
+        inherited.retain(|_, hop| esp.may_keep(&config, hop));
+        self.port_rules.demand_encryption(esp.remotes()).await;
+        let paths = weave_paths::Config {
+            name: config.name,
+            port: config.port,
+            is_encrypted: config.is_encrypted,
+            no_fastdp: overlays.fastdp.is_err().then_some(if config.options.no_fastdp {
+                Fallback::Disabled
+            } else {
+                Fallback::Unavailable
+            }),
+            has_sleeve: overlays.sleeve.is_ok(),
+            has_aes: has_aes_instructions(),
+            sleeve_enforces_mtu: overlays.open_vswitch().is_some(),
+            mtu,
+            inherited,
+        };
+        let subnets = gateway::subnets(&expose::complete(saved, config.ipv6));
+        let traffic_rules = TrafficRules::install(nl, &config, subnets).await;
+        let exposed = self.find_exposed(&config, saved).await?;
+        if exposed != saved {
+            store.save_exposed(&exposed)?;
+        }
+        let (sender, commands) = mpsc::unbounded_channel();
+        let exposure = Exposure::restore(nl, &config, &traffic_rules, store, exposed).await;
+        let shared = Shared {
+            exposure,
+            firewall: Firewall::new(self.port_rules.clone(), traffic_rules),
+            policy: Kernel::new(&config),
+            config,
+            nl: nl.clone(),
+            node: node.clone(),
+            repairs: RepairLog::default(),
+            listeners: Default::default(),
+            links_changed: Default::default(),
+            commands: sender,
+            backlog: 0.into(),
+        };
+        Ok(Prepared {
+            handle: HostHandle(Arc::new(shared)),
+            commands,
+            overlays,
+            esp,
+            paths,
+        })
+    }
+
+    /// Returns the addresses that the bridge has to have, and moves the containers to the current IPv6 range.
+    async fn find_exposed(
+        &self,
+        config: &Config,
+        saved: &[expose::Exposed],
+    ) -> Result<Vec<expose::Exposed>, NetError> {
+        let on_bridge = match &self.bridge {
+            Some(link) => expose::addresses(&self.nl, link).await?,
+            None => Vec::new(),
+        };
+        let old = self.bridge.as_ref().and_then(ipv6::stored_range);
+        let rules = gateway::rules(self.nl.ns()).await.unwrap_or_default();
+        let exposed = expose::merge_exposed(saved, &on_bridge, old, &rules);
+        // Names are registered for the addresses that containers have, so those of the old range must be gone by then.
+        let new = config.ipv6;
+        let change = RangeChange { old, new };
+        if let Err(error) = change.apply(&self.nl, &config.bridge).await {
+            tracing::warn!(%error, "cannot change the IPv6 addresses of all containers");
+        }
+        Ok(exposed)
+    }
+}
+
+/// Determines the MTU from this host's interfaces: the narrowest of those that lead to other hosts, or else of all.
+async fn first_mtu(nl: &Netlink, config: &Config) -> Result<Mtu, NetError> {
+    let (addresses, links) = (underlay::addresses(nl).await?, nl.links().await?);
+    let addresses_of = |link: &Link| {
+        let own = addresses.iter().filter(|(index, _)| *index == link.index);
+        Vec::from_iter(own.map(|(_, ip)| *ip))
+    };
+    let external = mesh_ports::external_devices(nl, &links, &config.bridge).await;
+    let underlays = links.iter().filter(|link| {
+        let is_ours = link.name == config.bridge || link.master.is_some() || link.vxlan.is_some();
+        let leads_to_containers = link.kind.as_deref() == Some("bridge") && !external.contains(&link.name);
+        link.up
+            && link.mac.is_some()
+            && link.name != "lo"
+            && !is_ours
+            && !leads_to_containers
+            && !addresses_of(link).is_empty()
+    });
+    let narrowest = underlays.clone().map(|link| (link.mtu, link.name.as_str()));
+    let narrowest = narrowest.min_by_key(|link| (!external.contains(link.1), *link));
+    // With both families, IPv4 is assumed.
+    let ipv6 = narrowest.is_some() && underlays.flat_map(addresses_of).all(|ip| ip.is_ipv6());
+    let sealed = config.is_encrypted;
+    Ok(Mtu::auto(narrowest, Headers { ipv6, sealed }))
+}
+
+/// Returns the reason why containers cannot have IPv6 addresses.
+async fn obstacle_to_ipv6(nl: &Netlink, mtu: &Mtu) -> Option<String> {
+    if !ipv6::is_supported(nl.ns()).await {
+        return Some("the kernel of this host does not support IPv6".to_owned());
+    }
+    let (needed, bytes, reason) = (ipv6::MIN_MTU, mtu.bytes(), mtu.reason());
+    (bytes < needed).then(|| format!("they need an MTU of {needed} bytes, and it is {bytes} ({reason})"))
+}
+
+impl Prepared {
+    #[must_use]
+    pub fn handle(&self) -> &HostHandle {
+        &self.handle
+    }
+
+    /// Returns the overlays of this host, for the node.
+    #[must_use]
+    pub fn paths(&self) -> &weave_paths::Config {
+        &self.paths
+    }
+
+    /// Starts the tasks. When this returns, the state of the host is in the node's queue. `started` is the origin of the
+    /// node's clock; `dns` is told the addresses of the host; `on_deleted` gets the name of each port that is deleted.
+    ///
+    /// # Errors
+    /// Fails if the kernel's notifications cannot be received.
+    pub async fn run(
+        self,
+        started: Instant,
+        dns: Option<weave_names::server::Handle>,
+        on_deleted: impl Fn(&str) + Send + Sync + 'static,
+    ) -> anyhow::Result<(Running, PathDriver)> {
+        let host = &self.handle.0;
+        let driver = PathDriver::new(Arc::clone(host), &self.overlays)?;
+        let watcher = Watcher::open(host.nl.ns()).await?;
+        let parts = (self.overlays, self.esp, self.paths.mtu.bytes());
+        let ports = Ports::new(Box::new(on_deleted));
+        let mut worker = Worker::new(Arc::clone(host), parts, ports, dns, started);
+        worker.start().await;
+        let mut others = JoinSet::new();
+        others.spawn(crate::firewall::follow(Arc::clone(host)));
+        others.spawn(crate::firewall::repair(Arc::clone(host)));
+        others.spawn(crate::multicast::follow(Arc::clone(host)));
+        others.spawn(crate::policy::run(Arc::clone(host)));
+        let directory = host.config.policy.dir.clone();
+        others.spawn(crate::policy::directory::watch(directory, host.node.clone()));
+        if host.config.ipv6.is_some() && host.config.traffic.dns.is_some() {
+            others.spawn(crate::dns::watch_ipv6_addresses(Arc::clone(host)));
+        }
+        let worker = tokio::spawn(worker.run(watcher, self.commands));
+        let running = Running {
+            handle: self.handle,
+            worker,
+            others,
+        };
+        Ok((running, driver))
+    }
+}
+
+impl Running {
+    /// Completes if the host can no longer be followed. Cancel-safe; [`Self::stop`] must not be called afterwards.
+    pub async fn failure(&mut self) -> anyhow::Error {
+        match (&mut self.worker).await {
+            Ok(Ok(())) => anyhow::anyhow!("the task for the host has ended"),
+            Ok(Err(error)) => error,
+            Err(error) => error.into(),
+        }
+    }
+
+    /// Ends the tasks, and the exchange of frames with other hosts unless `keeps_traffic` is set. The [`PathDriver`] must
+    /// have been dropped, as it keeps sleeve running.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses to stop.
+    pub async fn stop(mut self, keeps_traffic: bool) -> anyhow::Result<()> {
+        self.others.shutdown().await;
+        self.handle.0.send(Command::Stop(keeps_traffic));
+        self.worker.await?
+    }
+}

@@ -1,0 +1,502 @@
+//! The task that owns the kernel's side of the data path. It waits for netlink and BPF, but for no other program.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
+
+use futures_util::FutureExt as _;
+use tokio::sync::{mpsc, oneshot};
+use weave_api_types::Report;
+use weave_linux::bridge::is_port;
+use weave_linux::link::{Link, container_bridges};
+use weave_linux::watch::{Change, Watcher};
+use weave_linux::{NetError, bandwidth, underlay};
+use weave_mesh::ConnId;
+use weave_mesh::core::Input as MeshInput;
+use weave_mesh::targets::Families;
+use weave_node::policy::PolicyOutput;
+use weave_node::{Input, NodeReport};
+use weave_overlay::backend::Backend;
+use weave_overlay::fastdp::datapath::Datapath;
+use weave_overlay::fastdp::esp::GRACE;
+use weave_paths::heartbeat_timing::next_multiple;
+use weave_paths::{KernelCommand, PathInput};
+use weave_types::Now;
+
+use crate::devices::Devices;
+use crate::driver::NewTables;
+use crate::drops::DropHistory;
+use crate::esp::Esp;
+use crate::failures::Failures;
+use crate::handle::Shared;
+use crate::overlays::Overlays;
+use crate::ports::Ports;
+use crate::repairs::REPAIR_LIMIT;
+use crate::routes::Routes;
+use crate::{PortHold, Repairs};
+
+/// Maximum number of changes that are handled before the next command.
+const MAX_CHANGES: usize = 64;
+/// Interval at which the BPF maps are compared with their expected content.
+const CHECK_MAPS: Duration = Duration::from_secs(1);
+/// Interval at which the BPF clock advances (MAC addresses age by it), and idle paths, drops and ESP tunnels are checked.
+const CLOCK_STEP: Duration = Duration::from_secs(5);
+/// Interval between reconciliations if no notification arrives. The kernel does not report detached programs.
+const RECONCILE: Duration = Duration::from_secs(5);
+/// Delay of a reconciliation after a notification, as changes usually come in groups.
+const RECONCILE_DELAY: Duration = Duration::from_millis(200);
+/// Interval at which old MAC addresses are deleted (wire.md 6.9).
+const SWEEP: Duration = Duration::from_secs(60);
+/// Delay of the first deletion, so that MAC addresses adopted from an earlier daemon have time to be seen again. It is
+/// one minute longer than their maximum age.
+const FIRST_SWEEP: Duration = Duration::from_secs(660);
+/// Interval at which all underlay routes are looked up, even without a notification.
+const RESOLVE: Duration = Duration::from_secs(60);
+
+/// Work for the worker.
+pub(crate) enum Command {
+    Kernel(Box<KernelCommand>),
+    Tables(NewTables),
+    Policy(PolicyOutput),
+    Admit(Box<Link>, oneshot::Sender<PortHold>),
+    Settle(oneshot::Sender<()>),
+    Report(Arc<NodeReport>, oneshot::Sender<Report>),
+    /// Ends the worker. With `true`, the kernel keeps forwarding.
+    Stop(bool),
+}
+
+/// Deadlines of the periodic tasks.
+#[derive(Default)]
+struct Deadlines {
+    maps: Now,
+    clock: Now,
+    reconcile: Now,
+    sweep: Now,
+    resolve: Now,
+}
+
+/// State of the worker: the parts, and when each is due.
+pub(crate) struct Worker {
+    host: Arc<Shared>,
+    overlays: Overlays,
+    devices: Devices,
+    ports: Ports,
+    routes: Routes,
+    esp: Esp,
+    dns: Option<weave_names::server::Handle>,
+    /// Addresses of this host, as last seen.
+    addresses: BTreeSet<IpAddr>,
+    failures: Failures,
+    drops: DropHistory,
+    due: Deadlines,
+    started: Instant,
+    /// Value of the clock of the BPF programs at the start, in seconds.
+    clock_base: u32,
+}
+
+impl Worker {
+    /// Creates the worker. `started` is the origin of the node's clock, so that both wake up together.
+    pub(crate) fn new(
+        host: Arc<Shared>,
+        (overlays, esp, mtu): (Overlays, Esp, u32),
+        ports: Ports,
+        dns: Option<weave_names::server::Handle>,
+        started: Instant,
+    ) -> Self {
+        Self {
+            host,
+            clock_base: overlays.programs().map_or(0, Datapath::clock_s),
+            overlays,
+            devices: Devices::new(mtu),
+            ports,
+            routes: Routes::default(),
+            esp,
+            dns,
+            addresses: BTreeSet::new(),
+            failures: Failures::default(),
+            drops: DropHistory::default(),
+            due: Deadlines {
+                sweep: FIRST_SWEEP,
+                ..Deadlines::default()
+            },
+            started,
+        }
+    }
+
+    fn now(&self) -> Now {
+        self.started.elapsed()
+    }
+
+    /// Adopts the state of the host and tells the node of it.
+    pub(crate) async fn start(&mut self) {
+        self.reconcile().await;
+        self.on_addresses().await;
+    }
+
+    /// Runs until [`Command::Stop`].
+    pub(crate) async fn run(
+        mut self,
+        mut watcher: Watcher,
+        mut commands: mpsc::UnboundedReceiver<Command>,
+    ) -> anyhow::Result<()> {
+        let mut listeners = self.host.listeners.subscribe();
+        listeners.mark_changed();
+        let keeps_traffic = loop {
+            let deadline = tokio::time::Instant::from_std(self.started + self.next_deadline());
+            tokio::select! {
+                command = commands.recv() => {
+                    self.host.backlog.fetch_sub(1, Ordering::Relaxed);
+                    // A command may depend on a change of an interface that its sender has just made.
+                    if !matches!(command, Some(Command::Kernel(_) | Command::Tables(_))) {
+                        self.on_waiting_changes(&mut watcher).await?;
+                    }
+                    match command {
+                        None => break true,
+                        Some(Command::Stop(keeps_traffic)) => break keeps_traffic,
+                        Some(command) => {
+                            let done = self.execute(command).await;
+                            self.record_failure(done);
+                        }
+                    }
+                }
+                change = watcher.next() => {
+                    self.on_change(change?).await;
+                    self.on_waiting_changes(&mut watcher).await?;
+                }
+                Ok(()) = listeners.changed() => {
+                    let wanted = listeners.borrow_and_update().clone();
+                    if let Some(datapath) = self.overlays.programs_mut()
+                        && let Err(error) = datapath.set_listeners(&wanted.ports, &wanted.neighbours)
+                    {
+                        tracing::warn!(%error, "all containers and hosts get all multicast for now");
+                    }
+                }
+                () = tokio::time::sleep_until(deadline) => {}
+            }
+            let done = self.run_timers().await;
+            self.record_failure(done);
+        };
+        if !keeps_traffic {
+            // Sleeve's threads also send VXLAN packets, so they must stop before the ESP tunnels are removed.
+            self.overlays.stop()?;
+            self.esp.clear()?;
+        }
+        Ok(())
+    }
+
+    async fn execute(&mut self, command: Command) -> anyhow::Result<()> {
+        let (host, now) = (&self.host, self.now());
+        match command {
+            Command::Kernel(command) => return self.change_kernel(*command).await,
+            Command::Tables(new) => {
+                let tables = new.lock().unwrap_or_else(PoisonError::into_inner).take();
+                return tables.map_or(Ok(()), |tables| self.overlays.set_tables(tables));
+            }
+            Command::Policy(PolicyOutput::Sources(free)) => {
+                self.ports
+                    .set_free_sources(&host.config, &mut self.overlays, free)
+            }
+            Command::Policy(output) => {
+                // The filters find the maps of the fast path by their pins.
+                let is_first = matches!(&output, PolicyOutput::Enforce(snapshot) if snapshot.is_first);
+                let programs = self.overlays.programs().filter(|_| is_first);
+                let pinned = programs.map(Datapath::restore_pins);
+                host.policy.send(output);
+                pinned.transpose()?;
+            }
+            Command::Admit(port, answer) => {
+                drop(answer.send(self.ports.admit(host, &mut self.overlays, &port).await))
+            }
+            Command::Settle(answer) => drop(answer.send(())),
+            Command::Report(report, answer) => {
+                let veth = self.devices.reason_for_veth(&host.config, &self.overlays);
+                let refusals = crate::report::refusals(&report, &self.overlays, &self.ports);
+                let mut report =
+                    crate::report::complete(&report, (&host.config, now), &self.overlays, &self.routes, veth);
+                report.fast_datapath.get_or_insert_default().refusals = refusals;
+                if let Some(process) = &mut report.process {
+                    process.trouble.extend(self.failures.current());
+                }
+                report.rising_drops = self.drops.rising(now);
+                let _ = answer.send(report);
+            }
+            Command::Stop(_) => {}
+        }
+        Ok(())
+    }
+
+    async fn change_kernel(&mut self, command: KernelCommand) -> anyhow::Result<()> {
+        let (host, now) = (&Arc::clone(&self.host), self.now());
+        match command {
+            KernelCommand::Open(conn, path) => {
+                if path.outer.is_some()
+                    && let Err(error) = self.overlays.prepare_esp_in_udp(host).await
+                {
+                    tracing::warn!(%error, "ESP cannot go in UDP");
+                }
+                let is_ovs = self.overlays.open_vswitch().is_some();
+                if self.esp.open(host, now, conn, &path, is_ovs).await {
+                    let checked = self.check_tunnels(GRACE).await;
+                    self.record_failure(checked);
+                }
+                if path.has_fast_path
+                    && let Err(error) = self.overlays.ensure_vxlan(host, path.remote.port()).await
+                {
+                    tracing::warn!("{error}");
+                }
+                self.routes.add(conn, &path);
+                self.resolve_routes(Some(conn)).await?;
+            }
+            KernelCommand::Reroute(conn, remote) => {
+                self.routes.set_remote(conn, remote);
+                self.resolve_routes(Some(conn)).await?;
+            }
+            KernelCommand::Carries(conn, bytes) => self.routes.correct_mtu(&host.nl, conn, bytes).await,
+            KernelCommand::Keys(conn, message) => self.esp.on_message(host, now, conn, &message).await,
+            KernelCommand::Close(conn) => {
+                self.esp.end_session(conn);
+                self.routes.remove(conn, &mut self.overlays)?;
+            }
+            KernelCommand::Tables(tables) => self.overlays.set_tables(tables)?,
+            KernelCommand::DropUnusedTunnels if self.esp.has_tunnels() => {
+                self.check_tunnels(Duration::ZERO).await?
+            }
+            KernelCommand::DropUnusedTunnels => {}
+            KernelCommand::ShortId(id) => self.overlays.set_short_id(id)?,
+        }
+        Ok(())
+    }
+
+    /// Handles the changes that the kernel has already reported.
+    async fn on_waiting_changes(&mut self, watcher: &mut Watcher) -> Result<(), NetError> {
+        for _ in 0..MAX_CHANGES {
+            let Some(change) = watcher.next().now_or_never() else {
+                break;
+            };
+            self.on_change(change?).await;
+        }
+        Ok(())
+    }
+
+    async fn on_change(&mut self, change: Change) {
+        let (host, overlays) = (&self.host, &mut self.overlays);
+        let (mut is_broken, mut may_reach_more) = (true, false);
+        if matches!(change, Change::Link(_) | Change::LinkDeleted(_) | Change::Lost) {
+            host.links_changed.notify_one();
+        }
+        match change {
+            Change::LinkDeleted(link) => {
+                let Link { index, name, .. } = *link;
+                is_broken = self.ports.on_deleted(host, overlays, index, &name).await
+                    || self.devices.is_ours(host, overlays, index, &name);
+            }
+            Change::Link(link) if is_port(&link.name) => {
+                let bridge = self.devices.bridge();
+                is_broken = self.ports.on_change(host, overlays, bridge, &link).await;
+            }
+            Change::Link(link) => {
+                let Link { index, name, .. } = *link;
+                is_broken = self.devices.is_ours(host, overlays, index, &name);
+                let is_underlay = overlays
+                    .programs()
+                    .is_some_and(|datapath| datapath.underlays().contains_key(&index));
+                // The interface may have regained its carrier.
+                may_reach_more = is_underlay || overlays.fastdp.is_ok() && self.routes.uses(index);
+                if may_reach_more || self.routes.uses(index) {
+                    self.due.resolve = Now::ZERO;
+                }
+            }
+            Change::Address | Change::Lost => {
+                self.on_addresses().await;
+                self.due.resolve = Now::ZERO;
+            }
+            Change::Route => (self.due.resolve, may_reach_more) = (Now::ZERO, self.routes.is_empty()),
+            Change::Neighbour { ip, oif, mac } => return self.routes.on_neighbour(host, ip, oif, mac).await,
+        }
+        if is_broken {
+            self.reconcile_soon();
+        }
+        if may_reach_more {
+            self.host.node.tell(Input::Mesh(MeshInput::NetworkChanged)).await;
+        }
+    }
+
+    /// Tells the node and the DNS server the addresses of this host.
+    async fn on_addresses(&mut self) {
+        let Shared { config, nl, node, .. } = &*self.host;
+        if let Some(dns) = &self.dns
+            && let Err(error) = crate::dns::update_addresses(dns, config, nl).await
+        {
+            tracing::warn!(%error, "cannot update the listen addresses of WeaveDNS");
+        }
+        let all = match underlay::addresses(nl).await {
+            Ok(all) => all,
+            // The next change triggers another check, and TCP detects the loss of an address by itself.
+            Err(error) => return tracing::warn!(%error, "cannot list the addresses of this host"),
+        };
+        let links = nl.links().await.unwrap_or_default();
+        let bridges = container_bridges(&links, &config.docker_bridge).map(|bridge| bridge.index);
+        let internal: BTreeSet<u32> = bridges.chain(self.devices.bridge()).collect();
+        let external = all
+            .iter()
+            .filter(|(index, ip)| !internal.contains(index) && !ip.is_loopback());
+        // `--host ::` stands for all addresses, including IPv4.
+        let sources: Vec<IpAddr> = match config.host.filter(|host| *host != Ipv6Addr::UNSPECIFIED) {
+            Some(host) => vec![host],
+            None => external.map(|(_, ip)| *ip).collect(),
+        };
+        let families = Families {
+            ipv4: sources.iter().any(IpAddr::is_ipv4),
+            ipv6: sources.iter().any(IpAddr::is_ipv6),
+        };
+        node.tell(Input::Mesh(MeshInput::Families(families))).await;
+        node.tell(Input::Path(PathInput::Addresses(sources))).await;
+        let earlier = std::mem::replace(&mut self.addresses, all.into_iter().map(|(_, ip)| ip).collect());
+        if !self.addresses.is_subset(&earlier) {
+            node.tell(Input::Mesh(MeshInput::NetworkChanged)).await;
+        }
+        node.tell(Input::HostAddresses(self.addresses.clone())).await;
+    }
+
+    fn next_deadline(&self) -> Now {
+        let due = &self.due;
+        let periodic = due.clock.min(due.reconcile).min(due.sweep).min(due.resolve);
+        let maps = self.overlays.fastdp.is_ok().then_some(due.maps);
+        let optional = [maps, self.failures.next_retry()];
+        optional.into_iter().flatten().fold(periodic, Now::min)
+    }
+
+    async fn run_timers(&mut self) -> anyhow::Result<()> {
+        let now = self.now();
+        let is_due = |deadline: &mut Now, interval| {
+            (*deadline <= now)
+                .then(|| *deadline = next_multiple(now, interval))
+                .is_some()
+        };
+        if self.failures.take_retry(now) {
+            self.on_change(Change::Lost).await;
+            self.overlays.write_again()?;
+        }
+        if is_due(&mut self.due.maps, CHECK_MAPS) {
+            self.overlays.check_maps(now);
+            self.report_traffic(false).await?;
+        }
+        if is_due(&mut self.due.clock, CLOCK_STEP) {
+            for (overlay, counters) in crate::report::counters(&self.overlays) {
+                self.drops.sample(now, overlay, counters);
+            }
+            if let Some(datapath) = self.overlays.programs_mut() {
+                let seconds = u32::try_from(now.as_secs()).unwrap_or(u32::MAX);
+                datapath.set_clock(self.clock_base.wrapping_add(seconds))?;
+            }
+            self.report_traffic(true).await?;
+            if self.esp.has_tunnels() {
+                self.check_tunnels(GRACE).await?;
+            }
+        }
+        if is_due(&mut self.due.sweep, SWEEP) {
+            let expired = self
+                .overlays
+                .programs_mut()
+                .map_or(Ok(0), Datapath::expire_macs)?;
+            tracing::debug!("deleted {expired} expired MAC addresses");
+        }
+        if self.due.reconcile <= now {
+            self.reconcile().await;
+        }
+        if is_due(&mut self.due.resolve, RESOLVE) {
+            self.resolve_routes(None).await?;
+        }
+        Ok(())
+    }
+
+    /// Looks up the underlay route of one connection (`Some`) or of all.
+    async fn resolve_routes(&mut self, only: Option<ConnId>) -> anyhow::Result<()> {
+        let has_tunnels = self.esp.has_tunnels();
+        self.routes
+            .resolve(&self.host, &mut self.overlays, has_tunnels, only)
+            .await
+    }
+
+    async fn report_traffic(&mut self, ends_period: bool) -> anyhow::Result<()> {
+        if let Some(used) = self.overlays.poll_traffic(ends_period)? {
+            self.host.node.tell(Input::Path(PathInput::Traffic(used))).await;
+        }
+        Ok(())
+    }
+
+    /// `grace`: time for which a tunnel outlasts its last use.
+    async fn check_tunnels(&mut self, grace: Duration) -> anyhow::Result<()> {
+        // The next hops are read from the kernel, because the last update of them may have failed.
+        let hops = self.overlays.backend().map(Backend::next_hops);
+        let hops = hops.transpose()?.unwrap_or_default();
+        Ok(self.esp.check(&self.host, self.now(), &hops, grace).await?)
+    }
+
+    /// Logs a failure, after which everything is written again. No failure of the host ends the daemon.
+    fn record_failure(&mut self, result: anyhow::Result<()>) {
+        if let Err(error) = result {
+            let error = format!("{error:#}");
+            tracing::warn!("{error}; trying again");
+            self.failures.record(self.now(), error);
+        }
+    }
+
+    fn reconcile_soon(&mut self) {
+        self.due.reconcile = self.due.reconcile.min(self.now() + RECONCILE_DELAY);
+    }
+
+    /// Compares the host's network with its expected state, and restores whatever another program (a network manager,
+    /// for example) has changed or deleted.
+    async fn reconcile(&mut self) {
+        let now = self.now();
+        if !self.host.repairs.allows_repair() {
+            self.due.reconcile = now + REPAIR_LIMIT.every;
+            return;
+        }
+        self.due.reconcile = next_multiple(now, RECONCILE);
+        let mut repairs = Repairs::default();
+        if let Err(error) = self.repair_devices(now, &mut repairs).await {
+            repairs.add("devices", "the state of the network", Err(error));
+        }
+        self.host.exposure.repair_addresses(&mut repairs).await;
+        self.host.repairs.record(&repairs);
+    }
+
+    async fn repair_devices(&mut self, now: Now, repairs: &mut Repairs) -> Result<(), NetError> {
+        let (host, overlays) = (&self.host, &mut self.overlays);
+        let bridge = self.devices.repair_bridge(host, now, repairs).await?;
+        let chosen = self.devices.choose_pairs(host, overlays, &bridge).await;
+        let mut links = host.nl.links().await?;
+        host.firewall.adapt(&links);
+        if overlays.repair_vxlans(host, &bridge, &links, repairs).await {
+            self.due.resolve = Now::ZERO;
+        }
+        overlays.repair_tap(host, &bridge, &links, repairs).await;
+        if self
+            .esp
+            .remotes()
+            .iter()
+            .any(|remote| weave_paths::esp::is_alias(remote.ip()))
+            && let Err(error) = overlays.prepare_esp_in_udp(host).await
+        {
+            repairs.add("ipsec", "ESP in UDP had lost its route".to_owned(), Err(error));
+        }
+        self.ports.repair(host, now, &bridge, &links, repairs).await;
+        if let Some(at) = self.ports.next_deadline() {
+            self.due.reconcile = self.due.reconcile.min(at);
+        }
+        if !repairs.is_empty() {
+            links = host.nl.links().await?;
+        }
+        self.ports.scan(host, overlays, bridge.index, &links).await;
+        overlays.repair_programs(&host.nl, &links, repairs).await;
+        for port in bandwidth::reconcile(&host.nl, &links).await? {
+            let fault = format!("{port} had lost its bandwidth limit");
+            repairs.add("container", fault, Ok::<_, NetError>(()));
+        }
+        chosen.and(overlays.limit_gso(&host.nl, &links).await)
+    }
+}

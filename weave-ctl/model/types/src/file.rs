@@ -1,0 +1,48 @@
+//! Reading and atomic replacement of small state files.
+
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+use std::{fs, io};
+
+/// Reads a file in JSON; `None` if it is missing or damaged.
+#[must_use]
+pub fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Option<T> {
+    serde_json::from_slice(&fs::read(path).ok()?).ok()
+}
+
+/// Replaces a file, so that readers see either the old or the new content. The content is first written to the same
+/// path with the extension `new`. It is not flushed to disk, and may be lost in a power failure.
+///
+/// # Errors
+/// Fails if the file cannot be written; the old file then remains.
+pub fn replace(path: &Path, content: impl AsRef<[u8]>) -> io::Result<()> {
+    let new = path.with_extension("new");
+    fs::write(&new, content)?;
+    fs::rename(new, path)
+}
+
+/// Like [`replace`], for a file that only its owner may read and that must survive a power failure. Creates the directory.
+/// A file that has this content already is left alone, so that a full or read-only disk is no error then.
+///
+/// # Errors
+/// Fails if the file cannot be written; the old file then remains.
+pub fn replace_private(path: &Path, content: &[u8]) -> io::Result<()> {
+    if fs::read(path).is_ok_and(|old| old == content) {
+        return Ok(());
+    }
+    let directory = path.parent().unwrap_or(Path::new("/"));
+    fs::create_dir_all(directory)?;
+    let new = path.with_extension("new");
+    // An old file may have wider permissions.
+    let _ = fs::remove_file(&new);
+    let mut file = fs::File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&new)?;
+    file.write_all(content)?;
+    file.sync_all()?;
+    fs::rename(new, path)?;
+    fs::File::open(directory)?.sync_all()
+}

@@ -1,0 +1,214 @@
+//! Checks of connections that fail, and of unreachable targets: peers given to `weave launch` or `weave connect`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use weave_api_types::{Attempt, Connection, State};
+use weave_types::connection::ErrorKind;
+
+use super::{Code, Finding, Fix, View, list, seconds};
+
+/// Time in seconds after which a connection without a working overlay is reported.
+const MAX_PENDING: u64 = 2;
+
+impl View<'_> {
+    /// Target that resolves to `address`, as it was given; `None` for a peer that was discovered.
+    pub(super) fn target(&self, address: &str) -> Option<String> {
+        let router = &self.report.router;
+        let dialled: SocketAddr = address.parse().ok()?;
+        let resolves_to_address = |target: &&String| {
+            let (host, port) = match target.parse::<SocketAddr>() {
+                Ok(both) => return both == dialled,
+                Err(_) => match target.rsplit_once(':') {
+                    Some((host, port)) if !host.contains(':') => (host, port.parse().ok()),
+                    _ => (target.as_str(), Some(router.port)),
+                },
+            };
+            let found = self.facts.resolved.get(host).cloned();
+            let ips = host.parse::<IpAddr>().map(|ip| vec![ip]).ok().or(found);
+            port == Some(dialled.port()) && ips.is_some_and(|ips| ips.contains(&dialled.ip()))
+        };
+        router.targets.iter().find(resolves_to_address).cloned()
+    }
+}
+
+pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+    let router = &view.report.router;
+    let mut found = Vec::new();
+    let mut unreached: BTreeMap<&str, BTreeMap<&str, String>> = BTreeMap::new();
+    for connection in &router.connections {
+        if let Some(attempt) = &connection.attempt {
+            if is_refusal(attempt) {
+                found.extend(refusal(view, connection, attempt));
+            } else if view.target(&connection.address).is_some() {
+                // Discovered peers are covered by the check of the topology.
+                let next = match attempt.retry_seconds {
+                    Some(wait) => format!("{} (next try in {})", connection.address, seconds(wait)),
+                    None => connection.address.clone(),
+                };
+                unreached
+                    .entry(&attempt.error)
+                    .or_default()
+                    .insert(&connection.address, next);
+            }
+        }
+        found.extend(without_overlay(view, connection));
+    }
+    if let Some(change) = &router.password_change {
+        let finding = Finding::warning(
+            Code::PasswordChange,
+            "the password of the network is being changed",
+        );
+        let finding =
+            finding.why("the previous password remains valid until the change is finished on every host");
+        found.push(change.steps().into_iter().fold(finding, Finding::run));
+    }
+    for (target, why) in &router.unresolved {
+        let Some(why) = why else { continue };
+        found.push(
+            Finding::warning(Code::TargetUnresolved, why.clone())
+                .why("this host cannot connect to a peer that was given by name; it looks the name up again from time to time")
+                .run("add the name to DNS or /etc/hosts, or give an IPv4 address: weave connect ADDR")
+                .run(format!("weave forget {target}, if this peer is not needed any more")),
+        );
+    }
+    let lost = router.attempts().filter_map(|(connection, attempt)| {
+        let is_unreported = !is_refusal(attempt) && view.target(&connection.address).is_none();
+        is_unreported.then(|| format!("{}: {}", connection.address, attempt.error))
+    });
+    let lost: Vec<String> = lost.collect();
+    if view.remotes().next().is_none() && !lost.is_empty() {
+        let what = format!("no peer answers at its last address: {}", list(&lost));
+        let lost = Finding::warning(Code::PeersLost, what)
+            .why("this host has lost all its peers, and keeps trying to reach them");
+        found.push(match unreached.is_empty() {
+            true => lost
+                .run("check that weave runs on those hosts, and that this host can reach them over the network")
+                .run("weave connect ADDR, if they have new addresses; weave rmpeer NAME, if they will not return"),
+            false => lost.run("fix target-unreachable first: hosts behind NAT take no connections, and return with their relay"),
+        });
+    }
+    // Peers without a direct connection are covered by the check of the topology.
+    if !lost.is_empty() && view.remotes().next().is_some() && view.remotes().count() + 1 >= router.peers.len()
+    {
+        // Hosts may leave for good, and peers may report addresses that only they can reach.
+        let what = format!(
+            "peers that this host has learnt of do not answer: {}",
+            list(&lost)
+        );
+        found.push(
+            Finding::note(Code::PeerNotAnswering, what)
+                .run("weave rmpeer NAME, if one will not return")
+                .temporary(),
+        );
+    }
+    for (error, targets) in unreached {
+        let shown = list(&Vec::from_iter(targets.values().cloned()));
+        found.push(
+            Finding::warning(Code::TargetUnreachable, format!("{shown}: {error}"))
+                .about(targets.keys())
+                .why("this host cannot connect to a peer that was given at its start or to 'weave connect'")
+                .run("start weave on that host, or allow TCP connections to it in the firewalls")
+                .run("weave forget TARGET, if it will not return"),
+        );
+    }
+    found
+}
+
+/// Finding about a connection on which no overlay works.
+fn without_overlay(view: &View<'_>, connection: &Connection) -> Option<Finding> {
+    let remote = connection
+        .remote
+        .as_ref()
+        .filter(|_| connection.state == State::Pending)?;
+    let ends = format!(
+        "this host and {} ({})",
+        view.names.display(&remote.name),
+        connection.address
+    );
+    let finding = match &remote.failure {
+        Some(why) => Finding::problem(
+            Code::PathBroken,
+            format!("no overlay works between {ends}: {why}"),
+        )
+        .why("container traffic does not get through, unless only the peer's daemon hangs"),
+        None if remote.overlay_seconds >= MAX_PENDING => {
+            let time = seconds(remote.overlay_seconds);
+            let reason = remote.fallback.as_ref().map(ToString::to_string);
+            let reason = reason.as_deref().unwrap_or("no heartbeat has been answered");
+            let what = format!("no overlay has worked between {ends} for {time}: {reason}");
+            Finding::problem(Code::ConnectionPending, what)
+                .why("the hosts are connected over TCP, but container traffic does not get through")
+        }
+        None => return None,
+    };
+    Some(
+        finding
+            .about([&remote.name])
+            .run(allow_udp(view.report.router.port, [connection])),
+    )
+}
+
+/// Step that opens the UDP ports of these connections in the firewalls. `own`: this host's port.
+pub(super) fn allow_udp<'a>(own: u16, connections: impl IntoIterator<Item = &'a Connection>) -> String {
+    // Both ends of the fast path use the port of the one that was dialled (wire.md 8.2).
+    let dialled = connections.into_iter().filter(|one| one.outbound);
+    let theirs = dialled.filter_map(|one| one.address.rsplit_once(':')?.1.parse().ok());
+    let ports: BTreeSet<u16> = theirs.chain([own]).collect();
+    let pair = |port: &u16| format!("{port} and {}", port.wrapping_add(1));
+    let pairs = Vec::from_iter(ports.iter().map(pair)).join(", and ");
+    format!("allow UDP {pairs} in the firewalls between the hosts, in both directions")
+}
+
+/// Returns whether the peer has answered, and one end has refused the connection for a known reason.
+fn is_refusal(attempt: &Attempt) -> bool {
+    !matches!(
+        attempt.code,
+        ErrorKind::Refused | ErrorKind::Unreachable | ErrorKind::Other
+    )
+}
+
+/// Returns the finding about a refusal, unless that is harmless or another check reports it.
+fn refusal(view: &View<'_>, connection: &Connection, attempt: &Attempt) -> Option<Finding> {
+    let address = &connection.address;
+    let text = format!("{address}: {}", attempt.error);
+    let password_differs = |why| {
+        Finding::problem(Code::PasswordDiffers, &text)
+            .why(why)
+            .run("launch all hosts with the same WEAVE_PASSWORD, --password or --password-file")
+    };
+    let finding = match attempt.code {
+        ErrorKind::Ourself => {
+            let target = view.target(address)?;
+            Finding::note(
+                Code::TargetIsOurselves,
+                format!("the target {target} is this host itself"),
+            )
+            .why("this is harmless; the daemon does not retry")
+            .run(format!("weave forget {target}"))
+            .fix(Fix::Forget { target })
+        }
+        ErrorKind::PeerHasNoPassword => {
+            password_differs("this host was launched with a password, that peer without one")
+        }
+        ErrorKind::PeerNeedsPassword => {
+            password_differs("that peer was launched with a password, this host without one")
+        }
+        ErrorKind::WrongPassword => password_differs("the hosts have different passwords"),
+        ErrorKind::Limit => Finding::warning(Code::ConnectionLimit, text)
+            .why("traffic to that peer is relayed by other hosts, if possible")
+            .run("weave options set --conn-limit COUNT (0 for no limit), on the host at its limit"),
+        ErrorKind::NoCommonOverlay => Finding::problem(Code::NoCommonOverlay, text)
+            .why("one of the two cannot use the fast path, and the other cannot use sleeve")
+            .run("weave status, on both hosts, shows why an overlay is missing"),
+        ErrorKind::IncompatibleVersion => Finding::problem(Code::IncompatibleVersion, text)
+            .why("the two hosts cannot connect")
+            .run("weave version, on both hosts"),
+        ErrorKind::NameCollision
+        | ErrorKind::Duplicate
+        | ErrorKind::Refused
+        | ErrorKind::Unreachable
+        | ErrorKind::Other => return None,
+    };
+    Some(finding.about([address]))
+}

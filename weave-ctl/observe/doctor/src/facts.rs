@@ -1,0 +1,169 @@
+//! State of the host, which `weave-ctl doctor` collects for the checks.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use weave_linux::firewall::blocking_chains::BlockingChain;
+
+/// Descriptors that the daemon needs beyond those that it keeps open, for example to load BPF programs.
+const SPARE_FILES: u64 = 64;
+
+/// Input of the checks besides the daemon's report.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct HostFacts {
+    /// Version of this command.
+    pub version: String,
+    /// Whether the command runs as root and can see everything.
+    pub root: bool,
+    /// Address of the daemon's control interface.
+    pub address: String,
+    /// Response from that address.
+    pub answer: Answer,
+    /// Process that holds the lock of the run directory.
+    pub lock_holder: Option<i32>,
+    /// Number of files that the holder of the lock has open, and its soft limit.
+    pub open_files: Option<(u64, u64)>,
+    /// Whether the daemon has crashed and is about to be restarted.
+    pub restarting: bool,
+    /// Latest error in the daemon's log.
+    pub last_error: Option<String>,
+    /// Whether the host has data, options, a password or a key of a network.
+    pub is_set_up: bool,
+    /// State of the data file.
+    pub data: Data,
+    /// Other programs that use the daemon's ports.
+    pub port_users: Vec<PortUser>,
+    /// Version of the kernel: major and minor.
+    pub kernel: Option<(u32, u32)>,
+    /// Directory for BPF pins, if no BPF file system is available for it.
+    pub no_bpffs: Option<String>,
+    /// Whether `/dev/net/tun` is missing.
+    pub no_tun: bool,
+    /// Whether the CNI plugin `portmap` is missing, although the network configuration names it.
+    pub no_portmap: bool,
+    /// Reason why the BPF object file cannot be found.
+    pub no_object: Option<String>,
+    /// Pins of BPF links whose interface does not exist any more.
+    pub stale_pins: Vec<String>,
+    /// Name of the bridge.
+    pub bridge_name: String,
+    /// State of the bridge, if it exists.
+    pub bridge: Option<Bridge>,
+    /// Host ends of containers' interfaces that are not attached to the bridge.
+    pub off_bridge: Vec<String>,
+    /// Running containers that cannot reach one of their subnets.
+    pub cut_off: Vec<CutOff>,
+    /// Docker containers that need a port of WeaveDNS.
+    pub dns_conflicts: DnsConflicts,
+    /// Firewall rules that protect the daemon's ports from containers and users.
+    pub port_rules: PortRules,
+    /// Firewall tables of other programs that drop traffic of containers.
+    pub blocking_chains: Vec<BlockingChain>,
+    /// Firewall chains and tc filters of other programs that are meant to see packets which now skip them.
+    pub skipped: Vec<String>,
+    /// Message about an overlap of the allocation range with the host's routes.
+    pub overlap: Option<String>,
+    /// Message about an overlap of the containers' IPv6 prefix with the host's routes.
+    pub ipv6_overlap: Option<String>,
+    /// Disk of the data directory.
+    pub disk: Option<Disk>,
+    /// Resolved addresses of the targets that are names.
+    pub resolved: BTreeMap<String, Vec<IpAddr>>,
+}
+
+impl HostFacts {
+    /// Returns whether the daemon has too few free descriptors to work.
+    pub(crate) fn is_out_of_files(&self) -> bool {
+        self.open_files
+            .is_some_and(|(open, limit)| open + SPARE_FILES > limit)
+    }
+}
+
+/// Running container that cannot reach one of its subnets.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CutOff {
+    /// Name of the container.
+    pub container: String,
+    /// Subnet, as CIDR.
+    pub subnet: String,
+    /// Host end of its interface.
+    pub port: String,
+}
+
+/// Names of the Docker containers that suffer from a conflict about the port of WeaveDNS.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DnsConflicts {
+    /// Those that have failed to start, and publish a port that WeaveDNS has bound.
+    pub blocked: Vec<String>,
+    /// Those that run, and look for WeaveDNS where another program answers.
+    pub misled: Vec<String>,
+}
+
+/// Response from the control address.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Answer {
+    /// The daemon sent its report.
+    #[default]
+    Report,
+    /// No connection, with the reason.
+    NoConnection(String),
+    /// No response within the time limit.
+    Timeout,
+    /// Response that is not a report, with the reason.
+    Other(String),
+}
+
+/// State of the packet filter's table `inet weave`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum PortRules {
+    /// Unknown, because no daemon runs or root is needed.
+    #[default]
+    Unknown,
+    /// The firewall's rules could not be listed in time, for this reason.
+    Unchecked(String),
+    Absent,
+    /// The table exists and has dropped this number of packets.
+    Dropped(u64),
+}
+
+/// State of the data file.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Data {
+    /// Unknown, because a daemon has the file open or root is needed.
+    #[default]
+    Unknown,
+    Absent,
+    /// The file is intact.
+    Good,
+    /// The file is damaged, with the reason and what to do.
+    Bad(String),
+}
+
+/// Program that uses a port of the daemon.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PortUser {
+    /// Protocol and port, such as `TCP port 6783`.
+    pub port: String,
+    /// Process, such as `process 12 (nginx)`, if known.
+    pub who: Option<String>,
+}
+
+/// State of the bridge.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Bridge {
+    /// Whether the bridge is up.
+    pub up: bool,
+    /// Interfaces attached to the bridge.
+    pub ports: Vec<String>,
+    /// Attached interfaces that lack a BPF program.
+    pub without_program: Vec<String>,
+}
+
+/// Disk space in bytes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Disk {
+    pub path: String,
+    /// Space available to the daemon.
+    pub free: u64,
+    pub total: u64,
+}

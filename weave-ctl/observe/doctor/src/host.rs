@@ -1,0 +1,326 @@
+//! Checks of the host: kernel, bridge, firewall, routes, disk and limits.
+
+use weave_api_types::{Repairs, Report};
+use weave_linux::bridge::TAP;
+use weave_linux::firewall::blocking_chains::BlockingChain;
+
+use super::facts::PortRules;
+use super::{Code, Finding, Fix, HostFacts, list, seconds};
+
+/// Oldest supported kernel for the fast path.
+const OLDEST_KERNEL: (u32, u32) = (5, 10);
+/// Free disk space below which a warning is reported, in bytes.
+const LOW_DISK: u64 = 64 << 20;
+/// Free disk space below which the disk counts as full, in bytes.
+const FULL_DISK: u64 = 4 << 20;
+/// Lowest limit on open files that is suggested for a running daemon.
+const RAISED_FILE_LIMIT: u64 = 8192;
+
+pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
+    let mut found = Vec::new();
+    if !facts.root {
+        let what = "without root, the ports, BPF programs and the data file cannot be checked";
+        found.push(Finding::note(Code::NotRoot, what).run("sudo weave-ctl doctor"));
+    }
+    kernel(report, facts, &mut found);
+    bridge(report, facts, &mut found);
+    found.extend(port_rules(&facts.port_rules));
+    found.extend(facts.blocking_chains.iter().map(firewall_drops));
+    if facts.no_portmap {
+        let what = "the directory of the CNI plugins has no plugin \"portmap\"";
+        found.push(
+            Finding::problem(Code::NoPortmap, what)
+                .why("the network configuration of weave names it, so the runtime cannot start containers")
+                .run("install the standard CNI plugins (containernetworking-plugins) into that directory"),
+        );
+    }
+    if !facts.skipped.is_empty() {
+        found.push(
+            Finding::note(Code::StackSkipped, format!("containers' packets to and from other hosts skip {}", list(&facts.skipped)))
+                .why("they take the direct way, so only heartbeats and broadcasts are limited, logged or changed there")
+                .run("weave options set --no-direct, if all packets must pass there"),
+        );
+    }
+    if let Some(repairs) = report.and_then(|report| report.repairs.as_ref()) {
+        check_repairs(repairs, &mut found);
+    }
+    for lost in &facts.cut_off {
+        let (container, subnet) = (&lost.container, &lost.subnet);
+        let what = format!("{container} has no route to its subnet {subnet}, or no address in it");
+        found.push(
+            Finding::problem(Code::ContainerDetached, what)
+                .about([&lost.port])
+                .why("the container is cut off: its interface is down or gone, or has lost its address or its route")
+                .run(format!("ip link delete {}, after which weave makes the interface anew", lost.port))
+                .temporary(),
+        );
+    }
+    for (overlap, option) in [
+        (&facts.overlap, "--ipalloc-range"),
+        (&facts.ipv6_overlap, "--ipalloc-range6"),
+    ] {
+        let Some(overlap) = overlap else { continue };
+        found.push(
+            Finding::warning(Code::RouteOverlap, overlap.clone())
+                .why("containers may have the same addresses as hosts outside the network")
+                .run(format!(
+                    "remove the route, or choose a different {option} on all hosts"
+                )),
+        );
+    }
+    if let Some(disk) = facts.disk.as_ref().filter(|disk| disk.free < LOW_DISK) {
+        let (free, total, path) = (disk.free >> 20, disk.total >> 20, &disk.path);
+        let what = format!("{free} MB of {total} MB are free on the disk that holds {path}");
+        let finding = match disk.free < FULL_DISK {
+            true => Finding::problem(Code::DiskFull, what),
+            false => Finding::warning(Code::DiskFull, what),
+        };
+        found.push(
+            finding
+                .why("addresses can be allocated only if they can be saved")
+                .run("free some disk space, or stop weave, move the data, and run 'weave launch --resume --data-dir DIRECTORY'"),
+        );
+    }
+    found.extend(report.and_then(peers_in_range));
+    found.extend(file_limit(report, facts));
+    found
+}
+
+/// Checks whether other hosts have addresses that containers may get.
+fn peers_in_range(report: &Report) -> Option<Finding> {
+    let ipam = report.ipam.as_ref()?;
+    let ranges = ipam.ipv6_prefix.iter().chain([&ipam.range]);
+    let ranges = Vec::from_iter(ranges.filter_map(|range| weave_types::address::network(range)));
+    let mut peers = report.peer_addresses();
+    peers.retain(|peer| ranges.iter().any(|range| range.contains(*peer)));
+    if peers.is_empty() {
+        return None;
+    }
+    let peers = list(&Vec::from_iter(peers.iter().map(ToString::to_string)));
+    Some(
+        Finding::warning(Code::PeerInRange, format!("the containers' range includes addresses of hosts: {peers}"))
+            .why("containers cannot reach these hosts, and neither can a host that has an address on the weave network")
+            .run("connect the hosts at addresses outside the range, or choose a different range on all hosts"),
+    )
+}
+
+/// Checks how near the daemon is to its limit on open files.
+fn file_limit(report: Option<&Report>, facts: &HostFacts) -> Option<Finding> {
+    // Only root can count the files of the daemon, and a daemon at its limit sends no report.
+    let process = report.and_then(|report| report.process.as_ref());
+    let reported = process.map(|process| (process.open_files, process.open_files_limit));
+    let (open, limit) = facts.open_files.or(reported)?;
+    let what = format!("the daemon has {open} of at most {limit} files open");
+    let finding = match facts.lock_holder {
+        Some(pid) if facts.is_out_of_files() => {
+            let raised = open.saturating_mul(2).max(RAISED_FILE_LIMIT);
+            Finding::problem(Code::OutOfFiles, what).run(format!("prlimit --pid {pid} --nofile={raised}"))
+        }
+        _ if limit > 0 && open.saturating_mul(10) >= limit.saturating_mul(8) => {
+            Finding::warning(Code::FileLimit, what).run(
+                "raise the limit (ulimit -n 65536, or LimitNOFILE= in the systemd unit), then: weave restart",
+            )
+        }
+        _ => return None,
+    };
+    Some(finding.why("at the limit the daemon accepts no new connections, commands fail, and new policies are not enforced"))
+}
+
+/// Checks the firewall rules that keep containers and users of this host away from weave's TCP and UDP ports.
+fn port_rules(rules: &PortRules) -> Option<Finding> {
+    match rules {
+        PortRules::Unknown | PortRules::Dropped(0) => None,
+        PortRules::Unchecked(why) => Some(
+            Finding::warning(Code::FirewallUnchecked, format!("the firewall was not checked: {why}"))
+                .why("the daemon cannot change or repair its rules while the program hangs")
+                .run("nft list ruleset, to see whether it answers now"),
+        ),
+        PortRules::Absent => Some(
+            Finding::warning(
+                Code::NoFence,
+                "no firewall rules protect the ports of weave from containers and users of this host",
+            )
+            .why("containers and users can impersonate this host, and send any traffic to containers of other hosts; all containers can reach the servers of this host")
+            .run("install nftables (Debian: apt-get install nftables); if it is installed, see the daemon's log for the reason")
+            .temporary(),
+        ),
+        PortRules::Dropped(packets) => Some(
+            Finding::note(
+                Code::FencedOff,
+                format!("weave dropped {packets} packets sent to its ports by containers, users or networks behind this host"),
+            )
+            .why("only root and other hosts may use these ports")
+            .run("if a peer sent the packets: weave options set --peers-behind ADDRESS/32"),
+        ),
+    }
+}
+
+/// Finding about a firewall that drops traffic of containers.
+fn firewall_drops(blocking: &BlockingChain) -> Finding {
+    let (chain, traffic) = (&blocking.chain, &blocking.traffic);
+    let what = format!("the firewall's chain '{chain}' drops {traffic}");
+    let why =
+        "weave does not change firewall tables of other programs, and cannot accept packets that they drop";
+    let found = match blocking.routed {
+        true => Finding::warning(Code::FirewallDrops, what)
+            .why("weave cannot accept packets that another firewall table drops; no change is needed if you want to keep other machines out"),
+        false => Finding::problem(Code::FirewallDrops, what).why(why),
+    };
+    let found = found.run(&blocking.remedy);
+    if blocking.is_remedy_permanent {
+        return found;
+    }
+    found.run("add the rule to the firewall's configuration file as well (often /etc/nftables.conf)")
+}
+
+/// Checks the requirements of a launch. A running daemon reports missing ones itself.
+fn kernel(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) {
+    if report.is_some() {
+        return;
+    }
+    if let Some((major, minor)) = facts.kernel.filter(|kernel| *kernel < OLDEST_KERNEL) {
+        found.push(
+            Finding::warning(Code::OldKernel, format!("this host runs Linux {major}.{minor}"))
+                .why("the fast path needs Linux 5.10 or later; without it traffic goes through userspace, which is slower")
+                .run("update the kernel"),
+        );
+    }
+    if let Some(dir) = &facts.no_bpffs {
+        found.push(
+            Finding::warning(Code::NoBpffs, format!("{dir} is not in a BPF file system"))
+                .why("without it traffic goes through Open vSwitch or userspace, which are slower")
+                .run("mount -t bpf bpf /sys/fs/bpf"),
+        );
+    }
+    if facts.no_tun {
+        found.push(
+            Finding::warning(Code::NoTun, "there is no /dev/net/tun")
+                .why("without it the fallback overlay, sleeve, does not work: peers that the fast path cannot reach are disconnected")
+                .run("modprobe tun"),
+        );
+    }
+    if let Some(why) = &facts.no_object {
+        found.push(
+            Finding::warning(Code::NoBpfObject, why.clone())
+                .why("without it traffic goes through Open vSwitch or userspace, which are slower")
+                .run("cargo xtask build-ebpf"),
+        );
+    }
+}
+
+/// Checks for other programs that change weave's interfaces, and for failed repairs.
+fn check_repairs(repairs: &Repairs, found: &mut Vec<Finding>) {
+    /// Age in seconds after which a repair is not reported any more.
+    const RECENT: u64 = 600;
+    if !repairs.trouble.is_empty() {
+        found.push(
+            Finding::problem(
+                Code::NotRepaired,
+                format!("the daemon cannot repair the network of this host: {}", repairs.trouble.join("; ")),
+            )
+            .why("another program has changed or deleted parts of the network; containers may be disconnected until they are restored")
+            .run("fix the error above; the daemon keeps trying")
+            .temporary(),
+        );
+    }
+    if !repairs.latest.is_empty() && repairs.seconds_ago < RECENT {
+        found.push(
+            Finding::note(
+                Code::ChangedByOthers,
+                format!(
+                    "another program has changed or deleted parts of the network, and the daemon has repaired them ({} times in total); most recently {} ago: {}",
+                    repairs.counts.values().sum::<u64>(),
+                    seconds(repairs.seconds_ago),
+                    repairs.latest
+                ),
+            )
+            .why("containers are disconnected for a moment each time; the cause is often a network manager")
+            .run("configure that program to ignore the interfaces weave*, vethw* and vxlan-*: see docs/repair.md"),
+        );
+    }
+}
+
+fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) {
+    let name = &facts.bridge_name;
+    let relaunch = "weave restart";
+    if let Some(report) = report.filter(|report| report.process.is_some()) {
+        let Some(bridge) = &facts.bridge else {
+            let what = format!("the daemon is running, but there is no bridge {name}");
+            found.push(
+                Finding::problem(Code::BridgeMissing, what)
+                    .why("containers of this host are disconnected from the network")
+                    .run(relaunch)
+                    .run("or set WEAVE_BRIDGE, if weave was launched with a different --weave-bridge")
+                    .temporary(),
+            );
+            return;
+        };
+        if !bridge.up {
+            found.push(
+                Finding::problem(Code::BridgeDown, format!("the bridge {name} is down"))
+                    .why("containers of this host are disconnected from the network")
+                    .run(format!("ip link set {name} up"))
+                    .temporary(),
+            );
+        }
+        let vxlan = format!("vxlan-{}", report.router.port.wrapping_add(1));
+        let fast = report.fast_datapath.as_ref();
+        let ovs = fast.and_then(|fast| fast.open_vswitch.as_ref());
+        let fast = fast.is_some_and(|fast| fast.program.loaded);
+        let sleeve = matches!(&report.sleeve, Some(sleeve) if sleeve.trouble.is_none());
+        let wanted = match ovs {
+            Some(ovs) => vec![(true, ovs.datapath.as_str())],
+            None => vec![(fast, vxlan.as_str()), (sleeve, TAP)],
+        };
+        let is_missing = |port: &str| !bridge.ports.iter().any(|own| own == port);
+        for (_, port) in wanted.iter().filter(|(wanted, port)| *wanted && is_missing(port)) {
+            let what = format!("the interface {port} is not attached to the bridge {name}");
+            found.push(
+                Finding::problem(Code::PortMissing, what)
+                    .about([port])
+                    .why("traffic to other hosts does not leave this host")
+                    .run(format!("ip link set {port} master {name}"))
+                    .run(format!("if the interface {port} does not exist: {relaunch}"))
+                    .temporary(),
+            );
+        }
+    }
+    if !facts.off_bridge.is_empty() {
+        let ports = list(&facts.off_bridge);
+        let what = format!("interfaces of containers are not attached to the bridge {name}: {ports}");
+        let mut finding = Finding::problem(Code::ContainerUnplugged, what)
+            .about(&facts.off_bridge)
+            .why("these containers are disconnected from the network");
+        for port in &facts.off_bridge {
+            finding = finding
+                .run(format!("ip link set {port} master {name}"))
+                .fix(Fix::Replug { port: port.clone() });
+        }
+        // A running daemon repairs this by itself.
+        finding.temporary = report.is_some();
+        found.push(finding);
+    }
+    let bridge = facts.bridge.as_ref().filter(|_| report.is_some());
+    let Some(bridge) = bridge.filter(|bridge| !bridge.without_program.is_empty()) else {
+        return;
+    };
+    let ports = list(&bridge.without_program);
+    let what = format!("weave's BPF program is no longer attached to {ports}");
+    let mut finding = Finding::warning(Code::ProgramDetached, what).about(&bridge.without_program).why(
+        "traffic on these interfaces does not use the fast path; a VXLAN interface receives nothing at all",
+    );
+    for port in &bridge.without_program {
+        let replug = format!("ip link set {port} nomaster && ip link set {port} master {name}");
+        finding = match is_container(port) {
+            true => finding.run(replug).fix(Fix::Replug { port: port.clone() }),
+            false => finding.run(relaunch),
+        };
+    }
+    found.push(finding.temporary());
+}
+
+/// Returns whether the interface is the host end of a container's interface, to which the daemon attaches its program
+/// when the interface is added to the bridge.
+pub(super) fn is_container(port: &str) -> bool {
+    port.starts_with(weave_linux::bridge::HOST_END)
+}

@@ -1,0 +1,178 @@
+//! Result of `weave launch`, for a person who waits for it.
+
+use std::collections::BTreeMap;
+
+use weave_api_types::{Connection, Report, State};
+use weave_types::connection::ErrorKind;
+use weave_types::fallback::Fallback;
+
+use super::{Code, Finding, HostFacts, Severity, View, connections, hosts, list, ring};
+
+/// Findings of `doctor` that [`unreached`] replaces by shorter ones.
+const UNREACHED: [Code; 2] = [Code::TargetUnreachable, Code::PeersLost];
+
+/// Maximum number of problems in the text; `doctor` shows all.
+const MAX_PROBLEMS: usize = 3;
+
+/// State of a host that has just been launched.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Joining {
+    /// Whether waiting longer is unlikely to change the text.
+    pub is_settled: bool,
+    /// Whether traffic flows to another host.
+    pub has_joined: bool,
+    /// Lines about hosts, path and encryption, or about what is wrong, and the next step.
+    pub text: String,
+}
+
+/// Describes the connections of a new daemon.
+#[must_use]
+pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
+    let router = &report.router;
+    let view = View::new(report, facts);
+    let in_state = |state| router.connections.iter().filter(move |one| one.state == state);
+    let (established, one_way): (Vec<_>, Vec<_>) =
+        in_state(State::Established).partition(|one| is_mutual(report, one));
+    let pending = [in_state(State::Pending).collect(), one_way].concat();
+    let problems = problems(&view, &pending, !established.is_empty());
+    let is_alone = router.connections.is_empty() && router.targets.is_empty();
+    let name = &router.nick_name;
+    let mut lines = vec![match established.len() {
+        0 if is_alone => format!("weave runs on {name}, the only host so far."),
+        0 => format!("weave runs on {name}, but has not joined a network. It keeps trying."),
+        _ => format!("Joined: {name} is one of {} hosts.", router.peers.len()),
+    }];
+    for ((path, reason), hosts) in paths(&established) {
+        lines.push(format!("  Path:       {path} to {}", list(&hosts)));
+        let hint = "'weave doctor' tells what to do if that lasts";
+        lines.extend(reason.map(|reason| format!("              because {reason}\n              {hint}")));
+    }
+    lines.push(format!("  Encryption: {}", encryption(report, &established)));
+    for problem in problems.iter().take(MAX_PROBLEMS) {
+        let why = Some(problem.why).filter(|why| !why.is_empty());
+        lines.push(format!("  Problem:    {}", problem.what));
+        lines.extend(why.map(|why| format!("              {why}")));
+        lines.extend(problem.run.first().map(|step| format!("  To do:      {step}")));
+    }
+    lines.push(match established.len() {
+        _ if !problems.is_empty() => "Next: 'weave doctor' checks again, and lists all problems.".to_owned(),
+        0 if report.network.is_some() => {
+            "Next: 'weave invite' prints a line with which another host joins.".to_owned()
+        }
+        0 if router.encryption => {
+            "Next: on another host, run 'weave launch --password-file FILE ADDRESS_OF_THIS_HOST'.".to_owned()
+        }
+        0 => "Next: everyone can join this network. For a closed one, run 'weave stop' and 'weave init'."
+            .to_owned(),
+        // The proxy runs only where Docker does.
+        _ if report.plugin.is_some() && report.proxy.is_some() => {
+            "Next: docker run --net=weave --name NAME IMAGE".to_owned()
+        }
+        _ => "Next: weave attach CONTAINER".to_owned(),
+    });
+    let is_changing = in_state(State::Connecting).next().is_some()
+        || !pending.is_empty()
+        || established.iter().any(|one| may_become_faster(one));
+    Joining {
+        has_joined: !established.is_empty(),
+        is_settled: !is_changing
+            && (is_alone || !problems.is_empty() || router.peers.len() > established.len().max(1)),
+        text: lines.join("\n") + "\n",
+    }
+}
+
+/// Returns the problems of the connections. `pending` are those that carry no traffic yet.
+fn problems(view: &View<'_>, pending: &[&Connection], has_joined: bool) -> Vec<Finding> {
+    let router = &view.report.router;
+    let mut problems = [hosts::check(view), connections::check(view), ring::check(view)].concat();
+    problems.retain(|finding| {
+        finding.severity != Severity::Note && !finding.temporary && !UNREACHED.contains(&finding.id)
+    });
+    for finding in problems.iter_mut().filter(|one| one.id == Code::PasswordDiffers) {
+        // The reason says the same as the error, in fewer words.
+        let address = list(&finding.subjects);
+        finding.what = format!("{address} does not accept this host");
+        finding.run =
+            vec!["run 'weave stop', and launch again with the password of the other hosts".to_owned()];
+    }
+    // Hosts behind NAT answer no dial, and need none.
+    let is_needed =
+        |one: &&Connection| !(has_joined && router.encryption) || view.target(&one.address).is_some();
+    problems.extend(router.connections.iter().filter(is_needed).filter_map(unreached));
+    if !has_joined && problems.is_empty() {
+        for (one, attempt) in router.attempts() {
+            let what = format!("{}: {}", one.address, attempt.error);
+            if attempt.code != ErrorKind::Ourself {
+                problems.push(Finding::problem(Code::TargetUnreachable, what));
+            }
+        }
+    }
+    problems.extend(pending.iter().map(|one| {
+        let address = &one.address;
+        let what = format!("{address} answers over TCP, but container traffic does not get through");
+        Finding::problem(Code::ConnectionPending, what).run(connections::allow_udp(router.port, [*one]))
+    }));
+    problems
+}
+
+/// Returns whether the other host has announced that its packets arrive, too.
+fn is_mutual(report: &Report, connection: &Connection) -> bool {
+    let name = connection.remote.as_ref().map(|remote| &remote.name);
+    let remote = report.router.peers.iter().filter(|peer| Some(&peer.name) == name);
+    remote
+        .flat_map(|peer| &peer.connections)
+        .any(|back| back.name == report.router.name && back.established)
+}
+
+/// Explains a connection that has not got as far as the handshake.
+fn unreached(connection: &Connection) -> Option<Finding> {
+    let (host, port) = connection.address.rsplit_once(':')?;
+    let error = connection.attempt.as_ref().map(|attempt| attempt.code);
+    let (what, step) = if error == Some(ErrorKind::Refused) {
+        (
+            format!("{host} refuses connections at TCP port {port}"),
+            format!("start weave on that host, or allow TCP {port} in its firewall"),
+        )
+    } else if error == Some(ErrorKind::Unreachable) || connection.state == State::Connecting {
+        (
+            format!("{host} does not answer at TCP port {port}"),
+            format!("check the address, and allow TCP {port} in the firewalls between the hosts"),
+        )
+    } else {
+        return None;
+    };
+    Some(Finding::problem(Code::TargetUnreachable, what).run(step))
+}
+
+/// Returns whether a connection is on sleeve only because the fast path has not answered yet.
+fn may_become_faster(connection: &Connection) -> bool {
+    let remote = connection.remote.as_ref();
+    let reason = remote.and_then(|remote| remote.fallback.as_ref());
+    connection.overlay() == Some("sleeve") && reason.is_none_or(Fallback::is_initial)
+}
+
+/// Returns the names of the neighbours by the path to them, and by the reason why it is not the fast one.
+fn paths<'a>(established: &[&'a Connection]) -> BTreeMap<(&'static str, Option<&'a Fallback>), Vec<String>> {
+    let mut paths: BTreeMap<_, Vec<String>> = BTreeMap::new();
+    for remote in established.iter().filter_map(|one| one.remote.as_ref()) {
+        let path = match remote.overlay.as_str() {
+            "sleeve" => "sleeve (in userspace, slower)",
+            _ => "fast path (in the kernel)",
+        };
+        let names = paths.entry((path, remote.fallback.as_ref())).or_default();
+        names.push(remote.nick_name.clone());
+    }
+    paths
+}
+
+fn encryption(report: &Report, established: &[&Connection]) -> String {
+    let is_plain = |one: &&&Connection| !one.is_encrypted();
+    let remotes = established.iter().filter(is_plain).flat_map(|one| &one.remote);
+    let plain = Vec::from_iter(remotes.map(|remote| remote.nick_name.clone()));
+    let port = report.router.port;
+    match report.router.encryption {
+        false => format!("none. Without a password, everyone who reaches TCP {port} can join"),
+        true if plain.is_empty() => "on".to_owned(),
+        true => format!("on, except to hosts in trusted subnets: {}", list(&plain)),
+    }
+}

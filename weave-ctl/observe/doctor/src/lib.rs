@@ -1,0 +1,147 @@
+//! Checks behind `weave-ctl doctor`: they find problems on a host and in its cluster, and suggest what to do.
+//!
+//! Each check is a pure function from the daemon's report and the state of the host to a list of findings; there is
+//! one file for each kind of check.
+
+mod clocks;
+mod code;
+mod connections;
+mod containers;
+mod daemon;
+mod dns_port;
+pub mod facts;
+pub(crate) mod finding;
+mod host;
+mod hosts;
+mod ipv6;
+pub mod joining;
+mod limits;
+mod maps;
+mod mtu;
+mod names;
+mod overlays;
+mod policy;
+mod ring;
+mod space;
+#[cfg(test)]
+mod tests;
+pub mod text;
+mod topology;
+mod traffic;
+mod versions;
+
+pub use code::Code;
+pub use containers::ambiguous_names;
+pub use facts::HostFacts;
+pub use finding::{Finding, Fix, Severity, link_causes};
+use names::Names;
+use weave_api_types::{Remote, Report};
+
+/// Input of the checks of a running daemon.
+struct View<'a> {
+    report: &'a Report,
+    facts: &'a HostFacts,
+    names: Names,
+}
+
+impl<'a> View<'a> {
+    fn new(report: &'a Report, facts: &'a HostFacts) -> Self {
+        let names = Names::new(report);
+        Self { report, facts, names }
+    }
+
+    /// Peers at the other end of this host's connections.
+    fn remotes(&self) -> impl Iterator<Item = &'a Remote> + use<'a> {
+        self.report.router.remotes().map(|(_, remote)| remote)
+    }
+}
+
+/// Runs all checks and returns the findings, the most severe first. Without a report (no daemon) only the host is
+/// checked.
+#[must_use]
+pub fn findings(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
+    let mut found = daemon::check(report, facts);
+    found.extend(host::check(report, facts));
+    if let Some(report) = report {
+        let view = View::new(report, facts);
+        for check in [
+            hosts::check,
+            ring::check,
+            space::check,
+            names::check,
+            connections::check,
+            overlays::check,
+            topology::check,
+            clocks::check,
+            mtu::check,
+            ipv6::check,
+            maps::check,
+            limits::check,
+            policy::check,
+            traffic::check,
+            versions::check,
+            containers::check,
+            dns_port::check,
+        ] {
+            found.extend(check(&view));
+            // All else follows from this, and its advice would be wrong.
+            if matches!(&report.network, Some(network) if network.shut_out.is_some()) {
+                break;
+            }
+        }
+    }
+    found.sort_by_key(|finding| finding.severity);
+    link_causes(&mut found);
+    found
+}
+
+/// Returns the problems and warnings that `weave status` shows: the [`findings`] that need neither a look at the host
+/// nor a second check. So `doctor` cannot be content while `status` is not.
+#[must_use]
+pub fn troubles(report: &Report) -> Vec<String> {
+    lasting_findings(report, false)
+        .map(|finding| finding.what)
+        .collect()
+}
+
+/// As [`troubles`], each with its ID and its first remedy. `no_portmap`: see [`HostFacts::no_portmap`].
+pub fn lasting(report: &Report, no_portmap: bool) -> impl Iterator<Item = (&'static str, String)> {
+    lasting_findings(report, no_portmap).map(|finding| match finding.run.first() {
+        Some(remedy) => (finding.id.into(), format!("{}. To do: {remedy}", finding.what)),
+        None => (finding.id.into(), finding.what),
+    })
+}
+
+/// As [`lasting`], but returns the whole findings.
+pub fn lasting_findings(report: &Report, no_portmap: bool) -> impl Iterator<Item = Finding> {
+    let facts = HostFacts {
+        version: report.version.clone(),
+        no_portmap,
+        ..HostFacts::default()
+    };
+    // The status of Weave Net has no such lines.
+    let found = report.process.as_ref().map(|_| findings(Some(report), &facts));
+    let mut found = found.unwrap_or_default();
+    found.retain(|finding| finding.severity != Severity::Note && !finding.temporary);
+    link_causes(&mut found);
+    found.into_iter()
+}
+
+/// Joins the first five items and counts the rest: `a, b, c, d, e and 3 more`.
+fn list(items: &[String]) -> String {
+    const SHOWN: usize = 5;
+    match items.split_at_checked(SHOWN) {
+        None | Some((_, [])) => items.join(", "),
+        Some((shown, more)) => format!("{} and {} more", shown.join(", "), more.len()),
+    }
+}
+
+/// Formats a duration in a suitable unit.
+fn seconds(seconds: u64) -> String {
+    match seconds {
+        0..=119 => format!("{seconds} s"),
+        120..=7199 => format!("{} min", seconds / 60),
+        7200..=172_799 => format!("{} h", seconds / 3600),
+        _ => format!("{} days", seconds / 86400),
+    }
+}

@@ -1,0 +1,32 @@
+//! Check for other programs that change the maps of the BPF programs.
+
+use weave_api_types::MapRepairs;
+
+use super::{Code, Finding, View, list, seconds};
+
+/// Number of repairs that causes a warning.
+const MIN_REPAIRS: u64 = 3;
+/// Time in seconds without a repair after which the cause counts as gone.
+const RECENT: u64 = 10 * 60;
+
+pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+    let repairs = view.report.fast_datapath.iter().flat_map(|fast| &fast.repairs);
+    let recent: Vec<_> = repairs
+        .filter_map(|map| Some((map, map.seconds_ago.filter(|ago| *ago < RECENT)?)))
+        .collect();
+    let times: u64 = recent.iter().map(|(map, _)| map.times).sum();
+    let last = recent.iter().map(|(_, ago)| *ago).min();
+    let Some(last) = last.filter(|_| times >= MIN_REPAIRS).map(seconds) else {
+        return Vec::new();
+    };
+    let describe = |(map, _): &(&MapRepairs, _)| format!("{} ({} entries)", map.name, map.entries);
+    let maps = list(&Vec::from_iter(recent.iter().map(describe)));
+    let what = format!(
+        "another program keeps changing weave's BPF maps: repaired {times} times, last {last} ago: {maps}"
+    );
+    let finding = Finding::warning(Code::MapsChanged, what).why("traffic may be lost until an entry is repaired, which takes up to a second")
+    .run(
+        "find the program that writes to /sys/fs/bpf/weave: another weave daemon, a script that runs bpftool, a clean-up job",
+    );
+    vec![finding]
+}

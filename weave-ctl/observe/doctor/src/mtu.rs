@@ -1,0 +1,59 @@
+//! Checks that the overlay's MTU fits the path to each neighbour and is the same on all hosts.
+
+use std::collections::BTreeMap;
+
+use weave_common::IPV6_MIN_MTU;
+use weave_linux::bridge::WEAVE_NET_MTU;
+
+use super::{Code, Finding, View, list};
+
+pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+    let mut found = Vec::new();
+    let Some(fast) = &view.report.fast_datapath else {
+        return found;
+    };
+    let ours = fast.mtu.bytes;
+    let mut different: BTreeMap<u32, Vec<String>> = BTreeMap::new();
+    let mut path_too_small: BTreeMap<(u32, u32), Vec<String>> = BTreeMap::new();
+    for (connection, remote) in view.report.router.remotes() {
+        // IPv6 addresses are in brackets.
+        let overhead = match connection.address.starts_with('[') {
+            true => weave_common::OVERHEAD_IPV6,
+            false => weave_common::OVERHEAD,
+        };
+        let name = view.names.display(&remote.name);
+        // Weave Net's default is not reported: hosts have it during a migration, and keep it for running containers.
+        let is_weave_net_mtu = |mtu: u32| ours.min(mtu) == WEAVE_NET_MTU;
+        if let Some(mtu) = remote.mtu.filter(|mtu| *mtu != ours && !is_weave_net_mtu(*mtu)) {
+            different.entry(mtu).or_default().push(name.clone());
+        }
+        // Sleeve, the overlay in userspace, splits frames to fit the path, so a small path MTU does no harm there.
+        let path_mtu = remote.path_mtu.filter(|_| remote.overlay != "sleeve");
+        if let Some(mtu) = path_mtu.filter(|mtu| ours + overhead > *mtu) {
+            path_too_small.entry((mtu, overhead)).or_default().push(name);
+        }
+    }
+    for ((mtu, overhead), names) in path_too_small {
+        let what = format!(
+            "the overlay's MTU is {ours}; with {overhead} bytes of headers, it exceeds the path MTU of {mtu} to {}",
+            list(&names)
+        );
+        let finding = Finding::note(Code::MtuTooLarge, what)
+            .why("larger packets to these hosts are rejected as too big, and the sender retries with smaller ones; or they are fragmented in userspace, which is slow")
+            .run("raise the MTU of routers, tunnels and switches between the hosts, if it is smaller than that of the hosts");
+        // A smaller MTU would remove the IPv6 addresses of containers.
+        found.push(match mtu.saturating_sub(overhead) {
+            fits @ IPV6_MIN_MTU.. => finding.run(format!("or: weave options set --mtu {fits} on all hosts")),
+            _ => finding,
+        });
+    }
+    for (mtu, names) in different {
+        let what = format!("the overlay's MTU is {ours} here, and {mtu} on {}", list(&names));
+        found.push(
+            Finding::note(Code::MtuDiffers, what)
+                .why("each pair of hosts uses the smaller MTU; larger packets are rejected as too big, and the sender retries with smaller ones")
+                .run(format!("to use the same MTU everywhere: weave options set --mtu {} on all hosts", ours.min(mtu))),
+        );
+    }
+    found
+}

@@ -1,0 +1,133 @@
+//! Names of peers in the output, and checks for names that are not unique.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weave_api_types::Report;
+use weave_types::connection::ErrorKind;
+
+use super::{Code, Finding, Fix, View, list, seconds};
+
+/// Nicknames of all peers that the report mentions.
+pub(super) struct Names {
+    /// Nickname by peer name.
+    nick: BTreeMap<String, String>,
+    /// Peer names by nickname, for nicknames that several peers use.
+    shared: BTreeMap<String, BTreeSet<String>>,
+}
+
+impl Names {
+    pub(super) fn new(report: &Report) -> Self {
+        let peers = report.router.peers.iter().map(|p| (&p.name, &p.nick_name));
+        let owners = report.ipam.iter().flat_map(|ipam| &ipam.entries);
+        let owners = owners.map(|entry| (&entry.peer, &entry.nickname));
+        // The router's nicknames are more recent than those in the ring.
+        let nick: BTreeMap<String, String> = owners
+            .chain(peers)
+            .filter(|(_, nick)| !nick.is_empty())
+            .map(|(name, nick)| (name.clone(), nick.clone()))
+            .collect();
+        let mut shared: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+        for (name, nick) in &nick {
+            shared.entry(nick.clone()).or_default().insert(name.clone());
+        }
+        shared.retain(|_, names| names.len() > 1);
+        Self { nick, shared }
+    }
+
+    /// Returns the name to show: the nickname, with the peer name if several peers have that nickname.
+    pub(super) fn display(&self, name: &str) -> String {
+        match self.nick.get(name) {
+            Some(nick) if self.shared.contains_key(nick) => format!("{nick} ({name})"),
+            Some(nick) => nick.clone(),
+            None => name.to_owned(),
+        }
+    }
+
+    /// Returns a nickname that came with a peer name, or without one the name to show.
+    pub(super) fn or_display(&self, nickname: &str, name: &str) -> String {
+        match nickname {
+            "" => self.display(name),
+            _ => nickname.to_owned(),
+        }
+    }
+
+    /// Unambiguous name for commands such as `rmpeer`.
+    pub(super) fn argument(&self, name: &str) -> String {
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+        match self.nick.get(name).filter(|nick| nick.chars().all(is_plain)) {
+            Some(nick) if !self.shared.contains_key(nick) => nick.clone(),
+            _ => name.to_owned(),
+        }
+    }
+}
+
+pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+    let router = &view.report.router;
+    let mut found = Vec::new();
+    for collision in &router.collisions {
+        let nick = match collision.nick_name.as_str() {
+            "" => "another peer",
+            nick => nick,
+        };
+        let at = match collision.address.as_str() {
+            "" => String::new(),
+            address => format!(" at {address}"),
+        };
+        let ago = seconds(collision.seconds_ago);
+        let mut what = format!("{nick}{at} had the same peer name as this host {ago} ago");
+        if !collision.outcome.is_empty() {
+            what.push_str(&format!(": {}", collision.outcome));
+        }
+        found.push(match collision.resolves_itself {
+            true => Finding::note(Code::NameCollision, what)
+                .why("the hosts are clones of each other; nothing needs to be done"),
+            false if view.report.network.is_some() => Finding::problem(Code::NameCollision, what)
+                .run("weave hosts, on both, says which one is the clone"),
+            false => name_collision(what),
+        });
+    }
+    for (connection, attempt) in router.attempts() {
+        if attempt.code != ErrorKind::NameCollision || !router.collisions.is_empty() {
+            continue;
+        }
+        let mut finding = name_collision(format!("{}: {}", connection.address, attempt.error));
+        if attempt.retry_seconds.is_none()
+            && let Some(target) = view.target(&connection.address)
+        {
+            finding = finding.fix(Fix::Reconnect { target });
+        }
+        found.push(finding);
+    }
+    for (nick, names) in &view.names.shared {
+        let (count, names) = (names.len(), list(&Vec::from_iter(names.iter().cloned())));
+        let what = format!("the nickname {nick} belongs to {count} peers: {names}");
+        found.push(
+            Finding::warning(Code::DuplicateNickname, what)
+                .why("a command that is given this nickname may affect the wrong peer")
+                .run("give 'weave rmpeer' the internal name, as listed above, instead of the nickname")
+                .run("weave options set --nickname OTHER, on all of these hosts but one"),
+        );
+    }
+    let mut ids: BTreeMap<u16, Vec<String>> = BTreeMap::new();
+    // Zero is skipped, because the report also uses it for peers without a short ID.
+    for peer in router.peers.iter().filter(|peer| peer.short_id != 0) {
+        let name = view.names.display(&peer.name);
+        ids.entry(peer.short_id).or_default().push(name);
+    }
+    for (id, peers) in ids.into_iter().filter(|(_, peers)| peers.len() > 1) {
+        let what = format!("{} have the same short ID {id}", list(&peers));
+        found.push(
+            Finding::warning(Code::ShortIdConflict, what)
+                .why("traffic on the fast path may reach the wrong host")
+                .run("wait a few seconds until one of them chooses another ID; if the conflict persists, restart one of them")
+                .temporary(),
+        );
+    }
+    found
+}
+
+fn name_collision(what: String) -> Finding {
+    Finding::problem(Code::NameCollision, what)
+        .why("two peers with the same name cannot connect to each other")
+        .run("on one of the two hosts, which may be a clone of the other: weave reset --force && weave launch --name NEW_NAME --password-file FILE ...")
+}

@@ -1,0 +1,175 @@
+//! Check for peers whose traffic does not use the fast path.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weave_api_types::Remote;
+use weave_api_types::fastdp::{FastDatapath, UNCHECKED};
+use weave_types::ALIASES;
+use weave_types::fallback::Fallback;
+
+use super::connections::allow_udp;
+use super::{Code, Finding, View, list, seconds};
+
+/// Time in seconds during which a new connection may still change its overlay.
+const MIN_AGE: u64 = 5;
+/// Time in seconds after which both peers have measured the path MTU.
+const MTU_PROBE_TIME: u64 = 60;
+
+fn open_vswitch(fast: &FastDatapath) -> Vec<Finding> {
+    let mut found = Vec::new();
+    let Some(ovs) = &fast.open_vswitch else {
+        return found;
+    };
+    if !fast.program.loaded {
+        found.push(
+            Finding::warning(Code::OvsWithoutBpf, UNCHECKED)
+                .why("Open vSwitch only forwards; source validation and policy need BPF, and 'weave status' shows why it is missing")
+                .run("permit BPF, or start containers without NET_RAW and NET_ADMIN: see docs/ovs.md"),
+        );
+    }
+    if let Some(why) = &ovs.trouble {
+        found.push(
+            Finding::problem(
+                Code::OvsFlowsFailing,
+                format!("Open vSwitch refuses flows: {why}"),
+            )
+            .why("traffic to other hosts is slow or lost")
+            .run("dmesg | grep openvswitch")
+            .temporary(),
+        );
+    }
+    if ovs.flows > ovs.max_flows / 4 * 3 {
+        let (flows, most) = (ovs.flows, ovs.max_flows);
+        let fill = format!("Open vSwitch has {flows} of at most {most} flows");
+        found.push(
+            Finding::warning(Code::OvsFlowsFull, fill)
+                .why("traffic without a flow goes through userspace, which is much slower")
+                .run(format!("ovs-dpctl dump-flows {}", ovs.datapath)),
+        );
+    }
+    found
+}
+
+pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+    let mut found = Vec::new();
+    let report = view.report;
+    found.extend(report.fast_datapath.iter().flat_map(open_vswitch));
+    let missing = report.fast_datapath.as_ref().filter(|fast| !fast.is_available());
+    match missing {
+        Some(fast) if fast.is_disabled => found.push(
+            Finding::note(Code::FastPathOff, "this host was launched with --no-fastdp").why(
+                "its traffic goes through userspace, which is slower; without a network policy, its \
+                     containers can use each other's addresses",
+            ),
+        ),
+        Some(fast) => found.push(
+            Finding::warning(
+                Code::NoFastPath,
+                format!("this host has no fast path: {}", fast.program.version),
+            )
+            .why(
+                "all its traffic goes through userspace, which is much slower; without a network policy, its \
+                     containers can use each other's addresses",
+            )
+            .run("fix the error above, then: weave restart"),
+        ),
+        None => {}
+    }
+    if let Some(why) = report.sleeve.as_ref().and_then(|sleeve| sleeve.trouble.as_ref()) {
+        let what = format!("this host cannot use the fallback overlay, sleeve: {why}");
+        found.push(
+            Finding::warning(Code::NoSleeve, what)
+                .why("peers that the fast path cannot reach are disconnected")
+                .run("fix the error above, then: weave restart"),
+        );
+    }
+    let over_tcp = Vec::from_iter(
+        report
+            .router
+            .connections
+            .iter()
+            .filter(|one| one.remote.as_ref().is_some_and(|remote| remote.is_over_tcp)),
+    );
+    if !over_tcp.is_empty() {
+        let names = Vec::from_iter(
+            over_tcp
+                .iter()
+                .flat_map(|one| &one.remote)
+                .map(|remote| view.names.display(&remote.name)),
+        );
+        let own = format!("port {} of this host", report.router.port);
+        let targets = over_tcp
+            .iter()
+            .map(|one| if one.outbound { &one.address } else { &own });
+        let targets = Vec::from_iter(BTreeSet::from_iter(targets.cloned()));
+        found.push(
+            Finding::warning(
+                Code::OverTcp,
+                format!("UDP does not reach {}, so traffic goes over TCP", list(&names)),
+            )
+            .about(
+                over_tcp
+                    .iter()
+                    .flat_map(|one| &one.remote)
+                    .map(|remote| &remote.name),
+            )
+            .why("that is slower, and each lost packet delays all containers' traffic to the peer")
+            .run(format!("allow UDP to the same ports as TCP: {}", list(&targets)))
+            .run("weave then returns to UDP without a restart"),
+        );
+    }
+    // Without a fast path on this host, individual peers need no finding.
+    if missing.is_some() {
+        return found;
+    }
+    let mut stuck: BTreeMap<&Fallback, Vec<&Remote>> = BTreeMap::new();
+    for remote in view.remotes() {
+        if remote.overlay == "sleeve" && !remote.is_over_tcp && remote.overlay_seconds >= MIN_AGE {
+            let reason = remote.fallback.as_ref().unwrap_or(&Fallback::Unknown);
+            stuck.entry(reason).or_default().push(remote);
+        }
+    }
+    for (reason, remotes) in stuck {
+        found.push(on_sleeve(view, reason, &remotes).about(remotes.iter().map(|remote| &remote.name)));
+    }
+    found
+}
+
+fn on_sleeve(view: &View<'_>, reason: &Fallback, remotes: &[&Remote]) -> Finding {
+    let describe = |remote: &&Remote| {
+        let time = seconds(remote.overlay_seconds);
+        format!("{} (for {time})", view.names.display(&remote.name))
+    };
+    let names = list(&Vec::from_iter(remotes.iter().map(describe)));
+    let what = format!("traffic to {names} uses the slower overlay, sleeve: {reason}");
+    if matches!(reason, Fallback::CannotEncrypt { .. } | Fallback::NotOffered) {
+        return Finding::note(Code::OnSleeve, what)
+            .why("the options or kernels of the two hosts allow no fast path between them");
+    }
+    let finding = Finding::warning(Code::StuckOnSleeve, what)
+        .why("traffic to these peers goes through userspace, which is much slower");
+    let recent = remotes.iter().any(|one| one.overlay_seconds < MTU_PROBE_TIME);
+    if matches!(
+        (reason, recent),
+        (Fallback::MeasuringMtu { .. }, _) | (Fallback::MtuLimited { .. }, true)
+    ) {
+        return finding
+            .run("weave doctor, in half a minute, when the MTU of the path has been measured")
+            .temporary();
+    }
+    let router = &view.report.router;
+    let affected = router.remotes().filter(|(_, remote)| remotes.contains(remote));
+    let udp = allow_udp(router.port, affected.map(|(connection, _)| connection));
+    let finding = match (reason, reason.symptom()) {
+        (Fallback::MtuTooLarge { .. } | Fallback::MtuBelowWeaveNet { .. }, _) => finding.run("weave options set --mtu auto on all hosts, or raise the MTU of the path"),
+        (_, Fallback::EspBlocked { .. }) => finding.run(udp).run(format!(
+            "allow these ports from and to {}/{} too, in the firewalls on this host and on those peers: docs/nat.md has the commands",
+            ALIASES.0, ALIASES.1
+        )),
+        (_, Fallback::NativeEspBlocked { .. } | Fallback::SharedAddress | Fallback::AwaitingKeys) => finding
+            .run("allow ESP (IP protocol 50) between the hosts, in both directions")
+            .run(udp),
+        _ => finding.run(udp),
+    };
+    finding.run("weave then returns to the fast path without a restart")
+}

@@ -1,0 +1,180 @@
+//! Checks of the address ring (the table of which peer owns which addresses): conflicts, unreachable owners, and a
+//! first division of the range that is still pending.
+
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
+
+use weave_api_types::{Ipam, Paxos};
+use weave_ipam::operations::EXPOSE;
+
+use super::{Code, Finding, Fix, View, list, seconds};
+
+pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+    let mut found = Vec::new();
+    if let Some(ipam) = &view.report.ipam {
+        conflicts(view, ipam, &mut found);
+        lost_addresses(ipam, &mut found);
+        unreachable_owners(view, ipam, &mut found);
+        found.extend(ipam.paxos.as_ref().map(consensus));
+    }
+    found
+}
+
+fn conflicts(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
+    let adopt = ring_to_adopt(view, ipam);
+    for conflict in &ipam.conflicts {
+        let nick = view.names.or_display(&conflict.nickname, &conflict.peer);
+        let time = seconds(conflict.since_seconds);
+        let what = format!("with {nick} for {time}: {}", conflict.text);
+        let finding = Finding::problem(Code::RingConflict, what)
+            .about([&conflict.peer])
+            .why(
+                "the two sides allocate addresses independently, so two containers may get the same address",
+            );
+        found.push(match adopt {
+            _ if conflict.ranges_differ => finding.run(conflict.remedy.clone()),
+            Some(peer) if peer == conflict.peer => {
+                let peer = peer.to_owned();
+                finding
+                    .run("weave-ctl doctor --fix, here")
+                    .fix(Fix::Adopt { peer })
+            }
+            // The adoption is offered with another finding, and solves this conflict too.
+            Some(_) => finding,
+            None if view.is_weave_net(&conflict.peer) => finding
+                .run(format!(
+                    "on {nick}, which runs Weave Net 2: weave reset, then launch it again with its password and options"
+                ))
+                .run(format!(
+                    "or, on each host of this side, to adopt the other ring and keep the addresses in use: \
+                    curl -X POST '127.0.0.1:6784/ipam/adopt?peer={}'",
+                    conflict.peer
+                )),
+            None => finding.run(format!("weave-ctl doctor --fix, on {nick}")),
+        });
+    }
+}
+
+/// Reports addresses that another peer took over while this host was away.
+fn lost_addresses(ipam: &Ipam, found: &mut Vec<Finding>) {
+    for lost in &ipam.lost {
+        let (ident, address) = (&lost.ident, &lost.address);
+        let owner = format!("{}({})", lost.peer, lost.nickname);
+        let what = match lost.their_ident.as_str() {
+            "" => format!("{address} of {ident} belongs to {owner} now, and is in use there"),
+            theirs => format!("{address} is in use twice: by {ident} here, and by {theirs} on {owner}"),
+        };
+        let mut finding =
+            Finding::problem(Code::AddressLost, what).why("two containers have the same address");
+        if !ipam.conflicts.is_empty() {
+            finding = finding.run("fix the finding 'ring-conflict' first");
+        }
+        found.push(finding.run(match ident.as_str() {
+            EXPOSE => "weave hide && weave expose".to_owned(),
+            _ => format!("weave detach {ident} && weave attach {ident}"),
+        }));
+    }
+}
+
+impl View<'_> {
+    /// Returns whether this neighbour is a Weave Net peer.
+    fn is_weave_net(&self, peer: &str) -> bool {
+        self.remotes()
+            .any(|remote| remote.name == peer && remote.implementation.is_none())
+    }
+}
+
+/// Returns the peer whose ring this host should adopt, if any. The side with fewer peers adopts the other ring. In a
+/// tie, this host adopts if the other peer has the lower name, or runs Weave Net, which cannot adopt a ring.
+fn ring_to_adopt<'a>(view: &View<'_>, ipam: &'a Ipam) -> Option<&'a str> {
+    let rings = ipam.conflicts.iter().filter(|conflict| !conflict.ranges_differ);
+    let conflicting: BTreeSet<&str> = rings.map(|conflict| conflict.peer.as_str()).collect();
+    let first = *conflicting.first()?;
+    let names = view.remotes().map(|remote| remote.name.as_str());
+    let ours = 1 + names.filter(|name| !conflicting.contains(name)).count();
+    let this_side_yields = match conflicting.len().cmp(&ours) {
+        Ordering::Less => false,
+        Ordering::Greater => true,
+        Ordering::Equal => view.is_weave_net(first) || view.report.router.name.as_str() > first,
+    };
+    this_side_yields.then_some(first)
+}
+
+fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
+    let mut unreachable: BTreeMap<&str, (u64, Option<u64>)> = BTreeMap::new();
+    for entry in ipam.entries.iter().filter(|entry| !entry.is_known_peer) {
+        let (size, since) = unreachable.entry(&entry.peer).or_default();
+        *size += entry.size;
+        *since = (*since).max(entry.unreachable_seconds);
+    }
+    if unreachable.is_empty() {
+        return;
+    }
+    let remove = |name: &str| {
+        let name = view.names.argument(name);
+        format!("weave rmpeer {name}, on exactly one host, if it will not return")
+    };
+    let total = ipam.range_num_ips.max(1);
+    if unreachable.len() == owner_count(ipam) {
+        let names: Vec<String> = unreachable.keys().map(|name| view.names.display(name)).collect();
+        let names = list(&names);
+        let what = format!("all addresses belong to peers that cannot be reached: {names}");
+        let mut finding = Finding::problem(Code::AllOwnersUnreachable, what)
+            .why("no addresses can be allocated on this host")
+            .run("weave connect ADDRESS, if one of them is running");
+        for name in unreachable.keys() {
+            finding = finding.run(remove(name));
+        }
+        found.push(finding);
+        return;
+    }
+    // An isolated host cannot tell which of the others run, and must not advise their removal.
+    if unreachable.len() > 1 && view.remotes().next().is_none() {
+        let names = list(&Vec::from_iter(
+            unreachable.keys().map(|name| view.names.display(name)),
+        ));
+        let what = format!("this host has no connection, and so reaches none of {names}");
+        return found.push(
+            Finding::warning(Code::OwnerUnreachable, what)
+                .why("some of them may be running: hosts behind NAT reach each other only while one with an open port runs")
+                .run("weave status connections, which shows the hosts that this one dials"),
+        );
+    }
+    for (name, (size, since)) in unreachable {
+        let since = since.map(|s| format!(" for {}", seconds(s))).unwrap_or_default();
+        let (shown, percent) = (view.names.display(name), size as f64 * 100.0 / total as f64);
+        let what = format!(
+            "{shown} has been unreachable{since}, and owns {size} addresses ({percent:.1}% of the range)"
+        );
+        found.push(Finding::warning(Code::OwnerUnreachable, what).about([name]).why("other hosts cannot use these addresses until the peer returns or is removed")
+            .run(remove(name))
+            .run("or on all hosts: weave options set --reclaim-after DURATION, which removes such peers automatically"),
+        );
+    }
+}
+
+fn owner_count(ipam: &Ipam) -> usize {
+    let owners: BTreeSet<&str> = ipam.entries.iter().map(|entry| entry.peer.as_str()).collect();
+    owners.len()
+}
+
+fn consensus(paxos: &Paxos) -> Finding {
+    let (quorum, known) = (paxos.quorum, paxos.known_nodes);
+    let undivided = "the address range is not divided yet";
+    let finding = if !paxos.elector {
+        let what = format!("{undivided}, and this host cannot divide it because it is an observer");
+        Finding::warning(Code::NoRing, what)
+            .why("no addresses can be allocated on any host")
+            .run("connect this host to one that was launched without --ipalloc-init observer")
+    } else if known < quorum {
+        let what = format!("{undivided}: {quorum} peers must agree, and {known} are known");
+        Finding::problem(Code::NoQuorum, what)
+            .why("no addresses can be allocated until enough peers are connected")
+            .run("start or connect the missing peers (weave status connections shows why a connection fails)")
+            .run("or, if the cluster is smaller: weave options set --ipalloc-init consensus=COUNT, with the real number of hosts")
+    } else {
+        let what = format!("{known} peers are negotiating how to divide the address range");
+        Finding::note(Code::Voting, what).why("no addresses can be allocated until they agree")
+    };
+    finding.temporary()
+}

@@ -1,0 +1,82 @@
+//! Checks of the address space: pending requests and free addresses.
+
+use weave_api_types::Ipam;
+use weave_types::address::Cidr;
+
+use super::{Code, Finding, View, list, seconds};
+
+/// Time in seconds that requests may wait before they are reported.
+const MAX_WAIT: u64 = 5;
+
+pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+    let mut found = Vec::new();
+    if let Some(ipam) = &view.report.ipam {
+        pending(ipam, &mut found);
+        free_space(ipam, &mut found);
+    }
+    found
+}
+
+fn pending(ipam: &Ipam, found: &mut Vec<Finding>) {
+    let waiting = ipam.pending_allocates.len() + ipam.pending_claims.len();
+    let is_recent = ipam.pending_seconds.is_some_and(|age| age < MAX_WAIT);
+    if waiting == 0 || is_recent || ipam.paxos.is_some() {
+        return;
+    }
+    let claims = ipam.pending_claims.iter().map(|claim| {
+        let cidr = &claim.cidr;
+        format!("{} for {}/{}", claim.ident, cidr.addr, cidr.prefix_len)
+    });
+    let who: Vec<String> = ipam.pending_allocates.iter().cloned().chain(claims).collect();
+    let age = ipam.pending_seconds.map(|age| format!(" for {}", seconds(age)));
+    let age = age.unwrap_or_default();
+    let what = format!("{waiting} requests have been waiting{age}: {}", list(&who));
+    found.push(
+        Finding::problem(Code::AllocationPending, what)
+            .why("the containers start without an address, or not at all")
+            .run("fix the other findings first: unreachable owners, conflicts, or a full range")
+            .run("if a specific address is requested, its owner must be reachable: see 'weave status ipam'")
+            .temporary(),
+    );
+}
+
+/// Number of free addresses of all reachable owners; `None` if an entry lacks the number.
+fn reachable_free(ipam: &Ipam) -> Option<u64> {
+    let reachable = ipam.entries.iter().filter(|entry| entry.is_known_peer);
+    reachable.map(|entry| Some(entry.free?.min(entry.size))).sum()
+}
+
+/// Free and total number of addresses in the default subnet, without its first and last address, which are never
+/// allocated.
+fn default_subnet(ipam: &Ipam) -> Option<(u64, u64)> {
+    let subnet: Cidr = ipam.default_subnet.parse().ok()?;
+    Some((ipam.default_subnet_free?, subnet.host_range().size().into()))
+}
+
+fn free_space(ipam: &Ipam, found: &mut Vec<Finding>) {
+    let whole = reachable_free(ipam).filter(|_| !ipam.entries.is_empty());
+    let whole = whole.map(|free| (free, ipam.range_num_ips));
+    let is_low = |(free, total): &(u64, u64)| free.saturating_mul(10) < *total;
+    let subnet = default_subnet(ipam).filter(is_low);
+    let Some((free, total)) = subnet.or(whole.filter(is_low)) else {
+        return;
+    };
+    let scope = match subnet {
+        Some(_) if ipam.default_subnet != ipam.range => {
+            format!(" of the default subnet {}", ipam.default_subnet)
+        }
+        _ => String::new(),
+    };
+    let what = format!("{free} of {total} addresses{scope} are free on reachable hosts");
+    let finding = match free {
+        0 => Finding::problem(Code::SpaceExhausted, what),
+        _ => Finding::warning(Code::SpaceNearlyExhausted, what),
+    };
+    found.push(
+        finding
+            .why("without free addresses, new containers wait forever")
+            .run("remove containers that are not needed; weave ps lists those on this host")
+            .run("weave rmpeer NAME, for hosts that will not return, to use their addresses")
+            .run("or change to a larger --ipalloc-range, on all hosts at the same time"),
+    );
+}

@@ -1,0 +1,180 @@
+//! Checks of the connections between all peers, as the peers report them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weave_api_types::{Peer, State};
+
+use super::{Code, Finding, View, list};
+
+pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+    let mut found = Vec::new();
+    one_sided(view, &mut found);
+    limit(view, &mut found);
+    unconnected(view, &mut found);
+    found
+}
+
+/// Reports connections that only one side has, or that only one side has established.
+fn one_sided(view: &View<'_>, found: &mut Vec<Finding>) {
+    let peers = &view.report.router.peers;
+    let link = |from: &Peer, to: &str| Some(from.connections.iter().find(|c| c.name == to)?.established);
+    let mut unconfirmed = Vec::new();
+    let mut half_established = Vec::new();
+    let by_name: BTreeMap<&str, &Peer> = peers.iter().map(|peer| (peer.name.as_str(), peer)).collect();
+    for peer in peers {
+        for connection in &peer.connections {
+            let Some(other) = by_name.get(connection.name.as_str()) else {
+                continue;
+            };
+            let (from, to) = (view.names.display(&peer.name), view.names.display(&other.name));
+            match (connection.established, link(other, &peer.name)) {
+                (_, None) => unconfirmed.push(format!("{from} reports a connection to {to}")),
+                (true, Some(false)) => half_established.push(format!("on {from}, but not yet on {to}")),
+                _ => {}
+            }
+        }
+    }
+    if !unconfirmed.is_empty() {
+        let what = format!("connections are known on one side only: {}", list(&unconfirmed));
+        found.push(
+            Finding::warning(Code::OneSidedConnection, what)
+                .why("such a connection carries no traffic; it has ended, or the other peer's report is late")
+                .run("if the finding persists: weave status connections, on both hosts")
+                .temporary(),
+        );
+    }
+    if !half_established.is_empty() {
+        let links = list(&half_established);
+        let what = format!("connections are established on one side only: {links}");
+        found.push(
+            Finding::warning(Code::HalfEstablished, what)
+                .why("packets arrive in one direction only, so the connection carries no traffic")
+                .run(super::connections::allow_udp(view.report.router.port, []))
+                .temporary(),
+        );
+    }
+}
+
+fn limit(view: &View<'_>, found: &mut Vec<Finding>) {
+    let Some(process) = &view.report.process else {
+        return;
+    };
+    let connections = view.report.router.connections.iter();
+    let count = connections
+        .filter(|c| matches!(c.state, State::Established | State::Pending))
+        .count() as u64;
+    let limit = process.connection_limit;
+    if limit > 0 && count >= limit {
+        let what = format!("this host has {count} connections of at most {limit}");
+        found.push(
+            Finding::warning(Code::ConnectionLimit, what)
+                .why("no more peers can connect; traffic to other peers is relayed")
+                .run("weave options set --conn-limit COUNT (0 for no limit)"),
+        );
+    }
+}
+
+/// Reports peers to which this host has no direct connection.
+fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
+    let router = &view.report.router;
+    let neighbours: BTreeSet<&str> = view.remotes().map(|remote| remote.name.as_str()).collect();
+    let via: BTreeMap<&str, &str> = router
+        .unicast_routes
+        .iter()
+        .map(|route| (route.dest.as_str(), route.via.as_str()))
+        .collect();
+    let (mut relayed, mut sealed, mut cut_off) = (Vec::new(), Vec::new(), Vec::new());
+    for peer in router.peers.iter().filter(|peer| peer.name != router.name) {
+        if !via.contains_key(peer.name.as_str()) {
+            cut_off.push((&peer.name, view.names.display(&peer.name)));
+        } else if let Some(distant) = router
+            .distant_peers
+            .iter()
+            .find(|one| one.name == peer.name && one.is_end_to_end)
+        {
+            let line = |why| {
+                format!(
+                    "{} (through {}): {why}",
+                    view.names.display(&peer.name),
+                    distant.relay
+                )
+            };
+            match distant.mtu {
+                Some(_) => sealed.extend(distant.reason.iter().map(line)),
+                None => cut_off.extend(distant.reason.iter().map(|why| (&peer.name, line(why)))),
+            }
+        } else if !neighbours.contains(peer.name.as_str()) {
+            let next_hop = via
+                .get(peer.name.as_str())
+                .map(|via| view.names.display(via))
+                .unwrap_or_default();
+            let error = error_to(view, &peer.name).map(|error| format!(": {error}"));
+            relayed.push(format!(
+                "{} (through {next_hop}){}",
+                view.names.display(&peer.name),
+                error.unwrap_or_default()
+            ));
+        }
+    }
+    if !cut_off.is_empty() {
+        let (peers, cut_off): (Vec<_>, Vec<_>) = cut_off.into_iter().unzip();
+        found.push(
+            Finding::problem(Code::NoRoute, format!("no route to {}", list(&cut_off)))
+                .about(peers)
+                .why("containers of this host cannot reach containers on those hosts")
+                .run("weave status connections, on both sides, shows why a connection is not established")
+                .temporary(),
+        );
+    }
+    if !router.translated_addresses.is_empty() {
+        let seen = list(&Vec::from_iter(
+            router.translated_addresses.iter().map(ToString::to_string),
+        ));
+        found.push(Finding::note(Code::BehindNat, format!("this host is behind NAT: its neighbours see it at {seen}")).why(match router.encryption {
+            true => "traffic to hosts without a connection starts relayed, and goes directly if the routers allow it",
+            false => "traffic to hosts without a connection stays relayed, as direct paths need a password or host keys",
+        }));
+    }
+    if router.peer_discovery && !sealed.is_empty() {
+        found.push(
+            Finding::note(Code::Relayed, format!("traffic is relayed to {}", list(&sealed)))
+                .why("a relay cannot read the traffic, but slows it down, and must be running")
+                .run(format!(
+                    "for a lasting connection, allow or forward TCP and UDP {} to one of the two hosts",
+                    router.port
+                )),
+        );
+    }
+    if router.peer_discovery && !relayed.is_empty() {
+        found.push(
+            Finding::warning(
+                Code::PartialMesh,
+                format!("not directly connected to {}", list(&relayed)),
+            )
+            .why("traffic is relayed by another host, which is slower")
+            .run(format!(
+                "allow TCP {} in the firewalls between these hosts",
+                router.port
+            ))
+            .run("if the hosts cannot reach each other by design: weave options set --no-discovery")
+            .temporary(),
+        );
+    }
+}
+
+/// Returns the error of the last attempt to reach a peer. Attempts have an address but no peer name, so they are
+/// matched against the addresses at which other peers are connected to that peer.
+fn error_to(view: &View<'_>, name: &str) -> Option<String> {
+    let router = &view.report.router;
+    let host = |address: &str| address.rsplit_once(':').map(|(host, _)| host.to_owned());
+    let known: BTreeSet<String> = router
+        .peers
+        .iter()
+        .flat_map(|peer| &peer.connections)
+        .filter(|connection| connection.name == name)
+        .filter_map(|connection| host(&connection.address))
+        .collect();
+    let mut attempts = router.connections.iter().filter(|c| c.attempt.is_some());
+    let attempt = attempts.find(|c| host(&c.address).is_some_and(|host| known.contains(&host)))?;
+    Some(attempt.attempt.as_ref()?.error.clone())
+}

@@ -1,0 +1,74 @@
+//! Checks of traffic that does not arrive, or arrives where it should not.
+
+use weave_api_types::{Notice, RisingDrops};
+use weave_common::Counters;
+
+use super::{Code, Finding, View};
+
+pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+    let report = view.report;
+    let services = report.services.iter().flat_map(|service| service.problems());
+    let services = services.map(|problem| {
+        Finding::problem(Code::ServiceFailing, problem)
+            .why("clients of this service are refused, or reach only its other targets")
+            .run("start the target, or replace it with 'weave service bind'; 'weave service list' shows all of them")
+    });
+    let drops = report.rising_drops.iter().filter_map(dropped);
+    services
+        .chain(drops)
+        .chain(report.notices.iter().map(noticed))
+        .collect()
+}
+
+fn dropped(drops: &RisingDrops) -> Option<Finding> {
+    let (overlay, reason, packets) = (&drops.overlay, &drops.reason, drops.packets);
+    let mut known = Counters::NAMES.iter().zip(Counters::DESCRIPTIONS);
+    let meaning = known.find(|(name, _)| name.strip_prefix("drop_") == Some(reason));
+    let meaning = meaning
+        .and_then(|(_, text)| text.split_once(": "))
+        .map(|(_, text)| format!(": {text}"));
+    let what = format!(
+        "{overlay} keeps dropping packets, {packets} in the last minute ({reason}){}",
+        meaning.unwrap_or_default().trim_end_matches('.')
+    );
+    let step = match reason.trim_start_matches("xdp_") {
+        // Nothing is lost: these frames are not meant to leave the host.
+        "spanning_tree" | "local_destination" => return None,
+        // Senders find the speed and the MTU of a path by losing packets.
+        "busy" | "path_mtu" | "special_rate" => return Some(Finding::note(Code::DropsRising, what)),
+        "spoofed_ip" | "spoofed_mac" | "bad_source_mac" | "router_advertisement" => {
+            "find the container that sends from an address which it was not given: see docs/isolation.md"
+        }
+        "unknown_sender" | "unencrypted" | "wrong_source" | "forged" | "replay" => {
+            "find the machine that sends to weave's UDP ports: it is no peer, or its address is translated"
+        }
+        "too_big" => "lower the MTU of the containers, or raise that of the network between the hosts",
+        _ => "weave status connections, to see whether a peer is missing",
+    };
+    let finding = Finding::warning(Code::DropsRising, what)
+        .why("the traffic does not arrive, and its sender gets no error");
+    Some(finding.run(step).run("weave options set --log-level=debug, after which 'weave logs' shows the packets that the fast path drops"))
+}
+
+fn noticed(notice: &Notice) -> Finding {
+    match notice {
+        Notice::NotIsolated(text) => Finding::warning(Code::SubnetNotIsolated, text)
+            .why("containers that ask for no subnet may get an address in this one, and then reach its containers")
+            .run("use a subnet outside the default subnet, or give all hosts a smaller --ipalloc-default-subnet: see docs/isolation.md"),
+        Notice::Lost(item) => Finding::warning(Code::ConfigurationLost, format!("{item} was lost with this host's data"))
+            .why("the data file was missing, or is an older backup, and no other host keeps a copy")
+            .run("add it again with 'weave service', 'weave dns-add' or 'weave expose'")
+            .run("if it is no longer needed: weave restart"),
+        Notice::DockerNetwork(text) => Finding::warning(Code::DockerNetwork, text)
+            .why("containers with --net=weave may not reach those of other hosts")
+            .run("if the network exists, stop its containers and run 'docker network rm weave'; the daemon creates it again"),
+        Notice::NotAttached(text) => Finding::problem(Code::ContainerNotAttached, text)
+            .why("the container runs without its interface, its names or its labels")
+            .run("fix the error above; the daemon keeps trying"),
+        Notice::PeerDropped(text) => Finding::warning(Code::PeerDropped, text)
+            .why("only other hosts may use weave's ports, and that interface seems to lead to containers or virtual machines")
+            .run("if the sender is a peer behind a VPN or another link to other hosts: weave connect ADDRESS, on this host")
+            .run("if it is a peer in a container or a virtual machine of this host: weave options set --peers-behind ADDRESS/32"),
+        Notice::PassedOver(text) => Finding::note(Code::NotOnWeave, text),
+    }
+}

@@ -1,0 +1,200 @@
+//! Descriptions of this host and of the others, from its report and its containers. No I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+
+use weave_api_types::{Connection, Report, State};
+use weave_policy::world::World;
+
+use crate::messages::{Container, End, Host, Kind, Link, Silence, Silent};
+
+/// Describes this host, without its edges.
+pub(crate) fn host(report: &Report, world: &World) -> Host {
+    let (router, names) = (&report.router, dns_names(report));
+    let mut containers = BTreeMap::<End, Vec<IpAddr>>::new();
+    for port in world.ports.values() {
+        let unnamed = || Some(End::named(Kind::Container, port.addresses.first()?));
+        if let Some(end) = port.workload.as_deref().map(End::of).or_else(unnamed) {
+            containers.entry(end).or_default().extend(&port.addresses);
+        }
+    }
+    let own = report
+        .ipam
+        .iter()
+        .flat_map(|ipam| &ipam.entries)
+        .filter(|entry| entry.peer == router.name);
+    let relayed = router
+        .unicast_routes
+        .iter()
+        .filter(|route| route.via != route.dest && route.dest != router.name)
+        .filter(|route| {
+            !router
+                .distant_peers
+                .iter()
+                .any(|peer| peer.name == route.dest && peer.address.is_some())
+        });
+    let findings = serde_json::to_value(Vec::from_iter(weave_doctor::lasting_findings(report, false)));
+    Host {
+        name: router.nick_name.clone(),
+        peer: router.name.clone(),
+        addresses: report
+            .host_addresses
+            .iter()
+            .filter_map(|one| one.address.split('/').next()?.parse().ok())
+            .collect(),
+        share: own.map(|entry| entry.size as f64).sum::<f64>()
+            / report.ipam.as_ref().map_or(1, |ipam| ipam.range_num_ips.max(1)) as f64,
+        containers: containers
+            .into_iter()
+            .map(|(end, addresses)| container(end, &router.nick_name, addresses, &names))
+            .collect(),
+        links: router
+            .connections
+            .iter()
+            .filter_map(link)
+            .chain(router.distant_peers.iter().map(distant_link))
+            .collect(),
+        relays: relayed
+            .map(|route| (route.dest.clone(), route.via.clone()))
+            .collect(),
+        exported: report
+            .services
+            .iter()
+            .filter(|one| one.kind == "export")
+            .flat_map(|one| &one.targets)
+            .filter_map(|target| target.address)
+            .collect(),
+        findings: findings.and_then(serde_json::from_value).unwrap_or_default(),
+        ..Host::default()
+    }
+}
+
+/// Live names of WeaveDNS without the domain, each with the peer that has registered it.
+type Names<'a> = BTreeMap<IpAddr, Vec<(&'a str, &'a str)>>;
+
+fn dns_names(report: &Report) -> Names<'_> {
+    let mut names = Names::new();
+    let Some(dns) = &report.dns else { return names };
+    for entry in &dns.entries {
+        if let (Ok(address), 0) = (entry.address.parse(), entry.tombstone) {
+            let name = entry.hostname.strip_suffix(&dns.domain);
+            let name = name.unwrap_or(&entry.hostname).trim_end_matches('.');
+            names.entry(address).or_default().push((name, &entry.origin));
+        }
+    }
+    names
+}
+
+fn container(end: End, host: &str, mut addresses: Vec<IpAddr>, names: &Names<'_>) -> Container {
+    addresses.sort_unstable();
+    let own = addresses.iter().filter_map(|address| names.get(address));
+    let own = BTreeSet::from_iter(own.flatten().map(|(name, _)| *name));
+    let dns_names = own.into_iter().map(str::to_owned).collect();
+    Container {
+        end,
+        host: host.to_owned(),
+        addresses,
+        dns_names,
+    }
+}
+
+fn distant_link(peer: &weave_api_types::DistantPeer) -> (String, Link) {
+    let link = Link {
+        path: if peer.address.is_some() {
+            "sleeve"
+        } else {
+            "relayed"
+        }
+        .to_owned(),
+        encrypted: peer.is_end_to_end,
+        mtu: peer.mtu.map(u64::from),
+        reason: peer
+            .address
+            .map(|address| format!("direct to {address}, without a connection"))
+            .or(peer.reason.clone()),
+        ..Link::default()
+    };
+    (peer.name.clone(), link)
+}
+
+fn link(connection: &Connection) -> Option<(String, Link)> {
+    let (remote, attrs) = (connection.remote.as_ref()?, connection.attrs.as_ref()?);
+    let text = |key: &str| Some(attrs.get(key)?.as_str()?.to_owned());
+    let path = match remote.overlay.as_str() {
+        _ if connection.state != State::Established => "down",
+        "sleeve" => "sleeve",
+        _ if connection.is_direct() => "direct",
+        _ => "stack",
+    };
+    let mut reason = text("reason");
+    if reason.is_none() && path == "down" {
+        reason = remote.fallback.as_ref().map(ToString::to_string);
+    }
+    let link = Link {
+        path: path.to_owned(),
+        encrypted: connection.is_encrypted(),
+        mtu: attrs.get("mtu").and_then(serde_json::Value::as_u64),
+        narrow: text("narrow"),
+        round_trip_micros: remote.round_trip_micros,
+        reason,
+        is_weave_net: remote.implementation.is_none(),
+    };
+    Some((remote.name.clone(), link))
+}
+
+/// Returns all other hosts that this one knows of, each with the reason that it has unless it answers.
+pub(crate) fn others(report: &Report, own: &Host) -> Vec<Silent> {
+    let owners = report.ipam.iter().flat_map(|ipam| &ipam.entries);
+    let why = if own.links.is_empty() {
+        Silence::NoConnection
+    } else {
+        Silence::Unreachable
+    };
+    let owners = owners.map(|entry| (&entry.peer, (&entry.nickname, why)));
+    let present = report.router.peers.iter().map(|peer| {
+        let is_old = own.links.get(&peer.name).is_some_and(|link| link.is_weave_net);
+        let why = if is_old {
+            Silence::WeaveNet
+        } else {
+            Silence::NoAnswer
+        };
+        (&peer.name, (&peer.nick_name, why))
+    });
+    let mut all = BTreeMap::from_iter(owners.chain(present));
+    all.remove(&own.peer);
+    let silent = all.into_iter().map(|(peer, (name, why))| Silent {
+        name: if name.is_empty() { peer } else { name }.clone(),
+        peer: peer.clone(),
+        why,
+    });
+    silent.collect()
+}
+
+/// Returns the containers of `silent` hosts, from their labels and from WeaveDNS.
+pub(crate) fn elsewhere(report: &Report, world: &World, silent: &[Silent]) -> Vec<Container> {
+    let (names, mut found) = (dns_names(report), BTreeMap::<(End, &str), Vec<IpAddr>>::new());
+    let owner = |address: IpAddr| {
+        let (IpAddr::V4(address), mut entries) = (address, report.ipam.as_ref()?.entries.iter()) else {
+            return None;
+        };
+        let offset = |token: &str| u32::from(address).checked_sub(token.parse::<Ipv4Addr>().ok()?.into());
+        let entry = entries.find(|entry| offset(&entry.token).is_some_and(|at| u64::from(at) < entry.size));
+        Some(entry?.peer.as_str())
+    };
+    let known = world.holders.keys().chain(names.keys());
+    for address in BTreeSet::from_iter(known.filter(|_| !silent.is_empty())) {
+        let (name, origin) = names.get(address).and_then(|all| all.first().copied()).unzip();
+        let end = world.workload(*address).map(End::of);
+        let end = end.or_else(|| Some(End::named(Kind::Container, &name?)));
+        let host = silent
+            .iter()
+            .find(|host| Some(host.peer.as_str()) == origin.or_else(|| owner(*address)));
+        if let Some((end, host)) = end.zip(host).filter(|_| world.port_of(*address).is_none()) {
+            found.entry((end, &host.name)).or_default().push(*address);
+        }
+    }
+    found
+        .into_iter()
+        .map(|((end, host), addresses)| container(end, host, addresses, &names))
+        .collect()
+}

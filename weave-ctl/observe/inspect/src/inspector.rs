@@ -1,0 +1,338 @@
+//! Asks all hosts, and answers their questions (control.md 9.1).
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use futures_util::future::{BoxFuture, join_all};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use weave_api_types::Report;
+use weave_node::mailbox::MAX_MESSAGE;
+use weave_node::policy::{PolicyRequest, PolicyView};
+use weave_node::{Detail, Input, RequestError};
+use weave_node_handle::NodeHandle;
+use weave_policy::world::World;
+use weave_reconciler::HostHandle;
+use weave_types::name::PeerName;
+
+use crate::messages::{Finding, Host, Outcome, Request, Silence, Survey, Test, Wanted};
+use crate::recorder::{Query, Recorder};
+use crate::{describe, probe};
+
+/// Time for which answers are awaited: normally, and if the other host runs a probe or `weave doctor`.
+const DEADLINE: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(20));
+/// Maximum number of other hosts' questions that are answered at once.
+const MAX_ANSWERING: usize = 8;
+/// Maximum length of a text from another host, in characters.
+const MAX_TEXT: usize = 1000;
+const NOT_ALLOWED: &str = "it answers this only on a network with a password, or after 'weave options set --allow-inspection' there";
+
+/// Source of the daemon's report.
+pub type Reporter = Arc<dyn Fn(Detail) -> BoxFuture<'static, Result<Report, RequestError>> + Send + Sync>;
+
+/// Message of the channel. The number is the asker's, and random.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Message {
+    Question(u64, Request),
+    Answer(u64, Value),
+}
+
+/// Handle for commands. Cheap to clone.
+#[derive(Clone)]
+pub struct Inspector(Arc<Shared>);
+
+struct Shared {
+    node: NodeHandle,
+    host: HostHandle,
+    report: Reporter,
+    /// Whether other hosts get flows, probes and the complete `doctor`.
+    is_open: bool,
+    recorder: mpsc::Sender<Query>,
+    waiting: Mutex<HashMap<(PeerName, u64), oneshot::Sender<Value>>>,
+}
+
+impl Inspector {
+    /// Returns the handle, and the task that records edges and answers other hosts. `name`: this host's nickname. `is_open`:
+    /// whether other hosts may ask for flows and probes.
+    pub fn new(
+        node: &NodeHandle,
+        host: &HostHandle,
+        report: Reporter,
+        (name, is_open): (String, bool),
+    ) -> (Self, impl Future<Output = ()> + use<>) {
+        let (recorder, queries) = mpsc::channel(MAX_ANSWERING);
+        let (node, host, waiting) = (node.clone(), host.clone(), Mutex::default());
+        let inspector = Self(Arc::new(Shared {
+            node,
+            host,
+            report,
+            is_open,
+            recorder,
+            waiting,
+        }));
+        let own = inspector.clone();
+        let task = async move {
+            let recording = Recorder::new(&own.0.node, own.0.host.config(), name).run(queries);
+            tokio::join!(recording, own.receive());
+        };
+        (inspector, task)
+    }
+
+    /// Executes a command's request, and returns the reply in JSON.
+    ///
+    /// # Errors
+    /// Fails if the daemon stops, or the request names no host.
+    pub async fn run(&self, request: Request) -> Result<Value, RequestError> {
+        let reply = match &request {
+            Request::Survey(wanted) => serde_json::to_value(self.survey(*wanted).await?),
+            Request::Probe(peer, _) => match peer.parse().map_err(RequestError::bad)? {
+                own if own == self.0.host.config().name => return self.answer(request, true).await,
+                peer => {
+                    let outcome = self.ask(peer, &request, DEADLINE.1).await;
+                    let silence = || Outcome::Failed(format!("it {}", Silence::NoAnswer));
+                    serde_json::to_value(outcome.unwrap_or_else(silence))
+                }
+            },
+        };
+        let mut reply = reply.map_err(RequestError::internal)?;
+        defuse(&mut reply);
+        Ok(reply)
+    }
+
+    async fn survey(&self, wanted: Wanted) -> Result<Survey, RequestError> {
+        let (report, world) = self.state().await?;
+        let own = describe::host(&report, &world);
+        let mut silent = describe::others(&report, &own);
+        let request = Request::Survey(wanted);
+        let deadline = if wanted.doctor { DEADLINE.1 } else { DEADLINE.0 };
+        let reachable = silent.iter().filter(|host| host.why == Silence::NoAnswer);
+        let asked = reachable.map(async |other| {
+            let host: Host = self.ask(other.peer.parse().ok()?, &request, deadline).await?;
+            let (peer, name) = (other.peer.clone(), other.name.clone());
+            Some(Host { peer, name, ..host })
+        });
+        let (own, others) = tokio::join!(self.complete(own, &report, wanted, true), join_all(asked));
+        let mut hosts = Vec::from_iter(others.into_iter().flatten());
+        hosts.sort_by(|a, b| (a.name.len(), &a.name).cmp(&(b.name.len(), &b.name)));
+        hosts.insert(0, own?);
+        silent.retain(|other| hosts.iter().all(|host| host.peer != other.peer));
+        for other in &mut silent {
+            let mut links = hosts.iter().filter_map(|host| host.links.get(&other.peer));
+            if links.any(|link| link.is_weave_net) {
+                other.why = Silence::WeaveNet;
+            }
+        }
+        // Cloned machines have one nickname.
+        let names = hosts.iter().map(|host| host.name.clone());
+        let names = Vec::from_iter(names.chain(silent.iter().map(|host| host.name.clone())));
+        let own = hosts.iter_mut().map(|host| (&mut host.name, &host.peer));
+        for (name, peer) in own.chain(silent.iter_mut().map(|host| (&mut host.name, &host.peer))) {
+            if names.iter().filter(|other| *other == name).count() > 1 {
+                *name = format!("{name}({peer})");
+            }
+        }
+        for Host { name, containers, .. } in &mut hosts {
+            containers.iter_mut().for_each(|one| one.host.clone_from(name));
+        }
+        Ok(Survey {
+            elsewhere: describe::elsewhere(&report, &world, &silent),
+            hosts,
+            silent,
+        })
+    }
+
+    /// Returns the answer of another host; `None` if none that makes sense comes in time.
+    async fn ask<T: DeserializeOwned>(
+        &self,
+        peer: PeerName,
+        request: &Request,
+        deadline: Duration,
+    ) -> Option<T> {
+        let (number, (sender, answer)) = (rand::random(), oneshot::channel());
+        {
+            let mut waiting = self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+            waiting.retain(|_, sender| !sender.is_closed());
+            waiting.insert((peer, number), sender);
+        }
+        self.send(peer, &Message::Question(number, request.clone())).await;
+        serde_json::from_value(timeout(deadline, answer).await.ok()?.ok()?).ok()
+    }
+
+    async fn send(&self, to: PeerName, message: &Message) {
+        let bytes = serde_json::to_vec(message).unwrap_or_default();
+        self.0.node.tell(Input::Mail(to, bytes)).await;
+    }
+
+    async fn receive(&self) {
+        let (mut mail, mut answering) = (self.0.node.mail().await, JoinSet::new());
+        while let Some((from, bytes)) = mail.recv().await {
+            while answering.try_join_next().is_some() {}
+            match serde_json::from_slice(&bytes) {
+                Ok(Message::Answer(number, value)) => {
+                    let mut waiting = self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+                    let asker = waiting.remove(&(from, number));
+                    let _ = asker.map(|asker| asker.send(value));
+                }
+                Ok(Message::Question(number, request)) if answering.len() < MAX_ANSWERING => {
+                    let own = self.clone();
+                    answering.spawn(timeout(DEADLINE.1, async move {
+                        if let Ok(value) = own.answer(request, own.0.is_open).await {
+                            own.send(from, &Message::Answer(number, value)).await;
+                        }
+                    }));
+                }
+                _ => tracing::debug!("a question of {from} is invalid, or one too many"),
+            }
+        }
+    }
+
+    async fn answer(&self, request: Request, is_allowed: bool) -> Result<Value, RequestError> {
+        let answer = match request {
+            Request::Survey(wanted) => {
+                let (report, world) = self.state().await?;
+                let own = describe::host(&report, &world);
+                serde_json::to_value(shortened(self.complete(own, &report, wanted, is_allowed).await?))
+            }
+            Request::Probe(..) if !is_allowed => {
+                serde_json::to_value(Outcome::Failed(NOT_ALLOWED.to_owned()))
+            }
+            Request::Probe(_, probe) => {
+                let world = world(&self.0.node).await?;
+                let outcome = probe::run(self.0.host.netlink(), &world, probe).await;
+                if let (Test::Send(to, port), Some(ifindex)) = (probe.test, world.port_of(probe.address)) {
+                    let _ = self.0.recorder.send(Query::Probed(ifindex, to, port)).await;
+                }
+                serde_json::to_value(outcome.unwrap_or_else(|error| Outcome::Failed(format!("{error:#}"))))
+            }
+        };
+        answer.map_err(RequestError::internal)
+    }
+
+    async fn state(&self) -> Result<(Report, World), RequestError> {
+        Ok(((self.0.report)(Detail::All).await?, world(&self.0.node).await?))
+    }
+
+    /// Adds the wanted parts to the description of this host.
+    async fn complete(
+        &self,
+        mut host: Host,
+        report: &Report,
+        wanted: Wanted,
+        is_allowed: bool,
+    ) -> Result<Host, RequestError> {
+        if !is_allowed {
+            host.gaps
+                .extend((wanted.doctor || wanted.flows.is_some()).then(|| NOT_ALLOWED.to_owned()));
+            return Ok(host);
+        }
+        if wanted.doctor {
+            match self.doctor().await {
+                Ok(findings) => host.findings = findings,
+                Err(error) => host.gaps.push(format!("{error:#}")),
+            }
+        }
+        if wanted.flows.is_none() {
+            return Ok(host);
+        }
+        if !matches!(&report.fast_datapath, Some(fast) if fast.program.loaded && fast.open_vswitch.is_none())
+        {
+            let why =
+                "it counts nothing without the BPF programs of the fast path; other hosts count their ends";
+            host.gaps.push(why.to_owned());
+            return Ok(host);
+        }
+        let (answer, completed) = oneshot::channel();
+        let query = Query::Edges(wanted, Box::new(host), answer);
+        let _ = self.0.recorder.send(query).await;
+        completed.await.map_err(|_| RequestError::Stopping)
+    }
+
+    /// Runs `weave doctor`, which looks at the host from outside the daemon.
+    async fn doctor(&self) -> anyhow::Result<Vec<Finding>> {
+        let mut command = tokio::process::Command::new("/proc/self/exe");
+        command.args(["--local", "doctor", "--json"]).kill_on_drop(true);
+        let paths = &self.0.host.config().paths;
+        command.envs([
+            ("WEAVE_RUN_DIR", &paths.run_dir),
+            ("WEAVE_DATA_DIR", &paths.data_dir),
+            ("WEAVE_BPF_DIR", &paths.bpf_dir),
+        ]);
+        let output = timeout(DEADLINE.1 - DEADLINE.0, command.output()).await;
+        let output = output.context("its 'weave doctor' hangs")??;
+        let mut printed: Value =
+            serde_json::from_slice(&output.stdout).context("its 'weave doctor' has failed")?;
+        let findings = printed.get_mut("findings").map(Value::take);
+        Ok(serde_json::from_value(findings.unwrap_or_default())?)
+    }
+}
+
+/// Returns the containers and rules that network policy knows.
+pub(crate) async fn world(node: &NodeHandle) -> Result<World, RequestError> {
+    Ok(node.policy::<Box<PolicyView>>(PolicyRequest::View).await?.world)
+}
+
+/// Drops the least used edges until the description fits a message.
+fn shortened(mut host: Host) -> Host {
+    let all = host.edges.len();
+    host.edges
+        .sort_by_key(|edge| std::cmp::Reverse(edge.connections.saturating_add(edge.bytes)));
+    while !host.edges.is_empty()
+        && serde_json::to_vec(&host).is_ok_and(|bytes| bytes.len() > MAX_MESSAGE - MAX_TEXT)
+    {
+        host.edges.truncate(host.edges.len() * 3 / 4);
+    }
+    let dropped = all - host.edges.len();
+    let gap = format!("its {dropped} least used edges do not fit the answer: ask on that host");
+    host.gaps.extend((dropped > 0).then_some(gap));
+    host
+}
+
+/// Makes all texts safe for a terminal.
+fn defuse(value: &mut Value) {
+    let safe = |text: &str| {
+        text.chars()
+            .filter(|c| !c.is_control() && !matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}'))
+            .take(MAX_TEXT)
+            .collect::<String>()
+    };
+    match value {
+        Value::String(text) => *text = safe(text),
+        Value::Array(items) => items.iter_mut().for_each(defuse),
+        Value::Object(fields) => {
+            fields.retain(|key, _| *key == safe(key));
+            fields.values_mut().for_each(defuse);
+        }
+        _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn answers_are_bounded_and_carry_no_escape_sequences() {
+        let mut value = json!({"a": ["x\u{1b}[2J\n", {"\u{9b}": 1}], "b": "y".repeat(5000)});
+        defuse(&mut value);
+        assert_eq!(value, json!({"a": ["x[2J", {}], "b": "y".repeat(MAX_TEXT)}));
+        let edges = (0..8000)
+            .map(|port| crate::history::tests::edge("web", "db", port))
+            .collect();
+        let host = shortened(Host {
+            edges,
+            ..Host::default()
+        });
+        assert!(
+            json!(host).to_string().len() < MAX_MESSAGE && host.edges.len() > 1000 && host.gaps.len() == 1
+        );
+    }
+}

@@ -1,0 +1,170 @@
+//! Tests in the network namespace of a container, which need no program of its image.
+
+use std::io::{self, ErrorKind, Read as _};
+use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use socket2::{Domain, Protocol, Socket, Type};
+use weave_common::policy::{TCP, UDP};
+use weave_linux::{Netlink, namespaces, underlay};
+use weave_policy::world::World;
+
+use crate::messages::{Outcome, Probe, Test};
+
+/// Time for which a connection is awaited. The kernel gives up on a neighbour after 3 s, which tells more than a timeout.
+const CONNECT: Duration = Duration::from_millis(3500);
+/// Time for which the answer to a datagram is awaited, and the number of echo requests.
+const ANSWER: (Duration, u8) = (Duration::from_millis(700), 5);
+/// Maximum number of listening sockets in an answer.
+const MAX_LISTENERS: usize = 256;
+
+pub(crate) async fn run(nl: &Netlink, world: &World, probe: Probe) -> anyhow::Result<Outcome> {
+    let Probe { address, test } = probe;
+    let ifindex = world.port_of(address);
+    let port = ifindex.and_then(|ifindex| Some((ifindex, world.ports.get(&ifindex)?.netns_id?)));
+    let (ifindex, nsid) =
+        port.with_context(|| format!("no container of this host has the address {address}"))?;
+    let found = namespaces::by_nsid(nl).await.open(Some(nsid)).await;
+    let ns = found.context("cannot find the container's network namespace")?.ns;
+    let result = match test {
+        Test::Route(to) => {
+            let own = nl.link_by_index(ifindex).await?.and_then(|link| link.peer);
+            return Ok(match underlay::path_to(&Netlink::open(&ns).await?, to).await {
+                Ok(path) => Outcome::Route {
+                    source: path.source,
+                    gateway: path.gateway,
+                    is_weave: path.local || Some(path.oif) == own,
+                    device: path.device,
+                },
+                Err(error) => Outcome::Unreachable(error.to_string()),
+            });
+        }
+        Test::Send(to, port) => {
+            let target = SocketAddr::new(to, port.number);
+            ns.run(move || match port.protocol {
+                TCP => timed(|| TcpStream::connect_timeout(&target, CONNECT).map(|_| 0)),
+                UDP => timed(|| datagram(target)),
+                _ => echo(to, false),
+            })
+            .await?
+        }
+        Test::SendLarge(to) => ns.run(move || echo(to, true)).await?,
+        Test::Listeners(protocol) => {
+            ns.run(move || Ok(Outcome::Listeners(listeners(protocol))))
+                .await?
+        }
+    };
+    Ok(result.unwrap_or_else(|error| match error.kind() {
+        ErrorKind::ConnectionRefused => Outcome::Refused,
+        ErrorKind::TimedOut | ErrorKind::WouldBlock => Outcome::Silence { bytes: 0 },
+        _ => Outcome::Unreachable(error.to_string()),
+    }))
+}
+
+fn timed(exchange: impl FnOnce() -> io::Result<u32>) -> io::Result<Outcome> {
+    let start = Instant::now();
+    exchange().map(|bytes| Outcome::Answered {
+        micros: start.elapsed().as_micros() as u64,
+        bytes,
+    })
+}
+
+fn datagram(to: SocketAddr) -> io::Result<u32> {
+    let socket = UdpSocket::from(Socket::new(Domain::for_address(to), Type::DGRAM, None)?);
+    socket.connect(to)?;
+    socket.set_read_timeout(Some(ANSWER.0))?;
+    socket.send(&[])?;
+    socket.recv(&mut [0]).map(|_| 0)
+}
+
+/// Sends ICMP echo requests until one is answered (RFC 792, RFC 4443). A large one is as long as the kernel believes possible,
+/// so it shrinks if the path says "too big".
+fn echo(to: IpAddr, is_large: bool) -> io::Result<Outcome> {
+    let (target, id) = (SocketAddr::new(to, 0), rand::random::<[u8; 2]>());
+    let (protocol, [request, reply], header) = match to {
+        IpAddr::V4(_) => (Protocol::ICMPV4, [8, 0], 20),
+        IpAddr::V6(_) => (Protocol::ICMPV6, [128, 129], 40),
+    };
+    let mut bytes = 0;
+    for number in 0..ANSWER.1 {
+        let socket = Socket::new(Domain::for_address(target), Type::RAW, Some(protocol))?;
+        socket.connect(&target.into())?;
+        socket.set_read_timeout(Some(ANSWER.0))?;
+        bytes = if is_large {
+            path_mtu(&socket, to)?.min(0xffff) & !1
+        } else {
+            header + 8
+        };
+        let mut packet = [request, 0, 0, 0, id[0], id[1], 0, number].to_vec();
+        let sum: u32 = packet
+            .chunks(2)
+            .map(|pair| u32::from(pair[0]) << 8 | u32::from(pair[1]))
+            .sum();
+        // The kernel computes the checksum of ICMPv6.
+        packet[2..4].copy_from_slice(&(!((sum & 0xffff) + (sum >> 16)) as u16).to_be_bytes());
+        packet.resize(bytes.saturating_sub(header).max(8) as usize, 0);
+        let outcome = timed(|| {
+            let (until, mut answer) = (Instant::now() + ANSWER.0, [0; 32]);
+            socket.send(&packet)?;
+            // Only IPv4 passes its header on.
+            let at = if to.is_ipv4() { 20 } else { 0 };
+            while answer[at] != reply || answer[at + 4..at + 8] != packet[4..8] {
+                if (&socket).read(&mut answer)? == 0 || Instant::now() > until {
+                    return Err(ErrorKind::TimedOut.into());
+                }
+            }
+            Ok(bytes)
+        });
+        match outcome {
+            Err(error) if matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock) => {}
+            Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => {}
+            outcome => return outcome,
+        }
+    }
+    Ok(Outcome::Silence { bytes })
+}
+
+/// Returns the MTU towards the peer of a connected socket, in bytes.
+fn path_mtu(socket: &Socket, to: IpAddr) -> io::Result<u32> {
+    use std::os::fd::AsRawFd as _;
+    let (level, name) = match to {
+        IpAddr::V4(_) => (libc::IPPROTO_IP, libc::IP_MTU),
+        IpAddr::V6(_) => (libc::IPPROTO_IPV6, libc::IPV6_MTU),
+    };
+    let fd = socket.as_raw_fd();
+    let (mut mtu, mut length) = (0u32, size_of::<u32>() as libc::socklen_t);
+    // SAFETY: the descriptor is open, and `mtu` is writable for `length` bytes.
+    match unsafe { libc::getsockopt(fd, level, name, (&raw mut mtu).cast(), &raw mut length) } {
+        0 => Ok(mtu),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
+/// Returns the addresses of the sockets of this thread's namespace that wait for clients (proc_net(5)).
+fn listeners(protocol: u8) -> Vec<SocketAddr> {
+    use std::io::BufRead as _;
+    let (name, state) = match protocol {
+        TCP => ("tcp", "0A"),
+        _ => ("udp", "07"),
+    };
+    let files = ["", "6"].map(|family| std::fs::File::open(format!("/proc/thread-self/net/{name}{family}")));
+    let files = files.into_iter().flatten();
+    let lines = files.flat_map(|file| io::BufReader::new(file).lines().map_while(Result::ok));
+    let parse = |line: String| {
+        let mut words = line.split_whitespace();
+        let ((address, port), found) = (words.nth(1)?.split_once(':')?, words.nth(1)?);
+        // The address is printed as words in host byte order.
+        let mut bytes = Vec::new();
+        for at in (0..address.len()).step_by(8) {
+            let word = u32::from_str_radix(address.get(at..at + 8)?, 16).ok()?;
+            bytes.extend(word.to_ne_bytes());
+        }
+        let ip = match <[u8; 4]>::try_from(&bytes[..]) {
+            Ok(ipv4) => IpAddr::from(ipv4),
+            Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?).to_canonical(),
+        };
+        (found == state).then_some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
+    };
+    lines.filter_map(parse).take(MAX_LISTENERS).collect()
+}

@@ -1,0 +1,270 @@
+//! Executes the calls of runtimes (control.md 5): translates each into a request about an interface, and its result back.
+
+mod add;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use tokio::sync::Mutex;
+use weave_endpoints::{Endpoints, Namespace, Record, Runtime};
+use weave_linux::{Netns, parse_mac, ps, routes};
+use weave_types::address::ipv4;
+
+use crate::call::Call;
+use crate::error::{CniError, Code};
+use crate::interface_id::InterfaceId;
+use crate::netavark::{self, NetavarkCall};
+use crate::request::{Command, Request};
+use crate::result::{AddResult, Expected};
+use crate::version::Version;
+
+/// Time limit for the check whether addresses can be allocated.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// File extension of the requests that the plugin saved while the daemon was not running.
+const SAVED_EXTENSION: &str = "detach";
+/// Number of saved requests that are executed at the same time, so that they share writes to the disk.
+const MAX_CONCURRENT: usize = 64;
+
+/// Daemon's side of the plugin. Clones share their state.
+#[derive(Clone)]
+pub struct Cni {
+    endpoints: Endpoints,
+    /// Directory with the detach requests that the plugin saved while the daemon was not running. Locked while they are
+    /// executed.
+    saved: Arc<Mutex<PathBuf>>,
+    /// Held while the bridge gets its first address.
+    exposing: Arc<Mutex<()>>,
+}
+
+/// Failed call.
+#[derive(Debug)]
+pub struct Refusal {
+    /// Error in the runtime's format, for the plugin to print.
+    pub json: String,
+    code: Code,
+}
+
+impl Cni {
+    /// Creates the plugin. `saved` is the directory in which the plugin's program saves requests.
+    #[must_use]
+    pub fn new(endpoints: Endpoints, saved: PathBuf) -> Self {
+        Self {
+            endpoints,
+            saved: Arc::new(Mutex::new(saved)),
+            exposing: Arc::default(),
+        }
+    }
+
+    /// Executes a call of the plugin's program, which runs as `process`. Returns what the program prints.
+    ///
+    /// # Errors
+    /// If the call is invalid or fails.
+    pub async fn run(&self, call: &[u8], process: Option<u32>) -> Result<String, Refusal> {
+        self.clone().detach_pending().await;
+        // The runtime may be in a container, where paths refer to another file system.
+        let root = process.map_or_else(|| "/".into(), |pid| PathBuf::from(format!("/proc/{pid}/root")));
+        self.execute(call, &root).await
+    }
+
+    /// Executes the saved requests (control.md 5.2). All others wait for them, as the same container may be attached
+    /// again. A request stays saved if a later attempt may succeed.
+    pub async fn detach_pending(self) {
+        let directory = self.saved.lock().await;
+        let entries = std::fs::read_dir(&*directory).into_iter().flatten().flatten();
+        let files = entries.map(|entry| entry.path());
+        let files =
+            Vec::from_iter(files.filter(|file| file.extension().is_some_and(|end| end == SAVED_EXTENSION)));
+        let cni = &self;
+        let execute = |file: PathBuf| async move {
+            let Ok(body) = std::fs::read(&file) else { return };
+            if let Err(Refusal { json, code }) = cni.execute(&body, Path::new("/")).await {
+                let why = json.split_whitespace().collect::<Vec<_>>().join(" ");
+                tracing::warn!(
+                    "cannot release a container that ended while weave was not running ({}): {why}",
+                    file.display()
+                );
+                if code == Code::TryAgain {
+                    return;
+                }
+            }
+            let _ = std::fs::remove_file(file);
+        };
+        futures_util::stream::iter(files)
+            .for_each_concurrent(MAX_CONCURRENT, execute)
+            .await;
+    }
+
+    /// Executes a CNI or netavark call. `root` is the root directory of the plugin's process.
+    async fn execute(&self, body: &[u8], root: &Path) -> Result<String, Refusal> {
+        let for_cni = |error: CniError, version| Refusal {
+            json: error.to_json(version),
+            code: error.code,
+        };
+        let for_netavark = |error: CniError| Refusal {
+            json: netavark::error(&error),
+            code: error.code,
+        };
+        let malformed = || Code::Decode.error("the plugin's request is malformed");
+        let call = Call::parse(body).ok_or_else(|| for_cni(malformed(), Version::default()))?;
+        let of_netavark = netavark::parse(&call, weave_types::VERSION);
+        match of_netavark.transpose().map_err(for_netavark)? {
+            Some(NetavarkCall::Answer(text)) => return Ok(text),
+            Some(NetavarkCall::Request(request)) => {
+                let result = self.dispatch(&request, root).await.map_err(for_netavark)?;
+                let status = result.map(|result| netavark::status_block(&result, self.nameserver(&result)));
+                return Ok(status.unwrap_or_default());
+            }
+            None => {}
+        }
+        let request = match Request::parse(&call) {
+            Err((error, _)) if error.code == Code::Decode && call.variable("CNI_COMMAND") == "DEL" => {
+                // The configuration is unreadable, so the network to release from is unknown.
+                tracing::warn!(%error, "ignored a CNI request to detach a container");
+                return Ok(String::new());
+            }
+            parsed => parsed.map_err(|(error, version)| for_cni(error, version))?,
+        };
+        let result = self.dispatch(&request, root).await;
+        let result = result.map_err(|error| for_cni(error, request.version))?;
+        Ok(result.map_or_else(String::new, |result| result.to_json(request.version)))
+    }
+
+    async fn dispatch(&self, request: &Request, root: &Path) -> Result<Option<AddResult>, CniError> {
+        match request.command {
+            Command::Add => return self.add(request, root).await.map(Some),
+            Command::Del => self.del(request, root).await,
+            Command::Check => self.check(request, root).await,
+            Command::Gc => self.collect_garbage(request).await,
+            Command::Status => self.can_attach().await,
+        }
+        .map(|()| None)
+    }
+
+    fn open_namespace(&self, root: &Path, path: &str) -> Result<Netns, CniError> {
+        let ns = Netns::open_below(root, path);
+        let ns =
+            ns.map_err(|error| Code::Other.error(format!("error accessing namespace {path:?}: {error}")))?;
+        if ns.id() == self.endpoints.netlink().ns().id() {
+            let text = "can not specify host network namespace as network namespace to which container should be added";
+            return Err(Code::Other.error(text));
+        }
+        Ok(ns)
+    }
+
+    /// Detaches a container and releases its addresses. Succeeds if there is nothing to do.
+    async fn del(&self, request: &Request, root: &Path) -> Result<(), CniError> {
+        let (container, ifname) = (&request.attachment.container, &request.attachment.ifname);
+        let slot = self.endpoints.lock(&request.attachment.to_string()).await;
+        let is_known = slot.record().is_some();
+        slot.detach(None).await?;
+        if is_known {
+            return Ok(());
+        }
+        // Weave Net 2 used the container ID alone as the owner. While such an interface exists under another name, its
+        // addresses are kept.
+        let namespace = match Netns::open_below(root, &request.netns) {
+            Ok(ns) => Namespace::of(&ns, &request.netns).await.ok(),
+            Err(_) => None,
+        };
+        let is_meant = |record: &Record| {
+            let both = record.container.namespace.as_ref().zip(namespace.as_ref());
+            let is_inside = both.is_some_and(|(own, given)| own.is(given));
+            record.runtime == Runtime::Unknown
+                && record.interface.name == *ifname
+                && (is_inside || record.owner == *container)
+        };
+        let adopted = self.endpoints.records(is_meant).await.pop();
+        let key = adopted.as_ref().map_or(container.as_str(), Record::key);
+        let slot = self.endpoints.lock(key).await;
+        if adopted.is_some() || slot.record().is_none() {
+            slot.detach(None).await?;
+        }
+        Ok(())
+    }
+
+    /// Checks that a container still has the interface, addresses and routes of its ADD (control.md 5.5).
+    async fn check(&self, request: &Request, root: &Path) -> Result<(), CniError> {
+        if request.version < Version::V0_4_0 {
+            let text = format!("unknown CNI_COMMAND in version {}: CHECK", request.version);
+            return Err(Code::Environment.error(text));
+        }
+        let (container, ifname) = (&request.attachment.container, &request.attachment.ifname);
+        let owner = request.attachment.to_string();
+        let result = request.config.prev_result.as_ref();
+        let result = result.ok_or(Code::Config.error("CHECK needs prevResult"))?;
+        let expected = Expected::from_result(result, ifname);
+        let slot = self.endpoints.lock(&owner).await;
+        let owned = self.endpoints.control().lookup(&owner).await?;
+        let differs = |text: String| Err(Code::Other.error(text));
+        if let Some(released) = ipv4(&expected.addresses).find(|cidr| !owned.contains(cidr)) {
+            return differs(format!(
+                "{released} does not belong to container {container} any more"
+            ));
+        }
+        if request.only_address {
+            return Ok(());
+        }
+        let found = match slot.port().await? {
+            Some(port) => ps::behind(self.endpoints.netlink(), &port).await?,
+            None => None,
+        };
+        let Some(found) = found.filter(|found| found.ifname == *ifname) else {
+            return differs(format!("container {container} has lost its interface {ifname}"));
+        };
+        let subject = format!("{ifname} of container {container}");
+        if expected.mac.is_some_and(|mac| parse_mac(&mac) != Some(found.mac)) {
+            return differs(format!("{subject} has another MAC address"));
+        }
+        let addresses = found.addresses();
+        if let Some(lost) = expected.addresses.iter().find(|one| !addresses.contains(one)) {
+            return differs(format!("{subject} has lost its address {lost}"));
+        }
+        let present = routes::list(&self.open_namespace(root, &request.netns)?, None).await?;
+        let present = Vec::from_iter(present.iter().map(|route| route.destination));
+        let mut routes = expected.routes.iter();
+        match routes.find(|route| !present.contains(&(route.network(), route.prefix()))) {
+            Some(lost) => differs(format!("container {container} has lost its route to {lost}")),
+            None => Ok(()),
+        }
+    }
+
+    /// Releases everything in a network that the runtime does not know any more. An error does not stop the others.
+    async fn collect_garbage(&self, request: &Request) -> Result<(), CniError> {
+        let valid = request.config.valid_attachments();
+        let owners = self.endpoints.control().owners().await?;
+        let owners = owners
+            .iter()
+            .filter_map(|(owner, _)| InterfaceId::from_owner(owner));
+        let release = |id: InterfaceId| async move {
+            let slot = self.endpoints.lock(&id.to_string()).await;
+            // `cnitool gc` sends no list at all. Only a vanished interface then shows that a container has ended.
+            if valid.is_some() || !request.only_address && slot.port().await?.is_none() {
+                tracing::info!("releasing {id}, which its container runtime does not know any more");
+                slot.detach(None).await?;
+            }
+            Ok(())
+        };
+        let left_over =
+            owners.filter(|id| id.is_left_over(&request.attachment.network, valid.unwrap_or_default()));
+        let released = join_all(Vec::from_iter(left_over.map(release))).await;
+        released.into_iter().collect()
+    }
+
+    /// Checks that containers can be attached.
+    async fn can_attach(&self) -> Result<(), CniError> {
+        let node = &self.endpoints.control().node;
+        let primed = node.insist::<()>(|| weave_node::Request::Prime);
+        let why = match self.endpoints.settings().default_subnet {
+            None => "address allocation is disabled".to_owned(),
+            Some(_) => match tokio::time::timeout(STATUS_TIMEOUT, primed).await {
+                Ok(Ok(())) => return Ok(()),
+                Ok(Err(error)) => error.to_string(),
+                Err(_) => "the address range is not divided yet; see 'weave status ipam'".to_owned(),
+            },
+        };
+        Err(Code::NotAvailable.error(why))
+    }
+}

@@ -1,0 +1,337 @@
+//! The command ADD (control.md 5.4).
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::Path;
+use std::time::Duration;
+
+use weave_endpoints::{Container, Error, Namespace, Options, Record, Runtime, Slot, Wanted, qualify};
+use weave_linux::bandwidth::{Limit, Limits};
+use weave_linux::gateway::Use;
+use weave_linux::{Netns, attach, expose, ipv6, mac_text, parse_mac, restore_guard};
+use weave_policy::records::Endpoint;
+use weave_policy::workload::check_name;
+use weave_types::address::{Cidr, IpNetwork, ipv4};
+use weave_types::sources;
+use weave_types::usable;
+
+use super::Cni;
+use crate::config::{Ipam, Route};
+use crate::error::{CniError, Code};
+use crate::request::{ANNOTATION, ChosenAddress, Request};
+use crate::result::{AddResult, Address, Interface};
+use crate::routes;
+use crate::version::Version;
+
+/// Time limit for the allocation of an address, which waits until the address range is divided.
+const PATIENCE: Option<Duration> = Some(Duration::from_secs(20));
+/// Prefix length of an IPv6 address that the runtime requests without one.
+const IPV6_PREFIX: u8 = 64;
+/// Port of name servers; `resolv.conf` cannot name another one.
+const DNS_PORT: u16 = 53;
+
+fn invalid(text: String) -> CniError {
+    Code::Config.error(text)
+}
+
+/// Checks the addresses of a request before the bridge gets one for it.
+fn check_values(ipam: Option<&Ipam>, subnet: Option<Cidr>, chosen: &[IpNetwork]) -> usable::Checked {
+    Wanted::Any(subnet).check()?;
+    chosen.iter().copied().try_for_each(usable::interface_address)?;
+    let routes = ipam.iter().flat_map(|ipam| ipam.routes.iter().flatten());
+    // To the kernel, the unspecified address means a route without a gateway.
+    let gateway = ipam.and_then(|ipam| ipam.gateway);
+    let mut gateways = routes.filter_map(|route| route.gw).chain(gateway);
+    gateways.try_for_each(usable::host_or_all)
+}
+
+impl Cni {
+    /// Allocates addresses for a container and attaches it.
+    pub(super) async fn add(&self, request: &Request, root: &Path) -> Result<AddResult, CniError> {
+        let (settings, ipam) = (self.endpoints.settings(), request.config.ipam.as_ref());
+        let disabled = || Code::Other.error("address allocation is disabled (launch --ipalloc-range=\"\")");
+        let default = settings.default_subnet.ok_or_else(disabled)?;
+        let subnet = match ipam.and_then(|ipam| ipam.subnet.as_deref()) {
+            None | Some("") => default,
+            Some(text) => {
+                Cidr::parse_subnet(text).map_err(|error| invalid(format!("ipam.subnet: {error}")))?
+            }
+        };
+        let chosen = self.chosen_addresses(request, subnet)?;
+        check_values(ipam, Some(subnet).filter(|own| *own != default), &chosen)
+            .map_err(|why| invalid(why.to_string()))?;
+        let mtu = request.config.mtu.unwrap_or(0);
+        let range = settings.ipv6.filter(|_| ipv6::is_mtu_sufficient(mtu));
+        let slot = self.endpoints.lock(&request.attachment.to_string()).await;
+        let mut gateways = Vec::from_iter(ipam.and_then(|ipam| ipam.gateway));
+        if request.only_address {
+            let addresses = self.take_addresses(slot, request, chosen, subnet).await?;
+            let addresses = ipv6::complete(range, &addresses);
+            return Ok(result(request, &addresses, &gateways, None));
+        }
+        if slot.port().await?.is_some() {
+            let (container, ifname) = (&request.attachment.container, &request.attachment.ifname);
+            let text = format!("container {container} already has the interface {ifname}");
+            return Err(Code::Other.error(text));
+        }
+        let ns = self.open_namespace(root, &request.netns)?;
+        let mut record = self.describe(request, &ns).await?;
+        // The name may belong to another interface of the container, or to a container with a similar ID. The lock keeps
+        // concurrent calls from choosing it too.
+        let name_lock = self.endpoints.try_lock(&record.port);
+        let has_name = |other: &Record| other.port == record.port && other.owner != record.owner;
+        let holders = self.endpoints.records(has_name).await;
+        if name_lock.is_none()
+            || !holders.is_empty()
+            || self.endpoints.netlink().find_link(&record.port).await?.is_some()
+        {
+            record.port = request.attachment.other_port();
+        }
+        // The bridge gets its address before the container does, so that the gateway is the same on every start.
+        if routes::needs_gateway(ipam) {
+            gateways = self.bridge_addresses(subnet).await?;
+        }
+        let mut wanted = Vec::from_iter(chosen.into_iter().map(Wanted::Exact));
+        match wanted.is_empty() {
+            true => wanted.push(Wanted::Any(Some(subnet))),
+            false => self.receive_moved(&request.attachment.container, &ns).await?,
+        }
+        let (ipam, through) = (ipam.cloned(), gateways.clone());
+        let plan = move |addresses: &[IpNetwork]| {
+            let routes = plan_routes(ipam.as_ref(), &ipv6::complete(range, addresses), &through).into_iter();
+            let for_kernel = |route: Route| weave_linux::routes::Route {
+                destination: (route.dst.network(), route.dst.prefix()),
+                gateway: route.gw,
+            };
+            routes.map(for_kernel).collect()
+        };
+        let attaching = slot.attach(weave_endpoints::Request {
+            wanted,
+            ns: Some(ns),
+            routes: Some(Box::new(plan)),
+            patience: PATIENCE,
+            ..record.into()
+        });
+        let record = attaching.await?.log();
+        let interface = Interface {
+            host_end: record.port.clone(),
+            name: record.interface.name.clone(),
+            mac: mac_text(record.interface.mac.unwrap_or_default()),
+            netns: request.netns.clone(),
+        };
+        let addresses = ipv6::complete(range, &record.networks());
+        Ok(result(request, &addresses, &gateways, Some(interface)))
+    }
+
+    /// Returns the addresses that the runtime or the pod has chosen. Network policy on all hosts takes an address for its pod,
+    /// so a pod's author chooses only with the operator's consent, and only within `subnet`.
+    fn chosen_addresses(&self, request: &Request, subnet: Cidr) -> Result<Vec<IpNetwork>, CniError> {
+        let complete = |all: &[ChosenAddress]| all.iter().map(|one| self.with_prefix(*one, subnet)).collect();
+        let Some(annotated) = request.annotated().filter(|_| request.addresses.is_empty()) else {
+            return complete(&request.addresses);
+        };
+        if !self.endpoints.settings().allows_ip_annotation {
+            let [namespace, name, _] = &request.pod;
+            tracing::warn!(
+                "the annotation {ANNOTATION} of pod {namespace}/{name} is ignored without --ip-annotation"
+            );
+            return Ok(Vec::new());
+        }
+        let chosen: Vec<IpNetwork> = complete(&annotated?)?;
+        let is_inside = |ip: &IpAddr| matches!(*ip, IpAddr::V4(ip) if subnet.range().contains(ip.into()));
+        match chosen.iter().map(IpNetwork::ip).find(|ip| !is_inside(ip)) {
+            Some(outside) => Err(invalid(format!("{ANNOTATION}: {outside} is outside {subnet}"))),
+            None => Ok(chosen),
+        }
+    }
+
+    /// Translates a request into the record of its interface. Outside Kubernetes, the labels are those in the network's
+    /// configuration.
+    async fn describe(&self, request: &Request, ns: &Netns) -> Result<Record, CniError> {
+        let (settings, config) = (self.endpoints.settings(), &request.config);
+        let (id, [namespace, name, uid]) = (&request.attachment.container, &request.pod);
+        let [ingress, egress] = config
+            .bandwidth()
+            .map(|(rate, burst)| Limit::new(rate, burst).map_err(|why| invalid(format!("bandwidth: {why}"))));
+        let parse = |text| parse_mac(text).ok_or_else(|| invalid(format!("invalid MAC address {text:?}")));
+        // podman adds the short ID to the aliases; users did not ask for that name.
+        let is_chosen = |alias: &&String| alias.len() != 12 || !id.starts_with(*alias);
+        let mut container = Container {
+            id: id.clone(),
+            name: match name.as_str() {
+                "" => format!("{id:.12}"),
+                name => name.to_owned(),
+            },
+            aliases: request.aliases.iter().filter(is_chosen).cloned().collect(),
+            namespace: Some(Namespace::of(ns, &request.netns).await?),
+            limits: Some(Limits {
+                ingress: ingress?,
+                egress: egress?,
+            }),
+            ..Container::default()
+        };
+        if settings.is_kubernetes && !namespace.is_empty() && !name.is_empty() {
+            check_name(namespace).map_err(Error::Labels)?;
+            check_name(name).map_err(Error::Labels)?;
+            container.labels = Some(Endpoint::of_pod(namespace, name, uid));
+        } else {
+            container.set_labels(config.labels(), &BTreeSet::new())?;
+        }
+        let is_podman = uid.is_empty() && (namespace.is_empty() || namespace == name);
+        // The author of a pod can pass labels to the plugin.
+        if is_podman
+            && !settings.is_kubernetes
+            && let Some(sources) = config.labels().get(sources::LABEL)
+        {
+            container.sources = sources.parse().map_err(Error::from)?;
+        }
+        if !name.is_empty() && !is_podman {
+            container.name = format!("{namespace}/{name}");
+        } else if let Some(domain) = settings.domain.as_ref().filter(|_| !name.is_empty()) {
+            let names = container.aliases.iter().chain([name]);
+            container.dns_names = names.map(|name| qualify(name, domain)).collect();
+        }
+        Ok(Record {
+            owner: request.attachment.to_string(),
+            runtime: Runtime::Cni,
+            port: request.attachment.port(),
+            container,
+            interface: attach::Interface {
+                name: request.attachment.ifname.clone(),
+                mac: request.mac.as_deref().map(parse).transpose()?,
+                mtu: config.mtu.unwrap_or(0),
+                hairpin: config.hairpin_mode.unwrap_or(true),
+                // Containers without a subnet of their own share the default subnet and need no filter.
+                multicast_filter: config.ipam.as_ref().is_some_and(|ipam| ipam.subnet.is_some()),
+                routes: Vec::new(),
+            },
+            options: Options {
+                dns: true,
+                ..Options::default()
+            },
+            ..Record::default()
+        })
+    }
+
+    /// Gets the addresses for an interface that another plugin makes.
+    async fn take_addresses(
+        &self,
+        slot: Slot,
+        request: &Request,
+        chosen: Vec<IpNetwork>,
+        subnet: Cidr,
+    ) -> Result<Vec<IpNetwork>, Error> {
+        let (control, owner) = (self.endpoints.control(), request.attachment.to_string());
+        let take = async {
+            if chosen.is_empty() {
+                let allocated = control.allocate(&owner, subnet, None, false).await?;
+                return allocated.saved.await.map(|()| vec![allocated.cidr.into()]);
+            }
+            for cidr in Vec::from_iter(ipv4(&chosen)) {
+                control.claim(&owner, cidr, false).await?;
+            }
+            Ok(chosen)
+        };
+        let taken = self.endpoints.within(PATIENCE, take).await;
+        if taken.is_err() {
+            slot.detach(None).await?;
+        }
+        taken
+    }
+
+    /// Frees the addresses that `weave move` has reserved for a container, so that the runtime can claim them, and
+    /// drops the incoming TCP and UDP packets of the container while it is restored. Does nothing for other containers.
+    async fn receive_moved(&self, container: &str, ns: &Netns) -> Result<(), CniError> {
+        let (control, reservation) = (self.endpoints.control(), restore_guard::owner(container));
+        if !control.lookup(&reservation).await?.is_empty() {
+            restore_guard::block(ns).await?;
+            control.release(&reservation, None).await?;
+        }
+        Ok(())
+    }
+
+    /// Adds the prefix length to a chosen address. An IPv6 address that is derived from an IPv4 address is replaced by
+    /// that IPv4 address.
+    fn with_prefix(&self, chosen: ChosenAddress, subnet: Cidr) -> Result<IpNetwork, CniError> {
+        let range = self.endpoints.settings().ipv6;
+        let (ip, prefix) = match chosen.ip {
+            IpAddr::V6(ip) => match range.and_then(|range| range.implied_by(ip)) {
+                Some(addr) => (Ipv4Addr::from(addr).into(), subnet.prefix_len),
+                None => (ip.into(), chosen.prefix.unwrap_or(IPV6_PREFIX)),
+            },
+            ip => (ip, chosen.prefix.unwrap_or(subnet.prefix_len)),
+        };
+        IpNetwork::new(ip, prefix).map_err(|error| invalid(error.to_string()))
+    }
+
+    /// Returns an address of the bridge, preferably in the subnet of a container, and the IPv6 address that it implies.
+    /// Allocates an address if the bridge has none, and makes it a gateway.
+    async fn bridge_addresses(&self, subnet: Cidr) -> Result<Vec<IpAddr>, Error> {
+        let (control, _exposing) = (self.endpoints.control(), self.exposing.lock().await);
+        let inside =
+            ipv4(&control.host.addresses(Use::Service)).find(|cidr| subnet.range().contains(cidr.addr));
+        let cidr = match inside.or(ipv4(&control.host.addresses(Use::Gateway)).next()) {
+            Some(found) => found,
+            None => {
+                let allocated = control.allocate(expose::OWNER, subnet, None, false);
+                let allocated = self.endpoints.within(PATIENCE, allocated).await?;
+                allocated.saved.await.map(|()| allocated.cidr)?
+            }
+        };
+        control.host.expose(&[cidr.into()], Use::Gateway, true).await?;
+        let all = ipv6::complete(self.endpoints.settings().ipv6, &[cidr.into()]);
+        Ok(all.iter().map(IpNetwork::ip).collect())
+    }
+
+    /// Returns the address at which a new container reaches WeaveDNS, and the domain. Unless the user has chosen an
+    /// address, WeaveDNS answers at the gateway.
+    pub(super) fn nameserver(&self, result: &AddResult) -> Option<(IpAddr, &str)> {
+        let settings = self.endpoints.settings();
+        let server = self.endpoints.control().dns_address();
+        let server = server.filter(|server| server.port() == DNS_PORT)?;
+        let address = match settings.is_dns_address_chosen && !server.ip().is_unspecified() {
+            true => Some(IpAddr::V4(*server.ip())).filter(|address| !address.is_loopback()),
+            false => result.addresses.first()?.gateway,
+        };
+        Some((address?, settings.domain.as_deref()?.trim_end_matches('.')))
+    }
+}
+
+/// Returns the gateway of the same family as an address.
+fn gateway_of(gateways: &[IpAddr], address: IpNetwork) -> Option<IpAddr> {
+    let mut all = gateways.iter().copied();
+    all.find(|gateway| gateway.is_ipv4() == address.is_ipv4())
+}
+
+/// Returns the routes of both families.
+fn plan_routes(ipam: Option<&Ipam>, addresses: &[IpNetwork], gateways: &[IpAddr]) -> Vec<Route> {
+    let first = |is_ipv4| addresses.iter().find(|address| address.is_ipv4() == is_ipv4);
+    let families = [first(true), first(false)].into_iter().flatten();
+    families
+        .flat_map(|first| routes::plan(ipam, *first, gateway_of(gateways, *first)))
+        .collect()
+}
+
+fn result(
+    request: &Request,
+    addresses: &[IpNetwork],
+    gateways: &[IpAddr],
+    interface: Option<Interface>,
+) -> AddResult {
+    let (config, ipam) = (&request.config, request.config.ipam.as_ref());
+    // Weave Net did not report the default route that it added itself.
+    let shows_routes = ipam.is_some_and(|ipam| ipam.routes.is_some())
+        || interface.is_some() && request.version > Version::V0_3_0;
+    let with_gateway = |address: &IpNetwork| Address {
+        address: *address,
+        gateway: gateway_of(gateways, *address),
+    };
+    let previous = config.prev_result.clone().filter(|_| !request.only_address);
+    AddResult {
+        addresses: addresses.iter().map(with_gateway).collect(),
+        routes: plan_routes(ipam, if shows_routes { addresses } else { &[] }, gateways),
+        previous: previous.unwrap_or_default(),
+        interface,
+        dns: config.dns.clone().unwrap_or_default(),
+    }
+}

@@ -1,0 +1,130 @@
+//! Identity of a CNI attachment: network, container and interface.
+
+use std::fmt;
+
+use sha2::{Digest, Sha256};
+use weave_linux::bridge::HOST_END;
+
+use super::config::ValidAttachment;
+
+/// Prefix of the owner in address allocation.
+const PREFIX: &str = "cni";
+/// Digits of `InterfaceId::port_id`.
+const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
+
+/// Interface that a runtime has requested for a container. Displayed as the owner of its addresses,
+/// `cni:NETWORK:CONTAINER:INTERFACE`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct InterfaceId {
+    /// Name of the network in the configuration.
+    pub network: String,
+    pub container: String,
+    /// Name of the interface in the container.
+    pub ifname: String,
+}
+
+impl InterfaceId {
+    /// Parses the owner of an address; `None` if no runtime has requested the address.
+    #[must_use]
+    pub fn from_owner(owner: &str) -> Option<Self> {
+        let parts: Vec<&str> = owner.split(':').collect();
+        let [PREFIX, network, container, ifname] = parts[..] else {
+            return None;
+        };
+        Some(Self {
+            network: network.to_owned(),
+            container: container.to_owned(),
+            ifname: ifname.to_owned(),
+        })
+    }
+
+    /// Returns the name of the host end as in Weave Net, with the beginning of the container's ID (wire.md 9.2).
+    #[must_use]
+    pub(crate) fn port(&self) -> String {
+        let is_valid = |c: &char| c.is_ascii_alphanumeric() || "-_.".contains(*c);
+        let valid = String::from_iter(self.container.chars().filter(is_valid));
+        format!("{HOST_END}{valid:.7}")
+    }
+
+    /// Returns the name of the host end for the case that [`Self::port`] is taken.
+    #[must_use]
+    pub(crate) fn other_port(&self) -> String {
+        format!("{HOST_END}{}", self.port_id())
+    }
+
+    /// Returns seven characters that identify the attachment in interface names of this host. The first character is a
+    /// letter, so that the ID cannot equal a process ID, which other interface names contain.
+    fn port_id(&self) -> String {
+        let digest = Sha256::digest(self.to_string());
+        let mut number = digest.iter().take(8).fold(0, |n, byte| n << 8 | u64::from(*byte));
+        let digit = |first: u64| {
+            let count = DIGITS.len() as u64 - first;
+            let index = usize::try_from(number % count + first).unwrap_or_default();
+            number /= count;
+            DIGITS.get(index).copied().map_or('a', char::from)
+        };
+        String::from_iter([10, 0, 0, 0, 0, 0, 0].map(digit))
+    }
+
+    /// Returns whether the attachment belongs to `network` and is missing from `valid`, the attachments that the
+    /// runtime still knows.
+    #[must_use]
+    pub(crate) fn is_left_over(&self, network: &str, valid: &[ValidAttachment]) -> bool {
+        let is_match =
+            |valid: &ValidAttachment| valid.container == self.container && valid.ifname == self.ifname;
+        self.network == network && !valid.iter().any(is_match)
+    }
+}
+
+impl fmt::Display for InterfaceId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{PREFIX}:{}:{}:{}", self.network, self.container, self.ifname)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn owners_round_trip() {
+        let text = "cni:weave:0123abcd:eth0";
+        let attachment = InterfaceId::from_owner(text).unwrap();
+        assert_eq!(attachment.to_string(), text);
+        for other in ["netns:a", "weave:expose", "cni:a:b", "cni:a:b:c:d", "0123abcd"] {
+            assert_eq!(InterfaceId::from_owner(other), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn port_ids_are_distinct_and_no_numbers() {
+        let ids: std::collections::BTreeSet<String> = (0..2000)
+            .map(|n| {
+                InterfaceId::from_owner(&format!("cni:weave:{n}:eth0"))
+                    .unwrap()
+                    .port_id()
+            })
+            .collect();
+        assert_eq!(ids.len(), 2000);
+        assert!(
+            ids.iter()
+                .all(|id| id.len() == 7 && id.starts_with(|c: char| c.is_ascii_lowercase()))
+        );
+    }
+
+    #[test]
+    fn only_unlisted_attachments_of_the_network_are_left_over() {
+        let valid = [ValidAttachment {
+            container: "a".to_owned(),
+            ifname: "eth0".to_owned(),
+        }];
+        let left = |owner| {
+            InterfaceId::from_owner(owner)
+                .unwrap()
+                .is_left_over("weave", &valid)
+        };
+        assert!(!left("cni:weave:a:eth0") && !left("cni:other:b:eth0"));
+        assert!(left("cni:weave:a:eth1") && left("cni:weave:b:eth0"));
+    }
+}

@@ -1,0 +1,127 @@
+//! Translates a Docker container into the record of its interface (cli.md 4.8).
+
+use weave_endpoints::{Error, Files, Record, Runtime};
+use weave_linux::NetError;
+use weave_linux::container::{self, Container};
+use weave_names::containers;
+
+use crate::DockerContainer;
+use crate::inspect::NetworkEndpoint;
+pub use crate::lookup::resolve;
+
+/// Label with the name of a container's service in Compose.
+const COMPOSE_SERVICE: &str = "com.docker.compose.service";
+
+impl DockerContainer {
+    /// Opens the network namespace. `text` is the user's name for the container.
+    ///
+    /// # Errors
+    /// Fails if the container does not run, or runs on another host.
+    pub fn open(&self, text: &str) -> Result<Container, NetError> {
+        let pid = self.pid.filter(|_| self.running);
+        let pid = pid.ok_or_else(|| NetError::NotRunning(text.to_owned()))?;
+        container::from_engine(text, self.id.clone(), pid)
+    }
+
+    /// Returns whether the container belongs to the Compose service `name`. A label of the image does not count, as an
+    /// image must not choose the name by which the operator's commands find a container.
+    #[must_use]
+    pub fn is_service(&self, name: &str) -> bool {
+        self.labels.get(COMPOSE_SERVICE).is_some_and(|own| own == name)
+            && !self.inherited_labels().contains(COMPOSE_SERVICE)
+    }
+
+    /// Gives the description of this container its labels.
+    pub(crate) fn label(&self, container: &mut weave_endpoints::Container) -> Result<(), Error> {
+        container.set_labels(self.labels.clone(), &self.inherited_labels())
+    }
+
+    /// Describes the container to WeaveDNS. `is_ours` tells the endpoints on networks of weave's drivers.
+    pub(crate) fn as_client(&self, is_ours: impl Fn(&NetworkEndpoint) -> bool) -> containers::Container {
+        let mut described = Record::default();
+        // A container with invalid labels is not attached, and has no project.
+        let _ = self.label(&mut described.container);
+        let addresses = |one: &NetworkEndpoint| {
+            let texts = [&one.address, &one.ipv6_address].into_iter().flatten();
+            Vec::from_iter(texts.filter_map(|text| text.parse().ok()))
+        };
+        // Docker resolves no names on its default bridge.
+        let others = self.endpoints.iter().filter(|one| !is_ours(one));
+        let others = others.filter(|one| one.network != "bridge");
+        let membership = |one: &NetworkEndpoint| {
+            let names = one.aliases.iter().chain(&one.dns_names).flatten();
+            containers::Membership {
+                network: one.network.clone(),
+                names: names.chain([&self.name]).cloned().collect(),
+                addresses: addresses(one),
+            }
+        };
+        let links = others.clone().flat_map(|one| one.links.iter().flatten());
+        let links = links.filter_map(|link| link.rsplit([':', '/']).next());
+        containers::Container {
+            scope: described.scope(),
+            addresses: self.endpoints.iter().flat_map(addresses).collect(),
+            links: links.map(str::to_owned).collect(),
+            networks: others.map(membership).collect(),
+        }
+    }
+
+    /// Returns the record for a first interface, without options, bandwidth limits and additional source addresses. `opened` is the result of
+    /// [`Self::open`].
+    ///
+    /// # Errors
+    /// Fails if the labels are invalid, or the container has ended.
+    pub async fn record(&self, opened: &Container) -> Result<Record, Error> {
+        let mut record = Record::of_namespace(opened).await?;
+        let container = &mut record.container;
+        container.name.clone_from(&self.name);
+        let service = self.labels.get(COMPOSE_SERVICE);
+        container.aliases = Vec::from_iter(service.filter(|name| self.is_service(name)).cloned());
+        self.label(container)?;
+        let hostname = self.hostname.as_deref().and_then(|name| name.split('.').next());
+        container.dns_names.extend(self.fqdn());
+        container.files = Files {
+            hosts: self.hosts_file.clone(),
+            resolv_conf: self.resolv_conf.clone(),
+            hostname: hostname.unwrap_or_default().to_owned(),
+            fqdn: self.fqdn(),
+            extra_hosts: self.extra_hosts.clone(),
+            nameservers: self.dns.clone(),
+        };
+        record.runtime = Runtime::Docker;
+        Ok(record)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stopped_dead_and_remote_containers_are_refused() {
+        let found = DockerContainer {
+            id: "0123456789abcdef".repeat(4),
+            running: true,
+            pid: Some(std::process::id()),
+            ..DockerContainer::default()
+        };
+        let text = |found: DockerContainer| found.open("web").unwrap_err().to_string();
+        let elsewhere = text(found.clone());
+        assert!(
+            elsewhere.starts_with("container web is not on this host"),
+            "{elsewhere}"
+        );
+        let ended = DockerContainer {
+            running: false,
+            pid: None,
+            ..found.clone()
+        };
+        assert_eq!(text(ended), "container web not running");
+        let died = DockerContainer {
+            pid: Some(u32::MAX),
+            ..found
+        };
+        assert_eq!(text(died), "Container web died");
+    }
+}

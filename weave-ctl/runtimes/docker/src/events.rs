@@ -1,0 +1,242 @@
+//! Stream of container events from the Docker engine (control.md 1.12).
+//!
+//! Docker may be absent, start late or restart. Each connection therefore starts with a list of the running containers,
+//! so that no change between two connections is missed.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use http_body_util::BodyExt;
+use serde::Deserialize;
+use tokio::sync::Notify;
+use weave_node::ContainerLife;
+
+use super::client::follow;
+use super::lookup;
+
+/// Path with the filter `{"type":["container","network"],"event":["start","die","destroy","rename","connect",
+/// "disconnect"]}`.
+const EVENTS: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%5D%2C\
+                      %22event%22%3A%5B%22start%22%2C%22die%22%2C%22destroy%22%2C%22rename%22%2C%22connect%22%2C\
+                      %22disconnect%22%5D%7D";
+/// Drivers of Docker's own networks.
+const BUILT_IN: [&str; 3] = ["bridge", "host", "null"];
+/// Maximum size of an event, in bytes. Events carry the container's labels.
+const MAX_EVENT: usize = 4 << 20;
+pub(crate) const FIRST_PAUSE: Duration = Duration::from_secs(1);
+const LONGEST_PAUSE: Duration = Duration::from_secs(20);
+
+/// Change of one or more containers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ContainerEvent {
+    /// Containers have started or ended.
+    ContainerLife(ContainerLife),
+    /// The container with this ID was renamed, or connected to the network of a plugin.
+    Changed(String),
+    /// The container with this ID has joined or left another network, as it also does when it starts or ends.
+    Rewired(String),
+    /// A network was removed, to which stopped containers may still refer.
+    NetworkRemoved,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct EngineEvent {
+    r#type: String,
+    action: String,
+    actor: Actor,
+}
+
+#[derive(Deserialize)]
+struct Actor {
+    #[serde(rename = "ID")]
+    id: String,
+    #[serde(rename = "Attributes", default)]
+    attributes: BTreeMap<String, String>,
+}
+
+/// Follows the engine at `host` (`unix://…` or `tcp://…`) and never returns. `handle` may wait; events then queue in
+/// the socket. `retry_now` ends the pause before the next connection attempt, which grows from `first_pause`.
+pub async fn watch<F: Future<Output = ()>>(
+    host: &str,
+    retry_now: &Notify,
+    first_pause: Duration,
+    mut handle: impl FnMut(ContainerEvent) -> F,
+) {
+    let (mut first, mut pause, mut logged) = (true, first_pause, false);
+    loop {
+        let start = Instant::now();
+        let (connected, reason) = follow_once(host, first, &mut handle).await;
+        if connected {
+            (first, logged) = (false, false);
+        }
+        if !logged {
+            tracing::info!("Docker at {host} is not available, trying again from time to time: {reason}");
+            logged = true;
+        }
+        if connected && start.elapsed() > LONGEST_PAUSE {
+            pause = first_pause;
+        }
+        // The pause ends early after a notification.
+        let _ = tokio::time::timeout(pause, retry_now.notified()).await;
+        pause = (pause * 3 / 2).min(LONGEST_PAUSE);
+    }
+}
+
+/// Follows one connection until it ends. Returns whether the connection succeeded, and why it ended.
+async fn follow_once<F: Future<Output = ()>>(
+    host: &str,
+    first: bool,
+    handle: &mut impl FnMut(ContainerEvent) -> F,
+) -> (bool, String) {
+    // Subscribe before listing, so that changes during the listing arrive as events.
+    let (mut body, _connection) = match follow(host, EVENTS).await {
+        Ok(followed) => followed,
+        Err(failure) => return (false, failure.to_string()),
+    };
+    let ids = match lookup::list(host, false).await {
+        Ok(ids) => ids,
+        Err(error) => return (false, error.to_string()),
+    };
+    tracing::info!("watching {} running containers of Docker at {host}", ids.len());
+    let running = ContainerLife::Running { ids, first };
+    handle(ContainerEvent::ContainerLife(running)).await;
+    let mut buffer = Vec::new();
+    loop {
+        let data = match body.frame().await {
+            None => return (true, "it has closed the connection".to_owned()),
+            Some(Err(error)) => return (true, error.to_string()),
+            Some(Ok(frame)) => frame.into_data().unwrap_or_default(),
+        };
+        buffer.extend_from_slice(&data);
+        match take_events(&mut buffer) {
+            Ok(events) => {
+                for event in events {
+                    handle(event).await;
+                }
+            }
+            Err(error) => return (true, format!("invalid event: {error}")),
+        }
+        if buffer.len() > MAX_EVENT {
+            return (true, format!("an event longer than {MAX_EVENT} bytes"));
+        }
+    }
+}
+
+/// Takes the complete events out of the buffer. Events are JSON objects without separators.
+fn take_events(buffer: &mut Vec<u8>) -> Result<Vec<ContainerEvent>, serde_json::Error> {
+    let mut stream = serde_json::Deserializer::from_slice(buffer).into_iter::<EngineEvent>();
+    let mut events = Vec::new();
+    for event in &mut stream {
+        match event {
+            Ok(event) => events.extend(convert(event)),
+            Err(error) if error.is_eof() => break,
+            Err(error) => return Err(error),
+        }
+    }
+    let taken = stream.byte_offset().min(buffer.len());
+    buffer.drain(..taken);
+    Ok(events)
+}
+
+fn convert(event: EngineEvent) -> Option<ContainerEvent> {
+    let Actor { id, mut attributes } = event.actor;
+    let driver = attributes.get("type");
+    let is_built_in = driver.is_some_and(|driver| BUILT_IN.contains(&driver.as_str()));
+    Some(match (event.r#type.as_str(), event.action.as_str()) {
+        ("container", "start") => ContainerEvent::ContainerLife(ContainerLife::Started(id)),
+        ("container", "die") => ContainerEvent::ContainerLife(ContainerLife::Died(id)),
+        ("container", "destroy") => ContainerEvent::ContainerLife(ContainerLife::Destroyed(id)),
+        ("container", "rename") => ContainerEvent::Changed(id),
+        ("network", "connect") if !is_built_in => ContainerEvent::Changed(attributes.remove("container")?),
+        ("network", "connect" | "disconnect") => ContainerEvent::Rewired(attributes.remove("container")?),
+        ("network", "destroy") => ContainerEvent::NetworkRemoved,
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use axum::body::Body;
+    use axum::routing::get;
+    use axum::{Json, Router};
+    use serde_json::json;
+    use tokio::sync::mpsc;
+
+    use super::*;
+
+    fn event_text(action: &str, id: &str) -> String {
+        // As Docker 20.10 writes it.
+        format!(
+            r#"{{"status":"{action}","id":"{id}","from":"box","Type":"container","Action":"{action}","Actor":{{"ID":"{id}","Attributes":{{"exitCode":"137","image":"box","name":"web"}}}},"scope":"local","time":1700000000,"timeNano":1700000000000000000}}"#
+        ) + "\n"
+    }
+
+    #[test]
+    fn events_are_parsed_from_pieces_of_any_size() {
+        let text = event_text("start", "a")
+            + &event_text("exec_create: sh", "a")
+            + &event_text("die", "a")
+            + &event_text("destroy", "b");
+        let expected = [
+            ContainerEvent::ContainerLife(ContainerLife::Started("a".to_owned())),
+            ContainerEvent::ContainerLife(ContainerLife::Died("a".to_owned())),
+            ContainerEvent::ContainerLife(ContainerLife::Destroyed("b".to_owned())),
+        ];
+        for size in [1, 7, 100, text.len()] {
+            let (mut buffer, mut got) = (Vec::new(), Vec::new());
+            for piece in text.as_bytes().chunks(size) {
+                buffer.extend_from_slice(piece);
+                got.extend(take_events(&mut buffer).unwrap());
+            }
+            assert_eq!(got, expected, "in pieces of {size}");
+            assert!(buffer.len() <= 1, "left: {}", buffer.len());
+        }
+        for bad in ["<html>", r#"{"Action":1}"#, r#"{"message":"no"}"#] {
+            assert!(take_events(&mut bad.as_bytes().to_vec()).is_err(), "{bad}");
+        }
+    }
+
+    #[tokio::test]
+    async fn reconnects_and_lists_again() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("docker.sock");
+        let host = format!("unix://{}", socket.display());
+        let (sender, mut receiver) = mpsc::channel(16);
+        let watching = tokio::spawn(async move {
+            watch(&host, &Notify::new(), Duration::from_millis(1), |event| {
+                let sender = sender.clone();
+                async move { sender.send(event).await.unwrap() }
+            })
+            .await;
+        });
+        // Docker starts late, and closes each connection after one event.
+        tokio::task::yield_now().await;
+        let router = Router::new()
+            .route("/_ping", get(([("Api-Version", "1.41")], "OK")))
+            .route("/v1.41/containers/json", get(Json(json!([{"Id": "a"}]))))
+            .route(
+                "/v1.41/events",
+                get(|| async { Body::from(event_text("die", "a")) }),
+            );
+        let listener = tokio::net::UnixListener::bind(&socket).unwrap();
+        let serving = tokio::spawn(async move { axum::serve(listener, router).await });
+        for first in [true, false] {
+            let ids = vec!["a".to_owned()];
+            assert_eq!(
+                receiver.recv().await,
+                Some(ContainerEvent::ContainerLife(ContainerLife::Running {
+                    ids,
+                    first
+                }))
+            );
+            assert_eq!(
+                receiver.recv().await,
+                Some(ContainerEvent::ContainerLife(ContainerLife::Died("a".to_owned())))
+            );
+        }
+        watching.abort();
+        serving.abort();
+    }
+}

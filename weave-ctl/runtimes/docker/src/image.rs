@@ -1,0 +1,209 @@
+//! Tells what a container has from its image, whose author need not be trusted, from what the operator has given it.
+//!
+//! Docker merges both, so only a value that differs from the image's is certainly the operator's.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Deserialize;
+use weave_linux::bandwidth::{InvalidLimit, Limits};
+use weave_types::sources::{self, InvalidSources, Sources};
+
+use crate::DockerContainer;
+use crate::proxy::rules::VARIABLE;
+
+/// Label by which the operator makes all labels of the image count, with the value `true`.
+const TRUST: &str = "weave.trust-image";
+const COMPOSE_PREFIX: &str = "com.docker.compose.";
+/// Labels that Compose gives to containers, but not to images. An image may have them, too, but cannot have its own ID,
+/// which is the value of `image`, and part of `config-hash` in Compose 1.
+const STARTED_BY_COMPOSE: [&str; 4] = ["image", "config-hash", "container-number", "oneoff"];
+/// Labels that Compose gives to each container, and to the images that it builds.
+const SET_BY_COMPOSE: [&str; 3] = ["project", "service", "version"];
+const RATE: &str = "weave.rate";
+const BURST: &str = "weave.burst";
+
+/// Relevant part of the response to `GET /images/ID/json`.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct ImageResponse<C = ImageConfig> {
+    pub(crate) config: Option<C>,
+}
+
+/// Settings that an image passes on to its containers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct ImageConfig {
+    labels: Option<BTreeMap<String, String>>,
+    env: Option<Vec<String>>,
+}
+
+impl DockerContainer {
+    /// True if the container has anything for which its image must be inspected.
+    pub(crate) fn may_inherit(&self) -> bool {
+        !self.labels.is_empty() || self.address_variable().is_some()
+    }
+
+    fn address_variable(&self) -> Option<&String> {
+        self.env.iter().find(|entry| entry.starts_with(VARIABLE))
+    }
+
+    /// True if `WEAVE_CIDR` may come from the image.
+    #[must_use]
+    pub fn inherits_addresses(&self) -> bool {
+        self.address_variable().is_some_and(|entry| {
+            let image = self.image.as_ref();
+            image.is_none_or(|image| image.env.iter().flatten().any(|other| other == entry))
+        })
+    }
+
+    /// Returns the value of a label that is certainly not from the image.
+    fn own_label(&self, key: &str) -> Option<&String> {
+        let labels = self.image.as_ref()?.labels.as_ref();
+        let of_image = labels.and_then(|labels| labels.get(key));
+        self.labels.get(key).filter(|value| Some(*value) != of_image)
+    }
+
+    /// Returns the keys of the labels that may come from the image: all of them if the image is unknown.
+    #[must_use]
+    pub fn inherited_labels(&self) -> BTreeSet<String> {
+        if self.own_label(TRUST).is_some_and(|value| value == "true") {
+            return BTreeSet::new();
+        }
+        let is_own = |name: &&str| self.own_label(&format!("{COMPOSE_PREFIX}{name}")).is_some();
+        let is_of_compose = STARTED_BY_COMPOSE.iter().any(is_own);
+        let is_inherited = |key: &&String| match key.strip_prefix(COMPOSE_PREFIX) {
+            Some(name) if is_of_compose && SET_BY_COMPOSE.contains(&name) => false,
+            _ => self.own_label(key).is_none(),
+        };
+        self.labels.keys().filter(is_inherited).cloned().collect()
+    }
+
+    /// Returns the source addresses of the label `weave.allow-source`. That of an image never counts, not even if the
+    /// operator trusts its other labels.
+    ///
+    /// # Errors
+    /// If the label is invalid.
+    pub fn sources(&self) -> Result<Sources, InvalidSources> {
+        self.own_label(sources::LABEL)
+            .map_or(Ok(Sources::None), |text| text.parse())
+    }
+
+    /// Returns the bandwidth limits of the labels `weave.rate` and `weave.burst`; `None` without a rate. Labels of the
+    /// image count only as far as they restrict the container.
+    ///
+    /// # Errors
+    /// If a label is invalid.
+    pub fn bandwidth(&self) -> Result<Option<Limits>, InvalidLimit> {
+        let Some(rate) = self.labels.get(RATE) else {
+            return Ok(None);
+        };
+        let inherited = self.inherited_labels();
+        let mut limits = Limits::parse(rate, self.labels.get(BURST).map(String::as_str));
+        if inherited.contains(BURST) && !limits.as_ref().is_ok_and(|limits| limits.has_short_burst()) {
+            limits = Limits::parse(rate, None);
+        }
+        if inherited.contains(RATE) {
+            return Ok(limits.ok().filter(|limits| limits.is_set()));
+        }
+        limits.map(Some)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    /// Returns a container that was created with the labels `given` from an image with the labels `of_image`.
+    fn container(of_image: &str, given: &str) -> DockerContainer {
+        let labels = |text: &str| -> BTreeMap<String, String> {
+            let pairs = text.split_whitespace().map(|pair| pair.split_once('=').unwrap());
+            pairs
+                .map(|(key, value)| (key.replace("c.", COMPOSE_PREFIX), value.to_owned()))
+                .collect()
+        };
+        DockerContainer {
+            labels: labels(&format!("{of_image} {given}")),
+            image: Some(ImageConfig {
+                labels: Some(labels(of_image)),
+                env: None,
+            }),
+            ..DockerContainer::default()
+        }
+    }
+
+    #[test]
+    fn only_a_value_that_differs_from_that_of_the_image_is_evidence() {
+        for (of_image, given, inherited) in [
+            ("a=1 b=1 d=1", "a=1 b=2 e=1", "a d"),
+            (
+                "c.project=p c.service=s a=1",
+                "c.project=p c.service=s c.oneoff=False",
+                "a",
+            ),
+            ("c.project=p c.oneoff=False", "", "c.oneoff c.project"),
+            (
+                "c.project=p c.oneoff=False",
+                "c.project=p c.oneoff=False c.image=1",
+                "c.oneoff",
+            ),
+            ("a=1", "weave.trust-image=true", ""),
+            ("a=1 weave.trust-image=true", "", "a weave.trust-image"),
+        ] {
+            let found = Vec::from_iter(container(of_image, given).inherited_labels());
+            assert_eq!(
+                found.join(" ").replace(COMPOSE_PREFIX, "c."),
+                inherited,
+                "{of_image}; {given}"
+            );
+        }
+        let unknown_image = DockerContainer {
+            image: None,
+            ..container("", "a=1 weave.trust-image=true")
+        };
+        assert_eq!(unknown_image.inherited_labels().len(), 2);
+    }
+
+    #[test]
+    fn an_image_allows_no_source_address() {
+        for (of_image, given, expected) in [
+            ("", "weave.allow-source=any", Sources::Any),
+            ("weave.allow-source=any", "", Sources::None),
+            (
+                "weave.allow-source=invalid",
+                "weave.trust-image=true",
+                Sources::None,
+            ),
+        ] {
+            assert_eq!(
+                container(of_image, given).sources(),
+                Ok(expected),
+                "{of_image}; {given}"
+            );
+        }
+    }
+
+    #[test]
+    fn an_image_lifts_no_bandwidth_limit() {
+        let limits = |burst| Some(Limits::parse("8mbit", burst).unwrap());
+        for (of_image, given, expected) in [
+            ("weave.burst=1gb", "weave.rate=8mbit", limits(None)),
+            ("weave.burst=invalid", "weave.rate=8mbit", limits(None)),
+            ("weave.burst=20kb", "weave.rate=8mbit", limits(Some("20kb"))),
+            (
+                "weave.rate=8mbit",
+                "weave.rate=8mbit weave.burst=1gb",
+                limits(Some("1gb")),
+            ),
+            ("weave.rate=none", "weave.rate=8mbit", limits(None)),
+            // `None` keeps the limit of an attached container.
+            ("weave.rate=none", "", None),
+        ] {
+            assert_eq!(
+                container(of_image, given).bandwidth(),
+                Ok(expected),
+                "{of_image}; {given}"
+            );
+        }
+    }
+}

@@ -1,0 +1,307 @@
+//! Container as the Docker engine describes it (`GET /containers/ID/json`).
+//!
+//! Every field but the ID may be missing or null, so that newer and older engines and lookalikes (Podman) can be read.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+use crate::image::ImageConfig;
+use crate::proxy::rules::{self, NotAttached, WeaveCidr};
+
+/// Directory in containers at which the wait program is mounted (control.md 4.4).
+pub(crate) const WAIT_MOUNT: &str = "/w";
+/// Program that waits for the interface; first word of the entrypoint of attached containers (control.md 4.4).
+pub(crate) const WAIT_PROGRAM: &str = "/w/w";
+
+/// Container that the Docker engine has described.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(from = "InspectResponse")]
+pub struct DockerContainer {
+    /// Full ID, 64 hexadecimal digits.
+    pub id: String,
+    /// Name without its leading slash; empty if the engine gives none.
+    pub name: String,
+    /// Labels of the container and its image; see [`Self::inherited_labels`].
+    pub labels: BTreeMap<String, String>,
+    /// ID of the image.
+    pub(crate) image_id: String,
+    /// Settings of the image; `None` if they are unknown.
+    pub(crate) image: Option<ImageConfig>,
+    /// True while the main process runs.
+    pub running: bool,
+    /// Process ID of the main process while the container runs.
+    pub pid: Option<u32>,
+    /// Host name, possibly with a domain.
+    pub(crate) hostname: Option<String>,
+    /// Domain of the host name, if given separately.
+    pub(crate) domain: Option<String>,
+    /// File on the host that is mounted as the container's `/etc/hosts`.
+    pub(crate) hosts_file: Option<PathBuf>,
+    /// File on the host that is mounted as the container's `/etc/resolv.conf`.
+    pub(crate) resolv_conf: Option<PathBuf>,
+    /// Values of `--add-host`, as `name:address`.
+    pub(crate) extra_hosts: Vec<String>,
+    /// Values of `--dns`.
+    pub(crate) dns: Vec<String>,
+    /// Value of `--network`.
+    pub network_mode: String,
+    /// Environment variables, as `NAME=VALUE`.
+    pub env: Vec<String>,
+    /// Program and first arguments; the command follows them.
+    pub(crate) entrypoint: Vec<String>,
+    /// True if the directory of the wait program is mounted, other than by a `VOLUME` of the image.
+    pub(crate) has_wait_mount: bool,
+    /// Endpoints on Docker networks.
+    pub(crate) endpoints: Vec<NetworkEndpoint>,
+}
+
+/// Endpoint of a container on one Docker network.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct NetworkEndpoint {
+    #[serde(rename = "EndpointID")]
+    pub(crate) id: String,
+
+    pub(crate) aliases: Option<Vec<String>>,
+    /// All names for Docker's own DNS server (since API 1.44).
+    #[serde(rename = "DNSNames")]
+    pub(crate) dns_names: Option<Vec<String>>,
+    /// Values of `--link`, as `container:alias`.
+    pub(crate) links: Option<Vec<String>>,
+    /// Name of the network.
+    #[serde(skip)]
+    pub(crate) network: String,
+    #[serde(rename = "IPAddress")]
+    pub(crate) address: Option<String>,
+    #[serde(rename = "GlobalIPv6Address")]
+    pub(crate) ipv6_address: Option<String>,
+    #[serde(rename = "IPAMConfig")]
+    pub(crate) given: Option<GivenAddresses>,
+}
+
+/// Addresses of `--ip` and `--ip6`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+pub(crate) struct GivenAddresses {
+    #[serde(rename = "IPv4Address")]
+    pub(crate) ipv4: Option<String>,
+}
+
+impl DockerContainer {
+    /// True if the container was created through the Docker API proxy. The entrypoint alone is no evidence, because an
+    /// image could join the network by choosing it.
+    #[must_use]
+    pub fn waits_for_weave(&self) -> bool {
+        self.uses_wait_program() && self.has_wait_mount
+    }
+
+    /// True if the container's entrypoint starts with the wait program.
+    #[must_use]
+    pub fn uses_wait_program(&self) -> bool {
+        self.entrypoint.first().map(String::as_str) == Some(WAIT_PROGRAM)
+    }
+
+    /// True if `text` is the container's name, or its short or full ID. Docker itself accepts any prefix of an ID, so a
+    /// name like `db` may match another container's ID by chance.
+    #[must_use]
+    pub fn has_name_or_id(&self, text: &str) -> bool {
+        self.name == text || text.len() >= 12 && self.id.starts_with(text)
+    }
+
+    /// Host name with its domain, or `None` without a domain (cli.md 4.8).
+    #[must_use]
+    pub fn fqdn(&self) -> Option<String> {
+        let host = self.hostname.as_deref().unwrap_or_default();
+        let whole = match &self.domain {
+            Some(domain) => format!("{host}.{domain}"),
+            // Docker does not split a full name given with --hostname.
+            None => host.to_owned(),
+        };
+        let name = whole.trim_end_matches('.');
+        let (host, domain) = name.split_once('.')?;
+        (!host.is_empty() && !domain.is_empty()).then(|| name.to_owned())
+    }
+
+    /// True unless the container was created with `WEAVE_DNS=none`.
+    #[must_use]
+    pub(crate) fn wants_dns(&self) -> bool {
+        rules::wants_dns(&self.env)
+    }
+
+    /// Returns the addresses that `WEAVE_CIDR` asks for.
+    ///
+    /// # Errors
+    /// The reason why the container is not to be attached.
+    pub(crate) fn requested_addresses(&self, default_ipalloc: bool) -> Result<WeaveCidr, NotAttached> {
+        rules::requested_addresses(&self.network_mode, &self.env, default_ipalloc)
+    }
+}
+
+/// JSON of the engine. Old engines list volumes, newer ones mounts.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct InspectResponse {
+    id: String,
+    #[serde(default)]
+    name: String,
+    #[serde(default)]
+    image: String,
+    #[serde(default)]
+    state: State,
+    #[serde(default)]
+    config: Config,
+    #[serde(default)]
+    host_config: HostConfig,
+    #[serde(default)]
+    hosts_path: String,
+    #[serde(default)]
+    resolv_conf_path: String,
+    #[serde(default)]
+    network_settings: NetworkSettings,
+    #[serde(default)]
+    mounts: Option<Vec<Mount>>,
+    #[serde(default)]
+    volumes: Option<BTreeMap<String, IgnoredAny>>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct State {
+    running: bool,
+    restarting: bool,
+    pid: i64,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct Config {
+    hostname: String,
+    domainname: String,
+    env: Option<Vec<String>>,
+    labels: Option<BTreeMap<String, String>>,
+    /// Old images have a single string.
+    entrypoint: Option<StringOrList>,
+}
+
+/// String or list of strings.
+#[derive(Deserialize)]
+#[serde(untagged)]
+pub(crate) enum StringOrList {
+    One(String),
+    Several(Vec<String>),
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct HostConfig {
+    extra_hosts: Option<Vec<String>>,
+    dns: Option<Vec<String>>,
+    network_mode: Option<String>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct NetworkSettings {
+    networks: Option<BTreeMap<String, Option<NetworkEndpoint>>>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct Mount {
+    destination: String,
+    r#type: String,
+    #[serde(rename = "RW")]
+    is_writable: bool,
+}
+
+impl From<InspectResponse> for DockerContainer {
+    fn from(wire: InspectResponse) -> Self {
+        let text = |t: String| Some(t).filter(|t| !t.is_empty());
+        let path = |t: String| Some(PathBuf::from(t)).filter(|p| p.is_absolute());
+        let mut mounts = wire.mounts.iter().flatten();
+        let mounted = mounts
+            .any(|mount| mount.destination == WAIT_MOUNT && !(mount.r#type == "volume" && mount.is_writable));
+        let networks = wire.network_settings.networks.into_iter().flatten();
+        Self {
+            id: wire.id,
+            name: wire.name.trim_start_matches('/').to_owned(),
+            labels: wire.config.labels.unwrap_or_default(),
+            image_id: wire.image,
+            image: None,
+            running: wire.state.running && !wire.state.restarting,
+            pid: u32::try_from(wire.state.pid).ok().filter(|pid| *pid != 0),
+            hostname: text(wire.config.hostname),
+            domain: text(wire.config.domainname),
+            hosts_file: path(wire.hosts_path),
+            resolv_conf: path(wire.resolv_conf_path),
+            extra_hosts: wire.host_config.extra_hosts.unwrap_or_default(),
+            dns: wire.host_config.dns.unwrap_or_default(),
+            network_mode: wire.host_config.network_mode.unwrap_or_default(),
+            env: wire.config.env.unwrap_or_default(),
+            entrypoint: match wire.config.entrypoint {
+                Some(StringOrList::Several(args)) => args,
+                Some(StringOrList::One(program_path)) => vec![program_path],
+                None => Vec::new(),
+            },
+            has_wait_mount: mounted || wire.volumes.is_some_and(|v| v.contains_key(WAIT_MOUNT)),
+            endpoints: networks
+                .filter_map(|(network, endpoint)| Some(NetworkEndpoint { network, ..endpoint? }))
+                .collect(),
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fqdn_needs_a_host_and_a_domain() {
+        for (hostname, domain, fqdn) in [
+            ("web", "weave.local", Some("web.weave.local")),
+            ("web.sub", "weave.local.", Some("web.sub.weave.local")),
+            ("web.weave.local", "", Some("web.weave.local")),
+            ("web", "", None),
+            ("web.", "", None),
+            ("", "weave.local", None),
+            ("", "", None),
+        ] {
+            let text = |t: &str| Some(t.to_owned()).filter(|t| !t.is_empty());
+            let container = DockerContainer {
+                hostname: text(hostname),
+                domain: text(domain),
+                ..DockerContainer::default()
+            };
+            assert_eq!(container.fqdn().as_deref(), fqdn, "{hostname:?} {domain:?}");
+        }
+    }
+
+    #[test]
+    fn wait_program_and_its_mount_are_recognised() {
+        let text = r#"{"Id":"a","Config":{"Hostname":"h","Entrypoint":["/w/w","x"],"Env":["WEAVE_CIDR=none"]},
+            "HostConfig":{"NetworkMode":"default"},"Mounts":[{"Type":"bind","Destination":"/w"}],"Other":[1]}"#;
+        let container: DockerContainer = serde_json::from_str(text).unwrap();
+        assert!(container.uses_wait_program() && container.has_wait_mount);
+        assert_eq!(container.hostname.as_deref(), Some("h"));
+        assert_eq!(
+            container.requested_addresses(true).unwrap_err(),
+            NotAttached::Disabled
+        );
+        let old =
+            r#"{"Id":"a","Config":{"Entrypoint":null,"Env":null},"HostConfig":{},"Volumes":{"/w":"/x"}}"#;
+        let old: DockerContainer = serde_json::from_str(old).unwrap();
+        assert!(!old.uses_wait_program() && old.has_wait_mount && old.requested_addresses(true).is_ok());
+        let none: DockerContainer = serde_json::from_str(r#"{"Id":"a","Volumes":null,"Mounts":[]}"#).unwrap();
+        assert!(!none.has_wait_mount && none.requested_addresses(false).is_err());
+    }
+
+    #[test]
+    fn a_container_without_networks_has_no_endpoints() {
+        let text = r#"{"Id":"a","Name":"/x","NetworkSettings":{"Networks":null}}"#;
+        let container: DockerContainer = serde_json::from_str(text).unwrap();
+        assert!(container.endpoints.is_empty() && container.name == "x");
+    }
+}

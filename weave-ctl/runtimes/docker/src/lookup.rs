@@ -1,0 +1,267 @@
+//! Queries to the Docker engine: state and description of containers.
+
+use std::collections::BTreeMap;
+
+use hyper::Method;
+use serde::Deserialize;
+use weave_linux::NetError;
+
+use super::client::{self, DockerError, default_host};
+use super::image::ImageResponse;
+use super::inspect::DockerContainer;
+
+/// State of a container, as the Docker engine reports it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ContainerState {
+    /// Running, with this process ID; 0 while the engine does not know it.
+    Running(u32),
+    /// Stopped; may be started again.
+    Stopped,
+    /// No such container.
+    Missing,
+    /// The engine did not answer.
+    Unknown,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct ContainerSummary {
+    id: String,
+    names: Option<Vec<String>>,
+    labels: Option<BTreeMap<String, String>>,
+    #[serde(rename = "ImageID")]
+    image_id: Option<String>,
+    state: Option<String>,
+}
+
+/// Inspects a container by name, ID or beginning of its ID, at `DOCKER_HOST` or the default socket.
+pub async fn resolve(name_or_id: &str) -> Result<DockerContainer, NetError> {
+    resolve_at(&default_host(), name_or_id).await
+}
+
+/// Sends a GET request to the engine at `DOCKER_HOST` or the default socket. `path` starts after the API version.
+///
+/// # Errors
+/// The engine's message, or the reason why there is no answer.
+pub async fn get_from_default_host<T: serde::de::DeserializeOwned>(path: &str) -> Result<T, DockerError> {
+    client::get(&default_host(), path).await
+}
+
+/// True if the engine at `host` says that the container does not exist or does not run; false if the engine does not
+/// answer.
+pub async fn has_ended(host: &str, id: &str) -> bool {
+    let state = container_state(host, id).await;
+    matches!(state, ContainerState::Stopped | ContainerState::Missing)
+}
+
+/// Returns the state of a container at the engine `host`.
+pub async fn container_state(host: &str, id: &str) -> ContainerState {
+    match inspect_alone(host, id).await {
+        Ok(found) if found.running => ContainerState::Running(found.pid.unwrap_or_default()),
+        Ok(_) => ContainerState::Stopped,
+        Err(DockerError::NotFound(_)) => ContainerState::Missing,
+        Err(DockerError::Refused(_) | DockerError::Unreachable(_)) => ContainerState::Unknown,
+    }
+}
+
+/// Kills a container through the engine, after which Docker's restart policy does not start the container again.
+pub(crate) async fn kill(host: &str, id: &str) -> Result<(), NetError> {
+    let killed = client::send(host, Method::POST, &format!("/containers/{id}/kill"), None).await;
+    killed.map_err(|failure| inspect_error(host, id, failure))
+}
+
+/// Inspects a container and its image. An image that the engine does not describe, for example a deleted one, stays
+/// unknown.
+pub(crate) async fn inspect(host: &str, name_or_id: &str) -> Result<DockerContainer, DockerError> {
+    with_image(host, inspect_alone(host, name_or_id).await?).await
+}
+
+/// Adds the settings of its image to a container, if they matter.
+pub(crate) async fn with_image(
+    host: &str,
+    mut container: DockerContainer,
+) -> Result<DockerContainer, DockerError> {
+    if container.may_inherit() {
+        match client::get::<ImageResponse>(host, &format!("/images/{}/json", container.image_id)).await {
+            Ok(image) => container.image = Some(image.config.unwrap_or_default()),
+            Err(DockerError::NotFound(why) | DockerError::Refused(why)) => {
+                let name = &container.name;
+                tracing::warn!(
+                    "the labels of container {name} grant nothing, because its image cannot be inspected: {why}"
+                );
+            }
+            Err(failure) => return Err(failure),
+        }
+    }
+    Ok(container)
+}
+
+/// Inspects a container. The name becomes part of a URL, so characters that Docker does not allow in names are refused.
+async fn inspect_alone(host: &str, name_or_id: &str) -> Result<DockerContainer, DockerError> {
+    let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_.".contains(&b);
+    if name_or_id.bytes().all(|b| b == b'.') || !name_or_id.bytes().all(plain) {
+        return Err(DockerError::NotFound("no such container".to_owned()));
+    }
+    client::get(host, &format!("/containers/{name_or_id}/json")).await
+}
+
+/// Inspects a container at the engine `host`.
+async fn resolve_at(host: &str, name_or_id: &str) -> Result<DockerContainer, NetError> {
+    let found = inspect(host, name_or_id).await;
+    found.map_err(|failure| inspect_error(host, name_or_id, failure))
+}
+
+/// Inspects a container at the engine `host`. Returns `None` if there is no such container.
+pub async fn find_at(host: &str, name_or_id: &str) -> Result<Option<DockerContainer>, NetError> {
+    match inspect(host, name_or_id).await {
+        Ok(found) => Ok(Some(found)),
+        Err(DockerError::NotFound(_)) => Ok(None),
+        Err(failure) => Err(inspect_error(host, name_or_id, failure)),
+    }
+}
+
+fn inspect_error(host: &str, name_or_id: &str, failure: DockerError) -> NetError {
+    match failure {
+        DockerError::NotFound(reason) | DockerError::Refused(reason) => NetError::Inspect {
+            name: name_or_id.to_owned(),
+            reason,
+        },
+        DockerError::Unreachable(error) => NetError::NoDocker {
+            host: host.to_owned(),
+            reason: error.to_string(),
+        },
+    }
+}
+
+/// Returns the full IDs of the containers at the engine `host`: the running ones, or `all`.
+pub(crate) async fn list(host: &str, all: bool) -> Result<Vec<String>, DockerError> {
+    let found: Vec<ContainerSummary> = client::get(host, &format!("/containers/json?all={all}")).await?;
+    Ok(found.into_iter().map(|one| one.id).collect())
+}
+
+/// Returns ID, name and labels of the containers that do not run. The engine lists even those that it has locked.
+pub(crate) async fn list_stopped(host: &str) -> Result<Vec<DockerContainer>, DockerError> {
+    let all: Vec<ContainerSummary> = client::get(host, "/containers/json?all=true").await?;
+    let is_stopped = |one: &ContainerSummary| !matches!(one.state.as_deref(), Some("running" | "paused"));
+    let describe = |one: ContainerSummary| {
+        // The names of links have a second slash.
+        let names = one.names.unwrap_or_default();
+        let mut names = names.iter().map(|name| name.trim_start_matches('/'));
+        let name = names.find(|name| !name.contains('/'));
+        DockerContainer {
+            name: name.unwrap_or_default().to_owned(),
+            id: one.id,
+            labels: one.labels.unwrap_or_default(),
+            image_id: one.image_id.unwrap_or_default(),
+            ..DockerContainer::default()
+        }
+    };
+    Ok(all.into_iter().filter(is_stopped).map(describe).collect())
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use axum::http::StatusCode;
+    use axum::response::IntoResponse;
+    use axum::{Json, Router, extract::Path, routing::get};
+    use serde_json::json;
+
+    use super::*;
+
+    /// Serves a Docker engine with the containers `web` (running), `again` (restarting) and `done` (stopped).
+    fn engine(directory: &std::path::Path) -> String {
+        let inspect = |Path(name): Path<String>| async move {
+            let id = "0123456789abcdef".repeat(4);
+            let answer = match name.as_str() {
+                "web" => json!({"Id": id, "State": {"Running": true, "Pid": 4711},
+                    "Config": {"Hostname": "web", "Domainname": "weave.local", "Env": ["WEAVE_CIDR=none"],
+                        "Entrypoint": ["/w/w", "sh"], "Labels": {"app": "web"}},
+                    "HostConfig": {"NetworkMode": "bridge", "ExtraHosts": ["db:10.0.0.1"], "Dns": null},
+                    "HostsPath": "/d/hosts", "ResolvConfPath": ""}),
+                "again" => json!({"Id": id, "State": {"Running": true, "Restarting": true, "Pid": 0}}),
+                "done" => json!({"Id": id, "State": {"Running": false, "Pid": 0},
+                    "Config": {"Hostname": "done", "Domainname": "", "Env": null, "Entrypoint": "sh"}}),
+                _ => {
+                    let text = json!({"message": format!("No such container: {name}")});
+                    return (StatusCode::NOT_FOUND, Json(text)).into_response();
+                }
+            };
+            Json(answer).into_response()
+        };
+        let ping = ([("Api-Version", "1.41")], "OK");
+        let list = Json(json!([{"Id": "a".repeat(64)}, {"Id": "b".repeat(64)}]));
+        let router = Router::new()
+            .route("/_ping", get(ping))
+            .route("/v1.41/containers/{name}/json", get(inspect))
+            .route("/v1.41/containers/json", get(list));
+        let socket = directory.join("docker.sock");
+        let listener = tokio::net::UnixListener::bind(&socket).unwrap();
+        tokio::spawn(async move { axum::serve(listener, router).await });
+        format!("unix://{}", socket.display())
+    }
+
+    #[tokio::test]
+    async fn containers_are_inspected_at_an_older_engine() {
+        let directory = tempfile::tempdir().unwrap();
+        let host = engine(directory.path());
+        let web = resolve_at(&host, "web").await.unwrap();
+        assert_eq!(web.id.len(), 64);
+        assert_eq!((web.running, web.pid), (true, Some(4711)));
+        assert!(web.uses_wait_program() && !web.waits_for_weave());
+        assert!(
+            web.inherited_labels().contains("app"),
+            "the engine does not describe the image"
+        );
+        assert_eq!(web.hostname.as_deref(), Some("web"));
+        assert_eq!(web.domain.as_deref(), Some("weave.local"));
+        assert_eq!(web.fqdn().as_deref(), Some("web.weave.local"));
+        assert_eq!((web.hosts_file, web.resolv_conf), (Some("/d/hosts".into()), None));
+        assert_eq!(
+            (web.network_mode.as_str(), web.env),
+            ("bridge", vec!["WEAVE_CIDR=none".to_owned()])
+        );
+        assert_eq!(
+            (web.extra_hosts, web.dns),
+            (vec!["db:10.0.0.1".to_owned()], vec![])
+        );
+        let done = resolve_at(&host, "done").await.unwrap();
+        assert_eq!((done.running, done.pid, &done.domain), (false, None, &None));
+        assert!(!done.uses_wait_program() && done.entrypoint == ["sh"]);
+        assert_eq!(list(&host, false).await.unwrap().len(), 2);
+        for (name, gone) in [
+            ("web", false),
+            ("again", true),
+            ("done", true),
+            ("nope", true),
+            ("a/../b", true),
+        ] {
+            assert_eq!(has_ended(&host, name).await, gone, "{name}");
+            if name == "done" {
+                assert_eq!(container_state(&host, name).await, ContainerState::Stopped);
+            }
+        }
+        for (name, text) in [
+            (
+                "nope",
+                "unable to inspect container nope: No such container: nope",
+            ),
+            ("a/../b", "unable to inspect container a/../b: no such container"),
+        ] {
+            assert_eq!(resolve_at(&host, name).await.unwrap_err().to_string(), text);
+        }
+    }
+
+    #[tokio::test]
+    async fn error_without_docker_names_the_alternatives() {
+        let directory = tempfile::tempdir().unwrap();
+        let host = format!("unix://{}/none.sock", directory.path().display());
+        assert!(!has_ended(&host, "web").await, "Docker does not answer");
+        let error = resolve_at(&host, "web").await.unwrap_err().to_string();
+        assert!(
+            error.starts_with(&format!("cannot reach Docker at {host}: ")),
+            "{error}"
+        );
+        assert!(error.ends_with("netns:NAME, netns:/path or pid:N"), "{error}");
+    }
+}

@@ -1,0 +1,447 @@
+//! DNS redirection for containers on Docker networks of the weave drivers: runs a WeaveDNS server in each container's
+//! network namespace, which answers in place of Docker's embedded DNS server.
+//!
+//! Such containers ask Docker's embedded DNS server at 127.0.0.11, which knows only the containers of its own engine.
+//! Their queries are redirected to WeaveDNS, which passes the names that it does not know on to Docker's server: those
+//! of the container's other networks and of the Internet. Sockets and redirection outlive the daemon in the standby
+//! process. Without one, containers reach Docker's server directly again.
+//!
+//! The daemon's own threads serve all containers. Each container costs six file descriptors: the UDP socket, the TCP
+//! socket and the redirection, each with a copy for the next daemon.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::watch;
+use weave_endpoints::{Endpoints, Runtime};
+use weave_linux::Netns;
+use weave_linux::netns::{HOST_ROOT, NetnsId};
+use weave_linux::redirect::Redirect;
+use weave_names::containers::Asker;
+use weave_names::server::{Handle, Server, Sockets};
+use weave_names::upstream::{DOCKER_DNS, IN_CONTAINER_ADDRESS};
+use weave_sockets::{Claim, DnsPart, Key};
+
+/// Interval at which the container's network namespace is looked for. The namespace appears about 0.1 s after Docker
+/// announces it, the first process another 0.1 s later.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Number of attempts to find the network namespace.
+const MAX_POLLS: usize = 6000;
+/// Interval at which the sockets of containers that have gone are looked for.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
+/// Advice for the user whose container cannot use WeaveDNS.
+const ADVICE: &str = "Start it with 'docker run $(weave dns-args)', or 'dns:' in its Compose file";
+
+/// Containers in which WeaveDNS answers. Clones share their state.
+#[derive(Clone, Default)]
+pub struct ContainerDns {
+    /// `None` if WeaveDNS is off.
+    dns: Option<Handle>,
+    /// Whether the watcher tells whose each network namespace is.
+    follows_docker: bool,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Default)]
+struct State {
+    /// Endpoints whose container has no network namespace yet.
+    awaited: BTreeSet<String>,
+    containers: BTreeMap<NetnsId, Container>,
+    /// True if the kernel does not support the redirection; logged once.
+    unsupported: bool,
+}
+
+struct Container {
+    /// Endpoints of the container on weave networks.
+    endpoints: BTreeSet<String>,
+    asker: watch::Sender<Asker>,
+    /// Server in the container, once it has started.
+    server: Option<RedirectedServer>,
+}
+
+/// Redirection and the server that it leads to. The redirection comes first, so that it ends before the server.
+struct RedirectedServer {
+    redirect: Redirect,
+    _claim: Claim,
+    _server: Server,
+}
+
+impl RedirectedServer {
+    /// Gives the container's queries back to Docker's server, and closes the sockets for good.
+    async fn end(self, netns: NetnsId) {
+        // The kernel takes long to remove a redirection.
+        let ended = tokio::task::spawn_blocking(move || {
+            let Self {
+                redirect,
+                _claim: claim,
+                _server: server,
+            } = self;
+            warn_unless_ended(redirect.end(DOCKER_DNS));
+            drop((claim, server));
+            weave_sockets::release(|key, _| matches!(key, Key::Container(inode, _) if *inode == netns.ino));
+        });
+        let _ = ended.await;
+    }
+}
+
+/// Gives a container's queries back to Docker's server, if `key` is that of its redirection. Blocks briefly.
+pub fn end_redirect(key: &Key, socket: &OwnedFd) {
+    if matches!(key, Key::Container(_, DnsPart::Redirect)) {
+        warn_unless_ended(socket.try_clone().map(Redirect::from).and_then(|redirect| {
+            redirect.remove_guard();
+            redirect.end(DOCKER_DNS)
+        }));
+    }
+}
+
+fn warn_unless_ended(ended: io::Result<()>) {
+    if let Err(error) = ended {
+        tracing::warn!(%error, "cannot give a container's DNS queries back to Docker");
+    }
+}
+
+impl ContainerDns {
+    /// Creates an empty set for the given DNS server.
+    #[must_use]
+    pub fn new(dns: Option<Handle>, follows_docker: bool) -> Self {
+        let state = Arc::default();
+        Self {
+            dns,
+            follows_docker,
+            state,
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits for the network namespace of a container that joins a network, then answers in it. `sandbox` is the path
+    /// of the namespace, which Docker creates before the first process runs.
+    pub(crate) fn join(&self, endpoint: &str, sandbox: &str) {
+        if self.dns.is_none() || !Path::new(sandbox).is_absolute() {
+            return;
+        }
+        self.state().awaited.insert(endpoint.to_owned());
+        let (this, endpoint, sandbox) = (self.clone(), endpoint.to_owned(), sandbox.to_owned());
+        tokio::spawn(async move {
+            for _ in 0..MAX_POLLS {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                if !this.state().awaited.contains(&endpoint) {
+                    return;
+                }
+                // The service has a mount namespace of its own, which Docker's mounts reach only if the host shares them.
+                if let Ok(ns) = Netns::open_below(Path::new(HOST_ROOT), &sandbox) {
+                    let asker = match this.follows_docker {
+                        true => Asker::Unknown,
+                        false => Asker::container(""),
+                    };
+                    return this.serve(&endpoint, ns, asker);
+                }
+            }
+            this.state().awaited.remove(&endpoint);
+        });
+    }
+
+    /// Answers in a container's network namespace until its last endpoint leaves.
+    pub(crate) fn serve(&self, endpoint: &str, ns: Netns, asker: Asker) {
+        let Some(dns) = self.dns.clone() else { return };
+        let mut state = self.state();
+        state.awaited.remove(endpoint);
+        if state.unsupported {
+            return;
+        }
+        let id = ns.id();
+        if let Some(container) = state.containers.get_mut(&id) {
+            container.endpoints.insert(endpoint.to_owned());
+            if asker != Asker::Unknown {
+                container.asker.send_replace(asker);
+            }
+            return;
+        }
+        let (asker, told) = watch::channel(asker);
+        let container = Container {
+            asker,
+            endpoints: BTreeSet::from([endpoint.to_owned()]),
+            server: None,
+        };
+        state.containers.insert(id, container);
+        drop(state);
+        let this = self.clone();
+        tokio::spawn(async move {
+            let started = start_server(&ns, &dns, told).await;
+            this.server_started(id, started);
+        });
+    }
+
+    /// Stores a started server, unless the container's last endpoint has left meanwhile.
+    fn server_started(&self, id: NetnsId, started: io::Result<RedirectedServer>) {
+        let mut state = self.state();
+        // A container that left and joined again has started two servers.
+        let container = state.containers.get_mut(&id);
+        let Some(container) = container.filter(|container| container.server.is_none()) else {
+            return;
+        };
+        let error = match started {
+            Ok(server) => {
+                container.server = Some(server);
+                return;
+            }
+            Err(error) => error,
+        };
+        state.containers.remove(&id);
+        if error.raw_os_error() != Some(libc::EOPNOTSUPP) {
+            tracing::warn!(
+                "a container on a weave Docker network resolves only the names of this host's containers: {error}. {ADVICE}"
+            );
+        } else if !std::mem::replace(&mut state.unsupported, true) {
+            tracing::warn!(
+                "containers on weave Docker networks resolve only the names of this host's containers: WeaveDNS in \
+                 containers requires Linux 5.12 or later. {ADVICE}"
+            );
+        }
+    }
+
+    /// Prepares for the end of the daemon: names that Docker's server could answer from another project get no answer.
+    pub(crate) fn leave_guards(&self) {
+        for container in self.state().containers.values() {
+            if let Some((RedirectedServer { redirect, .. }, dns)) =
+                container.server.as_ref().zip(self.dns.as_ref())
+                && let Err(error) =
+                    redirect.leave_guard(DOCKER_DNS, &dns.unsafe_with_docker(*container.asker.borrow()))
+            {
+                tracing::warn!(
+                    %error, "a container may resolve names of other projects while weave does not run"
+                );
+            }
+        }
+    }
+
+    /// Removes an endpoint, and the server of a container without any other endpoint.
+    pub(crate) async fn leave(&self, endpoint: &str) {
+        self.state().awaited.remove(endpoint);
+        for container in self.state().containers.values_mut() {
+            container.endpoints.remove(endpoint);
+        }
+        self.end_servers(|container| container.endpoints.is_empty()).await;
+    }
+
+    /// Stops answering, and leaves further queries in the sockets for the next daemon.
+    pub(crate) fn hand_over(&self) {
+        self.state().containers.clear();
+    }
+
+    /// Gives the queries of all containers back to Docker's server.
+    pub(crate) async fn return_to_docker(&self) {
+        self.end_servers(|_| true).await;
+    }
+
+    async fn end_servers(&self, is_selected: impl Fn(&Container) -> bool) {
+        let selected = Vec::from_iter(
+            self.state()
+                .containers
+                .extract_if(.., |_, container| is_selected(container)),
+        );
+        for (netns, container) in selected {
+            if let Some(server) = container.server {
+                server.end(netns).await;
+            }
+        }
+    }
+
+    /// Keeps releasing the held sockets that nobody will claim, such as those of containers that ended while no daemon
+    /// ran. Never returns.
+    pub(crate) async fn release_abandoned(self, endpoints: Endpoints) {
+        let will_serve = self.dns.is_some() && self.follows_docker;
+        loop {
+            let records = endpoints
+                .records(|record| will_serve && record.runtime == Runtime::Plugin)
+                .await;
+            let namespaces = records
+                .into_iter()
+                .filter_map(|record| record.container.namespace);
+            let mut wanted = BTreeSet::from_iter(namespaces.map(|namespace| namespace.inode));
+            wanted.extend(self.state().containers.keys().map(|netns| netns.ino));
+            // The previous daemon may have ended before it recorded the namespace; the watcher claims those soon.
+            let is_abandoned = |key: &Key, unclaimed| {
+                matches!(key, Key::Container(inode, _) if !wanted.contains(inode))
+                    && (!will_serve || unclaimed >= CLEANUP_INTERVAL)
+            };
+            for (key, entry) in weave_sockets::release(is_abandoned) {
+                let _ = tokio::task::spawn_blocking(move || end_redirect(&key, &entry.socket)).await;
+            }
+            tokio::time::sleep(CLEANUP_INTERVAL).await;
+        }
+    }
+}
+
+/// Opens the sockets and the redirection inside the container; the daemon's threads answer.
+async fn start_server(
+    ns: &Netns,
+    dns: &Handle,
+    asker: watch::Receiver<Asker>,
+) -> io::Result<RedirectedServer> {
+    let netns = ns.id().ino;
+    let opened = ns.run(move || {
+        let sockets = Sockets::in_container(netns).map_err(io::Error::other)?;
+        let begin = || Redirect::begin(DOCKER_DNS, sockets.address(), IN_CONTAINER_ADDRESS);
+        let (redirect, claim) = weave_sockets::open(Key::Container(netns, DnsPart::Redirect), begin)?;
+        redirect.remove_guard();
+        io::Result::Ok((redirect, claim, sockets))
+    });
+    let (redirect, claim, sockets) = opened.await.map_err(io::Error::other)??;
+    Ok(RedirectedServer {
+        redirect,
+        _claim: claim,
+        _server: dns.start_in_container(sockets, asker)?,
+    })
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::io::{Read as _, Write as _};
+    use std::net::{TcpStream, UdpSocket};
+
+    use super::*;
+    use weave_names::answer::LocalDomain;
+    use weave_names::server::{Config, Listen};
+    use weave_names::zone::SharedZone;
+    use weave_testkit::{in_new_netns, run};
+
+    /// Encodes a DNS query for the IPv4 address of `name`.
+    fn query(name: &str) -> Vec<u8> {
+        let mut text = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+        for label in name.split('.') {
+            text.push(label.len().try_into().unwrap());
+            text.extend(label.bytes());
+        }
+        text.extend([0, 0, 1, 0, 1]);
+        text
+    }
+
+    /// Sends a DNS query over UDP and returns the response.
+    fn resolve(name: &str) -> Vec<u8> {
+        let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+        socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        socket.send_to(&query(name), DOCKER_DNS).unwrap();
+        let mut answer = [0; 512];
+        let length = socket.recv(&mut answer).unwrap();
+        answer[..length].to_vec()
+    }
+
+    fn resolve_over_tcp(name: &str) -> Vec<u8> {
+        let mut stream = TcpStream::connect(DOCKER_DNS).unwrap();
+        stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        let query = query(name);
+        let length = u16::try_from(query.len()).unwrap();
+        stream.write_all(&length.to_be_bytes()).unwrap();
+        stream.write_all(&query).unwrap();
+        let mut length = [0; 2];
+        stream.read_exact(&mut length).unwrap();
+        let mut answer = vec![0; u16::from_be_bytes(length).into()];
+        stream.read_exact(&mut answer).unwrap();
+        answer
+    }
+
+    /// Imitates Docker's DNS server with the response "no such name".
+    fn spawn_fake_docker_dns() {
+        let answer = |query: &[u8]| {
+            let mut answer = query.to_vec();
+            answer[2..4].copy_from_slice(&[0x81, 0x83]);
+            answer
+        };
+        let udp = UdpSocket::bind(DOCKER_DNS).unwrap();
+        let tcp = std::net::TcpListener::bind(DOCKER_DNS).unwrap();
+        std::thread::spawn(move || {
+            let mut request = [0; 512];
+            while let Ok((length, from)) = udp.recv_from(&mut request) {
+                udp.send_to(&answer(&request[..length]), from).unwrap();
+            }
+        });
+        std::thread::spawn(move || {
+            let (mut stream, _) = tcp.accept().unwrap();
+            let mut length = [0; 2];
+            stream.read_exact(&mut length).unwrap();
+            let mut request = vec![0; u16::from_be_bytes(length).into()];
+            stream.read_exact(&mut request).unwrap();
+            stream.write_all(&length).unwrap();
+            stream.write_all(&answer(&request)).unwrap();
+        });
+    }
+
+    fn start_dns() -> (Server, ContainerDns) {
+        let config = Config {
+            local: LocalDomain::new("weave.local", 1).unwrap(),
+            listen: Listen::Follow(0),
+            fallback_timeout: Duration::from_secs(10),
+            resolv_conf: None,
+            upstream_port: 53,
+        };
+        let server = Server::start(config, SharedZone::default()).unwrap();
+        let container_dns = ContainerDns::new(Some(server.handle()), true);
+        (server, container_dns)
+    }
+
+    /// Returns the response code of a DNS response.
+    fn code(answer: &[u8]) -> u8 {
+        answer[3] & 15
+    }
+
+    #[tokio::test]
+    #[ignore = "needs root"]
+    async fn unknown_names_are_forwarded_to_docker() {
+        let ns = in_new_netns(|| Netns::current().unwrap());
+        ns.run(|| run("ip", "link set lo up")).await.unwrap();
+        ns.run(spawn_fake_docker_dns).await.unwrap();
+        let (_server, container_dns) = start_dns();
+        container_dns.serve("one", ns.clone(), Asker::container(""));
+        container_dns.serve("two", ns.clone(), Asker::container(""));
+        let started = |container_dns: &ContainerDns| {
+            container_dns
+                .state()
+                .containers
+                .get(&ns.id())
+                .map(|s| s.server.is_some())
+        };
+        while started(&container_dns) == Some(false) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        if container_dns.state().unsupported {
+            return;
+        }
+        let request = ns.run(|| (resolve("db"), resolve_over_tcp("db"))).await.unwrap();
+        assert_eq!((code(&request.0), code(&request.1)), (3, 3));
+        assert_eq!(container_dns.dns.as_ref().unwrap().counts().forwarded, 2);
+        container_dns.leave("one").await;
+        assert_eq!(started(&container_dns), Some(true));
+        container_dns.leave("two").await;
+        assert_eq!(started(&container_dns), None);
+        assert_eq!(code(&ns.run(|| resolve("db")).await.unwrap()), 3);
+        assert_eq!(
+            container_dns.dns.as_ref().unwrap().counts().forwarded,
+            2,
+            "asked directly"
+        );
+    }
+
+    #[tokio::test]
+    #[ignore = "needs root"]
+    async fn an_old_kernel_is_tried_once() {
+        let ns = in_new_netns(|| Netns::current().unwrap());
+        let (_server, container_dns) = start_dns();
+        let container = Container {
+            endpoints: BTreeSet::from(["one".to_owned()]),
+            asker: watch::Sender::new(Asker::Unknown),
+            server: None,
+        };
+        container_dns.state().containers.insert(ns.id(), container);
+        container_dns.server_started(ns.id(), Err(io::Error::from_raw_os_error(libc::EOPNOTSUPP)));
+        container_dns.serve("two", ns, Asker::container(""));
+        assert!(container_dns.state().unsupported && container_dns.state().containers.is_empty());
+    }
+}

@@ -1,0 +1,256 @@
+//! Docker network driver: creates networks and endpoints, and connects containers to them (control.md 4.9, 4.10).
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use weave_api_types::Notice;
+use weave_linux::{Mac, mac_text, plugin_pair};
+use weave_types::address::{IpNetwork, ipv4, network};
+use weave_types::usable;
+
+use super::Refusal;
+use super::backend::Backend;
+use super::backlog::{Backlog, Removal};
+use super::container_dns::ContainerDns;
+use super::network;
+use super::options::{self, Networks};
+use super::server::Request;
+use crate::DockerError;
+
+/// Time limit for Docker to describe a network that was created before this daemon started. Docker waits for the
+/// response meanwhile.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Network driver, as registered at Docker.
+#[derive(Clone, Debug)]
+pub struct Driver {
+    /// Name of the driver's socket, without `.sock`.
+    pub name: String,
+    /// Scope of the driver's networks.
+    pub scope: Scope,
+    /// True if the driver also allocates addresses.
+    pub ipam: bool,
+}
+
+impl Driver {
+    /// Describes the driver whose socket is at `path`.
+    pub(crate) fn at(path: &Path, has_ipam: bool) -> Self {
+        Self {
+            name: crate::options::driver_name(Some(path)),
+            scope: if has_ipam {
+                Scope::Local
+            } else {
+                Scope::GlobalIfClusterStore
+            },
+            ipam: has_ipam,
+        }
+    }
+}
+
+/// Scope of a driver's networks, as Docker defines it.
+#[derive(Clone, Copy, Debug)]
+pub enum Scope {
+    /// Network exists on all hosts of a cluster store or swarm.
+    Global,
+    /// Network exists on one host.
+    Local,
+    /// Global if the engine has a cluster store, else local: an engine without a store cannot keep global networks.
+    GlobalIfClusterStore,
+}
+
+impl Scope {
+    /// Returns Docker's name of the scope.
+    #[must_use]
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::GlobalIfClusterStore if !has_cluster_store(Path::new("/")) => "local",
+            Self::Global | Self::GlobalIfClusterStore => "global",
+            Self::Local => "local",
+        }
+    }
+}
+
+/// True if the Docker engine of this host uses a cluster store (possible up to release 20.10). Looks at files and
+/// processes, because the engine may still be starting and cannot be asked.
+fn has_cluster_store(root: &Path) -> bool {
+    const OPTION: &str = "cluster-store";
+    let has = |path: PathBuf| fs::read_to_string(path).is_ok_and(|text| text.contains(OPTION));
+    let processes = fs::read_dir(root.join("proc")).into_iter().flatten().flatten();
+    let is_docker = |process: &Path| {
+        let name = fs::read_to_string(process.join("comm"));
+        // Any user can give a process this name.
+        let is_trusted = process
+            .metadata()
+            .is_ok_and(|owner| owner.uid() == nix::unistd::geteuid().as_raw());
+        is_trusted && name.is_ok_and(|name| matches!(name.trim_end(), "dockerd" | "docker"))
+    };
+    has(root.join("etc/docker/daemon.json"))
+        || processes
+            .map(|entry| entry.path())
+            .any(|process| is_docker(&process) && has(process.join("cmdline")))
+}
+
+/// Network plugin for all drivers.
+pub struct Plugin<B> {
+    /// Source of addresses and interfaces.
+    pub backend: B,
+    /// Work that is left for the daemon.
+    pub(crate) backlog: Backlog,
+    /// Address of the Docker engine; empty if there is none.
+    pub docker: String,
+    /// Names of all weave drivers.
+    pub drivers: Vec<String>,
+    /// Networks with their options.
+    pub networks: Networks,
+    /// Whether all networks have a multicast route, if Docker itself runs this plugin (a managed or "v2" plugin).
+    /// Otherwise `None`: each network has its own option.
+    pub v2_multicast: Option<bool>,
+    /// WeaveDNS inside the containers.
+    pub container_dns: ContainerDns,
+}
+
+impl<B: Backend> Plugin<B> {
+    /// Carries out the removals that the standby process has confirmed to Docker.
+    pub(crate) async fn catch_up(&self) {
+        if B::STANDBY {
+            return;
+        }
+        for removal in self.backlog.take_removals().await {
+            match removal {
+                Removal::Endpoint(id) => self.delete_endpoint(&id).await,
+                Removal::Address(address) => {
+                    if let Err(error) = self.backend.release(address.into()).await {
+                        tracing::info!(
+                            %error, "cannot release {address}, which Docker returned while weave was unavailable"
+                        );
+                    }
+                }
+            }
+        }
+    }
+
+    /// Handles `CreateNetwork`.
+    pub(super) fn create_network(&self, request: &Request) -> Result<(), Refusal> {
+        // Docker sends this request for each network on each node to a managed plugin.
+        let multicast = match self.v2_multicast {
+            Some(multicast) => multicast,
+            None => options::multicast_of_request(request.options.as_ref())?,
+        };
+        let subnets = request.ipv4_data.iter().chain(&request.ipv6_data).flatten();
+        // Docker's IPAM driver `null` gives no addresses, and calls that 0.0.0.0/0.
+        let subnets = subnets.filter(|subnet| subnet.address_space != "null");
+        let subnets = Vec::from_iter(subnets.filter_map(|subnet| network(&subnet.pool)));
+        subnets.iter().copied().try_for_each(usable::subnet)?;
+        let shared =
+            ipv4(&subnets).find_map(|subnet| usable::not_isolated(subnet, self.backend.default_subnet()?));
+        if let Some(text) = &shared {
+            tracing::warn!("new Docker network: {text}");
+        }
+        crate::notices::set(&request.network_id, shared.map(Notice::NotIsolated));
+        self.networks.add(&request.network_id, multicast);
+        Ok(())
+    }
+
+    /// Handles `CreateEndpoint`. The answer has the addresses that Docker has not chosen itself; it refuses others.
+    pub(super) async fn create_endpoint(&self, request: &Request) -> Result<Value, Refusal> {
+        let interface = request.interface.as_ref().ok_or(Refusal::NoInterface)?;
+        let given = match interface.mac_address.as_str() {
+            "" => None,
+            text => Some(parse_mac(text).ok_or_else(|| Refusal::Address("MAC", text.to_owned()))?),
+        };
+        let given_addrs = [&interface.address, &interface.address_ipv6];
+        let addrs: Vec<IpNetwork> = given_addrs.into_iter().filter_map(|text| network(text)).collect();
+        let range = self.backend.ipv6_range();
+        let range = range.filter(|_| interface.address_ipv6.is_empty());
+        let implied = ipv4(&addrs).find_map(|cidr| range?.implied(cidr));
+        let implied = implied.map(|address| address.to_string()).unwrap_or_default();
+        let port = plugin_pair::port(&request.endpoint_id);
+        let mac = self.backend.create_port(port, given, &addrs).await?;
+        let mac = given.map_or_else(|| mac_text(mac), |_| String::new());
+        Ok(json!({"Err": "", "Interface": {"Address": "", "AddressIPv6": implied, "MacAddress": mac}}))
+    }
+
+    /// Handles `DeleteEndpoint`.
+    pub(super) async fn delete_endpoint(&self, id: &str) {
+        if let Err(error) = self.backend.delete_endpoint(id).await {
+            tracing::warn!(%error, "cannot remove the interface of Docker endpoint {id}");
+        }
+        // The watcher serves an endpoint only while that has a record, so this comes last.
+        self.container_dns.leave(id).await;
+    }
+
+    /// Handles `Join`. Docker appends a number to the prefix, and adds an interface with a default route.
+    pub(super) async fn join(&self, request: &Request) -> Result<Value, Refusal> {
+        // Type 1: directly connected, without a gateway.
+        let routes = json!([{"Destination": "224.0.0.0/4", "RouteType": 1, "NextHop": ""}]);
+        let routes = self.multicast(&request.network_id).await?.then_some(routes);
+        self.container_dns
+            .join(&request.endpoint_id, &request.sandbox_key);
+        let name = plugin_pair::guest_end(&plugin_pair::port(&request.endpoint_id));
+        Ok(json!({
+            "Err": "",
+            "InterfaceName": {"SrcName": name, "DstName": "", "DstPrefix": plugin_pair::GUEST_PREFIX},
+            "Gateway": "",
+            "GatewayIPv6": "",
+            "StaticRoutes": routes,
+            "DisableGatewayService": false,
+        }))
+    }
+
+    /// Returns whether a network has a multicast route. Docker is asked about an unknown one.
+    async fn multicast(&self, network: &str) -> Result<bool, DockerError> {
+        if let Some(known) = self.v2_multicast.or_else(|| self.networks.multicast(network)) {
+            return Ok(known);
+        }
+        if self.docker.is_empty() {
+            return Err(DockerError::Refused("Docker cannot be asked".to_owned()));
+        }
+        let asked = network::multicast(&self.docker, network, &self.drivers);
+        // Docker is silent while it starts. A needless route does less harm than a container that stays down.
+        let multicast = tokio::time::timeout(TIMEOUT, asked).await.unwrap_or(Ok(true))?;
+        self.networks.add(network, multicast);
+        Ok(multicast)
+    }
+}
+
+/// Parses a MAC address with colons or hyphens.
+fn parse_mac(text: &str) -> Option<Mac> {
+    weave_linux::parse_mac(&text.replace('-', ":"))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cluster_store_is_found_in_configuration_and_arguments() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |path: &str, text: &str| {
+            let path = dir.path().join(path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        };
+        write("proc/7/comm", "grep\n");
+        write("proc/7/cmdline", "grep\0--cluster-store\0");
+        write("proc/8/comm", "dockerd\n");
+        write("proc/8/cmdline", "dockerd\0--data-root\0/d\0");
+        assert!(!has_cluster_store(dir.path()));
+        write("proc/8/cmdline", "dockerd\0--cluster-store=etcd://e\0");
+        assert!(has_cluster_store(dir.path()));
+        write("proc/8/cmdline", "dockerd\0");
+        write("etc/docker/daemon.json", "{\"cluster-store\": \"etcd://e\"}");
+        assert!(has_cluster_store(dir.path()));
+    }
+
+    #[test]
+    fn mac_addresses_are_parsed() {
+        assert_eq!(parse_mac("02:42:0A:00:00:01"), Some([2, 0x42, 10, 0, 0, 1]));
+        for bad in ["", "02:42:0a:00:00", "02:42:0a:00:00:01:02", "02:42:0a:00:00:0g"] {
+            assert_eq!(parse_mac(bad), None, "{bad}");
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! Backend of the standby process, which answers Docker while the daemon does not (control.md 4.9): removals
+//! succeed, creations are refused with a reason.
+
+use weave_endpoints::Error;
+use weave_linux::{Netlink, plugin_pair};
+use weave_types::address::{Address, Cidr};
+
+use super::Refusal;
+use super::backend::Backend;
+use super::backlog::{Backlog, Removal};
+
+/// Backend that records removals for the daemon, and refuses allocations.
+#[derive(Clone, Debug)]
+pub(crate) struct StandbyBackend(pub(crate) Backlog);
+
+impl Backend for StandbyBackend {
+    const STANDBY: bool = true;
+
+    /// Any subnet will do: existing networks name their own, and new ones are refused.
+    fn default_subnet(&self) -> Option<Cidr> {
+        "10.32.0.0/12".parse().ok()
+    }
+
+    async fn release(&self, addr: Address) -> Result<(), Refusal> {
+        self.0.add(Removal::Address(addr.into())).await;
+        Ok(())
+    }
+
+    async fn delete_endpoint(&self, id: &str) -> Result<(), Error> {
+        self.0.add(Removal::Endpoint(id.to_owned())).await;
+        let nl = Netlink::current().await?;
+        match nl.find_link(&plugin_pair::port(id)).await? {
+            Some(link) => Ok(nl.delete(&link).await?),
+            None => Ok(()),
+        }
+    }
+}

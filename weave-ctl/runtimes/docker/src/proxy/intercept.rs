@@ -1,0 +1,225 @@
+//! Interception of requests in the Docker API proxy: passes the bodies of create, start and exec requests through their
+//! rewriting modules, and adds the container's weave address to inspect responses (control.md 4.3).
+
+use http_body_util::BodyExt;
+use hyper::body::{Body as _, Incoming};
+use hyper::header::CONTENT_LENGTH;
+use hyper::{Request, Response, StatusCode};
+use weave_api_types::Notice;
+
+use super::body::{AnyBody, full_body, set_length};
+use super::create::{self, Image};
+use super::inspect::Inspected;
+use super::object::Object;
+use super::route::{Route, parameter};
+use super::upstream::has_content_type;
+use super::{Failure, Proxy, Settings, exec, start};
+use crate::client::MAX_RESPONSE;
+use crate::http::read_body;
+use crate::notices;
+use crate::tracker::PendingStart;
+
+/// Maximum size of a request body that the proxy changes, in bytes.
+const REQUEST_LIMIT: usize = 16 << 20;
+
+/// Action after Docker's response.
+pub(super) enum AfterResponse {
+    Nothing,
+    /// Wait until the container is attached.
+    WaitForAttachment(PendingStart),
+    /// Fill in the address on the weave network.
+    FillInAddress(Inspected),
+    /// Add this warning for the user.
+    Warn(String),
+}
+
+/// Request that is ready to be sent to Docker.
+type UpstreamRequest = Request<AnyBody>;
+
+impl Proxy {
+    /// Changes a request if it creates, starts or executes something in a container.
+    pub(super) async fn intercept(
+        &self,
+        request: Request<Incoming>,
+    ) -> Result<(UpstreamRequest, AfterResponse), Failure> {
+        let path = request.uri().path().to_owned();
+        match Route::from_path(&path) {
+            Route::Create => self.create(request).await,
+            Route::Start(id) => self.start(request, id).await,
+            Route::ExecCreate(id) => Ok((self.exec_create(request, id).await?, AfterResponse::Nothing)),
+            Route::Inspect(inspected) if self.settings.rewrite_inspect => {
+                Ok((unchanged(request), AfterResponse::FillInAddress(inspected)))
+            }
+            _ => Ok((unchanged(request), AfterResponse::Nothing)),
+        }
+    }
+
+    async fn settings(&self) -> Settings {
+        let mut settings = self.settings.clone();
+        if let Some(dns) = &mut settings.dns {
+            dns.address = (self.nameserver)().await;
+        }
+        settings
+    }
+
+    async fn create(&self, request: Request<Incoming>) -> Result<(UpstreamRequest, AfterResponse), Failure> {
+        let name = parameter(request.uri().query().unwrap_or_default(), "name").unwrap_or_default();
+        let mut passed_over = None;
+        let ready = rewrite_body(request, async |body| {
+            if create::skip_reason(&body, self.settings.default_ipalloc)?.is_some() {
+                passed_over = create::passed_over(&body, self.settings.default_ipalloc);
+                return Ok(None);
+            }
+            let image = self.image_of(&body).await?;
+            create::rewrite(body, &name, &image, &self.settings().await)
+        });
+        let ready = ready.await?;
+        let Some(network) = passed_over else {
+            return Ok((ready, AfterResponse::Nothing));
+        };
+        if !self.docker.is_foreign_network(&network).await {
+            // The user has followed the advice.
+            notices::set("proxy", None);
+            return Ok((ready, AfterResponse::Nothing));
+        }
+        let text = format!(
+            "weave's proxy does not attach containers on the Docker network {network}. Those that are not on the \
+             network weave as well reach no other host. To put all services of a Compose file there: run 'down', and add \
+             'networks: {{default: {{external: true, name: weave}}}}' (docs/compose.md)"
+        );
+        // Compose 1 does not print Docker's warnings.
+        tracing::warn!("{text}");
+        notices::set("proxy", Some(Notice::PassedOver(text.clone())));
+        Ok((ready, AfterResponse::Warn(text)))
+    }
+
+    /// Returns the image that a request names. If the image is missing and containers are attached on request only,
+    /// returns an empty image, which leaves it to Docker to report the error.
+    async fn image_of(&self, request: &Object) -> Result<Image, Failure> {
+        match self.docker.image(&request.text("Image")?).await {
+            Err(Failure::NoImage(_)) if !self.settings.default_ipalloc => Ok(Image::default()),
+            found => found,
+        }
+    }
+
+    async fn exec_create(&self, request: Request<Incoming>, id: &str) -> Result<UpstreamRequest, Failure> {
+        let container = self.docker.container(id).await?;
+        let requested = container.requested_addresses(self.settings.default_ipalloc);
+        if !container.has_wait_mount || requested.is_err() {
+            return Ok(unchanged(request));
+        }
+        rewrite_body(request, async |body| exec::rewrite(body)).await
+    }
+
+    async fn start(
+        &self,
+        request: Request<Incoming>,
+        id: &str,
+    ) -> Result<(UpstreamRequest, AfterResponse), Failure> {
+        let container = self.docker.container(id).await?;
+        if !container.uses_wait_program() {
+            return Ok((unchanged(request), AfterResponse::Nothing));
+        }
+        let has_json_body =
+            has_content_type(request.headers(), "application/json") && !request.body().is_end_stream();
+        let ready = match has_json_body {
+            true => {
+                let mut settings = self.settings().await;
+                settings.dns = settings.dns.filter(|_| container.wants_dns());
+                let hostname = container.hostname.as_deref().unwrap_or_default();
+                rewrite_body(request, async |body| start::rewrite(body, hostname, &settings)).await?
+            }
+            false => unchanged(request),
+        };
+        // Register before the start, so that its event is not missed.
+        let start = self.tracker.expect_start(&container.id);
+        Ok((ready, AfterResponse::WaitForAttachment(start)))
+    }
+
+    /// Fills the address on the weave network into a response. Without an address, the response stays as it is.
+    /// `disconnected` completes when the client disconnects, and ends the wait for a pending attachment.
+    pub(super) async fn with_address(
+        &self,
+        inspected: Inspected,
+        response: Response<Incoming>,
+        disconnected: impl Future<Output = ()>,
+    ) -> Result<Response<AnyBody>, Failure> {
+        let (mut head, body) = response.into_parts();
+        let body = read_body(body, MAX_RESPONSE).await?;
+        let filled = self.fill_in_address(inspected, &body, disconnected).await;
+        let changed = filled.unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot fill the weave address into a response from Docker");
+            None
+        });
+        let body = changed.map_or(body, Into::into);
+        set_length(&mut head.headers, body.len());
+        Ok(Response::from_parts(head, full_body(body)))
+    }
+
+    async fn fill_in_address(
+        &self,
+        inspected: Inspected,
+        body: &[u8],
+        disconnected: impl Future<Output = ()>,
+    ) -> Result<Option<Vec<u8>>, Failure> {
+        let Some(response) = Object::parse(body)? else {
+            return Ok(None);
+        };
+        let Some((id, pid @ 1..)) = inspected.process(&response)? else {
+            return Ok(None);
+        };
+        tokio::select! {
+            () = self.tracker.wait_until_idle(&id) => {}
+            () = disconnected => {}
+        }
+        let Some(address) = (self.find_address)(pid).await else {
+            return Ok(None);
+        };
+        let changed = inspected.rewrite(response, &address)?;
+        Ok(changed.as_ref().map(serde_json::to_vec).transpose()?)
+    }
+}
+
+/// Adds a warning to the response to `create`, whose warnings Docker's clients print.
+pub(super) async fn with_warning(
+    response: Response<Incoming>,
+    text: String,
+) -> Result<Response<AnyBody>, Failure> {
+    let (mut head, body) = response.into_parts();
+    let mut body = read_body(body, MAX_RESPONSE).await?;
+    if let Some(mut created) = Object::parse(&body)? {
+        created.set("Warnings", &[created.texts("Warnings")?, vec![text]].concat())?;
+        body = serde_json::to_vec(&created)?.into();
+    }
+    set_length(&mut head.headers, body.len());
+    Ok(Response::from_parts(head, full_body(body)))
+}
+
+/// True if the address may be filled into this response.
+pub(super) fn can_fill_in_address(response: &Response<Incoming>) -> bool {
+    let length = response.headers().get(CONTENT_LENGTH);
+    let length = length.and_then(|value| value.to_str().ok()?.parse().ok());
+    response.status() == StatusCode::OK && length.is_none_or(|length: usize| length <= MAX_RESPONSE)
+}
+
+/// Returns the request with its body unread.
+fn unchanged(request: Request<Incoming>) -> UpstreamRequest {
+    request.map(BodyExt::boxed_unsync)
+}
+
+/// Changes the JSON body of a request. A body that is not a JSON object is forwarded unchanged, so that Docker reports
+/// the error.
+async fn rewrite_body(
+    request: Request<Incoming>,
+    change: impl AsyncFnOnce(Object) -> Result<Option<Object>, Failure>,
+) -> Result<UpstreamRequest, Failure> {
+    let (mut head, body) = request.into_parts();
+    let mut body = read_body(body, REQUEST_LIMIT).await?;
+    if let Ok(Some(object)) = Object::parse(&body)
+        && let Some(changed) = change(object).await?
+    {
+        body = serde_json::to_vec(&changed)?.into();
+        set_length(&mut head.headers, body.len());
+    }
+    Ok(Request::from_parts(head, full_body(body)))
+}

@@ -1,0 +1,143 @@
+//! Proxy for Docker's API (control.md 4.2 to 4.8), which attaches the containers that are started through it.
+//!
+//! `serve` accepts connections, `forward` passes requests to Docker, and `intercept` selects those to be changed. The
+//! changes are pure functions in `create`, `start`, `exec`, `inspect`, `hostname` and `rules`.
+
+mod body;
+mod create;
+mod exec;
+mod forward;
+mod hijack;
+mod hostname;
+mod inspect;
+mod intercept;
+mod listen;
+mod listen_address;
+mod object;
+mod route;
+pub mod rules;
+mod serve;
+mod shared;
+mod start;
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests;
+mod upstream;
+
+use std::net::IpAddr;
+use std::path::Path;
+
+use futures_util::future::BoxFuture;
+pub use hostname::{DnsSettings, HostnameRules};
+use hyper::StatusCode;
+pub use inspect::ContainerAddress;
+pub use listen::{InheritedSocket, ListenError, ProxyListeners};
+pub use listen_address::{InvalidListenAddress, ListenAddress};
+
+use super::engine::Engine;
+use super::http::TransportError;
+use super::tracker::Tracker;
+use super::wait_directories::WaitDirectories;
+
+/// Settings for the changes to containers.
+#[derive(Debug, Clone)]
+pub struct Settings {
+    /// True if containers without `WEAVE_CIDR` are attached too.
+    pub default_ipalloc: bool,
+    /// True if containers get a multicast route.
+    pub multicast: bool,
+    /// DNS settings, or `None` to leave host names and nameservers unchanged.
+    pub dns: Option<DnsSettings>,
+    /// Rules for host names.
+    pub hostname: HostnameRules,
+    /// Host directories with the wait helper, the program that delays a container's command until the container is
+    /// attached.
+    pub directories: WaitDirectories,
+    /// True if inspections show the address on the weave network instead of Docker's.
+    pub rewrite_inspect: bool,
+}
+
+impl Settings {
+    /// Returns the host directory to be mounted into attached containers.
+    fn directory(&self) -> &Path {
+        match self.multicast {
+            true => &self.directories.wait,
+            false => &self.directories.wait_nomcast,
+        }
+    }
+}
+
+/// Finds the first address on the weave network of a container, given the process ID of its main process.
+pub(crate) type FindAddress = Box<dyn Fn(u32) -> BoxFuture<'static, Option<ContainerAddress>> + Send + Sync>;
+
+/// Returns the address at which containers reach WeaveDNS at present.
+pub(crate) type Nameserver = Box<dyn Fn() -> BoxFuture<'static, Option<IpAddr>> + Send + Sync>;
+
+/// Proxy for the Docker API.
+pub struct Proxy {
+    /// Address of the Docker engine.
+    pub docker: Engine,
+    /// Settings for the changes to containers, without the address of WeaveDNS.
+    pub settings: Settings,
+    /// Source of the address of WeaveDNS.
+    pub nameserver: Nameserver,
+    /// Attachments that clients wait for.
+    pub(crate) tracker: Tracker,
+    /// Source of addresses for `rewrite_inspect`.
+    pub find_address: FindAddress,
+}
+
+/// Reason why the proxy answers a request itself; the text is for the client.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Failure {
+    #[error("No such container: {0}")]
+    NoContainer(String),
+    #[error("No such image: {0}")]
+    NoImage(String),
+    /// Neither the request nor the image names a command.
+    #[error("No command specified")]
+    NoCommand,
+    /// Field of the body with an unexpected type.
+    #[error(transparent)]
+    WrongType(#[from] object::WrongType),
+    /// Invalid JSON in the body or in Docker's response.
+    #[error("cannot read JSON: {0}")]
+    Json(#[from] serde_json::Error),
+    /// Body longer than this limit, in bytes.
+    #[error("the body is longer than {0} bytes")]
+    TooLong(usize),
+    /// Incomplete body.
+    #[error("the body is not complete: {0}")]
+    Body(String),
+    /// Docker does not accept connections.
+    #[error("Could not connect to target")]
+    Connect(String),
+    /// Docker does not respond.
+    #[error("Could not make request to target: {0}")]
+    Request(String),
+    /// Error message of Docker, or the reason why a container could not be attached.
+    #[error("{0}")]
+    Other(String),
+}
+
+impl From<TransportError> for Failure {
+    fn from(error: TransportError) -> Self {
+        match error {
+            TransportError::Connect(why) => Self::Connect(why),
+            TransportError::Request(why) => Self::Request(why),
+            TransportError::TooLong(limit) => Self::TooLong(limit),
+            TransportError::Body(why) => Self::Body(why),
+            TransportError::Json(error) => Self::Json(error),
+            TransportError::Timeout(error) => Self::Request(error.to_string()),
+        }
+    }
+}
+
+impl Failure {
+    fn status(&self) -> StatusCode {
+        match self {
+            Self::NoContainer(_) | Self::NoImage(_) => StatusCode::NOT_FOUND,
+            _ => StatusCode::INTERNAL_SERVER_ERROR,
+        }
+    }
+}

@@ -1,0 +1,234 @@
+//! Start and stop of all that the daemon does for Docker: the watcher of its containers, the API proxy, and the network
+//! plugins.
+
+mod inherited;
+mod plugin;
+mod proxy;
+pub mod standby;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+pub use inherited::is_awaited;
+pub use plugin::{RESTART_SENTINEL, write_restart_sentinel};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use weave_api_types::Report;
+use weave_endpoints::Endpoints;
+use weave_types::paths::Paths;
+
+use crate::DockerError;
+use crate::options::{PluginOptions, ProxyOptions, driver_name};
+use crate::plugin::container_dns::ContainerDns;
+use crate::watcher::Watcher;
+
+/// Time limit for the first reply of Docker.
+const DOCKER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Launch options that concern Docker.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// Address of the Docker engine; empty if Docker is not used.
+    pub api: String,
+    /// Network plugins; `None` if they are disabled.
+    pub plugin: Option<PluginOptions>,
+    /// API proxy, and options for the containers that it attaches.
+    pub proxy: ProxyOptions,
+    /// Name of Docker's bridge.
+    pub bridge: String,
+    /// Whether a supervisor restarts the daemon.
+    pub managed: bool,
+    /// Whether a standby process keeps the containers' DNS sockets when the daemon ends.
+    pub standby: bool,
+    /// Directories for state and run-time files.
+    pub paths: Paths,
+}
+
+/// Services that have passed all checks, but do not run yet.
+pub struct Prepared {
+    settings: Settings,
+    proxy: Option<proxy::Prepared>,
+    sockets: Vec<plugin::Socket>,
+    status: Status,
+}
+
+/// State of the services, for the report. Clones share it.
+#[derive(Clone, Default)]
+pub struct Status {
+    /// Listen addresses of the proxy; `None` while it is not running.
+    proxy: watch::Sender<Option<Vec<String>>>,
+    plugin: watch::Sender<Option<weave_api_types::Plugin>>,
+    /// Why the plugins could not start.
+    failure: Option<String>,
+}
+
+/// Running services.
+pub struct Running {
+    stop: watch::Sender<bool>,
+    container_dns: ContainerDns,
+    has_standby: bool,
+    watcher: Option<JoinHandle<()>>,
+    proxy: Option<JoinHandle<()>>,
+    plugin: Option<plugin::Running>,
+}
+
+/// Checks that Docker answers within a time limit. A slow start of Docker is no trouble that `weave status` should show.
+async fn check_docker(api: &str, limit: Duration) -> Result<(), DockerError> {
+    let answer = tokio::time::timeout(limit, crate::plugin::network::check(api)).await;
+    answer.unwrap_or_else(|_| Err(DockerError::Refused("no answer".to_owned())))
+}
+
+/// Completes when the services have to stop.
+fn stopped(stop: &watch::Sender<bool>) -> impl Future<Output = ()> + Send + use<> {
+    let mut stop = stop.subscribe();
+    async move { drop(stop.wait_for(|stop| *stop).await) }
+}
+
+/// Runs `work` until it ends or `stop` completes.
+async fn until(stop: impl Future<Output = ()>, work: impl Future<Output = ()>) {
+    tokio::select! {
+        biased;
+        () = stop => {}
+        () = work => {}
+    }
+}
+
+impl Prepared {
+    /// Checks the options, and opens the proxy's listeners. Leaves nothing on the host to undo.
+    ///
+    /// # Errors
+    /// If a service that the user has asked for cannot run.
+    pub async fn new(settings: Settings) -> anyhow::Result<Self> {
+        let passed = inherited::passed().context("cannot read the sockets passed by the service manager")?;
+        plugin::check(&settings).await?;
+        Ok(Self {
+            proxy: proxy::prepare(&settings, passed).await?,
+            sockets: Vec::new(),
+            status: Status::default(),
+            settings,
+        })
+    }
+
+    /// Opens the plugins' sockets. If that fails, plugins that the
+    /// user has not asked for are disabled.
+    ///
+    /// # Errors
+    /// If a socket that the user has asked for cannot be opened.
+    pub fn listen(&mut self) -> anyhow::Result<()> {
+        let Some(options) = &self.settings.plugin else {
+            return Ok(());
+        };
+        match plugin::bind(options) {
+            Err(error) if !options.asked => {
+                let text =
+                    format!("the Docker plugin is disabled: {error:#}. Fix that, and run 'weave restart'");
+                tracing::warn!("{text}");
+                self.status.failure = Some(text);
+                self.settings.plugin = None;
+            }
+            bound => self.sockets = bound?,
+        }
+        Ok(())
+    }
+
+    /// Returns the state for the report.
+    #[must_use]
+    pub fn status(&self) -> Status {
+        self.status.clone()
+    }
+
+    /// Starts the services, and waits for a limited time until Docker has the network `weave`.
+    ///
+    /// # Errors
+    /// If a socket cannot be used.
+    pub async fn start(
+        self,
+        endpoints: Endpoints,
+        dns: Option<weave_names::server::Handle>,
+    ) -> anyhow::Result<Running> {
+        let (settings, stop) = (&self.settings, watch::Sender::default());
+        // As a managed plugin, the daemon leaves the network `weave` and DNS to Docker.
+        let plugin = settings.plugin.as_ref();
+        let legacy = plugin.filter(|plugin| plugin.v2_multicast.is_none());
+        let container_dns = ContainerDns::new(dns.filter(|_| legacy.is_some()), !settings.api.is_empty());
+        let watcher = (!settings.api.is_empty()).then(|| {
+            let driver = driver_name(legacy.and_then(|plugin| plugin.mesh_socket.as_deref()));
+            let (endpoints, dns) = (endpoints.clone(), container_dns.clone());
+            Arc::new(Watcher::new(endpoints, settings, dns, driver))
+        });
+        let proxy = self.proxy.zip(watcher.as_ref()).map(|(proxy, watcher)| {
+            let (tracker, addresses) = (watcher.tracker.clone(), self.status.proxy.clone());
+            proxy.start(settings, endpoints.clone(), tracker, addresses, stopped(&stop))
+        });
+        let proxy = proxy.transpose()?;
+        let cleanup = container_dns.clone().release_abandoned(endpoints.clone());
+        tokio::spawn(until(stopped(&stop), cleanup));
+        let mut running = Running {
+            container_dns: container_dns.clone(),
+            has_standby: settings.standby,
+            watcher: watcher.clone().map(|watcher| tokio::spawn(watcher.run())),
+            proxy,
+            plugin: None,
+            stop,
+        };
+        if let Some(options) = plugin {
+            let report = plugin::report(options, endpoints.settings());
+            self.status.plugin.send_replace(Some(report));
+            let stop = &running.stop;
+            let started = plugin::start(settings, options, self.sockets, endpoints, container_dns, stop);
+            running.plugin = Some(started.await?);
+        }
+        if let Some(watcher) = watcher.filter(|_| legacy.is_some()) {
+            plugin::wait_for_network(watcher).await;
+        }
+        Ok(running)
+    }
+}
+
+impl Status {
+    /// Returns the listen addresses of the proxy; `None` while it is not running.
+    #[must_use]
+    pub fn proxy_addresses(&self) -> Option<Vec<String>> {
+        self.proxy.borrow().clone()
+    }
+
+    /// Fills in the sections of the proxy and of the plugins.
+    pub fn fill(&self, report: &mut Report) {
+        let addresses = self.proxy_addresses();
+        report.proxy = addresses.map(|addresses| weave_api_types::Proxy { addresses });
+        report.plugin.clone_from(&self.plugin.borrow());
+        report
+            .process
+            .get_or_insert_default()
+            .trouble
+            .extend(self.failure.clone());
+        report.notices.extend(crate::notices::all());
+    }
+}
+
+impl Running {
+    /// Stops accepting requests, so that new ones wait for the next daemon.
+    pub fn begin_stop(&self) {
+        if !self.stop.send_replace(true) {
+            self.container_dns.leave_guards();
+        }
+        self.watcher.iter().for_each(JoinHandle::abort);
+    }
+
+    /// Waits until all services have stopped.
+    pub async fn stop(self) {
+        self.begin_stop();
+        if let Some(proxy) = self.proxy {
+            let _ = proxy.await;
+        }
+        if let Some(plugin) = self.plugin {
+            plugin.stop().await;
+        }
+        if self.has_standby {
+            self.container_dns.hand_over();
+        } else {
+            self.container_dns.return_to_docker().await;
+        }
+    }
+}

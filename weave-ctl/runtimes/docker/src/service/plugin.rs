@@ -1,0 +1,233 @@
+//! Docker network plugins: sockets and service (control.md 4.9, 4.10).
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use weave_api::http::{Listener, serve};
+use weave_endpoints::Endpoints;
+use weave_sockets::{Claim, Key};
+use weave_types::unix_socket::{self, Access};
+
+use super::{DOCKER_TIMEOUT, Settings, check_docker, inherited, stopped, until};
+use crate::options::{PluginOptions, driver_name};
+use crate::plugin::backlog::{Backlog, Restarter};
+use crate::plugin::container_dns::ContainerDns;
+use crate::plugin::driver::{Driver, Plugin, Scope};
+use crate::plugin::options::{FILE_NAME, Networks};
+use crate::plugin::record::PluginRecord;
+use crate::plugin::{network, server};
+use crate::watcher::Watcher;
+
+/// Time limit for Docker to create the network `weave` before the daemon reports readiness.
+const NETWORK_TIMEOUT: Duration = Duration::from_secs(20);
+/// The same limit if a service manager waits for the daemon, as Docker may be waiting too.
+const SHORT_NETWORK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval at which the daemon looks for work that the standby process has left.
+const BACKLOG_INTERVAL: Duration = Duration::from_secs(2);
+/// Permissions of the sockets: root and the group chosen by an administrator.
+const MODE: u32 = 0o660;
+
+/// Environment variable with the path of a file that the daemon creates once it has started. A managed plugin (v2)
+/// recognises a restart by this file.
+pub const RESTART_SENTINEL: &str = "WEAVE_RESTART_SENTINEL";
+
+/// Creates the file named by [`RESTART_SENTINEL`].
+pub fn write_restart_sentinel() {
+    let Some(sentinel) = std::env::var_os(RESTART_SENTINEL) else {
+        return;
+    };
+    if let Err(error) = fs::write(&sentinel, "") {
+        tracing::warn!(%error, "cannot write {}", Path::new(&sentinel).display());
+    }
+}
+
+/// Listening socket of a driver.
+pub(super) struct Socket {
+    listener: UnixListener,
+    driver: Driver,
+    path: PathBuf,
+    claim: Claim,
+}
+
+/// Running plugins.
+pub(super) struct Running(JoinSet<()>);
+
+/// Checks that Docker answers, if the user has requested the plugin.
+pub(super) async fn check(settings: &Settings) -> anyhow::Result<()> {
+    let needs_docker = |plugin: &PluginOptions| plugin.asked && plugin.v2_multicast.is_none();
+    if !settings.plugin.as_ref().is_some_and(needs_docker) || settings.api.is_empty() {
+        return Ok(());
+    }
+    match check_docker(&settings.api, DOCKER_TIMEOUT).await {
+        Err(why) if settings.managed => {
+            tracing::warn!("Docker does not answer yet ({why}); its networks become available when it starts")
+        }
+        Err(why) => bail!("Unable to start docker client: {why}"),
+        Ok(()) => {}
+    }
+    Ok(())
+}
+
+/// Opens the sockets of the drivers.
+pub(super) fn bind(options: &PluginOptions) -> anyhow::Result<Vec<Socket>> {
+    let mut sockets = Vec::new();
+    for (path, has_ipam) in [(&options.socket, false), (&options.mesh_socket, true)] {
+        let Some(path) = path.clone() else { continue };
+        let mut driver = Driver::at(&path, has_ipam);
+        if options.v2_multicast.is_some() {
+            driver.scope = Scope::Global;
+        }
+        let key = Key::Plugin {
+            path: path.clone(),
+            has_ipam,
+        };
+        let opened = weave_sockets::open(key, || create_socket(&path));
+        let (listener, claim) = opened.with_context(|| format!("cannot listen on {}", path.display()))?;
+        sockets.push(Socket {
+            listener,
+            driver,
+            path,
+            claim,
+        });
+    }
+    Ok(sockets)
+}
+
+/// Creates a Unix socket and replaces a stale one.
+pub(super) fn create_socket(path: &Path) -> io::Result<UnixListener> {
+    if UnixStream::connect(path).is_ok() {
+        return Err(io::Error::new(
+            ErrorKind::AddrInUse,
+            "another plugin listens there",
+        ));
+    }
+    fs::create_dir_all(path.parent().unwrap_or(Path::new("/")))?;
+    let access = Access {
+        user: None,
+        group: None,
+        mode: MODE,
+    };
+    unix_socket::listen(path, access)
+}
+
+/// Serves the plugins until `stop` is set.
+pub(super) async fn start(
+    settings: &Settings,
+    options: &PluginOptions,
+    sockets: Vec<Socket>,
+    endpoints: Endpoints,
+    container_dns: ContainerDns,
+    stop: &watch::Sender<bool>,
+) -> anyhow::Result<Running> {
+    let paths = settings.paths.clone();
+    let mesh = driver_name(options.mesh_socket.as_deref());
+    let plugin = Arc::new(Plugin {
+        backend: endpoints,
+        backlog: Backlog::new(&paths.data_dir),
+        docker: settings.api.clone(),
+        drivers: vec![driver_name(options.socket.as_deref()), mesh.clone()],
+        networks: Networks::load(paths.data_dir.join(FILE_NAME)),
+        v2_multicast: options.v2_multicast,
+        container_dns,
+    });
+    plugin.catch_up().await;
+    let mut tasks = JoinSet::new();
+    let mut files = Vec::new();
+    for Socket {
+        listener,
+        driver,
+        path,
+        claim,
+    } in sockets
+    {
+        tracing::info!("Docker plugin \"{}\" is listening", driver.name);
+        files.push(path);
+        let plugin = plugin.clone();
+        let router = server::router(move || plugin.clone(), driver);
+        let server = serve(Listener::inherited(listener)?, router, stopped(stop));
+        tasks.spawn(async move {
+            server.await;
+            drop(claim);
+        });
+    }
+    let record = PluginRecord {
+        docker: settings.api.clone(),
+        driver: mesh,
+        sockets: files,
+    };
+    if let Err(error) = record.write(&paths.run_dir) {
+        tracing::warn!(%error, "cannot write the record of plugin sockets, which 'weave reset' needs");
+    }
+    // A full or broken disk may have kept the standby process from recording a refusal.
+    let may_have_refused = super::standby::has_networks(&paths.data_dir);
+    tasks.spawn(until(stopped(stop), follow_backlog(plugin, may_have_refused)));
+    Ok(Running(tasks))
+}
+
+/// Does the work that was left while the daemon was unavailable, which also happens when it is only slow.
+async fn follow_backlog(plugin: Arc<Plugin<Endpoints>>, mut has_refused: bool) {
+    let mut restarter = Restarter::default();
+    loop {
+        tokio::time::sleep(BACKLOG_INTERVAL).await;
+        plugin.catch_up().await;
+        if has_refused && !plugin.docker.is_empty() {
+            has_refused = !restarter.run(&plugin.docker).await.unwrap_or(false);
+        }
+        // This comes last, so that Docker has time to record the container's failure.
+        has_refused |= plugin.backlog.take_refusal().await;
+    }
+}
+
+/// Has Docker create the network `weave`, and waits for that for a limited time.
+pub(super) async fn wait_for_network(watcher: Arc<Watcher>) {
+    // The task outlives the wait: Docker would finish a cancelled request, and the next one would collide with it.
+    let creating = tokio::spawn(async move { watcher.ensure_network().await });
+    let name = network::NAME;
+    let message = format!("Docker is slow to create the network \"{name}\"; continuing without waiting");
+    if inherited::is_awaited() {
+        if timeout(SHORT_NETWORK_TIMEOUT, creating).await.is_err() {
+            // Docker often needs longer while the host boots.
+            tracing::info!("{message}");
+        }
+    } else if timeout(NETWORK_TIMEOUT, creating).await.is_err() {
+        tracing::warn!("{message}");
+    }
+}
+
+impl Running {
+    /// Waits until the pending calls are answered.
+    pub(super) async fn stop(self) {
+        self.0.join_all().await;
+    }
+}
+
+/// Returns the plugin section of the report.
+pub(super) fn report(
+    options: &PluginOptions,
+    settings: &weave_endpoints::Settings,
+) -> weave_api_types::Plugin {
+    let text = |path: &Option<PathBuf>| path.iter().map(|path| path.display().to_string()).collect();
+    let is_v2 = options.v2_multicast.is_some();
+    weave_api_types::Plugin {
+        config: weave_api_types::PluginConfig {
+            socket: text(&options.socket),
+            mesh_socket: text(&options.mesh_socket),
+            enable: !is_v2,
+            enable_v2: is_v2,
+            enable_v2_multicast: options.v2_multicast.unwrap_or(false),
+            dns: !is_v2 && settings.domain.is_some(),
+            default_subnet: settings.default_subnet.iter().map(ToString::to_string).collect(),
+            proc_path: "/proc".to_owned(),
+        },
+        driver_name: driver_name(options.socket.as_deref()),
+        mesh_driver_name: driver_name(options.mesh_socket.as_deref()),
+    }
+}

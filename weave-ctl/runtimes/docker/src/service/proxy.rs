@@ -1,0 +1,219 @@
+//! Starts the Docker API proxy, and gives it access to DNS settings and container addresses (control.md 4.2).
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow, bail};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio_rustls::TlsAcceptor;
+use weave_endpoints::Endpoints;
+use weave_linux::{Netns, bridge, mac_text, ps};
+
+use super::{DOCKER_TIMEOUT, Settings, check_docker, is_awaited};
+use crate::engine::Engine;
+use crate::options::Run;
+use crate::proxy::{self, ContainerAddress, DnsSettings, InheritedSocket, Proxy, ProxyListeners};
+use crate::tls::acceptor;
+use crate::tracker::Tracker;
+use crate::wait_directories::WaitDirectories;
+
+/// Time limit for Docker's reply at start if a service manager waits for the daemon, as Docker may be waiting too.
+const SHORT_DOCKER_TIMEOUT: Duration = Duration::from_millis(500);
+/// First delay between attempts to reach Docker. It doubles with each attempt, up to [`MAX_DELAY`].
+const FIRST_DELAY: Duration = Duration::from_secs(1);
+const MAX_DELAY: Duration = Duration::from_secs(30);
+
+/// Proxy that has passed all checks but is not running yet.
+pub(super) struct Prepared {
+    engine: Engine,
+    directories: WaitDirectories,
+    tls: Option<TlsAcceptor>,
+    inherited: Vec<InheritedSocket>,
+    /// Open listeners; `None` if Docker is not available yet.
+    listening: Option<ProxyListeners>,
+}
+
+/// Checks the options and opens the listeners. Returns `None` if there is no proxy. `inherited` are sockets of the
+/// service manager.
+pub(super) async fn prepare(
+    settings: &Settings,
+    inherited: Vec<InheritedSocket>,
+) -> anyhow::Result<Option<Prepared>> {
+    let (api, is_requested) = (&settings.api, settings.proxy.run == Run::Asked);
+    if api.is_empty() {
+        return Ok(None);
+    }
+    // Prepared even without a proxy, for containers of an earlier run.
+    let directories = WaitDirectories::prepare(&settings.paths.data_dir, settings.proxy.multicast_route);
+    if settings.proxy.run == Run::Off {
+        if let Err(error) = directories {
+            tracing::warn!(%error, "cannot prepare the wait program for containers");
+        }
+        return Ok(None);
+    }
+    // At a restart or a boot, the network must come back even if the proxy cannot.
+    let is_required = is_requested && !settings.managed;
+    let tls = settings.proxy.tls.as_ref().map(acceptor).transpose();
+    let engine = Engine::parse(api).with_context(|| format!("{api} is not a unix:// or tcp:// address"));
+    let directories = directories.map_err(|error| anyhow!("Could not find the weavewait volume: {error}"));
+    let (engine, directories, tls) = match engine.and_then(|engine| Ok((engine, directories?, tls?))) {
+        Ok(all) => all,
+        Err(why) if is_required => bail!("Could not start proxy: {why}"),
+        Err(why) => {
+            tracing::warn!("the Docker API proxy is disabled: {why}");
+            return Ok(None);
+        }
+    };
+    let limit = match is_awaited() && !is_requested {
+        true => SHORT_DOCKER_TIMEOUT,
+        false => DOCKER_TIMEOUT,
+    };
+    let listening = match check_docker(api, limit).await {
+        Ok(()) if is_requested => match listen(settings, &engine, &inherited).await {
+            Err(error)
+                if error
+                    .downcast_ref()
+                    .is_some_and(proxy::ListenError::is_caused_by_user) =>
+            {
+                tracing::warn!(%error, "the Docker API proxy starts as soon as its port is free");
+                None
+            }
+            listening => Some(listening?),
+        },
+        Ok(()) => listen(settings, &engine, &inherited).await.ok(),
+        // A service manager may start the daemon before Docker; the proxy then starts later.
+        Err(why) if is_required => {
+            bail!("Could not start proxy: no Docker at {api}: {why}")
+        }
+        Err(why) => {
+            if is_awaited() {
+                tracing::info!("the Docker API proxy starts as soon as Docker answers: {why}");
+            }
+            None
+        }
+    };
+    Ok(Some(Prepared {
+        engine,
+        directories,
+        tls,
+        inherited,
+        listening,
+    }))
+}
+
+async fn listen(
+    settings: &Settings,
+    engine: &Engine,
+    inherited: &[InheritedSocket],
+) -> anyhow::Result<ProxyListeners> {
+    let inherited = inherited.iter().map(InheritedSocket::try_clone);
+    let inherited = inherited.collect::<io::Result<_>>()?;
+    let listening =
+        ProxyListeners::bind(&settings.proxy.places, inherited, &settings.paths.run_dir, engine).await?;
+    for address in &listening.addresses {
+        tracing::info!("proxy listening on {address}");
+    }
+    Ok(listening)
+}
+
+impl Prepared {
+    /// Serves until `stop` completes, starting as soon as Docker is available. Publishes its `addresses` meanwhile.
+    pub(super) fn start(
+        self,
+        settings: &Settings,
+        endpoints: Endpoints,
+        tracker: Tracker,
+        addresses: watch::Sender<Option<Vec<String>>>,
+        stop: impl Future<Output = ()> + Send + 'static,
+    ) -> anyhow::Result<JoinHandle<()>> {
+        let (settings, options) = (settings.clone(), &settings.proxy);
+        let domain = endpoints.settings().domain.clone().filter(|_| options.dns);
+        let (for_names, docker_bridge) = (endpoints.clone(), settings.bridge.clone());
+        let proxy = Arc::new(Proxy {
+            docker: self.engine,
+            settings: proxy::Settings {
+                default_ipalloc: options.default_ipalloc,
+                multicast: options.multicast_route,
+                dns: domain.map(|domain| DnsSettings {
+                    address: None,
+                    domain,
+                }),
+                hostname: options.hostname_rules()?,
+                directories: self.directories,
+                rewrite_inspect: options.rewrite_inspect,
+            },
+            tracker,
+            nameserver: Box::new(move || Box::pin(nameserver(for_names.clone(), docker_bridge.clone()))),
+            find_address: Box::new(move |pid| Box::pin(find_address(endpoints.clone(), pid))),
+        });
+        addresses.send_replace(self.listening.as_ref().map(|all| all.addresses.clone()));
+        Ok(tokio::spawn(async move {
+            let mut stop = std::pin::pin!(stop);
+            let listening = match self.listening {
+                Some(listening) => listening,
+                None => tokio::select! {
+                    () = &mut stop => return,
+                    listening = wait_for_docker(&settings, &proxy.docker, &self.inherited) => listening,
+                },
+            };
+            addresses.send_replace(Some(listening.addresses.clone()));
+            proxy.serve(listening, self.tls, stop).await;
+            addresses.send_replace(None);
+        }))
+    }
+}
+
+/// Waits until Docker is available and the listeners are open.
+async fn wait_for_docker(
+    settings: &Settings,
+    engine: &Engine,
+    inherited: &[InheritedSocket],
+) -> ProxyListeners {
+    let (mut delay, mut logged) = (FIRST_DELAY, None);
+    loop {
+        let why = match check_docker(&settings.api, DOCKER_TIMEOUT).await {
+            Ok(()) => match listen(settings, engine, inherited).await {
+                Ok(listening) => return listening,
+                Err(error) => format!("{error:#}"),
+            },
+            Err(why) => format!("no Docker at {}: {why}", settings.api),
+        };
+        if logged.as_ref() != Some(&why) {
+            tracing::info!("the Docker API proxy is not running yet, trying again: {why}");
+            logged = Some(why);
+        }
+        tokio::time::sleep(delay).await;
+        delay = (delay * 2).min(MAX_DELAY);
+    }
+}
+
+/// Returns the address at which containers can reach WeaveDNS. If the user has made it listen on all addresses, that is
+/// the one of Docker's bridge.
+async fn nameserver(endpoints: Endpoints, docker_bridge: String) -> Option<IpAddr> {
+    let (settings, server) = (endpoints.settings(), *endpoints.control().dns_address()?.ip());
+    if !server.is_unspecified() {
+        return Some(server.into()).filter(|_| !server.is_loopback());
+    }
+    let name = match settings.is_dns_address_chosen {
+        true => &docker_bridge,
+        false => &settings.bridge,
+    };
+    let (_, addresses) = bridge::exposed(endpoints.netlink(), name).await.ok()?;
+    Some(addresses.first()?.ip())
+}
+
+async fn find_address(endpoints: Endpoints, pid: u32) -> Option<ContainerAddress> {
+    let ns = Netns::of_pid(pid).ok()?;
+    let attached = ps::attached(endpoints.netlink(), &endpoints.settings().bridge, &ns).await;
+    let interface = attached.ok()?.into_iter().next()?;
+    let cidr = interface.cidrs.first()?;
+    Some(ContainerAddress {
+        mac: mac_text(interface.mac),
+        address: cidr.ip().to_string(),
+        prefix_len: cidr.prefix_len,
+        ipv6: interface.ipv6.first().copied(),
+    })
+}

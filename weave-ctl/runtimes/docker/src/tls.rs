@@ -1,0 +1,226 @@
+//! TLS 1.2 and 1.3 for the Docker API proxy's TCP listeners (control.md 4.8) and for connections to the Docker engine.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use tokio::net::TcpStream;
+use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use tokio_rustls::rustls::server::WebPkiClientVerifier;
+use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion, version};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+use weave_types::stream::Stream;
+
+#[expect(
+    deprecated,
+    reason = "rustls advises against ring only because it has no post-quantum key exchange"
+)]
+fn provider() -> CryptoProvider {
+    ring::default_provider()
+}
+
+/// Supported TLS versions.
+const VERSIONS: [&SupportedProtocolVersion; 2] = [&version::TLS13, &version::TLS12];
+const PROTOCOL: &[u8] = b"http/1.1";
+/// Name of the file with the certificates of the authority, as Docker's programs name it.
+pub const CA: &str = "ca.pem";
+/// Name of the file with this side's certificate.
+pub const CERT: &str = "cert.pem";
+/// Name of the file with this side's private key.
+pub const KEY: &str = "key.pem";
+
+/// Certificate files of the proxy's listeners.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TlsOptions {
+    /// True if clients must present a certificate of the authority.
+    pub verify: bool,
+    /// File with the certificates of the authority.
+    pub ca: PathBuf,
+    /// File with the proxy's certificate chain.
+    pub cert: PathBuf,
+    /// File with the proxy's private key.
+    pub key: PathBuf,
+}
+
+/// Invalid TLS configuration.
+#[derive(Debug, thiserror::Error)]
+#[error("Could not configure tls for proxy: {0}")]
+pub struct TlsError(String);
+
+/// Creates the TLS acceptor of the proxy's listeners.
+///
+/// # Errors
+/// Fails if a file is missing or damaged, or the key does not belong to the certificate.
+pub fn acceptor(options: &TlsOptions) -> Result<TlsAcceptor, TlsError> {
+    let provider = Arc::new(provider());
+    let failed = |error: &dyn std::fmt::Display| TlsError(error.to_string());
+    let builder = ServerConfig::builder_with_provider(provider.clone())
+        .with_protocol_versions(&VERSIONS)
+        .map_err(|e| failed(&e))?;
+    let builder = if options.verify {
+        let roots = Arc::new(load_ca(&options.ca)?);
+        let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone()).build();
+        builder.with_client_cert_verifier(verifier.map_err(|e| failed(&e))?)
+    } else {
+        builder.with_no_client_auth()
+    };
+    let (chain, key) = load_key_pair(&options.cert, &options.key)?;
+    let certified =
+        CertifiedKey::from_der(chain, key, &provider).map_err(|e| key_mismatch(&options.key, &e))?;
+    let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(certified)));
+    config.alpn_protocols = vec![PROTOCOL.to_vec()];
+    Ok(TlsAcceptor::from(Arc::new(config)))
+}
+
+fn load_ca(path: &Path) -> Result<RootCertStore, TlsError> {
+    let unreadable = |error: &dyn std::fmt::Display| {
+        let path = path.display();
+        TlsError(format!("Couldn't read CA certificate: open {path}: {error}"))
+    };
+    let pem = fs::read(path).map_err(|e| unreadable(&e))?;
+    let mut roots = RootCertStore::empty();
+    for certificate in CertificateDer::pem_slice_iter(&pem) {
+        let certificate = certificate.map_err(|e| unreadable(&e))?;
+        roots.add(certificate).map_err(|e| unreadable(&e))?;
+    }
+    if roots.is_empty() {
+        return Err(unreadable(&"no certificate in it"));
+    }
+    Ok(roots)
+}
+
+type KeyPair = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
+
+/// Reads a certificate chain and its private key.
+fn load_key_pair(cert: &Path, key: &Path) -> Result<KeyPair, TlsError> {
+    let read = |path: &Path| fs::read(path).map_err(|e| file_error(path, &e));
+    let (chain, secret) = (read(cert)?, read(key)?);
+    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&chain).collect();
+    let chain = chain.map_err(|e| file_error(cert, &e))?;
+    if chain.is_empty() {
+        return Err(file_error(cert, &"no certificate in it"));
+    }
+    let secret = PrivateKeyDer::from_pem_slice(&secret).map_err(|e| file_error(key, &e))?;
+    Ok((chain, secret))
+}
+
+/// Error for a private key of an unknown kind or of another certificate.
+fn key_mismatch(key: &Path, error: &dyn std::fmt::Display) -> TlsError {
+    let why = format!("this key does not fit the certificate: {error}");
+    file_error(key, &why)
+}
+
+fn file_error(path: &Path, error: &dyn std::fmt::Display) -> TlsError {
+    TlsError(format!("{}: {error}", path.display()))
+}
+
+/// Environment variable with the directory of the client certificates.
+pub const CERT_PATH_VARIABLE: &str = "DOCKER_CERT_PATH";
+
+/// Returns the directory of the client certificates: `DOCKER_CERT_PATH`, or `~/.docker`.
+pub fn client_directory(lookup: impl Fn(&str) -> Option<String>) -> PathBuf {
+    let set = |name| lookup(name).filter(|value| !value.is_empty());
+    let home = || PathBuf::from(set("HOME").unwrap_or_else(|| "/".to_owned())).join(".docker");
+    set(CERT_PATH_VARIABLE).map_or_else(home, PathBuf::from)
+}
+
+/// Returns the directory of the client certificates if `DOCKER_TLS_VERIFY` asks for TLS, else `None`.
+pub(super) fn client_directory_if_enabled() -> Option<PathBuf> {
+    let lookup = |name: &str| std::env::var(name).ok();
+    lookup("DOCKER_TLS_VERIFY").filter(|value| !value.is_empty())?;
+    Some(client_directory(lookup))
+}
+
+/// Checks the TLS configuration for the engine at `address`, if `DOCKER_TLS_VERIFY` asks for TLS.
+///
+/// # Errors
+/// Fails if the certificates in `DOCKER_CERT_PATH` are missing or damaged.
+pub fn check_client(address: &str) -> Result<(), String> {
+    let created = client_directory_if_enabled().map(|directory| connector(&directory, address));
+    created.transpose().map(drop).map_err(|error| error.0)
+}
+
+/// Starts TLS with the engine at `address`, whose certificate must be issued by the authority in the directory.
+pub(super) async fn connect(
+    directory: &Path,
+    address: &str,
+    stream: TcpStream,
+) -> io::Result<Box<dyn Stream>> {
+    let (connector, name) = connector(directory, address).map_err(|e| io::Error::other(e.0))?;
+    Ok(Box::new(connector.connect(name, stream).await?))
+}
+
+fn connector(directory: &Path, address: &str) -> Result<(TlsConnector, ServerName<'static>), TlsError> {
+    let failed = |error: &dyn std::fmt::Display| TlsError(format!("TLS, for DOCKER_TLS_VERIFY: {error}"));
+    let roots = load_ca(&directory.join(CA)).map_err(|e| failed(&e.0))?;
+    let builder = ClientConfig::builder_with_provider(Arc::new(provider()))
+        .with_protocol_versions(&VERSIONS)
+        .map_err(|e| failed(&e))?
+        .with_root_certificates(roots);
+    let (cert, key) = (directory.join(CERT), directory.join(KEY));
+    // Without a client certificate the engine may still accept the connection, as with Docker's own client.
+    let mut config = if cert.exists() || key.exists() {
+        let (chain, secret) = load_key_pair(&cert, &key).map_err(|e| failed(&e.0))?;
+        let config = builder.with_client_auth_cert(chain, secret);
+        config.map_err(|e| failed(&key_mismatch(&key, &e).0))?
+    } else {
+        builder.with_no_client_auth()
+    };
+    config.alpn_protocols = vec![PROTOCOL.to_vec()];
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(|e| failed(&e))?;
+    Ok((TlsConnector::from(Arc::new(config)), name))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_and_damaged_files_are_named() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = |verify| TlsOptions {
+            verify,
+            ca: dir.path().join(CA),
+            cert: dir.path().join(CERT),
+            key: dir.path().join(KEY),
+        };
+        let error = |verify| {
+            acceptor(&options(verify))
+                .err()
+                .map(|e| e.to_string())
+                .unwrap_or_default()
+        };
+        assert!(
+            error(false).contains("cert.pem: No such file"),
+            "{}",
+            error(false)
+        );
+        let text = error(true);
+        assert!(
+            text.starts_with("Could not configure tls for proxy: Couldn't read CA certificate: open "),
+            "{text}"
+        );
+        fs::write(dir.path().join(CA), "nothing").unwrap();
+        assert!(error(true).ends_with("no certificate in it"));
+        fs::write(dir.path().join(CERT), "nothing").unwrap();
+        assert!(error(false).contains("key.pem: No such file"), "{}", error(false));
+        fs::write(dir.path().join(KEY), "nothing").unwrap();
+        assert!(error(false).contains("cert.pem"));
+    }
+
+    #[test]
+    fn client_needs_the_authority_but_no_certificate() {
+        let dir = tempfile::tempdir().unwrap();
+        let error = || {
+            let created = connector(dir.path(), "127.0.0.1:2376").map(drop);
+            created.map_err(|e| e.0).err().unwrap_or_default()
+        };
+        assert!(error().contains("Couldn't read CA certificate"), "{}", error());
+    }
+}

@@ -1,0 +1,456 @@
+//! Follows Docker's events, and keeps the interfaces of its containers up to date (control.md 4.3, 4.7, 4.9): those of
+//! the network plugin, those for which a container waits in `/w/w`, and those that `weave attach` has asked for.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Mutex, Notify, Semaphore, watch};
+use weave_endpoints::{Endpoints, Error, Record, Request, Runtime, Slot, Wanted, qualify};
+use weave_linux::container::Container;
+use weave_linux::{NetError, plugin_pair};
+use weave_names::containers::{self, Asker};
+use weave_node::{ContainerLife, RequestError};
+
+use crate::events::{self, ContainerEvent};
+use crate::inspect::{DockerContainer, NetworkEndpoint};
+use crate::lookup::{self, ContainerState};
+use crate::options::ProxyOptions;
+use crate::plugin::container_dns::ContainerDns;
+use crate::plugin::network::{self, Keeper, Problem};
+use crate::proxy::rules::{WeaveCidr, WeaveCidrError};
+use crate::service::Settings;
+use crate::tracker::{Tracker, Turn};
+use crate::{DockerError, process};
+
+/// Maximum number of containers that are inspected at the same time.
+const MAX_CONCURRENT: usize = 16;
+/// Time for which `docker run` waits for an address to become free.
+pub(crate) const PATIENCE: Option<Duration> = Some(Duration::from_secs(60));
+/// Time that a turn may go on after a further event: it may wait for an address for a container that has ended.
+const OVERTIME: Duration = Duration::from_secs(1);
+/// First and longest delay before containers are tried again.
+const FIRST_DELAY: Duration = Duration::from_secs(2);
+const MAX_DELAY: Duration = Duration::from_secs(60);
+/// Pause between checks whether the engine answers, and has the network `weave`.
+const PING_INTERVAL: Duration = Duration::from_secs(20);
+/// Time for which DNS queries wait after a start until Docker has described its containers.
+const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Watcher of one Docker engine.
+pub(crate) struct Watcher {
+    endpoints: Endpoints,
+    /// Address of the engine.
+    docker: String,
+    proxy: ProxyOptions,
+    pub(crate) tracker: Tracker,
+    container_dns: ContainerDns,
+    /// Keeper of the Docker network `weave`; `None` if that is not to be created.
+    network: Option<Mutex<Keeper>>,
+    network_removed: Notify,
+    permits: Semaphore,
+    /// Containers to try again.
+    failed: Mutex<BTreeSet<String>>,
+    /// Containers that run.
+    running: Mutex<BTreeSet<String>>,
+    /// Containers of Docker's first list that WeaveDNS does not know yet; `None` before that list.
+    undescribed: watch::Sender<Option<BTreeSet<String>>>,
+}
+
+/// Reason why a container's interfaces are not up to date.
+#[derive(Debug, thiserror::Error)]
+enum Trouble {
+    #[error(transparent)]
+    Interface(#[from] Error),
+    #[error(transparent)]
+    Word(#[from] WeaveCidrError),
+}
+
+impl Watcher {
+    pub(crate) fn new(endpoints: Endpoints, settings: &Settings, dns: ContainerDns, driver: String) -> Self {
+        let network = match endpoints.settings().default_subnet {
+            Some(subnet) if !driver.is_empty() => {
+                let run_dir = settings.paths.run_dir.clone();
+                Some(Keeper::new(settings.api.clone(), driver, subnet, run_dir))
+            }
+            _ => None,
+        };
+        Self {
+            endpoints,
+            docker: settings.api.clone(),
+            proxy: settings.proxy.clone(),
+            tracker: Tracker::default(),
+            container_dns: dns,
+            network: network.map(Mutex::new),
+            network_removed: Notify::new(),
+            permits: Semaphore::new(MAX_CONCURRENT),
+            failed: Mutex::default(),
+            running: Mutex::default(),
+            undescribed: watch::Sender::default(),
+        }
+    }
+
+    /// Follows the engine. Never returns.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let turns = async {
+            loop {
+                tokio::spawn(self.clone().take_turn(self.tracker.next().await));
+            }
+        };
+        let retries = async {
+            let mut delay = FIRST_DELAY;
+            loop {
+                tokio::time::sleep(delay).await;
+                let failed = std::mem::take(&mut *self.failed.lock().await);
+                failed.iter().for_each(|id| self.tracker.ask(id, false));
+                delay = match failed.is_empty() {
+                    true => FIRST_DELAY,
+                    false => (delay * 3 / 2).min(MAX_DELAY),
+                };
+            }
+        };
+        let on_event = |event| self.clone().on_event(event);
+        let needed = &self.tracker.events_needed;
+        let events = events::watch(&self.docker, needed, events::FIRST_PAUSE, on_event);
+        // A silent stream of events does not show that Docker hangs, but the time limit of a request does.
+        let pings = async {
+            loop {
+                let _ = tokio::time::timeout(PING_INTERVAL, self.network_removed.notified()).await;
+                self.ensure_network().await;
+            }
+        };
+        tokio::join!(events, turns, retries, pings, self.release_queries());
+    }
+
+    /// Lets WeaveDNS answer once it knows the running containers, or Docker turns out to be away.
+    async fn release_queries(&self) {
+        let described = async {
+            if network::check(&self.docker).await.is_ok() {
+                let mut undescribed = self.undescribed.subscribe();
+                let _ = undescribed
+                    .wait_for(|ids| ids.as_ref().is_some_and(BTreeSet::is_empty))
+                    .await;
+            }
+        };
+        let _ = tokio::time::timeout(DESCRIPTION_TIMEOUT, described).await;
+        self.endpoints.control().node.zone().write().awaits_docker = false;
+    }
+
+    async fn on_event(self: Arc<Self>, event: ContainerEvent) {
+        let life = match event {
+            ContainerEvent::Changed(id) => return self.tracker.ask(&id, false),
+            ContainerEvent::Rewired(id) if self.running.lock().await.contains(&id) => {
+                return self.tracker.ask(&id, false);
+            }
+            ContainerEvent::Rewired(_) => return,
+            ContainerEvent::NetworkRemoved => return self.network_removed.notify_one(),
+            ContainerEvent::ContainerLife(life) => life,
+        };
+        self.follow_running(&life).await;
+        // The allocator is told first, so that it treats a started container as alive. Only a stopping daemon refuses.
+        let _ = self.endpoints.control().tell(life.clone()).await;
+        match life {
+            ContainerLife::Started(id) => self.tracker.ask(&id, true),
+            ContainerLife::Died(id) => self.tracker.ask_if_busy(&id),
+            ContainerLife::Destroyed(id) => {
+                self.tracker.ask_if_busy(&id);
+                tokio::spawn(async move { self.endpoints.lock(&id).await.forget().await });
+            }
+            ContainerLife::Running { ids, first } => {
+                if first {
+                    self.undescribed.send_replace(Some(ids.iter().cloned().collect()));
+                }
+                ids.iter().for_each(|id| self.tracker.ask(id, false));
+                tokio::spawn(async move {
+                    self.ensure_network().await;
+                    match lookup::list(&self.docker, true).await {
+                        Ok(all) => self.endpoints.docker_has(&all).await,
+                        Err(error) => tracing::info!(%error, "cannot list the containers"),
+                    }
+                });
+            }
+        }
+    }
+
+    /// Updates the list of running containers, and tells WeaveDNS of those that have ended.
+    async fn follow_running(&self, life: &ContainerLife) {
+        let mut running = self.running.lock().await;
+        let ended = match life {
+            ContainerLife::Started(id) => return running.extend([id.clone()]),
+            ContainerLife::Died(id) | ContainerLife::Destroyed(id) => BTreeSet::from_iter(running.take(id)),
+            ContainerLife::Running { ids, .. } => {
+                &std::mem::replace(&mut *running, ids.iter().cloned().collect()) - &running
+            }
+        };
+        ended.iter().for_each(|id| self.set_client(id, None));
+    }
+
+    fn set_client(&self, id: &str, client: Option<containers::Container>) {
+        let zone = self.endpoints.control().node.zone();
+        zone.write().containers.set(&client_key(id), client);
+        self.undescribed.send_modify(|ids| {
+            if let Some(ids) = ids {
+                ids.remove(id);
+            }
+        });
+    }
+
+    /// Checks that the engine answers, and brings the Docker network `weave` up to date if so.
+    pub(crate) async fn ensure_network(&self) {
+        let (Ok(()), Some(keeper)) = (network::check(&self.docker).await, &self.network) else {
+            return;
+        };
+        let mut keeper = keeper.lock().await;
+        match keeper.reconcile().await {
+            Ok(()) => crate::notices::set(network::NAME, None),
+            Err(Problem::Docker(DockerError::Unreachable(error))) => tracing::debug!("{error}"),
+            Err(problem) => {
+                let notice = weave_api_types::Notice::DockerNetwork(problem.to_string());
+                if !crate::notices::all().contains(&notice) {
+                    tracing::warn!("{problem}");
+                }
+                crate::notices::set(network::NAME, Some(notice));
+            }
+        }
+    }
+
+    async fn take_turn(self: Arc<Self>, turn: Turn) {
+        let (id, mut waiting) = (&turn.id, None);
+        let overtime = async {
+            turn.outdated().await;
+            tokio::time::sleep(OVERTIME).await;
+        };
+        let trouble = tokio::select! {
+            updated = self.update(&turn, &mut waiting) => updated.err(),
+            () = overtime => return,
+        };
+        crate::notices::set(id, None);
+        let Some(trouble) = trouble else {
+            return turn.finish(None);
+        };
+        let is_cancelled = matches!(&trouble, Trouble::Interface(error) if error.is_cancelled());
+        let is_interrupted =
+            is_cancelled || matches!(&trouble, Trouble::Interface(error) if error.is_stopping());
+        match (lookup::container_state(&self.docker, id).await, waiting) {
+            // The container has ended, which explains the failure.
+            (ContainerState::Stopped | ContainerState::Missing, _) => return turn.finish(None),
+            (ContainerState::Running(pid), Some(waiting)) if pid != waiting => return turn.finish(None),
+            (ContainerState::Running(pid), Some(_)) if turn.is_start && !is_interrupted => {
+                tracing::warn!("cannot attach container {id}: {trouble}");
+                self.kill(id, pid, turn.has_clients).await;
+            }
+            // The end of its previous run was reported late, and has cancelled the request.
+            (ContainerState::Running(_), _) if is_cancelled => return,
+            _ => {
+                tracing::warn!("cannot attach container {id}, trying again later: {trouble}");
+                let text = format!("cannot attach container {id:.12}: {trouble}");
+                crate::notices::set(id, Some(weave_api_types::Notice::NotAttached(text)));
+                self.failed.lock().await.insert(id.clone());
+            }
+        }
+        turn.finish(Some(trouble.to_string()));
+    }
+
+    /// Kills a container that waits for an interface in vain. If a client is waiting for the result, Docker must not
+    /// restart the container automatically; otherwise it may.
+    async fn kill(&self, id: &str, pid: u32, has_clients: bool) {
+        let killed = if has_clients {
+            lookup::kill(&self.docker, id).await
+        } else {
+            // `kill_if` opens the process before it asks Docker, so it never kills another process that reuses the PID.
+            let is_same =
+                || async { lookup::container_state(&self.docker, id).await == ContainerState::Running(pid) };
+            let killed = process::kill_if(pid, is_same).await;
+            killed.map_err(|e| NetError::kernel("kill the container's first process", e))
+        };
+        if let Err(error) = killed {
+            tracing::warn!(%error, "cannot kill container {id}");
+        }
+    }
+
+    /// Brings the interfaces of a container up to date. Sets `waiting` to its main process if that waits in `/w/w`.
+    async fn update(&self, turn: &Turn, waiting: &mut Option<u32>) -> Result<(), Trouble> {
+        let (id, control) = (&turn.id, self.endpoints.control());
+        let permit = self.permits.acquire().await;
+        let found = lookup::find_at(&self.docker, id).await.map_err(Error::from)?;
+        drop(permit);
+        // An earlier turn may have added addresses and names after the container's end was reported.
+        let life = match &found {
+            Some(found) if found.running => ContainerLife::Started(id.clone()),
+            _ => ContainerLife::Died(id.clone()),
+        };
+        let destroyed = found.is_none().then(|| ContainerLife::Destroyed(id.clone()));
+        for life in [life].into_iter().chain(destroyed) {
+            control.tell(life).await.map_err(Error::from)?;
+        }
+        let Some(found) = found.filter(|found| found.running) else {
+            self.set_client(id, None);
+            return Ok(());
+        };
+        let ports = Vec::from_iter(found.endpoints.iter().map(|one| plugin_pair::port(&one.id)));
+        let has_port = |record: &Record| ports.contains(&record.port);
+        let ours = self.endpoints.records(has_port).await;
+        let ours = Vec::from_iter(ours.into_iter().map(|record| record.port));
+        let is_ours = |one: &NetworkEndpoint| ours.contains(&plugin_pair::port(&one.id));
+        self.set_client(id, Some(found.as_client(is_ours)));
+        let opened = match found.open(id) {
+            Err(error @ (NetError::Died(_) | NetError::NotRunning(_) | NetError::OtherHost { .. })) => {
+                tracing::debug!("{error}");
+                return Ok(());
+            }
+            opened => opened.map_err(Error::from)?,
+        };
+        let requested = || found.requested_addresses(self.proxy.default_ipalloc);
+        let requested = found.waits_for_weave().then(requested).transpose();
+        let requested =
+            requested.inspect_err(|why| tracing::info!("Not attaching container {id} because {why}"));
+        let requested = requested.unwrap_or_default();
+        *waiting = found.pid.filter(|_| requested.is_some());
+        let own = self.update_own(turn, &found, &opened, requested).await;
+        for endpoint in &found.endpoints {
+            let slot = self.endpoints.lock(&plugin_pair::port(&endpoint.id)).await;
+            if slot.record().is_some() {
+                self.container_dns
+                    .serve(&endpoint.id, opened.ns.clone(), Asker::container(&client_key(id)));
+                self.describe(slot, &found, &opened, endpoint).await?;
+            }
+        }
+        own
+    }
+
+    /// Attaches a container that asks for the addresses `requested`, or that was attached before.
+    async fn update_own(
+        &self,
+        turn: &Turn,
+        found: &DockerContainer,
+        opened: &Container,
+        requested: Option<WeaveCidr>,
+    ) -> Result<(), Trouble> {
+        let slot = self.endpoints.lock(&found.id).await;
+        let has_port = slot.port().await.map_err(Error::from)?.is_some();
+        let is_kept =
+            |earlier: &Record| earlier.runtime == Runtime::Docker || has_port && requested.is_none();
+        let earlier = slot.record().filter(is_kept);
+        if requested.is_none() && earlier.is_none() {
+            return Ok(());
+        }
+        let mut record = found.record(opened).await?;
+        match earlier {
+            Some(earlier) => record.options = earlier.options,
+            None => record.runtime = Runtime::Proxy,
+        }
+        if record.options.bandwidth.is_none() {
+            record.container.limits = found.bandwidth().map_err(Error::from)?;
+        }
+        record.container.sources = found.sources().map_err(Error::from)?;
+        let words = requested.as_ref().map_or(Ok(Vec::new()), WeaveCidr::requests)?;
+        let for_word = |position: usize, error: Error| match words.get(position) {
+            Some((word, _)) if !error.is_stopping() && !error.is_cancelled() => {
+                Trouble::Word(WeaveCidrError {
+                    word: (*word).to_owned(),
+                    reason: error.to_string(),
+                })
+            }
+            _ => error.into(),
+        };
+        for (position, (_, wanted)) in words.iter().enumerate() {
+            if let Wanted::Exact(address) = wanted
+                && found.inherits_addresses()
+            {
+                let checked = self.endpoints.check_unused(&found.id, address.ip()).await;
+                checked.map_err(|error| for_word(position, error))?;
+            }
+        }
+        if requested.is_some() {
+            record.options.multicast_route |= self.proxy.multicast_route;
+            record.options.rewrite_hosts |= self.proxy.rewrite_hosts;
+            record.options.dns |= self.proxy.dns && found.wants_dns();
+        }
+        let request = Request {
+            wanted: words.iter().map(|(_, wanted)| *wanted).collect(),
+            patience: PATIENCE.filter(|_| turn.has_clients),
+            ..record.into()
+        };
+        match slot.attach(request).await {
+            Err(Error::Address { position, source }) => Err(for_word(position, *source)),
+            attached => Ok(attached.map(|attached| drop(attached.log()))?),
+        }
+    }
+
+    /// Completes the record of an interface of the plugin, which Docker has not told whose it is.
+    async fn describe(
+        &self,
+        slot: Slot,
+        found: &DockerContainer,
+        opened: &Container,
+        endpoint: &NetworkEndpoint,
+    ) -> Result<(), Error> {
+        let (mut record, name) = (found.record(opened).await?, &found.name);
+        record.runtime = Runtime::Plugin;
+        record.options.dns = true;
+        // Docker has started the container, so an invalid limit cannot refuse it any more.
+        match found.bandwidth() {
+            Ok(limits) => record.container.limits = limits,
+            Err(error) => tracing::warn!(%error, "cannot limit the bandwidth of container {name}"),
+        }
+        match found.sources() {
+            Ok(sources) => record.container.sources = sources,
+            Err(error) => tracing::warn!(%error, "container {name} may send only from its own addresses"),
+        }
+        let given = endpoint.given.as_ref().and_then(|given| given.ipv4.as_ref());
+        record.container.has_fixed_address = given.is_some_and(|address| !address.is_empty());
+        if let Some(domain) = &self.endpoints.settings().domain {
+            record.container.dns_names.extend(names(found, endpoint, domain));
+        }
+        match slot.attach(record.into()).await {
+            // Docker has taken the interface back, and is about to remove it.
+            Err(Error::Net(NetError::NotAttached) | Error::Control(RequestError::Stopping)) => Ok(()),
+            attached => attached.map(|attached| drop(attached.log())),
+        }
+    }
+}
+
+/// Returns the key of a container among the clients of WeaveDNS. The ID alone is that of one of its interfaces.
+fn client_key(id: &str) -> String {
+    format!("docker:{id}")
+}
+
+/// Returns the names of a container on one network in the local domain: its name, its host name and its aliases.
+fn names(container: &DockerContainer, endpoint: &NetworkEndpoint, domain: &str) -> BTreeSet<String> {
+    let hostname = container.hostname.iter().filter(|_| container.fqdn().is_none());
+    // Docker makes the short ID the host name and an alias; users did not ask for that name.
+    let is_chosen = |name: &&String| !name.is_empty() && container.id.get(..12) != Some(name);
+    let aliases = endpoint.aliases.iter().flatten();
+    let all = aliases.chain(hostname).chain([&container.name]);
+    all.filter(is_chosen).map(|name| qualify(name, domain)).collect()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Docker 26 no longer lists the host name among the aliases.
+    #[test]
+    fn names_come_from_name_hostname_and_aliases() {
+        let id = "db23456789abcdef".repeat(4);
+        let container: DockerContainer = serde_json::from_value(json!({
+            "Id": id, "Name": "/web", "Config": {"Hostname": "front", "Domainname": ""},
+            "NetworkSettings": {"Networks": {"gone": null, "weave": {
+                "Aliases": ["db", "a.sub.Weave.local", "db.example.com", &id[..12]], "EndpointID": "e"}}}}))
+        .unwrap();
+        let expected = [
+            "a.sub.Weave.local",
+            "db.example.com.weave.local.",
+            "db.weave.local.",
+            "front.weave.local.",
+            "web.weave.local.",
+        ];
+        assert_eq!(
+            Vec::from_iter(names(&container, &container.endpoints[0], "weave.local.")),
+            expected
+        );
+    }
+}

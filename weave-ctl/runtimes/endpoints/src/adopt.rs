@@ -1,0 +1,200 @@
+//! Records for interfaces that have none: those of Weave Net, of the version before, or of a daemon whose data are lost.
+//!
+//! The kernel tells the namespace behind a port, and the allocator the owner of its addresses.
+
+use futures_util::future::join_all;
+use weave_linux::bridge::is_port;
+use weave_linux::link::Link;
+use weave_linux::marks::Mark;
+use weave_linux::routes::{self, Route};
+use weave_linux::{NetError, Netns, container, namespaces, plugin_pair, ps};
+use weave_node::policy::PolicyRequest;
+use weave_policy::records::Endpoint;
+use weave_types::address::{Cidr, IpNetwork, ipv4};
+use weave_types::sources::Sources;
+
+use crate::record::{identity, is_runtime_id};
+use crate::{Assigned, Endpoints, Error, Record, Runtime, State};
+
+impl Endpoints {
+    /// Gives each port a record, and tells network policy the labels that it lacks.
+    pub(crate) async fn adopt(&self) -> Result<(), Error> {
+        let (state, owners) = (&self.0, self.control().owners().await?);
+        let mut ports = state.nl.links().await?;
+        ports.retain(|link| link.is_pair() && is_port(&link.name));
+        // The earlier daemon has ended while it attached these. Those whose records it has saved are made again.
+        for port in Vec::from_iter(ports.extract_if(.., |port| port.is_unfinished)) {
+            state.deleter.delete(&port).await?;
+        }
+        let known = state.select(|_| true);
+        let record_of = |port: &Link| known.iter().find(|record| record.has(port));
+        let containers = tokio::sync::OnceCell::new();
+        let adopted = ports.iter().map(|port| async {
+            let record = match record_of(port) {
+                Some(record) => Some(record.clone()),
+                None => {
+                    let containers = containers.get_or_init(|| namespaces::by_nsid(&state.nl)).await;
+                    let container = containers.open(port.peer_nsid).await;
+                    state.identify(port, container.as_ref(), &owners).await?
+                }
+            };
+            self.adopt_record(record.ok_or(NetError::NotAttached)?, port)
+                .await
+        });
+        for (port, adopted) in ports.iter().zip(join_all(adopted).await) {
+            if let Err(error) = adopted {
+                tracing::info!(%error, "{} belongs to no known container", port.name);
+            }
+        }
+        // Docker has removed these through the standby process, so they must not be restored.
+        let is_removed = |record: &&Record| {
+            record.runtime == Runtime::Plugin && !ports.iter().any(|port| record.has(port))
+        };
+        let removed = known.iter().filter(is_removed);
+        let slots = removed.filter_map(|record| self.try_lock(record.key()));
+        join_all(Vec::from_iter(slots.map(|slot| slot.detach(None)))).await;
+        Ok(())
+    }
+
+    async fn adopt_record(&self, mut record: Record, port: &Link) -> Result<(), Error> {
+        let (settings, node) = (self.settings(), &self.control().node);
+        let in_force: Option<Endpoint> = node.policy(PolicyRequest::Labels(port.index)).await?;
+        let container = &mut record.container;
+        if in_force.is_none() && settings.is_kubernetes && record.runtime == Runtime::Cni {
+            // A pod that was attached while policies were ignored has been taken for a container without labels.
+            let is_bare = |labels: &mut Endpoint| labels.pod.is_none() && labels.workload.labels.is_empty();
+            container.labels.take_if(is_bare);
+        }
+        let awaits_docker = match record.runtime {
+            Runtime::Unknown => settings.follows_docker && is_runtime_id(&container.id),
+            runtime => runtime == Runtime::Plugin || runtime.follows_docker(),
+        };
+        match (&container.labels, &in_force) {
+            (None, Some(labels)) => {
+                container.name = match labels.pod {
+                    Some(_) => labels.workload.to_string(),
+                    None => labels.workload.name.clone(),
+                };
+                container.labels = Some(labels.clone());
+            }
+            (None, None)
+                if !awaits_docker && !settings.is_kubernetes && !port.marks.contains(&Mark::Labelled) =>
+            {
+                container.set_no_labels();
+            }
+            _ => {}
+        }
+        let slot = self.slot(record.key(), self.lock_of(record.key()).lock_owned().await);
+        // The disk gets the record later if it fails now.
+        let _ = slot.store(Some(record.clone())).await;
+        if in_force.is_none() {
+            // The first rules wait for the labels of all ports, so the answer is not awaited.
+            let (state, port) = (self.0.clone(), port.clone());
+            tokio::spawn(async move { state.admit(&record, port).await });
+        }
+        Ok(())
+    }
+
+    /// Handles the list of all of Docker's containers, running or not: forgets those that were removed, and ends the
+    /// wait of other runtimes' containers for Docker's labels.
+    pub async fn docker_has(&self, ids: &[String]) {
+        let is_removed = |id: &str| ids.iter().all(|known| known != id);
+        self.0.forget_choices(is_removed).await;
+        let is_absent = |record: &Record| {
+            !record.runtime.owns_interface() && is_runtime_id(&record.owner) && !ids.contains(&record.owner)
+        };
+        for found in self.records(is_absent).await {
+            let slot = self.lock(found.key()).await;
+            // A container with an interface may be newer than the list.
+            match (slot.record(), slot.port().await) {
+                (Some(record), Ok(None)) if record.runtime.follows_docker() => slot.forget().await,
+                (Some(mut record), Ok(Some(port)))
+                    if record.container.labels.is_none()
+                        && !port.marks.contains(&Mark::Labelled)
+                        && !self.settings().is_kubernetes =>
+                {
+                    record.container.set_no_labels();
+                    if let Err(error) = slot.attach(record.into()).await {
+                        let name = found.container.name;
+                        tracing::warn!(%error, "cannot tell network policy about {name}");
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+impl State {
+    /// Makes the record of a port; `None` if neither its container nor an owner of its addresses is known.
+    async fn identify(
+        &self,
+        port: &Link,
+        found: Option<&container::Container>,
+        owners: &[(String, Vec<Cidr>)],
+    ) -> Result<Option<Record>, NetError> {
+        let mut record = match found {
+            Some(found) => Record::of_namespace(found).await?,
+            None => Record::default(),
+        };
+        self.read_interface(&mut record, port, found.map(|found| &found.ns))
+            .await?;
+        record.container.limits = Some(port.bandwidth);
+        record.options.dns = true;
+        let sources = identity(port).map(|identity| identity.sources);
+        record.chosen.sources = sources.filter(|sources| *sources != Sources::None);
+        if port.name.starts_with(plugin_pair::HOST_END) {
+            record.runtime = Runtime::Plugin;
+            return Ok(Some(record));
+        }
+        record.runtime = Runtime::Unknown;
+        let own = Vec::from_iter(ipv4(&record.networks()).map(|cidr| cidr.addr));
+        let has_any = |owned: &[Cidr]| owned.iter().any(|cidr| own.contains(&cidr.addr));
+        if let Some((owner, owned)) = owners.iter().find(|(_, owned)| has_any(owned)) {
+            record.owner.clone_from(owner);
+            for address in &mut record.addresses {
+                address.allocated = owned.iter().any(|cidr| cidr.ip() == address.cidr.ip());
+            }
+        }
+        if let ["cni", _, id, _] = record.owner.split(':').collect::<Vec<_>>()[..] {
+            (record.runtime, record.container.id) = (Runtime::Cni, id.to_owned());
+        }
+        // The version before has saved the options of `weave attach`.
+        let is_saved = |saved: &Record| saved.key() == record.owner && saved.runtime == Runtime::Docker;
+        if let Some(saved) = self.select(is_saved).pop() {
+            for address in &mut record.addresses {
+                address.allocated &= !saved.addresses.contains(&Assigned::given(address.cidr));
+            }
+            (record.runtime, record.options) = (saved.runtime, saved.options);
+        }
+        Ok(Some(record).filter(|record| !record.owner.is_empty()))
+    }
+
+    /// Reads the container end of a port and its addresses from the kernel into a record.
+    pub(crate) async fn read_interface(
+        &self,
+        record: &mut Record,
+        port: &Link,
+        ns: Option<&Netns>,
+    ) -> Result<(), NetError> {
+        let (inside, interface) = (ps::behind(&self.nl, port).await?, &mut record.interface);
+        record.port.clone_from(&port.name);
+        let mac = identity(port).map(|identity| identity.mac);
+        interface.mac = mac.or(inside.as_ref().map(|inside| inside.mac));
+        interface.hairpin = port.port.is_none_or(|port| port.hairpin);
+        let Some(inside) = inside else { return Ok(()) };
+        let implied = self.complete(&Vec::from_iter(inside.cidrs.iter().copied().map(IpNetwork::from)));
+        let is_given = |cidr: &IpNetwork| cidr.is_ipv4() || !implied.contains(cidr);
+        let given = inside.addresses().into_iter().filter(is_given);
+        record.addresses = given.map(Assigned::given).collect();
+        interface.name = inside.ifname;
+        if inside.mtu < self.nl.link(&self.settings.bridge).await?.mtu {
+            interface.mtu = inside.mtu;
+        }
+        if let Some(ns) = ns {
+            interface.routes = routes::list(ns, port.peer).await?;
+            record.options.multicast_route = interface.routes.contains(&Route::MULTICAST);
+        }
+        Ok(())
+    }
+}

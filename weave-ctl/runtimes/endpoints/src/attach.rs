@@ -1,0 +1,555 @@
+//! The one sequence that makes, changes or restores an interface (control.md 4.5): validate, get addresses, plug in,
+//! register names. After a failure, everything is as it was before.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use futures_util::future::{join_all, try_join_all};
+use futures_util::{FutureExt as _, TryFutureExt as _};
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+use tracing::Instrument as _;
+use weave_linux::attach::{AttachRequest, attach};
+use weave_linux::link::{Link, check_name};
+use weave_linux::marks::Mark;
+use weave_linux::routes::Route;
+use weave_linux::{NetError, Netns, bandwidth, plugin_pair, underlay};
+use weave_policy::records::Endpoint;
+use weave_types::address::{Address, Cidr, IpNetwork, ipv4};
+use weave_types::name::local_unicast;
+use weave_types::sources::Sources;
+use weave_types::usable;
+
+use crate::control::Pending;
+use crate::{Assigned, Choices, Endpoints, Error, Record, Runtime, Slot, State, locked};
+use weave_node::RequestError;
+use weave_node::policy::{Labelling, PolicyRequest};
+
+/// Maximum number of records.
+const MAX_RECORDS: usize = 65_536;
+/// Reasons why the labels of a container are unknown.
+const LABELS_LOST: &str =
+    "they were lost with the data directory; attach the container again with its --label and --namespace";
+const NOT_DESCRIBED: &str =
+    "Docker has not described its container; if it is not one of Docker's, attach it again with its --label";
+
+/// Wish for one address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Wanted {
+    /// This address.
+    Exact(IpNetwork),
+    /// Any address of this subnet, or of the default subnet.
+    Any(Option<Cidr>),
+}
+
+impl Wanted {
+    /// Checks that an interface can work with such an address.
+    ///
+    /// # Errors
+    /// The reason why not.
+    pub fn check(self) -> usable::Checked {
+        match self {
+            Self::Exact(address) => usable::interface_address(address),
+            Self::Any(subnet) => subnet.map_or(Ok(()), usable::pool),
+        }
+    }
+}
+
+/// Function that gives the routes for an interface with these addresses.
+type PlanRoutes = Box<dyn Fn(&[IpNetwork]) -> Vec<Route> + Send + Sync>;
+
+/// Wish for an interface.
+#[derive(Default)]
+pub struct Request {
+    /// Interface as it is to be. An existing one keeps its port, its addresses, and the labels and limits that are not
+    /// given here.
+    pub record: Record,
+    /// Network namespace of the record, if only its runtime can open that by its path.
+    pub ns: Option<Netns>,
+    /// Addresses that the interface is to have.
+    pub wanted: Vec<Wanted>,
+    /// Routes, if they depend on the addresses.
+    pub routes: Option<PlanRoutes>,
+    /// Time limit for the addresses.
+    pub patience: Option<Duration>,
+    /// Whether a user has asked. Names that the user has removed are then registered again.
+    pub is_explicit: bool,
+}
+
+impl From<Record> for Request {
+    fn from(record: Record) -> Self {
+        Self {
+            record,
+            ..Self::default()
+        }
+    }
+}
+
+/// Interface that was made or changed.
+#[derive(Debug)]
+pub struct Attached {
+    /// Its record.
+    pub record: Record,
+    /// Addresses for [`Request::wanted`], in the same order.
+    pub addresses: Vec<IpNetwork>,
+    /// Warnings for the user.
+    pub notes: Vec<String>,
+}
+
+impl Attached {
+    /// Writes the warnings to the log, for a request that no user waits for. Returns the record.
+    pub fn log(self) -> Record {
+        for note in &self.notes {
+            let name = &self.record.container.name;
+            tracing::warn!("{name}: {note}");
+        }
+        self.record
+    }
+}
+
+/// One run of the sequence, with what is needed to undo it.
+struct Attaching {
+    slot: Slot,
+    before: Option<Record>,
+    /// Port of `before`, if it is the one to change.
+    port: Option<Link>,
+    ns: Option<Netns>,
+    /// Addresses that the owner had before.
+    owned: Vec<Cidr>,
+    /// New addresses on their way to the disk.
+    unsaved: std::sync::Mutex<Vec<Pending>>,
+    /// Addresses that were taken for [`Record::inherited`].
+    second: std::sync::Mutex<Vec<Address>>,
+}
+
+impl Slot {
+    /// Makes the interface, or changes it, or restores it. Dropping the future ends a wait for addresses; all other
+    /// steps run to their end.
+    ///
+    /// # Errors
+    /// If a step fails. The earlier ones are then undone.
+    pub async fn attach(self, mut request: Request) -> Result<Attached, Error> {
+        let (mut answer, answered) = oneshot::channel();
+        let span = tracing::info_span!("attach", container = %request.record.container.name);
+        tokio::spawn(async move {
+            let result = async {
+                let attaching = Attaching::validate(self, &mut request.record, request.ns.take()).await?;
+                let attached = attaching.act(request, answer.closed()).await;
+                if attached.is_err()
+                    && let Err(error) = attaching.undo().await
+                {
+                    tracing::warn!(%error, "cannot undo the attachment of {}", attaching.slot.key);
+                }
+                attached
+            };
+            let result = result.instrument(span).await;
+            answer.send(result).is_ok()
+        });
+        answered.await.unwrap_or(Err(RequestError::Stopping.into()))
+    }
+}
+
+impl Attaching {
+    /// Checks all that can be checked without a change, and completes `record` from the earlier one.
+    async fn validate(slot: Slot, record: &mut Record, ns: Option<Netns>) -> Result<Self, Error> {
+        let (state, before, mut port) = (&slot.state, slot.record(), slot.port().await?);
+        let ns = match &mut record.container.namespace {
+            Some(namespace) if ns.is_none() => Some(namespace.locate().await?),
+            _ => ns,
+        };
+        if ns.as_ref().is_some_and(|ns| ns.id() == state.nl.ns().id()) {
+            return Err(NetError::HostNamespace.into());
+        }
+        if before.is_none() && locked(&state.records).len() >= MAX_RECORDS {
+            return Err(Error::Full);
+        }
+        let is_same = |before: &&Record| {
+            before.container.shares_namespace(&record.container)
+                || port.is_some() && before.container.namespace.is_none()
+        };
+        let same = before.as_ref().filter(is_same);
+        if let Some(same) = same {
+            (record.port, record.interface) = (same.port.clone(), same.interface.clone());
+            record.container.labels = record.container.labels.take().or(same.container.labels.clone());
+            record.container.limits = record.container.limits.or(same.container.limits);
+            record.options.bandwidth = record.options.bandwidth.or(same.options.bandwidth);
+            record.addresses.clone_from(&same.addresses);
+            record.inherited.clone_from(&same.inherited);
+        } else {
+            port = None;
+            // What the user has chosen for a Docker container holds for its next run.
+            let chosen = before.as_ref().filter(|before| before.runtime == Runtime::Docker);
+            record.addresses = chosen.map(|chosen| chosen.addresses.clone()).unwrap_or_default();
+            let bandwidth = chosen.and_then(|chosen| chosen.options.bandwidth);
+            record.options.bandwidth = record.options.bandwidth.or(bandwidth);
+            if record.container.labels.is_none() && record.runtime != Runtime::Plugin {
+                record.container.set_no_labels();
+            }
+        }
+        let own = same.map(|same| same.chosen.clone());
+        let earlier = own
+            .filter(|own| *own != Choices::default())
+            .unwrap_or_else(|| state.choices_for(&record.container.id));
+        record.chosen = Choices {
+            sources: record.chosen.sources.take().or(earlier.sources),
+            ..earlier
+        };
+        check_name(&record.interface.name)?;
+        usable::mtu(record.interface.mtu)?;
+        // The address is chosen here, so that the record can be saved while the interface is made.
+        record.interface.mac.get_or_insert(local_unicast(rand::random()));
+        if let (Runtime::Plugin, Some(port), Some(ns)) = (record.runtime, &port, &ns) {
+            state.read_interface(record, port, Some(ns)).await?;
+        }
+        Ok(Self {
+            owned: state.control.lookup(&slot.key).await?,
+            unsaved: std::sync::Mutex::default(),
+            second: std::sync::Mutex::default(),
+            slot,
+            before,
+            port,
+            ns,
+        })
+    }
+
+    /// Returns the earlier record, if its interface is changed instead of made anew.
+    fn changed(&self) -> Option<&Record> {
+        self.before.as_ref().filter(|_| self.port.is_some())
+    }
+
+    /// Makes the changes. `cancelled` completes when nobody waits for the result any more.
+    async fn act(&self, request: Request, cancelled: impl Future<Output = ()>) -> Result<Attached, Error> {
+        let (state, mut record) = (&self.slot.state, request.record);
+        let endpoints = Endpoints(state.clone());
+        let addresses = tokio::select! {
+            taken = endpoints.within(request.patience, self.take_all(&mut record, &request.wanted)) => taken?,
+            () = cancelled => return Err(RequestError::Cancelled.into()),
+        };
+        if let Some(plan) = request.routes {
+            record.interface.routes = plan(&record.networks());
+        }
+        // The interface of the container's previous run must not keep its addresses.
+        if self.port.is_none()
+            && let Some(stale) = self.slot.port().await?
+        {
+            state.deleter.delete(&stale).await?;
+        }
+        let (saved, plugged) = tokio::join!(
+            self.slot.store(Some(record.clone())),
+            self.plug_in(&record, request.is_explicit)
+        );
+        let mut notes = plugged?;
+        let unsaved = std::mem::take(&mut *locked(&self.unsaved));
+        try_join_all(unsaved).await?;
+        let unsaved = |why| format!("this host may forget the container when weave restarts: {why}");
+        notes.extend(saved.err().map(unsaved));
+        state.succeed(&record).await;
+        notes.extend(self.register(&record, request.is_explicit).await);
+        let shared = state.not_isolated(&addresses).into_iter();
+        notes.extend(shared.map(|text| format!("{text}: see --ipalloc-default-subnet in docs/isolation.md")));
+        if let Some(ns) = self.ns.as_ref().filter(|_| record.options.nameserver) {
+            notes.extend(state.add_nameserver(&record, ns).await);
+        }
+        Ok(Attached {
+            record,
+            addresses,
+            notes,
+        })
+    }
+
+    /// Gets the wanted addresses, and those that a new interface inherits. Returns the former.
+    async fn take_all(&self, record: &mut Record, wanted: &[Wanted]) -> Result<Vec<IpNetwork>, Error> {
+        let inherited = match self.port {
+            None => std::mem::take(&mut record.addresses),
+            Some(_) => Vec::new(),
+        };
+        let mut addresses = Vec::new();
+        for (position, wanted) in wanted.iter().enumerate() {
+            let taken = self.take(record, *wanted).await.map_err(Box::new);
+            let taken = taken.map_err(|source| Error::Address { position, source })?;
+            record.assign(taken);
+            addresses.push(taken.cidr);
+        }
+        for address in inherited {
+            let subnet = ipv4(&[address.cidr]).next().map(Cidr::network);
+            match self.claim(record, address.cidr).await {
+                Ok(()) => record.assign(address),
+                Err(error) if error.is_temporary() || error.is_cancelled() => return Err(error),
+                Err(_) if address.allocated => record.assign(self.take(record, Wanted::Any(subnet)).await?),
+                Err(error) => tracing::warn!(
+                    %error, "{} cannot have its address {} again",
+                    record.container.name,
+                    address.cidr
+                ),
+            }
+        }
+        // Docker tells its plugin the container only after the address.
+        let is_described_now = matches!(&self.before, Some(before) if before.container.id.is_empty());
+        if record.runtime == Runtime::Plugin && is_described_now && !record.container.has_fixed_address {
+            self.inherit_second(record).await?;
+        }
+        if record.addresses.is_empty() && self.port.is_none() && record.runtime != Runtime::Plugin {
+            return Err(NetError::NotAttached.into());
+        }
+        Ok(addresses)
+    }
+
+    /// Returns the address in a subnet of the container that this one replaces.
+    async fn inherited(&self, record: &Record, subnet: Cidr) -> Result<Vec<Address>, Error> {
+        let endpoints = Endpoints(self.slot.state.clone());
+        match &record.container.labels {
+            Some(labels) => endpoints.inherited_addresses(&labels.workload, subnet).await,
+            None => Ok(Vec::new()),
+        }
+    }
+
+    /// Gives an interface of Docker's plugin its predecessor's addresses as well.
+    async fn inherit_second(&self, record: &mut Record) -> Result<(), Error> {
+        let Some(own) = ipv4(&record.networks()).next() else {
+            return Ok(());
+        };
+        for addr in self.inherited(record, own.network()).await? {
+            let (node, cidr) = (&self.slot.state.control.node, Cidr { addr, ..own });
+            if addr != own.addr && node.insist(|| weave_node::Request::TakeFree(cidr)).await? {
+                locked(&self.second).push(addr);
+                record.inherited.push(cidr.into());
+                record.assign(Assigned {
+                    cidr: cidr.into(),
+                    allocated: true,
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Claims or allocates one address. An earlier address of the container is preferred to a new one.
+    async fn take(&self, record: &Record, wanted: Wanted) -> Result<Assigned, Error> {
+        let state = &self.slot.state;
+        // A running container keeps what Weave Net has given it.
+        if !matches!(wanted, Wanted::Exact(cidr) if record.networks().contains(&cidr)) {
+            wanted.check()?;
+        }
+        let subnet = match wanted {
+            Wanted::Exact(cidr) => return self.claim(record, cidr).await.map(|()| Assigned::given(cidr)),
+            Wanted::Any(subnet) => {
+                let default = state.settings.default_subnet.ok_or(Error::NoAllocation)?;
+                subnet.unwrap_or(default)
+            }
+        };
+        let earlier = self.before.as_ref().map(Record::networks).unwrap_or_default();
+        let is_owner = self.owned.iter().any(|own| subnet.range().contains(own.addr));
+        let earlier = ipv4(&earlier)
+            .find(|earlier| !is_owner && earlier.network() == subnet)
+            .map(IpNetwork::from);
+        let cidr = match earlier {
+            Some(cidr) if self.claim(record, cidr).await.is_ok() => cidr,
+            _ => {
+                let preferred = match is_owner {
+                    true => None,
+                    false => self.inherited(record, subnet).await?.first().copied(),
+                };
+                let (control, is_container) = (&state.control, record.runtime.follows_docker());
+                let allocated = control
+                    .allocate(&record.owner, subnet, preferred, is_container)
+                    .await?;
+                locked(&self.unsaved).push(allocated.saved);
+                allocated.cidr.into()
+            }
+        };
+        Ok(Assigned {
+            cidr,
+            allocated: true,
+        })
+    }
+
+    /// Claims an IPv4 address. An IPv6 address is only checked not to be one that another container's address implies.
+    async fn claim(&self, record: &Record, address: IpNetwork) -> Result<(), Error> {
+        let (settings, control) = (&self.slot.state.settings, &self.slot.state.control);
+        if record.runtime == Runtime::Plugin || settings.default_subnet.is_none() {
+            return Ok(());
+        }
+        settings.ipv6.map_or(Ok(()), |range| range.check_given(address))?;
+        for cidr in ipv4(&[address]) {
+            let claimed = control.claim(&record.owner, cidr, record.runtime.follows_docker());
+            claimed.await.map_err(Error::Claim)?;
+        }
+        Ok(())
+    }
+
+    /// Makes or changes the pair of interfaces. The container can use new addresses only once its rules are enforced.
+    /// Returns warnings.
+    async fn plug_in(&self, record: &Record, is_explicit: bool) -> Result<Vec<String>, Error> {
+        let State { nl, settings, .. } = &*self.slot.state;
+        let state = &self.slot.state;
+        let earlier = self.changed();
+        let mut notes = Vec::from_iter(earlier.and_then(|before| lost_labels(before, record)));
+        let has_other_sources = earlier.map_or(&Sources::None, Record::sources) != record.sources();
+        match (&self.ns, &self.port) {
+            (Some(ns), Some(port)) if record.runtime == Runtime::Plugin => {
+                if !record.inherited.is_empty() || has_other_sources {
+                    let mut request = state.attach_request(record, ns);
+                    // Docker has set the interface up in its own way.
+                    (request.interface.multicast_filter, request.multicast_route) = (false, false);
+                    attach(nl, &request, |port| state.admit(record, port).map_ok(drop)).await?;
+                }
+                notes.extend(state.enforce(record).await?);
+                plugin_pair::set_up(ns, port, settings.ipv6).await?;
+            }
+            (Some(ns), _) => {
+                let request = state.attach_request(record, ns);
+                let admitted = attach(nl, &request, |port| async {
+                    notes.extend(state.admit(record, port).await?);
+                    if record.options.rewrite_hosts {
+                        // A container that waits for its interface reads the file as soon as that is up.
+                        let addresses = state.complete(&request.addrs);
+                        let files = &record.container.files;
+                        match files.rewrite_hosts(&addresses, &record.options.add_hosts) {
+                            Err(error) if !is_explicit => notes.push(error.to_string()),
+                            rewritten => rewritten?,
+                        }
+                    }
+                    Ok::<_, Error>(())
+                });
+                admitted.await?;
+            }
+            (None, port) => {
+                if port.is_none() {
+                    let mac = record.interface.mac.unwrap_or_default();
+                    plugin_pair::create(nl, &settings.bridge, &record.port, mac, &record.networks()).await?;
+                }
+                notes.extend(state.enforce(record).await?);
+            }
+        }
+        if has_other_sources {
+            state.control.host.settle().await?;
+        }
+        Ok(notes)
+    }
+
+    /// Updates the container's names in WeaveDNS. Returns warnings, as the container works without its names.
+    async fn register(&self, record: &Record, is_explicit: bool) -> Vec<String> {
+        let control = &self.slot.state.control;
+        let before = self
+            .changed()
+            .filter(|before| before.container.namespace.is_some());
+        let old = before.map(Record::dns_entries).unwrap_or_default();
+        let new = record.dns_entries();
+        let removals = old
+            .difference(&new)
+            .map(|(ip, name)| control.remove_names(&record.owner, Some(*ip), Some(name)).boxed());
+        let (scope, unless_removed) = (record.scope(), before.is_some() && !is_explicit);
+        let owner = (record.owner.as_str(), Some(&scope));
+        let additions = new
+            .iter()
+            .map(|(ip, name)| control.node.add_name(owner, *ip, name, unless_removed).boxed());
+        let changes = Vec::from_iter(removals.chain(additions));
+        let errors = join_all(changes).await.into_iter().filter_map(Result::err);
+        errors
+            .map(|error| format!("cannot register {}: {error}", record.container.name))
+            .collect()
+    }
+
+    /// Puts interface, record and addresses back as they were.
+    async fn undo(&self) -> Result<(), Error> {
+        let (slot, control) = (&self.slot, &self.slot.state.control);
+        let is_changed = |record: &Record| Some(record) != self.changed();
+        if let Some(failed) = slot.record().filter(is_changed) {
+            slot.unplug(&failed, self.changed()).await?;
+        }
+        // The disk gets the change later if it fails now.
+        let _ = slot.store(self.before.clone()).await;
+        let second = std::mem::take(&mut *locked(&self.second));
+        for addr in second {
+            control.release_anonymous(addr).await?;
+        }
+        let owned = control.lookup(&slot.key).await?;
+        for new in owned.into_iter().filter(|cidr| !self.owned.contains(cidr)) {
+            control.release(&slot.key, Some(new.addr)).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns a warning if a container loses labels, as that may take it out of policies.
+fn lost_labels(before: &Record, after: &Record) -> Option<String> {
+    let [old, new] = [before, after].map(|record| Some(&record.container.labels.as_ref()?.workload.labels));
+    let (old, new) = old.zip(new)?;
+    let lost = old.iter().filter(|(key, _)| !new.contains_key(*key));
+    let lost = Vec::from_iter(lost.map(|(key, value)| format!("{key}={value}"))).join(", ");
+    let why = "--namespace and --label replace all earlier ones";
+    (!lost.is_empty()).then(|| format!("the container no longer has {lost}: {why}"))
+}
+
+impl State {
+    fn attach_request<'a>(&'a self, record: &'a Record, ns: &'a Netns) -> AttachRequest<'a> {
+        AttachRequest {
+            ns,
+            port: &record.port,
+            interface: record.interface.clone(),
+            addrs: record.networks(),
+            bridge: &self.settings.bridge,
+            multicast_route: record.options.multicast_route,
+            limits: record.limits(),
+            sources: record.sources().clone(),
+        }
+    }
+
+    /// Applies the limits, source addresses and labels of an existing port. Returns warnings.
+    pub(crate) async fn enforce(&self, record: &Record) -> Result<Vec<String>, Error> {
+        let port = self.nl.link(&record.port).await?;
+        bandwidth::set(&self.nl, &port, record.limits()).await?;
+        self.admit(record, port).await
+    }
+
+    /// Waits until source validation and network policy apply to a port. Returns warnings.
+    pub(crate) async fn admit(&self, record: &Record, port: Link) -> Result<Vec<String>, Error> {
+        let addresses = Vec::from_iter(self.complete(&record.networks()).iter().map(IpNetwork::ip));
+        let mut warnings = Vec::new();
+        let labelling = match record.container.labels.clone() {
+            Some(labels) => {
+                // If the records are lost, the container must not pass for one without labels, which no policy selects.
+                let has_labels = !labels.workload.labels.is_empty();
+                Mark::Labelled.set(&self.nl, &port, has_labels).await?;
+                Labelling::Known(Endpoint { addresses, ..labels })
+            }
+            None if port.marks.contains(&Mark::Labelled) => {
+                warnings.push(format!("the container's labels are unknown: {LABELS_LOST}"));
+                Labelling::Unknown(LABELS_LOST)
+            }
+            None if self.settings.is_kubernetes => Labelling::PodAt(addresses),
+            None => Labelling::Unknown(NOT_DESCRIBED),
+        };
+        warnings.extend(self.control.admit(port, labelling).await?);
+        Ok(warnings)
+    }
+}
+
+impl Endpoints {
+    /// Checks an address that an image has chosen for the container `id`. The allocator knows only the addresses of its
+    /// range.
+    ///
+    /// # Errors
+    /// Names the user of the address: this host, one of its containers, or, as far as it is known, one of another host.
+    pub async fn check_unused(&self, id: &str, address: IpAddr) -> Result<(), Error> {
+        let State { nl, control, .. } = &*self.0;
+        let has_address = |record: &Record| {
+            let all = self.0.complete(&record.networks());
+            record.container.id != id && all.iter().any(|own| own.ip() == address)
+        };
+        let others = self.records(has_address).await;
+        let links = match others.is_empty() {
+            true => Vec::new(),
+            false => nl.links().await?,
+        };
+        let is_attached = |other: &Record| links.iter().any(|port| other.has(port));
+        let remotely = PolicyRequest::IsUsedRemotely(address);
+        if others.iter().any(is_attached) || control.node.policy(remotely).await? {
+            return Err(Error::InUse("another container"));
+        }
+        let of_host = underlay::addresses(nl).await?;
+        match of_host.iter().any(|(_, own)| *own == address) {
+            true => Err(Error::InUse("this host")),
+            false => Ok(()),
+        }
+    }
+}

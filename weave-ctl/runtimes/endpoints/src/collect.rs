@@ -1,0 +1,190 @@
+//! Restores interfaces that another program has deleted, and releases what containers hold that ended without being
+//! detached.
+//!
+//! The kernel deletes a port together with its container's network namespace. So a record without a port either has its
+//! namespace, and is restored, or has vanished.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use weave_linux::{container, namespaces, restore_guard};
+
+use crate::{Endpoints, Error, Record, Request, Runtime, Slot};
+
+/// Delay before addresses are released, so that a restarted container gets the same ones.
+const GRACE: Duration = Duration::from_secs(30);
+/// Time for which `weave move` may reserve the addresses of an arriving container.
+const RESERVATION: Duration = Duration::from_secs(600);
+/// Interval between checks, which also make up for lost notifications.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// Delay after a notification, as deletions come in groups.
+const DELAY: Duration = Duration::from_millis(200);
+/// Pause after a repair, in case another program deletes the interface again and again.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// Times at which containers were first found missing, by a name for one run of the container.
+#[derive(Default)]
+struct Missing {
+    earlier: BTreeMap<String, Instant>,
+    current: BTreeMap<String, Instant>,
+}
+
+impl Missing {
+    /// Records that a container is missing. Returns whether all checks have found that for `limit`.
+    fn has_lasted(&mut self, name: String, limit: Duration) -> bool {
+        let since = self.earlier.get(&name).copied().unwrap_or_else(Instant::now);
+        self.current.insert(name, since);
+        since.elapsed() >= limit
+    }
+}
+
+impl Endpoints {
+    /// Adopts the existing interfaces, and then watches over all of them. Never returns.
+    pub async fn run(self) {
+        self.0.spare_all().await;
+        if let Err(error) = self.adopt().await {
+            tracing::warn!(%error, "cannot look for attached containers");
+        }
+        self.0.is_adopted.send_replace(true);
+        let mut missing = Missing::default();
+        loop {
+            let checked = async {
+                self.0.expire_past().await;
+                self.find_hidden().await;
+                self.check_records(&mut missing).await?;
+                self.check_owners(&mut missing).await
+            };
+            if let Err(error) = checked.await {
+                tracing::info!(%error, "cannot check for containers that ended without being detached");
+            }
+            missing.earlier = std::mem::take(&mut missing.current);
+            let _ = tokio::time::timeout(INTERVAL, self.0.port_vanished.notified()).await;
+            tokio::time::sleep(DELAY).await;
+        }
+    }
+
+    /// Finds new paths for namespaces: a runtime with its own mounts starts their processes after the attachment, and the
+    /// process of `pid:N` may end before the others.
+    async fn find_hidden(&self) {
+        let may_hide = |record: &Record| matches!(record.runtime, Runtime::Cni | Runtime::Namespace);
+        let mut hidden = self.0.select(may_hide);
+        hidden.retain(|record| record.container.is_lost());
+        if hidden.is_empty() {
+            return;
+        }
+        let all = namespaces::all().await;
+        for slot in hidden.iter().filter_map(|record| self.try_lock(record.key())) {
+            if let Some(mut record) = slot.record()
+                && let Some(own) = &mut record.container.namespace
+                && own.find_among(&all)
+            {
+                // The disk gets the change later if it fails now.
+                let _ = slot.store(Some(record)).await;
+            }
+        }
+    }
+
+    async fn check_records(&self, missing: &mut Missing) -> Result<(), Error> {
+        let links = self.0.nl.links().await?;
+        let ports = BTreeMap::from_iter(links.iter().map(|link| (&link.name, link)));
+        let lacks_port = |record: &Record| {
+            !record.port.is_empty() && !ports.get(&record.port).is_some_and(|port| record.has(port))
+        };
+        let mut has_repaired = false;
+        for found in self.0.select(lacks_port) {
+            // A request may be working on the interface, or have done so since the links were listed.
+            let Some(slot) = self.try_lock(found.key()) else {
+                continue;
+            };
+            let (Some(record), None) = (slot.record(), slot.port().await?) else {
+                continue;
+            };
+            if let Some(namespace) = &record.container.namespace
+                && namespace.open().await.is_some()
+            {
+                has_repaired = true;
+                tokio::spawn(slot.restore(record));
+                continue;
+            }
+            self.0.remember(&record).await;
+            if missing.has_lasted(format!("{} {:?}", slot.key, record.interface.mac), GRACE) {
+                tokio::spawn(slot.collect(Some(record)));
+            }
+        }
+        if has_repaired {
+            tokio::time::sleep(PAUSE).await;
+        }
+        Ok(())
+    }
+
+    /// Checks the owners that have addresses but no record: the daemon was killed in between, or a client of the HTTP
+    /// interface has asked for them. Only those are released whose name shows when they are no longer needed.
+    async fn check_owners(&self, missing: &mut Missing) -> Result<(), Error> {
+        let recorded = BTreeSet::from_iter(crate::locked(&self.0.records).keys().cloned());
+        // Listing the namespaces reads all of `/proc`, so it is done at most once, and only if an owner needs it.
+        let listed = tokio::sync::OnceCell::new();
+        for (owner, _) in self.control().owners().await? {
+            let limit = match owner.as_str() {
+                _ if recorded.contains(&owner) => None,
+                name if name.starts_with(&restore_guard::owner("")) => Some(RESERVATION),
+                name if name.starts_with("netns:") => {
+                    container::resolve(name).and_then(Result::err).map(|_| GRACE)
+                }
+                name if name.starts_with("netns-") => {
+                    let all = listed.get_or_init(namespaces::all).await;
+                    let exists = all.iter().any(|found| container::anonymous_id(found.id) == name);
+                    (!exists).then_some(GRACE)
+                }
+                _ => None,
+            };
+            if limit.is_some_and(|limit| missing.has_lasted(owner.clone(), limit))
+                && let Some(slot) = self.try_lock(&owner).filter(|slot| slot.record().is_none())
+            {
+                tokio::spawn(slot.collect(None));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Slot {
+    /// Removes the record of a container that Docker has removed. The allocator releases its addresses by itself.
+    pub async fn forget(self) {
+        if let Some(record) = self.record() {
+            self.state.remember(&record).await;
+        }
+        self.state.forget_choices(|id| id == self.key).await;
+        // The disk gets the change later if it fails now.
+        let _ = self.store(None).await;
+    }
+
+    async fn restore(self, record: Record) {
+        let host = self.state.control.host.clone();
+        let fault = format!("{} had lost its interface", record.container.name);
+        let request = Request {
+            patience: Some(GRACE),
+            ..record.into()
+        };
+        host.repairs()
+            .add("container", &fault, self.attach(request).await.map(drop));
+    }
+
+    /// Releases the addresses and names of a vanished container. After a failure the next check tries again.
+    async fn collect(self, record: Option<Record>) {
+        if self.release(record.as_ref(), None).await.is_err() {
+            return;
+        }
+        // Docker may start the container again, which then gets the same addresses if they are still free.
+        let kept =
+            record.filter(|record| record.runtime.follows_docker() && self.state.settings.follows_docker);
+        let stopped = kept.map(|mut record| {
+            (record.port, record.container.namespace) = (String::new(), None);
+            record
+        });
+        if stopped.is_none() {
+            let key = &self.key;
+            tracing::info!("{key} ended without being detached; released its addresses and names");
+        }
+        let _ = self.store(stopped).await;
+    }
+}

@@ -1,0 +1,324 @@
+//! Requests of `weave attach`, `weave detach` and other commands that name a container (cli.md 4.8, 4.9).
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+use weave_linux::{NetError, ps};
+use weave_policy::workload::Labels;
+use weave_types::address::IpNetwork;
+use weave_types::sources;
+
+use crate::record::is_runtime_id;
+use crate::{Endpoints, Error, Record, Request, Runtime, Wanted};
+
+/// Warning about labels and limits of a container whose runtime makes a new interface for each run.
+const TEMPORARY: &str = "--label and --rate last only until the container restarts, because its runtime attaches it \
+                         anew. See docs/policy.md and docs/services.md for ways that last.";
+
+/// Maximum number of names that `dns-add` gives to one container.
+const MAX_ADDED_NAMES: usize = 1024;
+
+/// Container that a user has named.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Target {
+    /// The command has found it running; this would be the record of its first interface.
+    Running(Box<Record>),
+    /// Only this name is known.
+    Named(String),
+    /// All containers.
+    All,
+}
+
+/// Request of `weave attach`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Attach {
+    /// Record of the container's first interface, with the options of the command.
+    pub record: Record,
+    /// Addresses that the user has given.
+    pub wanted: Vec<Wanted>,
+    /// Labels that the user has given.
+    pub labels: Option<Labels>,
+}
+
+/// Request of `weave detach`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Detach {
+    /// Container. One that does not run loses all its addresses.
+    pub target: Target,
+    /// Addresses that the user has given.
+    pub wanted: Vec<Wanted>,
+}
+
+/// Request of `weave dns-add` and `weave dns-remove` about an attached container, whose names then hold for its next runs.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Name {
+    pub target: Target,
+    /// Addresses that the user has given; none for those of the container.
+    pub addresses: Vec<IpAddr>,
+    /// Fully qualified name; `None` removes all.
+    pub name: Option<String>,
+    pub is_removal: bool,
+}
+
+/// Answer to [`Attach`] and [`Detach`].
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Changed {
+    /// Addresses that were asked for, or removed.
+    pub addresses: Vec<IpNetwork>,
+    /// Warnings for the user.
+    pub notes: Vec<String>,
+}
+
+impl Endpoints {
+    /// Returns the records of a container's interfaces.
+    ///
+    /// # Errors
+    /// If a name stands for several containers.
+    pub async fn find(&self, target: &Target) -> Result<Vec<Record>, Error> {
+        let name = match target {
+            Target::All => return Ok(self.records(|_| true).await),
+            Target::Running(running) => return self.find_running(running).await,
+            Target::Named(name) => name,
+        };
+        let mut found = self.records(|record| record.container.is_called(name)).await;
+        // A container's own name counts for more than another one's alias, and a running container for more than one
+        // that has ended.
+        let is_named: &dyn Fn(&Record) -> bool = &|record| record.container.name == *name;
+        for is_preferred in [is_named, &|record| record.container.may_run()] {
+            if found.iter().any(is_preferred) {
+                found.retain(is_preferred);
+            }
+        }
+        let containers = BTreeSet::from_iter(found.iter().map(|record| record.container.name.clone()));
+        match containers.len() {
+            0 | 1 => Ok(found),
+            _ => Err(Error::Ambiguous(name.clone(), Vec::from_iter(containers))),
+        }
+    }
+
+    async fn find_running(&self, running: &Record) -> Result<Vec<Record>, Error> {
+        // Docker does not tell its plugin the namespace, so the kernel is asked.
+        let is_unplaced =
+            |record: &Record| record.runtime == Runtime::Plugin && record.container.namespace.is_none();
+        let ports = match running.container.namespace.clone() {
+            Some(mut namespace) if !self.records(is_unplaced).await.is_empty() => {
+                ps::host_ends(&self.0.nl, &namespace.locate().await?).await?
+            }
+            _ => Vec::new(),
+        };
+        let is_inside = |record: &Record| {
+            record.container.shares_namespace(&running.container) || ports.iter().any(|port| record.has(port))
+        };
+        let is_meant = |record: &Record| is_inside(record) || record.key() == running.owner;
+        Ok(self.records(is_meant).await)
+    }
+
+    /// Executes `weave attach`. Limits and labels apply to all interfaces of the container. One that its runtime has
+    /// attached gets a further interface only if the user gives addresses.
+    ///
+    /// # Errors
+    /// If the request is invalid, or a step fails. Nothing is changed then.
+    pub async fn attach(&self, request: Attach) -> Result<Changed, Error> {
+        let (mut record, mut wanted, labels) = (request.record, request.wanted, request.labels);
+        let mut present = self.find_running(&record).await?;
+        present.retain(|other| {
+            other.container.shares_namespace(&record.container) || other.key() != record.owner
+        });
+        let name = record.container.name.clone();
+        if record.options.rewrite_hosts && record.container.files.hosts.is_none() {
+            return Err(Error::NoHostsFile(name));
+        }
+        let has_runtime_labels = |one: &Record| {
+            let is_pod = matches!(&one.container.labels, Some(labels) if labels.pod.is_some());
+            is_pod || one.runtime.follows_docker() || one.runtime == Runtime::Plugin
+        };
+        if labels.is_some() && present.iter().chain([&record]).any(has_runtime_labels) {
+            return Err(Error::LabelledByRuntime(name));
+        }
+        // A further interface must not escape the container's rules and limits.
+        if let Some(other) = present.iter().find(|other| other.runtime.owns_interface()) {
+            record.container.labels = record.container.labels.or(other.container.labels.clone());
+            record.container.limits = record.container.limits.or(Some(other.limits()));
+        }
+        if let Some(sources) = labels.as_ref().and_then(|labels| labels.get(sources::LABEL)) {
+            record.chosen.sources.get_or_insert(sources.parse()?);
+        }
+        // A container that is attached to other subnets must not join the default one by a change of its settings.
+        let has_settings = labels.is_some() || record.options.bandwidth.is_some();
+        let is_change = (has_settings || record.chosen.sources.is_some())
+            && present.iter().any(|own| !own.port.is_empty());
+        let is_of_runtime = present.iter().any(|other| other.runtime.owns_interface());
+        let is_temporary = has_settings && is_of_runtime;
+        let mut requests = Vec::new();
+        if !wanted.is_empty() || !is_of_runtime {
+            wanted.extend((wanted.is_empty() && !is_change).then_some(Wanted::Any(None)));
+            // The container may have been attached under another name, such as `pid:N`.
+            let is_own = |other: &mut Record| !other.runtime.owns_interface();
+            let own = match present.extract_if(.., is_own).next() {
+                Some(own) if own.owner != record.owner => Record {
+                    options: record.options.clone(),
+                    ..own
+                },
+                _ => record.clone(),
+            };
+            requests.push(Request { wanted, ..own.into() });
+        }
+        for mut other in present {
+            if other.container.namespace.is_none() && record.runtime == Runtime::Docker {
+                (other.owner, other.container) = (record.owner.clone(), record.container.clone());
+            }
+            other.options.bandwidth = record.options.bandwidth;
+            requests.push(other.into());
+        }
+        for request in &mut requests {
+            request.is_explicit = true;
+            request.record.chosen.sources.clone_from(&record.chosen.sources);
+            if let Some(labels) = &labels {
+                let container = &mut request.record.container;
+                container.set_labels(labels.clone(), &BTreeSet::new())?;
+            }
+        }
+        let mut changed = self.attach_all(requests).await?;
+        changed.notes.extend(is_temporary.then(|| TEMPORARY.to_owned()));
+        Ok(changed)
+    }
+
+    /// Executes requests for several interfaces, of which only the first may want addresses. That one comes last, so
+    /// that a failure leaves only limits and labels to be set back.
+    async fn attach_all(&self, requests: Vec<Request>) -> Result<Changed, Error> {
+        let (mut changed, mut done) = (Changed::default(), Vec::<Record>::new());
+        for request in requests.into_iter().rev() {
+            let slot = self.lock(request.record.key()).await;
+            let before = slot.record();
+            let attached = match slot.attach(request).await {
+                Ok(attached) => attached,
+                Err(error) => {
+                    for mut before in done {
+                        before.options.bandwidth = Some(before.limits());
+                        before.chosen.sources = Some(before.sources().clone());
+                        // The first error is reported.
+                        let _ = self.lock(before.key()).await.attach(before.into()).await;
+                    }
+                    return Err(error);
+                }
+            };
+            done.extend(before);
+            changed.notes.extend(attached.notes);
+            match attached.addresses.is_empty() {
+                true => changed.addresses.extend(attached.record.networks()),
+                false => changed.addresses = attached.addresses,
+            }
+        }
+        Ok(changed)
+    }
+
+    /// Executes `weave dns-add`, or takes added names out of the records for `weave dns-remove`. Returns whether the
+    /// container is known.
+    ///
+    /// # Errors
+    /// If a name is invalid, there are too many, or the disk fails.
+    pub async fn name(&self, request: Name) -> Result<bool, Error> {
+        let (addresses, name, is_removal) = (request.addresses, request.name, request.is_removal);
+        let records = self.find(&request.target).await?;
+        let own = Vec::from_iter(records.iter().flat_map(Record::networks));
+        // An address of the container may be another one in its next run.
+        let subnet = |ip: IpAddr| own.iter().copied().find(|own| own.ip() == ip);
+        let mut places = Vec::from_iter(addresses.iter().map(|ip| subnet(*ip).or(Some((*ip).into()))));
+        places.extend(addresses.is_empty().then_some(None));
+        for found in &records {
+            let slot = self.lock(found.key()).await;
+            let Some(mut record) = slot.record() else { continue };
+            let mut names = std::mem::take(&mut record.chosen.names);
+            match &name {
+                Some(_) if !is_removal && names.len() >= MAX_ADDED_NAMES => {
+                    return Err(Error::TooManyNames(record.container.name));
+                }
+                Some(name) if !is_removal => {
+                    // Docker's plugin learns the container of an interface only after its start.
+                    let (node, scope) = (&self.control().node, record.scope());
+                    let ips = places.iter().flat_map(|place| record.addresses_at(*place));
+                    for ip in ips.filter(|_| !record.owner.is_empty()) {
+                        node.add_name((&record.owner, Some(&scope)), ip, name, false)
+                            .await?;
+                    }
+                    names.extend(places.iter().map(|place| (name.clone(), *place)));
+                }
+                _ => names.retain(|(added, place)| {
+                    let there = record.addresses_at(*place);
+                    let is_there = addresses.is_empty() || there.iter().any(|ip| addresses.contains(ip));
+                    !(is_there && name.as_ref().is_none_or(|name| name.eq_ignore_ascii_case(added)))
+                }),
+            }
+            record.chosen.names = names;
+            slot.store(Some(record)).await?;
+        }
+        if is_removal && let Target::Named(container) = &request.target {
+            return Ok(self.0.remove_past_names(container, name.as_deref()).await || !records.is_empty());
+        }
+        Ok(!records.is_empty())
+    }
+
+    /// Executes `weave detach`.
+    ///
+    /// # Errors
+    /// If the container has no interface that the command may change, or the addresses cannot be released.
+    pub async fn detach(&self, Detach { target, mut wanted }: Detach) -> Result<Changed, Error> {
+        let (control, records) = (self.control(), self.find(&target).await?);
+        let own = records.iter().find(|record| !record.runtime.owns_interface());
+        if let (None, Some(other)) = (own, records.first()) {
+            return Err(Error::OwnedByRuntime(other.container.name.clone()));
+        }
+        let owner = match (own, &target) {
+            (Some(own), _) => own.owner.clone(),
+            (None, Target::Running(running)) => running.owner.clone(),
+            (None, Target::Named(name)) => {
+                let mut owners = control.owners().await?.into_iter().map(|(owner, _)| owner);
+                let is_meant =
+                    |owner: &String| name.len() >= 12 && is_runtime_id(owner) && owner.starts_with(name);
+                match name.starts_with("netns:") {
+                    true => name.clone(),
+                    false => owners.find(is_meant).unwrap_or_default(),
+                }
+            }
+            (None, Target::All) => return Ok(Changed::default()),
+        };
+        let (slot, owned) = (self.lock(&owner).await, control.lookup(&owner).await?);
+        if !owned.is_empty() {
+            // The container would be disconnected, but keep its addresses.
+            control.check_disk().map_err(Error::CannotSave)?;
+        }
+        if !matches!(target, Target::Running(_)) {
+            let owned = || owned.into_iter().map(IpNetwork::from).collect();
+            let addresses = own.map_or_else(owned, Record::networks);
+            let notes = slot.detach(None).await?;
+            return Ok(Changed { addresses, notes });
+        }
+        wanted.extend(wanted.is_empty().then_some(Wanted::Any(None)));
+        let mut addresses = Vec::new();
+        for wanted in wanted {
+            // What Weave Net has accepted can be removed.
+            if matches!(wanted, Wanted::Exact(address) if own.is_none_or(|own| own.networks().iter().all(|cidr| cidr.ip() != address.ip())))
+            {
+                wanted.check()?;
+            }
+            match wanted {
+                Wanted::Exact(address)
+                    if own.is_none() && owned.iter().all(|cidr| cidr.ip() != address.ip()) =>
+                {
+                    return Err(NetError::NotAttached.into());
+                }
+                Wanted::Exact(address) => addresses.push(address),
+                Wanted::Any(subnet) => {
+                    let default = self.settings().default_subnet.ok_or(Error::NoAllocation)?;
+                    let range = subnet.unwrap_or(default).range();
+                    let inside = owned.iter().filter(|cidr| range.contains(cidr.addr));
+                    addresses.extend(inside.copied().map(IpNetwork::from));
+                }
+            }
+        }
+        let notes = slot.detach(Some(addresses.clone())).await?;
+        Ok(Changed { addresses, notes })
+    }
+}

@@ -1,0 +1,203 @@
+//! Border to the rest of the daemon: addresses, names, network policy and the disk.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use serde_json::Value;
+use weave_api_types::waiting::Wait;
+pub use weave_ipam::operations::ANONYMOUS;
+use weave_ipam::operations::ClaimOptions;
+use weave_linux::link::Link;
+use weave_names::containers;
+use weave_names::names::Filter;
+use weave_node::policy::{Labelling, PolicyRequest};
+use weave_node::{ContainerLife, Detail, Input, Request, RequestError};
+use weave_node_handle::NodeHandle;
+use weave_reconciler::HostHandle;
+use weave_store::Store;
+use weave_types::address::{Address, Cidr};
+
+use crate::{Endpoints, Error, Record};
+
+/// Time after which a request with a time limit fails if only another host could answer it.
+const WAIT_FOR_PEER: Duration = Duration::from_secs(15);
+
+/// Request that is still to be awaited.
+pub type Pending = BoxFuture<'static, Result<(), RequestError>>;
+
+/// Address that was allocated, but need not be on the disk yet.
+pub struct Allocated {
+    /// Address with the prefix length of its subnet.
+    pub cidr: Cidr,
+    /// Completes when the address is saved. Until then another container could get it after a crash.
+    pub saved: Pending,
+}
+
+/// The other parts of the daemon. Requests wait until it has started; dropping one cancels it.
+pub struct ControlPlane {
+    pub node: NodeHandle,
+    pub host: HostHandle,
+    pub store: Arc<Store>,
+    /// Server of WeaveDNS; `None` if disabled.
+    pub dns: Option<weave_names::server::Handle>,
+}
+
+impl ControlPlane {
+    /// Claims an address, and waits until that is saved. `is_container`: it is released when Docker reports the end of
+    /// its owner.
+    pub async fn claim(&self, owner: &str, cidr: Cidr, is_container: bool) -> Result<(), RequestError> {
+        let options = ClaimOptions {
+            is_container,
+            no_error_on_unknown: false,
+        };
+        self.node.claim(owner, cidr, options).await
+    }
+
+    /// Allocates an address, unless the owner has one in the subnet. Takes the preferred address if that is free.
+    /// `is_container`: see [`Self::claim`].
+    pub async fn allocate(
+        &self,
+        owner: &str,
+        subnet: Cidr,
+        preferred: Option<Address>,
+        is_container: bool,
+    ) -> Result<Allocated, RequestError> {
+        let node = self.node.clone();
+        let request = || Request::Allocate {
+            owner: owner.to_owned(),
+            subnet: Some(subnet),
+            preferred,
+            is_container,
+            early: true,
+        };
+        let cidr = node.insist(request).await?;
+        let owner = owner.to_owned();
+        let confirm = move || Request::Confirm {
+            owner: owner.clone(),
+            cidr,
+        };
+        let saved = Box::pin(async move { node.insist(confirm).await });
+        Ok(Allocated { cidr, saved })
+    }
+
+    /// Returns the addresses of an owner, including those that it has lost to another host.
+    pub async fn lookup(&self, owner: &str) -> Result<Vec<Cidr>, RequestError> {
+        self.node.ask(Request::AddressesOf(owner.to_owned())).await
+    }
+
+    /// Returns all owners with their addresses.
+    pub async fn owners(&self) -> Result<Vec<(String, Vec<Cidr>)>, RequestError> {
+        if self.host.config().range.is_some() {
+            self.node.insist(|| Request::Owners).await
+        } else {
+            Ok(Vec::new())
+        }
+    }
+
+    /// Releases one address of an owner, or all. Succeeds if there is none.
+    pub async fn release(&self, owner: &str, addr: Option<Address>) -> Result<(), RequestError> {
+        let request = || Request::ReleaseOwned {
+            owner: owner.to_owned(),
+            addr,
+        };
+        self.node.insist(request).await
+    }
+
+    /// Releases an address that was allocated or claimed for [`ANONYMOUS`].
+    pub async fn release_anonymous(&self, addr: Address) -> Result<(), RequestError> {
+        self.release(&Ipv4Addr::from(addr).to_string(), None).await
+    }
+
+    /// Returns the reason why a request for an address waits.
+    pub async fn address_wait(&self) -> Result<Wait, RequestError> {
+        Ok(self.node.report(Detail::All).await?.report.address_wait())
+    }
+
+    /// Tells WeaveDNS the scope of the queries from an interface.
+    pub(crate) fn set_client(&self, key: &str, record: Option<&Record>) {
+        let attached = record.filter(|record| !record.port.is_empty());
+        let client = attached.map(|record| containers::Container {
+            scope: record.scope(),
+            addresses: record.addresses.iter().map(|own| own.cidr.ip()).collect(),
+            ..containers::Container::default()
+        });
+        self.node.zone().write().containers.set(key, client);
+    }
+
+    /// Removes the names of an owner that match; `None` matches all.
+    pub async fn remove_names(
+        &self,
+        owner: &str,
+        addr: Option<IpAddr>,
+        name: Option<&str>,
+    ) -> Result<(), RequestError> {
+        let filter = Filter {
+            container: Some(owner.to_owned()),
+            addr,
+            name: name.map(str::to_owned),
+        };
+        self.node.remove_names(filter).await
+    }
+
+    /// Waits until source validation by the port's alias and network policy apply to a port, and other hosts know its
+    /// container. Returns warnings.
+    pub(crate) async fn admit(&self, port: Link, labels: Labelling) -> Result<Vec<String>, RequestError> {
+        let request = PolicyRequest::Admit(port.index, labels);
+        let _stays_down = self.host.admit(port).await?;
+        self.node.policy(request).await
+    }
+
+    /// Passes on an event of Docker, by which addresses and names are released. The node first learns which interfaces
+    /// have gone with the container.
+    pub async fn tell(&self, life: ContainerLife) -> Result<(), RequestError> {
+        self.host.settle().await?;
+        self.node.tell(Input::Container(life)).await;
+        Ok(())
+    }
+
+    /// Saves a record, or removes it.
+    pub(crate) async fn save(&self, key: &str, value: Option<Value>) -> Result<(), RequestError> {
+        let key = weave_store::attached_key(key);
+        self.node.ask(Request::Save { key, value }).await
+    }
+
+    /// Fails with the reason while nothing can be saved.
+    pub fn check_disk(&self) -> Result<(), RequestError> {
+        let failure = self.store.write_failure();
+        failure.map_or(Ok(()), |why| Err(RequestError::NotSaved(why)))
+    }
+
+    /// Returns the address of WeaveDNS; 0.0.0.0 stands for those of the bridge.
+    #[must_use]
+    pub fn dns_address(&self) -> Option<SocketAddrV4> {
+        Some(self.dns.as_ref()?.address())
+    }
+}
+
+impl Endpoints {
+    /// Waits for a request for addresses, but at most for `limit`. Runtimes show nothing while they wait, so a request
+    /// that only another host could answer fails earlier.
+    ///
+    /// # Errors
+    /// The error of the request, or [`Error::NoAddress`].
+    pub async fn within<T, E: Into<Error>>(
+        &self,
+        limit: Option<Duration>,
+        request: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, Error> {
+        let (mut request, mut waited) = (std::pin::pin!(request), Duration::ZERO);
+        loop {
+            let step = limit.map_or(Duration::MAX, |limit| WAIT_FOR_PEER.min(limit - waited));
+            if let Ok(answer) = tokio::time::timeout(step, &mut request).await {
+                return answer.map_err(Into::into);
+            }
+            waited += step;
+            let Wait { reason, needs_peer } = self.control().address_wait().await?;
+            if needs_peer || Some(waited) == limit {
+                return Err(Error::NoAddress { waited, reason });
+            }
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! The one sequence that removes addresses, and with the last one the interface (control.md 4.5).
+
+use futures_util::future::{join_all, try_join_all};
+use tracing::Instrument as _;
+use weave_linux::identity::Identity;
+use weave_linux::{detach, multicast};
+use weave_types::address::{IpNetwork, ipv4};
+
+use crate::{Error, Record, Runtime, Slot};
+use weave_node::RequestError;
+
+impl Slot {
+    /// Removes the addresses `gone`, or all, from the interface, and releases them with their names. When this returns,
+    /// the container can no longer send from them. Succeeds if there is nothing to do, and runs to its end if the future
+    /// is dropped. Returns warnings.
+    ///
+    /// # Errors
+    /// If the kernel refuses, and nothing is released; or if the disk refuses the release, which can then be repeated.
+    pub async fn detach(self, gone: Option<Vec<IpNetwork>>) -> Result<Vec<String>, Error> {
+        let span = tracing::info_span!("detach", interface = %self.key);
+        let detached = tokio::spawn(async move { self.detach_now(gone).instrument(span).await });
+        detached.await.unwrap_or(Err(RequestError::Stopping.into()))
+    }
+
+    async fn detach_now(&self, gone: Option<Vec<IpNetwork>>) -> Result<Vec<String>, Error> {
+        let Some(before) = self.record() else {
+            return self.release(None, gone).await.map(|()| Vec::new());
+        };
+        let mut after = before.clone();
+        let stays =
+            |own: IpNetwork| matches!(&gone, Some(gone) if gone.iter().all(|one| one.ip() != own.ip()));
+        after.addresses.retain(|own| stays(own.cidr));
+        let after = Some(after).filter(|after| !after.addresses.is_empty());
+        self.unplug(&before, after.as_ref()).await?;
+        if after.is_none() && before.runtime.owns_interface() {
+            self.state.remember(&before).await;
+        }
+        let files = &before.container.files;
+        let note = after.is_none().then(|| files.remove_nameserver());
+        // A record that cannot be saved now is saved later, but an address stays allocated.
+        let (_, released) = tokio::join!(self.store(after), self.release(Some(&before), gone));
+        released.map(|()| note.into_iter().flatten().collect())
+    }
+
+    /// Changes the interface of `before` to that of `after`, which has no further addresses; `None` deletes it.
+    pub(crate) async fn unplug(&self, before: &Record, after: Option<&Record>) -> Result<(), Error> {
+        let (state, Some(port)) = (&self.state, self.port().await?) else {
+            return Ok(());
+        };
+        let ns = match &before.container.namespace {
+            Some(namespace) if after.is_some() || before.interface.multicast_filter => namespace.open().await,
+            _ => None,
+        };
+        let Some(after) = after else {
+            state.deleter.delete(&port).await?;
+            if let Some(ns) = ns {
+                multicast::clear(&ns, &before.interface.name).await;
+            }
+            return Ok(());
+        };
+        let mut gone = state.complete(&before.networks());
+        let kept = state.complete(&after.networks());
+        gone.retain(|address| !kept.contains(address));
+        if !gone.is_empty() || before.sources() != after.sources() {
+            let mac = after.interface.mac.unwrap_or_default();
+            let identity = Identity::new(mac, kept.iter().map(IpNetwork::ip));
+            let identity = identity.allowing(after.sources().clone());
+            detach::remove_addresses(&state.nl, &port, ns.as_ref(), &identity, &gone).await?;
+        }
+        match state.enforce(after).await {
+            // Source validation has changed, even if network policy cannot be enforced.
+            Err(Error::Control(RequestError::Internal(why))) => tracing::warn!("{why}"),
+            enforced => drop(enforced?),
+        }
+        Ok(())
+    }
+
+    /// Releases the addresses `gone`, or all of the owner, and removes the names at them.
+    pub(crate) async fn release(
+        &self,
+        record: Option<&Record>,
+        gone: Option<Vec<IpNetwork>>,
+    ) -> Result<(), Error> {
+        let control = &self.state.control;
+        let owner = record.map_or(&self.key, |record| &record.owner);
+        // Docker releases the addresses of its plugin itself, and the container may have further interfaces.
+        let of_plugin = record.filter(|record| record.runtime == Runtime::Plugin);
+        let (addresses, named): (Vec<_>, Vec<_>) = match (of_plugin.map(Record::networks), gone) {
+            (Some(own), _) => (Vec::new(), own.iter().map(|one| Some(one.ip())).collect()),
+            (None, Some(gone)) => (
+                ipv4(&gone).map(|one| Some(one.addr)).collect(),
+                gone.iter().map(|one| Some(one.ip())).collect(),
+            ),
+            (None, None) => (vec![None], vec![None]),
+        };
+        let names = join_all(named.into_iter().map(|ip| control.remove_names(owner, ip, None)));
+        let addresses = try_join_all(addresses.into_iter().map(|addr| control.release(owner, addr)));
+        for second in ipv4(record.map_or(&[][..], |record| &record.inherited)).collect::<Vec<_>>() {
+            control.release_anonymous(second.addr).await?;
+        }
+        // Names fail only with the disk, and then so do the addresses.
+        Ok(tokio::join!(names, addresses).1.map(drop)?)
+    }
+}

@@ -1,0 +1,123 @@
+//! Errors of attaching and detaching. Their texts are for the user.
+
+use std::time::Duration;
+
+use weave_linux::NetError;
+use weave_linux::bandwidth::InvalidLimit;
+use weave_types::ipv6_range::ImpliedAddress;
+
+use weave_node::RequestError;
+
+/// Failed request about a container's interface.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The kernel has refused, or the container has ended.
+    #[error(transparent)]
+    Net(#[from] NetError),
+    /// The allocator, network policy or the disk has refused.
+    #[error(transparent)]
+    Control(#[from] RequestError),
+    /// One of the wanted addresses cannot be had.
+    #[error("{source}")]
+    Address {
+        /// Position among the wanted addresses.
+        position: usize,
+        /// Reason.
+        source: Box<Error>,
+    },
+    /// A given address belongs to another owner.
+    #[error("Unable to claim: {0}")]
+    Claim(RequestError),
+    /// A given address is one that weave derives from an IPv4 address.
+    #[error(transparent)]
+    Implied(#[from] ImpliedAddress),
+    /// A given address, subnet or MTU cannot work.
+    #[error(transparent)]
+    Unusable(#[from] weave_types::usable::Unusable),
+    /// An image has chosen an address that this user has.
+    #[error("the image asks for an address that {0} has: choose another one with '-e WEAVE_CIDR=…'")]
+    InUse(&'static str),
+    /// The daemon allocates no addresses.
+    #[error("IP address allocation must be enabled to use 'net:'")]
+    NoAllocation,
+    /// The time limit for an address has passed.
+    #[error("no address after {} s: {reason}", waited.as_secs())]
+    NoAddress {
+        /// Time of the wait.
+        waited: Duration,
+        /// Cause and remedy.
+        reason: String,
+    },
+    /// The labels break a rule of network policy, which the text names.
+    #[error("{0}")]
+    Labels(weave_policy::PolicyError),
+    /// The labels of a container set an invalid bandwidth limit.
+    #[error("label weave.rate or weave.burst: {0}")]
+    Limit(#[from] InvalidLimit),
+    /// The label of a container allows invalid source addresses.
+    #[error("label weave.allow-source: {0}")]
+    Sources(#[from] weave_types::sources::InvalidSources),
+    /// A container has the most names that `dns-add` can give.
+    #[error("{0} has too many added names: remove some with 'weave dns-remove'")]
+    TooManyNames(String),
+    /// The command has given labels to a container that gets them from elsewhere.
+    #[error(
+        "{0} gets its labels from its runtime: use 'docker run --label KEY=VALUE --label weave.namespace=NAME', or kubectl"
+    )]
+    LabelledByRuntime(String),
+    /// The command would remove an interface that a runtime has asked for.
+    #[error(
+        "the interface of {0} belongs to its runtime: use 'docker network disconnect' or 'podman network disconnect'"
+    )]
+    OwnedByRuntime(String),
+    /// A name stands for these containers.
+    #[error("{0} stands for several containers; give one of these: {list}", list = .1.join(", "))]
+    Ambiguous(String, Vec<String>),
+    /// The container has no hosts file to rewrite.
+    #[error("container {0} has no hosts file of its own: attach it without --rewrite-hosts")]
+    NoHostsFile(String),
+    /// The daemon cannot open the container's network namespace.
+    #[error(
+        "the network namespace {0} has ended, or is hidden from the daemon, which needs the host's processes and /run/netns"
+    )]
+    NoNamespace(String),
+    /// The number of records has reached its limit.
+    #[error("the record of attached containers is full: remove stopped containers")]
+    Full,
+    /// The disk fails, so that addresses could not be released.
+    #[error("the daemon cannot save changes now: {0}")]
+    CannotSave(RequestError),
+}
+
+impl Error {
+    /// Returns the failure of the control plane behind this error, if there is one.
+    fn cause(&self) -> Option<&RequestError> {
+        match self {
+            Self::Address { source, .. } => source.cause(),
+            Self::Control(error) | Self::Claim(error) => Some(error),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the same request may succeed later.
+    #[must_use]
+    pub fn is_temporary(&self) -> bool {
+        matches!(self, Self::NoAddress { .. })
+            || matches!(
+                self.cause(),
+                Some(RequestError::NotSaved(_) | RequestError::Stopping)
+            )
+    }
+
+    /// Returns whether the end of the container has cancelled the request.
+    #[must_use]
+    pub fn is_cancelled(&self) -> bool {
+        self.cause() == Some(&RequestError::Cancelled)
+    }
+
+    /// Returns whether the daemon has ended during the request, so that the next one can be asked.
+    #[must_use]
+    pub fn is_stopping(&self) -> bool {
+        self.cause() == Some(&RequestError::Stopping)
+    }
+}

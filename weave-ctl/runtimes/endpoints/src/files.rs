@@ -1,0 +1,121 @@
+//! Hosts file and `resolv.conf` of a Docker container (control.md 4.6, cli.md 4.8).
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+use weave_linux::gateway::Use;
+use weave_linux::hosts_file::{self, StaticHost};
+use weave_linux::netns::HOST_ROOT;
+use weave_linux::resolv_conf::{self, Addition};
+use weave_linux::{NetError, Netlink, Netns, expose, underlay};
+use weave_types::address::{IpNetwork, ipv4};
+
+use crate::{Record, State};
+
+/// Files on the host that are mounted into a container, and what its runtime has written into them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Files {
+    /// File for `/etc/hosts`.
+    pub hosts: Option<PathBuf>,
+    /// File for `/etc/resolv.conf`.
+    pub resolv_conf: Option<PathBuf>,
+    /// Host name without a domain.
+    pub hostname: String,
+    /// Host name with its domain, if it has one.
+    pub fqdn: Option<String>,
+    /// Values of `docker run --add-host`, as `name:address`.
+    pub extra_hosts: Vec<String>,
+    /// Values of `docker run --dns`.
+    pub nameservers: Vec<String>,
+}
+
+/// Returns the path at which this daemon finds a file of the host.
+fn on_host(path: &Path) -> PathBuf {
+    match path.strip_prefix("/") {
+        Ok(relative) if !path.exists() => Path::new(HOST_ROOT).join(relative),
+        _ => path.to_owned(),
+    }
+}
+
+impl Files {
+    /// Rewrites the hosts file with the container's addresses. The lines `given` replace those of the runtime for the
+    /// same name.
+    pub(crate) fn rewrite_hosts(&self, addresses: &[IpNetwork], given: &[String]) -> Result<(), NetError> {
+        let Some(path) = self.hosts.as_deref().map(on_host) else {
+            return Ok(());
+        };
+        let present = fs::read_to_string(&path).unwrap_or_default();
+        let parse = |line: &String| match line.strip_suffix(":host-gateway") {
+            // Docker has written the address into the present file.
+            Some(name) => format!("{name}:{}", hosts_file::address_of(&present, name)?)
+                .parse()
+                .ok(),
+            None => line.parse::<StaticHost>().ok(),
+        };
+        let given = Vec::from_iter(given.iter().filter_map(parse));
+        let mut hosts = Vec::from_iter(self.extra_hosts.iter().filter_map(parse));
+        hosts.retain(|host| given.iter().all(|other| other.name != host.name));
+        hosts.extend(given);
+        let addresses: Vec<IpAddr> = addresses.iter().map(IpNetwork::ip).collect();
+        let text = hosts_file::text(&addresses, self.fqdn.as_deref(), &self.hostname, &hosts);
+        hosts_file::rewrite(&path, &text)
+            .map_err(|error| NetError::kernel(format!("rewrite {}", path.display()), error))
+    }
+
+    /// Removes WeaveDNS from `resolv.conf`. Returns a message for the user if that fails.
+    pub(crate) fn remove_nameserver(&self) -> Option<String> {
+        let path = on_host(self.resolv_conf.as_ref()?);
+        let error = resolv_conf::remove(&path)
+            .err()
+            .filter(|error| error.kind() != io::ErrorKind::NotFound)?;
+        Some(format!("WeaveDNS stays in {}: {error}", path.display()))
+    }
+}
+
+impl State {
+    /// Returns the address at which a container with these addresses reaches WeaveDNS.
+    fn nameserver(&self, addresses: &[IpNetwork]) -> Option<Ipv4Addr> {
+        let server = *self.control.dns_address()?.ip();
+        if !server.is_unspecified() {
+            return Some(server).filter(|server| !server.is_loopback());
+        }
+        let own = Vec::from_iter(ipv4(&self.control.host.addresses(Use::Service)));
+        expose::reachable_from(&own, &Vec::from_iter(ipv4(addresses)))
+    }
+
+    /// Makes WeaveDNS the container's first nameserver. Returns a message for the user if the container keeps its
+    /// nameservers. Does nothing, silently, without such a file, or if WeaveDNS has no address for containers.
+    pub(crate) async fn add_nameserver(&self, record: &Record, ns: &Netns) -> Option<String> {
+        let (name, files) = (&record.container.name, &record.container.files);
+        let path = on_host(files.resolv_conf.as_ref()?);
+        let server = self.nameserver(&record.networks())?;
+        if !files.nameservers.is_empty() {
+            return (!files.nameservers.contains(&server.to_string())).then(|| {
+                format!(
+                    "{name} keeps the nameservers that were given with --dns; start it with 'docker run $(weave dns-args)' \
+                     for the names of WeaveDNS"
+                )
+            });
+        }
+        let route = async { underlay::path_to(&Netlink::open(ns).await?, server).await };
+        if !route.await.is_ok_and(|route| !route.local) {
+            return Some(format!(
+                "{name} keeps its nameservers: it has no route to WeaveDNS at {server}"
+            ));
+        }
+        match resolv_conf::add(&path, server, self.settings.domain.as_ref()?) {
+            Ok(Addition::Added) => None,
+            Ok(Addition::Embedded) => Some(format!(
+                "{name} keeps Docker's own nameserver, for the names of its Docker networks; start it with \
+                 'docker run $(weave dns-args)' for those of WeaveDNS as well"
+            )),
+            Err(error) => Some(format!(
+                "{name} keeps its nameservers: {}: {error}",
+                path.display()
+            )),
+        }
+    }
+}

@@ -1,0 +1,285 @@
+//! Interfaces of containers: one saved [`Record`] for each, and one life cycle for all runtimes.
+//!
+//! The commands, Docker's proxy and plugins, CNI and netavark translate their requests into a record, lock its [`Slot`],
+//! and call [`Slot::attach`] or [`Slot::detach`]. Attaching again changes an interface, or restores a deleted one.
+//! [`Endpoints::run`] adopts interfaces without a record, restores deleted ones, and collects vanished containers.
+//! Addresses, names, network policy and the disk are behind [`ControlPlane`].
+
+mod adopt;
+mod attach;
+mod collect;
+pub mod command;
+pub mod control;
+mod detach;
+mod error;
+mod files;
+mod namespace;
+mod past;
+mod record;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+pub use attach::{Attached, Request, Wanted};
+use control::ControlPlane;
+pub use error::Error;
+pub use files::Files;
+pub use namespace::Namespace;
+pub use record::{Assigned, Choices, Container, Options, Record, Runtime};
+use serde_json::Value;
+use tokio::sync::{Notify, OwnedMutexGuard, watch};
+use weave_linux::detach::Deleter;
+use weave_linux::link::Link;
+use weave_linux::{NetError, Netlink, ipv6};
+use weave_node::RequestError;
+use weave_types::address::{Cidr, IpNetwork, ipv4};
+use weave_types::ipv6_range::Ipv6Range;
+use weave_types::usable;
+
+/// Launch options that concern containers.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// Name of the weave bridge.
+    pub bridge: String,
+    /// Subnet of containers that ask for no other; `None` if address allocation is off.
+    pub default_subnet: Option<Cidr>,
+    /// Range of the IPv6 addresses that allocated addresses imply.
+    pub ipv6: Option<Ipv6Range>,
+    /// Domain of WeaveDNS with its final dot; `None` if it is off.
+    pub domain: Option<String>,
+    /// Whether the user has chosen the address of WeaveDNS, which otherwise answers at all addresses of the bridge.
+    pub is_dns_address_chosen: bool,
+    /// Whether the labels of pods come from the API server of Kubernetes.
+    pub is_kubernetes: bool,
+    /// Whether a pod may choose its address by an annotation.
+    pub allows_ip_annotation: bool,
+    /// Whether Docker tells the daemon about its containers.
+    pub follows_docker: bool,
+}
+
+/// Returns a container's name in `domain`, in which it may be already.
+#[must_use]
+pub fn qualify(name: &str, domain: &str) -> String {
+    match weave_types::hostname::strip_domain(name, domain).is_some() {
+        true => name.to_owned(),
+        false => format!("{name}.{domain}"),
+    }
+}
+
+/// Interfaces of this host's containers. Clones share their state.
+#[derive(Clone)]
+pub struct Endpoints(Arc<State>);
+
+struct State {
+    settings: Settings,
+    nl: Netlink,
+    deleter: Deleter,
+    control: ControlPlane,
+    /// Records by [`Record::key`]. Only the holder of a key's [`Slot`] changes its record.
+    records: Mutex<BTreeMap<String, Record>>,
+    /// Interfaces whose containers have ended, by their keys.
+    past: Mutex<BTreeMap<String, past::Past>>,
+    /// Locks of the keys that are in use.
+    locks: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
+    /// Whether the interfaces that existed at the start have their records.
+    is_adopted: watch::Sender<bool>,
+    port_vanished: Notify,
+}
+
+/// Exclusive right to change the interface with one key. A runtime that gives up on a request sends the next one while
+/// the first still runs.
+pub struct Slot {
+    state: Arc<State>,
+    key: String,
+    _lock: OwnedMutexGuard<()>,
+}
+
+impl Endpoints {
+    /// Starts with the records that an earlier daemon has saved. Requests wait until [`Self::run`] has begun.
+    #[must_use]
+    pub fn new(settings: Settings, control: ControlPlane, mut saved: BTreeMap<String, Value>) -> Self {
+        let past = saved.extract_if(.., |key, _| key.starts_with(past::PREFIX));
+        let past = past.filter_map(|(key, value)| {
+            let entry = serde_json::from_value(value).ok()?;
+            Some((key.strip_prefix(past::PREFIX)?.to_owned(), entry))
+        });
+        let past = Mutex::new(past.collect());
+        let records = saved.into_iter().filter_map(|(key, value)| {
+            let read = Record::from_saved(&key, value);
+            let read =
+                read.inspect_err(|error| tracing::warn!(%error, "ignoring the damaged record of {key}"));
+            Some((key, read.ok()?))
+        });
+        let (nl, records) = (control.host.netlink().clone(), BTreeMap::from_iter(records));
+        records
+            .iter()
+            .for_each(|(key, record)| control.set_client(key, Some(record)));
+        Self(Arc::new(State {
+            settings,
+            deleter: Deleter::new(nl.clone()),
+            nl,
+            control,
+            records: Mutex::new(records),
+            past,
+            locks: Mutex::default(),
+            is_adopted: watch::Sender::default(),
+            port_vanished: Notify::new(),
+        }))
+    }
+
+    /// Returns the launch options.
+    #[must_use]
+    pub fn settings(&self) -> &Settings {
+        &self.0.settings
+    }
+
+    /// Returns the netlink socket in the host's network namespace.
+    #[must_use]
+    pub fn netlink(&self) -> &Netlink {
+        &self.0.nl
+    }
+
+    /// Returns the control plane, for requests of runtimes that concern no interface.
+    #[must_use]
+    pub fn control(&self) -> &ControlPlane {
+        &self.0.control
+    }
+
+    /// Waits until earlier requests for the interface with this [`Record::key`] have ended.
+    pub async fn lock(&self, key: &str) -> Slot {
+        self.adopted().await;
+        self.slot(key, self.lock_of(key).lock_owned().await)
+    }
+
+    /// Returns the records that `is_wanted` selects.
+    pub async fn records(&self, is_wanted: impl Fn(&Record) -> bool) -> Vec<Record> {
+        self.adopted().await;
+        self.0.select(is_wanted)
+    }
+
+    /// Returns the addresses of the attached containers that are called `name`.
+    #[must_use]
+    pub fn addresses_of(&self, name: &str) -> Vec<IpAddr> {
+        let is_called = |record: &Record| record.container.is_called(name) && record.container.may_run();
+        let records = self.0.select(is_called).into_iter();
+        let addresses = records.flat_map(|record| self.0.complete(&record.networks()));
+        addresses.map(|address| address.ip()).collect()
+    }
+
+    /// Returns a warning for each subnet of attached containers that overlaps the default subnet.
+    #[must_use]
+    pub fn not_isolated(&self) -> BTreeSet<String> {
+        let records = locked(&self.0.records);
+        let attached = records.values().filter(|record| !record.port.is_empty());
+        self.0
+            .not_isolated(&Vec::from_iter(attached.flat_map(Record::networks)))
+    }
+
+    /// Handles the deletion of a port.
+    pub fn port_vanished(&self, name: &str) {
+        for record in self.0.select(|record| record.port == name) {
+            self.0.port_vanished.notify_one();
+            // The allocator may release the address at any moment. A request that holds the lock deletes the port itself.
+            if let Some(slot) = self.try_lock(record.key()) {
+                let state = Arc::clone(&slot.state);
+                tokio::spawn(async move { state.remember(&record).await });
+            }
+        }
+    }
+
+    async fn adopted(&self) {
+        // The sender lives as long as `self`.
+        let mut is_adopted = self.0.is_adopted.subscribe();
+        let _ = is_adopted.wait_for(|is_adopted| *is_adopted).await;
+    }
+
+    /// Locks a key without waiting; `None` if it is locked already.
+    #[must_use]
+    pub fn try_lock(&self, key: &str) -> Option<Slot> {
+        Some(self.slot(key, self.lock_of(key).try_lock_owned().ok()?))
+    }
+
+    fn slot(&self, key: &str, lock: OwnedMutexGuard<()>) -> Slot {
+        Slot {
+            state: Arc::clone(&self.0),
+            key: key.to_owned(),
+            _lock: lock,
+        }
+    }
+
+    fn lock_of(&self, key: &str) -> Arc<tokio::sync::Mutex<()>> {
+        let mut locks = locked(&self.0.locks);
+        locks.retain(|_, lock| lock.strong_count() > 0);
+        let lock = locks.get(key).and_then(Weak::upgrade).unwrap_or_default();
+        locks.insert(key.to_owned(), Arc::downgrade(&lock));
+        lock
+    }
+}
+
+impl State {
+    fn select(&self, is_wanted: impl Fn(&Record) -> bool) -> Vec<Record> {
+        let all = locked(&self.records);
+        all.values().filter(|record| is_wanted(record)).cloned().collect()
+    }
+
+    fn not_isolated(&self, addresses: &[IpNetwork]) -> BTreeSet<String> {
+        let warning = |cidr| usable::not_isolated(cidr, self.settings.default_subnet?);
+        ipv4(addresses).filter_map(warning).collect()
+    }
+
+    /// Returns the addresses together with the IPv6 addresses that they imply.
+    fn complete(&self, addresses: &[IpNetwork]) -> Vec<IpNetwork> {
+        ipv6::complete(self.settings.ipv6, addresses)
+    }
+}
+
+impl Slot {
+    /// Returns the record with this key.
+    #[must_use]
+    pub fn record(&self) -> Option<Record> {
+        locked(&self.state.records).get(&self.key).cloned()
+    }
+
+    /// Returns the port of the record; `None` if either does not exist. A port that another program has renamed gets its
+    /// name back, as it still connects the container.
+    ///
+    /// # Errors
+    /// If the kernel refuses.
+    pub async fn port(&self) -> Result<Option<Link>, NetError> {
+        let Some(record) = self.record().filter(|record| !record.port.is_empty()) else {
+            return Ok(None);
+        };
+        let nl = &self.state.nl;
+        if let Some(port) = nl.find_link(&record.port).await? {
+            return Ok(Some(port).filter(|port| record.has(port)));
+        }
+        let links = nl.links().await?;
+        let Some(renamed) = links.into_iter().find(|link| record.had_as_port(link)) else {
+            return Ok(None);
+        };
+        nl.rename(&renamed, &record.port).await?;
+        let fault = format!("{} had been renamed to {}", record.port, renamed.name);
+        let repairs = self.state.control.host.repairs();
+        repairs.add("container", &fault, Ok::<_, NetError>(()));
+        nl.find_link(&record.port).await
+    }
+
+    /// Replaces or removes the record. If the disk fails, the change holds nevertheless, and is saved later.
+    async fn store(&self, record: Option<Record>) -> Result<(), RequestError> {
+        let before = match record.clone() {
+            Some(record) => locked(&self.state.records).insert(self.key.clone(), record),
+            None => locked(&self.state.records).remove(&self.key),
+        };
+        if before == record {
+            return Ok(());
+        }
+        self.state.control.set_client(&self.key, record.as_ref());
+        let value = record.and_then(|record| serde_json::to_value(record).ok());
+        self.state.control.save(&self.key, value).await
+    }
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

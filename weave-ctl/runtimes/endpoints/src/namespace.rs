@@ -1,0 +1,86 @@
+//! Saved reference to a network namespace.
+
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+use weave_linux::namespaces::Found;
+use weave_linux::netns::HOST_ROOT;
+use weave_linux::{NetError, Netns, namespaces};
+
+use crate::Error;
+
+/// Network namespace of a container. Paths, process IDs and inode numbers are all used again, so none of them alone
+/// shows that a namespace is the one that was attached.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Namespace {
+    /// File that names the namespace.
+    pub path: String,
+    /// Inode number of that file.
+    pub inode: u64,
+    cookie: u64,
+    /// ID of the boot during which the namespace was made.
+    boot: String,
+    /// Process that has described the namespace. A command may see a `path` that the daemon does not.
+    #[serde(default)]
+    seen_by: u32,
+}
+
+impl Namespace {
+    /// Describes the namespace that was opened at `path`.
+    ///
+    /// # Errors
+    /// If the namespace cannot be entered.
+    pub async fn of(ns: &Netns, path: &str) -> Result<Self, NetError> {
+        Ok(Self {
+            path: path.to_owned(),
+            inode: ns.id().ino,
+            cookie: ns.cookie().await?,
+            boot: std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default(),
+            seen_by: std::process::id(),
+        })
+    }
+
+    /// Returns whether both are the same namespace, under whatever path.
+    #[must_use]
+    pub fn is(&self, other: &Self) -> bool {
+        (self.inode, self.cookie, &self.boot) == (other.inode, other.cookie, &other.boot)
+    }
+
+    /// Opens the namespace; `None` if its path leads to another one, or to none.
+    pub async fn open(&self) -> Option<Netns> {
+        let ns = self.at_path()?;
+        Self::of(&ns, &self.path).await.ok()?.is(self).then_some(ns)
+    }
+
+    /// Returns whether the path still leads to a namespace with the same inode number.
+    pub(crate) fn may_exist(&self) -> bool {
+        self.at_path().is_some()
+    }
+
+    /// Takes the path of the container that has this namespace. Returns whether there is one.
+    pub(crate) fn find_among(&mut self, all: &[Found]) -> bool {
+        let found = all
+            .iter()
+            .find(|found| found.id.ino == self.inode)
+            .and_then(Found::open);
+        found.map(|found| self.path = found.path).is_some()
+    }
+
+    fn at_path(&self) -> Option<Netns> {
+        let is_same = |ns: &Netns| ns.id().ino == self.inode;
+        let below = |root: &str| Netns::open_below(root.as_ref(), &self.path).ok().filter(is_same);
+        let own = Netns::open(Path::new(&self.path)).ok().filter(is_same);
+        own.or_else(|| below(HOST_ROOT))
+            .or_else(|| below(&format!("/proc/{}/root", self.seen_by)))
+    }
+
+    /// Opens the namespace, and corrects a path that is valid only in the mount or PID namespace of a command.
+    pub(crate) async fn locate(&mut self) -> Result<Netns, Error> {
+        if !self.may_exist() {
+            self.find_among(&namespaces::all().await);
+        }
+        self.open()
+            .await
+            .ok_or_else(|| Error::NoNamespace(self.path.clone()))
+    }
+}

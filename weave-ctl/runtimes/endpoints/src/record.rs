@@ -1,0 +1,364 @@
+//! Record of one interface of a container. No I/O.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+use weave_linux::attach::Interface;
+use weave_linux::bandwidth::Limits;
+use weave_linux::bridge::is_port;
+use weave_linux::identity::Identity;
+use weave_linux::link::Link;
+use weave_linux::{NetError, container};
+use weave_names::entry::Scope;
+use weave_policy::records::Endpoint;
+use weave_policy::workload::{Labels, Workload};
+use weave_types::address::IpNetwork;
+use weave_types::sources::Sources;
+
+use crate::{Error, Files, Namespace};
+
+/// Shortest beginning of an ID that counts as a name of its container.
+const SHORT_ID: usize = 12;
+
+/// Saved description of an interface: enough to make it again, and to find it by its container's name.
+///
+/// The version before saved only `addresses` and `options`, of Docker containers that `weave attach` had attached. With
+/// the defaults, such a record is that of a stopped container.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Record {
+    /// Owner of the addresses and of the names in WeaveDNS.
+    pub owner: String,
+    /// Runtime or command that has requested the interface.
+    pub runtime: Runtime,
+    /// Name of the host end; empty for a Docker container that has stopped.
+    pub port: String,
+    /// Container, as its runtime describes it.
+    pub container: Container,
+    /// Container end.
+    pub interface: Interface,
+    /// Addresses, without the IPv6 addresses that they imply.
+    pub addresses: Vec<Assigned>,
+    /// Choices of the user.
+    #[serde(flatten)]
+    pub options: Options,
+    /// Choices of the user that hold for each run of the container, however it is attached.
+    pub chosen: Choices,
+    /// Addresses of the container's predecessors, for clients that still use them, if Docker's plugin had already given it
+    /// another one. They are among `addresses`, but have no names: servers bind the first address, and send from it.
+    pub inherited: Vec<IpNetwork>,
+}
+
+/// Choices of the user for one container.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Choices {
+    /// Value of `--allow-source`, which overrides the label.
+    pub sources: Option<Sources>,
+    /// Names of `weave dns-add`, each with its addresses: one that is given by itself, those of the container in a subnet,
+    /// or all of the container.
+    pub names: BTreeSet<(String, Option<IpNetwork>)>,
+}
+
+/// Way in which a container is attached.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Runtime {
+    /// `weave attach` with a Docker container, which gets its addresses again at each start.
+    #[default]
+    Docker,
+    /// `weave attach` with any other network namespace.
+    Namespace,
+    /// Docker API proxy.
+    Proxy,
+    /// Docker network plugin. Docker gets the addresses, and configures the container end.
+    Plugin,
+    /// CNI or netavark.
+    Cni,
+    /// Weave Net, or a daemon whose records are lost.
+    Unknown,
+}
+
+impl Runtime {
+    /// Returns whether the interface is made again whenever Docker starts the container.
+    #[must_use]
+    pub fn follows_docker(self) -> bool {
+        matches!(self, Self::Docker | Self::Proxy)
+    }
+
+    /// Returns whether the runtime knows the interface, and so is the only one that may add or remove addresses.
+    #[must_use]
+    pub fn owns_interface(self) -> bool {
+        matches!(self, Self::Plugin | Self::Cni)
+    }
+}
+
+/// Container, as its runtime describes it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Container {
+    /// ID in the runtime, or `netns:NAME`; empty until Docker has told whose interface it has asked the plugin for.
+    pub id: String,
+    /// Name that its user knows.
+    pub name: String,
+    /// Further names that commands accept, such as the Compose service.
+    pub aliases: Vec<String>,
+    /// Network namespace, if it is known.
+    pub namespace: Option<Namespace>,
+    /// Name and labels in network policy, if they are known.
+    pub labels: Option<Endpoint>,
+    /// Bandwidth limits that the runtime asks for.
+    pub limits: Option<Limits>,
+    /// Additional source addresses that the container's label allows.
+    pub sources: Sources,
+    /// Whether the user has chosen the address that Docker's plugin is told.
+    pub has_fixed_address: bool,
+    /// Names for WeaveDNS.
+    pub dns_names: Vec<String>,
+    /// Hosts file and `resolv.conf`.
+    pub files: Files,
+}
+
+/// Address of an interface.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Assigned {
+    /// Address with the prefix length of its subnet.
+    pub cidr: IpNetwork,
+    /// Whether weave has chosen the address; another one of the subnet may then replace it.
+    pub allocated: bool,
+}
+
+impl Assigned {
+    /// Address that weave has not chosen.
+    pub(crate) fn given(cidr: IpNetwork) -> Self {
+        Self {
+            cidr,
+            allocated: false,
+        }
+    }
+}
+
+/// Options of `weave attach`, or of the Docker API proxy.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Options {
+    /// Whether 224.0.0.0/4 is routed through the interface.
+    pub multicast_route: bool,
+    /// Whether the container's names are registered in WeaveDNS.
+    pub dns: bool,
+    /// Whether WeaveDNS is the container's first nameserver.
+    pub nameserver: bool,
+    /// Whether the container's hosts file lists its addresses.
+    pub rewrite_hosts: bool,
+    /// Additional lines of the hosts file, as `name:address`.
+    pub add_hosts: Vec<String>,
+    /// Limits of `--rate` and `--burst`, which override those of the runtime.
+    pub bandwidth: Option<Limits>,
+}
+
+impl Container {
+    /// Returns whether a user may mean this container by `name`.
+    #[must_use]
+    pub fn is_called(&self, name: &str) -> bool {
+        let is_id = name.len() >= SHORT_ID && is_runtime_id(&self.id) && self.id.starts_with(name);
+        let mut names = [&self.id, &self.name].into_iter().chain(&self.aliases);
+        !name.is_empty() && (is_id || names.any(|own| own == name))
+    }
+
+    /// Returns whether the network namespace is known, and may still exist; see [`Namespace::may_exist`].
+    pub(crate) fn may_run(&self) -> bool {
+        self.namespace.as_ref().is_some_and(Namespace::may_exist)
+    }
+
+    /// Returns whether the network namespace is known, but no longer at its path.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.namespace.is_some() && !self.may_run()
+    }
+
+    /// Returns whether both are known to be in the same network namespace.
+    #[must_use]
+    pub fn shares_namespace(&self, other: &Self) -> bool {
+        let both = self.namespace.as_ref().zip(other.namespace.as_ref());
+        both.is_some_and(|(own, other)| own.is(other))
+    }
+
+    /// Sets the labels. Those with the keys `inherited` may come from the container's image.
+    ///
+    /// # Errors
+    /// If network policy cannot use them.
+    pub fn set_labels(&mut self, labels: Labels, inherited: &BTreeSet<String>) -> Result<(), Error> {
+        let workload = Workload::of_docker(&self.name, labels, inherited).map_err(Error::Labels)?;
+        self.labels = Some(Endpoint::of_container(workload));
+        Ok(())
+    }
+
+    /// Records that the container is known to have no labels.
+    pub(crate) fn set_no_labels(&mut self) {
+        let workload = Workload::of_container(&self.name, Labels::new());
+        self.labels = workload.ok().map(Endpoint::of_container);
+    }
+}
+
+/// Returns whether the text is the full ID of a container of Docker, podman or containerd.
+pub(crate) fn is_runtime_id(id: &str) -> bool {
+    id.len() == 64 && id.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Returns what the alias of a port says about its container.
+pub(crate) fn identity(port: &Link) -> Option<Identity> {
+    Identity::from_alias(port.alias.as_deref()?)
+}
+
+impl Record {
+    /// Describes the first interface for a running container, of which only the namespace is known.
+    ///
+    /// # Errors
+    /// If the namespace cannot be entered.
+    pub async fn of_namespace(found: &container::Container) -> Result<Self, NetError> {
+        Ok(Self {
+            owner: found.id.clone(),
+            runtime: Runtime::Namespace,
+            port: found.port(),
+            container: Container {
+                id: found.id.clone(),
+                name: found.id.clone(),
+                aliases: vec![found.display.clone()],
+                namespace: Some(Namespace::of(&found.ns, &found.path).await?),
+                ..Container::default()
+            },
+            ..Self::default()
+        })
+    }
+
+    pub(crate) fn from_saved(key: &str, value: serde_json::Value) -> serde_json::Result<Self> {
+        let mut record: Self = serde_json::from_value(value)?;
+        if record.owner.is_empty() && record.port.is_empty() {
+            (record.owner, record.container.id) = (key.to_owned(), key.to_owned());
+        }
+        Ok(record)
+    }
+
+    /// Returns the key of the record. It is the owner, except for Docker's plugin, which is not told one.
+    #[must_use]
+    pub fn key(&self) -> &str {
+        match self.runtime {
+            Runtime::Plugin => &self.port,
+            _ => &self.owner,
+        }
+    }
+
+    /// Returns the addresses, without the IPv6 addresses that they imply.
+    #[must_use]
+    pub fn networks(&self) -> Vec<IpNetwork> {
+        self.addresses.iter().map(|address| address.cidr).collect()
+    }
+
+    /// Returns the bandwidth limits in force.
+    #[must_use]
+    pub fn limits(&self) -> Limits {
+        let limits = self.options.bandwidth.or(self.container.limits);
+        limits.unwrap_or_default()
+    }
+
+    /// Returns the additional source addresses in force.
+    #[must_use]
+    pub fn sources(&self) -> &Sources {
+        self.chosen.sources.as_ref().unwrap_or(&self.container.sources)
+    }
+
+    /// Returns the scope of the container's names.
+    #[must_use]
+    pub fn scope(&self) -> Scope {
+        let labels = self.container.labels.as_ref();
+        labels.map_or_else(Scope::default, |labels| Scope::of(&labels.workload.namespace))
+    }
+
+    /// Returns whether a link is the port of this record, and not a later one with its name.
+    pub(crate) fn has(&self, port: &Link) -> bool {
+        port.name == self.port && identity(port).is_none_or(|found| Some(found.mac) == self.interface.mac)
+    }
+
+    /// Returns whether a link is the port of this record under a name that weave has not given.
+    pub(crate) fn had_as_port(&self, link: &Link) -> bool {
+        !is_port(&link.name) && identity(link).is_some_and(|found| Some(found.mac) == self.interface.mac)
+    }
+
+    /// Adds an address, unless the record has it.
+    pub(crate) fn assign(&mut self, new: Assigned) {
+        if self.addresses.iter().all(|own| own.cidr.ip() != new.cidr.ip()) {
+            self.addresses.push(new);
+        }
+    }
+
+    /// Returns the addresses that have the container's names.
+    pub(crate) fn named_addresses(&self) -> impl Iterator<Item = &Assigned> {
+        self.addresses
+            .iter()
+            .filter(|own| !self.inherited.contains(&own.cidr))
+    }
+
+    /// Returns the addresses that an entry of [`Choices::names`] stands for.
+    pub(crate) fn addresses_at(&self, place: Option<IpNetwork>) -> Vec<IpAddr> {
+        let own = self.named_addresses().map(|own| own.cidr.ip());
+        match place {
+            Some(single) if single == IpNetwork::from(single.ip()) => vec![single.ip()],
+            Some(subnet) => own.filter(|own| subnet.contains(*own)).collect(),
+            None => own.collect(),
+        }
+    }
+
+    /// Returns the entries for WeaveDNS.
+    pub(crate) fn dns_entries(&self) -> BTreeSet<(IpAddr, &str)> {
+        let own = self.container.dns_names.iter().filter(|_| self.options.dns);
+        let added = self.chosen.names.iter().map(|(name, place)| (name, *place));
+        let mut entries = BTreeSet::new();
+        for (name, place) in own.map(|name| (name, None)).chain(added) {
+            entries.extend(self.addresses_at(place).into_iter().map(|ip| (ip, name.as_str())));
+        }
+        entries
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_of_the_version_before_is_that_of_a_stopped_container() {
+        let saved = serde_json::json!({
+            "addresses": [{"cidr": "10.32.0.1/12", "allocated": true}],
+            "multicast_route": true, "dns": true, "rewrite_hosts": false, "add_hosts": ["db:10.0.0.7"],
+            "bandwidth": {"ingress": {"rate": 8000, "burst": 0}, "egress": {"rate": 8000, "burst": 0}},
+        });
+        let record = Record::from_saved("abc", saved).unwrap();
+        assert_eq!(
+            (record.key(), record.runtime, record.port.as_str()),
+            ("abc", Runtime::Docker, "")
+        );
+        assert_eq!(record.networks(), ["10.32.0.1/12".parse().unwrap()]);
+        assert_eq!(record.limits().to_string(), "rate=8kbit");
+        let again = Record::from_saved("abc", serde_json::to_value(&record).unwrap());
+        assert_eq!(again.unwrap(), record);
+    }
+
+    #[test]
+    fn a_short_beginning_of_an_id_is_no_name() {
+        let container = Container {
+            id: "db".repeat(32),
+            name: "shop-web-1".to_owned(),
+            aliases: vec!["web".to_owned()],
+            ..Container::default()
+        };
+        for (name, is_called) in [
+            ("shop-web-1", true),
+            ("web", true),
+            ("dbdbdbdbdbdb", true),
+            ("db", false),
+            ("", false),
+        ] {
+            assert_eq!(container.is_called(name), is_called, "{name}");
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! Kubernetes agent, which keeps the peers in sync with the nodes: it connects to the nodes, adds this peer to the
+//! cluster's peer list, reports the node's network as available, and takes over the addresses of deleted nodes
+//! (control.md 5.6).
+
+use std::time::Duration;
+
+use anyhow::Result;
+use futures_util::StreamExt as _;
+use tokio::time::{Instant, sleep_until};
+use weave_node::Detail;
+use weave_node_handle::NodeHandle;
+use weave_policy::kubernetes::Change;
+
+use crate::api::{Api, CONFLICT, NODES, cause, status};
+use crate::nodes::Nodes;
+use crate::peer_list::{CONFIG_MAP, Entry, PeerList};
+use crate::settings::Settings;
+use crate::watch::Resource;
+
+/// Delay for which changes are collected.
+const BATCH_DELAY: Duration = Duration::from_millis(100);
+/// Range of the delay before unfinished work continues, in seconds. It is random, so that few nodes compete.
+const RETRY_S: std::ops::Range<f64> = 1.0..3.0;
+
+/// Reason why the daemon must restart: it waits for the IPAM ring, but all nodes that had the ring were deleted.
+#[derive(Debug)]
+pub struct RingIsLost;
+
+/// Runs the agent until the ring is lost; errors are retried. `host_ready` completes when the ring exists and pods can
+/// use the network, with the addresses of the bridge, separated by commas.
+pub async fn run(
+    api: Api,
+    settings: &Settings,
+    daemon: NodeHandle,
+    port: u16,
+    host_ready: impl Future<Output = String>,
+) -> RingIsLost {
+    let mut node_changes = api.watch(Resource::at(NODES));
+    let mut list_changes = api.watch(Resource {
+        fields: format!("metadata.name={CONFIG_MAP}"),
+        ..Resource::at(&api.config_maps())
+    });
+    let mut agent = Agent {
+        api,
+        settings,
+        daemon,
+        port,
+        nodes: Nodes::default(),
+        targets: None,
+        peer: None,
+        bridge: None,
+        candidate: None,
+    };
+    let mut host_ready = std::pin::pin!(host_ready);
+    let (mut list, mut due) = (None, None);
+    loop {
+        tokio::select! {
+            Some(change) = node_changes.next() => agent.nodes.apply(change),
+            Some(change) = list_changes.next() => {
+                list = Some(PeerList::new(match change {
+                    Change::ReplaceAll(mut objects) => objects.pop(),
+                    Change::Upsert(object) => Some(object),
+                    Change::Delete(_) => None,
+                }));
+            }
+            bridge = &mut host_ready, if agent.bridge.is_none() => agent.bridge = Some(bridge),
+            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
+                let progress = agent.step(list.clone()).await.unwrap_or_else(|error| {
+                    if status(&error) != Some(CONFLICT) {
+                        tracing::warn!("cannot update the peers of the cluster, trying again: {}", cause(&error));
+                    }
+                    Progress::Unfinished
+                });
+                due = match progress {
+                    Progress::Done => None,
+                    Progress::Unfinished => Some(Instant::now() + Duration::from_secs_f64(rand::random_range(RETRY_S))),
+                    Progress::RingIsLost => return RingIsLost,
+                };
+                continue;
+            }
+        }
+        due.get_or_insert_with(|| Instant::now() + BATCH_DELAY);
+    }
+}
+
+enum Progress {
+    Done,
+    Unfinished,
+    RingIsLost,
+}
+
+struct Agent<'a> {
+    api: Api,
+    settings: &'a Settings,
+    daemon: NodeHandle,
+    /// Default port of peers.
+    port: u16,
+    nodes: Nodes,
+    /// Addresses that the daemon was last told to connect to.
+    targets: Option<Vec<String>>,
+    /// Name of this peer, once it has the IPAM ring.
+    peer: Option<String>,
+    /// Addresses of the bridge, once pods can use the network.
+    bridge: Option<String>,
+    /// Peer whose addresses could be reclaimed in the previous step.
+    candidate: Option<Entry>,
+}
+
+impl Agent<'_> {
+    /// Does the work that the current state needs. `list` is `None` until it has been received.
+    async fn step(&mut self, list: Option<PeerList>) -> Result<Progress> {
+        let node = &self.settings.node;
+        // A deleted node must not change the peer list.
+        let Some(mut list) = list.filter(|_| self.nodes.contains(node)) else {
+            return Ok(Progress::Done);
+        };
+        let targets = self.nodes.peers_of(node);
+        if self.settings.peers.is_none() && self.targets.as_ref() != Some(&targets) {
+            self.daemon.connect(&targets, true, self.port).await?;
+            self.targets = Some(targets);
+        }
+        if self.peer.is_none() {
+            let report = self.daemon.report(Detail::Metrics).await?.report;
+            if let Some(ipam) = report.ipam.filter(|ipam| ipam.entries.is_empty()) {
+                let waits = self.settings.init.is_none() && ipam.paxos.is_some_and(|paxos| !paxos.elector);
+                let is_lost = waits && list.members(&self.nodes).all(|entry| entry.node == *node);
+                return match is_lost {
+                    true => Ok(Progress::RingIsLost),
+                    false => Ok(Progress::Unfinished),
+                };
+            }
+            self.peer = Some(report.router.name);
+        }
+        let own = Entry {
+            peer: self.peer.clone().unwrap_or_default(),
+            node: node.clone(),
+        };
+        if list.register(&own) {
+            list = self.api.save(&list).await?;
+        }
+        if let Some(bridge) = self.bridge.as_deref()
+            && self.nodes.network(node) != Some(bridge)
+        {
+            self.api.set_network_available(node, bridge).await?;
+        }
+        if list.orphans(&self.nodes).next().is_none() {
+            self.candidate = None;
+            return Ok(Progress::Done);
+        }
+        self.reclaim(list, &own.peer).await?;
+        Ok(Progress::Unfinished)
+    }
+
+    /// Takes over the addresses of one peer whose node was deleted, if that is safe.
+    async fn reclaim(&mut self, mut list: PeerList, own: &str) -> Result<()> {
+        let peers = self.daemon.report(Detail::Metrics).await?.report.router.peers;
+        let reachable = peers.into_iter().map(|peer| peer.name).collect();
+        let found = list.reclaimable(own, &self.nodes, &reachable);
+        // Waiting for one step lets the latest changes of the ring arrive, also over new connections.
+        let waited = std::mem::replace(&mut self.candidate, found.clone()).is_some();
+        let Some(Entry { peer, node }) = found.filter(|_| waited) else {
+            return Ok(());
+        };
+        // The node may be so new that only the peer list shows it yet, so the API server is asked directly.
+        if !node.is_empty() && self.api.get(NODES, &node).await?.is_some() {
+            return Ok(());
+        }
+        list.lock(&peer, own);
+        self.api.save(&list).await?;
+        let count = self.daemon.remove_peer(&peer, false).await?.unwrap_or(0);
+        tracing::info!(
+            "reclaimed {count} addresses of peer {peer}({node}), whose node was deleted or reinstalled"
+        );
+        let mut list = self.api.peer_list().await?;
+        list.remove(&peer);
+        self.api.save(&list).await.map(drop)
+    }
+}

@@ -1,0 +1,229 @@
+//! Requests to the Kubernetes API server. Objects are plain JSON, so that one program works with all versions of
+//! Kubernetes.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{GetParams, ListParams, Patch, PatchParams, PostParams};
+use kube::core::Request;
+use serde_json::{Value, json};
+use weave_policy::kubernetes::BRIDGE_ANNOTATION;
+
+use crate::peer_list::{CONFIG_MAP, PeerList};
+
+/// Time limit for one request.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// Number of objects in one response to a list request.
+const PAGE_SIZE: u32 = 500;
+/// Path of all nodes.
+pub(crate) const NODES: &str = "/api/v1/nodes";
+/// HTTP status for a request that the service account may not make.
+pub(crate) const FORBIDDEN: u16 = 403;
+/// HTTP status for an unknown object or kind.
+pub(crate) const NOT_FOUND: u16 = 404;
+/// HTTP status for an object that another client has created or changed first.
+pub(crate) const CONFLICT: u16 = 409;
+
+/// Object that an Event is about.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Subject {
+    /// This node.
+    Node,
+    /// Pod with this namespace, name and UID.
+    Pod([String; 3]),
+}
+
+/// Connection to the API server. Cheap to clone.
+#[derive(Clone)]
+pub struct Api(pub(crate) kube::Client);
+
+impl Api {
+    /// Creates a client from the service account of this pod, or from `KUBECONFIG`. No request is sent yet.
+    ///
+    /// # Errors
+    /// If there is neither.
+    pub async fn new() -> Result<Self> {
+        let mut config = kube::Config::infer().await.ok().context(
+            "cannot find the API server of Kubernetes: run this command in a pod with a service account, as \
+             contrib/kubernetes/weave.yaml does, or set KUBECONFIG to a valid file",
+        )?;
+        // A connection that was opened before kube-proxy had installed its rules never succeeds.
+        config.connect_timeout = Some(Duration::from_secs(3));
+        Ok(Self(config.try_into()?))
+    }
+
+    /// Returns all objects at `path` that match a field selector, and the resource version of the list.
+    pub(crate) async fn list(&self, path: &str, fields: &str) -> Result<(Vec<Value>, String)> {
+        let mut params = ListParams::default().fields(fields).limit(PAGE_SIZE);
+        let mut objects = Vec::new();
+        loop {
+            let mut page = with_timeout(self.0.request(Request::new(path).list(&params)?)).await?;
+            if let Some(Value::Array(items)) = page.get_mut("items").map(Value::take) {
+                objects.extend(items.into_iter().map(prune));
+            }
+            match metadata(&page, "continue") {
+                "" => return Ok((objects, metadata(&page, "resourceVersion").to_owned())),
+                token => params = params.continue_token(token),
+            }
+        }
+    }
+
+    /// Returns an object; `None` if it does not exist.
+    pub(crate) async fn get(&self, path: &str, name: &str) -> Result<Option<Value>> {
+        let request = Request::new(path).get(name, &GetParams::default())?;
+        match with_timeout(self.0.request(request)).await {
+            Err(error) if status(&error) == Some(NOT_FOUND) => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    /// Returns the path of the ConfigMaps in the namespace of this pod.
+    pub(crate) fn config_maps(&self) -> String {
+        format!("/api/v1/namespaces/{}/configmaps", self.0.default_namespace())
+    }
+
+    /// Reads the current peer list.
+    pub(crate) async fn peer_list(&self) -> Result<PeerList> {
+        Ok(PeerList::new(self.get(&self.config_maps(), CONFIG_MAP).await?))
+    }
+
+    /// Writes the peer list. Fails with [`CONFLICT`] if another node has changed the list since it was read.
+    pub(crate) async fn save(&self, list: &PeerList) -> Result<PeerList> {
+        match self.put(&self.config_maps(), &list.config_map()).await {
+            // Only the manifest of Weave Net lets a node create it.
+            Err(error) if status(&error) == Some(FORBIDDEN) => bail!(
+                "cannot write the ConfigMap {CONFIG_MAP} ({}): apply weave's manifest or chart again",
+                cause(&error)
+            ),
+            saved => Ok(PeerList::new(Some(saved?))),
+        }
+    }
+
+    /// Creates an object at `path`, or replaces the version that it was read as.
+    pub(crate) async fn put(&self, path: &str, object: &Value) -> Result<Value> {
+        let (all, params) = (Request::new(path), PostParams::default());
+        let body = serde_json::to_vec(object)?;
+        let request = match metadata(object, "resourceVersion") {
+            "" => all.create(&params, body),
+            _ => all.replace(metadata(object, "name"), &params, body),
+        };
+        with_timeout(self.0.request(request?)).await
+    }
+
+    /// Returns a node other than `own` on which both the kubelet and weave are ready.
+    ///
+    /// # Errors
+    /// If the API server does not answer.
+    pub async fn other_ready_node(&self, own: &str) -> Result<Option<String>> {
+        let is_ready = |object: &Value| {
+            let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
+            conditions.any(|one| one["type"] == "Ready" && one["status"] == "True")
+        };
+        let pods = Request::new(format!("/api/v1/namespaces/{}/pods", self.0.default_namespace()));
+        let request = pods.list(&ListParams::default().labels("name=weave-net"))?;
+        let pods = with_timeout(self.0.request(request)).await?;
+        let pods = pods["items"].as_array().into_iter().flatten();
+        let ready = pods.filter(|pod| is_ready(pod));
+        let nodes = ready.filter_map(|pod| pod["spec"]["nodeName"].as_str());
+        for node in nodes.filter(|node| *node != own) {
+            if self.get(NODES, node).await?.as_ref().is_some_and(is_ready) {
+                return Ok(Some(node.to_owned()));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Creates an Event of type `Warning`. `id` is that of a finding, such as `path-broken`.
+    ///
+    /// # Errors
+    /// If the API server refuses.
+    pub async fn warn(&self, node: &str, subject: &Subject, id: &str, text: &str) -> Result<()> {
+        let (namespace, object) = match subject {
+            // As the kubelet does, so that `kubectl describe node` finds the Event.
+            Subject::Node => ("default", json!({"kind": "Node", "name": node, "uid": node})),
+            Subject::Pod([namespace, name, uid]) => (
+                namespace.as_str(),
+                json!({"kind": "Pod", "namespace": namespace, "name": name, "uid": uid}),
+            ),
+        };
+        let words = id.split('-').filter_map(|word| word.split_at_checked(1));
+        let reason = String::from_iter(words.map(|(first, rest)| first.to_uppercase() + rest));
+        let now = Time(Timestamp::now());
+        let event = json!({
+            "apiVersion": "v1", "kind": "Event", "metadata": {"generateName": "weave-"}, "involvedObject": object,
+            "type": "Warning", "reason": format!("Weave{reason}"), "message": text, "count": 1,
+            "firstTimestamp": now, "lastTimestamp": now, "source": {"component": "weave", "host": node},
+        });
+        let path = format!("/api/v1/namespaces/{namespace}/events");
+        self.put(&path, &event).await.map(drop)
+    }
+
+    /// Sets the condition `NetworkUnavailable` of a node to false, so that pods are scheduled there, and records the addresses
+    /// of its bridge.
+    pub(crate) async fn set_network_available(&self, node: &str, bridge: &str) -> Result<()> {
+        let now = Time(Timestamp::now());
+        let patch = Patch::Strategic(
+            json!({"metadata": {"annotations": {BRIDGE_ANNOTATION: bridge}}, "status": {"conditions": [{
+                "type": "NetworkUnavailable", "status": "False", "reason": "WeaveIsUp", "message": "Weave pod has set this",
+                "lastHeartbeatTime": now, "lastTransitionTime": now,
+            }]}}),
+        );
+        let request =
+            Request::new(NODES).patch_subresource("status", node, &PatchParams::default(), &patch)?;
+        with_timeout(self.0.request(request)).await.map(drop)
+    }
+}
+
+async fn with_timeout(response: impl Future<Output = kube::Result<Value>>) -> Result<Value> {
+    let response = weave_linux::time_limit::within(TIMEOUT, "the API server", response).await;
+    Ok(response??)
+}
+
+/// Returns the HTTP status with which the API server has refused a request.
+pub(crate) fn status(error: &anyhow::Error) -> Option<u16> {
+    match error.downcast_ref()? {
+        kube::Error::Api(status) => Some(status.code),
+        _ => None,
+    }
+}
+
+/// Returns the cause of an error for the log. The whole chain of a `kube` error would repeat the same text at each
+/// level.
+#[must_use]
+pub fn cause(error: &anyhow::Error) -> String {
+    match error.downcast_ref() {
+        Some(kube::Error::Api(status)) => status.message.clone(),
+        Some(_) => format!("no connection to the API server: {}", error.root_cause()),
+        None => format!("{error:#}"),
+    }
+}
+
+/// Returns a text field of an object's metadata; empty if it is missing.
+pub(crate) fn metadata<'a>(object: &'a Value, field: &str) -> &'a str {
+    object["metadata"][field].as_str().unwrap_or_default()
+}
+
+/// Removes large fields that do not concern the network. They make up most of the memory of a list of pods.
+pub(crate) fn prune(mut object: Value) -> Value {
+    let unused: [(&str, &[&str]); 3] = [
+        ("metadata", &["managedFields"]),
+        ("spec", &["affinity", "tolerations", "volumes"]),
+        (
+            "status",
+            &["containerStatuses", "initContainerStatuses", "images"],
+        ),
+    ];
+    for (part, fields) in unused {
+        if let Some(Value::Object(part)) = object.get_mut(part) {
+            part.retain(|field, _| !fields.contains(&field.as_str()));
+        }
+    }
+    if let Some(Value::Array(containers)) = object.pointer_mut("/spec/containers") {
+        for container in containers.iter_mut().filter_map(Value::as_object_mut) {
+            container.retain(|field, _| field == "ports");
+        }
+    }
+    object
+}

@@ -1,0 +1,86 @@
+//! Search for a command's executable in `$PATH`. Errors have the texts of Go's `exec.LookPath`, which users' scripts
+//! parse.
+
+use std::ffi::{CString, OsStr};
+use std::fmt::Write as _;
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+const NOT_FOUND: &str = "executable file not found in $PATH";
+
+/// Returns the path of a program: the name itself if it contains a slash, else the first match in `$PATH`.
+pub(crate) fn find_program(name: &[u8]) -> Result<CString, String> {
+    let failed = |why: &str| format!("exec: {}: {why}", quote(name));
+    if name.contains(&b'/') {
+        check(name).map_err(|error| match error {
+            Some(error) => failed(&format!(
+                "stat {}: {}",
+                String::from_utf8_lossy(name),
+                format_error(&error)
+            )),
+            None => failed("permission denied"),
+        })?;
+        return CString::new(name).map_err(|_| failed(NOT_FOUND));
+    }
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let directories = path.as_bytes().split(|b| *b == b':');
+    // An empty `$PATH` has no directories; an empty entry in a list is the working directory.
+    let directories = directories.filter(|_| !path.is_empty());
+    for directory in directories {
+        let directory = if directory.is_empty() { b"." } else { directory };
+        let file = [directory, b"/", name].concat();
+        if check(&file).is_ok()
+            && let Ok(file) = CString::new(file)
+        {
+            return Ok(file);
+        }
+    }
+    Err(failed(NOT_FOUND))
+}
+
+/// Checks that a file is executable. The error is `None` if the file exists but is not executable.
+fn check(file: &[u8]) -> Result<(), Option<io::Error>> {
+    let meta = std::fs::metadata(Path::new(OsStr::from_bytes(file))).map_err(Some)?;
+    if !meta.is_dir() && meta.permissions().mode() & 0o111 != 0 {
+        Ok(())
+    } else {
+        Err(None)
+    }
+}
+
+/// Formats a system error as Go does.
+pub(crate) fn format_error(error: &io::Error) -> String {
+    let text = error.to_string();
+    // Go omits the error number and starts with a lower-case letter.
+    let text = text.split(" (os error").next().unwrap_or_default();
+    let mut letters = text.chars();
+    letters
+        .next()
+        .map_or_else(String::new, |first| first.to_lowercase().chain(letters).collect())
+}
+
+/// Quotes a name and escapes special characters.
+fn quote(name: &[u8]) -> String {
+    let mut quoted = "\"".to_owned();
+    for chunk in name.utf8_chunks() {
+        for c in chunk.valid().chars() {
+            match c {
+                '"' | '\\' => quoted.extend(['\\', c]),
+                '\n' => quoted.push_str("\\n"),
+                '\r' => quoted.push_str("\\r"),
+                '\t' => quoted.push_str("\\t"),
+                c if c.is_ascii_control() => {
+                    let _ = write!(quoted, "\\x{:02x}", u32::from(c));
+                }
+                c => quoted.push(c),
+            }
+        }
+        for byte in chunk.invalid() {
+            let _ = write!(quoted, "\\x{byte:02x}");
+        }
+    }
+    quoted.push('"');
+    quoted
+}
