@@ -12,7 +12,7 @@ use weave_ipam::message::State;
 use weave_mesh::handshake::{Features, HEADER};
 use weave_mesh::message::{Envelope, Message};
 use weave_mesh::summary::{ConnectionSummary, PeerSummary, encode_topology};
-use weave_mesh::transport;
+use weave_transport as transport;
 use weave_types::name::{PeerName, ShortId};
 
 use crate::lab::firewall::{SLEEVE_PORT, VXLAN_PORT};

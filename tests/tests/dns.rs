@@ -444,7 +444,7 @@ fn queries_for_other_domains_are_forwarded() {
             ensure!(status(&dig(host, "www.weave.local")?) == "NXDOMAIN");
             ensure!(weave(host, "dns-lookup www.example.com")? == "192.0.2.99\n");
 
-            // Forwarding continues after resolv.conf has changed. A unit test of weave-dns covers the switch of servers.
+            // Forwarding continues after resolv.conf has changed. A unit test of weave-dns-server covers the switch of servers.
             std::fs::write(&resolv, format!("# changed\nnameserver {}\n", world.address()))?;
             wait_short(host, "other.example.com", &["192.0.2.99".to_owned()])
         })

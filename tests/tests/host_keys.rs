@@ -6,9 +6,9 @@ use std::net::{TcpStream, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use weave_mesh::roster::setting::Setting;
-use weave_mesh::roster::token::Token;
-use weave_mesh::roster::{Credentials, Hex, Roster};
+use weave_membership::roster::setting::Setting;
+use weave_membership::roster::token::Token;
+use weave_membership::roster::{Credentials, Hex, Roster};
 use weave_tests::endpoints::{answered, longest_ping_gap};
 use weave_tests::lab::{Host, Lab, Options, Plan, netns};
 use weave_tests::process::{Background, LIMIT, Output, wait_for};
@@ -403,7 +403,7 @@ fn a_member_that_takes_itself_for_an_admin_or_for_another_host_convinces_nobody(
         join(member, admin, &[])?;
         // The member replaces the roster by one of its own, in which it has another name.
         tamper(member, |ours| {
-            let host = |name, nickname: &str| weave_mesh::roster::Applicant {
+            let host = |name, nickname: &str| weave_membership::roster::Applicant {
                 name,
                 nickname: nickname.to_owned(),
             };
@@ -415,13 +415,15 @@ fn a_member_that_takes_itself_for_an_admin_or_for_another_host_convinces_nobody(
                     .find(|(key, _)| **key != ours.key.public())
                     .context("no admin")?,
             );
-            let admission = weave_mesh::roster::Statement::Admit {
+            let admission = weave_membership::roster::Statement::Admit {
                 key: *key,
                 host: host(real.name, "h1"),
                 admin: false,
                 token: None,
             };
-            let admission = ours.key.sign(weave_mesh::roster::Purpose::Roster, &admission);
+            let admission = ours
+                .key
+                .sign(weave_membership::roster::Purpose::Roster, &admission);
             let forged = Roster::found(
                 &root,
                 (ours.key.public(), host("02:00:00:00:00:99".parse()?, "h2")),

@@ -5,12 +5,12 @@ use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::os::unix::fs::FileExt as _;
 
 use anyhow::{Context, Result, ensure};
-use weave_mesh::transport;
 use weave_tests::engine::need;
 use weave_tests::hostile::stranger_features;
 use weave_tests::lab::{Lab, Options, Plan, Underlay, netns};
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::proxied::World;
+use weave_transport as transport;
 
 /// The second host is a stranger without a password, or anybody who knows it.
 #[test]

@@ -2,10 +2,10 @@
 
 use anyhow::ensure;
 use weave_mesh::handshake::{DIALECT, Features};
-use weave_mesh::transport;
 use weave_tests::hostile::stranger_features;
 use weave_tests::lab::{Lab, Plan, netns};
 use weave_tests::process::{LIMIT, wait_for};
+use weave_transport as transport;
 
 #[test]
 #[ignore = "needs root"]

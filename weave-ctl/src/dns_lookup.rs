@@ -3,8 +3,8 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use weave_api_types::Report;
+use weave_dns_server::client;
 use weave_linux::{Netlink, bridge};
-use weave_names::client;
 use weave_types::hostname::{Hostname, strip_domain};
 
 use super::client::DISABLED;

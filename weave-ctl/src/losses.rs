@@ -8,7 +8,7 @@ use weave_daemon::inventory::Inventory;
 use weave_daemon::saved_password::SavedPassword;
 use weave_linux::Netlink;
 use weave_linux::bridge::is_port;
-use weave_mesh::roster::{Credentials, Role};
+use weave_membership::roster::{Credentials, Role};
 
 use crate::launch::saved;
 use crate::{Env, Failure, Outcome, container, note};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use weave_docker::service::RESTART_SENTINEL;
-use weave_mesh::roster::token::is_address;
+use weave_membership::roster::token::is_address;
 
 use super::launch::DEFAULT_RANGE;
 use super::launch::range::{Standing, check_routes};

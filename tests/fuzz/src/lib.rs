@@ -29,19 +29,22 @@ pub const TARGETS: [Target; 15] = [
     ),
     (
         "roster",
-        weave_mesh::fuzzing::roster,
-        weave_mesh::fuzzing::roster_inputs,
+        |data| {
+            weave_membership::fuzzing::roster(data);
+            weave_transport::fuzz_hello(data);
+        },
+        weave_membership::fuzzing::roster_inputs,
     ),
     ("ipam", weave_ipam::fuzzing::payload, || {
         ["ipam-accepted", "ipam-ring"].map(vector).into()
     }),
     (
         "dns_message",
-        weave_names::fuzzing::message,
-        weave_names::fuzzing::messages,
+        weave_dns_server::fuzzing::message,
+        weave_dns_server::fuzzing::messages,
     ),
-    ("dns_names", weave_names::fuzzing::names, || {
-        vec![vector("dns-two"), weave_names::fuzzing::records()]
+    ("dns_names", weave_dns_server::fuzzing::names, || {
+        vec![vector("dns-two"), weave_dns_server::fuzzing::records()]
     }),
     ("policy_documents", weave_policy::fuzzing::documents, || {
         vec![weave_policy::fuzzing::DOCUMENTS.into()]

@@ -10,12 +10,12 @@ use std::time::Duration;
 use rand::RngExt;
 use weave_ipam::allocator::Allocator;
 use weave_ipam::mode::InitMode;
+use weave_membership::passwords::{Passwords, Proofs};
+use weave_membership::roster::Hex;
 use weave_mesh::ConnId;
 use weave_mesh::core::{self as mesh, CompletedHandshake, Mesh};
 use weave_mesh::crypto::{Password, SessionKey};
 use weave_mesh::handshake::Features;
-use weave_mesh::passwords::{Passwords, Proofs};
-use weave_mesh::roster::Hex;
 use weave_names::zone::SharedZone;
 use weave_node::{
     AddressConfig, Config, ConnectionCommand, Greeting, Handshake, HostKey, Input, Node, Output, Saved,

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use serde_json::json;
 use weave_ipam::mode::InitMode;
+use weave_membership::roster::{Hex, Purpose};
 use weave_mesh::core::Input;
 use weave_mesh::message::{Envelope, Message};
-use weave_mesh::roster::{Hex, Purpose};
 use weave_node::TrustRequest;
 use weave_sim::{ClientRequest, Daemon, Launch, Settings, World, name};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use weave_ipam::mode::InitMode;
-use weave_mesh::roster::{Credentials, Hex, SecretKey};
+use weave_membership::roster::{Credentials, Hex, SecretKey};
 use weave_node::TrustRequest;
 use weave_sim::{ClientRequest, Daemon, Launch, Settings, World, name, node_of};
 

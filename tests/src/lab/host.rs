@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 use weave_api_types::Report;
-use weave_mesh::roster::Credentials;
+use weave_membership::roster::Credentials;
 
 use super::{Container, Options, Underlay, firewalld, host_firewall, netns, sweep, underlay};
 use crate::endpoints::Endpoint;

@@ -1,7 +1,7 @@
 //! Host keys of a lab. They are issued in advance, so that a test can launch its hosts in any order and with any peers.
 
 use anyhow::{Context as _, Result};
-use weave_mesh::roster::{Applicant, Credentials, Purpose, Roster, SecretKey, Statement};
+use weave_membership::roster::{Applicant, Credentials, Purpose, Roster, SecretKey, Statement};
 
 use super::Host;
 

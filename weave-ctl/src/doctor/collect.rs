@@ -11,13 +11,13 @@ use std::time::Duration;
 use weave_api_types::{Connection, Report};
 use weave_daemon::lock::Lock;
 use weave_daemon::store::{self, Store, StoreError};
+use weave_dns_server::server::PORT;
 use weave_doctor::HostFacts;
 use weave_doctor::facts::{Answer, Bridge, CutOff, Data, Disk, PortRules, PortUser};
 use weave_linux::bridge::{HOST_END, TAP};
 use weave_linux::firewall::{Traffic, blocking_chains, mesh_ports};
 use weave_linux::link::Link;
 use weave_linux::{Netlink, overlap, routes, time_limit, underlay};
-use weave_names::server::PORT;
 use weave_overlay::fastdp::attach::{self, Hook};
 use weave_types::sources::Sources;
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use serde_json::Value;
 use weave_api_types::Dns;
+use weave_dns_server::server::PORT;
 use weave_docker::get_from_default_host as get;
 use weave_doctor::facts::DnsConflicts;
-use weave_names::server::PORT;
 
 /// Time limit for all requests to Docker.
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use weave_config::Config;
 use weave_daemon::options::DnsOptions;
-use weave_names::answer::LocalDomain;
+use weave_dns_server::answer::LocalDomain;
 use weave_types::hostname::Hostname;
 
 use super::options::fatal;

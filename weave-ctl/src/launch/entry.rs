@@ -6,11 +6,11 @@ use weave_config::{Layer, Origin, accept_boolean_value};
 use weave_daemon::host_key;
 use weave_daemon::lock::Lock;
 use weave_daemon::options::LaunchOptions;
-use weave_mesh::roster::token::{DamagedToken, TOKEN_PREFIX, Token};
-use weave_mesh::roster::{Applicant, Credentials, Role, Roster, SecretKey};
-use weave_mesh::transport::{self, Issuer};
+use weave_membership::roster::token::{DamagedToken, TOKEN_PREFIX, Token};
+use weave_membership::roster::{Applicant, Credentials, Role, Roster, SecretKey};
 use weave_node::TrustRequest;
 use weave_node_handle::peer_names;
+use weave_transport::{self as transport, Issuer};
 
 use super::layers::Layers;
 use super::{Flags, LaunchArgs, RUNNING, range, saved};

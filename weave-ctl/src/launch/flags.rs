@@ -5,8 +5,8 @@ use std::error::Error as _;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use serde::{Deserialize, Serialize};
 use weave_config::{Config, Layer, NotBoolean, Origin, accept_boolean_value};
+use weave_membership::roster::token::TOKEN_PREFIX;
 use weave_mesh::crypto::Password;
-use weave_mesh::roster::token::TOKEN_PREFIX;
 
 use super::other_flags;
 use crate::Failure;

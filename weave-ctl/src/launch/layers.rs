@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use weave_config::{Config, FIXED, Layer, Origin, file};
-use weave_mesh::roster::setting::Setting;
+use weave_membership::roster::setting::Setting;
 
 use super::{password, saved};
 use crate::{Env, Failure, Outcome, Paths};

@@ -9,7 +9,7 @@ use weave_daemon::saved_password::SavedPassword;
 use weave_ipam::mode::InitMode;
 use weave_ipam::reclaim::MIN_RECLAIM_AFTER;
 use weave_kube::settings::Settings;
-use weave_mesh::roster::token::TOKEN_PREFIX;
+use weave_membership::roster::token::TOKEN_PREFIX;
 use weave_node_handle::peer_names::ParsedPeers;
 use weave_overlay::backend::Choice;
 use weave_overlay::fastdp::esp::KeyLifetime;

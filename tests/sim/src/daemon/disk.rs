@@ -7,7 +7,7 @@ use rand::RngExt;
 use serde_json::Value;
 use weave_ipam::persist::Persisted;
 use weave_ipam::ring::Entry;
-use weave_mesh::roster::Credentials;
+use weave_membership::roster::Credentials;
 use weave_node::{Input, PeerIdentity, Save, SaveFailure, Saved};
 
 use super::{Daemon, Event};

@@ -16,9 +16,9 @@ use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 use crate::secrets::{SecretSource, with_wiped_stack};
 
 /// Size of the authentication tag in front of the ciphertext, in bytes.
-pub(crate) const TAG: usize = 16;
+pub const TAG: usize = 16;
 /// Size of a public key, in bytes.
-pub(crate) const PUBLIC_KEY: usize = 32;
+pub const PUBLIC_KEY: usize = 32;
 
 /// Password shared by all peers of a network; any bytes.
 #[derive(Clone, Default, PartialEq, Eq, Zeroize, ZeroizeOnDrop)]
@@ -75,7 +75,7 @@ impl KeyPair {
 
     /// Creates a key pair from 32 random bytes.
     #[must_use]
-    pub(crate) fn new(private: Zeroizing<[u8; 32]>) -> Self {
+    pub fn new(private: Zeroizing<[u8; 32]>) -> Self {
         Self(Box::new(StaticSecret::from(*private)))
     }
 
@@ -149,7 +149,7 @@ pub struct Exhausted;
 ///
 /// Nonce: byte 0 is 0xc0 if the sender dialled and 0x40 otherwise; bytes 1 to 15 are zero; bytes 16 to 23 are
 /// the number of the message, big-endian.
-pub(crate) struct TcpCipher {
+pub struct TcpCipher {
     key: SessionKey,
     first: u8,
     /// Number of the next message; `None` if the numbers are used up.
@@ -159,7 +159,7 @@ pub(crate) struct TcpCipher {
 impl TcpCipher {
     /// Creates the cipher for one direction. `sender_outbound` is true if the sender of these messages has dialled.
     #[must_use]
-    pub(crate) fn new(key: &SessionKey, sender_outbound: bool) -> Self {
+    pub fn new(key: &SessionKey, sender_outbound: bool) -> Self {
         Self {
             key: key.clone(),
             first: if sender_outbound { 0xc0 } else { 0x40 },
@@ -179,7 +179,7 @@ impl TcpCipher {
     }
 
     /// Encrypts a message in place and returns the tag, which is sent in front of the message.
-    pub(crate) fn seal(&mut self, message: &mut [u8]) -> Result<[u8; TAG], Exhausted> {
+    pub fn seal(&mut self, message: &mut [u8]) -> Result<[u8; TAG], Exhausted> {
         let number = self.next.ok_or(Exhausted)?;
         let nonce = self.nonce(number).into();
         let tag = with_wiped_stack(|| self.secretbox().encrypt_in_place_detached(&nonce, b"", message))
@@ -189,7 +189,7 @@ impl TcpCipher {
     }
 
     /// Decrypts a message in place. If this fails, the message and the message counter are unchanged.
-    pub(crate) fn open(&mut self, tag: &[u8; TAG], message: &mut [u8]) -> Result<(), Undecryptable> {
+    pub fn open(&mut self, tag: &[u8; TAG], message: &mut [u8]) -> Result<(), Undecryptable> {
         let number = self.next.ok_or(Undecryptable)?;
         let nonce = self.nonce(number).into();
         with_wiped_stack(|| {

@@ -14,9 +14,6 @@ use super::handshake::Features;
 use super::message::{Envelope, Message};
 use super::reconcile::Stamp;
 use super::reconcile::wire::{Body, List, Packet};
-use super::roster::setting::Setting;
-use super::roster::token::Token;
-use super::roster::{Applicant, Hex, Purpose, Roster, SecretKey, Statement};
 use super::summary::{decode_topology, encode_topology};
 
 /// Decodes any gob stream.
@@ -44,85 +41,6 @@ pub fn message(data: &[u8]) {
         }
         _ => {}
     }
-}
-
-/// Returns the recovery key of [`roster`], and three hosts.
-fn keys() -> [SecretKey; 4] {
-    [0, 1, 2, 3].map(|seed| Hex([seed; 32]).into())
-}
-
-fn applicant(number: u8) -> Applicant {
-    Applicant {
-        name: PeerName::from_bytes(&[2, 0, 0, 0, 0, number])
-            .unwrap_or_else(|| unreachable!("it is not zero")),
-        nickname: String::new(),
-    }
-}
-
-/// Reads lines as records of a roster and as a token. No fuzzer finds a signature, so those that are statements are signed first,
-/// by the key that their first byte selects. The result must not depend on their order.
-pub fn roster(data: &[u8]) {
-    static KEYS: std::sync::LazyLock<[SecretKey; 4]> = std::sync::LazyLock::new(keys);
-    static FOUNDED: std::sync::LazyLock<Option<Roster>> =
-        std::sync::LazyLock::new(|| Roster::found(&KEYS[0], (KEYS[1].public(), applicant(1)), true));
-    let (text, Some(founded)) = (String::from_utf8_lossy(data), &*FOUNDED) else {
-        return;
-    };
-    let sign = |line: &str| {
-        let statement: Statement = serde_json::from_str(line.get(1..)?).ok()?;
-        Some(KEYS[usize::from(line.as_bytes()[0] % 4)].sign(Purpose::Roster, &statement))
-    };
-    let lines = Vec::from_iter(
-        text.lines()
-            .take(8)
-            .map(|line| sign(line).unwrap_or(line.to_owned())),
-    );
-    let next = founded.with(lines.iter().map(String::as_str));
-    assert_eq!(next, founded.with(lines.iter().rev().map(String::as_str)));
-    if let Some(next) = next {
-        assert_eq!(Roster::try_from(Vec::from(next.clone())), Ok(next));
-    }
-    if let Ok(token) = text.parse::<Token>() {
-        assert!(token.encode().parse() == Ok(token));
-    }
-    #[cfg(feature = "transport")]
-    drop(serde_json::from_slice::<crate::transport::tls::Hello>(data));
-}
-
-/// Returns valid inputs of [`roster`].
-#[must_use]
-pub fn roster_inputs() -> Vec<Vec<u8>> {
-    let [_, first, second, _] = keys().map(|key| key.public());
-    let (keeps, hash) = ([first].into(), first.fingerprint());
-    let statements = [
-        (
-            1,
-            Statement::Admit {
-                key: second,
-                host: applicant(2),
-                admin: true,
-                token: None,
-            },
-        ),
-        (
-            1,
-            Statement::Revoke {
-                key: second,
-                keeps: [].into(),
-            },
-        ),
-        (2, Statement::Revoke { key: first, keeps }),
-    ];
-    let lines = statements.map(|(by, one)| format!("{by}{}\n", serde_json::json!(one)));
-    let token = Token {
-        network: hash,
-        issuer: hash,
-        secret: hash,
-        addresses: vec!["host1:6783".to_owned()],
-        settings: vec![Setting::Port(7000), Setting::Range(None)],
-    };
-    let hello = format!(r#"{{"join":["{hash}",{}]}}"#, serde_json::json!(applicant(2)));
-    vec![lines.concat().into(), token.encode().into(), hello.into()]
 }
 
 /// Decodes a features map.

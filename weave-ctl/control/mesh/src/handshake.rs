@@ -28,11 +28,11 @@ pub const HEADER: [u8; 7] = header(&(CLASSIC..=CLASSIC));
 /// Flag byte of a peer without password (wire.md 2.3).
 pub const FLAG_PLAIN: u8 = 0;
 /// Flag byte of a peer with password; the peer's public key follows.
-pub(crate) const FLAG_ENCRYPTED: u8 = 1;
+pub const FLAG_ENCRYPTED: u8 = 1;
 
 /// Maximum size of a features map, in bytes; Weave Net's has about 180. The general limit for messages, 10 MiB, would
 /// let unauthenticated peers occupy too much memory.
-pub(crate) const MAX_FEATURES: usize = 64 * 1024;
+pub const MAX_FEATURES: usize = 64 * 1024;
 
 /// Maximum number of unknown features, and maximum size of one (key and value), in bytes.
 const MAX_EXTRA: usize = 32;
@@ -88,7 +88,7 @@ fn go_bytes(bytes: &[u8]) -> String {
 }
 
 /// Returns the highest version that both the remote's header and `ours` include.
-pub(crate) fn check_header(theirs: [u8; 7], ours: RangeInclusive<u8>) -> Result<u8, HeaderError> {
+pub fn check_header(theirs: [u8; 7], ours: RangeInclusive<u8>) -> Result<u8, HeaderError> {
     let [name @ .., min, max] = theirs;
     if !HEADER.starts_with(&name) {
         return Err(HeaderError::NotRecognised(name));
@@ -115,7 +115,7 @@ pub enum FlagError {
 }
 
 /// Accepts the remote's flag byte if both peers have a password, or neither has.
-pub(crate) fn check_flag(flag: u8, password: bool) -> Result<(), FlagError> {
+pub fn check_flag(flag: u8, password: bool) -> Result<(), FlagError> {
     match (flag, password) {
         (FLAG_PLAIN, false) | (FLAG_ENCRYPTED, true) => Ok(()),
         (FLAG_PLAIN, true) => Err(FlagError::Plain),
@@ -230,7 +230,7 @@ impl Features {
 
     /// Decodes the body of the first message; checks the features in the order of wire.md 2.5. Unknown
     /// features beyond the limits are dropped.
-    pub(crate) fn decode(body: &[u8]) -> Result<Self, FeaturesError> {
+    pub fn decode(body: &[u8]) -> Result<Self, FeaturesError> {
         let value = Decoder::new(body).require("features")?;
         let map = value.as_strings("features")?;
         let required = |key| map.get(key).copied().ok_or(FeaturesError::Missing(key));

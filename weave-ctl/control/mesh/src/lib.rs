@@ -1,9 +1,7 @@
 //! Peer protocol of weave: connections, topology, routes and gossip (wire.md 1 to 5).
 //!
-//! All modules except `transport` and `secrets` are pure state machines: they use no sockets, clocks, tasks or
+//! All modules except `secrets` are pure state machines: they use no sockets, clocks, tasks or
 //! randomness of their own.
-// Only the transport uses parts of the handshake and of the cryptography.
-#![cfg_attr(not(feature = "transport"), allow(dead_code))]
 
 pub mod address_book;
 pub mod channel;
@@ -25,14 +23,12 @@ pub mod name_claim;
 pub(crate) mod name_collisions;
 pub(crate) mod name_resolution;
 pub mod outgoing;
-pub mod passwords;
-pub(crate) mod peers;
+pub mod peers;
 pub(crate) mod queue;
 pub mod reconcile;
 pub mod record_set;
 pub mod records;
 pub(crate) mod relayed_channels;
-pub mod roster;
 pub mod routes;
 pub mod sanitize;
 pub mod secrets;
@@ -43,8 +39,6 @@ pub mod status;
 pub mod summary;
 pub mod targets;
 pub mod token_bucket;
-#[cfg(feature = "transport")]
-pub mod transport;
 
 /// Local number of one TCP connection, or of one connection attempt that reached the handshake. Never reused within a
 /// process and never sent.

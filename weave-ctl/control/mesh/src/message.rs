@@ -4,10 +4,9 @@ use weave_types::name::PeerName;
 
 use super::gob::{Decoder, Encoder, GobError, Type, put_bytes, put_uint};
 use super::name_claim::NameHolder;
-use super::passwords::Proof;
 
 /// Maximum size of a message body in both directions, in bytes (wire.md 2.6).
-pub(crate) const MAX_BODY: usize = 10 * 1024 * 1024;
+pub const MAX_BODY: usize = 10 * 1024 * 1024;
 
 /// Envelope of a gossip message (wire.md 3.5.2).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -159,6 +158,35 @@ fn encode_envelope(tag: u8, to: Option<PeerName>, envelope: &Envelope) -> Vec<u8
     let mut body = encoder.finish();
     body.insert(0, tag);
     body
+}
+
+/// Proof that one end of a connection knows a password. The proof is bound to the connection and the
+/// direction, so it cannot be forged or replayed without the password.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Proof([u8; Proof::SIZE]);
+
+impl Proof {
+    /// Size of a proof, in bytes.
+    pub(crate) const SIZE: usize = 32;
+
+    /// Wraps an HMAC-SHA256 code.
+    #[must_use]
+    pub fn from_bytes(bytes: [u8; Self::SIZE]) -> Self {
+        Self(bytes)
+    }
+
+    /// Returns the code as it is sent.
+    #[must_use]
+    pub fn as_bytes(&self) -> &[u8; Self::SIZE] {
+        &self.0
+    }
+}
+
+/// Hidden, because a proof allows offline guessing of the password.
+impl std::fmt::Debug for Proof {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Proof(..)")
+    }
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ const RESERVED: usize = 256;
 /// Maximum number of connections of all peers together: a full mesh of 1000 peers has fewer.
 pub(crate) const MAX_LINKS: usize = 1 << 20;
 /// Maximum length of a nickname, in bytes; longer ones are truncated.
-pub(crate) const MAX_NICKNAME: usize = 256;
+pub const MAX_NICKNAME: usize = 256;
 /// Maximum length of a textual address, in bytes; longer ones are replaced by an empty text.
 pub(crate) const MAX_ADDRESS: usize = 64;
 

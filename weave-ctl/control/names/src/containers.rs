@@ -79,7 +79,7 @@ impl Container {
     }
 
     /// Returns whether a lower-cased name in wire format is one of the container's links.
-    pub(crate) fn has_link(&self, name: &[u8]) -> bool {
+    pub fn has_link(&self, name: &[u8]) -> bool {
         self.links
             .iter()
             .any(|link| lower_wire(link).is_some_and(|link| *link == *name))
@@ -129,7 +129,7 @@ impl Containers {
     }
 
     /// Returns the container that has sent a query. Of two with one address, the later one has it.
-    pub(crate) fn find(&self, asker: Asker) -> Option<&Container> {
+    pub fn find(&self, asker: Asker) -> Option<&Container> {
         match asker {
             Asker::Address(address) => self.all.get(self.by_address.get(&address)?.last()?),
             Asker::Container(key) => self.all.get(&key),
@@ -139,7 +139,7 @@ impl Containers {
 
     /// Returns whether a lower-cased name in wire format belonged to a container on one of the asker's networks that has
     /// ended lately.
-    pub(crate) fn was_private(&self, asker: &Container, name: &[u8]) -> bool {
+    pub fn was_private(&self, asker: &Container, name: &[u8]) -> bool {
         let ended_on = |own: &Membership| self.ended.get(name)?.get(&own.network);
         asker
             .networks
@@ -149,7 +149,7 @@ impl Containers {
     }
 
     /// Returns the addresses of a lower-cased name in wire format, on the first of the asker's networks that has it.
-    pub(crate) fn private_addresses(&self, asker: &Container, name: &[u8]) -> Option<Vec<IpAddr>> {
+    pub fn private_addresses(&self, asker: &Container, name: &[u8]) -> Option<Vec<IpAddr>> {
         let named = self.by_name.get(name)?.iter();
         let named = named.filter_map(|(key, at)| self.all.get(key)?.networks.get(*at));
         asker.networks.iter().find_map(|own| {

@@ -49,7 +49,7 @@ impl Expected {
 
 impl Gaps {
     /// Returns whether further answers are expected for a lower-cased name in wire format.
-    pub(crate) fn expects(&self, name: &[u8]) -> bool {
+    pub fn expects(&self, name: &[u8]) -> bool {
         match self {
             Self::Everything => true,
             Self::OtherPeers(expected) => expected.names.contains(name),

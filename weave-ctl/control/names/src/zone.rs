@@ -9,16 +9,15 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use weave_types::hostname::strip_domain;
 use weave_types::name::PeerName;
 
-#[cfg(feature = "server")]
 use crate::containers::Container;
 use crate::containers::Containers;
 use crate::entry::Scope;
 use crate::gaps::Gaps;
 
 /// Maximum length of a name in wire format, with its final zero (RFC 1035, 2.3.4).
-pub(crate) const MAX_NAME: usize = 255;
+pub const MAX_NAME: usize = 255;
 /// Maximum length of a label (RFC 1035, 2.3.4).
-pub(crate) const MAX_LABEL: usize = 63;
+pub const MAX_LABEL: usize = 63;
 
 /// Addresses of a name at one container: of one family, or an IPv4 address and the IPv6 address that it implies.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,13 +49,13 @@ pub struct Ambiguous;
 
 /// Name that is looked up, lower-cased and in wire format.
 #[derive(Clone, Copy)]
-pub(crate) struct Wanted<'a> {
+pub struct Wanted<'a> {
     /// Name with the local domain at its end.
-    pub(crate) name: &'a [u8],
+    pub name: &'a [u8],
     /// Length of the local domain.
-    pub(crate) domain: usize,
+    pub domain: usize,
     /// Whether the asker has written a name with dots outside the local domain, which may be one of the Internet.
-    pub(crate) is_outside: bool,
+    pub is_outside: bool,
 }
 
 impl Wanted<'_> {
@@ -74,7 +73,7 @@ impl Wanted<'_> {
     }
 
     /// Returns whether the name has the form `NAME.PROJECT.DOMAIN` for the project of this scope.
-    pub(crate) fn names_project(&self, scope: &Scope) -> bool {
+    pub fn names_project(&self, scope: &Scope) -> bool {
         self.last_label()
             .is_some_and(|(_, label)| scope.project() == Some(label))
     }
@@ -141,8 +140,7 @@ impl Zone {
 
     /// Returns the names, without the domain of `domain` bytes, for which Docker's server may give a container of this
     /// host an address of another scope.
-    #[cfg(feature = "server")]
-    pub(crate) fn unsafe_with_docker(&self, asker: &Container, domain: usize) -> Vec<Vec<u8>> {
+    pub fn unsafe_with_docker(&self, asker: &Container, domain: usize) -> Vec<Vec<u8>> {
         let one = |(name, answers): (&[u8], &[Answer])| {
             let short = [name.get(..name.len().checked_sub(domain)?)?, &[0]].concat();
             let is_own = answers.iter().any(|answer| answer.scope == asker.scope)
@@ -161,7 +159,7 @@ impl Zone {
 
     /// Appends the answers that an asker in this scope gets, `None` for an unknown one (control.md 2.9). They are those of
     /// one scope, and those of Weave Net's hosts.
-    pub(crate) fn resolve(
+    pub fn resolve(
         &self,
         wanted: Wanted<'_>,
         asker: Option<&Scope>,
@@ -215,13 +213,12 @@ impl Zone {
     }
 
     /// Returns the addresses of a lower-cased name in wire format; none if the name does not exist.
-    pub(crate) fn answers(&self, name: &[u8]) -> &[Answer] {
+    pub fn answers(&self, name: &[u8]) -> &[Answer] {
         self.names.get(name).map_or(&[], |answers| answers)
     }
 
     /// Returns the name of an address, in wire format, and its scope.
-    #[cfg(feature = "server")]
-    pub(crate) fn reverse(&self, addr: IpAddr) -> Option<&(Box<[u8]>, Scope)> {
+    pub fn reverse(&self, addr: IpAddr) -> Option<&(Box<[u8]>, Scope)> {
         self.reverse.get(&addr)
     }
 }
@@ -233,7 +230,7 @@ pub struct SharedZone(Arc<RwLock<Zone>>);
 
 impl SharedZone {
     /// Locks the zone for reading.
-    pub(crate) fn read(&self) -> RwLockReadGuard<'_, Zone> {
+    pub fn read(&self) -> RwLockReadGuard<'_, Zone> {
         self.0.read().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -276,7 +273,7 @@ fn in_domain(name: &str, domain: &str) -> String {
 
 /// Converts a name from text to wire format. `\X` and `\DDD` stand for a byte; the trailing dot is optional. Returns
 /// `None` if a label is empty or too long, or if the name is too long.
-pub(crate) fn wire(text: &str) -> Option<Box<[u8]>> {
+pub fn wire(text: &str) -> Option<Box<[u8]>> {
     let text = if text == "." { "" } else { text };
     let mut out = vec![0];
     let mut length_at = 0;

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
+use weave_membership::passwords::{Passwords, Proofs};
+use weave_membership::roster::{Applicant, Credentials, Hex, PublicKey, Refusal};
 use weave_mesh::ConnId;
 use weave_mesh::core::{self as mesh, CompletedHandshake};
 use weave_mesh::crypto::SessionKey;
 use weave_mesh::handshake::Features;
-use weave_mesh::passwords::{Passwords, Proofs};
-use weave_mesh::roster::{Applicant, Credentials, Hex, PublicKey, Refusal};
 use weave_paths::{PathCommand, PathInput};
 use weave_types::Now;
 use weave_types::address::Cidr;

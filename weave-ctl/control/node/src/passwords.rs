@@ -1,14 +1,15 @@
-//! Password of the network, and its change without interrupting connections (see `weave_mesh::passwords`).
+//! Password of the network, and its change without interrupting connections (see `weave_membership::passwords`).
 
 use std::collections::BTreeMap;
 
 use weave_api_types::password::{PasswordChange, PasswordMatch};
+use weave_membership::passwords::{Passwords, Proofs};
+use weave_membership::roster::{PublicKey, SecretKey};
 use weave_mesh::ConnId;
 use weave_mesh::crypto::Password;
 use weave_mesh::handshake::Dialect;
 use weave_mesh::handshake::Features;
-use weave_mesh::passwords::{Passwords, Proof, Proofs};
-use weave_mesh::roster::{PublicKey, SecretKey};
+use weave_mesh::message::Proof;
 
 use crate::RequestError;
 

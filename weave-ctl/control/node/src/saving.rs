@@ -8,9 +8,9 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use weave_ipam::persist::{Changes, Persisted};
+use weave_membership::passwords::Passwords;
+use weave_membership::roster::Credentials;
 use weave_mesh::ConnId;
-use weave_mesh::passwords::Passwords;
-use weave_mesh::roster::Credentials;
 use weave_types::Now;
 use weave_types::name::PeerName;
 

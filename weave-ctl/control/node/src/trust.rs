@@ -9,14 +9,14 @@ use std::sync::Arc;
 
 pub(crate) use commands::Surroundings;
 pub use commands::TrustRequest;
+use weave_membership::roster::{
+    Applicant, Credentials, Hex, PublicKey, Purpose, Refusal, Roster, SecretKey, Statement,
+};
 use weave_mesh::ConnId;
 use weave_mesh::channel::ChannelContext;
 use weave_mesh::reconcile::Stamp;
 use weave_mesh::record_set::{Keys, RecordSet};
 use weave_mesh::records::Limits;
-use weave_mesh::roster::{
-    Applicant, Credentials, Hex, PublicKey, Purpose, Refusal, Roster, SecretKey, Statement,
-};
 use weave_types::name::PeerName;
 
 /// Name of the mesh channel.

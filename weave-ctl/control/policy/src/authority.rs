@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use weave_mesh::roster::{Credentials, Digest, PublicKey, Purpose, Roster};
+use weave_membership::roster::{Credentials, Digest, PublicKey, Purpose, Roster};
 
 use crate::records::{Entry, Records};
 

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
+use weave_membership::roster::{Applicant, Credentials, Hex, Purpose, Roster, SecretKey, Statement};
 use weave_mesh::records::Standing;
-use weave_mesh::roster::{Applicant, Credentials, Hex, Purpose, Roster, SecretKey, Statement};
 use weave_types::name::PeerName;
 
 use crate::records::{Endpoint, Entry, Records};

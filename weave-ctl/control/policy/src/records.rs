@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use weave_membership::roster::{Credentials, PublicKey, Purpose};
 use weave_mesh::reconcile::{Stamp, hash};
 use weave_mesh::records::{Limits, Shares, Standing, correction, highest_timestamp};
-use weave_mesh::roster::{Credentials, PublicKey, Purpose};
 use weave_types::name::PeerName;
 
 use crate::PolicyError;

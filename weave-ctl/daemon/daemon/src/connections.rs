@@ -11,16 +11,14 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
+use weave_membership::passwords::Passwords;
 use weave_mesh::ConnId;
 use weave_mesh::core::{CompletedHandshake, Input as MeshInput};
 use weave_mesh::crypto::Password;
-use weave_mesh::passwords::Passwords;
 use weave_mesh::sanitize::STRANGER;
-use weave_mesh::transport::{
-    self, Accepted, Connected, HandshakeFailure, Reader, Reservation, Stream, Writer,
-};
 use weave_node::{ConnectionCommand, Greeting, Handshake, Input, NodeReport};
 use weave_node_handle::peer_names;
+use weave_transport::{Accepted, Connected, HandshakeFailure, Reader, Reservation, Stream, Writer};
 use weave_types::connection::{ConnectionError, ErrorKind};
 use weave_types::trusted::TrustedSubnets;
 
@@ -209,7 +207,7 @@ impl Connections {
             }
             ConnectionCommand::SendAndClose(conn, body) => self.send_and_close(conn, body),
             ConnectionCommand::Joined(conn, result) => {
-                self.send_and_close(conn, transport::join_answer(result))
+                self.send_and_close(conn, weave_transport::join_answer(result))
             }
             ConnectionCommand::Proven(conn) => {
                 if let Some(live) = self.live.get(&conn) {
@@ -247,7 +245,7 @@ impl Shared {
     }
 
     /// Reports that a connection has failed.
-    async fn closed(&self, conn: ConnId, error: transport::TransportError) {
+    async fn closed(&self, conn: ConnId, error: weave_transport::TransportError) {
         let error = ConnectionError::other(error);
         self.send(MeshInput::Closed { conn, error }).await;
     }
@@ -286,7 +284,7 @@ impl Shared {
         let (mut password, mut previous) = both(greeting.passwords.as_ref());
         let mut credentials = greeting.credentials.as_deref();
         loop {
-            let stream = match transport::dial(target, self.host).await {
+            let stream = match weave_transport::dial(target, self.host).await {
                 Ok(stream) => stream,
                 Err(error) => {
                     let kind = match error.kind() {
@@ -298,7 +296,7 @@ impl Shared {
             };
             let ours = self.greeting_for(target).features;
             let is_moving = password.is_some() && credentials.is_some_and(|ours| !ours.is_locked());
-            match transport::greet(stream, &ours, (password, None), credentials, true).await {
+            match weave_transport::greet(stream, &ours, (password, None), credentials, true).await {
                 Ok(done) => return Event::Connected(Box::new(done), Some(target), ours.conn_id),
                 Err(HandshakeFailure::Password { .. }) if previous.is_some() => password = previous.take(),
                 Err(HandshakeFailure::Unwelcome(..)) if is_moving => credentials = None,
@@ -311,10 +309,10 @@ impl Shared {
     async fn answer(self: Arc<Self>, stream: TcpStream, remote: SocketAddr) -> Event {
         let ours = self.greeting_for(remote);
         let (passwords, credentials) = (both(ours.passwords.as_ref()), ours.credentials.as_deref());
-        match transport::greet(stream, &ours.features, passwords, credentials, false).await {
+        match weave_transport::greet(stream, &ours.features, passwords, credentials, false).await {
             Ok(done) => Event::Connected(Box::new(done), None, ours.features.conn_id),
             Err(error) => MeshInput::AcceptFailed {
-                remote: transport::canonical(remote),
+                remote: weave_transport::canonical(remote),
                 error: self.explain(error).await,
             }
             .into(),
@@ -470,7 +468,7 @@ mod tests {
             None,
             0,
         );
-        let (listener, mut tasks) = (transport::listen(None, 0).unwrap(), JoinSet::new());
+        let (listener, mut tasks) = (weave_transport::listen(None, 0).unwrap(), JoinSet::new());
         let address = SocketAddr::from(([127, 0, 0, 1], listener.local_addr().unwrap().port()));
         tasks.spawn(accept(Arc::clone(&connections.shared), listener));
         (connections, address, tasks)
@@ -491,7 +489,7 @@ mod tests {
     async fn silent_connections_do_not_block_new_peers() {
         let (mut connections, to_us, _tasks) = host(None, TrustedSubnets::default());
         connections.execute(ConnectionCommand::KnownPeers(vec!["127.0.0.3".parse().unwrap()]));
-        let from = |host: String| transport::dial(to_us, Some(host.parse().unwrap()));
+        let from = |host: String| weave_transport::dial(to_us, Some(host.parse().unwrap()));
         let mut silent = Vec::new();
         for n in 0..18 * 16 {
             let mut stream = from(format!("127.0.1.{}", n % 18)).await.unwrap();
@@ -500,7 +498,7 @@ mod tests {
         }
         for (uid, host) in [(2, "127.0.0.2"), (3, "127.0.0.3"), (4, "127.0.1.4")] {
             let stream = from(host.to_owned()).await.unwrap();
-            transport::perform_handshake(stream, &features(uid), None, true)
+            weave_transport::perform_handshake(stream, &features(uid), None, true)
                 .await
                 .unwrap();
             assert_eq!(next_handshake(&mut connections).await.mesh.features.uid, uid);
@@ -516,13 +514,13 @@ mod tests {
             previous: Some(old.clone()),
         };
         let (mut connections, _, _tasks) = host(Some(passwords), TrustedSubnets::default());
-        let listener = transport::listen(Some([127, 0, 0, 1].into()), 0).unwrap();
+        let listener = weave_transport::listen(Some([127, 0, 0, 1].into()), 0).unwrap();
         let target = listener.local_addr().unwrap();
         let accepting = tokio::spawn(async move {
             let mut refused = 0;
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
-                match transport::perform_handshake(stream, &features(2), Some(&old), false).await {
+                match weave_transport::perform_handshake(stream, &features(2), Some(&old), false).await {
                     Ok(handshake) => return (handshake, refused),
                     Err(_) => refused += 1,
                 }
@@ -549,21 +547,21 @@ mod tests {
         let (mut connections, to_us, _tasks) = host(Some(passwords), "127.0.0.2/32".parse().unwrap());
         for (host, trusted) in [("127.0.0.2", true), ("127.0.0.3", false)] {
             let host: IpAddr = host.parse().unwrap();
-            let stream = transport::dial(to_us, Some(host)).await.unwrap();
+            let stream = weave_transport::dial(to_us, Some(host)).await.unwrap();
             let (_kept, announced) =
-                transport::perform_handshake(stream, &features(2), Some(&password), true)
+                weave_transport::perform_handshake(stream, &features(2), Some(&password), true)
                     .await
                     .unwrap();
             assert_eq!(announced.trusted, trusted, "accepted from {host}");
 
-            let remote_listener = transport::listen(Some(host), 0).unwrap();
+            let remote_listener = weave_transport::listen(Some(host), 0).unwrap();
             connections.execute(ConnectionCommand::Dial {
                 target: remote_listener.local_addr().unwrap(),
                 names: Vec::new(),
             });
             let (stream, _) = remote_listener.accept().await.unwrap();
             let (_kept_too, announced) =
-                transport::perform_handshake(stream, &features(2), Some(&password), false)
+                weave_transport::perform_handshake(stream, &features(2), Some(&password), false)
                     .await
                     .unwrap();
             assert_eq!(announced.trusted, trusted, "dialled {host}");

@@ -16,7 +16,7 @@ pub(crate) struct Containers {
     pub(crate) endpoints: Endpoints,
     pub(crate) cni: Cni,
     docker: Prepared,
-    dns: Option<weave_names::server::Handle>,
+    dns: Option<weave_dns_server::server::Handle>,
 }
 
 /// Returns the launch options that concern Docker.

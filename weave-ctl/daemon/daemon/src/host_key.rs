@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::{fs, io};
 
 use anyhow::{Context as _, bail};
-use weave_mesh::roster::{Credentials, SecretKey};
+use weave_membership::roster::{Credentials, SecretKey};
 use weave_node::{HostKey, PeerIdentity};
 use weave_store::Store;
 use weave_types::file::replace_private;

@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use weave_dns_server::server::PORT;
 pub use weave_docker::options::{PluginOptions, ProxyOptions, Run};
 use weave_ipam::mode::InitMode;
 use weave_linux::firewall::Traffic;
 use weave_mesh::crypto::Password;
-use weave_names::server::PORT;
 use weave_overlay::fastdp::esp::KeyLifetime;
 use weave_overlay::fastdp::xdp::XdpPolicy;
 pub use weave_reconciler::policy::Options as PolicyOptions;

@@ -5,8 +5,8 @@ use std::time::Instant;
 
 use nix::sys::resource::{Resource, getrlimit};
 use weave_api_types::{Notice, Report};
+use weave_dns_server::server::{PORT, REDIRECTED_PORT};
 use weave_linux::time_limit;
-use weave_names::server::{PORT, REDIRECTED_PORT};
 use weave_node::{Detail, RequestError};
 use weave_node_handle::NodeHandle;
 use weave_reconciler::HostHandle;
@@ -31,7 +31,7 @@ pub(crate) struct Reporter {
     pub(crate) services: Services,
     pub(crate) endpoints: weave_endpoints::Endpoints,
     pub(crate) docker: weave_docker::service::Status,
-    pub(crate) dns: Option<weave_names::server::Handle>,
+    pub(crate) dns: Option<weave_dns_server::server::Handle>,
 }
 
 impl Reporter {

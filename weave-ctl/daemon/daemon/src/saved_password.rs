@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use sha2::{Digest as _, Sha256};
+use weave_membership::passwords::Passwords;
 use weave_mesh::crypto::Password;
-use weave_mesh::passwords::Passwords;
 use weave_types::file::replace_private;
 
 /// File with the password and a newline.

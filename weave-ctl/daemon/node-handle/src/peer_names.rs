@@ -6,7 +6,7 @@ use std::time::Duration;
 use nix::net::if_::if_nametoindex;
 use tokio::task::JoinSet;
 use weave_mesh::targets::ResolvedPeer;
-use weave_mesh::transport;
+use weave_transport as transport;
 use weave_types::socket_address::is_link_local;
 use weave_types::usable::{self, Unusable};
 

@@ -4,9 +4,9 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use weave_dns_server::server::Handle;
 use weave_linux::link::container_bridges;
 use weave_linux::{NetError, Netlink, bridge, ps, underlay};
-use weave_names::server::Handle;
 use weave_node::Input;
 use weave_types::address::Cidr;
 

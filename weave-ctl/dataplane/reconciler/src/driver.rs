@@ -11,7 +11,6 @@ use aya::maps::{MapData, RingBuf};
 use tokio::io::unix::AsyncFd;
 use weave_common::Heartbeat;
 use weave_mesh::core::Input as MeshInput;
-use weave_mesh::transport::Stream;
 use weave_node::Input;
 use weave_node::multicast::Filters;
 use weave_node::policy::PolicyOutput;
@@ -19,6 +18,7 @@ use weave_overlay::fastdp::maps;
 use weave_overlay::fastdp::sender::Sender;
 use weave_paths::forwarding::Tables;
 use weave_paths::{KernelCommand, PathCommand, PathInput, SendError, SleeveCommand};
+use weave_transport::Stream;
 use weave_types::address::Cidr;
 use weave_types::connection::ConnectionError;
 

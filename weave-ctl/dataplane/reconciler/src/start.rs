@@ -264,7 +264,7 @@ impl Prepared {
     pub async fn run(
         self,
         started: Instant,
-        dns: Option<weave_names::server::Handle>,
+        dns: Option<weave_dns_server::server::Handle>,
         on_deleted: impl Fn(&str) + Send + Sync + 'static,
     ) -> anyhow::Result<(Running, PathDriver)> {
         let host = &self.handle.0;

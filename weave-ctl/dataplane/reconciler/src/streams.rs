@@ -6,11 +6,11 @@ use std::io;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinSet;
 use weave_mesh::ConnId;
-use weave_mesh::transport::Stream;
 use weave_node::Input;
 use weave_node_handle::NodeHandle;
 use weave_paths::PathInput;
 use weave_paths::sleeve::PathEvent;
+use weave_transport::Stream;
 
 use crate::overlays::Sleeve;
 

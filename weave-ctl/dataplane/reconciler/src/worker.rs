@@ -85,7 +85,7 @@ pub(crate) struct Worker {
     ports: Ports,
     routes: Routes,
     esp: Esp,
-    dns: Option<weave_names::server::Handle>,
+    dns: Option<weave_dns_server::server::Handle>,
     /// Addresses of this host, as last seen.
     addresses: BTreeSet<IpAddr>,
     failures: Failures,
@@ -102,7 +102,7 @@ impl Worker {
         host: Arc<Shared>,
         (overlays, esp, mtu): (Overlays, Esp, u32),
         ports: Ports,
-        dns: Option<weave_names::server::Handle>,
+        dns: Option<weave_dns_server::server::Handle>,
         started: Instant,
     ) -> Self {
         Self {

@@ -41,7 +41,7 @@ pub struct ControlPlane {
     pub host: HostHandle,
     pub store: Arc<Store>,
     /// Server of WeaveDNS; `None` if disabled.
-    pub dns: Option<weave_names::server::Handle>,
+    pub dns: Option<weave_dns_server::server::Handle>,
 }
 
 impl ControlPlane {

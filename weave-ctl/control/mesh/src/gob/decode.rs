@@ -49,7 +49,7 @@ impl<'a> Decoder<'a> {
 
     /// Returns the next value, or `None` at the end of the input. After an error the decoder must not be
     /// used.
-    pub(crate) fn next_value(&mut self) -> Result<Option<Value<'a>>, GobError> {
+    pub fn next_value(&mut self) -> Result<Option<Value<'a>>, GobError> {
         while !self.input.0.is_empty() {
             let mut message = Input(self.input.length_prefixed()?);
             let id = message.int()?;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use weave_mesh::roster::Purpose;
+use weave_membership::roster::Purpose;
 use weave_paths::distant::message::Message;
 use weave_types::Now;
 use weave_types::name::PeerName;
@@ -56,7 +56,7 @@ impl Node {
             .set_end_to_end(time.now, roster.is_some() || !has_older_hosts, roster.is_some());
         for (from, bytes) in parts.distant.received.drain(..) {
             let text = String::from_utf8_lossy(&bytes);
-            let is_signed = |roster: &weave_mesh::roster::Roster| {
+            let is_signed = |roster: &weave_membership::roster::Roster| {
                 Purpose::Distant
                     .signer(&text)
                     .and_then(|key| roster.member(key))

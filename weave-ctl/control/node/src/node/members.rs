@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use weave_membership::roster::{Applicant, Hex, PublicKey, Refusal};
 use weave_mesh::ConnId;
 use weave_mesh::core as mesh;
 use weave_mesh::message::Message;
-use weave_mesh::roster::{Applicant, Hex, PublicKey, Refusal};
 use weave_types::connection::ConnectionError;
 use weave_types::name::PeerName;
 

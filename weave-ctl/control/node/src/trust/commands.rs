@@ -3,9 +3,11 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use weave_membership::roster::token::Invitation;
+use weave_membership::roster::{
+    Credentials, Fingerprint, PublicKey, Purpose, Role, Roster, SecretKey, Statement,
+};
 use weave_mesh::core::Mesh;
-use weave_mesh::roster::token::Invitation;
-use weave_mesh::roster::{Credentials, Fingerprint, PublicKey, Purpose, Role, Roster, SecretKey, Statement};
 use weave_policy::records::Records;
 use weave_types::name::PeerName;
 use weave_types::{table, units};

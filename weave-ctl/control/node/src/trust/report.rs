@@ -1,7 +1,7 @@
 //! The part of the report about host keys.
 
 use weave_api_types::hosts::{Host, Network};
-use weave_mesh::roster::{Refusal, Role};
+use weave_membership::roster::{Refusal, Role};
 use weave_types::name::PeerName;
 
 use super::Trust;

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
-use weave_mesh::roster::Hex;
+use weave_membership::roster::Hex;
 
 /// Public X25519 key, made for one session.
 pub(crate) type Public = Hex<32>;

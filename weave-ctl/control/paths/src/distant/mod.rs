@@ -12,9 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use weave_membership::roster::Hex;
 use weave_mesh::ConnId;
 use weave_mesh::crypto::KeyPair;
-use weave_mesh::roster::Hex;
 use weave_mesh::secrets::SecretSource;
 use weave_mesh::token_bucket::{Rate, TokenBucket};
 use weave_types::Now;

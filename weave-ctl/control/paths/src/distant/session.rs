@@ -2,9 +2,9 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use weave_membership::roster::Hex;
 use weave_mesh::ConnId;
 use weave_mesh::crypto::{KeyPair, Password, SessionKey};
-use weave_mesh::roster::Hex;
 use weave_types::name::PeerName;
 
 use super::message::{Public, Terms};

@@ -16,8 +16,8 @@ use nix::unistd::Group;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use weave_mesh::transport;
 use weave_sockets::{Claim, Key};
+use weave_transport as transport;
 use weave_types::stream::Stream;
 use weave_types::unix_socket::{self, Access};
 

@@ -12,8 +12,8 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::oneshot;
 use weave_api_types::Report;
 use weave_ipam::mode::InitMode;
+use weave_membership::passwords::Passwords;
 use weave_mesh::crypto::Password;
-use weave_mesh::passwords::Passwords;
 use weave_node::Detail;
 use weave_testkit::golden;
 

@@ -11,8 +11,8 @@ use futures_util::FutureExt as _;
 use nix::sys::stat::fstat;
 use socket2::SockRef;
 use tokio::sync::oneshot;
+use weave_dns_server::fallback;
 use weave_docker::service::standby as docker;
-use weave_names::fallback;
 use weave_sockets::{DnsPart, Key, SocketFile};
 
 use super::descriptor_store;

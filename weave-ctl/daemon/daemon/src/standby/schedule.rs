@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use weave_names::server::{PORT, REDIRECTED_PORT};
+use weave_dns_server::server::{PORT, REDIRECTED_PORT};
 use weave_sockets::{DnsPart, Key};
 
 /// Failover delay for Docker's calls. With one tick added, this stays below 5 s.

@@ -12,13 +12,13 @@ use futures_util::future::BoxFuture;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use weave_api::http::{CONTROL_SOCKET, Guard, Listener};
+use weave_dns_server::answer::LocalDomain;
+use weave_dns_server::server::{Config, Listen, PORT, REDIRECTED_PORT, Server};
 use weave_linux::Netlink;
 use weave_linux::firewall::dns_redirect;
-use weave_mesh::transport;
-use weave_names::answer::LocalDomain;
-use weave_names::server::{Config, Listen, PORT, REDIRECTED_PORT, Server};
 use weave_node_handle::NodeHandle;
 use weave_sockets::{Claim, Key, ports};
+use weave_transport as transport;
 
 use crate::options::LaunchOptions;
 

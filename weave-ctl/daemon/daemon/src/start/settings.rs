@@ -5,8 +5,8 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use weave_api::http::{Control, DnsAddress, HasEnded};
 use weave_config::Mtu;
-use weave_mesh::passwords::Passwords;
-use weave_names::server::REDIRECTED_PORT;
+use weave_dns_server::server::REDIRECTED_PORT;
+use weave_membership::passwords::Passwords;
 use weave_node::{AddressConfig, HostKey};
 use weave_node_handle::NodeHandle;
 use weave_types::name::PeerName;
@@ -88,7 +88,7 @@ pub(super) fn node(
 pub(super) fn control(
     options: &LaunchOptions,
     node: &NodeHandle,
-    dns: Option<weave_names::server::Handle>,
+    dns: Option<weave_dns_server::server::Handle>,
 ) -> Control {
     let docker = options.docker_api.clone();
     let has_ended: HasEnded = Arc::new(move |id| {

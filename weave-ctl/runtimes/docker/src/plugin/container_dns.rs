@@ -17,13 +17,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::watch;
+use weave_dns_server::server::{Handle, Server, Sockets};
+use weave_dns_server::upstream::{DOCKER_DNS, IN_CONTAINER_ADDRESS};
 use weave_endpoints::{Endpoints, Runtime};
 use weave_linux::Netns;
 use weave_linux::netns::{HOST_ROOT, NetnsId};
 use weave_linux::redirect::Redirect;
 use weave_names::containers::Asker;
-use weave_names::server::{Handle, Server, Sockets};
-use weave_names::upstream::{DOCKER_DNS, IN_CONTAINER_ADDRESS};
 use weave_sockets::{Claim, DnsPart, Key};
 
 /// Interval at which the container's network namespace is looked for. The namespace appears about 0.1 s after Docker
@@ -308,8 +308,8 @@ mod tests {
     use std::net::{TcpStream, UdpSocket};
 
     use super::*;
-    use weave_names::answer::LocalDomain;
-    use weave_names::server::{Config, Listen};
+    use weave_dns_server::answer::LocalDomain;
+    use weave_dns_server::server::{Config, Listen};
     use weave_names::zone::SharedZone;
     use weave_testkit::{in_new_netns, run};
 

@@ -145,7 +145,7 @@ impl Prepared {
     pub async fn start(
         self,
         endpoints: Endpoints,
-        dns: Option<weave_names::server::Handle>,
+        dns: Option<weave_dns_server::server::Handle>,
     ) -> anyhow::Result<Running> {
         let (settings, stop) = (&self.settings, watch::Sender::default());
         // As a managed plugin, the daemon leaves the network `weave` and DNS to Docker.

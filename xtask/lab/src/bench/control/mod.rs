@@ -98,31 +98,31 @@ fn rates() -> Result<Vec<Row>> {
             rows.push(Row::lower_is_better(
                 "launch to HTTP up, s",
                 found.launch,
-                Some(weave_linux::LAUNCH),
+                Some(weave_net::LAUNCH),
             ));
             rows.push(Row::lower_is_better(
                 "memory of a daemon alone, MB",
                 found.memory_before,
-                Some(weave_linux::MEMORY),
+                Some(weave_net::MEMORY),
             ));
         }
         rows.extend([
             Row::higher_is_better(
                 &what("allocations a second"),
                 found.allocate.rate,
-                Some(weave_linux::ALLOCATIONS),
+                Some(weave_net::ALLOCATIONS),
             ),
             Row::lower_is_better(
                 &what("allocation p50, us"),
                 found.allocate.p50,
-                baseline(weave_linux::P50),
+                baseline(weave_net::P50),
             ),
             Row::lower_is_better(
                 &what("allocation p99, us"),
                 found.allocate.p99,
-                baseline(weave_linux::P99),
+                baseline(weave_net::P99),
             ),
-            Row::higher_is_better(&what("frees a second"), found.free.rate, Some(weave_linux::FREES)),
+            Row::higher_is_better(&what("frees a second"), found.free.rate, Some(weave_net::FREES)),
             Row::lower_is_better(&what("free p50, us"), found.free.p50, None),
             Row::lower_is_better(&what("free p99, us"), found.free.p99, None),
             Row::without_baseline("disk meanwhile: fdatasync of 4 KB p50, us", found.disk.p50),
@@ -130,7 +130,7 @@ fn rates() -> Result<Vec<Row>> {
             Row::lower_is_better(
                 &what("memory with the addresses, MB"),
                 found.memory_full,
-                (addresses == 1000).then_some(weave_linux::MEMORY_1000),
+                (addresses == 1000).then_some(weave_net::MEMORY_1000),
             ),
         ]);
         lab.remove()?;
@@ -153,7 +153,7 @@ fn three_peers() -> Result<Vec<Row>> {
     Ok(vec![Row::lower_is_better(
         "3 peers from launch to converged, s",
         median,
-        Some(weave_linux::THREE_PEERS),
+        Some(weave_net::THREE_PEERS),
     )])
 }
 
@@ -176,18 +176,18 @@ fn many_peers(peers: u8, rest: u64) -> Result<Vec<Row>> {
         Row::lower_is_better(
             &what("CPU a peer at rest, s a minute"),
             idle.cpu / peers,
-            Some(weave_linux::IDLE_CPU),
+            Some(weave_net::IDLE_CPU),
         ),
         Row::without_baseline(&what("CPU of all at rest, % of a core"), idle.cpu / 60.0 * 100.0),
         Row::lower_is_better(
             &what("memory of a daemon, MB, the largest"),
             idle.memory_max,
-            Some(weave_linux::MEMORY),
+            Some(weave_net::MEMORY),
         ),
         Row::lower_is_better(
             &what("memory of a daemon, MB, mean"),
             idle.memory_mean,
-            Some(weave_linux::MEMORY),
+            Some(weave_net::MEMORY),
         ),
     ];
     lab.remove()?;

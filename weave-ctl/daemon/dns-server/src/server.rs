@@ -14,14 +14,14 @@ use weave_sockets::{Claim, DnsPart, Key};
 use weave_types::sockopt;
 
 use super::answer::{Access, Client, LocalDomain};
-use super::containers::Asker;
 use super::counters::{Counters, Counts};
 use super::held::MAX_HELD;
 use super::quota::Quota;
 use super::udp::Responder;
 use super::upstream::{IN_CONTAINER_ADDRESS, ServerSource, Upstream, lock};
-use super::zone::SharedZone;
 use super::{other_servers, tcp, udp};
+use weave_names::containers::Asker;
+use weave_names::zone::SharedZone;
 
 /// Port of DNS.
 pub const PORT: u16 = 53;

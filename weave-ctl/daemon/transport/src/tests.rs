@@ -9,12 +9,12 @@ use weave_testkit::unhex;
 use weave_types::name::PeerName;
 use weave_types::name::ShortId;
 
-use super::super::handshake::{Features, HEADER};
-use super::super::message::Envelope;
 use super::establish::HandshakeParameters;
 use super::*;
+use weave_mesh::handshake::{Features, HEADER};
+use weave_mesh::message::Envelope;
 
-pub(super) fn features(number: u64) -> Features {
+pub(crate) fn features(number: u64) -> Features {
     Features {
         name: PeerName::from_u64(number).unwrap(),
         nickname: format!("host{number}"),
@@ -28,7 +28,7 @@ pub(super) fn features(number: u64) -> Features {
 }
 
 /// Returns both ends of a connection: accepted, dialled.
-pub(super) async fn pair() -> (TcpStream, TcpStream) {
+pub(crate) async fn pair() -> (TcpStream, TcpStream) {
     let listener = listen(Some("127.0.0.1".parse().unwrap()), 0).unwrap();
     let dialled = dial(listener.local_addr().unwrap(), None).await.unwrap();
     (listener.accept().await.unwrap().0, dialled)

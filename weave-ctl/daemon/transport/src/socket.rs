@@ -19,12 +19,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time that sent data or keepalive probes may stay unacknowledged. Detects a dead or unreachable
 /// host long before the limit of 60 s without a message (wire.md 12.5). The remote's kernel answers, so Weave
 /// Net needs no support for this.
-pub(super) const USER_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const USER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a TCP segment, in bytes. It fits any path that carries IPv6, so that the connection does not stall on
 /// a narrow path that sends no ICMP errors.
 const MAX_SEGMENT: u32 = 1220;
 /// Idle time before the first keepalive probe.
-pub(super) const PROBE_AFTER: Duration = Duration::from_secs(4);
+pub(crate) const PROBE_AFTER: Duration = Duration::from_secs(4);
 /// Interval between unanswered keepalive probes. Six probes fit into [`USER_TIMEOUT`]. At 5 % packet loss in each
 /// direction, six probes in a row fail once in a million times, whereas two would fail once in a hundred.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
@@ -32,7 +32,7 @@ const BACKLOG: i32 = 1024;
 
 /// Shortest round trip of the last minutes (`TCP_INFO`); `None` before the first measurement. The kernel's average would mostly
 /// show the other end's delayed acknowledgements.
-pub(super) fn round_trip(socket: &impl AsRawFd) -> Option<Duration> {
+pub(crate) fn round_trip(socket: &impl AsRawFd) -> Option<Duration> {
     let mut info = MaybeUninit::<libc::tcp_info>::zeroed();
     let mut length = size_of::<libc::tcp_info>() as libc::socklen_t;
     // SAFETY: the descriptor is open, and `info` is writable for `length` bytes.
@@ -52,7 +52,7 @@ pub(super) fn round_trip(socket: &impl AsRawFd) -> Option<Duration> {
 }
 
 /// Text of a timeout in Go.
-pub(super) const TIMEOUT: &str = "i/o timeout";
+pub(crate) const TIMEOUT: &str = "i/o timeout";
 
 /// Connects to `address`, from the local address `bind` if given.
 ///
@@ -116,7 +116,7 @@ pub fn listen_on(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 /// Sets the options of a control connection. Closing discards unsent data (wire.md 2.1).
-pub(super) fn configure(stream: &TcpStream) -> io::Result<()> {
+pub(crate) fn configure(stream: &TcpStream) -> io::Result<()> {
     let socket = SockRef::from(stream);
     socket.set_linger(Some(Duration::ZERO))?;
     socket.set_tcp_nodelay(true)?;
@@ -128,7 +128,7 @@ pub(super) fn configure(stream: &TcpStream) -> io::Result<()> {
 }
 
 /// Cause of an error in Go's wording, which is the C library's in lower case.
-pub(super) fn reason(error: &io::Error) -> String {
+pub(crate) fn reason(error: &io::Error) -> String {
     match error.raw_os_error() {
         Some(code) => Errno::from_raw(code).desc().to_lowercase(),
         None => error.to_string(),

@@ -10,11 +10,11 @@ use weave_types::name::PeerName;
 
 use crate::answer::{Access, Client, LocalDomain, ResponseBuilder, Verdict};
 use crate::cache::{Cache, put_answer, put_key};
-use crate::containers::Asker;
-use crate::entry::Scope;
-use crate::names::Names;
 use crate::wire::Query;
-use crate::zone::{Answer, Zone};
+use weave_names::containers::Asker;
+use weave_names::entry::Scope;
+use weave_names::names::Names;
+use weave_names::zone::{Answer, Zone};
 
 const DOMAIN: &str = "weave.local.";
 const NAME: &str = "web.weave.local.";

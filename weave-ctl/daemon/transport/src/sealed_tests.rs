@@ -5,14 +5,14 @@ use tokio::net::TcpStream;
 use weave_testkit::capture::{self, Secret};
 use zeroize::Zeroizing;
 
-use super::super::crypto::{KeyPair, Password, SessionKey};
-use super::super::gob::{Decoder, Value};
-use super::super::handshake::{FLAG_ENCRYPTED, Features, HEADER};
-use super::super::passwords::Passwords;
-use super::super::roster::{Applicant, Credentials, Hex, Roster, SecretKey};
 use super::establish::HandshakeParameters;
 use super::tests::{features, pair};
 use super::*;
+use weave_membership::passwords::Passwords;
+use weave_membership::roster::{Applicant, Credentials, Hex, Roster, SecretKey};
+use weave_mesh::crypto::{KeyPair, Password, SessionKey};
+use weave_mesh::gob::{Decoder, Value};
+use weave_mesh::handshake::{FLAG_ENCRYPTED, Features, HEADER};
 
 const SAME: &str = "(WEAVE_PASSWORD or --password must be the same on all hosts)";
 

@@ -14,8 +14,8 @@ pub use key::{Digest, Fingerprint, Hex, PublicKey, Purpose, SecretKey};
 use serde::{Deserialize, Serialize};
 use weave_types::name::PeerName;
 
-use crate::peers::MAX_NICKNAME;
-use crate::record_set::Keys;
+use weave_mesh::peers::MAX_NICKNAME;
+use weave_mesh::record_set::Keys;
 
 /// Room for records, in bytes: about 20,000 admissions. Only the recovery key can add more. Records that have no effect are
 /// dropped when a quarter is used.

@@ -15,7 +15,7 @@ const MAX_AGE: Duration = Duration::from_secs(10);
 /// Interval at which waiting messages retry.
 const POLL: Duration = Duration::from_millis(500);
 /// Budget for unauthenticated connections: room for six messages of the maximum size
-/// ([`MAX_BODY`](crate::message::MAX_BODY)).
+/// ([`MAX_BODY`](weave_mesh::message::MAX_BODY)).
 static UNAUTHENTICATED: Budget = Budget::new(64 * 1024 * 1024);
 /// Budget for connections whose remote knows the password, or that carry data frames.
 static AUTHENTICATED: Budget = Budget::new(128 * 1024 * 1024);
@@ -23,7 +23,7 @@ static AUTHENTICATED: Budget = Budget::new(128 * 1024 * 1024);
 /// Error: the memory of an incomplete message was reclaimed for others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("too much memory is taken by unfinished messages")]
-pub(super) struct OutOfMemory;
+pub(crate) struct OutOfMemory;
 
 /// Limited number of bytes, shared by several messages.
 #[derive(Debug)]
@@ -129,7 +129,7 @@ impl Budget {
 
 /// Memory reserved for the current message of one connection.
 #[derive(Debug)]
-pub(super) struct MessageMemory {
+pub(crate) struct MessageMemory {
     /// Budgets for unauthenticated and for authenticated remotes.
     budgets: [&'static Budget; 2],
     is_authenticated: Arc<AtomicBool>,
@@ -140,7 +140,7 @@ pub(super) struct MessageMemory {
 }
 
 impl MessageMemory {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self::with_budgets([&UNAUTHENTICATED, &AUTHENTICATED])
     }
 
@@ -155,13 +155,13 @@ impl MessageMemory {
     }
 
     /// Flag that is set once the remote is authenticated; applies from the next message on.
-    pub(super) fn is_authenticated(&self) -> &Arc<AtomicBool> {
+    pub(crate) fn is_authenticated(&self) -> &Arc<AtomicBool> {
         &self.is_authenticated
     }
 
     /// Reserves memory for a message of this size, waiting if necessary. Must be called before the message is
     /// read, so that a message once begun can be completed. Cancel safe.
-    pub(super) async fn reserve(&mut self, bytes: usize) -> Result<(), OutOfMemory> {
+    pub(crate) async fn reserve(&mut self, bytes: usize) -> Result<(), OutOfMemory> {
         if bytes <= self.bytes {
             return Ok(());
         }
@@ -196,7 +196,7 @@ impl MessageMemory {
     }
 
     /// Completes `read` unless the memory is reclaimed first.
-    pub(super) async fn unless_reclaimed<T>(&self, read: impl Future<Output = T>) -> Result<T, OutOfMemory> {
+    pub(crate) async fn unless_reclaimed<T>(&self, read: impl Future<Output = T>) -> Result<T, OutOfMemory> {
         if self.counted.is_none() {
             return Ok(read.await);
         }
@@ -208,7 +208,7 @@ impl MessageMemory {
     }
 
     /// Ends the current message. Its memory stays reserved until the result is dropped.
-    pub(super) fn finish(&mut self) -> Option<Reservation> {
+    pub(crate) fn finish(&mut self) -> Option<Reservation> {
         self.bytes = UNCOUNTED_SIZE;
         let (budget, number) = self.counted.take()?;
         let bytes = budget.state().unfinished.remove(&number)?.bytes;

@@ -14,10 +14,10 @@ use weave_types::name::PeerName;
 
 use super::answer::{Access, Client, LocalDomain, ResponseBuilder, Verdict, put_servfail};
 use super::cache::put_answer;
-use super::containers::{Asker, Container, Membership};
-use super::entry::Scope;
-use super::gaps::{Expected, Gaps};
-use super::zone::{Answer, Zone};
+use weave_names::containers::{Asker, Container, Membership};
+use weave_names::entry::Scope;
+use weave_names::gaps::{Expected, Gaps};
+use weave_names::zone::{Answer, Zone};
 
 const UDP: Client = Client {
     tcp: false,

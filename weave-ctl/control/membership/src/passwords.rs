@@ -4,14 +4,13 @@
 //! Existing connections keep their keys. Each end of an encrypted connection sends a proof whenever its password
 //! changes, so that each host knows which neighbours have the new password.
 
-use std::fmt;
-
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 
-use super::crypto::{Password, SessionKey};
 use super::roster::{Hex, PublicKey, Purpose, SecretKey};
-use crate::secrets::with_wiped_stack;
+use weave_mesh::crypto::{Password, SessionKey};
+use weave_mesh::message::Proof;
+use weave_mesh::secrets::with_wiped_stack;
 
 /// Passwords with which a host accepts connections.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,33 +43,13 @@ impl Passwords {
     }
 }
 
-/// Proof that one end of a connection knows a password. The proof is bound to the connection and the
-/// direction, so it cannot be forged or replayed without the password.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Proof([u8; Proof::SIZE]);
-
-impl Proof {
-    /// Size of a proof, in bytes.
-    pub(crate) const SIZE: usize = 32;
-
-    #[must_use]
-    pub(crate) fn from_bytes(bytes: [u8; Self::SIZE]) -> Self {
-        Self(bytes)
-    }
-
-    #[must_use]
-    pub(crate) fn as_bytes(&self) -> &[u8; Self::SIZE] {
-        &self.0
-    }
-
-    fn new(password: &Password, session: &SessionKey, by_dialler: bool) -> Self {
-        let parts = [
-            b"weave password\0",
-            session.as_bytes().as_slice(),
-            end(by_dialler),
-        ];
-        Self(with_wiped_stack(|| hmac_sha256(password.as_bytes(), &parts)))
-    }
+fn proof_of(password: &Password, session: &SessionKey, by_dialler: bool) -> Proof {
+    let parts = [
+        b"weave password\0",
+        session.as_bytes().as_slice(),
+        end(by_dialler),
+    ];
+    Proof::from_bytes(with_wiped_stack(|| hmac_sha256(password.as_bytes(), &parts)))
 }
 
 fn end(is_dialler: bool) -> &'static [u8] {
@@ -81,13 +60,6 @@ fn end(is_dialler: bool) -> &'static [u8] {
 #[derive(PartialEq, Serialize, Deserialize)]
 struct End {
     connection: Hex<32>,
-}
-
-/// Hidden, because a proof allows offline guessing of the password.
-impl fmt::Debug for Proof {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Proof(..)")
-    }
 }
 
 /// Password proofs of both ends of an encrypted connection.
@@ -105,8 +77,8 @@ impl Proofs {
     #[must_use]
     pub fn new(session: &SessionKey, outbound: bool, password: &Password) -> Self {
         Self {
-            ours: Proof::new(password, session, outbound),
-            theirs: Proof::new(password, session, !outbound),
+            ours: proof_of(password, session, outbound),
+            theirs: proof_of(password, session, !outbound),
             session: session.clone(),
             outbound,
         }
@@ -115,7 +87,7 @@ impl Proofs {
     /// Returns the proof to send after the local password has changed to `password`; `None` if the remote has
     /// it already.
     pub fn update(&mut self, password: &Password) -> Option<Proof> {
-        let proof = Proof::new(password, &self.session, self.outbound);
+        let proof = proof_of(password, &self.session, self.outbound);
         (std::mem::replace(&mut self.ours, proof) != proof).then_some(proof)
     }
 
@@ -127,7 +99,7 @@ impl Proofs {
     /// Returns whether the remote uses this password.
     #[must_use]
     pub fn remote_has(&self, password: &Password) -> bool {
-        self.theirs == Proof::new(password, &self.session, !self.outbound)
+        self.theirs == proof_of(password, &self.session, !self.outbound)
     }
 
     fn end(&self, is_dialler: bool) -> End {
@@ -263,7 +235,7 @@ mod tests {
                 "552d01dfab82db1e3976b36895cd947bce919a3212d9eb89d1845c2c2d142b1d",
             ),
         ] {
-            let made = Proof::new(&password("wombat"), &session, by_dialler);
+            let made = proof_of(&password("wombat"), &session, by_dialler);
             assert_eq!(made.as_bytes().to_vec(), unhex(proof));
         }
     }

@@ -10,7 +10,7 @@ use weave_types::hostname::Hostname;
 use crate::socket_pool::SocketPool;
 use crate::upstream::{query_over_tcp, query_over_udp};
 use crate::wire::{self, Header, Reader, rcode};
-use crate::zone;
+use weave_names::zone;
 
 /// Time limit for an answer, and number of attempts.
 const TIMEOUT: Duration = Duration::from_secs(5);

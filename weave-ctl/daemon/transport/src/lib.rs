@@ -23,13 +23,14 @@ pub use budget::Reservation;
 pub use establish::{Accepted, Connected, HandshakeFailure, greet, perform_handshake};
 pub use socket::{canonical, dial, listen, listen_on};
 pub use stream::Stream;
+pub use tls::fuzz_hello;
 pub use tls::{Issuer, join_answer};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, timeout_at};
 
-use super::crypto::{Exhausted, TAG, TcpCipher, Undecryptable};
-use super::gob::GobError;
-use super::message::{MAX_BODY, Message};
+use weave_mesh::crypto::{Exhausted, TAG, TcpCipher, Undecryptable};
+use weave_mesh::gob::GobError;
+use weave_mesh::message::{MAX_BODY, Message};
 
 /// Maximum buffer space allocated ahead of the received data, in bytes.
 const CHUNK: usize = 16 * 1024;

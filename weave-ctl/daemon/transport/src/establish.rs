@@ -20,17 +20,17 @@ use weave_types::connection::ErrorKind;
 use super::budget::MessageMemory;
 use super::tls::{self, Remote};
 use super::{Reader, TransportError, Writer, canonical, socket};
-use crate::crypto::{KeyPair, LowOrderKey, PUBLIC_KEY, Password, SessionKey, TcpCipher};
-use crate::handshake::{
+use weave_membership::passwords::Proofs;
+use weave_membership::roster::{Applicant, Credentials, Hex, PublicKey, Refusal};
+use weave_mesh::crypto::{KeyPair, LowOrderKey, PUBLIC_KEY, Password, SessionKey, TcpCipher};
+use weave_mesh::handshake::{
     CLASSIC, FLAG_ENCRYPTED, FLAG_PLAIN, Features, FeaturesError, FlagError, HEADER, HeaderError, KEYS,
     MAX_FEATURES, STREAM, check_flag, check_header, header,
 };
-use crate::passwords::Proofs;
-use crate::roster::{Applicant, Credentials, Hex, PublicKey, Refusal};
-use crate::secrets::SecretSource;
+use weave_mesh::secrets::SecretSource;
 
 /// Timeout of the header exchange.
-pub(super) const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the rest of the handshake if the remote dialled.
 const INBOUND_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for the rest of the handshake if this peer dialled, and for each later message.
@@ -138,7 +138,7 @@ pub enum Accepted {
 
 impl Connected {
     /// Sets a socket up. The first read ends after `timeout`.
-    pub(super) fn new(stream: TcpStream, timeout: Duration) -> Result<Self, TransportError> {
+    pub(crate) fn new(stream: TcpStream, timeout: Duration) -> Result<Self, TransportError> {
         let io_error = |error: io::Error| TransportError::Io(socket::reason(&error));
         socket::configure(&stream).map_err(io_error)?;
         let local = canonical(stream.local_addr().map_err(io_error)?);
@@ -180,7 +180,7 @@ impl Connected {
     }
 
     /// Closes the sending half and waits, at most [`CLOSE_TIMEOUT`], until the remote has closed the connection as well.
-    pub(super) async fn close_gracefully(&mut self) {
+    pub(crate) async fn close_gracefully(&mut self) {
         let _ = self.writer.half.shutdown().await;
         let mut rest = (&mut self.reader.half).take(MAX_FEATURES as u64);
         let _ = timeout(CLOSE_TIMEOUT, tokio::io::copy(&mut rest, &mut tokio::io::sink())).await;
@@ -239,14 +239,14 @@ pub async fn greet(
 }
 
 /// Local parameters of a handshake.
-pub(super) struct HandshakeParameters<'a> {
-    pub(super) ours: &'a Features,
-    pub(super) secret: Option<(KeyPair, &'a Password)>,
+pub(crate) struct HandshakeParameters<'a> {
+    pub(crate) ours: &'a Features,
+    pub(crate) secret: Option<(KeyPair, &'a Password)>,
     /// Previous password, which the dialling peer may still use.
-    pub(super) previous: Option<&'a Password>,
-    pub(super) outbound: bool,
-    pub(super) header_timeout: Duration,
-    pub(super) read_timeout: Duration,
+    pub(crate) previous: Option<&'a Password>,
+    pub(crate) outbound: bool,
+    pub(crate) header_timeout: Duration,
+    pub(crate) read_timeout: Duration,
 }
 
 impl<'a> HandshakeParameters<'a> {
@@ -262,7 +262,7 @@ impl<'a> HandshakeParameters<'a> {
         }
     }
 
-    pub(super) async fn perform(&self, stream: TcpStream) -> Result<(Connected, Features), HandshakeFailure> {
+    pub(crate) async fn perform(&self, stream: TcpStream) -> Result<(Connected, Features), HandshakeFailure> {
         let (mut link, _) = self.open(stream, CLASSIC..=CLASSIC).await?;
         let theirs = self.finish_classic(&mut link).await?;
         Ok((link, theirs))
@@ -407,7 +407,7 @@ impl<'a> HandshakeParameters<'a> {
 }
 
 /// Returns the version of the protocol.
-pub(super) async fn exchange_headers(
+pub(crate) async fn exchange_headers(
     link: &mut Connected,
     versions: RangeInclusive<u8>,
     is_outbound: bool,

@@ -22,12 +22,14 @@ use zeroize::Zeroizing;
 
 use super::establish::{Connected, HandshakeFailure, exchange_headers};
 use super::{Reader, TransportError, Writer};
-use crate::crypto::SessionKey;
-use crate::handshake::{KEYS, MAX_FEATURES};
-use crate::message::MAX_BODY;
-use crate::roster::token::Token;
-use crate::roster::{Applicant, Credentials, Hex, PublicKey, Purpose, Refusal, Role, Roster, SecretKey};
-use crate::secrets::with_wiped_stack;
+use weave_membership::roster::token::Token;
+use weave_membership::roster::{
+    Applicant, Credentials, Hex, PublicKey, Purpose, Refusal, Role, Roster, SecretKey,
+};
+use weave_mesh::crypto::SessionKey;
+use weave_mesh::handshake::{KEYS, MAX_FEATURES};
+use weave_mesh::message::MAX_BODY;
+use weave_mesh::secrets::with_wiped_stack;
 
 /// Returns the cryptography for TLS.
 #[expect(
@@ -188,7 +190,7 @@ async fn start_tls(
 }
 
 /// Encrypts a connection after the headers, within the reader's deadline. Returns the remote's key.
-pub(super) async fn encrypt(
+pub(crate) async fn encrypt(
     link: &mut Connected,
     key: &SecretKey,
     outbound: bool,
@@ -213,14 +215,14 @@ async fn receive(reader: &mut Reader, max: usize) -> Result<Hello, HandshakeFail
 }
 
 /// Role of the remote, as the handshake has shown it.
-pub(super) enum Remote {
+pub(crate) enum Remote {
     /// Member, with its key and its admissions.
     Member(PublicKey, Vec<String>),
     Applicant(PublicKey, Hex<16>, Applicant),
 }
 
 /// Encrypts a connection, and checks that both ends are members. The listener tells nothing before it has done so.
-pub(super) async fn authenticate(
+pub(crate) async fn authenticate(
     link: &mut Connected,
     ours: &Credentials,
     outbound: bool,
@@ -284,7 +286,7 @@ impl Issuer {
         let mut link = Connected::new(stream, super::establish::HEADER_TIMEOUT)?;
         let remote = link.remote;
         match exchange_headers(&mut link, KEYS..=KEYS, true).await {
-            Err(HandshakeFailure::Header(crate::handshake::HeaderError::Incompatible { .. })) => {}
+            Err(HandshakeFailure::Header(weave_mesh::handshake::HeaderError::Incompatible { .. })) => {}
             Err(error) => return Err(error),
             Ok(_) if encrypt(&mut link, key, true).await?.fingerprint() == token.issuer => {
                 return Ok(Self(link));
@@ -321,4 +323,10 @@ impl Issuer {
             _ => Err(HandshakeFailure::Hello),
         }
     }
+}
+
+/// Decodes the first message of a peer, for `tests/fuzz/`. Takes any bytes, and must not panic.
+#[doc(hidden)]
+pub fn fuzz_hello(data: &[u8]) {
+    drop(serde_json::from_slice::<Hello>(data));
 }

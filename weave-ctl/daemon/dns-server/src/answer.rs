@@ -7,11 +7,11 @@ use rand::seq::SliceRandom as _;
 
 use weave_types::name::PeerName;
 
-use super::containers::Asker;
-use super::entry::Scope;
-use super::gaps::Gaps;
 use super::wire::{self, Header, Query, Question, rcode};
-use super::zone::{Answer, MAX_NAME, Wanted, Zone, wire as wire_name};
+use weave_names::containers::Asker;
+use weave_names::entry::Scope;
+use weave_names::gaps::Gaps;
+use weave_names::zone::{Answer, MAX_NAME, Wanted, Zone, wire as wire_name};
 
 /// Maximum size of a UDP response to a client without EDNS (RFC 1035, 2.3.4), in bytes.
 const PLAIN_UDP: usize = 512;

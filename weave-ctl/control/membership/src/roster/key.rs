@@ -149,7 +149,7 @@ impl SecretKey {
     /// Returns a new key from the operating system's entropy.
     #[must_use]
     pub fn generate() -> Self {
-        Hex(crate::secrets::fresh()).into()
+        Hex(weave_mesh::secrets::fresh()).into()
     }
 
     #[must_use]

@@ -8,7 +8,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use weave_types::sockopt;
 
 use super::establish::{Connected, HEADER_TIMEOUT};
-use crate::handshake::{HEADER, STREAM, header};
+use weave_mesh::handshake::{HEADER, STREAM, header};
 
 /// Maximum number of bytes that wait in the kernel without having been sent.
 const MAX_UNSENT: i32 = 32 << 10;

@@ -16,9 +16,9 @@ use weave_types::name::PeerName;
 
 use super::answer::LocalDomain;
 use super::counters::Counts;
-use super::entry::Scope;
 use super::server::{Config, Listen, Server};
-use super::zone::{Answer, SharedZone};
+use weave_names::entry::Scope;
+use weave_names::zone::{Answer, SharedZone};
 
 /// Limit for every wait, far above the normal duration.
 const TIMEOUT: Duration = Duration::from_secs(60);

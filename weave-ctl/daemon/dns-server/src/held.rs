@@ -1,4 +1,4 @@
-//! Queries that wait for the zone after a start (see [`crate::gaps`]).
+//! Queries that wait for the zone after a start (see [`weave_names::gaps`]).
 
 use std::net::Ipv4Addr;
 use std::time::Duration;

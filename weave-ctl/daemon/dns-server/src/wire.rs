@@ -3,7 +3,7 @@
 //! Messages are parsed in place and forwarded byte by byte, so that unknown record types, options and flags arrive
 //! unchanged. Malformed input never causes a panic.
 
-use super::zone::{MAX_LABEL, MAX_NAME};
+use weave_names::zone::{MAX_LABEL, MAX_NAME};
 
 /// Length of the header in bytes; the first question follows.
 pub(crate) const HEADER: usize = 12;
