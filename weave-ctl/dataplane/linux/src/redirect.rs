@@ -18,7 +18,12 @@ use crate::{Netns, raw_netlink};
 const TABLE: &str = "weave-names";
 /// Name of the table that [`Redirect::leave_guard`] makes. It has no owner.
 const GUARD: &str = "weave-names-guard";
-/// Maximum number of its rules, so that they fit into one request.
+/// Name of the table that turns the original server's NXDOMAIN into SERVFAIL. It has no owner either: it matters when a
+/// crash has ended the redirect, and that server gets queries for names that it can't know.
+const SERVFAIL: &str = "weave-names-servfail";
+/// Priority before all NAT.
+const RAW: i32 = -300;
+/// Maximum number of the guard's rules, so that they fit into one request.
 const MAX_GUARDED: usize = 200;
 const CHAIN: &str = "output";
 /// Priority before the NAT rules of iptables and Docker (-100), because the first NAT rule that matches is final.
@@ -33,6 +38,7 @@ mod kernel {
     pub(crate) const DELETE_TABLE: u16 = SUBSYSTEM << 8 | 2;
     pub(crate) const NEW_CHAIN: u16 = SUBSYSTEM << 8 | 3;
     pub(crate) const NEW_RULE: u16 = SUBSYSTEM << 8 | 6;
+    pub(crate) const DELETE_RULE: u16 = SUBSYSTEM << 8 | 8;
     /// Flag: the kernel deletes the table when the socket that created it is closed.
     pub(crate) const TABLE_OWNER: u32 = 2;
     pub(crate) const HOOK_OUTPUT: u32 = 3;
@@ -81,6 +87,7 @@ impl Redirect {
     /// # Errors
     /// If the network namespace cannot be entered.
     pub fn end(self, from: SocketAddrV4) -> io::Result<()> {
+        self.delete_table(SERVFAIL);
         self.delete_table(TABLE);
         let ns = Netns::of_socket(&self.0).map_err(io::Error::other)?;
         let thread = std::thread::Builder::new().spawn(move || {
@@ -112,8 +119,6 @@ impl Redirect {
     pub fn leave_guard(&self, server: SocketAddrV4, names: &[Vec<u8>]) -> io::Result<()> {
         /// Offset of the name behind the headers of UDP and DNS, and size of a register, in bytes.
         const NAME: (u32, usize) = (20, 16);
-        /// Priority before all NAT.
-        const RAW: i32 = -300;
         let create = libc::NLM_F_CREATE as u16;
         let mut all = vec![
             command(kernel::NEW_TABLE, create, &[text(1, GUARD)]),
@@ -170,9 +175,48 @@ fn batch(from: SocketAddrV4, to: SocketAddrV4, except: Ipv4Addr) -> Vec<u8> {
     let last = (libc::NLM_F_CREATE | libc::NLM_F_APPEND | libc::NLM_F_ACK) as u16;
     transaction(&[
         command(kernel::NEW_TABLE, create, &table),
+        servfail_table(*from.ip(), except),
         command(kernel::NEW_CHAIN, create, &chain(TABLE, "nat", PRIORITY)),
         command(kernel::NEW_RULE, last, &rule),
     ])
+}
+
+/// Returns the messages that create or replace the table [`SERVFAIL`]. Responses to `except` stay as they are.
+fn servfail_table(server: Ipv4Addr, except: Ipv4Addr) -> Vec<u8> {
+    use kernel::{EQUAL, NETWORK_HEADER, NOT_EQUAL, TRANSPORT_HEADER};
+    /// Offset of the byte with the response code, from the start of the UDP header (RFC 1035, 4.1.1).
+    const RCODE: u32 = 11;
+    const NXDOMAIN: u8 = 3;
+    /// With the flag "recursion available".
+    const SERVER_FAILURE: u8 = 0x82;
+    let mut low_bits = numbers(&[(1, 1), (2, 1), (3, 1)]);
+    low_bits.push(nested(4, &[attribute(1, &[0x0f])]));
+    low_bits.push(nested(5, &[attribute(1, &[0])]));
+    let expressions = [
+        load(NETWORK_HEADER, 12, 4),
+        compare(EQUAL, &server.octets()),
+        load(NETWORK_HEADER, 16, 4),
+        compare(NOT_EQUAL, &except.octets()),
+        load(NETWORK_HEADER, 9, 1),
+        compare(EQUAL, &[libc::IPPROTO_UDP as u8]),
+        load(TRANSPORT_HEADER, RCODE, 1),
+        expression("bitwise", &low_bits),
+        compare(EQUAL, &[NXDOMAIN]),
+        set(1, &[SERVER_FAILURE]),
+        // Stores register 1. The loopback interface neither computes nor checks the checksum.
+        expression(
+            "payload",
+            &numbers(&[(5, 1), (2, TRANSPORT_HEADER), (3, RCODE), (4, 1)]),
+        ),
+    ];
+    let create = libc::NLM_F_CREATE as u16;
+    [
+        command(kernel::NEW_TABLE, create, &[text(1, SERVFAIL)]),
+        command(kernel::NEW_CHAIN, create, &chain(SERVFAIL, "filter", RAW)),
+        command(kernel::DELETE_RULE, 0, &[text(1, SERVFAIL), text(2, CHAIN)]),
+        command(kernel::NEW_RULE, create, &rule(SERVFAIL, &expressions)),
+    ]
+    .concat()
 }
 
 /// Encodes a message about an object of the family IPv4.
@@ -268,6 +312,28 @@ mod tests {
             }
         });
         address
+    }
+
+    /// The low bits of the fourth byte are the response code: 3 in a `c`.
+    #[tokio::test]
+    #[ignore = "needs root"]
+    async fn nxdomain_becomes_servfail_after_a_crash_but_not_after_the_end() {
+        let ns = new_netns();
+        ip(&ns, "link set lo up").await;
+        ns.run(|| {
+            let theirs = spawn_server("127.0.0.11:53".parse().unwrap(), "...c");
+            let ours = spawn_server("127.0.0.12:0".parse().unwrap(), "ourc");
+            let begin = || Redirect::begin(theirs, ours, *ours.ip()).unwrap();
+            drop(begin());
+            assert_eq!(query("127.0.0.1", theirs), String::from_utf8_lossy(b"...\x82"));
+            let redirect = begin();
+            assert_eq!(query("127.0.0.1", theirs), "ourc");
+            assert_eq!(query("127.0.0.12", theirs), "...c");
+            redirect.end(theirs).unwrap();
+            assert_eq!(query("127.0.0.1", theirs), "...c");
+        })
+        .await
+        .unwrap();
     }
 
     #[tokio::test]
