@@ -107,6 +107,12 @@ fn a_flush_of_the_firewall_leaves_open_only_what_is_exposed() {
         reach(host.netns(), &on_lan(host, 8080)?, "web")?;
 
         host.kill_daemon()?;
+        // One address family is flushed: first with the firewall's mark, then without.
+        for command in ["nft flush ruleset ip", "nft delete table bridge own"] {
+            host.sh(command)?;
+            reach(guest.netns(), &port_at(exposed, PORT)[..1], "host")?;
+            check_closed(&[(web.netns(), &for_service)])?;
+        }
         host.sh(&format!("nft 'flush ruleset; {firewall}'"))?;
         reach(guest.netns(), &port_at(exposed, PORT), "host")?;
         check_closed(&[(web.netns(), &for_service)])?;

@@ -5,6 +5,9 @@
 //! opened. Any other frame passes only with a mark, which nftables sets just before, and which shows that the rules are
 //! there to judge it.
 //!
+//! The rules that judge a frame also remove its mark. A third table drops what still has one, so the host stays closed if
+//! only one address family is flushed.
+//!
 //! The filter is classic BPF, so it also works where the system call `bpf` is forbidden.
 
 use std::fmt::Write as _;
@@ -46,11 +49,15 @@ const IPV6_SOURCE: i32 = 22;
 pub(crate) const MARK: u32 = 0x4000_0040;
 /// Source address that stands in for [`MARK`] on a frame that already has a mark. Nobody can forge it, because a bridge
 /// drops frames whose source has the group bit.
-const GROUP_SOURCE: &str = "01:00:00:00:00:00";
+pub(crate) const GROUP_SOURCE: &str = "01:00:00:00:00:00";
 const ETHERNET_SOURCE: i32 = 6;
 const GROUP_BIT: i32 = 0x0100_0000;
-/// Family of the nftables table that sets [`MARK`].
-pub(crate) const FAMILY: &str = "bridge";
+/// Family and name of the nftables table that sets [`MARK`].
+pub(crate) const MARKING_TABLE: (&str, &str) = ("bridge", gateway::TABLE);
+/// Family and name of the table that drops the packets from which no rule has removed the mark.
+pub(crate) const BACKSTOP_TABLE: (&str, &str) = ("inet", "weave-backstop");
+/// Priority of the chains that remove the mark.
+pub(crate) const UNMARKING_PRIORITY: i32 = -500;
 
 /// Whether [`install_marking`] works on this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,15 +97,18 @@ fn sources(bridges: &Bridges, exposed: &[Exposed]) -> Vec<(IpNetwork, Verdict)> 
 /// # Errors
 /// If `nft` is missing, or the kernel lacks the bridge family of nftables.
 pub async fn install_marking(ns: &Netns, bridges: &Bridges, exposed: &[Exposed]) -> Result<(), NetError> {
-    let table = gateway::TABLE;
     if exposed.is_empty() {
-        return nft::remove_table(ns, FAMILY, table).await;
+        for (family, table) in [MARKING_TABLE, BACKSTOP_TABLE] {
+            nft::remove_table(ns, family, table).await?;
+        }
+        return Ok(());
     }
-    let mut script = nft::delete_table(FAMILY, table);
+    let (family, table) = MARKING_TABLE;
+    let mut script = backstop_script(&bridges.weave) + &nft::delete_table(family, table);
     // Another program's mark may select a route, so it has to stay.
     let _ = writeln!(
         script,
-        "table {FAMILY} {table} {{\nchain vouch {{\n\
+        "table {family} {table} {{\nchain vouch {{\n\
          meta mark & {:#x} == 0 meta mark set {MARK:#x} accept\n\
          ether saddr set {GROUP_SOURCE}\n}}\n\
          chain input {{\ntype filter hook input priority 300; policy accept;",
@@ -114,6 +124,20 @@ pub async fn install_marking(ns: &Netns, bridges: &Bridges, exposed: &[Exposed])
         }
     }
     nft::run_script(ns, script + "}\n}\n").await
+}
+
+fn backstop_script(bridge: &str) -> String {
+    let (family, table) = BACKSTOP_TABLE;
+    let priority = UNMARKING_PRIORITY + 1;
+    let chain = |hook| {
+        format!(
+            "chain {hook} {{\ntype filter hook {hook} priority {priority}; policy accept;\n\
+             iifname != \"{bridge}\" accept\nmeta mark {MARK:#x} drop\nether saddr {GROUP_SOURCE} drop\n}}\n"
+        )
+    };
+    let delete = nft::delete_table(family, table);
+    let chains = ["input", "forward"].map(chain).concat();
+    format!("{delete}table {family} {table} {{\n{chains}}}\n")
 }
 
 /// Installs the filter for a bridge with these addresses.

@@ -22,8 +22,13 @@ use super::{NetError, Netns, barrier, ipv6};
 
 /// Name of the nftables tables.
 pub(crate) const TABLE: &str = "weave";
-/// Address families that have a table called [`TABLE`].
-const TABLE_FAMILIES: [&str; 3] = ["ip", "ip6", barrier::FAMILY];
+/// Family and name of each table of this module and of the [`barrier`].
+const TABLES: [(&str, &str); 4] = [
+    ("ip", TABLE),
+    ("ip6", TABLE),
+    barrier::MARKING_TABLE,
+    barrier::BACKSTOP_TABLE,
+];
 
 /// Purpose of an address of the bridge. Each admits all that those before it admit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -120,8 +125,8 @@ impl Bridges {
 /// Returns the tables in the format of `nft list`, if they exist.
 pub async fn rules(ns: &Netns) -> Option<String> {
     let mut rules = None;
-    for family in TABLE_FAMILIES {
-        if let Some(listed) = nft::list(ns, family, TABLE, None).await {
+    for (family, table) in TABLES {
+        if let Some(listed) = nft::list(ns, family, table, None).await {
             *rules.get_or_insert_default() += listed.as_str();
         }
     }
@@ -205,10 +210,12 @@ fn closed_chains(weave: &str) -> String {
 /// Returns the chains that remove the mark of the [`barrier`] before any other rule sees it. With br_netfilter, prerouting
 /// comes before the mark is set.
 fn unmarking_chains() -> String {
-    let mark = barrier::MARK;
+    use barrier::{GROUP_SOURCE, MARK, UNMARKING_PRIORITY};
     let chain = |hook| {
         format!(
-            "chain unmark_{hook} {{\ntype filter hook {hook} priority -500; policy accept;\nmeta mark {mark:#x} meta mark set 0\n}}\n"
+            "chain unmark_{hook} {{\ntype filter hook {hook} priority {UNMARKING_PRIORITY}; policy accept;\n\
+             meta mark {MARK:#x} meta mark set 0\n\
+             ether saddr {GROUP_SOURCE} ether saddr set 00:00:00:00:00:00\n}}\n"
         )
     };
     ["prerouting", "input", "forward"].map(chain).concat()
@@ -223,8 +230,8 @@ fn filter_chain(hook: &str, rules: &str) -> String {
 /// # Errors
 /// If the kernel refuses.
 pub async fn clear(ns: &Netns) -> Result<(), NetError> {
-    for family in TABLE_FAMILIES {
-        nft::remove_table(ns, family, TABLE).await?;
+    for (family, table) in TABLES {
+        nft::remove_table(ns, family, table).await?;
     }
     Ok(())
 }
