@@ -161,10 +161,16 @@ fn read_report(xml: &str, tests: &[Test]) -> Result<Vec<Finished>> {
         let has_failed = case
             .children()
             .any(|child| matches!(child.tag_name().name(), "failure" | "error" | "skipped"));
+        // nextest takes `exit(0)` in the middle of a test for success.
+        let mut output = case.descendants().filter_map(|node| node.text());
+        let has_finished = output.any(|text| text.contains("test result: ok. 1 passed"));
+        if !has_failed && !has_finished {
+            println!("{} exited before its end", test.name());
+        }
         let seconds = case.attribute("time").unwrap_or("0").parse()?;
         results.push(Finished {
             name: test.name(),
-            outcome: if has_failed {
+            outcome: if has_failed || !has_finished {
                 Outcome::Failed
             } else {
                 Outcome::Passed
