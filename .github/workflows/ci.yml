@@ -20,7 +20,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stages: [test, fuzz linux-5.10 linux-6.12]
+        stages: [test, fuzz linux-5.10 linux-6.12 optional-esp]
     container:
       image: rust:1.95.0-bookworm
       # Docker's storage driver needs a /tmp that is not itself an overlay.

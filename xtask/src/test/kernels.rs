@@ -29,10 +29,10 @@ const SMOKE_TESTS: [&str; 3] = [
 ];
 /// Group of all tests that need a datapath which a developer's kernel may lack.
 const DATAPATHS: &str = "datapaths";
-/// Further tests of that group, which run everywhere but use such a datapath if there is one.
-const DATAPATH_TESTS: [&str; 3] = [
-    "esp",
-    "ovs",
+/// Group of tests that run on every kernel, but use ESP if there is any.
+const OPTIONAL_ESP: &str = "optional-esp";
+const OPTIONAL_ESP_TESTS: [&str; 2] = [
+    "esp::a_launch_with_a_password_ends_unencrypted_traffic",
     "host_keys::a_revoked_host_loses_its_keys_for_encrypted_traffic",
 ];
 /// Start of the lines `FEATURE NAME: VALUE` in the output of tests, which become the cells of the table.
@@ -67,7 +67,8 @@ fn select(mut tests: Vec<Test>, name: Option<&str>) -> Result<Vec<Test>> {
     let names: &[&str] = match name {
         None => return Ok(tests),
         Some(SMOKE) => &SMOKE_TESTS,
-        Some(DATAPATHS) => &DATAPATH_TESTS,
+        Some(DATAPATHS) => &["ovs"],
+        Some(OPTIONAL_ESP) => &OPTIONAL_ESP_TESTS,
         Some(name) => &[name],
     };
     for name in names {
@@ -103,7 +104,9 @@ impl Run {
             ]
             .map(str::to_owned)
             .into(),
-            Some(SMOKE | DATAPATHS | two_machines::NAME) => selection::cargo_options(END_TO_END)?,
+            Some(SMOKE | DATAPATHS | OPTIONAL_ESP | two_machines::NAME) => {
+                selection::cargo_options(END_TO_END)?
+            }
             Some(name) => selection::cargo_options(name)?,
         };
         setup::for_tests()?;
