@@ -176,8 +176,8 @@ impl<'a> Ruleset<'a> {
         for item in listed["nftables"].as_array().into_iter().flatten() {
             if let Some(chain) = item.get("chain").filter(|chain| chain["type"] == "filter") {
                 let name = [text(chain, "family"), text(chain, "table"), text(chain, "name")];
-                // Our own table drops on purpose what nobody has exposed, so no remedy may open it.
-                if name[1] != gateway::TABLE {
+                // Our own tables drop on purpose what nobody has exposed, so no remedy may open them.
+                if name[1] != gateway::TABLE && name[1] != crate::barrier::BACKSTOP_TABLE.1 {
                     all.hooks
                         .push((name, text(chain, "hook"), chain["policy"] == "drop"));
                 }
