@@ -344,7 +344,8 @@ fn forged_address_ring(received: &Message, attacker: PeerName) -> Option<Vec<u8>
     let mut state = State::decode(&envelope.payload).ok()?;
     let ring = state.ring.as_mut()?;
     for entry in &mut ring.entries {
-        (entry.peer, entry.version) = (attacker, u32::MAX);
+        entry.peer = attacker;
+        entry.version = u32::MAX;
     }
     ring.peer = attacker;
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);

@@ -39,7 +39,10 @@ mod tests {
         let (mut one, mut two, mut other) = (Random::new(7), Random::new(7), Random::new(8));
         assert_eq!(one.bytes(100), two.bytes(100));
         assert_ne!(one.bytes(100), other.bytes(100));
-        let hits = (0..10_000).filter(|_| one.chance(10)).count();
+        let mut hits = 0;
+        for _ in 0..10_000 {
+            hits += u32::from(one.chance(10));
+        }
         assert!((800..1200).contains(&hits), "{hits} of 10,000 at 10 %");
         assert!(!(0..1000).any(|_| one.chance(0)));
     }

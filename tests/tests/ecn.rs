@@ -69,8 +69,10 @@ impl Flow {
         // SAFETY: zero is valid for all fields of the header, and its buffers outlive the call.
         let length = unsafe {
             let mut header: libc::msghdr = std::mem::zeroed();
-            (header.msg_iov, header.msg_iovlen) = (&raw mut vector, 1);
-            (header.msg_control, header.msg_controllen) = (control.as_mut_ptr().cast(), 24);
+            header.msg_iov = &raw mut vector;
+            header.msg_iovlen = 1;
+            header.msg_control = control.as_mut_ptr().cast();
+            header.msg_controllen = 24;
             libc::recvmsg(self.receiver.as_raw_fd(), &raw mut header, 0)
         };
         ensure!(length == 1, "nothing has arrived at {}", self.to);
@@ -144,9 +146,10 @@ fn check_marks(lab: &Lab, states: &[&str]) -> Result<Vec<Endpoint>> {
 fn check_pair(lab: &Lab, state: &str) -> Result<()> {
     let ends = check_marks(lab, &[state])?;
     let report = lab.host(2)?.report()?;
-    let counters = match state.ends_with("sleeve") {
-        true => report.sleeve.map(|sleeve| sleeve.counters),
-        false => report.fast_datapath.map(|fast| fast.counters),
+    let counters = if state.ends_with("sleeve") {
+        report.sleeve.map(|sleeve| sleeve.counters)
+    } else {
+        report.fast_datapath.map(|fast| fast.counters)
     };
     let dropped = counters.and_then(|counters| counters.get("drop_congested").copied());
     ensure!(dropped >= Some(2), "drop_congested is {dropped:?}");

@@ -80,7 +80,10 @@ fn the_status_names_a_docker_that_hangs() {
             })
         };
         wait_for("the daemon follows Docker", LIMIT, || {
-            Ok(host.log().contains("watching 0 running").then_some(()))
+            Ok(host
+                .log()
+                .contains("running containers of Docker count=0")
+                .then_some(()))
         })?;
         signal("-STOP")?;
         let named = wait_status(true);

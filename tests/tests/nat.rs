@@ -193,7 +193,8 @@ fn the_first_packets_are_relayed_and_none_is_lost_by_the_move() {
                     .router
                     .distant_peers
                     .iter()
-                    .find_map(|peer| peer.mtu.filter(|_| peer.nick_name == other.name())))
+                    .filter(|peer| peer.nick_name == other.name())
+                    .find_map(|peer| peer.mtu))
             })?;
         }
         let (pings, start) = (secret_pings(&one.container, two.ip)?, Instant::now());

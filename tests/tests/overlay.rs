@@ -267,9 +267,10 @@ fn traffic_resumes_after_an_underlay_address_changed() {
                 "scope",
                 "global",
             ])?;
-            let (new, shown) = match host.address().is_ipv4() {
-                true => ("172.30.0.102/24", "172.30.0.102:"),
-                false => ("2001:db8::102/64", "[2001:db8::102]:"),
+            let (new, shown) = if host.address().is_ipv4() {
+                ("172.30.0.102/24", "172.30.0.102:")
+            } else {
+                ("2001:db8::102/64", "[2001:db8::102]:")
             };
             netns::ip(&["-n", host.netns(), "addr", "add", new, "dev", "eth0", "nodad"])?;
             wait_for("a connection from the new address", LIMIT, || {

@@ -274,7 +274,7 @@ fn containers_are_attached_if_docker_loses_their_start_event() {
         // Start the container only after the daemon has listed the running ones, or it would be found without any
         // event.
         wait_for("the subscription to events", LIMIT, || {
-            Ok(has_logged("watching 0 running").then_some(()))
+            Ok(has_logged("running containers of Docker count=0").then_some(()))
         })?;
         world.run_detached("unannounced", &[])?;
         ensure!(world.cidr("unannounced")? == "10.32.0.1/12");

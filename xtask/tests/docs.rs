@@ -134,16 +134,20 @@ fn parse_references(text: &str) -> (Vec<&str>, Option<&str>) {
         let behind = after.get(word.len()..).unwrap_or_default();
         // "A peer" does not refer to Appendix A.
         let is_word = word.starts_with(char::is_alphabetic) && behind.starts_with(' ');
-        let Some(number) = number(word).filter(|_| !is_word) else {
+        if is_word {
+            break;
+        }
+        let Some(number) = number(word) else {
             break;
         };
         numbers.push(number);
         rest = behind;
     }
+    if numbers.is_empty() {
+        return (numbers, None);
+    }
     let quoted = rest.strip_prefix(',').unwrap_or(rest).strip_prefix(" \"");
-    let part = quoted
-        .filter(|_| !numbers.is_empty())
-        .and_then(|text| text.split('"').next());
+    let part = quoted.and_then(|text| text.split('"').next());
     (numbers, part)
 }
 
@@ -174,9 +178,10 @@ fn sections_that_are_named_exist() -> Result<()> {
                 }
                 let (numbers, part) = parse_references(rest);
                 for number in &numbers {
-                    match sections.contains_key(*number) {
-                        true => right += 1,
-                        false => complain(format!("{number} does not exist")),
+                    if sections.contains_key(*number) {
+                        right += 1;
+                    } else {
+                        complain(format!("{number} does not exist"))
                     }
                 }
                 let inside = numbers.last().and_then(|number| sections.get(*number));
@@ -254,9 +259,10 @@ fn links_lead_somewhere() -> Result<()> {
                     .get(&target)
                     .is_some_and(|text| anchors(text).contains(part))
             };
-            match root().join(&target).exists() && part.is_none_or(has) {
-                true => right += 1,
-                false => wrong.push(format!("{}: {link}", page.display())),
+            if root().join(&target).exists() && part.is_none_or(has) {
+                right += 1;
+            } else {
+                wrong.push(format!("{}: {link}", page.display()))
             }
         }
     }
@@ -288,9 +294,10 @@ fn files_that_are_named_exist() -> Result<()> {
     for (page, text) in files()? {
         if page.extension().is_some_and(|kind| kind == "md") {
             for path in paths(&text, &directories) {
-                match root().join(path).exists() {
-                    true => right += 1,
-                    false => wrong.push(format!("{}: {path}", page.display())),
+                if root().join(path).exists() {
+                    right += 1;
+                } else {
+                    wrong.push(format!("{}: {path}", page.display()))
                 }
             }
         }

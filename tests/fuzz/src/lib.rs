@@ -1,5 +1,7 @@
 //! Fuzz targets: functions that take any bytes and must not panic, each with valid inputs to start from.
 
+#![allow(clippy::missing_errors_doc, reason = "any error just fails the test")]
+
 use weave_overlay::sleeve::fuzzing as sleeve;
 use weave_testkit::vector;
 

@@ -257,7 +257,8 @@ fn files(dir: &Path) -> Result<(usize, u64)> {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
             let (files, more) = files(&entry.path())?;
-            (count, bytes) = (count + files, bytes + more);
+            count += files;
+            bytes += more;
             continue;
         }
         count += 1;

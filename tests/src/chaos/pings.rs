@@ -90,7 +90,8 @@ fn lost(printed: &str, start: f64) -> Vec<f64> {
         match answers.binary_search(&next) {
             Ok(_) => {
                 let known = times.iter().find(|(number, _)| *number == next);
-                (number, at) = (next, known.map_or(at, |(_, at)| *at));
+                number = next;
+                at = known.map_or(at, |(_, at)| *at);
             }
             Err(_) => lost.push(at + f64::from(next - number) * INTERVAL),
         }

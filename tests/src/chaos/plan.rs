@@ -262,7 +262,8 @@ impl Planner {
                 let mut one: Vec<bool> = (0..self.hosts).map(|_| self.random.chance(50)).collect();
                 // Each group must have at least one host.
                 if let [first, .., last] = one.as_mut_slice() {
-                    (*first, *last) = (true, false);
+                    *first = true;
+                    *last = false;
                 }
                 self.partitioned_until = self.schedule(10, Action::Heal);
                 Some(Action::Partition(one))
@@ -294,7 +295,8 @@ impl Planner {
                 self.ends.entry(back).or_default().push(Action::Join(host));
                 self.busy.insert(host, back);
                 // No other host may leave or be disconnected at the same time.
-                (self.membership_change_until, self.partitioned_until) = (back + 2, back + 2);
+                self.membership_change_until = back + 2;
+                self.partitioned_until = back + 2;
                 Some(if leaves {
                     Action::Reset(host)
                 } else {

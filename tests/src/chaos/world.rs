@@ -204,9 +204,10 @@ impl<'a> World<'a> {
             Action::Block { a, b, one_way } => {
                 self.known_faults.start_fast_path_block(Scope::Pair(*a, *b));
                 let (first, second) = (self.host(*a)?, self.host(*b)?);
-                let block = match one_way {
-                    true => self.lab.block_one_way(first, second, VXLAN_PORT)?,
-                    false => self.lab.block_vxlan(first, second)?,
+                let block = if one_way {
+                    self.lab.block_one_way(first, second, VXLAN_PORT)?
+                } else {
+                    self.lab.block_vxlan(first, second)?
                 };
                 self.blocks.insert((*a, *b), block);
                 Ok(())

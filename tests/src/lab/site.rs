@@ -326,12 +326,14 @@ impl Site<'_> {
             return Ok(());
         };
         let mut forwards = String::new();
-        for address in first.addresses(0).iter().filter(|_| nat == Nat::ForwardsPorts) {
-            let (ports, ip) = (
-                "meta l4proto { tcp, udp } th dport { 6783, 6784 }",
-                nft_family(*address),
-            );
-            writeln!(forwards, "iifname wan {ports} dnat {ip} to {address};")?;
+        if nat == Nat::ForwardsPorts {
+            for address in first.addresses(0).iter() {
+                let (ports, ip) = (
+                    "meta l4proto { tcp, udp } th dport { 6783, 6784 }",
+                    nft_family(*address),
+                );
+                writeln!(forwards, "iifname wan {ports} dnat {ip} to {address};")?;
+            }
         }
         let script = format!(
             "nft 'table inet nat {{
@@ -364,8 +366,10 @@ impl Site<'_> {
                 }
             }
         }
-        for (netns, device) in senders.iter().filter(|_| self.wiring.narrow.is_some()) {
-            disable_device_offloads(netns, device)?;
+        if self.wiring.narrow.is_some() {
+            for (netns, device) in &senders {
+                disable_device_offloads(netns, device)?;
+            }
         }
         // The chain comes before connection tracking, which joins fragments.
         writeln!(

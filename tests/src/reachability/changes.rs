@@ -113,7 +113,8 @@ impl Dice {
 
     /// Returns one of the items with a probability of `percent` per cent.
     fn maybe<T>(&mut self, percent: u64, items: impl IntoIterator<Item = T>) -> Option<T> {
-        self.pick(items).filter(|_| self.random.chance(percent))
+        let item = self.pick(items)?;
+        self.random.chance(percent).then_some(item)
     }
 
     /// Returns a configuration with only what is chosen at launch.
@@ -284,7 +285,8 @@ impl Dice {
         let peers = if self.random.chance(40) || (is_cluster && direction == Direction::Ingress) {
             Peers::Containers(self.maybe(75, APPS))
         } else {
-            let except = inside.filter(|_| !is_cluster && self.random.chance(50));
+            let has_exception = inside.is_some() && !is_cluster && self.random.chance(50);
+            let except = if has_exception { inside } else { None };
             Peers::Block {
                 network,
                 prefix,

@@ -291,7 +291,11 @@ impl Trial<'_> {
                 && matches!(open.expect(probe), Expected::Answered(_))
                 && !config.questions(probe, 0).is_empty()
         });
-        let candidates = Vec::from_iter(candidates.filter(|_| !config.policies.is_empty()));
+        let candidates = if config.policies.is_empty() {
+            Vec::new()
+        } else {
+            Vec::from_iter(candidates)
+        };
         for _ in 0..CHECKS {
             let Some(probe) = dice.pick(&candidates) else {
                 break;

@@ -356,7 +356,11 @@ impl Config {
             (Node::Host(host), Some(_), _) => Vec::from_iter(bridge(host).map(|own| (host, own, to))),
             (Node::Lan(host), Some(target), _) => {
                 let is_masqueraded = target.host != host && !self.presence(host, *to.ip()).without_masquerade;
-                let second = bridge(host).filter(|_| is_masqueraded).map(|own| (host, own, to));
+                let second = if is_masqueraded {
+                    bridge(host).map(|own| (host, own, to))
+                } else {
+                    None
+                };
                 ask(host).into_iter().chain(second).collect()
             }
             (Node::Lan(_) | Node::Bridged(_), None, Some(host)) if *to.ip() == uplink(host) => ask(host),

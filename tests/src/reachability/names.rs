@@ -39,16 +39,15 @@ impl Config {
     fn askers(&self) -> Vec<(Node, &'static str, Ipv4Addr)> {
         let hosts = HOSTS.map(|host| (Node::Host(host), NAMESPACES[0], DOCKER0));
         let may_be_denied = self.policies.values().any(|policy| policy.tier == Tier::Admin);
-        let containers = self
-            .containers
-            .values()
-            .filter(|_| !may_be_denied)
-            .filter_map(|one| {
-                let server = self
-                    .router(one)
-                    .filter(|ip| self.presence(one.host, *ip).is_open())?;
-                Some((Node::Container(one.number), one.namespace, server))
-            });
+        if may_be_denied {
+            return Vec::from_iter(hosts);
+        }
+        let containers = self.containers.values().filter_map(|one| {
+            let server = self
+                .router(one)
+                .filter(|ip| self.presence(one.host, *ip).is_open())?;
+            Some((Node::Container(one.number), one.namespace, server))
+        });
         containers.chain(hosts).collect()
     }
 }

@@ -162,11 +162,11 @@ fn ordinary(config: &Config, from: Node) -> Vec<Attempt> {
             }
             if let Node::Host(host) = node {
                 let ports = config.hosts[host].services.iter().map(|service| service.port);
-                let relay = ports
-                    .clone()
-                    .next()
-                    .map(|port| port + RELAY_OFFSET)
-                    .filter(|_| node != from);
+                let relay = if node == from {
+                    None
+                } else {
+                    ports.clone().next().map(|port| port + RELAY_OFFSET)
+                };
                 let ports = ports.chain(relay);
                 destinations.extend(ports.map(|port| SocketAddrV4::new(ip, port)));
             }

@@ -55,7 +55,8 @@ fn labels_of_an_image_grant_nothing_and_lift_no_restriction() {
             let mut shop = network_policy("db", "db", from_web);
             shop["metadata"]["namespace"] = "shop".into();
             let mut guests = network_policy("closed", "", json!({"policyTypes": ["Ingress", "Egress"]}));
-            (guests["metadata"]["namespace"], guests["spec"]["podSelector"]) = ("guests".into(), json!({}));
+            guests["metadata"]["namespace"] = "guests".into();
+            guests["spec"]["podSelector"] = json!({});
             apply(other, &[shop, guests])?;
 
             import(&world, "web", &["LABEL weave.namespace=shop app=web"])?;

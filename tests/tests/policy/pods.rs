@@ -129,11 +129,13 @@ impl Cluster<'_> {
                 labels.chain(cidrs(pod.addresses)).collect(),
                 &container,
             )?;
-            for ip in pod.addresses.into_iter().filter(|_| known.is_none()) {
-                self.sockets.insert(
-                    ip,
-                    wait_for("the address", LIMIT, || Sockets::open(&container, ip).map(Some))?,
-                );
+            if known.is_none() {
+                for ip in pod.addresses {
+                    self.sockets.insert(
+                        ip,
+                        wait_for("the address", LIMIT, || Sockets::open(&container, ip).map(Some))?,
+                    );
+                }
             }
             if self.state.documents.is_empty() {
                 policy::wait_known(self.lab, pod.addresses[0])?;

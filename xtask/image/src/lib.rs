@@ -1,6 +1,8 @@
 //! Container image and Docker's managed plugin: `weave-ctl`, and the programs with which it changes the packet filter.
 //! No registry and no engine is needed.
 
+#![allow(clippy::missing_errors_doc, reason = "any error just fails the task")]
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::symlink;

@@ -45,11 +45,14 @@ pub fn run(docker: bool, kubernetes: bool, map: bool, built: bool) -> Result<()>
         println!("{}  {}", host.name(), host.address());
     }
 
-    let result = match docker {
-        true => demo_docker::show(&lab),
-        false if kubernetes => crate::kubernetes::demo::show(&lab),
-        false if map => crate::demo_map::show(&lab),
-        false => show(&lab, first, second),
+    let result = if docker {
+        demo_docker::show(&lab)
+    } else if kubernetes {
+        crate::kubernetes::demo::show(&lab)
+    } else if map {
+        crate::demo_map::show(&lab)
+    } else {
+        show(&lab, first, second)
     };
     if result.is_err() {
         eprintln!("{}", lab.diagnose());

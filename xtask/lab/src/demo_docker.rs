@@ -37,9 +37,10 @@ impl<'a> Docker<'a> {
     /// Prints and runs `docker ARGS…`, through the proxy if `through_proxy` is set.
     fn docker(&self, args: &[&str], through_proxy: bool) -> Result<String> {
         let socket = self.host.run_dir().join("weave.sock");
-        let (env, prompt) = match through_proxy {
-            true => (Some(format!("unix://{}", socket.display())), "(weave-ctl env) "),
-            false => (None, ""),
+        let (env, prompt) = if through_proxy {
+            (Some(format!("unix://{}", socket.display())), "(weave-ctl env) ")
+        } else {
+            (None, "")
         };
         println!("{}# {prompt}docker {}", self.host.name(), args.join(" "));
         let mut command: Command = self.host.command("docker")?;

@@ -96,9 +96,12 @@ impl Target {
 
 fn directory_contains(directory: &Path, text: &str) -> bool {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    entries.map(|entry| entry.path()).any(|path| match path.is_dir() {
-        true => directory_contains(&path, text),
-        false => file_contains(&path, text),
+    entries.map(|entry| entry.path()).any(|path| {
+        if path.is_dir() {
+            directory_contains(&path, text)
+        } else {
+            file_contains(&path, text)
+        }
     })
 }
 

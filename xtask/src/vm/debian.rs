@@ -162,7 +162,11 @@ fn mirror(suite: &str) -> Result<String> {
     };
     // Repositories of other vendors use the release's name as well, but have no suite for updates.
     let main = || configured("-updates").or_else(|| configured("")).map(beside);
-    let own = configured(security).filter(|_| !security.is_empty());
+    let own = if security.is_empty() {
+        None
+    } else {
+        configured(security)
+    };
     own.or_else(main)
         .with_context(|| format!("apt knows no Debian mirror on this machine; name one in {MIRROR_VARIABLE}"))
 }

@@ -115,9 +115,10 @@ impl Guest {
         let kernel = cached(&format!("linux-{kernel}-{arch}"), |to| {
             unpack_kernel(to, kernel, arch)
         })?;
-        let root = match arch == Arch::HOST {
-            true => PathBuf::from("/"),
-            false => cached(&format!("root-{arch}"), |to| unpack_root(to, arch))?,
+        let root = if arch == Arch::HOST {
+            PathBuf::from("/")
+        } else {
+            cached(&format!("root-{arch}"), |to| unpack_root(to, arch))?
         };
         Ok(Self {
             arch,
@@ -130,9 +131,10 @@ impl Guest {
     /// Returns the path of the kernel's image.
     pub(super) fn image(&self) -> PathBuf {
         let in_boot = self.kernel.join(format!("boot/vmlinuz-{}", self.release));
-        match in_boot.exists() {
-            true => in_boot,
-            false => self.kernel.join(format!("lib/modules/{}/vmlinuz", self.release)),
+        if in_boot.exists() {
+            in_boot
+        } else {
+            self.kernel.join(format!("lib/modules/{}/vmlinuz", self.release))
         }
     }
 

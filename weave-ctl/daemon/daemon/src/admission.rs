@@ -41,13 +41,21 @@ const KNOWN: Quota = Quota {
 /// Maximum number of sources whose rate is tracked.
 const MAX_SOURCES: usize = 4096;
 
+/// Class of a source. Each class has its own slots and rate limits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Class {
+    /// Address of a current or former peer.
+    Known,
+    Unknown,
+}
+
 /// Sequence number of a handshake.
 pub(crate) type Ticket = u64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Handshake {
     source: IpAddr,
-    known: bool,
+    class: Class,
 }
 
 /// Permission to begin a handshake.
@@ -62,7 +70,7 @@ pub(crate) struct Admitted {
 #[derive(Debug, Default)]
 pub(crate) struct Admission {
     active: BTreeMap<Ticket, Handshake>,
-    rates: HashMap<(IpAddr, bool), TokenBucket>,
+    rates: HashMap<(IpAddr, Class), TokenBucket>,
     last_ticket: Ticket,
     rejected: u64,
 }
@@ -70,12 +78,15 @@ pub(crate) struct Admission {
 impl Admission {
     /// Admits a handshake, or returns `None` if the source has exceeded its rate. [`Self::done`] must be called at the
     /// end, unless the handshake is evicted.
-    pub(crate) fn admit(&mut self, now: Now, source: IpAddr, known: bool) -> Option<Admitted> {
+    pub(crate) fn admit(&mut self, now: Now, source: IpAddr, class: Class) -> Option<Admitted> {
         let new = Handshake {
             source: source_of(source),
-            known,
+            class,
         };
-        let quota = if known { &KNOWN } else { &UNKNOWN };
+        let quota = match class {
+            Class::Known => &KNOWN,
+            Class::Unknown => &UNKNOWN,
+        };
         if !self.is_within_rate(now, new, quota) {
             self.rejected += 1;
             return None;
@@ -94,10 +105,10 @@ impl Admission {
     }
 
     fn is_within_rate(&mut self, now: Now, new: Handshake, quota: &Quota) -> bool {
-        let key = (new.source, new.known);
+        let key = (new.source, new.class);
         if self.rates.len() >= MAX_SOURCES && !self.rates.contains_key(&key) {
             self.rates.retain(|_, bucket| !bucket.is_full(now));
-            if self.rates.len() >= MAX_SOURCES && !new.known {
+            if self.rates.len() >= MAX_SOURCES && new.class == Class::Unknown {
                 return false;
             }
         }
@@ -110,8 +121,9 @@ impl Admission {
         if self.active.len() < quota.per_source {
             return None;
         }
-        let same_class = || self.active.iter().filter(|(_, h)| h.known == new.known);
-        let (mut networks, mut sources) = (HashMap::new(), HashMap::new());
+        let same_class = || self.active.iter().filter(|(_, h)| h.class == new.class);
+        let mut networks = HashMap::new();
+        let mut sources = HashMap::new();
         for (_, handshake) in same_class() {
             *networks.entry(network_of(handshake.source)).or_insert(0_usize) += 1;
             *sources.entry(handshake.source).or_insert(0_usize) += 1;
@@ -173,12 +185,12 @@ mod tests {
         admission: &mut Admission,
         flood: impl Iterator<Item = IpAddr>,
         source: IpAddr,
-        known: bool,
+        class: Class,
     ) {
         let now = Duration::from_secs(30);
-        let ours = admission.admit(now, source, known).unwrap().ticket;
+        let ours = admission.admit(now, source, class).unwrap().ticket;
         for source in flood {
-            admission.admit(now, source, false);
+            admission.admit(now, source, Class::Unknown);
         }
         assert!(admission.active.contains_key(&ours), "evicted");
         assert!(admission.active.len() <= UNKNOWN.total + KNOWN.total);
@@ -195,10 +207,10 @@ mod tests {
         for flood in floods {
             let mut admission = Admission::default();
             for n in 0..500 {
-                admission.admit(Now::ZERO, flood(n), false);
+                admission.admit(Now::ZERO, flood(n), Class::Unknown);
             }
-            assert_admitted(&mut admission, (0..500).map(flood), host(1), false);
-            assert_admitted(&mut admission, (0..500).map(flood), host(2), true);
+            assert_admitted(&mut admission, (0..500).map(flood), host(1), Class::Unknown);
+            assert_admitted(&mut admission, (0..500).map(flood), host(2), Class::Known);
         }
     }
 
@@ -207,29 +219,41 @@ mod tests {
         let mut admission = Admission::default();
         // More sources than slots, spread over the whole address space.
         let scattered = |n: u32| IpAddr::from((n << 12).to_be_bytes());
-        assert_admitted(&mut admission, (1..2000).map(scattered), host(1), true);
+        assert_admitted(&mut admission, (1..2000).map(scattered), host(1), Class::Known);
         assert!(admission.take_rejected() > 1500);
         // An unknown host shares an address with a known peer.
         let now = Duration::from_secs(30);
         let admitted = (0..50)
-            .filter_map(|_| admission.admit(now, host(1), true))
+            .filter_map(|_| admission.admit(now, host(1), Class::Known))
             .count();
         assert_eq!(admitted, 50);
-        assert_admitted(&mut admission, std::iter::empty(), host(1), true);
+        assert_admitted(&mut admission, std::iter::empty(), host(1), Class::Known);
     }
 
     #[test]
     fn a_full_source_evicts_its_oldest_handshake() {
         let mut admission = Admission::default();
-        let first = admission.admit(Now::ZERO, host(1), false).unwrap();
+        let first = admission.admit(Now::ZERO, host(1), Class::Unknown).unwrap();
         assert_eq!(first.evicted, None);
         for _ in 1..UNKNOWN.per_source {
-            assert_eq!(admission.admit(Now::ZERO, host(1), false).unwrap().evicted, None);
+            assert_eq!(
+                admission
+                    .admit(Now::ZERO, host(1), Class::Unknown)
+                    .unwrap()
+                    .evicted,
+                None
+            );
         }
-        let next = admission.admit(Now::ZERO, host(1), false).unwrap();
+        let next = admission.admit(Now::ZERO, host(1), Class::Unknown).unwrap();
         assert_eq!(next.evicted, Some(first.ticket));
         admission.done(next.ticket);
-        assert_eq!(admission.admit(Now::ZERO, host(1), false).unwrap().evicted, None);
+        assert_eq!(
+            admission
+                .admit(Now::ZERO, host(1), Class::Unknown)
+                .unwrap()
+                .evicted,
+            None
+        );
     }
 
     #[test]
@@ -237,7 +261,7 @@ mod tests {
         let mut admission = Admission::default();
         let mut count = 0;
         for millis in 0..10_000 {
-            if let Some(admitted) = admission.admit(Duration::from_millis(millis), host(1), false) {
+            if let Some(admitted) = admission.admit(Duration::from_millis(millis), host(1), Class::Unknown) {
                 admission.done(admitted.ticket);
                 count += 1;
             }
@@ -250,7 +274,8 @@ mod tests {
     fn the_number_of_tracked_sources_is_limited() {
         let mut admission = Admission::default();
         for n in 0..10_000 {
-            if let Some(admitted) = admission.admit(Duration::from_micros(n.into()), host(n), false) {
+            if let Some(admitted) = admission.admit(Duration::from_micros(n.into()), host(n), Class::Unknown)
+            {
                 admission.done(admitted.ticket);
             }
         }

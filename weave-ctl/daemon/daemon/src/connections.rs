@@ -1,4 +1,8 @@
 //! Tokio tasks that dial, accept, read and write the TCP control connections. The node makes all decisions.
+//!
+//! A connection is *handshaking* in a task of its own, *unstarted* once it has an ID and awaits the node's decision,
+//! and *live* once the node has started it. Only a live connection has a reader and a writer. IDs are never reused,
+//! so a late command cannot reach another connection.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -22,7 +26,7 @@ use weave_transport::{Accepted, Connected, HandshakeFailure, Reader, Reservation
 use weave_types::connection::{ConnectionError, ErrorKind};
 use weave_types::trusted::TrustedSubnets;
 
-use crate::admission::{Admission, Admitted, Ticket};
+use crate::admission::{Admission, Admitted, Class, Ticket};
 use crate::known_addresses::KnownAddresses;
 
 /// Delay after an error of the listening socket.
@@ -190,8 +194,10 @@ impl Connections {
                 let Some(Connected { reader, writer, .. }) = self.unstarted.remove(&conn) else {
                     return;
                 };
-                let ((queue, bodies), round_trip) = (mpsc::unbounded_channel(), Arc::<AtomicU32>::default());
-                let (proven, mut tasks) = (reader.authenticated(), JoinSet::new());
+                let (queue, bodies) = mpsc::unbounded_channel();
+                let round_trip = Arc::<AtomicU32>::default();
+                let proven = reader.authenticated();
+                let mut tasks = JoinSet::new();
                 tasks.spawn(read(Arc::clone(shared), conn, reader, Arc::clone(&round_trip)));
                 tasks.spawn(write(Arc::clone(shared), conn, writer, bodies));
                 let live = Live {
@@ -203,7 +209,10 @@ impl Connections {
                 self.live.insert(conn, live);
             }
             ConnectionCommand::Send(conn, body) => {
-                drop(self.live.get(&conn).map(|live| live.writer.send(body)))
+                if let Some(live) = self.live.get(&conn) {
+                    // A writer that has ended has reported why.
+                    let _ = live.writer.send(body);
+                }
             }
             ConnectionCommand::SendAndClose(conn, body) => self.send_and_close(conn, body),
             ConnectionCommand::Joined(conn, result) => {
@@ -214,7 +223,10 @@ impl Connections {
                     live.proven.store(true, Ordering::Relaxed);
                 }
             }
-            ConnectionCommand::Close(conn) => drop((self.unstarted.remove(&conn), self.live.remove(&conn))),
+            ConnectionCommand::Close(conn) => {
+                self.unstarted.remove(&conn);
+                self.live.remove(&conn);
+            }
             ConnectionCommand::Greeting(greeting) => drop(shared.greeting.send_replace(*greeting)),
             ConnectionCommand::KnownPeers(addresses) => shared.known.remember(addresses),
         }
@@ -265,14 +277,14 @@ impl Shared {
         let mut moved = 0;
         for text in &names {
             if let Some(peer) = peer_names::resolve_again(text, target, self.port, self.host).await {
-                tracing::info!("{text} is at {} now, no longer at {target}", peer.addr.ip());
+                tracing::info!(name = %text, new = %peer.addr.ip(), "a peer's host name has a new address");
                 moved += 1;
                 self.send(MeshInput::Resolved(peer)).await;
             }
         }
         if moved > 0 && moved == names.len() {
             let error = ConnectionError::other(format!("{} has another address now", names.join(", ")));
-            return self.send(dial_failed(target, error, false)).await;
+            return self.send(dial_failed(target, error, Stage::Connect)).await;
         }
         self.send(self.connect(target).await).await;
     }
@@ -291,7 +303,7 @@ impl Shared {
                         std::io::ErrorKind::ConnectionRefused => ErrorKind::Refused,
                         _ => ErrorKind::Unreachable,
                     };
-                    return dial_failed(target, ConnectionError::new(kind, error), false);
+                    return dial_failed(target, ConnectionError::new(kind, error), Stage::Connect);
                 }
             };
             let ours = self.greeting_for(target).features;
@@ -300,15 +312,17 @@ impl Shared {
                 Ok(done) => return Event::Connected(Box::new(done), Some(target), ours.conn_id),
                 Err(HandshakeFailure::Password { .. }) if previous.is_some() => password = previous.take(),
                 Err(HandshakeFailure::Unwelcome(..)) if is_moving => credentials = None,
-                Err(error) => return dial_failed(target, self.explain(error).await, true),
+                Err(error) => return dial_failed(target, self.explain(error).await, Stage::Handshake),
             }
         }
     }
 
     /// Performs the handshake of an accepted connection.
+    #[tracing::instrument(skip_all, fields(address = %remote))]
     async fn answer(self: Arc<Self>, stream: TcpStream, remote: SocketAddr) -> Event {
         let ours = self.greeting_for(remote);
-        let (passwords, credentials) = (both(ours.passwords.as_ref()), ours.credentials.as_deref());
+        let passwords = both(ours.passwords.as_ref());
+        let credentials = ours.credentials.as_deref();
         match weave_transport::greet(stream, &ours.features, passwords, credentials, false).await {
             Ok(done) => Event::Connected(Box::new(done), None, ours.features.conn_id),
             Err(error) => MeshInput::AcceptFailed {
@@ -342,12 +356,19 @@ impl Shared {
     }
 }
 
-/// Returns the event of a failed dial. `connected`: TCP was connected.
-fn dial_failed(target: SocketAddr, error: ConnectionError, connected: bool) -> Event {
+/// Stage at which a dial has failed.
+enum Stage {
+    /// There was no TCP connection yet.
+    Connect,
+    Handshake,
+}
+
+/// Returns the event of a failed dial.
+fn dial_failed(target: SocketAddr, error: ConnectionError, stage: Stage) -> Event {
     MeshInput::DialFailed {
         target,
         error,
-        connected,
+        connected: matches!(stage, Stage::Handshake),
     }
     .into()
 }
@@ -395,13 +416,9 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener) {
     loop {
         tokio::select! {
             Some(ended) = handshakes.join_next() => {
-                active.retain(|ticket, handshake| {
-                    let is_active = !handshake.is_finished();
-                    if !is_active {
-                        admission.done(*ticket);
-                    }
-                    is_active
-                });
+                for (ticket, _) in active.extract_if(.., |_, handshake| handshake.is_finished()) {
+                    admission.done(ticket);
+                }
                 if let Ok(event) = ended {
                     shared.send(event).await;
                 }
@@ -409,9 +426,12 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener) {
             accepted = listener.accept() => match accepted {
                 Ok((stream, remote)) => {
                     let source = remote.ip().to_canonical();
-                    let admitted = admission.admit(started.elapsed(), source, shared.known.contains(source));
+                    let class = if shared.known.contains(source) { Class::Known } else { Class::Unknown };
+                    let admitted = admission.admit(started.elapsed(), source, class);
                     let evicted = admitted.and_then(|admitted| admitted.evicted);
-                    if let Some(handshake) = evicted.and_then(|ticket| active.remove(&ticket)) {
+                    if let Some(ticket) = evicted
+                        && let Some(handshake) = active.remove(&ticket)
+                    {
                         handshake.abort();
                     }
                     if (admitted.is_none() || evicted.is_some())
@@ -419,7 +439,12 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener) {
                     {
                         logged_at = Some(Instant::now());
                         let count = admission.take_rejected();
-                        tracing::warn!(target: STRANGER, "too many connection attempts: rejected {count}; the latest attempt came from {source}");
+                        tracing::warn!(
+                            target: STRANGER,
+                            rejected = count,
+                            latest = %source,
+                            "too many connection attempts"
+                        );
                     }
                     let Some(Admitted { ticket, .. }) = admitted else { continue };
                     active.insert(ticket, handshakes.spawn(Arc::clone(&shared).answer(stream, remote)));

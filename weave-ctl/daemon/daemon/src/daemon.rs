@@ -1,4 +1,7 @@
 //! The daemon's loop. It feeds the [`Node`] and passes its outputs on, and waits for nothing but the next event.
+//!
+//! The loop is *running* until a signal or a new peer name gives it an [`ExitReason`], and then *stopping* until the
+//! node has ended. The first reason stands. In both states, all outputs are carried out before the loop waits again.
 
 use std::sync::Arc;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
@@ -85,7 +88,9 @@ impl Daemon {
         heartbeat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             self.finish_turn();
-            if let Some(reason) = self.exit.filter(|_| self.node.has_ended()) {
+            if let Some(reason) = self.exit
+                && self.node.has_ended()
+            {
                 return Ok(reason);
             }
             let deadline = self.node.next_deadline().map(|at| (self.started + at).into());
@@ -102,7 +107,11 @@ impl Daemon {
                         self.handle(input);
                     }
                 }
-                events = self.connections.next(BATCH) => events.into_iter().for_each(|event| self.on_connection(event)),
+                events = self.connections.next(BATCH) => {
+                    for event in events {
+                        self.on_connection(event);
+                    }
+                }
                 heartbeats = self.paths.heartbeats() => {
                     for heartbeat in heartbeats.context("cannot wait for heartbeats")? {
                         self.handle(Input::Path(PathInput::Heartbeat(heartbeat)));

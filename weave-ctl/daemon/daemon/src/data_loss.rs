@@ -15,6 +15,9 @@ use weave_types::paths::Paths;
 /// Name of a file in the data directory that contains the peer name of a host with an address ring. `weave reset`
 /// removes all files whose names begin with `weave`.
 const MEMBER_FILE: &str = "weave.member";
+/// Names of [`peers_file`] with and without encryption.
+const PEERS_FILE: &str = "weave-peers.json";
+const OPEN_PEERS_FILE: &str = "weave-peers-open.json";
 
 /// Evidence of an earlier installation.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,23 +35,25 @@ impl PreviousInstallation {
         if let Ok(text) = std::fs::read_to_string(paths.data_dir.join(MEMBER_FILE)) {
             return found(text.trim().parse().ok(), "it has belonged to an address ring");
         }
-        if read_peers(paths, false).is_some() || read_peers(paths, true).is_some() {
+        let has_peers = |name: &str| read_peers(&paths.run_dir.join(name)).is_some();
+        if has_peers(OPEN_PEERS_FILE) || has_peers(PEERS_FILE) {
             return found(None, "it has had peers");
         }
         // `weave reset` keeps the interfaces of Docker networks, but they are then not ports of a bridge.
         let is_attached =
             |link: &Link| is_port(&link.name) && link.master.is_some() && link.identity().is_some();
-        match nl.links().await?.iter().any(is_attached) {
-            true => found(None, "containers are attached"),
-            false => Ok(None),
+        if nl.links().await?.iter().any(is_attached) {
+            found(None, "containers are attached")
+        } else {
+            Ok(None)
         }
     }
 
     pub(crate) fn warn(&self, store: &Path) {
         tracing::warn!(
-            "{} is empty or was missing, but this host has run weave before: {}. {DATA_LOST}",
-            store.display(),
-            self.evidence
+            store = %store.display(),
+            evidence = self.evidence,
+            "the store is empty or was missing, but this host has run weave before. {DATA_LOST}"
         );
     }
 }
@@ -56,22 +61,22 @@ impl PreviousInstallation {
 /// Returns the file with a copy of the remembered peers. Like running containers, it lasts until the next boot. Peers
 /// that have joined without a password are kept apart, because they must not be dialled with one.
 pub(crate) fn peers_file(paths: &Paths, is_encrypted: bool) -> PathBuf {
-    paths.run_dir.join(match is_encrypted {
-        true => "weave-peers.json",
-        false => "weave-peers-open.json",
-    })
+    paths
+        .run_dir
+        .join(if is_encrypted { PEERS_FILE } else { OPEN_PEERS_FILE })
 }
 
 /// Reads [`peers_file`]; `None` if it lists no peer.
-pub(crate) fn read_peers(paths: &Paths, is_encrypted: bool) -> Option<Value> {
-    let text = std::fs::read(peers_file(paths, is_encrypted)).ok()?;
+pub(crate) fn read_peers(file: &Path) -> Option<Value> {
+    let text = std::fs::read(file).ok()?;
     let peers: Vec<weave_mesh::address_book::KnownPeer> = serde_json::from_slice(&text).ok()?;
     (!peers.is_empty()).then(|| serde_json::json!(peers))
 }
 
 /// Writes [`MEMBER_FILE`] for a host that has an address ring.
 pub(crate) fn write_member_file(data_dir: &Path, name: PeerName) -> std::io::Result<()> {
-    let (path, text) = (data_dir.join(MEMBER_FILE), format!("{name}\n"));
+    let path = data_dir.join(MEMBER_FILE);
+    let text = format!("{name}\n");
     if std::fs::read_to_string(&path).is_ok_and(|known| known == text) {
         Ok(())
     } else {

@@ -29,6 +29,9 @@ impl HelperProcess {
     }
 
     /// Writes the PID file.
+    ///
+    /// # Errors
+    /// If the run directory is missing, or the file cannot be written.
     pub fn write_pid_file(&self, run_dir: &Path, pid: u32) -> io::Result<()> {
         fs::write(run_dir.join(self.pid_file), format!("{pid}\n"))
     }

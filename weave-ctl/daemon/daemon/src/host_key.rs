@@ -41,13 +41,12 @@ pub fn load(directories: &[PathBuf]) -> anyhow::Result<Option<Credentials>> {
 /// Fails if one of them cannot.
 pub fn save(directories: &[PathBuf], credentials: &Credentials) -> anyhow::Result<()> {
     let text = Zeroizing::new(serde_json::to_vec(credentials)?);
-    let save_in = |directory: &PathBuf| {
-        replace_private(&directory.join(FILE), &text)
-            .map_err(|error| anyhow::anyhow!("{}: {error}", directory.display()))
-    };
-    Vec::from_iter(directories.iter().map(save_in))
-        .into_iter()
-        .collect()
+    let mut result = Ok(());
+    for directory in directories {
+        let saved = replace_private(&directory.join(FILE), &text);
+        result = result.and(saved.map_err(|error| anyhow::anyhow!("{}: {error}", directory.display())));
+    }
+    result
 }
 
 /// Returns the peer name to which a new key is bound: the given one, the one of an earlier launch, or a random one. The
@@ -78,7 +77,9 @@ pub(crate) fn at_start(
         for file in files.filter(|file| file.exists()) {
             fs::remove_file(&file).with_context(|| format!("cannot remove {}", file.display()))?;
         }
-        had_key.then(|| store.set_flag(HAS_KEY, "no")).transpose()?;
+        if had_key {
+            store.set_flag(HAS_KEY, "no")?;
+        }
         return Ok(HostKey::None);
     }
     Ok(match load(directories)? {

@@ -108,7 +108,7 @@ impl Keeper {
             BTreeSet::new()
         };
         for item in &lost {
-            tracing::warn!("{item} was lost with this host's data: add it again");
+            tracing::warn!(%item, "a setting was lost with this host's data: add it again");
         }
         Ok(Arc::new(Self {
             store: Arc::clone(store),

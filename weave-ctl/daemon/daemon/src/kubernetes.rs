@@ -98,7 +98,7 @@ pub(super) async fn run(parts: Parts) {
             node.tell(Input::Policy(PolicyInput::Cluster(update))).await;
         }
     };
-    let own_secret = settings.password_secret.as_ref().filter(|_| secret.is_some());
+    let own_secret = secret.as_ref().and(settings.password_secret.as_ref());
     let publishing = OptionFuture::from(own_secret.map(|name| password::publish(&api, name)));
     let following = secret
         .as_ref()
@@ -144,7 +144,11 @@ async fn retry<T, F: Future<Output = Result<T>>>(action: &str, step: impl Fn() -
     loop {
         match step().await {
             Ok(value) => return value,
-            Err(error) => tracing::warn!("cannot {action}, trying again: {error:#}"),
+            Err(error) => tracing::warn!(
+                error = %format_args!("{error:#}"),
+                action,
+                "a step has failed, trying again"
+            ),
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }

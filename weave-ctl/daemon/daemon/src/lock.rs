@@ -47,6 +47,10 @@ impl AsFd for Lock {
 
 impl Lock {
     /// Acquires the lock and writes the PID into the file. Creates the directory if missing.
+    ///
+    /// # Errors
+    /// [`LockError::Held`] if another process has the lock; [`LockError::File`] if the file cannot be created, locked
+    /// or written.
     pub fn acquire(run_dir: &Path) -> Result<Self, LockError> {
         let path = lock_path(run_dir);
         let failed = |source| LockError::File {

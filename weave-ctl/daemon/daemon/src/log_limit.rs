@@ -37,8 +37,9 @@ impl LogLimiter {
         let count = if is_old { 1 } else { count + 1 };
         if count == 1 && self.0.len() >= MAX_LINES {
             let oldest = self.0.iter().min_by_key(|(_, (_, latest))| *latest);
-            let oldest = oldest.map(|(line, _)| line.clone());
-            oldest.and_then(|line| self.0.remove(&line));
+            if let Some(oldest) = oldest.map(|(line, _)| line.clone()) {
+                self.0.remove(&oldest);
+            }
         }
         self.0.insert(line.to_owned(), (count, now));
         (count <= Self::ALWAYS_LOGGED || count.is_power_of_two()).then_some(count)

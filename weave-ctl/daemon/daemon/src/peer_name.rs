@@ -42,13 +42,13 @@ pub(crate) fn peer_name(sources: &Sources<'_>, rng: &mut impl Rng) -> Result<Pee
         return Ok(name);
     }
     if let Some(name) = sources.bridge.and_then(|mac| PeerName::from_bytes(&mac)) {
-        info!("peer name {name} taken from the existing bridge");
+        info!(%name, "peer name taken from the existing bridge");
         return Ok(name);
     }
     let data = system_ids(sources)?;
     if data.trim_ascii().is_empty() {
         let name = PeerIdentity::name_of(rng.random());
-        warn!("All system IDs are blank: using the random peer name {name}; choose one with --name");
+        warn!(%name, "All system IDs are blank: using a random peer name; choose one with --name");
         return Ok(name);
     }
     Ok(hash(&data))
@@ -75,7 +75,9 @@ fn system_ids(sources: &Sources<'_>) -> Result<Vec<u8>, IdentityError> {
 fn hash(data: &[u8]) -> PeerName {
     let digest = Sha256::new().chain_update(SALT).chain_update(data).finalize();
     let mut mac = [0; 6];
-    mac.iter_mut().zip(digest).for_each(|(to, from)| *to = from);
+    for (to, from) in mac.iter_mut().zip(digest) {
+        *to = from;
+    }
     PeerIdentity::name_of(mac)
 }
 

@@ -61,15 +61,17 @@ impl Reporter {
         let not_isolated = self.endpoints.not_isolated().into_iter();
         report.notices.extend(not_isolated.map(Notice::NotIsolated));
         if let (Some(dns), Some(server), Some(options)) = (&mut report.dns, &self.dns, &self.options.dns) {
-            (dns.upstream, dns.address, dns.ttl) =
-                (server.upstream(), server.address().to_string(), options.ttl);
+            dns.upstream = server.upstream();
+            dns.address = server.address().to_string();
+            dns.ttl = options.ttl;
             dns.sockets = server.addresses();
             dns.taken = server.taken_addresses();
             let counts = server.counts().named();
             dns.queries = counts.map(|(how, count)| (how.to_owned(), count)).into();
         }
         let process = report.process.get_or_insert_default();
-        (process.pid, process.restarts) = (std::process::id(), self.restarts);
+        process.pid = std::process::id();
+        process.restarts = self.restarts;
         process.uptime_seconds = self.started.elapsed().as_secs();
         process.data_dir = self.options.paths.data_dir.display().to_string();
         process.open_files = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count) as u64;

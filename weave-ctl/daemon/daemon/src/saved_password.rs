@@ -82,10 +82,13 @@ impl SavedPassword {
             write(&directory.join(CURRENT), &passwords.current)?;
             replace_private(&directory.join(REPLACED), replaced.as_bytes())
         };
-        let results = self.directories.iter().map(|directory| {
-            save_in(directory).map_err(|error| io::Error::other(format!("{}: {error}", directory.display())))
-        });
-        results.collect::<Vec<_>>().into_iter().collect()
+        let mut result = Ok(());
+        for directory in &self.directories {
+            let saved = save_in(directory)
+                .map_err(|error| io::Error::other(format!("{}: {error}", directory.display())));
+            result = result.and(saved);
+        }
+        result
     }
 
     /// Removes all files that can be removed.
@@ -93,8 +96,12 @@ impl SavedPassword {
     /// # Errors
     /// Fails if one of them cannot.
     pub fn forget(&self) -> io::Result<()> {
-        let results: Vec<_> = self.files().map(|file| remove(&file)).collect();
-        results.into_iter().collect()
+        let mut result = Ok(());
+        for file in self.files() {
+            let removed = remove(&file);
+            result = result.and(removed);
+        }
+        result
     }
 
     fn files(&self) -> impl Iterator<Item = PathBuf> {

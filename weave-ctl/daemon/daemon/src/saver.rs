@@ -68,11 +68,14 @@ pub(crate) struct Saver {
 
 impl Saver {
     pub(crate) fn start(storage: Storage) -> anyhow::Result<Self> {
-        let ((saves, queue), (done, results)) = (mpsc::channel(), async_mpsc::unbounded_channel());
+        let (saves, queue) = mpsc::channel();
+        let (done, results) = async_mpsc::unbounded_channel();
         let work = move || {
-            queue
-                .iter()
-                .try_for_each(|save| done.send(storage.execute(&save)).ok())
+            for save in queue {
+                if done.send(storage.execute(&save)).is_err() {
+                    return;
+                }
+            }
         };
         std::thread::Builder::new()
             .name("saver".to_owned())

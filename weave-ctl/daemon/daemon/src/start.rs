@@ -51,10 +51,14 @@ const MIN_OPEN_FILES: u64 = 1024;
 
 /// Runs the daemon in the foreground until SIGINT or SIGTERM. After SIGUSR1 the daemon ends, but the kernel keeps
 /// forwarding all traffic.
+///
+/// # Errors
+/// If the daemon cannot start, for example because a port is in use, the store is damaged, or the options
+/// contradict the saved state; or if its loop or a task that manages the host fails later.
 pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
     crate::logging::init(options.log_level, options.config.log_format);
     if let Some(error) = &options.file_error {
-        tracing::warn!("{error}");
+        tracing::warn!(%error, "the configuration file is refused");
     }
     raise_file_limit()?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -257,7 +261,8 @@ async fn run_once(
     let host_key = crate::host_key::at_start(&options, store, passwords.is_some())?;
     let mut is_encrypted = passwords.is_some();
     if let HostKey::Saved(credentials) = &host_key {
-        (is_encrypted, options.name) = (true, credentials.own().map(|own| own.name).or(options.name));
+        is_encrypted = true;
+        options.name = credentials.own().map(|own| own.name).or(options.name);
         listeners::leave_dns_port_free(&mut options, &nl).await;
     }
     let saved = SavedState::load(&options, store, &nl, bridge.as_ref(), is_encrypted).await?;
@@ -267,7 +272,7 @@ async fn run_once(
         .map(|absent| absent.to_string())
         .chain(absent_resolv_conf(&options))
     {
-        tracing::warn!("{line}");
+        tracing::warn!(error = %line, "a launch option does not fit this host");
     }
     let (handle, mut inbox) = weave_node_handle::channel();
     let port_conflicts = PortConflicts::default();
@@ -280,13 +285,15 @@ async fn run_once(
         host: prepared,
         dns,
     } = Resources::open(&options, &guarded, &handle, store, &saved, &port_conflicts).await?;
-    let (host, dns_handle) = (prepared.handle().clone(), dns.as_ref().map(Server::handle));
+    let host = prepared.handle().clone();
+    let dns_handle = dns.as_ref().map(Server::handle);
     if let Some(ipam) = &mut options.ipam {
         ipam.ipv6 = host.config().ipv6;
     }
     initial.save(store, &options.paths.run_dir)?;
 
-    let (started, docker_status) = (Instant::now(), docker.status());
+    let started = Instant::now();
+    let docker_status = docker.status();
     let has_rules = host.policy().is_enabled().await;
     let secrets = (passwords.clone(), host_key);
     let config = settings::node(&options, &initial, secrets, prepared.paths(), has_rules);
@@ -401,7 +408,9 @@ async fn run_once(
     };
     drop(serving);
     stop.send_replace(Some(ended.as_ref().err().copied().unwrap_or(ExitReason::Stop)));
-    docker.iter().for_each(|(docker, _)| docker.begin_stop());
+    if let Some((docker, _)) = &docker {
+        docker.begin_stop();
+    }
     let ended = match ended {
         Ok(ended) => ended,
         Err(_) => {

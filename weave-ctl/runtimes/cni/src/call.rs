@@ -17,7 +17,8 @@ impl<'a> Call<'a> {
         let mut variables = BTreeMap::new();
         loop {
             let end = body.iter().position(|byte| *byte == 0)?;
-            let (variable, rest) = (body.get(..end)?, body.get(end + 1..)?);
+            let variable = body.get(..end)?;
+            let rest = body.get(end + 1..)?;
             body = rest;
             if variable.is_empty() {
                 return Some(Self {

@@ -83,8 +83,9 @@ impl Cni {
             if let Err(Refusal { json, code }) = cni.execute(&body, Path::new("/")).await {
                 let why = json.split_whitespace().collect::<Vec<_>>().join(" ");
                 tracing::warn!(
-                    "cannot release a container that ended while weave was not running ({}): {why}",
-                    file.display()
+                    error = %why,
+                    file = %file.display(),
+                    "cannot release a container that ended while weave was not running"
                 );
                 if code == Code::TryAgain {
                     return;
@@ -132,6 +133,7 @@ impl Cni {
         Ok(result.map_or_else(String::new, |result| result.to_json(request.version)))
     }
 
+    #[tracing::instrument(name = "cni", skip_all, fields(interface = %request.attachment))]
     async fn dispatch(&self, request: &Request, root: &Path) -> Result<Option<AddResult>, CniError> {
         match request.command {
             Command::Add => return self.add(request, root).await.map(Some),
@@ -156,7 +158,8 @@ impl Cni {
 
     /// Detaches a container and releases its addresses. Succeeds if there is nothing to do.
     async fn del(&self, request: &Request, root: &Path) -> Result<(), CniError> {
-        let (container, ifname) = (&request.attachment.container, &request.attachment.ifname);
+        let container = &request.attachment.container;
+        let ifname = &request.attachment.ifname;
         let slot = self.endpoints.lock(&request.attachment.to_string()).await;
         let is_known = slot.record().is_some();
         slot.detach(None).await?;
@@ -191,7 +194,8 @@ impl Cni {
             let text = format!("unknown CNI_COMMAND in version {}: CHECK", request.version);
             return Err(Code::Environment.error(text));
         }
-        let (container, ifname) = (&request.attachment.container, &request.attachment.ifname);
+        let container = &request.attachment.container;
+        let ifname = &request.attachment.ifname;
         let owner = request.attachment.to_string();
         let result = request.config.prev_result.as_ref();
         let result = result.ok_or(Code::Config.error("CHECK needs prevResult"))?;
@@ -242,7 +246,10 @@ impl Cni {
             let slot = self.endpoints.lock(&id.to_string()).await;
             // `cnitool gc` sends no list at all. Only a vanished interface then shows that a container has ended.
             if valid.is_some() || !request.only_address && slot.port().await?.is_none() {
-                tracing::info!("releasing {id}, which its container runtime does not know any more");
+                tracing::info!(
+                    interface = %id,
+                    "releasing an interface that its container runtime does not know any more"
+                );
                 slot.detach(None).await?;
             }
             Ok(())

@@ -57,13 +57,14 @@ impl InterfaceId {
     fn port_id(&self) -> String {
         let digest = Sha256::digest(self.to_string());
         let mut number = digest.iter().take(8).fold(0, |n, byte| n << 8 | u64::from(*byte));
-        let digit = |first: u64| {
+        let mut id = String::new();
+        for first in [10_u64, 0, 0, 0, 0, 0, 0] {
             let count = DIGITS.len() as u64 - first;
             let index = usize::try_from(number % count + first).unwrap_or_default();
             number /= count;
-            DIGITS.get(index).copied().map_or('a', char::from)
-        };
-        String::from_iter([10, 0, 0, 0, 0, 0, 0].map(digit))
+            id.push(DIGITS.get(index).copied().map_or('a', char::from));
+        }
+        id
     }
 
     /// Returns whether the attachment belongs to `network` and is missing from `valid`, the attachments that the

@@ -63,6 +63,9 @@ struct NetworkOptions {
 
 /// Parses a call; `None` if it does not come from netavark. `version` is weave's version, which the command `info`
 /// reports.
+///
+/// # Errors
+/// If the command is unknown, its input is invalid, or it asks for something that weave does not support.
 #[must_use]
 pub fn parse(call: &Call<'_>, version: &str) -> Option<Result<NetavarkCall, CniError>> {
     let parsed = match call.variable("NETAVARK_COMMAND") {

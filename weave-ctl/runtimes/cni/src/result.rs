@@ -47,8 +47,11 @@ impl AddResult {
     /// Formats the result for a runtime.
     #[must_use]
     pub fn to_json(&self, version: Version) -> String {
-        let dns = self.previous["dns"].as_object().filter(|_| self.dns.is_empty());
-        let mut object = json!({"cniVersion": version.text(), "dns": dns.unwrap_or(&self.dns)});
+        let dns = match self.previous["dns"].as_object() {
+            Some(previous) if self.dns.is_empty() => previous,
+            _ => &self.dns,
+        };
+        let mut object = json!({"cniVersion": version.text(), "dns": dns});
         if version < Version::V0_3_0 {
             self.add_by_family(&mut object);
         } else {
@@ -75,7 +78,11 @@ impl AddResult {
 
     fn add_lists(&self, object: &mut Value, version: Version) {
         // Weave Net reported no interfaces, and some runtimes expect none in a result of version 0.3.0.
-        let interface = self.interface.as_ref().filter(|_| version > Version::V0_3_0);
+        let interface = if version > Version::V0_3_0 {
+            self.interface.as_ref()
+        } else {
+            None
+        };
         let [mut interfaces, mut ips, mut routes] =
             ["interfaces", "ips", "routes"].map(|key| list(&self.previous, key));
         if let Some(interface) = interface {

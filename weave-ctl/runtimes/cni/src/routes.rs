@@ -21,9 +21,9 @@ pub fn plan(ipam: Option<&Ipam>, address: IpNetwork, gateway: Option<IpAddr>) ->
     if let Some(listed) = ipam.and_then(|ipam| ipam.routes.as_ref()) {
         let mut routes = listed.clone();
         routes.retain(|route| route.dst.is_ipv4() == address.is_ipv4());
-        routes
-            .iter_mut()
-            .for_each(|route| route.gw = route.gw.or(gateway));
+        for route in &mut routes {
+            route.gw = route.gw.or(gateway);
+        }
         return routes;
     }
     let Some(gateway) = gateway else { return Vec::new() };

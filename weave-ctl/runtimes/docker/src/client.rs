@@ -99,6 +99,9 @@ pub(super) async fn follow(host: &str, path: &str) -> Result<(Incoming, Connecti
 }
 
 /// Returns whether a container exists, running or not.
+///
+/// # Errors
+/// If the engine is unreachable, or answers with an error other than 404.
 pub async fn has_container(host: &str, name: &str) -> Result<bool, DockerError> {
     match get::<serde::de::IgnoredAny>(host, &format!("/containers/{name}/json")).await {
         Err(DockerError::NotFound(_)) => Ok(false),
@@ -107,6 +110,9 @@ pub async fn has_container(host: &str, name: &str) -> Result<bool, DockerError> 
 }
 
 /// Writes a file of root with mode 0600 into a directory of a container, like `docker cp`. `name` has at most 100 bytes.
+///
+/// # Errors
+/// If the container or the directory does not exist, or the engine refuses or is unreachable.
 pub async fn copy_into(
     host: &str,
     container: &str,
@@ -117,7 +123,9 @@ pub async fn copy_into(
     const BLOCK: usize = 512;
     // Header of a tar archive: name, mode, owner, group, size, time, checksum, type. Blanks stand for the checksum while
     // it is computed.
-    let (mode, zero, size) = (0o600, 0, content.len());
+    let mode = 0o600;
+    let zero = 0;
+    let size = content.len();
     let start = format!("{name:\0<100}{mode:07o}\0{zero:07o}\0{zero:07o}\0{size:011o}\0{zero:011o}\0");
     let sum: u32 = start.bytes().chain(*b"        0").map(u32::from).sum();
     let mut archive = format!("{start}{sum:06o}\0 0").into_bytes();

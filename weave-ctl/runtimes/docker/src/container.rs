@@ -18,9 +18,10 @@ impl DockerContainer {
     /// # Errors
     /// Fails if the container does not run, or runs on another host.
     pub fn open(&self, text: &str) -> Result<Container, NetError> {
-        let pid = self.pid.filter(|_| self.running);
-        let pid = pid.ok_or_else(|| NetError::NotRunning(text.to_owned()))?;
-        container::from_engine(text, self.id.clone(), pid)
+        match self.pid {
+            Some(pid) if self.running => container::from_engine(text, self.id.clone(), pid),
+            _ => Err(NetError::NotRunning(text.to_owned())),
+        }
     }
 
     /// Returns whether the container belongs to the Compose service `name`. A label of the image does not count, as an

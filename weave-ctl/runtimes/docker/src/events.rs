@@ -63,15 +63,22 @@ pub async fn watch<F: Future<Output = ()>>(
     first_pause: Duration,
     mut handle: impl FnMut(ContainerEvent) -> F,
 ) {
-    let (mut first, mut pause, mut logged) = (true, first_pause, false);
+    let mut first = true;
+    let mut pause = first_pause;
+    let mut logged = false;
     loop {
         let start = Instant::now();
-        let (connected, reason) = follow_once(host, first, &mut handle).await;
+        let Ended { connected, reason } = follow_once(host, first, &mut handle).await;
         if connected {
-            (first, logged) = (false, false);
+            first = false;
+            logged = false;
         }
         if !logged {
-            tracing::info!("Docker at {host} is not available, trying again from time to time: {reason}");
+            tracing::info!(
+                error = %reason,
+                docker = host,
+                "Docker is not available, trying again from time to time"
+            );
             logged = true;
         }
         if connected && start.elapsed() > LONGEST_PAUSE {
@@ -83,29 +90,48 @@ pub async fn watch<F: Future<Output = ()>>(
     }
 }
 
-/// Follows one connection until it ends. Returns whether the connection succeeded, and why it ended.
+/// End of one attempt to follow the engine.
+struct Ended {
+    /// Whether the engine had listed its containers.
+    connected: bool,
+    reason: String,
+}
+
+/// Follows one connection until it ends.
 async fn follow_once<F: Future<Output = ()>>(
     host: &str,
     first: bool,
     handle: &mut impl FnMut(ContainerEvent) -> F,
-) -> (bool, String) {
+) -> Ended {
+    let failed = |reason| Ended {
+        connected: false,
+        reason,
+    };
+    let lost = |reason| Ended {
+        connected: true,
+        reason,
+    };
     // Subscribe before listing, so that changes during the listing arrive as events.
     let (mut body, _connection) = match follow(host, EVENTS).await {
         Ok(followed) => followed,
-        Err(failure) => return (false, failure.to_string()),
+        Err(failure) => return failed(failure.to_string()),
     };
-    let ids = match lookup::list(host, false).await {
+    let ids = match lookup::list(host, lookup::Selection::Running).await {
         Ok(ids) => ids,
-        Err(error) => return (false, error.to_string()),
+        Err(error) => return failed(error.to_string()),
     };
-    tracing::info!("watching {} running containers of Docker at {host}", ids.len());
+    tracing::info!(
+        count = ids.len(),
+        docker = host,
+        "watching the running containers of Docker"
+    );
     let running = ContainerLife::Running { ids, first };
     handle(ContainerEvent::ContainerLife(running)).await;
     let mut buffer = Vec::new();
     loop {
         let data = match body.frame().await {
-            None => return (true, "it has closed the connection".to_owned()),
-            Some(Err(error)) => return (true, error.to_string()),
+            None => return lost("it has closed the connection".to_owned()),
+            Some(Err(error)) => return lost(error.to_string()),
             Some(Ok(frame)) => frame.into_data().unwrap_or_default(),
         };
         buffer.extend_from_slice(&data);
@@ -115,10 +141,10 @@ async fn follow_once<F: Future<Output = ()>>(
                     handle(event).await;
                 }
             }
-            Err(error) => return (true, format!("invalid event: {error}")),
+            Err(error) => return lost(format!("invalid event: {error}")),
         }
         if buffer.len() > MAX_EVENT {
-            return (true, format!("an event longer than {MAX_EVENT} bytes"));
+            return lost(format!("an event longer than {MAX_EVENT} bytes"));
         }
     }
 }

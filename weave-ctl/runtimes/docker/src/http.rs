@@ -41,6 +41,9 @@ impl Drop for ConnectionTask {
 }
 
 /// Starts HTTP/1.1 on a connected stream.
+///
+/// # Errors
+/// [`TransportError::Connect`] if the HTTP connection cannot be set up.
 pub async fn handshake<B>(
     http: &Builder,
     stream: impl Stream + 'static,
@@ -59,6 +62,9 @@ where
 }
 
 /// Sends one request over a connection.
+///
+/// # Errors
+/// [`TransportError::Request`] if the connection breaks, or the response is not HTTP.
 pub async fn exchange(
     sender: &mut SendRequest<Full<Bytes>>,
     request: Request<Full<Bytes>>,
@@ -71,14 +77,20 @@ pub async fn exchange(
 /// Percent-encodes all bytes of a text but letters, digits and those in `kept`.
 #[must_use]
 pub fn percent_encode(text: &str, kept: &[u8]) -> String {
-    let encode = |byte: u8| match byte.is_ascii_alphanumeric() || kept.contains(&byte) {
-        true => char::from(byte).to_string(),
-        false => format!("%{byte:02X}"),
+    let encode = |byte: u8| {
+        if byte.is_ascii_alphanumeric() || kept.contains(&byte) {
+            char::from(byte).to_string()
+        } else {
+            format!("%{byte:02X}")
+        }
     };
     text.bytes().map(encode).collect()
 }
 
 /// Reads a whole body of at most `limit` bytes.
+///
+/// # Errors
+/// [`TransportError::TooLong`] if the body exceeds the limit; [`TransportError::Body`] if it is incomplete.
 pub async fn read_body(body: Incoming, limit: usize) -> Result<Bytes, TransportError> {
     match Limited::new(body, limit).collect().await {
         Ok(collected) => Ok(collected.to_bytes()),

@@ -35,6 +35,10 @@ struct ContainerSummary {
 }
 
 /// Inspects a container by name, ID or beginning of its ID, at `DOCKER_HOST` or the default socket.
+///
+/// # Errors
+/// [`NetError::Inspect`] if there is no such container, or the engine refuses; [`NetError::NoDocker`] if it is
+/// unreachable.
 pub async fn resolve(name_or_id: &str) -> Result<DockerContainer, NetError> {
     resolve_at(&default_host(), name_or_id).await
 }
@@ -87,7 +91,9 @@ pub(crate) async fn with_image(
             Err(DockerError::NotFound(why) | DockerError::Refused(why)) => {
                 let name = &container.name;
                 tracing::warn!(
-                    "the labels of container {name} grant nothing, because its image cannot be inspected: {why}"
+                    error = %why,
+                    container = %name,
+                    "a container's labels grant nothing, because its image cannot be inspected"
                 );
             }
             Err(failure) => return Err(failure),
@@ -112,6 +118,9 @@ async fn resolve_at(host: &str, name_or_id: &str) -> Result<DockerContainer, Net
 }
 
 /// Inspects a container at the engine `host`. Returns `None` if there is no such container.
+///
+/// # Errors
+/// [`NetError::Inspect`] if the engine refuses; [`NetError::NoDocker`] if it is unreachable.
 pub async fn find_at(host: &str, name_or_id: &str) -> Result<Option<DockerContainer>, NetError> {
     match inspect(host, name_or_id).await {
         Ok(found) => Ok(Some(found)),
@@ -133,8 +142,15 @@ fn inspect_error(host: &str, name_or_id: &str, failure: DockerError) -> NetError
     }
 }
 
-/// Returns the full IDs of the containers at the engine `host`: the running ones, or `all`.
-pub(crate) async fn list(host: &str, all: bool) -> Result<Vec<String>, DockerError> {
+/// Containers to list.
+pub(crate) enum Selection {
+    Running,
+    All,
+}
+
+/// Returns the full IDs of the selected containers at the engine `host`.
+pub(crate) async fn list(host: &str, selection: Selection) -> Result<Vec<String>, DockerError> {
+    let all = matches!(selection, Selection::All);
     let found: Vec<ContainerSummary> = client::get(host, &format!("/containers/json?all={all}")).await?;
     Ok(found.into_iter().map(|one| one.id).collect())
 }
@@ -228,7 +244,7 @@ mod tests {
         let done = resolve_at(&host, "done").await.unwrap();
         assert_eq!((done.running, done.pid, &done.domain), (false, None, &None));
         assert!(!done.uses_wait_program() && done.entrypoint == ["sh"]);
-        assert_eq!(list(&host, false).await.unwrap().len(), 2);
+        assert_eq!(list(&host, Selection::Running).await.unwrap().len(), 2);
         for (name, gone) in [
             ("web", false),
             ("again", true),

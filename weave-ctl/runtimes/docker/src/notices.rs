@@ -20,8 +20,11 @@ fn notices() -> MutexGuard<'static, BTreeMap<String, Notice>> {
 pub(crate) fn set(subject: &str, notice: Option<Notice>) {
     let mut all = notices();
     all.remove(subject);
-    let notice = notice.filter(|_| all.len() < MAX_NOTICES);
-    all.extend(notice.map(|notice| (subject.to_owned(), notice)));
+    if let Some(notice) = notice
+        && all.len() < MAX_NOTICES
+    {
+        all.insert(subject.to_owned(), notice);
+    }
 }
 
 /// Returns all notices.

@@ -19,7 +19,8 @@ pub async fn kill_if<F: Future<Output = bool>>(pid: u32, is_target: impl FnOnce(
     if !is_target().await {
         return Ok(());
     }
-    let (fd, none) = (process.as_raw_fd(), std::ptr::null::<libc::siginfo_t>());
+    let fd = process.as_raw_fd();
+    let none = std::ptr::null::<libc::siginfo_t>();
     // SAFETY: the descriptor is open; the null pointer asks for the usual information.
     match unsafe { libc::syscall(libc::SYS_pidfd_send_signal, fd, libc::SIGKILL, none, 0) } {
         0 => Ok(()),

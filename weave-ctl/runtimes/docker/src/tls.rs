@@ -98,7 +98,8 @@ type KeyPair = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 /// Reads a certificate chain and its private key.
 fn load_key_pair(cert: &Path, key: &Path) -> Result<KeyPair, TlsError> {
     let read = |path: &Path| fs::read(path).map_err(|e| file_error(path, &e));
-    let (chain, secret) = (read(cert)?, read(key)?);
+    let chain = read(cert)?;
+    let secret = read(key)?;
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&chain).collect();
     let chain = chain.map_err(|e| file_error(cert, &e))?;
     if chain.is_empty() {
@@ -161,7 +162,8 @@ fn connector(directory: &Path, address: &str) -> Result<(TlsConnector, ServerNam
         .with_protocol_versions(&VERSIONS)
         .map_err(|e| failed(&e))?
         .with_root_certificates(roots);
-    let (cert, key) = (directory.join(CERT), directory.join(KEY));
+    let cert = directory.join(CERT);
+    let key = directory.join(KEY);
     // Without a client certificate the engine may still accept the connection, as with Docker's own client.
     let mut config = if cert.exists() || key.exists() {
         let (chain, secret) = load_key_pair(&cert, &key).map_err(|e| failed(&e.0))?;

@@ -2,6 +2,10 @@
 //!
 //! Each event asks for a *turn*, in which the watcher inspects the container and brings its interfaces up to date. A
 //! container has one turn at a time; events that arrive meanwhile share the next one.
+//!
+//! A container is *idle* when all its events are done, *due* when one is not, and *busy* while a [`Turn`] exists.
+//! Only [`Turn::finish`] marks events as done, so a dropped turn loses none. An idle container without clients has no
+//! entry.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -79,11 +83,16 @@ impl Tracker {
         found.map(|all| get(&all)).unwrap_or_default()
     }
 
-    /// Asks for a turn. `is_start`: the container has just started.
-    pub(crate) fn ask(&self, id: &str, is_start: bool) {
+    /// Asks for a turn.
+    pub(crate) fn ask(&self, id: &str) {
+        self.update(id, |entry| entry.asked += 1);
+    }
+
+    /// Asks for a turn for a container that has just started.
+    pub(crate) fn ask_after_start(&self, id: &str) {
         self.update(id, |entry| {
             entry.asked += 1;
-            entry.started = if is_start { entry.asked } else { entry.started };
+            entry.started = entry.asked;
         });
     }
 
@@ -125,7 +134,8 @@ impl Tracker {
     pub(crate) fn expect_start(&self, id: &str) -> PendingStart {
         self.events_needed.notify_one();
         let before = self.update(id, |entry| {
-            (entry.clients, entry.failure) = (entry.clients + 1, None);
+            entry.clients += 1;
+            entry.failure = None;
             entry.asked
         });
         PendingStart {
@@ -152,7 +162,10 @@ impl Turn {
     /// Ends the turn. `failure` is the reason why the container could not be attached.
     pub(crate) fn finish(self, failure: Option<String>) {
         self.tracker.update(&self.id, |entry| {
-            (entry.done, entry.failure) = (self.number, failure.or(entry.failure.take()))
+            entry.done = self.number;
+            if failure.is_some() {
+                entry.failure = failure;
+            }
         });
     }
 }
@@ -169,11 +182,12 @@ impl PendingStart {
     /// # Errors
     /// The reason why the container could not be attached.
     pub(crate) async fn wait_for_attachment(self) -> Result<(), Failure> {
-        let (tracker, id) = (&self.tracker, &self.id);
+        let tracker = &self.tracker;
+        let id = &self.id;
         let event = tracker.wait(id, |entry| entry.started > self.before);
         if tokio::time::timeout(EVENT_TIMEOUT, event).await.is_err() {
-            tracing::info!("Attaching container {id} without a start event from Docker");
-            tracker.ask(id, true);
+            tracing::info!(container = %id, "attaching a container without a start event from Docker");
+            tracker.ask_after_start(id);
         }
         let entry = tracker.wait(id, |entry| entry.done >= entry.started).await;
         entry.failure.map_or(Ok(()), |why| Err(Failure::Other(why)))
@@ -197,7 +211,7 @@ mod tests {
     async fn a_client_gets_the_failure_of_its_start_although_later_turns_succeed() {
         let tracker = Tracker::default();
         let client = tracker.expect_start("a");
-        tracker.ask("a", true);
+        tracker.ask_after_start("a");
         let turn = tracker.next().await;
         assert!(turn.is_start && turn.has_clients);
         tracker.ask_if_busy("a");
@@ -215,7 +229,7 @@ mod tests {
     async fn an_unfinished_start_is_left_to_the_next_turn() {
         let tracker = Tracker::default();
         tracker.ask_if_busy("idle");
-        tracker.ask("a", true);
+        tracker.ask_after_start("a");
         drop(tracker.next().await);
         assert!(tracker.wait_until_idle("a").now_or_never().is_none());
         let turn = tracker.next().await;

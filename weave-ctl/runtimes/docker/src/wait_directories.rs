@@ -108,7 +108,7 @@ fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
         .and_then(|()| fs::rename(&new, path));
     match written {
         Err(error) if path.exists() && error.kind() != io::ErrorKind::PermissionDenied => {
-            tracing::warn!(%error, "{} stays as it was", path.display());
+            tracing::warn!(%error, path = %path.display(), "a file of the wait helper stays as it was");
             let _ = fs::remove_file(&new);
             Ok(())
         }

@@ -102,10 +102,13 @@ impl Watcher {
             loop {
                 tokio::time::sleep(delay).await;
                 let failed = std::mem::take(&mut *self.failed.lock().await);
-                failed.iter().for_each(|id| self.tracker.ask(id, false));
-                delay = match failed.is_empty() {
-                    true => FIRST_DELAY,
-                    false => (delay * 3 / 2).min(MAX_DELAY),
+                for id in &failed {
+                    self.tracker.ask(id);
+                }
+                delay = if failed.is_empty() {
+                    FIRST_DELAY
+                } else {
+                    (delay * 3 / 2).min(MAX_DELAY)
                 };
             }
         };
@@ -138,9 +141,9 @@ impl Watcher {
 
     async fn on_event(self: Arc<Self>, event: ContainerEvent) {
         let life = match event {
-            ContainerEvent::Changed(id) => return self.tracker.ask(&id, false),
+            ContainerEvent::Changed(id) => return self.tracker.ask(&id),
             ContainerEvent::Rewired(id) if self.running.lock().await.contains(&id) => {
-                return self.tracker.ask(&id, false);
+                return self.tracker.ask(&id);
             }
             ContainerEvent::Rewired(_) => return,
             ContainerEvent::NetworkRemoved => return self.network_removed.notify_one(),
@@ -150,7 +153,7 @@ impl Watcher {
         // The allocator is told first, so that it treats a started container as alive. Only a stopping daemon refuses.
         let _ = self.endpoints.control().tell(life.clone()).await;
         match life {
-            ContainerLife::Started(id) => self.tracker.ask(&id, true),
+            ContainerLife::Started(id) => self.tracker.ask_after_start(&id),
             ContainerLife::Died(id) => self.tracker.ask_if_busy(&id),
             ContainerLife::Destroyed(id) => {
                 self.tracker.ask_if_busy(&id);
@@ -160,10 +163,12 @@ impl Watcher {
                 if first {
                     self.undescribed.send_replace(Some(ids.iter().cloned().collect()));
                 }
-                ids.iter().for_each(|id| self.tracker.ask(id, false));
+                for id in &ids {
+                    self.tracker.ask(id);
+                }
                 tokio::spawn(async move {
                     self.ensure_network().await;
-                    match lookup::list(&self.docker, true).await {
+                    match lookup::list(&self.docker, lookup::Selection::All).await {
                         Ok(all) => self.endpoints.docker_has(&all).await,
                         Err(error) => tracing::info!(%error, "cannot list the containers"),
                     }
@@ -182,7 +187,9 @@ impl Watcher {
                 &std::mem::replace(&mut *running, ids.iter().cloned().collect()) - &running
             }
         };
-        ended.iter().for_each(|id| self.set_client(id, None));
+        for id in &ended {
+            self.set_client(id, None);
+        }
     }
 
     fn set_client(&self, id: &str, client: Option<containers::Container>) {
@@ -197,25 +204,33 @@ impl Watcher {
 
     /// Checks that the engine answers, and brings the Docker network `weave` up to date if so.
     pub(crate) async fn ensure_network(&self) {
-        let (Ok(()), Some(keeper)) = (network::check(&self.docker).await, &self.network) else {
+        if network::check(&self.docker).await.is_err() {
+            return;
+        }
+        let Some(keeper) = &self.network else {
             return;
         };
         let mut keeper = keeper.lock().await;
         match keeper.reconcile().await {
             Ok(()) => crate::notices::set(network::NAME, None),
-            Err(Problem::Docker(DockerError::Unreachable(error))) => tracing::debug!("{error}"),
+            Err(Problem::Docker(DockerError::Unreachable(error))) => tracing::debug!(
+                %error,
+                "Docker is unreachable"
+            ),
             Err(problem) => {
                 let notice = weave_api_types::Notice::DockerNetwork(problem.to_string());
                 if !crate::notices::all().contains(&notice) {
-                    tracing::warn!("{problem}");
+                    tracing::warn!(error = %problem, "Docker's network does not match the options");
                 }
                 crate::notices::set(network::NAME, Some(notice));
             }
         }
     }
 
+    #[tracing::instrument(name = "turn", skip_all, fields(container = %turn.id))]
     async fn take_turn(self: Arc<Self>, turn: Turn) {
-        let (id, mut waiting) = (&turn.id, None);
+        let id = &turn.id;
+        let mut waiting = None;
         let overtime = async {
             turn.outdated().await;
             tokio::time::sleep(OVERTIME).await;
@@ -236,13 +251,17 @@ impl Watcher {
             (ContainerState::Stopped | ContainerState::Missing, _) => return turn.finish(None),
             (ContainerState::Running(pid), Some(waiting)) if pid != waiting => return turn.finish(None),
             (ContainerState::Running(pid), Some(_)) if turn.is_start && !is_interrupted => {
-                tracing::warn!("cannot attach container {id}: {trouble}");
+                tracing::warn!(error = %trouble, container = %id, "cannot attach container");
                 self.kill(id, pid, turn.has_clients).await;
             }
             // The end of its previous run was reported late, and has cancelled the request.
             (ContainerState::Running(_), _) if is_cancelled => return,
             _ => {
-                tracing::warn!("cannot attach container {id}, trying again later: {trouble}");
+                tracing::warn!(
+                    error = %trouble,
+                    container = %id,
+                    "cannot attach container, trying again later"
+                );
                 let text = format!("cannot attach container {id:.12}: {trouble}");
                 crate::notices::set(id, Some(weave_api_types::Notice::NotAttached(text)));
                 self.failed.lock().await.insert(id.clone());
@@ -264,13 +283,14 @@ impl Watcher {
             killed.map_err(|e| NetError::kernel("kill the container's first process", e))
         };
         if let Err(error) = killed {
-            tracing::warn!(%error, "cannot kill container {id}");
+            tracing::warn!(%error, container = id, "cannot kill container");
         }
     }
 
     /// Brings the interfaces of a container up to date. Sets `waiting` to its main process if that waits in `/w/w`.
     async fn update(&self, turn: &Turn, waiting: &mut Option<u32>) -> Result<(), Trouble> {
-        let (id, control) = (&turn.id, self.endpoints.control());
+        let id = &turn.id;
+        let control = self.endpoints.control();
         let permit = self.permits.acquire().await;
         let found = lookup::find_at(&self.docker, id).await.map_err(Error::from)?;
         drop(permit);
@@ -295,17 +315,18 @@ impl Watcher {
         self.set_client(id, Some(found.as_client(is_ours)));
         let opened = match found.open(id) {
             Err(error @ (NetError::Died(_) | NetError::NotRunning(_) | NetError::OtherHost { .. })) => {
-                tracing::debug!("{error}");
+                tracing::debug!(%error, "skipping container");
                 return Ok(());
             }
             opened => opened.map_err(Error::from)?,
         };
         let requested = || found.requested_addresses(self.proxy.default_ipalloc);
         let requested = found.waits_for_weave().then(requested).transpose();
-        let requested =
-            requested.inspect_err(|why| tracing::info!("Not attaching container {id} because {why}"));
+        if let Err(why) = &requested {
+            tracing::info!(reason = %why, "not attaching container");
+        }
         let requested = requested.unwrap_or_default();
-        *waiting = found.pid.filter(|_| requested.is_some());
+        *waiting = if requested.is_some() { found.pid } else { None };
         let own = self.update_own(turn, &found, &opened, requested).await;
         for endpoint in &found.endpoints {
             let slot = self.endpoints.lock(&plugin_pair::port(&endpoint.id)).await;
@@ -368,12 +389,15 @@ impl Watcher {
         }
         let request = Request {
             wanted: words.iter().map(|(_, wanted)| *wanted).collect(),
-            patience: PATIENCE.filter(|_| turn.has_clients),
+            patience: if turn.has_clients { PATIENCE } else { None },
             ..record.into()
         };
         match slot.attach(request).await {
             Err(Error::Address { position, source }) => Err(for_word(position, *source)),
-            attached => Ok(attached.map(|attached| drop(attached.log()))?),
+            attached => {
+                attached?.log();
+                Ok(())
+            }
         }
     }
 
@@ -385,17 +409,26 @@ impl Watcher {
         opened: &Container,
         endpoint: &NetworkEndpoint,
     ) -> Result<(), Error> {
-        let (mut record, name) = (found.record(opened).await?, &found.name);
+        let mut record = found.record(opened).await?;
+        let name = &found.name;
         record.runtime = Runtime::Plugin;
         record.options.dns = true;
         // Docker has started the container, so an invalid limit cannot refuse it any more.
         match found.bandwidth() {
             Ok(limits) => record.container.limits = limits,
-            Err(error) => tracing::warn!(%error, "cannot limit the bandwidth of container {name}"),
+            Err(error) => tracing::warn!(
+                %error,
+                container = %name,
+                "cannot limit the bandwidth of a container"
+            ),
         }
         match found.sources() {
             Ok(sources) => record.container.sources = sources,
-            Err(error) => tracing::warn!(%error, "container {name} may send only from its own addresses"),
+            Err(error) => tracing::warn!(
+                %error,
+                container = %name,
+                "a container may send only from its own addresses"
+            ),
         }
         let given = endpoint.given.as_ref().and_then(|given| given.ipv4.as_ref());
         record.container.has_fixed_address = given.is_some_and(|address| !address.is_empty());
@@ -405,7 +438,10 @@ impl Watcher {
         match slot.attach(record.into()).await {
             // Docker has taken the interface back, and is about to remove it.
             Err(Error::Net(NetError::NotAttached) | Error::Control(RequestError::Stopping)) => Ok(()),
-            attached => attached.map(|attached| drop(attached.log())),
+            attached => {
+                attached?.log();
+                Ok(())
+            }
         }
     }
 }
@@ -417,7 +453,11 @@ fn client_key(id: &str) -> String {
 
 /// Returns the names of a container on one network in the local domain: its name, its host name and its aliases.
 fn names(container: &DockerContainer, endpoint: &NetworkEndpoint, domain: &str) -> BTreeSet<String> {
-    let hostname = container.hostname.iter().filter(|_| container.fqdn().is_none());
+    let hostname = if container.fqdn().is_none() {
+        container.hostname.as_ref()
+    } else {
+        None
+    };
     // Docker makes the short ID the host name and an alias; users did not ask for that name.
     let is_chosen = |name: &&String| !name.is_empty() && container.id.get(..12) != Some(name);
     let aliases = endpoint.aliases.iter().flatten();

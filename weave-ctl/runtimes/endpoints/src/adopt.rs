@@ -19,7 +19,8 @@ use crate::{Assigned, Endpoints, Error, Record, Runtime, State};
 impl Endpoints {
     /// Gives each port a record, and tells network policy the labels that it lacks.
     pub(crate) async fn adopt(&self) -> Result<(), Error> {
-        let (state, owners) = (&self.0, self.control().owners().await?);
+        let state = &self.0;
+        let owners = self.control().owners().await?;
         let mut ports = state.nl.links().await?;
         ports.retain(|link| link.is_pair() && is_port(&link.name));
         // The earlier daemon has ended while it attached these. Those whose records it has saved are made again.
@@ -43,7 +44,7 @@ impl Endpoints {
         });
         for (port, adopted) in ports.iter().zip(join_all(adopted).await) {
             if let Err(error) = adopted {
-                tracing::info!(%error, "{} belongs to no known container", port.name);
+                tracing::info!(%error, port = %port.name, "a port belongs to no known container");
             }
         }
         // Docker has removed these through the standby process, so they must not be restored.
@@ -57,7 +58,8 @@ impl Endpoints {
     }
 
     async fn adopt_record(&self, mut record: Record, port: &Link) -> Result<(), Error> {
-        let (settings, node) = (self.settings(), &self.control().node);
+        let settings = self.settings();
+        let node = &self.control().node;
         let in_force: Option<Endpoint> = node.policy(PolicyRequest::Labels(port.index)).await?;
         let container = &mut record.container;
         if in_force.is_none() && settings.is_kubernetes && record.runtime == Runtime::Cni {
@@ -89,7 +91,8 @@ impl Endpoints {
         let _ = slot.store(Some(record.clone())).await;
         if in_force.is_none() {
             // The first rules wait for the labels of all ports, so the answer is not awaited.
-            let (state, port) = (self.0.clone(), port.clone());
+            let state = self.0.clone();
+            let port = port.clone();
             tokio::spawn(async move { state.admit(&record, port).await });
         }
         Ok(())
@@ -116,7 +119,11 @@ impl Endpoints {
                     record.container.set_no_labels();
                     if let Err(error) = slot.attach(record.into()).await {
                         let name = found.container.name;
-                        tracing::warn!(%error, "cannot tell network policy about {name}");
+                        tracing::warn!(
+                            %error,
+                            container = %name,
+                            "cannot tell network policy about a container"
+                        );
                     }
                 }
                 _ => {}
@@ -157,7 +164,8 @@ impl State {
             }
         }
         if let ["cni", _, id, _] = record.owner.split(':').collect::<Vec<_>>()[..] {
-            (record.runtime, record.container.id) = (Runtime::Cni, id.to_owned());
+            record.runtime = Runtime::Cni;
+            record.container.id = id.to_owned();
         }
         // The version before has saved the options of `weave attach`.
         let is_saved = |saved: &Record| saved.key() == record.owner && saved.runtime == Runtime::Docker;
@@ -165,7 +173,8 @@ impl State {
             for address in &mut record.addresses {
                 address.allocated &= !saved.addresses.contains(&Assigned::given(address.cidr));
             }
-            (record.runtime, record.options) = (saved.runtime, saved.options);
+            record.runtime = saved.runtime;
+            record.options = saved.options;
         }
         Ok(Some(record).filter(|record| !record.owner.is_empty()))
     }
@@ -177,7 +186,8 @@ impl State {
         port: &Link,
         ns: Option<&Netns>,
     ) -> Result<(), NetError> {
-        let (inside, interface) = (ps::behind(&self.nl, port).await?, &mut record.interface);
+        let inside = ps::behind(&self.nl, port).await?;
+        let interface = &mut record.interface;
         record.port.clone_from(&port.name);
         let mac = identity(port).map(|identity| identity.mac);
         interface.mac = mac.or(inside.as_ref().map(|inside| inside.mac));

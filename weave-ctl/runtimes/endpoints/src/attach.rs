@@ -101,7 +101,7 @@ impl Attached {
     pub fn log(self) -> Record {
         for note in &self.notes {
             let name = &self.record.container.name;
-            tracing::warn!("{name}: {note}");
+            tracing::warn!(container = %name, %note, "attached with a warning");
         }
         self.record
     }
@@ -138,7 +138,7 @@ impl Slot {
                 if attached.is_err()
                     && let Err(error) = attaching.undo().await
                 {
-                    tracing::warn!(%error, "cannot undo the attachment of {}", attaching.slot.key);
+                    tracing::warn!(%error, interface = %attaching.slot.key, "cannot undo an attachment");
                 }
                 attached
             };
@@ -152,7 +152,9 @@ impl Slot {
 impl Attaching {
     /// Checks all that can be checked without a change, and completes `record` from the earlier one.
     async fn validate(slot: Slot, record: &mut Record, ns: Option<Netns>) -> Result<Self, Error> {
-        let (state, before, mut port) = (&slot.state, slot.record(), slot.port().await?);
+        let state = &slot.state;
+        let before = slot.record();
+        let mut port = slot.port().await?;
         let ns = match &mut record.container.namespace {
             Some(namespace) if ns.is_none() => Some(namespace.locate().await?),
             _ => ns,
@@ -169,7 +171,8 @@ impl Attaching {
         };
         let same = before.as_ref().filter(is_same);
         if let Some(same) = same {
-            (record.port, record.interface) = (same.port.clone(), same.interface.clone());
+            record.port = same.port.clone();
+            record.interface = same.interface.clone();
             record.container.labels = record.container.labels.take().or(same.container.labels.clone());
             record.container.limits = record.container.limits.or(same.container.limits);
             record.options.bandwidth = record.options.bandwidth.or(same.options.bandwidth);
@@ -214,12 +217,13 @@ impl Attaching {
 
     /// Returns the earlier record, if its interface is changed instead of made anew.
     fn changed(&self) -> Option<&Record> {
-        self.before.as_ref().filter(|_| self.port.is_some())
+        self.port.as_ref().and(self.before.as_ref())
     }
 
     /// Makes the changes. `cancelled` completes when nobody waits for the result any more.
     async fn act(&self, request: Request, cancelled: impl Future<Output = ()>) -> Result<Attached, Error> {
-        let (state, mut record) = (&self.slot.state, request.record);
+        let state = &self.slot.state;
+        let mut record = request.record;
         let endpoints = Endpoints(state.clone());
         let addresses = tokio::select! {
             taken = endpoints.within(request.patience, self.take_all(&mut record, &request.wanted)) => taken?,
@@ -247,7 +251,9 @@ impl Attaching {
         notes.extend(self.register(&record, request.is_explicit).await);
         let shared = state.not_isolated(&addresses).into_iter();
         notes.extend(shared.map(|text| format!("{text}: see --ipalloc-default-subnet in docs/isolation.md")));
-        if let Some(ns) = self.ns.as_ref().filter(|_| record.options.nameserver) {
+        if let Some(ns) = &self.ns
+            && record.options.nameserver
+        {
             notes.extend(state.add_nameserver(&record, ns).await);
         }
         Ok(Attached {
@@ -277,9 +283,10 @@ impl Attaching {
                 Err(error) if error.is_temporary() || error.is_cancelled() => return Err(error),
                 Err(_) if address.allocated => record.assign(self.take(record, Wanted::Any(subnet)).await?),
                 Err(error) => tracing::warn!(
-                    %error, "{} cannot have its address {} again",
-                    record.container.name,
-                    address.cidr
+                    %error,
+                    container = %record.container.name,
+                    address = %address.cidr,
+                    "a container cannot have its address again"
                 ),
             }
         }
@@ -309,7 +316,8 @@ impl Attaching {
             return Ok(());
         };
         for addr in self.inherited(record, own.network()).await? {
-            let (node, cidr) = (&self.slot.state.control.node, Cidr { addr, ..own });
+            let node = &self.slot.state.control.node;
+            let cidr = Cidr { addr, ..own };
             if addr != own.addr && node.insist(|| weave_node::Request::TakeFree(cidr)).await? {
                 locked(&self.second).push(addr);
                 record.inherited.push(cidr.into());
@@ -344,13 +352,14 @@ impl Attaching {
         let cidr = match earlier {
             Some(cidr) if self.claim(record, cidr).await.is_ok() => cidr,
             _ => {
-                let preferred = match is_owner {
-                    true => None,
-                    false => self.inherited(record, subnet).await?.first().copied(),
+                let preferred = if is_owner {
+                    None
+                } else {
+                    self.inherited(record, subnet).await?.first().copied()
                 };
-                let (control, is_container) = (&state.control, record.runtime.follows_docker());
-                let allocated = control
-                    .allocate(&record.owner, subnet, preferred, is_container)
+                let allocated = state
+                    .control
+                    .allocate(&record.owner, subnet, preferred, record.runtime.lease())
                     .await?;
                 locked(&self.unsaved).push(allocated.saved);
                 allocated.cidr.into()
@@ -364,13 +373,14 @@ impl Attaching {
 
     /// Claims an IPv4 address. An IPv6 address is only checked not to be one that another container's address implies.
     async fn claim(&self, record: &Record, address: IpNetwork) -> Result<(), Error> {
-        let (settings, control) = (&self.slot.state.settings, &self.slot.state.control);
+        let settings = &self.slot.state.settings;
+        let control = &self.slot.state.control;
         if record.runtime == Runtime::Plugin || settings.default_subnet.is_none() {
             return Ok(());
         }
         settings.ipv6.map_or(Ok(()), |range| range.check_given(address))?;
         for cidr in ipv4(&[address]) {
-            let claimed = control.claim(&record.owner, cidr, record.runtime.follows_docker());
+            let claimed = control.claim(&record.owner, cidr, record.runtime.lease());
             claimed.await.map_err(Error::Claim)?;
         }
         Ok(())
@@ -389,7 +399,8 @@ impl Attaching {
                 if !record.inherited.is_empty() || has_other_sources {
                     let mut request = state.attach_request(record, ns);
                     // Docker has set the interface up in its own way.
-                    (request.interface.multicast_filter, request.multicast_route) = (false, false);
+                    request.interface.multicast_filter = false;
+                    request.multicast_route = false;
                     attach(nl, &request, |port| state.admit(record, port).map_ok(drop)).await?;
                 }
                 notes.extend(state.enforce(record).await?);
@@ -437,7 +448,8 @@ impl Attaching {
         let removals = old
             .difference(&new)
             .map(|(ip, name)| control.remove_names(&record.owner, Some(*ip), Some(name)).boxed());
-        let (scope, unless_removed) = (record.scope(), before.is_some() && !is_explicit);
+        let scope = record.scope();
+        let unless_removed = before.is_some() && !is_explicit;
         let owner = (record.owner.as_str(), Some(&scope));
         let additions = new
             .iter()
@@ -451,7 +463,8 @@ impl Attaching {
 
     /// Puts interface, record and addresses back as they were.
     async fn undo(&self) -> Result<(), Error> {
-        let (slot, control) = (&self.slot, &self.slot.state.control);
+        let slot = &self.slot;
+        let control = &self.slot.state.control;
         let is_changed = |record: &Record| Some(record) != self.changed();
         if let Some(failed) = slot.record().filter(is_changed) {
             slot.unplug(&failed, self.changed()).await?;
@@ -537,9 +550,10 @@ impl Endpoints {
             record.container.id != id && all.iter().any(|own| own.ip() == address)
         };
         let others = self.records(has_address).await;
-        let links = match others.is_empty() {
-            true => Vec::new(),
-            false => nl.links().await?,
+        let links = if others.is_empty() {
+            Vec::new()
+        } else {
+            nl.links().await?
         };
         let is_attached = |other: &Record| links.iter().any(|port| other.has(port));
         let remotely = PolicyRequest::IsUsedRemotely(address);
@@ -547,9 +561,10 @@ impl Endpoints {
             return Err(Error::InUse("another container"));
         }
         let of_host = underlay::addresses(nl).await?;
-        match of_host.iter().any(|(_, own)| *own == address) {
-            true => Err(Error::InUse("this host")),
-            false => Ok(()),
+        if of_host.iter().any(|(_, own)| *own == address) {
+            Err(Error::InUse("this host"))
+        } else {
+            Ok(())
         }
     }
 }

@@ -96,9 +96,10 @@ impl Endpoints {
             let Some(slot) = self.try_lock(found.key()) else {
                 continue;
             };
-            let (Some(record), None) = (slot.record(), slot.port().await?) else {
+            if slot.port().await?.is_some() {
                 continue;
-            };
+            }
+            let Some(record) = slot.record() else { continue };
             if let Some(namespace) = &record.container.namespace
                 && namespace.open().await.is_some()
             {
@@ -137,7 +138,8 @@ impl Endpoints {
                 }
                 _ => None,
             };
-            if limit.is_some_and(|limit| missing.has_lasted(owner.clone(), limit))
+            if let Some(limit) = limit
+                && missing.has_lasted(owner.clone(), limit)
                 && let Some(slot) = self.try_lock(&owner).filter(|slot| slot.record().is_none())
             {
                 tokio::spawn(slot.collect(None));
@@ -175,15 +177,17 @@ impl Slot {
             return;
         }
         // Docker may start the container again, which then gets the same addresses if they are still free.
-        let kept =
+        let mut stopped =
             record.filter(|record| record.runtime.follows_docker() && self.state.settings.follows_docker);
-        let stopped = kept.map(|mut record| {
-            (record.port, record.container.namespace) = (String::new(), None);
-            record
-        });
-        if stopped.is_none() {
+        if let Some(record) = &mut stopped {
+            record.port.clear();
+            record.container.namespace = None;
+        } else {
             let key = &self.key;
-            tracing::info!("{key} ended without being detached; released its addresses and names");
+            tracing::info!(
+                interface = %key,
+                "a container ended without being detached; released its addresses and names"
+            );
         }
         let _ = self.store(stopped).await;
     }

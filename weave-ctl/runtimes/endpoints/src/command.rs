@@ -121,7 +121,11 @@ impl Endpoints {
     /// # Errors
     /// If the request is invalid, or a step fails. Nothing is changed then.
     pub async fn attach(&self, request: Attach) -> Result<Changed, Error> {
-        let (mut record, mut wanted, labels) = (request.record, request.wanted, request.labels);
+        let Attach {
+            mut record,
+            mut wanted,
+            labels,
+        } = request;
         let mut present = self.find_running(&record).await?;
         present.retain(|other| {
             other.container.shares_namespace(&record.container) || other.key() != record.owner
@@ -153,7 +157,9 @@ impl Endpoints {
         let is_temporary = has_settings && is_of_runtime;
         let mut requests = Vec::new();
         if !wanted.is_empty() || !is_of_runtime {
-            wanted.extend((wanted.is_empty() && !is_change).then_some(Wanted::Any(None)));
+            if wanted.is_empty() && !is_change {
+                wanted.push(Wanted::Any(None));
+            }
             // The container may have been attached under another name, such as `pid:N`.
             let is_own = |other: &mut Record| !other.runtime.owns_interface();
             let own = match present.extract_if(.., is_own).next() {
@@ -167,7 +173,8 @@ impl Endpoints {
         }
         for mut other in present {
             if other.container.namespace.is_none() && record.runtime == Runtime::Docker {
-                (other.owner, other.container) = (record.owner.clone(), record.container.clone());
+                other.owner = record.owner.clone();
+                other.container = record.container.clone();
             }
             other.options.bandwidth = record.options.bandwidth;
             requests.push(other.into());
@@ -188,7 +195,8 @@ impl Endpoints {
     /// Executes requests for several interfaces, of which only the first may want addresses. That one comes last, so
     /// that a failure leaves only limits and labels to be set back.
     async fn attach_all(&self, requests: Vec<Request>) -> Result<Changed, Error> {
-        let (mut changed, mut done) = (Changed::default(), Vec::<Record>::new());
+        let mut changed = Changed::default();
+        let mut done = Vec::<Record>::new();
         for request in requests.into_iter().rev() {
             let slot = self.lock(request.record.key()).await;
             let before = slot.record();
@@ -206,9 +214,10 @@ impl Endpoints {
             };
             done.extend(before);
             changed.notes.extend(attached.notes);
-            match attached.addresses.is_empty() {
-                true => changed.addresses.extend(attached.record.networks()),
-                false => changed.addresses = attached.addresses,
+            if attached.addresses.is_empty() {
+                changed.addresses.extend(attached.record.networks())
+            } else {
+                changed.addresses = attached.addresses;
             }
         }
         Ok(changed)
@@ -220,13 +229,17 @@ impl Endpoints {
     /// # Errors
     /// If a name is invalid, there are too many, or the disk fails.
     pub async fn name(&self, request: Name) -> Result<bool, Error> {
-        let (addresses, name, is_removal) = (request.addresses, request.name, request.is_removal);
+        let addresses = request.addresses;
+        let name = request.name;
+        let is_removal = request.is_removal;
         let records = self.find(&request.target).await?;
         let own = Vec::from_iter(records.iter().flat_map(Record::networks));
         // An address of the container may be another one in its next run.
         let subnet = |ip: IpAddr| own.iter().copied().find(|own| own.ip() == ip);
         let mut places = Vec::from_iter(addresses.iter().map(|ip| subnet(*ip).or(Some((*ip).into()))));
-        places.extend(addresses.is_empty().then_some(None));
+        if addresses.is_empty() {
+            places.push(None);
+        }
         for found in &records {
             let slot = self.lock(found.key()).await;
             let Some(mut record) = slot.record() else { continue };
@@ -237,11 +250,14 @@ impl Endpoints {
                 }
                 Some(name) if !is_removal => {
                     // Docker's plugin learns the container of an interface only after its start.
-                    let (node, scope) = (&self.control().node, record.scope());
+                    let node = &self.control().node;
+                    let scope = record.scope();
                     let ips = places.iter().flat_map(|place| record.addresses_at(*place));
-                    for ip in ips.filter(|_| !record.owner.is_empty()) {
-                        node.add_name((&record.owner, Some(&scope)), ip, name, false)
-                            .await?;
+                    if !record.owner.is_empty() {
+                        for ip in ips {
+                            node.add_name((&record.owner, Some(&scope)), ip, name, false)
+                                .await?;
+                        }
                     }
                     names.extend(places.iter().map(|place| (name.clone(), *place)));
                 }
@@ -265,7 +281,8 @@ impl Endpoints {
     /// # Errors
     /// If the container has no interface that the command may change, or the addresses cannot be released.
     pub async fn detach(&self, Detach { target, mut wanted }: Detach) -> Result<Changed, Error> {
-        let (control, records) = (self.control(), self.find(&target).await?);
+        let control = self.control();
+        let records = self.find(&target).await?;
         let own = records.iter().find(|record| !record.runtime.owns_interface());
         if let (None, Some(other)) = (own, records.first()) {
             return Err(Error::OwnedByRuntime(other.container.name.clone()));
@@ -277,14 +294,16 @@ impl Endpoints {
                 let mut owners = control.owners().await?.into_iter().map(|(owner, _)| owner);
                 let is_meant =
                     |owner: &String| name.len() >= 12 && is_runtime_id(owner) && owner.starts_with(name);
-                match name.starts_with("netns:") {
-                    true => name.clone(),
-                    false => owners.find(is_meant).unwrap_or_default(),
+                if name.starts_with("netns:") {
+                    name.clone()
+                } else {
+                    owners.find(is_meant).unwrap_or_default()
                 }
             }
             (None, Target::All) => return Ok(Changed::default()),
         };
-        let (slot, owned) = (self.lock(&owner).await, control.lookup(&owner).await?);
+        let slot = self.lock(&owner).await;
+        let owned = control.lookup(&owner).await?;
         if !owned.is_empty() {
             // The container would be disconnected, but keep its addresses.
             control.check_disk().map_err(Error::CannotSave)?;
@@ -295,7 +314,9 @@ impl Endpoints {
             let notes = slot.detach(None).await?;
             return Ok(Changed { addresses, notes });
         }
-        wanted.extend(wanted.is_empty().then_some(Wanted::Any(None)));
+        if wanted.is_empty() {
+            wanted.push(Wanted::Any(None));
+        }
         let mut addresses = Vec::new();
         for wanted in wanted {
             // What Weave Net has accepted can be removed.

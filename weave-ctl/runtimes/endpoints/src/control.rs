@@ -27,6 +27,15 @@ const WAIT_FOR_PEER: Duration = Duration::from_secs(15);
 /// Request that is still to be awaited.
 pub type Pending = BoxFuture<'static, Result<(), RequestError>>;
 
+/// How long an owner keeps an address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lease {
+    /// Until a request releases it.
+    UntilReleased,
+    /// It is also released when Docker reports the end of its owner.
+    UntilContainerEnds,
+}
+
 /// Address that was allocated, but need not be on the disk yet.
 pub struct Allocated {
     /// Address with the prefix length of its subnet.
@@ -45,31 +54,37 @@ pub struct ControlPlane {
 }
 
 impl ControlPlane {
-    /// Claims an address, and waits until that is saved. `is_container`: it is released when Docker reports the end of
-    /// its owner.
-    pub async fn claim(&self, owner: &str, cidr: Cidr, is_container: bool) -> Result<(), RequestError> {
+    /// Claims an address, and waits until that is saved.
+    ///
+    /// # Errors
+    /// If the address belongs to another owner or host, the claim cannot be saved or is cancelled, or the daemon is
+    /// stopping.
+    pub async fn claim(&self, owner: &str, cidr: Cidr, lease: Lease) -> Result<(), RequestError> {
         let options = ClaimOptions {
-            is_container,
+            is_container: lease == Lease::UntilContainerEnds,
             no_error_on_unknown: false,
         };
         self.node.claim(owner, cidr, options).await
     }
 
     /// Allocates an address, unless the owner has one in the subnet. Takes the preferred address if that is free.
-    /// `is_container`: see [`Self::claim`].
+    ///
+    /// # Errors
+    /// If the allocator refuses the subnet, the disk fails, the end of the container cancels the request, or the
+    /// daemon is stopping.
     pub async fn allocate(
         &self,
         owner: &str,
         subnet: Cidr,
         preferred: Option<Address>,
-        is_container: bool,
+        lease: Lease,
     ) -> Result<Allocated, RequestError> {
         let node = self.node.clone();
         let request = || Request::Allocate {
             owner: owner.to_owned(),
             subnet: Some(subnet),
             preferred,
-            is_container,
+            is_container: lease == Lease::UntilContainerEnds,
             early: true,
         };
         let cidr = node.insist(request).await?;
@@ -83,11 +98,17 @@ impl ControlPlane {
     }
 
     /// Returns the addresses of an owner, including those that it has lost to another host.
+    ///
+    /// # Errors
+    /// If the daemon is stopping.
     pub async fn lookup(&self, owner: &str) -> Result<Vec<Cidr>, RequestError> {
         self.node.ask(Request::AddressesOf(owner.to_owned())).await
     }
 
     /// Returns all owners with their addresses.
+    ///
+    /// # Errors
+    /// If the daemon is stopping, or changes to the addresses cannot be saved.
     pub async fn owners(&self) -> Result<Vec<(String, Vec<Cidr>)>, RequestError> {
         if self.host.config().range.is_some() {
             self.node.insist(|| Request::Owners).await
@@ -97,6 +118,9 @@ impl ControlPlane {
     }
 
     /// Releases one address of an owner, or all. Succeeds if there is none.
+    ///
+    /// # Errors
+    /// If the change cannot be saved, or the daemon is stopping.
     pub async fn release(&self, owner: &str, addr: Option<Address>) -> Result<(), RequestError> {
         let request = || Request::ReleaseOwned {
             owner: owner.to_owned(),
@@ -106,11 +130,17 @@ impl ControlPlane {
     }
 
     /// Releases an address that was allocated or claimed for [`ANONYMOUS`].
+    ///
+    /// # Errors
+    /// If the change cannot be saved, or the daemon is stopping.
     pub async fn release_anonymous(&self, addr: Address) -> Result<(), RequestError> {
         self.release(&Ipv4Addr::from(addr).to_string(), None).await
     }
 
     /// Returns the reason why a request for an address waits.
+    ///
+    /// # Errors
+    /// If the daemon is stopping.
     pub async fn address_wait(&self) -> Result<Wait, RequestError> {
         Ok(self.node.report(Detail::All).await?.report.address_wait())
     }
@@ -127,6 +157,9 @@ impl ControlPlane {
     }
 
     /// Removes the names of an owner that match; `None` matches all.
+    ///
+    /// # Errors
+    /// If the change cannot be saved, or the daemon is stopping.
     pub async fn remove_names(
         &self,
         owner: &str,
@@ -151,6 +184,9 @@ impl ControlPlane {
 
     /// Passes on an event of Docker, by which addresses and names are released. The node first learns which interfaces
     /// have gone with the container.
+    ///
+    /// # Errors
+    /// If the daemon is stopping.
     pub async fn tell(&self, life: ContainerLife) -> Result<(), RequestError> {
         self.host.settle().await?;
         self.node.tell(Input::Container(life)).await;
@@ -164,6 +200,9 @@ impl ControlPlane {
     }
 
     /// Fails with the reason while nothing can be saved.
+    ///
+    /// # Errors
+    /// [`RequestError::NotSaved`] from a failed write until the disk works again.
     pub fn check_disk(&self) -> Result<(), RequestError> {
         let failure = self.store.write_failure();
         failure.map_or(Ok(()), |why| Err(RequestError::NotSaved(why)))
@@ -187,7 +226,8 @@ impl Endpoints {
         limit: Option<Duration>,
         request: impl Future<Output = Result<T, E>>,
     ) -> Result<T, Error> {
-        let (mut request, mut waited) = (std::pin::pin!(request), Duration::ZERO);
+        let mut request = std::pin::pin!(request);
+        let mut waited = Duration::ZERO;
         loop {
             let step = limit.map_or(Duration::MAX, |limit| WAIT_FOR_PEER.min(limit - waited));
             if let Ok(answer) = tokio::time::timeout(step, &mut request).await {

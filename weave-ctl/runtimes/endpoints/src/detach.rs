@@ -36,15 +36,20 @@ impl Slot {
             self.state.remember(&before).await;
         }
         let files = &before.container.files;
-        let note = after.is_none().then(|| files.remove_nameserver());
+        let note = if after.is_none() {
+            files.remove_nameserver()
+        } else {
+            None
+        };
         // A record that cannot be saved now is saved later, but an address stays allocated.
         let (_, released) = tokio::join!(self.store(after), self.release(Some(&before), gone));
-        released.map(|()| note.into_iter().flatten().collect())
+        released.map(|()| note.into_iter().collect())
     }
 
     /// Changes the interface of `before` to that of `after`, which has no further addresses; `None` deletes it.
     pub(crate) async fn unplug(&self, before: &Record, after: Option<&Record>) -> Result<(), Error> {
-        let (state, Some(port)) = (&self.state, self.port().await?) else {
+        let state = &self.state;
+        let Some(port) = self.port().await? else {
             return Ok(());
         };
         let ns = match &before.container.namespace {
@@ -69,7 +74,10 @@ impl Slot {
         }
         match state.enforce(after).await {
             // Source validation has changed, even if network policy cannot be enforced.
-            Err(Error::Control(RequestError::Internal(why))) => tracing::warn!("{why}"),
+            Err(Error::Control(RequestError::Internal(why))) => tracing::warn!(
+                error = %why,
+                "network policy is not up to date"
+            ),
             enforced => drop(enforced?),
         }
         Ok(())

@@ -89,7 +89,8 @@ impl State {
     /// Makes WeaveDNS the container's first nameserver. Returns a message for the user if the container keeps its
     /// nameservers. Does nothing, silently, without such a file, or if WeaveDNS has no address for containers.
     pub(crate) async fn add_nameserver(&self, record: &Record, ns: &Netns) -> Option<String> {
-        let (name, files) = (&record.container.name, &record.container.files);
+        let name = &record.container.name;
+        let files = &record.container.files;
         let path = on_host(files.resolv_conf.as_ref()?);
         let server = self.nameserver(&record.networks())?;
         if !files.nameservers.is_empty() {

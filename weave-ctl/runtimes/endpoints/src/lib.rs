@@ -4,6 +4,12 @@
 //! and call [`Slot::attach`] or [`Slot::detach`]. Attaching again changes an interface, or restores a deleted one.
 //! [`Endpoints::run`] adopts interfaces without a record, restores deleted ones, and collects vanished containers.
 //! Addresses, names, network policy and the disk are behind [`ControlPlane`].
+//!
+//! An interface is *attached* while the port in its record exists, and *missing* when the port is gone. A missing
+//! interface is restored if its network namespace still exists. Otherwise its addresses and names are released after
+//! a grace period, and its record is removed, or stays without a port as *stopped* if Docker may start the container
+//! again. Only the holder of a record's [`Slot`] changes it, and [`Endpoints::lock`] waits until the interfaces that
+//! existed at the start have been adopted.
 
 mod adopt;
 mod attach;
@@ -61,9 +67,10 @@ pub struct Settings {
 /// Returns a container's name in `domain`, in which it may be already.
 #[must_use]
 pub fn qualify(name: &str, domain: &str) -> String {
-    match weave_types::hostname::strip_domain(name, domain).is_some() {
-        true => name.to_owned(),
-        false => format!("{name}.{domain}"),
+    if weave_types::hostname::strip_domain(name, domain).is_some() {
+        name.to_owned()
+    } else {
+        format!("{name}.{domain}")
     }
 }
 
@@ -105,16 +112,17 @@ impl Endpoints {
             Some((key.strip_prefix(past::PREFIX)?.to_owned(), entry))
         });
         let past = Mutex::new(past.collect());
-        let records = saved.into_iter().filter_map(|(key, value)| {
-            let read = Record::from_saved(&key, value);
-            let read =
-                read.inspect_err(|error| tracing::warn!(%error, "ignoring the damaged record of {key}"));
-            Some((key, read.ok()?))
-        });
-        let (nl, records) = (control.host.netlink().clone(), BTreeMap::from_iter(records));
-        records
-            .iter()
-            .for_each(|(key, record)| control.set_client(key, Some(record)));
+        let mut records = BTreeMap::new();
+        for (key, value) in saved {
+            match Record::from_saved(&key, value) {
+                Ok(record) => {
+                    control.set_client(&key, Some(&record));
+                    records.insert(key, record);
+                }
+                Err(error) => tracing::warn!(%error, %key, "ignoring a damaged record"),
+            }
+        }
+        let nl = control.host.netlink().clone();
         Self(Arc::new(State {
             settings,
             deleter: Deleter::new(nl.clone()),

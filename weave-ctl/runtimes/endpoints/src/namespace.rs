@@ -63,7 +63,9 @@ impl Namespace {
             .iter()
             .find(|found| found.id.ino == self.inode)
             .and_then(Found::open);
-        found.map(|found| self.path = found.path).is_some()
+        let Some(found) = found else { return false };
+        self.path = found.path;
+        true
     }
 
     fn at_path(&self) -> Option<Netns> {

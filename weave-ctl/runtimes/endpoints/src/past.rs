@@ -132,10 +132,15 @@ impl State {
                 return;
             }
             all.insert(record.key().to_owned(), entry.clone());
-            let candidates = all.iter().filter(|_| all.len() > MAX_ENTRIES);
-            let least = candidates.min_by_key(|(_, one)| (one.has_choices(), one.ended));
-            let evicted = least.map(|(key, _)| key.clone());
-            evicted.inspect(|key| drop(all.remove(key)))
+            let mut evicted = None;
+            if all.len() > MAX_ENTRIES {
+                let least = all.iter().min_by_key(|(_, one)| (one.has_choices(), one.ended));
+                evicted = least.map(|(key, _)| key.clone());
+            }
+            if let Some(key) = &evicted {
+                all.remove(key);
+            }
+            evicted
         };
         self.spare(&entry).await;
         self.save_past(record.key(), Some(entry)).await;
@@ -237,7 +242,8 @@ impl Endpoints {
         workload: &Workload,
         subnet: Cidr,
     ) -> Result<Vec<Address>, Error> {
-        let (state, name) = (&self.0, name_of(workload));
+        let state = &self.0;
+        let name = name_of(workload);
         let has_ended = |other: &Record| {
             let own = other.container.labels.as_ref().map(|own| &own.workload);
             own.is_some_and(|own| (&own.name, &own.namespace) == (&name.0, &name.1))
@@ -256,7 +262,8 @@ impl Endpoints {
         let Some((addr, entry)) = latest else {
             return Ok(Vec::new());
         };
-        let (all, Past { owner, port, .. }) = (entry.addresses_in(subnet), entry);
+        let all = entry.addresses_in(subnet);
+        let Past { owner, port, .. } = entry;
         // An owner that is locked is being attached again, or is the one who asks.
         let Some(slot) = self.try_lock(&owner) else {
             return Ok(all);

@@ -16,6 +16,7 @@ use weave_policy::workload::{Labels, Workload};
 use weave_types::address::IpNetwork;
 use weave_types::sources::Sources;
 
+use crate::control::Lease;
 use crate::{Error, Files, Namespace};
 
 /// Shortest beginning of an ID that counts as a name of its container.
@@ -85,6 +86,15 @@ impl Runtime {
     #[must_use]
     pub fn follows_docker(self) -> bool {
         matches!(self, Self::Docker | Self::Proxy)
+    }
+
+    /// Returns how long the interface keeps its addresses.
+    pub(crate) fn lease(self) -> Lease {
+        if self.follows_docker() {
+            Lease::UntilContainerEnds
+        } else {
+            Lease::UntilReleased
+        }
     }
 
     /// Returns whether the runtime knows the interface, and so is the only one that may add or remove addresses.
@@ -234,7 +244,8 @@ impl Record {
     pub(crate) fn from_saved(key: &str, value: serde_json::Value) -> serde_json::Result<Self> {
         let mut record: Self = serde_json::from_value(value)?;
         if record.owner.is_empty() && record.port.is_empty() {
-            (record.owner, record.container.id) = (key.to_owned(), key.to_owned());
+            record.owner = key.to_owned();
+            record.container.id = key.to_owned();
         }
         Ok(record)
     }
@@ -310,10 +321,14 @@ impl Record {
 
     /// Returns the entries for WeaveDNS.
     pub(crate) fn dns_entries(&self) -> BTreeSet<(IpAddr, &str)> {
-        let own = self.container.dns_names.iter().filter(|_| self.options.dns);
+        let own: &[String] = if self.options.dns {
+            &self.container.dns_names
+        } else {
+            &[]
+        };
         let added = self.chosen.names.iter().map(|(name, place)| (name, *place));
         let mut entries = BTreeSet::new();
-        for (name, place) in own.map(|name| (name, None)).chain(added) {
+        for (name, place) in own.iter().map(|name| (name, None)).chain(added) {
             entries.extend(self.addresses_at(place).into_iter().map(|ip| (ip, name.as_str())));
         }
         entries

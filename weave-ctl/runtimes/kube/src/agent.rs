@@ -1,6 +1,10 @@
 //! Kubernetes agent, which keeps the peers in sync with the nodes: it connects to the nodes, adds this peer to the
 //! cluster's peer list, reports the node's network as available, and takes over the addresses of deleted nodes
 //! (control.md 5.6).
+//!
+//! The agent *waits for the API server* until it has the peer list and its own node, then *waits for the ring*, and
+//! is a *member* from then on. Only a member whose node exists writes the peer list. It reclaims a peer's addresses
+//! only while it reaches a majority of the members, and after it has saved a lock on that peer in the list.
 
 use std::time::Duration;
 
@@ -52,7 +56,8 @@ pub async fn run(
         candidate: None,
     };
     let mut host_ready = std::pin::pin!(host_ready);
-    let (mut list, mut due) = (None, None);
+    let mut list = None;
+    let mut due = None;
     loop {
         tokio::select! {
             Some(change) = node_changes.next() => agent.nodes.apply(change),
@@ -67,7 +72,10 @@ pub async fn run(
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
                 let progress = agent.step(list.clone()).await.unwrap_or_else(|error| {
                     if status(&error) != Some(CONFLICT) {
-                        tracing::warn!("cannot update the peers of the cluster, trying again: {}", cause(&error));
+                        tracing::warn!(
+                            error = %cause(&error),
+                            "cannot update the peers of the cluster, trying again"
+                        );
                     }
                     Progress::Unfinished
                 });
@@ -110,10 +118,13 @@ impl Agent<'_> {
     /// Does the work that the current state needs. `list` is `None` until it has been received.
     async fn step(&mut self, list: Option<PeerList>) -> Result<Progress> {
         let node = &self.settings.node;
-        // A deleted node must not change the peer list.
-        let Some(mut list) = list.filter(|_| self.nodes.contains(node)) else {
+        let Some(mut list) = list else {
             return Ok(Progress::Done);
         };
+        // A deleted node must not change the peer list.
+        if !self.nodes.contains(node) {
+            return Ok(Progress::Done);
+        }
         let targets = self.nodes.peers_of(node);
         if self.settings.peers.is_none() && self.targets.as_ref() != Some(&targets) {
             self.daemon.connect(&targets, true, self.port).await?;
@@ -124,9 +135,10 @@ impl Agent<'_> {
             if let Some(ipam) = report.ipam.filter(|ipam| ipam.entries.is_empty()) {
                 let waits = self.settings.init.is_none() && ipam.paxos.is_some_and(|paxos| !paxos.elector);
                 let is_lost = waits && list.members(&self.nodes).all(|entry| entry.node == *node);
-                return match is_lost {
-                    true => Ok(Progress::RingIsLost),
-                    false => Ok(Progress::Unfinished),
+                return if is_lost {
+                    Ok(Progress::RingIsLost)
+                } else {
+                    Ok(Progress::Unfinished)
                 };
             }
             self.peer = Some(report.router.name);
@@ -158,7 +170,10 @@ impl Agent<'_> {
         let found = list.reclaimable(own, &self.nodes, &reachable);
         // Waiting for one step lets the latest changes of the ring arrive, also over new connections.
         let waited = std::mem::replace(&mut self.candidate, found.clone()).is_some();
-        let Some(Entry { peer, node }) = found.filter(|_| waited) else {
+        if !waited {
+            return Ok(());
+        }
+        let Some(Entry { peer, node }) = found else {
             return Ok(());
         };
         // The node may be so new that only the peer list shows it yet, so the API server is asked directly.
@@ -169,7 +184,10 @@ impl Agent<'_> {
         self.api.save(&list).await?;
         let count = self.daemon.remove_peer(&peer, false).await?.unwrap_or(0);
         tracing::info!(
-            "reclaimed {count} addresses of peer {peer}({node}), whose node was deleted or reinstalled"
+            count,
+            %peer,
+            %node,
+            "reclaimed the addresses of a peer whose node was deleted or reinstalled"
         );
         let mut list = self.api.peer_list().await?;
         list.remove(&peer);

@@ -103,7 +103,8 @@ impl Api {
 
     /// Creates an object at `path`, or replaces the version that it was read as.
     pub(crate) async fn put(&self, path: &str, object: &Value) -> Result<Value> {
-        let (all, params) = (Request::new(path), PostParams::default());
+        let all = Request::new(path);
+        let params = PostParams::default();
         let body = serde_json::to_vec(object)?;
         let request = match metadata(object, "resourceVersion") {
             "" => all.create(&params, body),

@@ -62,13 +62,19 @@ fn parse(object: &Value) -> (String, Node) {
         all.min_by_key(IpAddr::is_ipv6)
     };
     let is_windows = object["metadata"]["labels"]["kubernetes.io/os"] == "windows";
+    let is_available = items("conditions", "NetworkUnavailable").any(|item| item["status"] == "False");
+    let bridge = object["metadata"]["annotations"][BRIDGE_ANNOTATION].as_str();
     let node = Node {
-        address: address("InternalIP")
-            .or_else(|| address("ExternalIP"))
-            .filter(|_| !is_windows),
-        network: (object["metadata"]["annotations"][BRIDGE_ANNOTATION].as_str())
-            .filter(|_| items("conditions", "NetworkUnavailable").any(|item| item["status"] == "False"))
-            .map(str::to_owned),
+        address: if is_windows {
+            None
+        } else {
+            address("InternalIP").or_else(|| address("ExternalIP"))
+        },
+        network: if is_available {
+            bridge.map(str::to_owned)
+        } else {
+            None
+        },
     };
     (metadata(object, "name").to_owned(), node)
 }

@@ -73,7 +73,7 @@ pub async fn prepare(
             return Start {
                 discard: false,
                 flags: vec![
-                    init_flag(settings, true),
+                    init_flag(settings, "observer"),
                     format!("--resume={}", settings.peers.is_none()),
                 ],
                 peers: settings.peers.clone().unwrap_or_default(),
@@ -153,18 +153,21 @@ fn decide(list: &mut PeerList, nodes: &Nodes, settings: &Settings, local: LocalS
         // node that returns must discard its old ring.
         list.make_orphans(|node| node == own || !ring_exists);
     }
+    let mode = if ring_exists { "observer" } else { "consensus" };
     Start {
         discard: is_new && local.has_data,
-        flags: vec![init_flag(settings, ring_exists)],
+        flags: vec![init_flag(settings, mode)],
         peers: settings.peers.clone().unwrap_or_else(|| nodes.peers_of(own)),
         shared: None,
     }
 }
 
 /// Returns the option for the initial division of the address range. The quorum of a vote follows the number of nodes.
-fn init_flag(settings: &Settings, ring_exists: bool) -> String {
-    let mode = if ring_exists { "observer" } else { "consensus" };
-    format!("--ipalloc-init={}", settings.init.as_deref().unwrap_or(mode))
+fn init_flag(settings: &Settings, default_mode: &str) -> String {
+    format!(
+        "--ipalloc-init={}",
+        settings.init.as_deref().unwrap_or(default_mode)
+    )
 }
 
 #[cfg(test)]

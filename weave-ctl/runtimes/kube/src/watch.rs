@@ -1,6 +1,10 @@
 //! Endless stream of the changes to Kubernetes objects of one kind. After any error the stream continues where it
 //! stopped, or with a new list
 //! (<https://kubernetes.io/docs/reference/using-api/api-concepts/#efficient-detection-of-changes>).
+//!
+//! A watch is *unlisted* without a resource version, *positioned* with one, and *streaming* while a request is open.
+//! A broken connection keeps the position, and an error status of the server drops it. Only a complete list leads out
+//! of the unlisted state, so the consumer never applies changes across a gap.
 
 use std::time::Duration;
 
@@ -91,7 +95,7 @@ impl Watch {
             }
             if status(&error) != Some(GONE) {
                 let paths = self.resource.paths.join(" or ");
-                tracing::warn!("cannot watch {paths}, trying again: {}", cause(&error));
+                tracing::warn!(error = %cause(&error), %paths, "cannot watch a resource, trying again");
             }
             // The random part keeps all nodes from returning at the same moment.
             sleep(delay.mul_f64(rand::random_range(0.5..1.0))).await;
@@ -157,9 +161,10 @@ impl Watch {
             anyhow::ensure!(self.resource.optional, "the API server does not know this kind");
             // A starting API server briefly answers 404 for custom kinds. After the first list, the kind therefore
             // counts as missing only at the second 404, so that its objects are not dropped by mistake.
-            if std::mem::replace(&mut is_confirmed, true) {
+            if is_confirmed {
                 return Ok(Vec::new());
             }
+            is_confirmed = true;
             sleep(MAX_DELAY).await;
         }
     }

@@ -164,9 +164,10 @@ impl Call {
     }
 
     fn fail(&self, code: u32, text: &str) -> (String, ExitCode) {
-        let text = match self.is_netavark {
-            true => format!("{{\"error\": \"{}\"}}\n", escape_json(text)),
-            false => cni_error(code, text),
+        let text = if self.is_netavark {
+            format!("{{\"error\": \"{}\"}}\n", escape_json(text))
+        } else {
+            cni_error(code, text)
         };
         (text, ExitCode::FAILURE)
     }

@@ -25,10 +25,12 @@ pub(crate) fn find_program(name: &[u8]) -> Result<CString, String> {
         return CString::new(name).map_err(|_| failed(NOT_FOUND));
     }
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let directories = path.as_bytes().split(|b| *b == b':');
+
     // An empty `$PATH` has no directories; an empty entry in a list is the working directory.
-    let directories = directories.filter(|_| !path.is_empty());
-    for directory in directories {
+    if path.is_empty() {
+        return Err(failed(NOT_FOUND));
+    }
+    for directory in path.as_bytes().split(|b| *b == b':') {
         let directory = if directory.is_empty() { b"." } else { directory };
         let file = [directory, b"/", name].concat();
         if check(&file).is_ok()

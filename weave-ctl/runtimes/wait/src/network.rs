@@ -103,7 +103,8 @@ fn multicast_route() -> io::Result<bool> {
     if sent < 0 {
         return Err(io::Error::last_os_error());
     }
-    let (mut buffer, mut found) = (vec![0; BUFFER], false);
+    let mut buffer = vec![0; BUFFER];
+    let mut found = false;
     loop {
         let got = match receive(&socket, &mut buffer) {
             Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,

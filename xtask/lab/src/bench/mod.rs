@@ -147,16 +147,18 @@ pub fn run(arguments: &Arguments) -> Result<()> {
             println!("wireguard-go and Nebula are left out: {error:#}");
             None
         }
-        versions => Some(versions?).filter(|_| !arguments.ipv6),
+        versions => {
+            let versions = versions?;
+            (!arguments.ipv6).then_some(versions)
+        }
     };
-    for rival in [Rival::WireguardGo, Rival::Nebula]
-        .into_iter()
-        .filter(|_| rivals.is_some())
-    {
-        let tunnel = Tunnel::create(rival, &plain)?;
-        paths.push(tunnel.path()?);
-        memory.push(Memory::measure(tunnel.name, tunnel.pids())?);
-        tunnels.push(tunnel);
+    if rivals.is_some() {
+        for rival in [Rival::WireguardGo, Rival::Nebula] {
+            let tunnel = Tunnel::create(rival, &plain)?;
+            paths.push(tunnel.path()?);
+            memory.push(Memory::measure(tunnel.name, tunnel.pids())?);
+            tunnels.push(tunnel);
+        }
     }
     let series = measure_in_turns(&paths, rounds, Times::PUBLISHED)?;
     memory.iter_mut().try_for_each(Memory::measure_again)?;

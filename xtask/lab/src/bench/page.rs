@@ -55,9 +55,10 @@ impl Results {
 
     fn fill(&self, template: &str) -> String {
         let rows: String = self.memory.iter().map(|row| format!("\n{row}")).collect();
-        let esp = match self.has_esp {
-            true => "The row *weave, password* shows it.",
-            false => "The kernel of this machine has no ESP, so that page has only counts of instructions.",
+        let esp = if self.has_esp {
+            "The row *weave, password* shows it."
+        } else {
+            "The kernel of this machine has no ESP, so that page has only counts of instructions."
         };
         let Spread { median, min, max } = self.launch;
         let values = [

@@ -119,7 +119,10 @@ fn nftables(name: &'static str, lab: &Lab, rules: u32) -> Result<Path> {
     );
     let file = crate::shell::target().join("bench-policy.nft");
     std::fs::write(&file, script)?;
-    for host in lab.hosts().iter().filter(|_| rules > 0) {
+    if rules == 0 {
+        return Ok(path);
+    }
+    for host in lab.hosts() {
         host.exec(&["sysctl", "-qw", "net.bridge.bridge-nf-call-iptables=1"])?
             .ok()?;
         host.exec(&["nft", "-f", &file.to_string_lossy()])?.ok()?;

@@ -147,7 +147,8 @@ fn moves(lab: &Lab, clients: &[(&str, Endpoint)]) -> Result<Duration> {
             time = time.max(client.join().map_err(|_| anyhow!("a client panicked"))?? - start);
         }
         println!("{} to {}: {time:.0?}", host.name(), next.name());
-        (host, slowest) = (next, slowest.max(time));
+        host = next;
+        slowest = slowest.max(time);
     }
     Ok(slowest)
 }

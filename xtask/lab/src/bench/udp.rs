@@ -68,6 +68,16 @@ pub fn receive(bind: SocketAddr) -> Result<()> {
     Ok(())
 }
 
+/// Result of sending at one rate.
+struct Trial {
+    /// Packets sent per second.
+    offered: f64,
+    /// Packets received per second.
+    delivered: f64,
+    /// Share of the packets that were lost, from 0 to 1.
+    loss: f64,
+}
+
 /// Searches with trials of the given duration and prints [`Udp`] as JSON.
 pub fn search(receiver: SocketAddr, milliseconds: u64) -> Result<()> {
     let any = if receiver.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
@@ -75,28 +85,36 @@ pub fn search(receiver: SocketAddr, milliseconds: u64) -> Result<()> {
     socket.connect(receiver)?;
     let mut control = TcpStream::connect_timeout(&receiver, LIMIT)?;
     control.set_read_timeout(Some(LIMIT))?;
-    let mut trial = |rate: f64| -> Result<(f64, f64, f64)> {
+    let mut trial = |rate: f64| -> Result<Trial> {
         let before = arrived(&mut control)?;
         let (sent, seconds) = send_at_rate(&socket, rate, Duration::from_millis(milliseconds))?;
         let received = arrived(&mut control)? - before;
         ensure!(received <= sent, "{received} packets arrived of {sent} sent");
         let (sent, received) = (sent as f64, received as f64);
-        Ok((sent / seconds, received / seconds, 1.0 - received / sent))
+        Ok(Trial {
+            offered: sent / seconds,
+            delivered: received / seconds,
+            loss: 1.0 - received / sent,
+        })
     };
-    let (offered, mut delivered, loss) = trial(f64::INFINITY)?;
+    let Trial {
+        offered,
+        mut delivered,
+        loss,
+    } = trial(f64::INFINITY)?;
     if loss >= LOSS {
         delivered = 0.0;
         let (mut good, mut bad) = (0.0, offered);
         for _ in 0..TRIALS {
             let rate = f64::midpoint(good, bad);
-            let (_, mut arrived, mut loss) = trial(rate)?;
-            if loss >= LOSS {
+            let mut result = trial(rate)?;
+            if result.loss >= LOSS {
                 // Another process may have disturbed the trial, so it is repeated once.
-                (_, arrived, loss) = trial(rate)?;
+                result = trial(rate)?;
             }
-            if loss < LOSS {
+            if result.loss < LOSS {
                 good = rate;
-                delivered = f64::max(delivered, arrived);
+                delivered = f64::max(delivered, result.delivered);
             } else {
                 bad = rate;
             }

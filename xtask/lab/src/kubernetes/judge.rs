@@ -43,9 +43,10 @@ pub fn run(ConformanceSuite::Netpol { focus, built }: ConformanceSuite) -> Resul
     let args = std::env::args()
         .skip(1)
         .chain([format!("--built={}", programs.display())]);
-    match rerun_as_root(&args.collect::<Vec<_>>())? {
-        true => Ok(()),
-        false => netpol(&programs, &focus),
+    if rerun_as_root(&args.collect::<Vec<_>>())? {
+        Ok(())
+    } else {
+        netpol(&programs, &focus)
     }
 }
 

@@ -54,7 +54,8 @@ pub(super) async fn wait_joined(
 
 /// Reports problems and warnings of `weave doctor` as Events of the node, and closed pods as Events of these. Runs for ever.
 pub(super) async fn report_events(api: &Api, node: &str, status: &Status) {
-    let (mut sent, mut since) = (BTreeMap::<_, Instant>::new(), BTreeMap::<_, Instant>::new());
+    let mut sent = BTreeMap::<_, Instant>::new();
+    let mut since = BTreeMap::<_, Instant>::new();
     loop {
         sleep(CHECK_INTERVAL).await;
         release_memory();
@@ -82,7 +83,7 @@ pub(super) async fn report_events(api: &Api, node: &str, status: &Status) {
             match api.warn(node, &subject, id, &text).await {
                 Ok(()) => drop(sent.insert((subject, id), Instant::now())),
                 Err(error) => {
-                    tracing::debug!("cannot create an Event: {}", cause(&error));
+                    tracing::debug!(error = %cause(&error), "cannot create an Event");
                     break;
                 }
             }

@@ -17,7 +17,8 @@ pub(super) async fn publish(api: &Api, name: &str) {
     while let Some(state) = states.next().await {
         let Found::Filled(Shared { password, .. }) = state else {
             tracing::warn!(
-                "the Secret {name} has no password, so new pods of weave cannot start. Create it again"
+                secret = name,
+                "the Secret has no password, so new pods of weave cannot start. Create it again"
             );
             continue;
         };
@@ -77,9 +78,10 @@ pub(super) async fn follow(
                 if new != current {
                     tracing::info!("the Secret {SECRET} has a new password");
                     if let Err(why) = node.ask::<String>(Request::ChangePassword(new.clone())).await {
-                        tracing::warn!("{why}");
+                        tracing::warn!(error = %why, "cannot change the password");
                     }
-                    (current, is_changing) = (new, true);
+                    current = new;
+                    is_changing = true;
                 }
             }
             // This fails as long as a neighbour has the previous password.

@@ -1,4 +1,8 @@
 //! The sockets of the standby process, and the tasks that answer on them.
+//!
+//! A socket is *served* while the connected daemon answers on it, and *unserved* otherwise. The time since the last
+//! heartbeat for it decides its [`Duty`]. A heartbeat for a served socket stops the task that answers in the daemon's
+//! place. The sockets that systemd has created stay open when the daemon releases them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -123,7 +127,9 @@ impl Holder {
     }
 
     pub(super) fn heartbeat(&mut self) {
-        self.sockets.values_mut().for_each(Held::heartbeat);
+        for held in self.sockets.values_mut() {
+            held.heartbeat();
+        }
     }
 
     /// Handles the end of the daemon's connection.

@@ -1,5 +1,9 @@
 //! The daemon's side of the standby process: a thread that mirrors the table of [`weave_sockets`] to it, passes
 //! heartbeats on, and replaces the process if it ends, hangs, or runs another version.
+//!
+//! The thread is *connected* to a standby process, or waits [`RETRY_INTERVAL`] for its next attempt. Independently,
+//! the daemon is *serving* while a [`Serving`] exists. A socket is reported as served only while the daemon is
+//! serving and has claimed it. A process of another version is upgraded only while the daemon is serving.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -220,7 +224,10 @@ impl Mirror {
                 let text = format!(
                     "cannot start the standby process, so a restart would interrupt DNS and Docker: {error}"
                 );
-                tracing::warn!("{text}");
+                tracing::warn!(
+                    %error,
+                    "cannot start the standby process, so a restart would interrupt DNS and Docker"
+                );
                 self.failure.send_replace(Some(text));
                 self.next_attempt = Instant::now() + RETRY_INTERVAL;
                 Vec::new()

@@ -39,7 +39,7 @@ impl PortConflicts {
     }
 
     fn add(&self, text: String) {
-        tracing::warn!("{text}");
+        tracing::warn!(error = %text, "port conflict");
         self.0.send_if_modified(|all| all.insert(text));
     }
 
@@ -151,7 +151,7 @@ impl Listeners {
         if !control.is_empty() && !options.config.http_addr.split(',').any(is_given) {
             match bind_http(socket.display().to_string(), None).await {
                 Ok(listener) => control.push(std::future::ready(listener).boxed()),
-                Err(error) => tracing::warn!("{error}"),
+                Err(error) => tracing::warn!(%error, "cannot open the control socket"),
             }
         }
         let http = [

@@ -58,9 +58,10 @@ impl SavedState {
         let mut stored = store.load()?;
         refuse_contradiction(options, &stored)?;
         let first_launch = stored.identity.is_none();
-        let previous = match first_launch {
-            true => PreviousInstallation::find(&options.paths, nl).await?,
-            false => None,
+        let previous = if first_launch {
+            PreviousInstallation::find(&options.paths, nl).await?
+        } else {
+            None
         };
         let root = Path::new("/");
         let sources = peer_name::Sources {
@@ -78,11 +79,12 @@ impl SavedState {
         let mut identity = PeerIdentity::for_name(stored.identity.take(), name, now, &mut rand::rng());
         tracing::info!("Our name is {name}({})", options.nickname);
         if let Some(why) = &identity.renamed {
-            tracing::info!("{why}");
+            tracing::info!(reason = %why, "this host has changed its peer name");
         }
-        match is_encrypted {
-            true => tracing::info!("Communication between peers via untrusted networks is encrypted."),
-            false => tracing::info!("Communication between peers is unencrypted."),
+        if is_encrypted {
+            tracing::info!("Communication between peers via untrusted networks is encrypted.")
+        } else {
+            tracing::info!("Communication between peers is unencrypted.")
         }
 
         // Anyone could join while this host had no password. The dialling end of a connection encrypts first, so
@@ -106,7 +108,9 @@ impl SavedState {
         if has_returned {
             store.set_flag(RETURNED, "")?;
         }
-        if let Some(previous) = previous.filter(|_| stored.ipam.is_none()) {
+        if let Some(previous) = previous
+            && stored.ipam.is_none()
+        {
             previous.warn(&data_dir.join(store::FILE_NAME));
             identity.had_ring = true;
             if options.host_key == Some(true)
@@ -114,7 +118,7 @@ impl SavedState {
             {
                 remove_unexplained_addresses(nl, bridge).await?;
             }
-            let peers = data_loss::read_peers(&options.paths, is_encrypted);
+            let peers = data_loss::read_peers(&data_loss::peers_file(&options.paths, is_encrypted));
             store.save_updates(&[(KNOWN_PEERS_KEY.to_owned(), peers)].into());
         }
 
@@ -191,9 +195,9 @@ async fn import_legacy(
         return Ok(());
     };
     tracing::info!(
-        "Weave Net was here: taking over its address ring, {} addresses and its peers from {}",
-        found.addresses(),
-        path.display()
+        addresses = found.addresses(),
+        path = %path.display(),
+        "Weave Net was here: taking over its address ring, addresses and peers"
     );
     legacy::forget_outdated(
         stored,
@@ -221,7 +225,10 @@ async fn remove_unexplained_addresses(nl: &Netlink, bridge: &Link) -> anyhow::Re
     let rules = weave_linux::gateway::rules(nl.ns()).await.unwrap_or_default();
     for address in expose::addresses(nl, bridge).await? {
         if weave_linux::gateway::listed_uses(&rules, address).is_empty() {
-            tracing::warn!("removing {address} from the bridge, because nothing shows what it was for");
+            tracing::warn!(
+                %address,
+                "removing an address from the bridge, because nothing shows what it was for"
+            );
             expose::remove_address(nl, &bridge.name, address).await?;
         }
     }
@@ -236,11 +243,11 @@ fn import_legacy_names(store: &Store, data_dir: &Path, name: PeerName) {
         Ok(None) => return,
         // The names are optional and can be registered again.
         Err(error) => {
-            tracing::warn!("cannot import names: {file} is not the output of 'weave report' ({error})");
+            tracing::warn!(%error, file, "cannot import names: the file is not the output of 'weave report'");
             return;
         }
     };
-    tracing::info!("Taking over {} names from {file}", names.len());
+    tracing::info!(count = names.len(), file, "taking over names");
     for found in names {
         let address = Ipv4Addr::from(found.addr).into();
         let key = names::key(&found.container, address, &found.hostname);
@@ -269,16 +276,17 @@ impl InitialPeers {
         saved: &SavedState,
         has_key: bool,
     ) -> anyhow::Result<Self> {
-        let (stored, was_stopped) = (&saved.stored, options.paths.run_dir.join(STOP_FILE).exists());
+        let stored = &saved.stored;
+        let was_stopped = options.paths.run_dir.join(STOP_FILE).exists();
         // Such a host needs to know which peers may have the ring.
         let has_lost_ring =
             saved.identity.had_ring && stored.ipam.iter().all(|ipam| ipam.ring.entries.is_empty());
         let flag = |name| stored.flags.get(name).map(String::as_str);
         // A restart by a service manager or after a crash keeps the changes made with `connect` and `forget`. With
         // `--resume` the earlier launch continues, so its peers stay recorded: the service manager may still pass them.
-        let given = match flag(LAUNCHED_WITH).filter(|_| options.resume) {
-            Some(before) => before.to_owned(),
-            None => options.peers.join(" "),
+        let given = match flag(LAUNCHED_WITH) {
+            Some(before) if options.resume => before.to_owned(),
+            _ => options.peers.join(" "),
         };
         let launch = options.launch.clone().unwrap_or_default();
         // The first start by `weave launch` itself is not a restart.
@@ -312,7 +320,9 @@ impl InitialPeers {
             bail!(errors.join("\n"));
         }
         // Saved peers may be invalid if Weave Net has saved them.
-        errors.iter().for_each(|error| tracing::warn!("{error}"));
+        for error in &errors {
+            tracing::warn!(%error, "ignoring a saved peer");
+        }
         let flags = [
             (LAUNCHED_WITH, given),
             (LAUNCH, launch),
@@ -341,8 +351,9 @@ impl InitialPeers {
         // The file is missing unless `weave stop` has run.
         let _ = std::fs::remove_file(run_dir.join(STOP_FILE));
         store.save_direct_peers(&Vec::from_iter(self.targets.texts().cloned()))?;
-        self.flags
-            .iter()
-            .try_for_each(|(name, value)| store.set_flag(name, value))
+        for (name, value) in &self.flags {
+            store.set_flag(name, value)?;
+        }
+        Ok(())
     }
 }

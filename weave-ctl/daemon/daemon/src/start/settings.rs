@@ -92,7 +92,8 @@ pub(super) fn control(
 ) -> Control {
     let docker = options.docker_api.clone();
     let has_ended: HasEnded = Arc::new(move |id| {
-        let (docker, id) = (docker.clone(), id.to_owned());
+        let docker = docker.clone();
+        let id = id.to_owned();
         async move { !docker.is_empty() && weave_docker::has_ended(&docker, &id).await }.boxed()
     });
     Control {

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::time::Duration;
 
+use weave_endpoints::control::Lease;
 use weave_endpoints::{Container, Error, Namespace, Options, Record, Runtime, Slot, Wanted, qualify};
 use weave_linux::bandwidth::{Limit, Limits};
 use weave_linux::gateway::Use;
@@ -48,7 +49,8 @@ fn check_values(ipam: Option<&Ipam>, subnet: Option<Cidr>, chosen: &[IpNetwork])
 impl Cni {
     /// Allocates addresses for a container and attaches it.
     pub(super) async fn add(&self, request: &Request, root: &Path) -> Result<AddResult, CniError> {
-        let (settings, ipam) = (self.endpoints.settings(), request.config.ipam.as_ref());
+        let settings = self.endpoints.settings();
+        let ipam = request.config.ipam.as_ref();
         let disabled = || Code::Other.error("address allocation is disabled (launch --ipalloc-range=\"\")");
         let default = settings.default_subnet.ok_or_else(disabled)?;
         let subnet = match ipam.and_then(|ipam| ipam.subnet.as_deref()) {
@@ -61,7 +63,11 @@ impl Cni {
         check_values(ipam, Some(subnet).filter(|own| *own != default), &chosen)
             .map_err(|why| invalid(why.to_string()))?;
         let mtu = request.config.mtu.unwrap_or(0);
-        let range = settings.ipv6.filter(|_| ipv6::is_mtu_sufficient(mtu));
+        let range = if ipv6::is_mtu_sufficient(mtu) {
+            settings.ipv6
+        } else {
+            None
+        };
         let slot = self.endpoints.lock(&request.attachment.to_string()).await;
         let mut gateways = Vec::from_iter(ipam.and_then(|ipam| ipam.gateway));
         if request.only_address {
@@ -70,7 +76,8 @@ impl Cni {
             return Ok(result(request, &addresses, &gateways, None));
         }
         if slot.port().await?.is_some() {
-            let (container, ifname) = (&request.attachment.container, &request.attachment.ifname);
+            let container = &request.attachment.container;
+            let ifname = &request.attachment.ifname;
             let text = format!("container {container} already has the interface {ifname}");
             return Err(Code::Other.error(text));
         }
@@ -92,11 +99,13 @@ impl Cni {
             gateways = self.bridge_addresses(subnet).await?;
         }
         let mut wanted = Vec::from_iter(chosen.into_iter().map(Wanted::Exact));
-        match wanted.is_empty() {
-            true => wanted.push(Wanted::Any(Some(subnet))),
-            false => self.receive_moved(&request.attachment.container, &ns).await?,
+        if wanted.is_empty() {
+            wanted.push(Wanted::Any(Some(subnet)))
+        } else {
+            self.receive_moved(&request.attachment.container, &ns).await?
         }
-        let (ipam, through) = (ipam.cloned(), gateways.clone());
+        let ipam = ipam.cloned();
+        let through = gateways.clone();
         let plan = move |addresses: &[IpNetwork]| {
             let routes = plan_routes(ipam.as_ref(), &ipv6::complete(range, addresses), &through).into_iter();
             let for_kernel = |route: Route| weave_linux::routes::Route {
@@ -127,13 +136,18 @@ impl Cni {
     /// so a pod's author chooses only with the operator's consent, and only within `subnet`.
     fn chosen_addresses(&self, request: &Request, subnet: Cidr) -> Result<Vec<IpNetwork>, CniError> {
         let complete = |all: &[ChosenAddress]| all.iter().map(|one| self.with_prefix(*one, subnet)).collect();
-        let Some(annotated) = request.annotated().filter(|_| request.addresses.is_empty()) else {
+        if !request.addresses.is_empty() {
             return complete(&request.addresses);
+        }
+        let Some(annotated) = request.annotated() else {
+            return Ok(Vec::new());
         };
         if !self.endpoints.settings().allows_ip_annotation {
             let [namespace, name, _] = &request.pod;
             tracing::warn!(
-                "the annotation {ANNOTATION} of pod {namespace}/{name} is ignored without --ip-annotation"
+                %namespace,
+                pod = %name,
+                "the annotation {ANNOTATION} is ignored without --ip-annotation"
             );
             return Ok(Vec::new());
         }
@@ -148,8 +162,10 @@ impl Cni {
     /// Translates a request into the record of its interface. Outside Kubernetes, the labels are those in the network's
     /// configuration.
     async fn describe(&self, request: &Request, ns: &Netns) -> Result<Record, CniError> {
-        let (settings, config) = (self.endpoints.settings(), &request.config);
-        let (id, [namespace, name, uid]) = (&request.attachment.container, &request.pod);
+        let settings = self.endpoints.settings();
+        let config = &request.config;
+        let id = &request.attachment.container;
+        let [namespace, name, uid] = &request.pod;
         let [ingress, egress] = config
             .bandwidth()
             .map(|(rate, burst)| Limit::new(rate, burst).map_err(|why| invalid(format!("bandwidth: {why}"))));
@@ -187,7 +203,9 @@ impl Cni {
         }
         if !name.is_empty() && !is_podman {
             container.name = format!("{namespace}/{name}");
-        } else if let Some(domain) = settings.domain.as_ref().filter(|_| !name.is_empty()) {
+        } else if let Some(domain) = &settings.domain
+            && !name.is_empty()
+        {
             let names = container.aliases.iter().chain([name]);
             container.dns_names = names.map(|name| qualify(name, domain)).collect();
         }
@@ -221,14 +239,17 @@ impl Cni {
         chosen: Vec<IpNetwork>,
         subnet: Cidr,
     ) -> Result<Vec<IpNetwork>, Error> {
-        let (control, owner) = (self.endpoints.control(), request.attachment.to_string());
+        let control = self.endpoints.control();
+        let owner = request.attachment.to_string();
         let take = async {
             if chosen.is_empty() {
-                let allocated = control.allocate(&owner, subnet, None, false).await?;
+                let allocated = control
+                    .allocate(&owner, subnet, None, Lease::UntilReleased)
+                    .await?;
                 return allocated.saved.await.map(|()| vec![allocated.cidr.into()]);
             }
             for cidr in Vec::from_iter(ipv4(&chosen)) {
-                control.claim(&owner, cidr, false).await?;
+                control.claim(&owner, cidr, Lease::UntilReleased).await?;
             }
             Ok(chosen)
         };
@@ -242,7 +263,8 @@ impl Cni {
     /// Frees the addresses that `weave move` has reserved for a container, so that the runtime can claim them, and
     /// drops the incoming TCP and UDP packets of the container while it is restored. Does nothing for other containers.
     async fn receive_moved(&self, container: &str, ns: &Netns) -> Result<(), CniError> {
-        let (control, reservation) = (self.endpoints.control(), restore_guard::owner(container));
+        let control = self.endpoints.control();
+        let reservation = restore_guard::owner(container);
         if !control.lookup(&reservation).await?.is_empty() {
             restore_guard::block(ns).await?;
             control.release(&reservation, None).await?;
@@ -267,13 +289,14 @@ impl Cni {
     /// Returns an address of the bridge, preferably in the subnet of a container, and the IPv6 address that it implies.
     /// Allocates an address if the bridge has none, and makes it a gateway.
     async fn bridge_addresses(&self, subnet: Cidr) -> Result<Vec<IpAddr>, Error> {
-        let (control, _exposing) = (self.endpoints.control(), self.exposing.lock().await);
+        let control = self.endpoints.control();
+        let _exposing = self.exposing.lock().await;
         let inside =
             ipv4(&control.host.addresses(Use::Service)).find(|cidr| subnet.range().contains(cidr.addr));
         let cidr = match inside.or(ipv4(&control.host.addresses(Use::Gateway)).next()) {
             Some(found) => found,
             None => {
-                let allocated = control.allocate(expose::OWNER, subnet, None, false);
+                let allocated = control.allocate(expose::OWNER, subnet, None, Lease::UntilReleased);
                 let allocated = self.endpoints.within(PATIENCE, allocated).await?;
                 allocated.saved.await.map(|()| allocated.cidr)?
             }
@@ -289,9 +312,10 @@ impl Cni {
         let settings = self.endpoints.settings();
         let server = self.endpoints.control().dns_address();
         let server = server.filter(|server| server.port() == DNS_PORT)?;
-        let address = match settings.is_dns_address_chosen && !server.ip().is_unspecified() {
-            true => Some(IpAddr::V4(*server.ip())).filter(|address| !address.is_loopback()),
-            false => result.addresses.first()?.gateway,
+        let address = if settings.is_dns_address_chosen && !server.ip().is_unspecified() {
+            Some(IpAddr::V4(*server.ip())).filter(|address| !address.is_loopback())
+        } else {
+            result.addresses.first()?.gateway
         };
         Some((address?, settings.domain.as_deref()?.trim_end_matches('.')))
     }
@@ -305,8 +329,9 @@ fn gateway_of(gateways: &[IpAddr], address: IpNetwork) -> Option<IpAddr> {
 
 /// Returns the routes of both families.
 fn plan_routes(ipam: Option<&Ipam>, addresses: &[IpNetwork], gateways: &[IpAddr]) -> Vec<Route> {
-    let first = |is_ipv4| addresses.iter().find(|address| address.is_ipv4() == is_ipv4);
-    let families = [first(true), first(false)].into_iter().flatten();
+    let first_ipv4 = addresses.iter().find(|address| address.is_ipv4());
+    let first_ipv6 = addresses.iter().find(|address| address.is_ipv6());
+    let families = [first_ipv4, first_ipv6].into_iter().flatten();
     families
         .flat_map(|first| routes::plan(ipam, *first, gateway_of(gateways, *first)))
         .collect()
@@ -318,7 +343,8 @@ fn result(
     gateways: &[IpAddr],
     interface: Option<Interface>,
 ) -> AddResult {
-    let (config, ipam) = (&request.config, request.config.ipam.as_ref());
+    let config = &request.config;
+    let ipam = request.config.ipam.as_ref();
     // Weave Net did not report the default route that it added itself.
     let shows_routes = ipam.is_some_and(|ipam| ipam.routes.is_some())
         || interface.is_some() && request.version > Version::V0_3_0;
@@ -326,7 +352,11 @@ fn result(
         address: *address,
         gateway: gateway_of(gateways, *address),
     };
-    let previous = config.prev_result.clone().filter(|_| !request.only_address);
+    let previous = if request.only_address {
+        None
+    } else {
+        config.prev_result.clone()
+    };
     AddResult {
         addresses: addresses.iter().map(with_gateway).collect(),
         routes: plan_routes(ipam, if shows_routes { addresses } else { &[] }, gateways),

@@ -1,7 +1,7 @@
 //! Addresses and interfaces for the plugins: from the daemon, or from the standby process.
 
 use futures_util::TryFutureExt as _;
-use weave_endpoints::control::ANONYMOUS;
+use weave_endpoints::control::{ANONYMOUS, Lease};
 use weave_endpoints::{Endpoints, Error, Record, Request, Runtime, Wanted};
 use weave_linux::{Mac, plugin_pair};
 use weave_types::address::{Address, Cidr, IpNetwork};
@@ -61,13 +61,15 @@ impl Backend for Endpoints {
     }
 
     async fn claim(&self, cidr: Cidr) -> Result<(), Refusal> {
-        let claimed = self.control().claim(ANONYMOUS, cidr, false);
+        let claimed = self.control().claim(ANONYMOUS, cidr, Lease::UntilReleased);
         Ok(self.within(PATIENCE, claimed.map_err(Error::Claim)).await?)
     }
 
     async fn allocate(&self, range: Cidr, docker: &str) -> Result<Cidr, Refusal> {
         let preferred = successor::address(self, docker, range).await;
-        let allocated = self.control().allocate(ANONYMOUS, range, preferred, false);
+        let allocated = self
+            .control()
+            .allocate(ANONYMOUS, range, preferred, Lease::UntilReleased);
         let saved = allocated.and_then(|allocated| allocated.saved.map_ok(move |()| allocated.cidr));
         Ok(self.within(PATIENCE, saved).await?)
     }

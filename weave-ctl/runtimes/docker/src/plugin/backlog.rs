@@ -55,7 +55,7 @@ impl Backlog {
         tokio::task::spawn_blocking(move || {
             let file = std::fs::File::options().create(true).append(true).open(&path);
             if let Err(error) = file.and_then(|mut file| file.write_all(text.as_bytes())) {
-                tracing::warn!(%error, "cannot write {}", path.display());
+                tracing::warn!(%error, path = %path.display(), "cannot write the backlog");
             }
         })
     }
@@ -137,9 +137,12 @@ impl Restarter {
             is_done = false;
             match client::send(host, Method::POST, &path, None).await {
                 Ok(()) => {
-                    tracing::info!("started container {name}, which Docker could not start without weave")
+                    tracing::info!(
+                        container = %name,
+                        "started a container that Docker could not start without weave"
+                    )
                 }
-                Err(error) => tracing::warn!(%error, "cannot start container {name}"),
+                Err(error) => tracing::warn!(%error, container = %name, "cannot start container"),
             }
         }
         if is_done {

@@ -8,6 +8,10 @@
 //!
 //! The daemon's own threads serve all containers. Each container costs six file descriptors: the UDP socket, the TCP
 //! socket and the redirection, each with a copy for the next daemon.
+//!
+//! An endpoint is *awaited* until its network namespace exists. The namespace is then *starting* until its server
+//! runs, and *served* until its last endpoint leaves. It keeps one server, however many endpoints it has. Once the
+//! kernel turns out not to support the redirection, no further server is started.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -91,10 +95,12 @@ impl RedirectedServer {
 /// Gives a container's queries back to Docker's server, if `key` is that of its redirection. Blocks briefly.
 pub fn end_redirect(key: &Key, socket: &OwnedFd) {
     if matches!(key, Key::Container(_, DnsPart::Redirect)) {
-        warn_unless_ended(socket.try_clone().map(Redirect::from).and_then(|redirect| {
-            redirect.remove_guard();
-            redirect.end(DOCKER_DNS)
-        }));
+        let redirect = match socket.try_clone() {
+            Ok(socket) => Redirect::from(socket),
+            Err(error) => return warn_unless_ended(Err(error)),
+        };
+        redirect.remove_guard();
+        warn_unless_ended(redirect.end(DOCKER_DNS));
     }
 }
 
@@ -127,7 +133,9 @@ impl ContainerDns {
             return;
         }
         self.state().awaited.insert(endpoint.to_owned());
-        let (this, endpoint, sandbox) = (self.clone(), endpoint.to_owned(), sandbox.to_owned());
+        let this = self.clone();
+        let endpoint = endpoint.to_owned();
+        let sandbox = sandbox.to_owned();
         tokio::spawn(async move {
             for _ in 0..MAX_POLLS {
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -136,9 +144,10 @@ impl ContainerDns {
                 }
                 // The service has a mount namespace of its own, which Docker's mounts reach only if the host shares them.
                 if let Ok(ns) = Netns::open_below(Path::new(HOST_ROOT), &sandbox) {
-                    let asker = match this.follows_docker {
-                        true => Asker::Unknown,
-                        false => Asker::container(""),
+                    let asker = if this.follows_docker {
+                        Asker::Unknown
+                    } else {
+                        Asker::container("")
                     };
                     return this.serve(&endpoint, ns, asker);
                 }
@@ -196,9 +205,12 @@ impl ContainerDns {
         state.containers.remove(&id);
         if error.raw_os_error() != Some(libc::EOPNOTSUPP) {
             tracing::warn!(
-                "a container on a weave Docker network resolves only the names of this host's containers: {error}. {ADVICE}"
+                %error,
+                advice = ADVICE,
+                "a container on a weave Docker network resolves only the names of this host's containers"
             );
-        } else if !std::mem::replace(&mut state.unsupported, true) {
+        } else if !state.unsupported {
+            state.unsupported = true;
             tracing::warn!(
                 "containers on weave Docker networks resolve only the names of this host's containers: WeaveDNS in \
                  containers requires Linux 5.12 or later. {ADVICE}"

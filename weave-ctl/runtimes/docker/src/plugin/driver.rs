@@ -124,7 +124,9 @@ impl<B: Backend> Plugin<B> {
                 Removal::Address(address) => {
                     if let Err(error) = self.backend.release(address.into()).await {
                         tracing::info!(
-                            %error, "cannot release {address}, which Docker returned while weave was unavailable"
+                            %error,
+                            %address,
+                            "cannot release an address that Docker returned while weave was unavailable"
                         );
                     }
                 }
@@ -147,7 +149,7 @@ impl<B: Backend> Plugin<B> {
         let shared =
             ipv4(&subnets).find_map(|subnet| usable::not_isolated(subnet, self.backend.default_subnet()?));
         if let Some(text) = &shared {
-            tracing::warn!("new Docker network: {text}");
+            tracing::warn!(error = %text, "new Docker network");
         }
         crate::notices::set(&request.network_id, shared.map(Notice::NotIsolated));
         self.networks.add(&request.network_id, multicast);
@@ -163,8 +165,11 @@ impl<B: Backend> Plugin<B> {
         };
         let given_addrs = [&interface.address, &interface.address_ipv6];
         let addrs: Vec<IpNetwork> = given_addrs.into_iter().filter_map(|text| network(text)).collect();
-        let range = self.backend.ipv6_range();
-        let range = range.filter(|_| interface.address_ipv6.is_empty());
+        let range = if interface.address_ipv6.is_empty() {
+            self.backend.ipv6_range()
+        } else {
+            None
+        };
         let implied = ipv4(&addrs).find_map(|cidr| range?.implied(cidr));
         let implied = implied.map(|address| address.to_string()).unwrap_or_default();
         let port = plugin_pair::port(&request.endpoint_id);
@@ -176,7 +181,7 @@ impl<B: Backend> Plugin<B> {
     /// Handles `DeleteEndpoint`.
     pub(super) async fn delete_endpoint(&self, id: &str) {
         if let Err(error) = self.backend.delete_endpoint(id).await {
-            tracing::warn!(%error, "cannot remove the interface of Docker endpoint {id}");
+            tracing::warn!(%error, endpoint = id, "cannot remove the interface of a Docker endpoint");
         }
         // The watcher serves an endpoint only while that has a record, so this comes last.
         self.container_dns.leave(id).await;

@@ -41,18 +41,19 @@ impl Pool {
             "" => Ok(default),
             text => Cidr::parse_subnet(text),
         };
-        match (request.v6, request.pool.as_str()) {
-            (false, pool) => {
-                let subnet = parse(pool, default)?;
-                Ok(Self::V4(subnet, parse(&request.sub_pool, subnet)?))
-            }
-            (true, _) if !request.sub_pool.is_empty() => Err(Refusal::Ipv6Range),
-            (true, "") => default6.map(Self::V6).ok_or(Refusal::NoIpv6Subnet),
-            (true, pool) => {
-                let range = default6.map_or(default, |all| all.range());
-                Ok(Self::V6(Ipv6Range::new(range, pool)?))
-            }
+        let pool = request.pool.as_str();
+        if !request.v6 {
+            let subnet = parse(pool, default)?;
+            return Ok(Self::V4(subnet, parse(&request.sub_pool, subnet)?));
         }
+        if !request.sub_pool.is_empty() {
+            return Err(Refusal::Ipv6Range);
+        }
+        if pool.is_empty() {
+            return default6.map(Self::V6).ok_or(Refusal::NoIpv6Subnet);
+        }
+        let range = default6.map_or(default, |all| all.range());
+        Ok(Self::V6(Ipv6Range::new(range, pool)?))
     }
 
     /// Parses the ID of a pool.

@@ -250,7 +250,7 @@ impl Keeper {
             "Labels": {SUBNET_LABEL: subnet},
         });
         client::send(&self.host, Method::POST, "/networks/create", Some(&network)).await?;
-        tracing::info!("created Docker's network \"{NAME}\" with the subnet {subnet}");
+        tracing::info!(%subnet, "created Docker's network \"{NAME}\"");
         client::get(&self.host, &format!("/networks/{NAME}")).await
     }
 
@@ -265,10 +265,15 @@ impl Keeper {
             }
             let id = &user.id;
             match self.reconnect(id, network).await {
-                Ok(()) => tracing::info!("connected container {id:.12} to Docker's new network \"{NAME}\""),
+                Ok(()) => tracing::info!(
+                    container = %id,
+                    "connected a container to Docker's new network \"{NAME}\""
+                ),
                 Err(DockerError::NotFound(_)) => {}
                 Err(DockerError::Refused(why)) => tracing::warn!(
-                    "container {id:.12} does not fit Docker's new network \"{NAME}\": {why}. Create the container again"
+                    error = %why,
+                    container = %id,
+                    "a container does not fit Docker's new network \"{NAME}\", and must be created again"
                 ),
                 Err(unreachable) => return Err(unreachable),
             }

@@ -60,7 +60,7 @@ impl Networks {
                 && let Some(file) = &self.file
                 && let Err(error) = weave_types::file::replace(file, json!(networks).to_string())
             {
-                tracing::warn!(%error, "cannot write {}", file.display());
+                tracing::warn!(%error, path = %file.display(), "cannot save Docker's networks");
             }
         });
     }
@@ -97,7 +97,7 @@ pub(crate) fn multicast_of_options<'a>(
     for (name, value) in options {
         match name {
             MULTICAST => multicast = boolean(&value).ok_or(InvalidOption { value })?,
-            _ => tracing::warn!("ignoring the unknown option {name} of a Docker network"),
+            _ => tracing::warn!(option = name, "ignoring an unknown option of a Docker network"),
         }
     }
     Ok(multicast)

@@ -79,10 +79,7 @@ pub fn router<B: Backend>(
     Router::new().fallback(async move |method: Method, uri: Uri, body: Bytes| {
         let path = if method == Method::POST { uri.path() } else { "" };
         let name = &driver.name;
-        tracing::debug!(
-            "request for driver {name}: {path} {}",
-            String::from_utf8_lossy(&body)
-        );
+        tracing::debug!(driver = %name, path, body = %String::from_utf8_lossy(&body), "request from Docker");
         let plugin = plugin();
         let response = match call_in_time(&plugin, &driver, path, body).await {
             Ok(Some(answer)) => respond(StatusCode::OK, &answer),
@@ -93,7 +90,7 @@ pub fn router<B: Backend>(
                     plugin.backlog.add_refusal();
                 }
                 let why = refusal.to_string();
-                tracing::warn!("refused a request from Docker: {}", why.trim_end());
+                tracing::warn!(error = why.trim_end(), path, "refused a request from Docker");
                 respond(StatusCode::INTERNAL_SERVER_ERROR, &json!({"Err": why}))
             }
         };
@@ -154,7 +151,8 @@ async fn call<B: Backend>(
     path: &str,
     body: &[u8],
 ) -> Result<Option<Value>, Refusal> {
-    let (request, backend) = (|| serde_json::from_slice::<Request>(body), &plugin.backend);
+    let request = || serde_json::from_slice::<Request>(body);
+    let backend = &plugin.backend;
     let default = || backend.default_subnet().ok_or(Refusal::NoAllocation);
     let done = |()| json!({});
     Ok(Some(match path.split_once('.').unwrap_or_default() {
@@ -164,10 +162,12 @@ async fn call<B: Backend>(
             "GetCapabilities" => json!({"Err": "", "Scope": driver.scope.as_str(), "ConnectivityScope": ""}),
             "CreateNetwork" | "CreateEndpoint" | "Join" if B::STANDBY => return Err(Refusal::NotRunning),
             "CreateNetwork" => plugin.create_network(&request()?).map(done)?,
-            "DeleteNetwork" => request()
-                .inspect(|request| crate::notices::set(&request.network_id, None))
-                .map(|request| plugin.networks.remove(&request.network_id))
-                .map(done)?,
+            "DeleteNetwork" => {
+                let id = request()?.network_id;
+                crate::notices::set(&id, None);
+                plugin.networks.remove(&id);
+                json!({})
+            }
             "AllocateNetwork" => json!({"Err": "", "Options": request()?.options}),
             "FreeNetwork" => Value::Null,
             "CreateEndpoint" => plugin.create_endpoint(&request()?).await?,
@@ -191,7 +191,8 @@ async fn call<B: Backend>(
             }
             "RequestPool" => {
                 let pool = Pool::from_request(&request()?, default()?, backend.ipv6_range())?;
-                let (id, subnet) = (pool.to_string(), pool.subnet().to_string());
+                let id = pool.to_string();
+                let subnet = pool.subnet().to_string();
                 json!({"Error": "", "PoolID": id, "Pool": subnet, "Data": {"com.docker.network.gateway": subnet}})
             }
             "ReleasePool" => json!({}),

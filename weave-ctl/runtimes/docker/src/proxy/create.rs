@@ -4,7 +4,7 @@ use serde::Deserialize;
 
 use super::hostname::{add_nameserver, set_hostname};
 use super::object::Object;
-use super::rules::{NotAttached, requested_addresses, wants_dns};
+use super::rules::{NotAttached, is_attachable, requested_addresses, wants_dns};
 use super::{Failure, Settings};
 use crate::inspect::{WAIT_MOUNT, WAIT_PROGRAM};
 
@@ -60,12 +60,12 @@ pub(crate) fn skip_reason(request: &Object, default_ipalloc: bool) -> Result<Opt
 /// Returns the Docker network of a container that is not attached although its user probably expects that: one with
 /// `WEAVE_CIDR`, or one of Compose, which gives each project a network. Attaching it would publish a private service.
 pub(crate) fn passed_over(request: &Object, default_ipalloc: bool) -> Option<String> {
-    let (mode, env) = (network_mode(request).ok()?, request.texts("Env").ok()?);
+    let mode = network_mode(request).ok()?;
+    let env = request.texts("Env").ok()?;
     let labels = request.labels("Labels").ok()?;
     let is_compose = labels.contains_key("com.docker.compose.project");
     let is_expected = requested_addresses("", &env, default_ipalloc && is_compose).is_ok();
-    let is_network =
-        requested_addresses(&mode, &[], true).is_err() && mode != "host" && !mode.starts_with("container:");
+    let is_network = !is_attachable(&mode) && mode != "host" && !mode.starts_with("container:");
     (is_expected && is_network).then_some(mode)
 }
 
@@ -84,7 +84,9 @@ pub(crate) fn rewrite(
     prepend_wait_helper(&mut request, image)?;
     let mut host_config = host_config(&request)?;
     mount_wait_directory(&mut host_config, settings.directory())?;
-    if let Some(dns) = settings.dns.as_ref().filter(|_| wants_dns(&env)) {
+    if let Some(dns) = &settings.dns
+        && wants_dns(&env)
+    {
         let search = set_hostname(&mut request, name, &settings.hostname, dns)?;
         add_nameserver(&mut host_config, dns, &search)?;
     }

@@ -33,7 +33,7 @@ impl Proxy {
         request: Request<Incoming>,
     ) -> Response<AnyBody> {
         self.exchange(client, request).await.unwrap_or_else(|failure| {
-            tracing::debug!("answered by the proxy: {failure}");
+            tracing::debug!(error = %failure, "answered by the proxy");
             error_response(&failure)
         })
     }
@@ -50,7 +50,8 @@ impl Proxy {
         let mut upstream = self.docker.open::<AnyBody>().await?;
         let sent = Arc::new(Notify::new());
         let request = ready.map(|body| request_body(upstream.stream.clone(), body, sent.clone()));
-        let (client_stream, docker_stream) = (client.stream.clone(), upstream.stream.clone());
+        let client_stream = client.stream.clone();
+        let docker_stream = upstream.stream.clone();
         let mut forward_eof: BoxFuture<'static, ()> = Box::pin(async move {
             if stream {
                 pending::<()>().await;

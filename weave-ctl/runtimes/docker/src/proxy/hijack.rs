@@ -40,7 +40,8 @@ impl Hijack {
             Box::new(TokioIo::new(upgraded))
         } else {
             // Without an upgrade, hyper reads the body until the connection ends, but does not write any more.
-            let (body, rest) = (response.into_body(), Bytes::new());
+            let body = response.into_body();
+            let rest = Bytes::new();
             Box::new(tokio::io::join(BodyReader { body, rest }, stream))
         };
         Ok(Self {
@@ -64,7 +65,8 @@ impl Hijack {
 
 /// Encodes the head of a response. Header names get the letter case that Go, and so Docker, writes.
 fn head(response: &Response<Incoming>) -> Vec<u8> {
-    let (status, is_old) = (response.status(), response.version() == Version::HTTP_10);
+    let status = response.status();
+    let is_old = response.version() == Version::HTTP_10;
     let version = if is_old { "1.0" } else { "1.1" };
     let mut head = format!("HTTP/{version} {} ", status.as_str()).into_bytes();
     head.extend_from_slice(match response.extensions().get::<ReasonPhrase>() {

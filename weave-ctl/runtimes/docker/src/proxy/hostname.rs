@@ -55,29 +55,29 @@ pub(super) fn set_hostname(
     let given = container.text("Hostname")?;
     if !given.is_empty() {
         let full = format!("{given}.{}", container.text("Domainname")?);
-        return Ok(search_domain(&full, !derived.is_empty(), dns));
+        return Ok(search_domain(&full, &derived, dns));
     }
     let domain = dns.domain.trim_end_matches('.');
     if derived.is_empty() {
-        return Ok(search_domain("", false, dns));
+        return Ok(dns.domain.clone());
     }
     if derived.len() + 1 + domain.len() > MAX_LENGTH {
-        tracing::warn!("Container name [{derived}] too long to be used as hostname");
-        return Ok(search_domain("", false, dns));
+        tracing::warn!(name = %derived, "Container name too long to be used as hostname");
+        return Ok(dns.domain.clone());
     }
     container.set("Hostname", &derived)?;
     container.set("Domainname", &domain)?;
-    Ok(search_domain("", true, dns))
+    Ok(search_domain("", &derived, dns))
 }
 
 /// Returns the search domain for a container: the domain of its host name. The GNU C library derives the search domain
 /// itself, but other libraries need the setting. If the host name has no domain, returns "." (no search domain) for a
-/// `named` container, since WeaveDNS also answers for names without a domain, and the local domain for any other.
-pub(super) fn search_domain(hostname: &str, named: bool, dns: &DnsSettings) -> String {
+/// container with a `name`, since WeaveDNS also answers for names without a domain, and the local domain for any other.
+pub(super) fn search_domain(hostname: &str, name: &str, dns: &DnsSettings) -> String {
     let hostname = hostname.trim_end_matches('.');
     match hostname.split_once('.') {
         Some((_, domain)) => domain.to_owned(),
-        None if named => ".".to_owned(),
+        None if !name.is_empty() => ".".to_owned(),
         None => dns.domain.clone(),
     }
 }

@@ -88,7 +88,7 @@ impl Proxy {
              'networks: {{default: {{external: true, name: weave}}}}' (docs/compose.md)"
         );
         // Compose 1 does not print Docker's warnings.
-        tracing::warn!("{text}");
+        tracing::warn!(error = %text, "container not attached");
         notices::set("proxy", Some(Notice::PassedOver(text.clone())));
         Ok((ready, AfterResponse::Warn(text)))
     }
@@ -122,14 +122,15 @@ impl Proxy {
         }
         let has_json_body =
             has_content_type(request.headers(), "application/json") && !request.body().is_end_stream();
-        let ready = match has_json_body {
-            true => {
-                let mut settings = self.settings().await;
-                settings.dns = settings.dns.filter(|_| container.wants_dns());
-                let hostname = container.hostname.as_deref().unwrap_or_default();
-                rewrite_body(request, async |body| start::rewrite(body, hostname, &settings)).await?
+        let ready = if has_json_body {
+            let mut settings = self.settings().await;
+            if !container.wants_dns() {
+                settings.dns = None;
             }
-            false => unchanged(request),
+            let hostname = container.hostname.as_deref().unwrap_or_default();
+            rewrite_body(request, async |body| start::rewrite(body, hostname, &settings)).await?
+        } else {
+            unchanged(request)
         };
         // Register before the start, so that its event is not missed.
         let start = self.tracker.expect_start(&container.id);

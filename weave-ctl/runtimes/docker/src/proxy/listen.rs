@@ -102,16 +102,16 @@ impl Drop for CreatedLink {
 }
 
 impl Listener {
-    /// Accepts a connection. The flag is true for TCP.
-    pub(super) async fn accept(&self) -> io::Result<(Box<dyn Stream>, bool)> {
-        Ok(match self {
+    /// Accepts a connection.
+    pub(super) async fn accept(&self) -> io::Result<Box<dyn Stream>> {
+        match self {
             Self::Tcp(listener) => {
                 let (stream, _) = listener.accept().await?;
                 stream.set_nodelay(true)?;
-                (Box::new(stream), true)
+                Ok(Box::new(stream))
             }
-            Self::Unix(listener) => (Box::new(listener.accept().await?.0), false),
-        })
+            Self::Unix(listener) => Ok(Box::new(listener.accept().await?.0)),
+        }
     }
 }
 

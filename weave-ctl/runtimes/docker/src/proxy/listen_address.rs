@@ -29,9 +29,12 @@ impl FromStr for ListenAddress {
     type Err = InvalidListenAddress;
 
     fn from_str(text: &str) -> Result<Self, InvalidListenAddress> {
-        let unix = |path: &str| match Path::new(path).is_absolute() {
-            true => Ok(Self::Unix(path.into())),
-            false => Err(InvalidListenAddress::Relative),
+        let unix = |path: &str| {
+            if Path::new(path).is_absolute() {
+                Ok(Self::Unix(path.into()))
+            } else {
+                Err(InvalidListenAddress::Relative)
+            }
         };
         let tcp = |address: &str| match address.rsplit_once(':') {
             Some(("", port)) => Self::Tcp(format!("0.0.0.0:{port}")),

@@ -60,9 +60,10 @@ pub struct Settings {
 impl Settings {
     /// Returns the host directory to be mounted into attached containers.
     fn directory(&self) -> &Path {
-        match self.multicast {
-            true => &self.directories.wait,
-            false => &self.directories.wait_nomcast,
+        if self.multicast {
+            &self.directories.wait
+        } else {
+            &self.directories.wait_nomcast
         }
     }
 }

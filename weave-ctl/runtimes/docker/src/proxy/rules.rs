@@ -57,6 +57,11 @@ impl WeaveCidr {
     }
 }
 
+/// Returns whether the proxy attaches containers that have this value of `--network`.
+pub(super) fn is_attachable(network_mode: &str) -> bool {
+    matches!(network_mode, "" | "none" | "default" | "bridge")
+}
+
 /// Returns the addresses that a container requests. `default_ipalloc` is true if containers without `WEAVE_CIDR` get an
 /// address as well.
 ///
@@ -67,7 +72,7 @@ pub fn requested_addresses(
     env: &[String],
     default_ipalloc: bool,
 ) -> Result<WeaveCidr, NotAttached> {
-    if !matches!(network_mode, "" | "none" | "default" | "bridge") {
+    if !is_attachable(network_mode) {
         return Err(NotAttached::Network(network_mode.to_owned()));
     }
     let words = match env.iter().find_map(|entry| entry.strip_prefix(VARIABLE)) {

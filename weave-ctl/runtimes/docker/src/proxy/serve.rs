@@ -55,6 +55,10 @@ async fn accept_loop(
     tls: Option<TlsAcceptor>,
     stopped: watch::Receiver<()>,
 ) {
+    let tls = match listener {
+        Listener::Tcp(_) => tls,
+        Listener::Unix(_) => None,
+    };
     let mut connections = JoinSet::new();
     let mut stop = stopped.clone();
     loop {
@@ -62,9 +66,8 @@ async fn accept_loop(
             _ = stop.changed() => break,
             Some(_) = connections.join_next() => {}
             accepted = listener.accept() => match accepted {
-                Ok((stream, is_tcp)) => {
-                    let tls = tls.clone().filter(|_| is_tcp);
-                    connections.spawn(connection(proxy.clone(), stream, tls, stopped.clone()));
+                Ok(stream) => {
+                    connections.spawn(connection(proxy.clone(), stream, tls.clone(), stopped.clone()));
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection to the Docker proxy");

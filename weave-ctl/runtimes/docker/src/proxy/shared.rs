@@ -43,9 +43,10 @@ impl SharedStream {
     /// Puts data back in front of the data to be read next.
     pub(super) fn unread(&self, bytes: Bytes) {
         let mut inner = self.lock();
-        inner.ahead = match inner.ahead.is_empty() {
-            true => bytes,
-            false => [bytes, inner.ahead.clone()].concat().into(),
+        inner.ahead = if inner.ahead.is_empty() {
+            bytes
+        } else {
+            [bytes, inner.ahead.clone()].concat().into()
         };
     }
 
@@ -79,9 +80,10 @@ impl Inner {
             self.ended = self.ahead.is_empty();
         }
         // No waker is registered while data is buffered: the task that reads the data polls this function again.
-        match self.ahead.is_empty() {
-            true => Poll::Ready(()),
-            false => Poll::Pending,
+        if self.ahead.is_empty() {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
         }
     }
 }

@@ -3,7 +3,7 @@
 use super::create::mount_wait_directory;
 use super::hostname::{add_nameserver, search_domain};
 use super::object::Object;
-use super::rules::{NotAttached, requested_addresses};
+use super::rules::is_attachable;
 use super::{Failure, Settings};
 
 const HOST_CONFIG: &str = "HostConfig";
@@ -15,19 +15,21 @@ pub(crate) fn rewrite(
     settings: &Settings,
 ) -> Result<Option<Object>, Failure> {
     // The host configuration is either a field of the body or the body itself.
-    let (mut host_config, whole) = match body.object(HOST_CONFIG)? {
-        Some(inside) => (inside, false),
+    let inside = body.object(HOST_CONFIG)?;
+    let whole = inside.is_none();
+    let mut host_config = match inside {
+        Some(inside) => inside,
         None if body.is_empty() || body.has(HOST_CONFIG) => return Ok(None),
-        None => (body.clone(), true),
+        None => body.clone(),
     };
     let mode = host_config.text("NetworkMode")?;
-    if let Err(NotAttached::Network(_)) = requested_addresses(&mode, &[], true) {
+    if !is_attachable(&mode) {
         // Containers on other networks are not attached, so they get the variant of the wait helper that does not wait.
         mount_wait_directory(&mut host_config, &settings.directories.noop)?;
     } else {
         mount_wait_directory(&mut host_config, settings.directory())?;
         if let Some(dns) = &settings.dns {
-            let search = search_domain(hostname, !hostname.is_empty(), dns);
+            let search = search_domain(hostname, hostname, dns);
             add_nameserver(&mut host_config, dns, &search)?;
         }
     }

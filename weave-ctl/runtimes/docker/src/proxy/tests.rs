@@ -460,7 +460,7 @@ async fn response_to_a_start_waits_for_the_attachment() {
         let mut byte = [0];
         let mut answered = Box::pin(client.read(&mut byte));
         // The daemon attaches the container after Docker's event.
-        fixture.tracker.ask("abc", true);
+        fixture.tracker.ask_after_start("abc");
         let turn = fixture.tracker.next().await;
         assert!(futures_util::poll!(answered.as_mut()).is_pending());
         drop(answered);

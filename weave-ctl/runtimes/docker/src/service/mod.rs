@@ -123,7 +123,10 @@ impl Prepared {
             Err(error) if !options.asked => {
                 let text =
                     format!("the Docker plugin is disabled: {error:#}. Fix that, and run 'weave restart'");
-                tracing::warn!("{text}");
+                tracing::warn!(
+                    error = %format_args!("{error:#}"),
+                    "the Docker plugin is disabled until 'weave restart'"
+                );
                 self.status.failure = Some(text);
                 self.settings.plugin = None;
             }
@@ -147,31 +150,40 @@ impl Prepared {
         endpoints: Endpoints,
         dns: Option<weave_dns_server::server::Handle>,
     ) -> anyhow::Result<Running> {
-        let (settings, stop) = (&self.settings, watch::Sender::default());
+        let settings = &self.settings;
+        let stop = watch::Sender::default();
         // As a managed plugin, the daemon leaves the network `weave` and DNS to Docker.
         let plugin = settings.plugin.as_ref();
         let legacy = plugin.filter(|plugin| plugin.v2_multicast.is_none());
-        let container_dns = ContainerDns::new(dns.filter(|_| legacy.is_some()), !settings.api.is_empty());
-        let watcher = (!settings.api.is_empty()).then(|| {
+        let follows_docker = !settings.api.is_empty();
+        let container_dns = ContainerDns::new(legacy.and(dns), follows_docker);
+        let watcher = follows_docker.then(|| {
             let driver = driver_name(legacy.and_then(|plugin| plugin.mesh_socket.as_deref()));
-            let (endpoints, dns) = (endpoints.clone(), container_dns.clone());
+            let endpoints = endpoints.clone();
+            let dns = container_dns.clone();
             Arc::new(Watcher::new(endpoints, settings, dns, driver))
         });
-        let proxy = self.proxy.zip(watcher.as_ref()).map(|(proxy, watcher)| {
-            let (tracker, addresses) = (watcher.tracker.clone(), self.status.proxy.clone());
-            proxy.start(settings, endpoints.clone(), tracker, addresses, stopped(&stop))
-        });
-        let proxy = proxy.transpose()?;
+        let mut proxy = None;
+        if let Some(prepared) = self.proxy
+            && let Some(watcher) = &watcher
+        {
+            let tracker = watcher.tracker.clone();
+            let addresses = self.status.proxy.clone();
+            proxy = Some(prepared.start(settings, endpoints.clone(), tracker, addresses, stopped(&stop))?);
+        }
         let cleanup = container_dns.clone().release_abandoned(endpoints.clone());
         tokio::spawn(until(stopped(&stop), cleanup));
         let mut running = Running {
             container_dns: container_dns.clone(),
             has_standby: settings.standby,
-            watcher: watcher.clone().map(|watcher| tokio::spawn(watcher.run())),
+            watcher: None,
             proxy,
             plugin: None,
             stop,
         };
+        if let Some(watcher) = &watcher {
+            running.watcher = Some(tokio::spawn(Arc::clone(watcher).run()));
+        }
         if let Some(options) = plugin {
             let report = plugin::report(options, endpoints.settings());
             self.status.plugin.send_replace(Some(report));
@@ -179,7 +191,9 @@ impl Prepared {
             let started = plugin::start(settings, options, self.sockets, endpoints, container_dns, stop);
             running.plugin = Some(started.await?);
         }
-        if let Some(watcher) = watcher.filter(|_| legacy.is_some()) {
+        if let Some(watcher) = watcher
+            && legacy.is_some()
+        {
             plugin::wait_for_network(watcher).await;
         }
         Ok(running)
@@ -213,7 +227,9 @@ impl Running {
         if !self.stop.send_replace(true) {
             self.container_dns.leave_guards();
         }
-        self.watcher.iter().for_each(JoinHandle::abort);
+        if let Some(watcher) = &self.watcher {
+            watcher.abort();
+        }
     }
 
     /// Waits until all services have stopped.

@@ -45,7 +45,7 @@ pub fn write_restart_sentinel() {
         return;
     };
     if let Err(error) = fs::write(&sentinel, "") {
-        tracing::warn!(%error, "cannot write {}", Path::new(&sentinel).display());
+        tracing::warn!(%error, path = %Path::new(&sentinel).display(), "cannot write the restart sentinel");
     }
 }
 
@@ -68,7 +68,10 @@ pub(super) async fn check(settings: &Settings) -> anyhow::Result<()> {
     }
     match check_docker(&settings.api, DOCKER_TIMEOUT).await {
         Err(why) if settings.managed => {
-            tracing::warn!("Docker does not answer yet ({why}); its networks become available when it starts")
+            tracing::warn!(
+                error = %why,
+                "Docker does not answer yet; its networks become available when it starts"
+            )
         }
         Err(why) => bail!("Unable to start docker client: {why}"),
         Ok(()) => {}
@@ -148,7 +151,7 @@ pub(super) async fn start(
         claim,
     } in sockets
     {
-        tracing::info!("Docker plugin \"{}\" is listening", driver.name);
+        tracing::info!(driver = %driver.name, "Docker plugin is listening");
         files.push(path);
         let plugin = plugin.clone();
         let router = server::router(move || plugin.clone(), driver);
@@ -190,15 +193,14 @@ async fn follow_backlog(plugin: Arc<Plugin<Endpoints>>, mut has_refused: bool) {
 pub(super) async fn wait_for_network(watcher: Arc<Watcher>) {
     // The task outlives the wait: Docker would finish a cancelled request, and the next one would collide with it.
     let creating = tokio::spawn(async move { watcher.ensure_network().await });
-    let name = network::NAME;
-    let message = format!("Docker is slow to create the network \"{name}\"; continuing without waiting");
+    let message = "Docker is slow to create the network; continuing without waiting";
     if inherited::is_awaited() {
         if timeout(SHORT_NETWORK_TIMEOUT, creating).await.is_err() {
             // Docker often needs longer while the host boots.
-            tracing::info!("{message}");
+            tracing::info!(network = network::NAME, "{message}");
         }
     } else if timeout(NETWORK_TIMEOUT, creating).await.is_err() {
-        tracing::warn!("{message}");
+        tracing::warn!(network = network::NAME, "{message}");
     }
 }
 

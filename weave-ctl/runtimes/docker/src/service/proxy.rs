@@ -42,7 +42,8 @@ pub(super) async fn prepare(
     settings: &Settings,
     inherited: Vec<InheritedSocket>,
 ) -> anyhow::Result<Option<Prepared>> {
-    let (api, is_requested) = (&settings.api, settings.proxy.run == Run::Asked);
+    let api = &settings.api;
+    let is_requested = settings.proxy.run == Run::Asked;
     if api.is_empty() {
         return Ok(None);
     }
@@ -63,13 +64,14 @@ pub(super) async fn prepare(
         Ok(all) => all,
         Err(why) if is_required => bail!("Could not start proxy: {why}"),
         Err(why) => {
-            tracing::warn!("the Docker API proxy is disabled: {why}");
+            tracing::warn!(error = %why, "the Docker API proxy is disabled");
             return Ok(None);
         }
     };
-    let limit = match is_awaited() && !is_requested {
-        true => SHORT_DOCKER_TIMEOUT,
-        false => DOCKER_TIMEOUT,
+    let limit = if is_awaited() && !is_requested {
+        SHORT_DOCKER_TIMEOUT
+    } else {
+        DOCKER_TIMEOUT
     };
     let listening = match check_docker(api, limit).await {
         Ok(()) if is_requested => match listen(settings, &engine, &inherited).await {
@@ -90,7 +92,7 @@ pub(super) async fn prepare(
         }
         Err(why) => {
             if is_awaited() {
-                tracing::info!("the Docker API proxy starts as soon as Docker answers: {why}");
+                tracing::info!(error = %why, "the Docker API proxy starts as soon as Docker answers");
             }
             None
         }
@@ -129,9 +131,15 @@ impl Prepared {
         addresses: watch::Sender<Option<Vec<String>>>,
         stop: impl Future<Output = ()> + Send + 'static,
     ) -> anyhow::Result<JoinHandle<()>> {
-        let (settings, options) = (settings.clone(), &settings.proxy);
-        let domain = endpoints.settings().domain.clone().filter(|_| options.dns);
-        let (for_names, docker_bridge) = (endpoints.clone(), settings.bridge.clone());
+        let options = &settings.proxy;
+        let settings = settings.clone();
+        let domain = if options.dns {
+            endpoints.settings().domain.clone()
+        } else {
+            None
+        };
+        let for_names = endpoints.clone();
+        let docker_bridge = settings.bridge.clone();
         let proxy = Arc::new(Proxy {
             docker: self.engine,
             settings: proxy::Settings {
@@ -172,7 +180,8 @@ async fn wait_for_docker(
     engine: &Engine,
     inherited: &[InheritedSocket],
 ) -> ProxyListeners {
-    let (mut delay, mut logged) = (FIRST_DELAY, None);
+    let mut delay = FIRST_DELAY;
+    let mut logged = None;
     loop {
         let why = match check_docker(&settings.api, DOCKER_TIMEOUT).await {
             Ok(()) => match listen(settings, engine, inherited).await {
@@ -182,7 +191,7 @@ async fn wait_for_docker(
             Err(why) => format!("no Docker at {}: {why}", settings.api),
         };
         if logged.as_ref() != Some(&why) {
-            tracing::info!("the Docker API proxy is not running yet, trying again: {why}");
+            tracing::info!(error = %why, "the Docker API proxy is not running yet, trying again");
             logged = Some(why);
         }
         tokio::time::sleep(delay).await;
@@ -193,13 +202,18 @@ async fn wait_for_docker(
 /// Returns the address at which containers can reach WeaveDNS. If the user has made it listen on all addresses, that is
 /// the one of Docker's bridge.
 async fn nameserver(endpoints: Endpoints, docker_bridge: String) -> Option<IpAddr> {
-    let (settings, server) = (endpoints.settings(), *endpoints.control().dns_address()?.ip());
-    if !server.is_unspecified() {
-        return Some(server.into()).filter(|_| !server.is_loopback());
+    let settings = endpoints.settings();
+    let server = *endpoints.control().dns_address()?.ip();
+    if server.is_loopback() {
+        return None;
     }
-    let name = match settings.is_dns_address_chosen {
-        true => &docker_bridge,
-        false => &settings.bridge,
+    if !server.is_unspecified() {
+        return Some(server.into());
+    }
+    let name = if settings.is_dns_address_chosen {
+        &docker_bridge
+    } else {
+        &settings.bridge
     };
     let (_, addresses) = bridge::exposed(endpoints.netlink(), name).await.ok()?;
     Some(addresses.first()?.ip())
