@@ -38,7 +38,8 @@ pub const fn may_mark(outer: u8) -> bool {
 #[must_use]
 #[inline(always)]
 pub const fn decapsulate(start: u16, is_ipv6: bool, outer: u8) -> Option<u16> {
-    let (shift, outer) = (shift(is_ipv6), outer & MASK);
+    let shift = shift(is_ipv6);
+    let outer = outer & MASK;
     match ((start >> shift) as u8 & MASK, outer) {
         (NOT_ECT, CE) => None,
         (_, CE) | (ECT_0, ECT_1) => Some(start & !((MASK as u16) << shift) | (outer as u16) << shift),

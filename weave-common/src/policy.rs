@@ -339,7 +339,8 @@ impl Flow {
     #[must_use]
     #[inline(always)]
     pub fn is_same(&self, other: &Self) -> bool {
-        let (ours, theirs) = (self.words(), other.words());
+        let ours = self.words();
+        let theirs = other.words();
         (0..6).fold(0, |bits, i| bits | ours[i] ^ theirs[i]) == 0
     }
 }

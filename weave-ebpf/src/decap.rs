@@ -26,7 +26,8 @@ pub struct Delivery {
 /// Removes the outer headers of an IP frame, and sends it into the container.
 #[inline(always)]
 pub fn deliver<I: OuterIp>(ctx: &TcContext, outer: &Outer<I>, delivery: Delivery) -> i32 {
-    let (inner, mark) = (eth_words(&outer.inner), outer.ip.ecn());
+    let inner = eth_words(&outer.inner);
+    let mark = outer.ip.ecn();
     let other = if outer.inner.ether_type == I::ETHER_TYPE {
         0
     } else {

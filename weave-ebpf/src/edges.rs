@@ -189,10 +189,8 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
     } else {
         remote[0] ^ remote[1].rotate_left(32)
     };
-    let (Recent { slot, renewed, age }, is_watched) = (
-        Recent::find(folded, ports, ifindex, protocol, flags)?,
-        is_watched()?,
-    );
+    let Recent { slot, renewed, age } = Recent::find(folded, ports, ifindex, protocol, flags)?;
+    let is_watched = is_watched()?;
     if age >= SAMPLE {
         // SAFETY: as in `Recent::find`.
         unsafe { slot.write_volatile(renewed) };
@@ -211,11 +209,13 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
     };
     let mut counts = EDGES.get_ptr_mut(&key);
     if counts.is_none() && !is_syn {
-        (key.port, key.flags) = (from, flags ^ EdgeKey::OUTBOUND);
+        key.port = from;
+        key.flags = flags ^ EdgeKey::OUTBOUND;
         counts = EDGES.get_ptr_mut(&key);
         is_new &= counts.is_none();
         if is_new || to <= from {
-            (key.port, key.flags) = (to, flags);
+            key.port = to;
+            key.flags = flags;
         }
     }
     let counts = match counts {
@@ -251,7 +251,8 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
 /// Creates an entry, or counts a new connection as lost.
 #[inline(always)]
 fn add_edge(key: &EdgeKey, is_new: bool) -> Option<*mut EdgeCounts> {
-    let (index, zeros) = (key.quota(), [0u64; 3]);
+    let index = key.quota();
+    let zeros = [0u64; 3];
     let _ = EDGE_QUOTAS.insert(
         &index,
         bytemuck::cast_ref::<_, EdgeQuota>(zeros.first_chunk::<2>()?),

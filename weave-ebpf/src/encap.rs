@@ -73,7 +73,8 @@ pub fn send(ctx: &TcContext, inner: &EthHdr, hop: &NextHop, vni: u32) -> i32 {
 /// Fills in `tunnel` for frames with the Ethernet header `inner`. Returning a new value would need stack space.
 #[inline(always)]
 pub fn prepare(tunnel: &mut Tunnel, inner: &EthHdr, hop: &NextHop, vni: u32) {
-    (tunnel.mtu, tunnel.egress) = (hop.mtu, Egress::from_next_hop(hop));
+    tunnel.mtu = hop.mtu;
+    tunnel.egress = Egress::from_next_hop(hop);
     tunnel.copied = ecn::copied();
     if tunnel.egress.flags & NextHop::IPV6 == 0 {
         tunnel.set_headers::<Ipv4Hdr>(inner, hop, vni);
@@ -124,7 +125,8 @@ impl Tunnel {
     /// Adds the headers; the error is the frame's verdict.
     #[inline(always)]
     fn write<I: OuterIp>(&self, ctx: &TcContext, size: Size) -> Result<(), i32> {
-        let (hash, class) = (flow_hash(ctx), ecn::class(ctx) & self.copied);
+        let hash = flow_hash(ctx);
+        let class = ecn::class(ctx) & self.copied;
         let grow = |flags| {
             ctx.adjust_room(
                 Outer::<I>::LEN as i32,

@@ -29,7 +29,8 @@ pub fn send_copies(ctx: &TcContext, origin: u32, from: u32, ttl: u8) {
         count!(ctx, drop_ttl);
         return;
     }
-    let (former_mark, former_priority) = (tc_index(ctx) as u16, priority(ctx));
+    let former_mark = tc_index(ctx) as u16;
+    let former_priority = priority(ctx);
     set_tc_index(ctx, ROUTED);
     for index in 0..MAX_FLOOD_HOPS {
         if index as u32 >= hops.count {

@@ -68,7 +68,8 @@ pub fn entry<V>(cache: &PerCpuArray<Slot<V>, SLOTS>, key: Key) -> Option<Entry<V
     if differences == 0 {
         return Some(Entry::Hit(&mut slot.value));
     }
-    (slot.generation, slot.key) = (generation, key);
+    slot.generation = generation;
+    slot.key = key;
     Some(Entry::Miss(&mut slot.value))
 }
 

@@ -110,7 +110,8 @@ fn is_direct(ctx: &TcContext, at: usize, permit: bool) -> Option<bool> {
     let slot = DIRECT_FLOWS.get_ptr_mut(hash as u32 & ((1 << SLOT_BITS) - 1))?;
     // SAFETY: a plain helper call, and an aligned integer of the map, which all CPUs read and write as a whole.
     unsafe {
-        let (now, found) = (bpf_jiffies64() as u32, slot.read_volatile());
+        let now = bpf_jiffies64() as u32;
+        let found = slot.read_volatile();
         let is_live = found >> 32 != 0 && now.wrapping_sub(found as u32) < LIFETIME;
         let is_ours = (found ^ hash) >> 32 == 0;
         if is_border && is_ours {

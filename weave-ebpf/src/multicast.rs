@@ -18,7 +18,8 @@ pub fn egress(ctx: &TcContext) -> i32 {
     if !eth.is_some_and(|eth| is_group(eth.dst_addr)) {
         return NEXT;
     }
-    let (group, behind) = (Listener::COMPLETE, Listener::PORT | u64::from(ifindex(ctx)));
+    let group = Listener::COMPLETE;
+    let behind = Listener::PORT | u64::from(ifindex(ctx));
     // Only a multicast router needs such a report, and its port has no list.
     let suppresses =
         || is_old_report(ctx) == Some(true) && LISTENERS.get_ptr(Listener { group, behind }).is_some();

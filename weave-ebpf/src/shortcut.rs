@@ -81,7 +81,8 @@ fn find_tunnel(ctx: &TcContext, tunnel: &mut Tunnel) -> Option<()> {
     let peer = u32::from(to.peer);
     let hop = usable_next_hop(peer).filter(|hop| hop.flags & NextHop::NOT_DIRECT == 0)?;
     // Without a VXLAN device in the configuration, Open vSwitch forwards all frames.
-    let (config, port) = (config().filter(|config| config.vxlan_ifindex != 0)?, ifindex(ctx));
+    let config = config().filter(|config| config.vxlan_ifindex != 0)?;
+    let port = ifindex(ctx);
     // The source address must have been learnt at this port recently, and the port must have no bandwidth limit.
     mac(eth.src_addr).filter(|from| {
         from.flags == MacEntry::LOCAL && from.ifindex == port && !learn::is_stale(config, from)

@@ -89,7 +89,8 @@ pub fn ingress(ctx: &TcContext) -> i32 {
     }
     // SAFETY: reads a field of the context.
     let tag = unsafe { (*ctx.skb.skb).vlan_tci };
-    let (src, leaf) = (tag & 0xfff, tag & u32::from(LEAF_TAG) != 0);
+    let src = tag & 0xfff;
+    let leaf = tag & u32::from(LEAF_TAG) != 0;
     // SAFETY: plain helper call. If the frame has a tag of its own, the kernel now moves that one to the context.
     if unsafe { bpf_skb_vlan_pop(ctx.skb.skb) } != 0 {
         count!(ctx, drop_error);

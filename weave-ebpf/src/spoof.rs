@@ -28,7 +28,8 @@ const MAX_TAGS: usize = 2;
 pub fn has_consistent_protocol(ctx: &TcContext, eth: &EthHdr) -> bool {
     // Smaller values in the header are lengths (IEEE 802.3), for which the kernel has small protocol numbers.
     const FIRST_ETHER_TYPE: u16 = 0x600;
-    let (named, used) = (u16::from_be(eth.ether_type), u16::from_be(protocol(ctx)));
+    let named = u16::from_be(eth.ether_type);
+    let used = u16::from_be(protocol(ctx));
     let is_consistent = named == used || named.max(used) < FIRST_ETHER_TYPE;
     if !is_consistent {
         count!(ctx, drop_malformed);
@@ -43,7 +44,8 @@ pub fn is_genuine(ctx: &TcContext, eth: &EthHdr, source: &Source) -> bool {
         count!(ctx, drop_spoofed_mac);
         return false;
     }
-    let (mut proto, mut at) = (eth.ether_type, ETH_LEN);
+    let mut proto = eth.ether_type;
+    let mut at = ETH_LEN;
     let mut tags = 0;
     while tags < MAX_TAGS
         && is_vlan(proto)
@@ -90,7 +92,8 @@ fn is_vlan(proto: u16) -> bool {
 /// Returns whether the container may send from this address.
 #[inline(always)]
 pub fn has_ip(source: &Source, ip: [u8; 4]) -> bool {
-    let (ip, mut i) = (u32::from_be_bytes(ip), 0);
+    let ip = u32::from_be_bytes(ip);
+    let mut i = 0;
     while i < MAX_SOURCE_IPS && i < source.count as usize {
         if ip.wrapping_sub(source.ipv4[i][0]) <= source.ipv4[i][1] {
             return true;

@@ -92,7 +92,9 @@ fn check(ctx: &TcContext, source: &Source, at: usize) -> Verdict {
 /// Returns whether the container may send from this address.
 #[inline(always)]
 pub fn has_ip(source: &Source, ip: Ipv6) -> bool {
-    let (high, low, mut i) = (u64::from_be(ip[0]), u64::from_be(ip[1]), 0);
+    let high = u64::from_be(ip[0]);
+    let low = u64::from_be(ip[1]);
+    let mut i = 0;
     while i < MAX_SOURCE_IPS && i < source.count_ipv6 as usize {
         let [upper, lower] = &source.ipv6[i];
         if low.wrapping_sub(lower[0]) <= lower[1] && high.wrapping_sub(upper[0]) <= upper[1] {
@@ -106,7 +108,9 @@ pub fn has_ip(source: &Source, ip: Ipv6) -> bool {
 /// Checks everything else in the IPv6 packet `ip` at offset `at`. `unspecified`: the packet has no source address.
 #[inline(never)]
 fn check_payload(ctx: &TcContext, source: &Source, at: usize, ip: &Start, unspecified: bool) -> Verdict {
-    let (mut next, mut at, mut is_fragment) = (ip.next, at + Ipv6Hdr::LEN, false);
+    let mut next = ip.next;
+    let mut at = at + Ipv6Hdr::LEN;
+    let mut is_fragment = false;
     let end = match u16::from_be_bytes(ip.payload_len) {
         // Longer than 65535 bytes (RFC 2675).
         0 => ctx.len() as usize,
@@ -182,7 +186,8 @@ fn check_icmp(ctx: &TcContext, source: &Source, at: usize, unspecified: bool, is
 fn has_own_mac(ctx: &TcContext, source: &Source, options: usize) -> bool {
     const SOURCE_MAC: u8 = 1;
     const TARGET_MAC: u8 = 2;
-    let (mut at, mut i) = (options, 0);
+    let mut at = options;
+    let mut i = 0;
     while i < MAX_OPTIONS {
         // Receivers discard messages with incomplete options or ones of length zero (RFC 4861 section 4.6).
         let Ok([kind, len, mac @ ..]) = ctx.load::<[u8; 8]>(at) else {

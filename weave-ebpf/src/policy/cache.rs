@@ -31,7 +31,8 @@ pub static POLICY_CACHE: PerCpuArray<Slot, { 1 << SLOT_BITS }> = PerCpuArray::ne
 /// Returns the slot of the packet; `None` if its verdict depends on more than flow and direction.
 #[inline(always)]
 fn slot(scratch: &Scratch) -> Option<&'static mut Slot> {
-    let (packet, flow) = (&scratch.packet, &scratch.packet.flow);
+    let packet = &scratch.packet;
+    let flow = &scratch.packet.flow;
     let is_plain = packet.kind == Kind::Data && !packet.has_more_fragments && !packet.has_fin;
     if !is_plain || scratch.is_dry_run || scratch.is_trusted || scratch.is_flooded() {
         return None;

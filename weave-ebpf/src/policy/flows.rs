@@ -33,7 +33,8 @@ pub fn belongs_to_connection(ctx: &TcContext, scratch: &mut Scratch) -> bool {
 
 #[inline(always)]
 fn is_reply(ctx: &TcContext, scratch: &mut Scratch) -> bool {
-    let (direction, is_tcp) = (scratch.packet.direction, scratch.packet.has_protocol(TCP));
+    let direction = scratch.packet.direction;
+    let is_tcp = scratch.packet.has_protocol(TCP);
     let is_allowed = rules::allows_reverse(scratch);
     // A TCP reset passes even if the connection is forbidden now, so that the other end notices its end.
     let is_reset = scratch.packet.kind == Kind::Reset;
@@ -65,7 +66,8 @@ fn is_reply(ctx: &TcContext, scratch: &mut Scratch) -> bool {
 #[inline(always)]
 fn quotes_known_flow(ctx: &TcContext, scratch: &mut Scratch) -> bool {
     parse::quoted(ctx, &scratch.packet, &mut scratch.related);
-    let (error, quoted) = (&scratch.packet, &scratch.related);
+    let error = &scratch.packet;
+    let quoted = &scratch.related;
     if matches!(quoted.kind, Kind::Unreadable | Kind::Fragment) {
         return false;
     }
@@ -87,7 +89,8 @@ fn quotes_known_flow(ctx: &TcContext, scratch: &mut Scratch) -> bool {
 /// Makes sure that replies to an allowed packet will be recognised.
 #[inline(always)]
 pub fn expect_replies(ctx: &TcContext, scratch: &mut Scratch) {
-    let (direction, kind) = (scratch.packet.direction, scratch.packet.kind);
+    let direction = scratch.packet.direction;
+    let kind = scratch.packet.kind;
     let has_egress_rules = rules::rule_set(scratch, Egress) != PortRules::OPEN;
     // Under egress rules, the request has made the entry.
     let is_acceptance = kind == Kind::SynAck && direction == Egress && !has_egress_rules;
@@ -130,7 +133,8 @@ pub fn expect_replies(ctx: &TcContext, scratch: &mut Scratch) {
 /// reply for a request would let a conversation go on that the rules forbid.
 #[inline(never)]
 fn guess_origin(scratch: &Scratch) -> Option<Direction> {
-    let (now, grace_until) = (now_s(), scratch.port.grace_until_s);
+    let now = now_s();
+    let grace_until = scratch.port.grace_until_s;
     if !scratch.packet.has_protocol(UDP) || now >= grace_until {
         return None;
     }

@@ -60,7 +60,8 @@ pub fn is_enabled() -> bool {
 /// Applies network policy to a frame in a filter at a container's port, which works with and without the fast path.
 #[inline(always)]
 pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
-    let (skb, is_test) = (ctx.skb.skb, ifindex(ctx) == LOOPBACK);
+    let skb = ctx.skb.skb;
+    let is_test = ifindex(ctx) == LOOPBACK;
     // SAFETY: reads fields of the context. Volatile, as the verifier refuses a choice between their addresses.
     let (test, arrived_at, priority) = unsafe {
         let input = |at: usize| (&raw const (*skb).cb[at]).read_volatile();
@@ -141,7 +142,8 @@ unsafe extern "C" fn policy_verdict(skb: *mut __sk_buff, settings: u64, port: u3
     };
     // SAFETY: the entry belongs to this CPU, on which programs with the same entry do not interrupt each other.
     let scratch = unsafe { &mut *scratch };
-    (scratch.job, scratch.settings) = (job, bytemuck::cast(settings));
+    scratch.job = job;
+    scratch.settings = bytemuck::cast(settings);
     scratch.packet.flow.ifindex = port;
     scratch.packet.direction = if flags & EGRESS == 0 {
         Direction::Ingress

@@ -154,12 +154,11 @@ pub fn quoted(ctx: &TcContext, error: &Packet, packet: &mut Packet) {
 #[inline(never)]
 fn ip(ctx: &TcContext, packet: &mut Packet) {
     packet.end = ctx.len();
-    (packet.has_more_fragments, packet.has_fin) = (false, false);
-    (
-        packet.flow.local_port,
-        packet.flow.remote_port,
-        packet.flow.packet_id,
-    ) = (0, 0, 0);
+    packet.has_more_fragments = false;
+    packet.has_fin = false;
+    packet.flow.local_port = 0;
+    packet.flow.remote_port = 0;
+    packet.flow.packet_id = 0;
     let kind = if packet.is_ipv6 {
         ipv6(ctx, packet)
     } else {
@@ -291,7 +290,8 @@ fn icmp(packet: &mut Packet) -> Kind {
     const MAX_DISCOVERY: u32 = 40;
     let id = packet.header.get::<u16, 4>();
     // The identifier of echo messages takes the place of both ports.
-    (packet.flow.local_port, packet.flow.remote_port) = (id, id);
+    packet.flow.local_port = id;
+    packet.flow.remote_port = id;
     match (packet.is_ipv6, packet.header.0[0]) {
         // Echo reply.
         (false, 0) | (true, 129) => Kind::Reply,

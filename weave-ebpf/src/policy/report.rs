@@ -44,7 +44,8 @@ pub fn denial(scratch: &mut Scratch) {
     }
     let now = now_s();
     if scratch.sampled_s != now {
-        (scratch.sampled_s, scratch.samples) = (now, 0);
+        scratch.sampled_s = now;
+        scratch.samples = 0;
     }
     if scratch.samples < MAX_SAMPLES {
         scratch.samples += 1;

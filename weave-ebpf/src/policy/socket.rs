@@ -42,10 +42,12 @@ pub fn find(ctx: &TcContext, packet: &Packet, netns_id: i32, tuple: &mut [u64; 5
         ];
         TUPLE_IPV6
     } else {
-        (tuple[0], tuple[1]) = (flow.remote[1] >> 32 | flow.local[1] >> 32 << 32, ports);
+        tuple[0] = flow.remote[1] >> 32 | flow.local[1] >> 32 << 32;
+        tuple[1] = ports;
         TUPLE_IPV4
     };
-    let (skb, tuple) = (ctx.skb.skb.cast(), tuple.as_mut_ptr().cast());
+    let skb = ctx.skb.skb.cast();
+    let tuple = tuple.as_mut_ptr().cast();
     // SAFETY: `tuple` has at least `size` bytes; each function releases the socket that it is given.
     unsafe {
         match flow.protocol as u8 {

@@ -75,7 +75,8 @@ extern "C" fn policy_table(job: u32, flags: u32) -> u32 {
     if flags & ADD != 0 {
         // SAFETY: the source is a valid reference. A plain copy would become a loop over single bytes.
         state.flow = unsafe { (&raw const packet.flow).read_volatile() };
-        (state.owner, state.is_closing) = (owner, 0);
+        state.owner = owner;
+        state.is_closing = 0;
     }
     if packet.has_fin && packet.direction == Direction::Egress || packet.kind == Kind::Reset {
         state.is_closing = 1;

@@ -224,8 +224,10 @@ impl<R: Rng> ResponseBuilder<R> {
 
     /// Collects the answers for a lower-cased name (control.md 2.9).
     fn find(&mut self, name: &[u8], zone: &Zone, asker: Asker) -> Source {
-        let (domain, beside_docker) = (&self.local.domain, self.local.beside_docker);
-        let (is_inside, container) = (ends_with(name, domain), zone.containers.find(asker));
+        let domain = &self.local.domain;
+        let beside_docker = self.local.beside_docker;
+        let is_inside = ends_with(name, domain);
+        let container = zone.containers.find(asker);
         let is_bare = matches!(name, [label, _, ..] if usize::from(*label) + 2 == name.len());
         if zone.awaits_docker && (is_inside || is_bare) {
             return Source::Undecided;

@@ -224,10 +224,8 @@ fn each_asker_gets_the_names_of_one_scope() {
         } else {
             Asker::container(asker)
         };
-        let (request, mut out) = (
-            query(&format!("{name}."), RecordType::A).to_vec().unwrap(),
-            Vec::new(),
-        );
+        let request = query(&format!("{name}."), RecordType::A).to_vec().unwrap();
+        let mut out = Vec::new();
         match builder.answer(&request, zone, Client { asker, ..UDP }, &mut out) {
             Verdict::Forward if builder.bypasses_docker => "the Internet".to_owned(),
             Verdict::Forward => "Docker".to_owned(),
@@ -433,7 +431,8 @@ fn local_addresses_come_first_in_random_order() {
             .map(|a| a.octets()[3]);
         octets.collect::<Vec<u8>>()
     };
-    let (mut firsts, mut thirds) = (BTreeSet::new(), BTreeSet::new());
+    let mut firsts = BTreeSet::new();
+    let mut thirds = BTreeSet::new();
     for _ in 0..200 {
         let got = resolve(&zone, UDP);
         assert_eq!(got.len(), 6);
@@ -587,17 +586,16 @@ proptest! {
 
 #[test]
 fn access_limits_the_names_a_client_may_resolve() {
-    let (ours, others) = (
-        query("seven.weave.local.", RecordType::A),
-        query("www.example.", RecordType::A),
-    );
+    let ours = query("seven.weave.local.", RecordType::A);
+    let others = query("www.example.", RecordType::A);
     for (access, of_ours, of_others) in [
         (Access::Full, Verdict::Local, Verdict::Forward),
         (Access::Local, Verdict::Local, Verdict::Refused),
         (Access::Denied, Verdict::Refused, Verdict::Refused),
     ] {
         for (query, expected) in [(&ours, of_ours), (&others, of_others)] {
-            let (bytes, mut out) = (query.to_vec().unwrap(), Vec::new());
+            let bytes = query.to_vec().unwrap();
+            let mut out = Vec::new();
             let verdict = builder(1).answer(&bytes, &zone(), Client { access, ..UDP }, &mut out);
             assert_eq!(verdict, expected);
             if verdict == Verdict::Refused {

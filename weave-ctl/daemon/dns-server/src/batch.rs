@@ -97,10 +97,12 @@ pub(crate) fn send(socket: &impl AsRawFd, mut endpoints: &[Endpoints], mut answe
         });
         let control = Vec::from_iter(info.as_ref().map(ControlMessage::Ipv4PacketInfo));
         let mut headers = headers(clients.len(), server.is_some());
-        let (socket, flags) = (socket.as_raw_fd(), MsgFlags::MSG_DONTWAIT);
+        let socket = socket.as_raw_fd();
+        let flags = MsgFlags::MSG_DONTWAIT;
         let sent = sendmmsg(socket, &mut headers, &buffers, &clients, &control, flags);
         // An error concerns the first datagram, which is skipped.
         let done = sent.map_or(1, |sent| sent.count().max(1));
-        (endpoints, answers) = (&endpoints[done..], &answers[done..]);
+        endpoints = &endpoints[done..];
+        answers = &answers[done..];
     }
 }

@@ -31,7 +31,9 @@ pub async fn lookup(server: SocketAddr, name: &Hostname) -> io::Result<Vec<IpAdd
 /// Queries like `dig`: over UDP, then over TCP if the answer was truncated.
 async fn query(server: SocketAddr, name: &Hostname, kind: u16) -> io::Result<Vec<IpAddr>> {
     // Each attempt gets a random ID.
-    let (flags, counts, mut question) = (wire::RD, [1, 0, 0, 0], Vec::new());
+    let flags = wire::RD;
+    let counts = [1, 0, 0, 0];
+    let mut question = Vec::new();
     wire::put_header(&mut question, Header { id: 0, flags, counts });
     let name = zone::wire(name.as_str()).ok_or(io::ErrorKind::InvalidInput)?;
     question.extend([&name[..], &kind.to_be_bytes(), &wire::IN.to_be_bytes()].concat());

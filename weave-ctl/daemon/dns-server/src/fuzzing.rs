@@ -24,8 +24,10 @@ pub fn message(data: &[u8]) {
     let Ok(local) = LocalDomain::new(DOMAIN, 1) else {
         return;
     };
-    let (mut zone, mut out) = (Zone::default(), Vec::new());
-    let (addr, ipv6) = (Some([10, 32, 0, 1].into()), Some(1.into()));
+    let mut zone = Zone::default();
+    let mut out = Vec::new();
+    let addr = Some([10, 32, 0, 1].into());
+    let ipv6 = Some(1.into());
     zone.set(
         NAME,
         vec![Answer {
@@ -66,15 +68,11 @@ pub fn message(data: &[u8]) {
 /// Returns valid inputs for [`message`]: queries for a name and an address, and a response.
 #[must_use]
 pub fn messages() -> Vec<Vec<u8>> {
-    let (query, name) = (
-        b"\0\x01\x01\0\0\x01\0\0\0\0\0\0",
-        b"\x03web\x05weave\x05local\0\0\x01\0\x01",
-    );
+    let query = b"\0\x01\x01\0\0\x01\0\0\0\0\0\0";
+    let name = b"\x03web\x05weave\x05local\0\0\x01\0\x01";
     let reverse = b"\x011\x010\x0232\x0210\x07in-addr\x04arpa\0\0\x0c\0\x01";
-    let (response, record) = (
-        b"\0\x01\x81\x80\0\x01\0\x01\0\0\0\0",
-        b"\xc0\x0c\0\x01\0\x01\0\0\0\x3c\0\x04\x0a\x20\0\x01",
-    );
+    let response = b"\0\x01\x81\x80\0\x01\0\x01\0\0\0\0";
+    let record = b"\xc0\x0c\0\x01\0\x01\0\0\0\x3c\0\x04\x0a\x20\0\x01";
     vec![
         [&query[..], name].concat(),
         [&query[..], reverse].concat(),

@@ -125,7 +125,8 @@ impl ResolvConf {
 
 /// Reads the start of a regular file. Other files, such as pipes, could block.
 fn read(path: &Path) -> Option<String> {
-    let (file, mut bytes) = (path.is_file().then(|| File::open(path))?.ok()?, Vec::new());
+    let file = path.is_file().then(|| File::open(path))?.ok()?;
+    let mut bytes = Vec::new();
     file.take(MAX_BYTES).read_to_end(&mut bytes).ok()?;
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }

@@ -212,7 +212,8 @@ impl Handle {
     /// Returns the names in wire format that a container must not get from Docker's server, which knows no projects.
     #[must_use]
     pub fn unsafe_with_docker(&self, asker: Asker) -> Vec<Vec<u8>> {
-        let (zone, domain) = (self.0.zone.read(), self.0.local.domain.len());
+        let zone = self.0.zone.read();
+        let domain = self.0.local.domain.len();
         zone.containers
             .find(asker)
             .map(|asker| zone.unsafe_with_docker(asker, domain))
@@ -389,7 +390,8 @@ impl Shared {
             }
         }
         // The server must not send queries to itself.
-        let (mut own, mut redirected) = (Vec::new(), Vec::new());
+        let mut own = Vec::new();
+        let mut redirected = Vec::new();
         for (ip, listener) in &listeners.all {
             if self.listen.redirects_to(listener.address) {
                 redirected.push(*ip);

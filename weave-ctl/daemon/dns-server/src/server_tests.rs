@@ -139,7 +139,9 @@ impl UpstreamServer {
             .unwrap();
         let address = SocketAddrV4::new(*listen.ip(), tcp.local_addr().unwrap().port());
         let asked = Arc::new(Mutex::new(Vec::new()));
-        let (query_log, socket, replies) = (asked.clone(), udp.try_clone().unwrap(), reply.clone());
+        let query_log = asked.clone();
+        let socket = udp.try_clone().unwrap();
+        let replies = reply.clone();
         std::thread::spawn(move || {
             let mut buffer = [0; 4096];
             while let Ok((length @ 1.., from)) = socket.recv_from(&mut buffer) {
@@ -150,7 +152,8 @@ impl UpstreamServer {
                 }
             }
         });
-        let (query_log, listener) = (asked.clone(), tcp.try_clone().unwrap());
+        let query_log = asked.clone();
+        let listener = tcp.try_clone().unwrap();
         std::thread::spawn(move || {
             while let Ok((mut stream, _)) = listener.accept() {
                 let Ok(query) = read_frame(&mut stream) else {
@@ -323,7 +326,9 @@ async fn responses_leave_from_the_queried_address() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn listeners_follow_the_addresses_of_the_bridge() {
-    let (ours, others, gone) = (loopback(78, 0), loopback(79, 0), loopback(80, 0));
+    let ours = loopback(78, 0);
+    let others = loopback(79, 0);
+    let gone = loopback(80, 0);
     // Another program uses the port on one of the addresses.
     let holder = TcpListener::bind(others).unwrap();
     let port = holder.local_addr().unwrap().port();
@@ -646,7 +651,8 @@ async fn one_client_cannot_exhaust_the_server() {
     let refused = receive(&greedy);
     assert_eq!(refused.metadata.response_code, ResponseCode::ServFail);
     // The kernel drops all queries while the flood fills the server's socket. An answer shows that the flood was read.
-    let (probe, local) = (client(to), query("seven.weave.local.", 1).to_vec().unwrap());
+    let probe = client(to);
+    let local = query("seven.weave.local.", 1).to_vec().unwrap();
     probe.set_read_timeout(Some(TIMEOUT / 600)).unwrap();
     let is_answered = (0..600).any(|_| probe.send(&local).and_then(|_| probe.recv(&mut [0; 512])).is_ok());
     assert!(is_answered, "no answer after the flood");

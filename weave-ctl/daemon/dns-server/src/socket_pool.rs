@@ -103,7 +103,8 @@ mod tests {
     #[tokio::test]
     async fn sockets_are_reused_briefly_and_only_for_the_same_server() {
         let sockets = SocketPool::default();
-        let (one, two) = ("127.0.0.1:9".parse().unwrap(), "127.0.0.2:9".parse().unwrap());
+        let one = "127.0.0.1:9".parse().unwrap();
+        let two = "127.0.0.2:9".parse().unwrap();
         let port = |c: &PooledSocket| c.socket.local_addr().unwrap().port();
         let first = sockets.get(one).await.unwrap();
         let used = port(&first);

@@ -83,7 +83,8 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
     shared.wait_until_identified().await;
     let mut builder = ResponseBuilder::new(shared.local.clone(), StdRng::seed_from_u64(rand::random()));
     let mut waiting = FuturesUnordered::new();
-    let (mut read, mut is_open) = (Vec::new(), true);
+    let mut read = Vec::new();
+    let mut is_open = true;
     let mut until = Instant::now() + IDLE_TIMEOUT;
     loop {
         let mut ready = VecDeque::new();
@@ -136,7 +137,8 @@ pub(crate) async fn resolve_upstream(shared: &Shared, upstream: &Arc<Upstream>, 
         tcp,
         ..
     } = request;
-    let (mut key, mut out) = (Vec::new(), Vec::new());
+    let mut key = Vec::new();
+    let mut out = Vec::new();
     if !put_key(&request, tcp, &mut key) {
         return out;
     }

@@ -157,7 +157,8 @@ impl Responder {
         endpoints.clear();
         let mut buffers = responses.iter_mut();
         let mut next_buffer = buffers.next();
-        let (zone, clients) = (shared.zone.read(), shared.networks());
+        let zone = shared.zone.read();
+        let clients = shared.networks();
         for (from, request) in batch.queries() {
             let Some(out) = next_buffer.as_deref_mut() else {
                 break;
@@ -218,7 +219,8 @@ impl Responder {
 /// Counts a refusal. Returns false if the limit for this second is exceeded.
 fn may_refuse((since, count): &mut (Instant, u32)) -> bool {
     if since.elapsed() >= Duration::from_secs(1) {
-        (*since, *count) = (Instant::now(), 0);
+        *since = Instant::now();
+        *count = 0;
     }
     *count += 1;
     *count <= MAX_REFUSALS

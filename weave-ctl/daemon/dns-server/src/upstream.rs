@@ -150,7 +150,8 @@ impl Upstream {
         let (sender, result) = watch::channel(None);
         in_progress.insert(key.clone(), result.clone());
         drop(in_progress);
-        let (this, request) = (self.clone(), request.to_vec());
+        let this = self.clone();
+        let request = request.to_vec();
         // Runs as a task: the first client may disconnect while others wait for the same response.
         tokio::spawn(async move {
             let reply: Reply = this.query_servers(&request, tcp).await.map(Arc::from);
@@ -318,8 +319,9 @@ pub(crate) async fn query_over_tcp(
     let mut stream = dialled.await.map_err(|_| io::ErrorKind::TimedOut)??;
     let mut answer = vec![0; stream.read_u16().await?.into()];
     stream.read_exact(&mut answer).await?;
-    match is_response_to(&answer, request, id) {
-        true => Ok(answer),
-        false => Err(io::ErrorKind::InvalidData.into()),
-    }
+    if is_response_to(&answer, request, id) {
+Ok(answer)
+} else {
+Err(io::ErrorKind::InvalidData.into())
+}
 }

@@ -121,7 +121,8 @@ impl<'a> Reader<'a> {
 
     /// Reads the header.
     pub(crate) fn header(&mut self) -> Option<Header> {
-        let (id, flags) = (self.u16()?, self.u16()?);
+        let id = self.u16()?;
+        let flags = self.u16()?;
         let counts = [self.u16()?, self.u16()?, self.u16()?, self.u16()?];
         Some(Header { id, flags, counts })
     }
@@ -162,7 +163,8 @@ impl<'a> Reader<'a> {
     /// Reads a record of any section.
     pub(crate) fn record(&mut self) -> Option<Record<'a>> {
         self.skip_name()?;
-        let (kind, class) = (self.u16()?, self.u16()?);
+        let kind = self.u16()?;
+        let class = self.u16()?;
         let ttl_at = self.at;
         let ttl = self.u32()?;
         let length = self.u16()?;

@@ -202,7 +202,8 @@ impl Installed {
     /// Gives each frontend (listen address and protocol) a relay with the current targets, and stops all other relays.
     /// Returns the NAT rules of the frontends.
     async fn update_relays(&mut self, plans: &mut [Plan]) -> Vec<Forward> {
-        let (mut running, mut forwards) = (std::mem::take(&mut self.relays), Vec::new());
+        let mut running = std::mem::take(&mut self.relays);
+        let mut forwards = Vec::new();
         for plan in plans {
             for (frontend, choice) in &plan.frontends {
                 let relay = match running.remove(frontend) {

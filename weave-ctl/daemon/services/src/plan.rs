@@ -108,7 +108,8 @@ pub(super) struct Planner<'a> {
 impl Planner<'_> {
     pub(super) fn plan(&self) -> Plan {
         let Self { service, host, .. } = self;
-        let (mut frontends, mut notes) = (BTreeMap::new(), BTreeSet::new());
+        let mut frontends = BTreeMap::new();
+        let mut notes = BTreeSet::new();
         for frontend in host.frontends(&service.listen) {
             let targets = self.choose(frontend);
             let in_kernel = targets.iter().map(|target| self.destination(frontend, *target));
@@ -226,9 +227,10 @@ impl Planner<'_> {
         let protocols = self.service.listen.protocols();
         let mut failures = protocols.map(|protocol| Some((protocol, self.failure(address, protocol)?)));
         let (protocol, why) = failures.clone().flatten().next()?;
-        match failures.all(|failure| failure.is_some()) {
-            true => Some(why),
-            false => Some(format!("{protocol}: {why}")),
-        }
+        if failures.all(|failure| failure.is_some()) {
+Some(why)
+} else {
+Some(format!("{protocol}: {why}"))
+}
     }
 }

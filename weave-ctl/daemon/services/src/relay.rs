@@ -56,7 +56,8 @@ impl Relay {
     /// Listens at the frontend's IP address, on a high port. The port is derived from the frontend's port, so that the
     /// next daemon chooses the same one.
     pub(super) fn start((frontend, protocol): Frontend, policy: &Enforced) -> io::Result<Self> {
-        let (targets, mut task) = (watch::Sender::default(), JoinSet::new());
+        let targets = watch::Sender::default();
+        let mut task = JoinSet::new();
         for port in (FIRST_PORT + frontend.port() % PORTS..=u16::MAX).filter(|port| *port != frontend.port())
         {
             let address = SocketAddr::new(frontend.ip(), port);
@@ -118,7 +119,8 @@ impl Balancer {
         self.count = self.count.wrapping_add(1);
         let targets = self.targets.borrow();
         let target = *targets.get(self.count.checked_rem(targets.len())?)?;
-        let (protocol, number) = (self.protocol as u8, target.port());
+        let protocol = self.protocol as u8;
+        let number = target.port();
         let port = Port { protocol, number };
         if !world.allows(client, target.ip(), port) {
             let server = target.ip();
@@ -275,7 +277,8 @@ async fn relay_replies(
 }
 
 async fn serve_udp(listener: Arc<UdpSocket>, mut balancer: Balancer) {
-    let (mut clients, mut tasks) = (HashMap::<SocketAddr, UdpClient>::new(), JoinSet::new());
+    let mut clients = HashMap::<SocketAddr, UdpClient>::new();
+    let mut tasks = JoinSet::new();
     let mut datagram = Vec::with_capacity(MAX_DATAGRAM);
     loop {
         datagram.clear();
@@ -300,7 +303,9 @@ async fn serve_udp(listener: Arc<UdpSocket>, mut balancer: Balancer) {
             && let Some(session) = balancer.admit(client.ip()).await
             && let Ok(server) = connect_udp(session.target).await
         {
-            let (target, server, used) = (session.target, Arc::new(server), Arc::<Notify>::default());
+            let target = session.target;
+            let server = Arc::new(server);
+            let used = Arc::<Notify>::default();
             let replies = relay_replies(session, server.clone(), (listener.clone(), client), used.clone());
             let replies = tasks.spawn(async move {
                 replies.await;

@@ -95,7 +95,8 @@ mod tests {
             |n| (81, format!("fd00:9:{n:x}::1")),
         ];
         for flood in floods {
-            let (mut sessions, client) = (Sessions::new(10), (80, "fd00::1".parse().unwrap()));
+            let mut sessions = Sessions::new(10);
+            let client = (80, "fd00::1".parse().unwrap());
             let mut ids = vec![sessions.add(client, ()), sessions.add(client, ())];
             for (port, address) in (0..100).map(flood) {
                 sessions.add((port, address.parse().unwrap()), ());

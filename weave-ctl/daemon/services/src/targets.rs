@@ -56,7 +56,8 @@ pub(super) struct WatchedService {
 
 impl WatchedService {
     pub(super) fn start(service: Service, resolver: Arc<Resolver>) -> Self {
-        let (findings, mut tasks) = (watch::Sender::<Findings>::default(), JoinSet::new());
+        let findings = watch::Sender::<Findings>::default();
+        let mut tasks = JoinSet::new();
         for (position, target) in service.targets.iter().cloned().enumerate() {
             let resolver = resolver.clone();
             tasks.spawn(resolver.follow(service.kind, target, position, findings.clone()));
@@ -133,7 +134,8 @@ impl Resolver {
             return publish(Ok(vec![ip]));
         }
         let mut zone_changed = self.node.zone_changes();
-        let (mut fallback, mut due) = (Err(String::new()), Instant::now());
+        let mut fallback = Err(String::new());
+        let mut due = Instant::now();
         loop {
             let found = self.lookup_in_weave_dns(&target.host).await;
             let answers = found.clone().unwrap_or_default();
@@ -152,7 +154,8 @@ impl Resolver {
                     .iter()
                     .flat_map(|answer| [answer.addr.map(IpAddr::V4), answer.ipv6.map(IpAddr::V6)]);
                 publish(Ok(ips.flatten().collect()));
-                (fallback, due) = (Err(String::new()), Instant::now());
+                fallback = Err(String::new());
+                due = Instant::now();
             }
             sleep(PAUSE).await;
             let _ = timeout(INTERVAL, zone_changed.changed()).await;
@@ -209,8 +212,10 @@ impl Resolver {
 
     /// Probes all addresses of a service at intervals, and new ones at once.
     async fn check(self: Arc<Self>, service: Service, findings: watch::Sender<Findings>) {
-        let (mut changes, protocol) = (findings.subscribe(), service.listen.protocol);
-        let (mut probes, mut running) = (FuturesUnordered::new(), BTreeSet::new());
+        let mut changes = findings.subscribe();
+        let protocol = service.listen.protocol;
+        let mut probes = FuturesUnordered::new();
+        let mut running = BTreeSet::new();
         let probe = |address, delay| async move {
             sleep(delay).await;
             (address, probe::health(address, protocol).await)

@@ -94,7 +94,8 @@ fn content_survives_reopening() {
 #[test]
 fn a_killed_process_loses_no_saved_content() {
     let dir = tempfile::tempdir().unwrap();
-    let (path, copy) = (dir.path().join("a.redb"), dir.path().join("b.redb"));
+    let path = dir.path().join("a.redb");
+    let copy = dir.path().join("b.redb");
     let store = Store::open(&path).unwrap();
     for n in 0..5 {
         store.save_ipam(&Changes::all(state(n))).unwrap();
@@ -118,7 +119,8 @@ fn a_second_process_gets_a_clear_error() {
 #[test]
 fn damaged_content_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
-    let (path, copy) = (dir.path().join("a.redb"), dir.path().join("b.redb"));
+    let path = dir.path().join("a.redb");
+    let copy = dir.path().join("b.redb");
     let filled = fill(&Store::open(&path).unwrap());
     let good = std::fs::read(&path).unwrap();
     // Damages single bytes in used parts of the file.

@@ -143,7 +143,8 @@ impl Connected {
         socket::configure(&stream).map_err(io_error)?;
         let local = canonical(stream.local_addr().map_err(io_error)?);
         let remote = canonical(stream.peer_addr().map_err(io_error)?);
-        let (endpoints, socket) = (format!("tcp {local}->{remote}"), stream.as_raw_fd());
+        let endpoints = format!("tcp {local}->{remote}");
+        let socket = stream.as_raw_fd();
         let (read, write) = stream.into_split();
         Ok(Self {
             writer: Writer {
@@ -275,12 +276,14 @@ impl<'a> HandshakeParameters<'a> {
         versions: RangeInclusive<u8>,
     ) -> Result<(Connected, u8), HandshakeFailure> {
         let mut link = Connected::new(stream, self.header_timeout)?;
-        (link.reader.timeout, link.trusted_by_us) = (self.read_timeout, self.ours.trusted);
+        link.reader.timeout = self.read_timeout;
+        link.trusted_by_us = self.ours.trusted;
         let version = exchange_headers(&mut link, versions, self.outbound).await?;
-        let rest = match self.outbound {
-            true => self.read_timeout,
-            false => self.read_timeout.min(INBOUND_TIMEOUT),
-        };
+        let rest = if self.outbound {
+self.read_timeout
+} else {
+self.read_timeout.min(INBOUND_TIMEOUT)
+};
         link.reader.deadline = Some(Instant::now() + rest);
         Ok((link, version))
     }
@@ -347,7 +350,8 @@ impl<'a> HandshakeParameters<'a> {
             SessionKey::derive(pair, theirs, password)
                 .map_err(|error| HandshakeFailure::Key { error, remote })
         };
-        let (mut session, mut password) = (derive(password)?, *password);
+        let mut session = derive(password)?;
+        let mut password = *password;
         if let Some(previous) = self.previous {
             let other = derive(previous)?;
             // The first encrypted message shows which password the dialling peer uses. That peer sends it without
@@ -355,7 +359,8 @@ impl<'a> HandshakeParameters<'a> {
             // reason.
             let opener = TcpCipher::new(&other, !self.outbound);
             if reader.can_decrypt_next(MAX_FEATURES, opener).await == Ok(true) {
-                (session, password) = (other, previous);
+                session = other;
+                password = previous;
             }
         }
         writer.sealer = Some(TcpCipher::new(&session, self.outbound));
@@ -427,10 +432,11 @@ pub(crate) async fn exchange_headers(
         }
         (result, _) => {
             let cause = result.err().map_or_else(String::new, |e| e.to_string());
-            Err(match got.is_empty() {
-                true => HeaderError::Nothing(cause),
-                false => HeaderError::Incomplete { got, cause },
-            }
+            Err(if got.is_empty() {
+HeaderError::Nothing(cause)
+} else {
+HeaderError::Incomplete { got, cause }
+}
             .into())
         }
     }

@@ -37,7 +37,8 @@ async fn handshake_pair(
 #[tokio::test]
 async fn peers_with_the_same_password_connect() {
     let [(a, _), (b, _)] = handshake_pair(Some("wombat"), Some("wombat")).await;
-    let ((mut a, of_b), (mut b, of_a)) = (a.unwrap(), b.unwrap());
+    let (mut a, of_b) = a.unwrap();
+    let (mut b, of_a) = b.unwrap();
     assert_eq!((of_a, of_b), (features(1), features(2)));
     assert!(a.session.is_some() && a.session == b.session);
     let message = Message::OverlayControl {
@@ -84,7 +85,8 @@ async fn every_connection_has_its_own_key() {
 #[tokio::test]
 async fn a_cancelled_read_loses_no_encrypted_data() {
     let [(a, _), (b, _)] = handshake_pair(Some("wombat"), Some("wombat")).await;
-    let (mut a, mut b) = (a.unwrap().0, b.unwrap().0);
+    let mut a = a.unwrap().0;
+    let mut b = b.unwrap().0;
     let mut sealed = Message::Heartbeat.encode();
     let tag = a.writer.sealer.as_mut().unwrap().seal(&mut sealed).unwrap();
     let size = u32::try_from(TAG + sealed.len()).unwrap();
@@ -135,7 +137,8 @@ async fn both_passwords_are_accepted_during_a_change() {
     };
     for (dialler, accepted) in [(&new, true), (&old, true), (&other, false)] {
         let (a, b) = pair().await;
-        let (ours, theirs) = (features(1), features(2));
+        let ours = features(1);
+        let theirs = features(2);
         let (a, b) = tokio::join!(
             greet(
                 a,
@@ -151,7 +154,8 @@ async fn both_passwords_are_accepted_during_a_change() {
             assert!(matches!(b, Err(HandshakeFailure::Password { .. })));
             continue;
         }
-        let ((mut a, of_b), (mut b, of_a)) = (a.unwrap(), b.unwrap());
+        let (mut a, of_b) = a.unwrap();
+        let (mut b, of_a) = b.unwrap();
         assert!(of_a == features(1) && matches!(of_b, Accepted::Peer(of_b) if of_b == features(2)));
         assert!(a.session == b.session && a.proofs.unwrap().remote_has(dialler));
         let body = Message::Heartbeat.encode();
@@ -283,7 +287,8 @@ async fn captured_connections_of_weave_net_decrypt() {
         for secret in capture::secrets(keys) {
             let (stream, mut remote) = pair().await;
             let (bytes, _) = captured(pcap, &secret, true);
-            let (ours, password) = (features(1), secret.password.parse().unwrap());
+            let ours = features(1);
+            let password = secret.password.parse().unwrap();
             let parameters = HandshakeParameters {
                 ours: &ours,
                 secret: Some((key_pair(&secret), &password)),
@@ -428,12 +433,14 @@ async fn trust_is_exchanged() {
         trusted: true,
         ..features(1)
     };
-    let (ours, theirs) = (features(2), Some(&password));
+    let ours = features(2);
+    let theirs = Some(&password);
     let (a, b) = tokio::join!(
         perform_handshake(a, &trusting, theirs, false),
         perform_handshake(b, &ours, theirs, true)
     );
-    let ((a, of_b), (b, of_a)) = (a.unwrap(), b.unwrap());
+    let (a, of_b) = a.unwrap();
+    let (b, of_a) = b.unwrap();
     assert_eq!((a.trusted_by_us, of_b.trusted), (true, false));
     assert_eq!((b.trusted_by_us, of_a.trusted), (false, true));
     // The control connection is encrypted all the same.
@@ -453,7 +460,9 @@ fn founder(number: u8) -> Credentials {
 
 #[tokio::test]
 async fn both_ends_of_tls_get_the_same_new_key() {
-    let (ours, features, mut keys) = (founder(1), features(1), Vec::new());
+    let ours = founder(1);
+    let features = features(1);
+    let mut keys = Vec::new();
     for _ in 0..2 {
         let (a, b) = pair().await;
         let end = |stream, outbound| greet(stream, &features, (None, None), Some(&ours), outbound);
@@ -471,7 +480,10 @@ async fn both_ends_of_tls_get_the_same_new_key() {
 
 #[tokio::test]
 async fn a_stranger_inside_tls_is_told_only_that_it_is_refused() {
-    let ((a, b), ours, theirs, features) = (pair().await, founder(1), founder(2), features(1));
+    let (a, b) = pair().await;
+    let ours = founder(1);
+    let theirs = founder(2);
+    let features = features(1);
     let stranger = async {
         let mut link = Connected::new(b, Duration::from_secs(60)).unwrap();
         establish::exchange_headers(&mut link, 3..=3, true).await.unwrap();

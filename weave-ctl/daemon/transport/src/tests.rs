@@ -36,12 +36,14 @@ pub(crate) async fn pair() -> (TcpStream, TcpStream) {
 
 async fn connected() -> (Connected, Connected) {
     let (a, b) = pair().await;
-    let (ours, theirs) = (features(1), features(2));
+    let ours = features(1);
+    let theirs = features(2);
     let (a, b) = tokio::join!(
         perform_handshake(a, &ours, None, false),
         perform_handshake(b, &theirs, None, true)
     );
-    let ((a, from_a), (b, from_b)) = (a.unwrap(), b.unwrap());
+    let (a, from_a) = a.unwrap();
+    let (b, from_b) = b.unwrap();
     assert_eq!((from_a, from_b), (theirs, ours));
     assert_eq!((a.local, a.remote), (b.remote, b.local));
     (a, b)

@@ -184,7 +184,8 @@ async fn start_tls(
     let theirs = tls.get_ref().1.peer_certificates().and_then(<[_]>::first);
     let theirs = theirs.and_then(|key| key.strip_prefix(PUBLIC_PREFIX)?.try_into().ok());
     let (read, write) = tokio::io::split(tls);
-    (link.reader.half, link.writer.half) = (Box::new(read), Box::new(write));
+    link.reader.half = Box::new(read);
+    link.writer.half = Box::new(write);
     let theirs = theirs.ok_or("its key is not Ed25519")?;
     Ok((Hex(theirs), secret))
 }

@@ -21,7 +21,8 @@ const ICMPV6: u8 = 58;
 #[must_use]
 pub(crate) fn gratuitous(mac: Mac, address: Ipv4Addr) -> Vec<u8> {
     // Ethertype; Ethernet and IPv4 with the lengths of their addresses; request.
-    let (header, ip) = ([0x08, 0x06, 0, 1, 0x08, 0, 6, 4, 0, 1], address.octets());
+    let header = [0x08, 0x06, 0, 1, 0x08, 0, 6, 4, 0, 1];
+    let ip = address.octets();
     [&BROADCAST[..], &mac, &header, &mac, &ip, &[0; 6], &ip].concat()
 }
 
@@ -69,7 +70,8 @@ fn checksum(bytes: &[u8]) -> u16 {
 /// Announces each address through a device, which must be up.
 pub(crate) async fn announce(ns: &Netns, link: &Link, addresses: Vec<IpAddr>) -> Result<(), NetError> {
     let Some(mac) = link.mac else { return Ok(()) };
-    let (index, action) = (link.index, format!("announce addresses on {}", link.name));
+    let index = link.index;
+    let action = format!("announce addresses on {}", link.name);
     let sent = ns.try_run(&action, move || {
         // Protocol 0: the socket receives nothing.
         let socket = Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(0)))?;

@@ -144,7 +144,8 @@ impl Pair {
 /// Creates the pair, with the container end in its namespace under its final name. The host end counts as unfinished until
 /// it is configured, so that nothing else brings it up, and the daemon after a crash deletes it.
 async fn create_pair(nl: &Netlink, request: &AttachRequest<'_>, bridge: &Link) -> Result<(), NetError> {
-    let (port, Interface { name, mac, mtu, .. }) = (request.port, &request.interface);
+    let port = request.port;
+    let Interface { name, mac, mtu, .. } = &request.interface;
     let guest = LinkUnspec::new_with_name(name)
         .mtu(if *mtu == 0 { bridge.mtu } else { *mtu })
         .append_extra_attribute(LinkAttribute::NetNsFd(request.ns.as_fd().as_raw_fd()));
@@ -179,10 +180,11 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     }
     bandwidth::set(nl, host, request.limits).await?;
     let known = host.identity();
-    let mut current = match created {
-        true => Vec::new(),
-        false => guest.all_addresses_in(None, link.index).await?,
-    };
+    let mut current = if created {
+Vec::new()
+} else {
+guest.all_addresses_in(None, link.index).await?
+};
     let mut added = Vec::new();
     for address in addrs {
         if !current.iter().any(|known| known.ip() == address.ip()) {

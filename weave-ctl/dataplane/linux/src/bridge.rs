@@ -344,7 +344,8 @@ pub async fn delete_all(nl: &Netlink, bridge: &str) -> Result<Vec<String>, NetEr
     let found = nl.find_link(bridge).await?;
     let bridge = found.filter(|link| link.is(&InfoKind::Bridge));
     let master = bridge.as_ref().map(|b| b.index);
-    let (mut removed, mut errors) = (Vec::new(), Vec::new());
+    let mut removed = Vec::new();
+    let mut errors = Vec::new();
     errors.extend(devices::remove(nl).await.err());
     let ours = nl.links().await?.into_iter().filter(|link| is_ours(link, master));
     for link in ours.chain(bridge.clone()) {
@@ -466,10 +467,8 @@ mod tests {
         }
         for (name, port, flood) in [("vxlan-6784", 6784, true), ("vxlan-7000", 7000, false)] {
             let seen = ip_link(nl.ns(), name).await;
-            let (info, slave) = (
-                &seen["linkinfo"]["info_data"],
-                &seen["linkinfo"]["info_slave_data"],
-            );
+            let info = &seen["linkinfo"]["info_data"];
+            let slave = &seen["linkinfo"]["info_slave_data"];
             assert_eq!(info["external"], true);
             assert_eq!(info["port"], port);
             assert_eq!(info["learning"], false);

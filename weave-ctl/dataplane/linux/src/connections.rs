@@ -114,9 +114,13 @@ fn is_accepted(message: &[u8]) -> Option<bool> {
     let word = |bytes, at| field(bytes, at).map(u32::from_ne_bytes).map(i128::from);
     let long = |at| field(info, at).map(u64::from_ne_bytes).map(i128::from);
     // Byte offsets of `idiag_wqueue`, `tcpi_unacked` and `tcpi_notsent_bytes`.
-    let (queued, unacked_packets, not_sent) = (word(message, 60)?, word(info, 24)?, word(info, 144)?);
+    let queued = word(message, 60)?;
+    let unacked_packets = word(info, 24)?;
+    let not_sent = word(info, 144)?;
     // Byte offsets of `tcpi_bytes_acked`, `tcpi_bytes_sent` and `tcpi_bytes_retrans`.
-    let (acked, sent, resent) = (long(120)?, long(200)?, long(208)?);
+    let acked = long(120)?;
+    let sent = long(200)?;
+    let resent = long(208)?;
     let in_flight = if unacked_packets == 0 {
         0
     } else {

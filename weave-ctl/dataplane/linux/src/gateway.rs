@@ -267,7 +267,8 @@ impl Table<'_> {
 
     fn filters(&self) -> String {
         let Bridges { weave, docker, .. } = self.bridges;
-        let (service, trusted) = (Text(SERVICE), Text(TRUSTED));
+        let service = Text(SERVICE);
+        let trusted = Text(TRUSTED);
         let (redirect, discovery) = match self.family {
             "ip" => ("icmp type redirect", ""),
             _ => (
@@ -275,10 +276,11 @@ impl Table<'_> {
                 "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept",
             ),
         };
-        let from_docker = match docker.is_empty() || docker == weave {
-            true => String::new(),
-            false => format!("iifname \"{docker}\" oifname \"{weave}\" drop"),
-        };
+        let from_docker = if docker.is_empty() || docker == weave {
+String::new()
+} else {
+format!("iifname \"{docker}\" oifname \"{weave}\" drop")
+};
         let all = |field, verdict: &str| self.each(field, |_| verdict);
         let forwarded = self.each("daddr", |access| match access {
             Use::Service => "drop",

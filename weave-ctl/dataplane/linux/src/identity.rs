@@ -138,7 +138,9 @@ impl Identity {
             return Err(NetError::TooManyAddresses(addrs.len()));
         }
         let (first, rest) = take_fitting(addrs, MAX_LEN, |some| self.alias_with(some));
-        let (prefix, mut rest, mut names) = (name_prefix(index), rest.to_vec(), Vec::new());
+        let prefix = name_prefix(index);
+        let mut rest = rest.to_vec();
+        let mut names = Vec::new();
         let is_full = |name: &&String| name.len() > MAX_NAME_LEN - "255.255.255.255,".len();
         for name in old.iter().filter(is_full) {
             let listed = parse_all(name.strip_prefix(&prefix).unwrap_or_default().split(','));
@@ -153,10 +155,11 @@ impl Identity {
             (name, rest) = take_fitting(rest, MAX_NAME_LEN, |some| prefix.clone() + &words(some).join(","));
             names.push(name);
         }
-        match names.len() <= MAX_NAMES {
-            true => Ok((first, names)),
-            false => Err(NetError::TooManyAddresses(addrs.len())),
-        }
+        if names.len() <= MAX_NAMES {
+Ok((first, names))
+} else {
+Err(NetError::TooManyAddresses(addrs.len()))
+}
     }
 }
 

@@ -28,10 +28,11 @@ pub async fn connect(nl: &Netlink, weave: &str, other: &str) -> Result<(), NetEr
     let ours = bridge::find(nl, weave).await?;
     let other = nl.link(other).await?;
     if !other.is(&InfoKind::Bridge) || other.index == ours.index {
-        let found = match other.index == ours.index {
-            true => "weave's own bridge".to_owned(),
-            false => other.kind.unwrap_or_else(|| "hardware".to_owned()),
-        };
+        let found = if other.index == ours.index {
+"weave's own bridge".to_owned()
+} else {
+other.kind.unwrap_or_else(|| "hardware".to_owned())
+};
         return Err(NetError::WrongKind {
             name: other.name,
             found,
@@ -52,11 +53,13 @@ pub async fn connect(nl: &Netlink, weave: &str, other: &str) -> Result<(), NetEr
 }
 
 async fn create_pair(nl: &Netlink, ours: &Link, other: &Link) -> Result<(), NetError> {
-    let id = match OUR_END.len() + other.name.len() <= MAX_NAME {
-        true => other.name.clone(),
-        false => other.index.to_string(),
-    };
-    let (our_end, other_end) = (format!("{OUR_END}{id}"), format!("{OTHER_END}{id}"));
+    let id = if OUR_END.len() + other.name.len() <= MAX_NAME {
+other.name.clone()
+} else {
+other.index.to_string()
+};
+    let our_end = format!("{OUR_END}{id}");
+    let other_end = format!("{OTHER_END}{id}");
     // Maximum MTU for the end on the weave bridge, as for containers; the other bridge keeps its MTU.
     let far = LinkUnspec::new_with_name(&other_end).mtu(other.mtu).build();
     let message = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)

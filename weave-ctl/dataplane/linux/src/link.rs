@@ -174,7 +174,9 @@ impl Link {
                 });
             }
             LinkInfo::Data(InfoData::Vxlan(data)) => {
-                let (mut port, mut metadata, mut without_checksum) = (0, false, false);
+                let mut port = 0;
+                let mut metadata = false;
+                let mut without_checksum = false;
                 for item in data {
                     match item {
                         InfoVxlan::Port(number) => port = *number,
@@ -418,10 +420,11 @@ impl Netlink {
             return Ok(());
         }
         let link = LinkUnspec::new_with_index(index).append_extra_attribute(LinkAttribute::PropList(names));
-        match is_set {
-            true => self.add(action, Message::NewLinkProp(link.build())).await,
-            false => self.change(action, Message::DelLinkProp(link.build())).await,
-        }
+        if is_set {
+self.add(action, Message::NewLinkProp(link.build())).await
+} else {
+self.change(action, Message::DelLinkProp(link.build())).await
+}
     }
 
     pub(crate) async fn create_link(&self, action: &str, message: LinkMessage) -> Result<(), NetError> {
@@ -483,11 +486,9 @@ mod tests {
             "link add a0 master br0 address 02:00:00:00:00:0a mtu 1400 type veth peer name b0",
         )
         .await;
-        let (br, a, b) = (
-            nl.link("br0").await.unwrap(),
-            nl.link("a0").await.unwrap(),
-            nl.link("b0").await.unwrap(),
-        );
+        let br = nl.link("br0").await.unwrap();
+        let a = nl.link("a0").await.unwrap();
+        let b = nl.link("b0").await.unwrap();
         assert_eq!((a.mac, a.mtu), (Some([2, 0, 0, 0, 0, 10]), 1400));
         assert_eq!((a.master, a.peer), (Some(br.index), Some(b.index)));
         assert!(a.is(&InfoKind::Veth) && br.is(&InfoKind::Bridge) && !a.up);

@@ -68,7 +68,8 @@ impl Reports {
     /// Waits for messages, and returns their senders; `None` if some were lost. Cancel safe.
     pub async fn senders(&self) -> Option<BTreeSet<Mac>> {
         let mut guard = self.0.readable().await.ok()?;
-        let (mut senders, mut macs) = (BTreeSet::new(), [[0; 6]; 2]);
+        let mut senders = BTreeSet::new();
+        let mut macs = [[0; 6]; 2];
         for _ in 0..BATCH {
             match guard.try_io(|socket| socket.get_ref().read(macs.as_flattened_mut())) {
                 Ok(read) => senders.insert(read.map(|_| macs[1]).ok()?),
@@ -92,7 +93,9 @@ fn list(name: &str) -> Option<String> {
 
 /// Returns the groups of one interface from the lists `igmp` and `igmp6`, without those that everybody gets.
 fn parse(igmp: &str, igmp6: &str, index: u32) -> Option<BTreeSet<IpAddr>> {
-    let (index, mut groups, mut is_ours) = (index.to_string(), BTreeSet::new(), false);
+    let index = index.to_string();
+    let mut groups = BTreeSet::new();
+    let mut is_ours = false;
     // The line of an interface is followed by an indented one for each group.
     for line in igmp.lines() {
         let first = line.split_ascii_whitespace().next()?;

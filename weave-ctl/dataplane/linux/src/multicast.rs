@@ -105,7 +105,8 @@ mod tests {
                 .unwrap()
         };
         // The second subnet is within the first: an nftables interval set would refuse such overlaps.
-        let (one, two) = ("10.32.0.5/12".parse().unwrap(), "10.33.0.5/24".parse().unwrap());
+        let one = "10.32.0.5/12".parse().unwrap();
+        let two = "10.33.0.5/24".parse().unwrap();
         accept_only_from(&ns, "ethwe", &[one, two]).await;
         let both = list().await;
         let accept = |net: &str| format!("ip daddr 224.0.0.0/4 ip saddr {net} accept");

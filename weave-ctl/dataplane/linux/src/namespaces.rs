@@ -40,7 +40,8 @@ impl Found {
         let mut container = ways.find(|container| container.ns.id() == self.id)?;
         container.pid = container.pid.or(self.pids.first().copied());
         if let Some(id) = &self.runtime_id {
-            (container.display, container.id) = (format!("{id:.12}"), id.clone());
+            container.display = format!("{id:.12}");
+            container.id = id.clone();
         }
         Some(container)
     }
@@ -51,7 +52,8 @@ fn list() -> Vec<Found> {
     let processes = pids()
         .into_iter()
         .map(|pid| (path_of_pid(pid).into(), None, Some(pid)));
-    let (mut all, own) = (BTreeMap::new(), runtime_id("self"));
+    let mut all = BTreeMap::new();
+    let own = runtime_id("self");
     for (path, name, pid) in names.chain(processes) {
         let Ok(id) = fs::metadata(path).map(|file| NetnsId::of(&file)) else {
             continue;

@@ -77,7 +77,8 @@ impl Netlink {
     /// Returns the routes of one table, or with `RT_TABLE_UNSPEC` of all, for the family of `like`.
     pub(crate) async fn routes(&self, like: IpAddr, table: u8) -> Result<Vec<RouteMessage>, NetError> {
         let mut message = RouteMessage::default();
-        (message.header.address_family, message.header.table) = (crate::underlay::family(like), table);
+        message.header.address_family = crate::underlay::family(like);
+        message.header.table = table;
         let answers = self.dump("list routes", Message::GetRoute(message));
         let route = |answer| match answer {
             Message::NewRoute(route) if [0, route.header.table].contains(&table) => Some(route),
@@ -133,7 +134,8 @@ impl Netlink {
         let closed = || NetError::kernel(action, io::Error::other("the netlink connection is closed"));
         let mut handle = self.handle.clone();
         let mut stream = handle.request(request).map_err(|_| closed())?;
-        let (mut answers, mut interrupted) = (Vec::new(), false);
+        let mut answers = Vec::new();
+        let mut interrupted = false;
         while let Some(message) = stream.next().await {
             interrupted |= message.header.flags & NLM_F_DUMP_INTR != 0;
             match message.payload {

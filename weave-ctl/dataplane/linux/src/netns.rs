@@ -145,7 +145,8 @@ impl Netns {
         T: Send + 'static,
     {
         let (done, result) = oneshot::channel();
-        let (file, id) = (Arc::clone(&self.file), self.id);
+        let file = Arc::clone(&self.file);
+        let id = self.id;
         thread::Builder::new()
             .name("netns".to_owned())
             .spawn(move || {
@@ -203,8 +204,10 @@ impl Netns {
         let socket = self
             .try_run("open a socket in a network namespace", UnixDatagram::unbound)
             .await?;
-        let (mut cookie, mut length) = (0_u64, 8);
-        let (fd, value) = (socket.as_raw_fd(), (&raw mut cookie).cast());
+        let mut cookie = 0_u64;
+        let mut length = 8;
+        let fd = socket.as_raw_fd();
+        let value = (&raw mut cookie).cast();
         // SAFETY: the descriptor is open, and `length` is the size of `cookie`. A failure leaves both unchanged.
         unsafe { libc::getsockopt(fd, libc::SOL_SOCKET, SO_NETNS_COOKIE, value, &raw mut length) };
         Ok(cookie)

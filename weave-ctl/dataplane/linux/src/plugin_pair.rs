@@ -42,7 +42,8 @@ pub async fn create(
     mac: Mac,
     addrs: &[IpNetwork],
 ) -> Result<(), NetError> {
-    let (bridge, guest_end) = (bridge::find(nl, bridge).await?, guest_end(port));
+    let bridge = bridge::find(nl, bridge).await?;
+    let guest_end = guest_end(port);
     let guest = LinkUnspec::new_with_name(&guest_end).mtu(bridge.mtu);
     pair::create(nl, &bridge, (port, &guest_end), guest, Some(mac), 0).await?;
     let host = nl.link(port).await?;

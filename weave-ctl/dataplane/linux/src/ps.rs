@@ -82,7 +82,8 @@ pub async fn attached(nl: &Netlink, bridge: &str, ns: &Netns) -> Result<Vec<Atta
 
 /// Returns the host ends of the weave interfaces of one container.
 pub async fn host_ends(nl: &Netlink, ns: &Netns) -> Result<Vec<Link>, NetError> {
-    let (nsid, mut links) = (nl.nsid_of(ns).await?, nl.links().await?);
+    let nsid = nl.nsid_of(ns).await?;
+    let mut links = nl.links().await?;
     links.retain(|link| bridge::is_port(&link.name) && nsid.is_some() && link.peer_nsid == nsid);
     Ok(links)
 }
@@ -137,7 +138,8 @@ pub async fn set_guest_mtu(nl: &Netlink, bridge: &str, mtu: u32) -> Result<usize
         return Ok(0);
     }
     let known = namespaces::by_nsid(nl).await;
-    let (mut old_mtus, mut errors) = (Vec::new(), Vec::new());
+    let mut old_mtus = Vec::new();
+    let mut errors = Vec::new();
     for (nsid, peer, _) in ports {
         // A namespace without a process and a name sends no packets.
         let Some(owner) = known.open(Some(nsid)).await else {

@@ -94,7 +94,8 @@ fn with_weave_dns(text: &str, server: Ipv4Addr, domain: &str) -> String {
 }
 
 fn without_weave_dns(text: &str) -> String {
-    let (mut old, mut ours) = (String::new(), false);
+    let mut old = String::new();
+    let mut ours = false;
     for line in text.split_inclusive('\n') {
         match line.trim_end() {
             BEGIN => ours = true,

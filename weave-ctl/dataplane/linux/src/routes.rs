@@ -105,7 +105,8 @@ pub async fn add_for_ipsec(
 /// # Errors
 /// If the kernel refuses.
 pub async fn list(ns: &Netns, interface: Option<u32>) -> Result<Vec<Route>, NetError> {
-    let (nl, mut routes) = (Netlink::open(ns).await?, Vec::new());
+    let nl = Netlink::open(ns).await?;
+    let mut routes = Vec::new();
     for default in [IpAddr::V4(Ipv4Addr::UNSPECIFIED), Ipv6Addr::UNSPECIFIED.into()] {
         for found in nl.routes(default, RouteHeader::RT_TABLE_UNSPEC).await? {
             let mut route = Route {

@@ -37,7 +37,8 @@ impl Steering {
                 Err(error) if error.errno() == Some(libc::EOPNOTSUPP) => Vec::new(),
                 rules => rules?,
             };
-            let (mut attributes, mut all) = (Vec::new(), BTreeSet::new());
+            let mut attributes = Vec::new();
+            let mut all = BTreeSet::new();
             for rule in rules {
                 if let Message::NewRule(rule) = rule {
                     all.extend((rule.header.tos != 0).then_some(Selector::Tos(rule.header.tos)));

@@ -97,7 +97,9 @@ pub async fn path_of(nl: &Netlink, flow: Flow) -> Result<Path, NetError> {
     let route = look_up(nl, &action, flow).await?;
     let none = || NetError::kernel(action.clone(), io::Error::from_raw_os_error(libc::ENETUNREACH));
     let route = route.ok_or_else(none)?;
-    let (mut oif, mut source, mut gateway) = (None, None, None);
+    let mut oif = None;
+    let mut source = None;
+    let mut gateway = None;
     let limit = mtu(&route).filter(|_| !is_learnt(&route));
     for attribute in route.attributes {
         match attribute {

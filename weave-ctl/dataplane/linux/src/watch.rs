@@ -235,7 +235,8 @@ mod tests {
         let mut watcher = Watcher::open(nl.ns()).await.unwrap();
         ip(nl.ns(), "link add br0 type bridge").await;
         ip(nl.ns(), "link add eth0 type veth peer name x").await;
-        let (br, eth) = (nl.link("br0").await.unwrap(), nl.link("eth0").await.unwrap());
+        let br = nl.link("br0").await.unwrap();
+        let eth = nl.link("eth0").await.unwrap();
         ip(nl.ns(), "link set eth0 up master br0").await;
         let port = |c: &Change| matches!(c, Change::Link(link) if link.up && link.name == "eth0" && link.master == Some(br.index));
         expect(&mut watcher, port, "a port").await;

@@ -94,10 +94,13 @@ impl Policy {
             ..UserPolicyInfo::default()
         };
         match self.packets {
-            Packets::Forwarded => (info.direction, info.action) = (XFRM_POLICY_FWD, XFRM_POLICY_BLOCK),
-            Packets::Out(lane) => (info.selector.sport, info.selector.sport_mask) = (lane, LANES as u16 - 1),
+            Packets::Forwarded => {info.direction = XFRM_POLICY_FWD;
+                                  info.action = XFRM_POLICY_BLOCK;},
+            Packets::Out(lane) => {info.selector.sport = lane;
+                                  info.selector.sport_mask = LANES as u16 - 1;},
             Packets::In => {
-                (info.direction, info.selector) = (XFRM_POLICY_IN, selector(Direction::In, self.remote))
+                {info.direction = XFRM_POLICY_IN;
+                info.selector = selector(Direction::In, self.remote);}
             }
         }
         info
@@ -328,10 +331,8 @@ impl Xfrm {
 
     /// Returns the policies of other programs for this host's own packets, except those that only exempt some.
     pub(crate) fn foreign_policies(&self) -> Result<Vec<ForeignPolicy>, NetError> {
-        let (request, mut found) = (
-            raw_netlink::request(XFRM_MSG_GETPOLICY, NLM_F_DUMP, 0, &[]),
-            Vec::new(),
-        );
+        let request = raw_netlink::request(XFRM_MSG_GETPOLICY, NLM_F_DUMP, 0, &[]);
+        let mut found = Vec::new();
         raw_netlink::exchange(&self.0, &request, |reply| {
             // A policy counts even if its attributes cannot be parsed.
             let info = UserPolicyInfo::parse(reply.body).ok();

@@ -150,12 +150,13 @@ pub(crate) fn tables() -> Tables {
 
 /// Returns a frame with IPv4, which the shortcut handles, or with IPv6 and no payload, which it leaves alone.
 fn frame([src, dst]: [Mac; 2], is_ipv4: bool) -> Vec<u8> {
-    let header: &[u8] = match is_ipv4 {
-        true => &[
+    let header: &[u8] = if is_ipv4 {
+&[
             8, 0, 0x45, 0, 0, 60, 0, 0, 0x40, 0, 64, 17, 0, 0, 10, 32, 0, 1, 10, 32, 0, 2,
-        ],
-        false => &[0x86, 0xdd, 0x60, 0, 0, 0, 0, 20, 59, 64, 0xfd],
-    };
+        ]
+} else {
+&[0x86, 0xdd, 0x60, 0, 0, 0, 0, 20, 59, 64, 0xfd]
+};
     let mut frame = [&dst, &src, header].concat();
     frame.resize(74, 0);
     frame
@@ -170,17 +171,21 @@ fn check_bpf(with_shortcut: bool) {
         std::process::id()
     );
     let dir = std::path::Path::new(&dir);
-    let (loaded, maps) = (loader::load(dir, false), Maps::open(dir));
+    let loaded = loader::load(dir, false);
+    let maps = Maps::open(dir);
     // The open maps stay, and a failure below leaves no pins.
     std::fs::remove_dir_all(dir).unwrap();
-    let (mut ebpf, mut maps, tables) = (loaded.unwrap().ebpf, maps.unwrap(), tables());
+    let mut ebpf = loaded.unwrap().ebpf;
+    let mut maps = maps.unwrap();
+    let tables = tables();
     let mut config = Config {
         flags: Config::ENABLED,
         short_id: OWN.into(),
         vxlan_ifindex: 1,
         ..Config::default()
     };
-    (config.ports[0], config.local_ips[0]) = (PORT, ipv4_mapped(address(OWN)));
+    config.ports[0] = PORT;
+    config.local_ips[0] = ipv4_mapped(address(OWN));
     maps.set_config(config).unwrap();
     maps.sync_peers(&tables.peers).unwrap();
     maps.sync_senders(&tables.senders).unwrap();
@@ -219,7 +224,8 @@ fn check_bpf(with_shortcut: bool) {
         let (verdict, out) = match origin {
             Container => {
                 // The program for netkit consists of the shortcut alone.
-                let (short, whole) = (pass(Hook::Netkit, &inner), pass(Hook::Port, &inner));
+                let short = pass(Hook::Netkit, &inner);
+                let whole = pass(Hook::Port, &inner);
                 let is_sent = whole.1.len() > inner.len();
                 assert_eq!(
                     short.0 != NEXT,
@@ -286,7 +292,9 @@ fn name(peer: u8) -> PeerName {
 fn start_sleeve() -> engine::Engine {
     std::fs::write("/proc/sys/net/ipv6/conf/default/disable_ipv6", "1").ok();
     run("ip", "link set lo up");
-    let (own_name, source, tap) = (name(OWN), sleeve::FrameSource::Bridge, "sleeve".to_owned());
+    let own_name = name(OWN);
+    let source = sleeve::FrameSource::Bridge;
+    let tap = "sleeve".to_owned();
     let config = engine::Config {
         copy_dscp: false,
         own_name,
@@ -312,7 +320,8 @@ fn start_sleeve() -> engine::Engine {
             max_payload: 1472,
             fragmentation: true,
         };
-        let (local, remote) = (address(OWN).into(), Some((address(peer), PORT).into()));
+        let local = address(OWN).into();
+        let remote = Some((address(peer), PORT).into());
         engine.add(
             connection,
             sleeve::PathState {
@@ -343,7 +352,8 @@ fn start_sleeve() -> engine::Engine {
 #[ignore = "needs root"]
 fn sleeve_decides_by_the_table() {
     in_new_netns(|| {
-        let (engine, tap) = (start_sleeve(), packet_socket("sleeve", false));
+        let engine = start_sleeve();
+        let tap = packet_socket("sleeve", false);
         let neighbours = [2, 3, 9].map(|peer| {
             (
                 peer,
@@ -359,13 +369,15 @@ fn sleeve_decides_by_the_table() {
                 }
             };
             // Markers follow the frame one by one. The thread drops the last of them after the frame's batch.
-            let (mut bytes, mut marker) = (frame(macs, true), frame([A, sleeve::SPANNING_TREE], true));
+            let mut bytes = frame(macs, true);
+            let mut marker = frame([A, sleeve::SPANNING_TREE], true);
             if let Neighbour(via, src, dst) = origin {
                 let inner = std::mem::replace(&mut bytes, name(via).to_bytes().to_vec());
                 packet::append_record(&mut bytes, name(src), name(dst), &inner).unwrap();
                 marker = vec![0];
             }
-            let (before, start) = (engine.counters(), Instant::now());
+            let before = engine.counters();
+            let start = Instant::now();
             let markers =
                 |counters: &sleeve::counters::Counters| counters.drop_spanning_tree + counters.drop_malformed;
             send(&bytes);

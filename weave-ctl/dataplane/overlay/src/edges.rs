@@ -68,7 +68,9 @@ impl Edges {
         while self.events.next().is_some() {}
         self.flags.set(WATCHED, u32::from(is_watched), 0)?;
         self.flags.set(ARMED, 1, 0)?;
-        let (now, mut reading, mut used) = (Instant::now(), Reading::default(), BTreeMap::<u32, u64>::new());
+        let now = Instant::now();
+        let mut reading = Reading::default();
+        let mut used = BTreeMap::<u32, u64>::new();
         let quotas: BTreeMap<u32, EdgeQuota> = self.quotas.iter().flatten().collect();
         let mut earlier = std::mem::take(&mut self.known);
         for key in Vec::from_iter(self.edges.keys().flatten()) {

@@ -98,7 +98,8 @@ fn open_tap() -> File {
 /// Creates the host with short ID `own`, whose container has the address `mac`. `peers` are reached through
 /// sleeve, as are broadcasts of this host and of these peers.
 async fn host(test: &str, own: u16, mac: Mac, peers: &[u16]) -> Host {
-    let (ns, container) = (new_netns(), new_netns());
+    let ns = new_netns();
+    let container = new_netns();
     let dir = PathBuf::from(format!(
         "/sys/fs/bpf/weave-tap-{}-{test}-{own:x}",
         std::process::id()
@@ -485,7 +486,9 @@ async fn tcp_data_passes_the_tap_in_super_packets() {
     let b = host("tcp", B, MAC_B, &[A]).await;
     let stopped = Arc::new(AtomicBool::new(false));
     let pump = |from: &Host, to: &Host| {
-        let (from, to, stopped) = (from.tap.clone(), to.tap.clone(), stopped.clone());
+        let from = from.tap.clone();
+        let to = to.tap.clone();
+        let stopped = stopped.clone();
         thread::spawn(move || {
             let mut buffer = vec![0; 1 << 17];
             let mut gso_packets = 0;

@@ -27,7 +27,8 @@ pub(crate) fn bridge_config(config: &Config, mtu: u32) -> BridgeConfig {
 
 /// Sets the MTU of the interfaces inside all attached containers, in bytes, in the background.
 pub(crate) fn set_guest_mtu(nl: &Netlink, bridge: &str, bytes: u32) {
-    let (nl, bridge) = (nl.clone(), bridge.to_owned());
+    let nl = nl.clone();
+    let bridge = bridge.to_owned();
     tokio::spawn(async move {
         if let Err(error) = ps::set_guest_mtu(&nl, &bridge, bytes).await {
             tracing::warn!(%error, "cannot set the MTU of all containers to {bytes}");
@@ -75,7 +76,8 @@ impl Devices {
         now: Now,
         repairs: &mut Repairs,
     ) -> Result<Link, NetError> {
-        let (nl, config) = (&host.nl, bridge_config(&host.config, self.mtu));
+        let nl = &host.nl;
+        let config = bridge_config(&host.config, self.mtu);
         let mut found = nl.find_link(&config.name).await?;
         if found.is_none()
             && let Some(index) = self.bridge

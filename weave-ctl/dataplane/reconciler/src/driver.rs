@@ -104,10 +104,11 @@ impl PathDriver {
                 hop,
                 mut packet,
             } => {
-                let sent = match self.is_bpf {
-                    true => self.sender.send_by_programs(&hop, &mut packet),
-                    false => self.sender.send(&hop, &packet),
-                };
+                let sent = if self.is_bpf {
+self.sender.send_by_programs(&hop, &mut packet)
+} else {
+self.sender.send(&hop, &packet)
+};
                 let result = match sent {
                     Ok(()) => Ok(()),
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => return None,

@@ -62,7 +62,8 @@ mod tests {
 
     /// Returns the number of packets that is reported after these totals, one every five seconds.
     fn reported(totals: &[u64]) -> Option<u64> {
-        let (mut history, mut now) = (DropHistory::default(), Now::ZERO);
+        let mut history = DropHistory::default();
+        let mut now = Now::ZERO;
         for total in totals {
             now += Duration::from_secs(5);
             let counters = ["drop_ttl", "encap"].map(|name| (name.to_owned(), *total));

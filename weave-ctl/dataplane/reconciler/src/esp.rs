@@ -19,10 +19,11 @@ use crate::tunnels::{Session, Tunnels};
 const MIN_KERNEL_FOR_SOURCE_IP: [u32; 2] = [5, 19];
 
 fn explain(error: &NetError) -> String {
-    match xfrm::is_unsupported(error) {
-        true => "the kernel of this host lacks ESP with AES-GCM".to_owned(),
-        false => error.to_string(),
-    }
+    if xfrm::is_unsupported(error) {
+"the kernel of this host lacks ESP with AES-GCM".to_owned()
+} else {
+error.to_string()
+}
 }
 
 fn remote_of(hop: &NextHop) -> SocketAddr {
@@ -115,10 +116,8 @@ impl Esp {
                 Err(error) => explain(&error),
                 Ok(offer) => {
                     // The keys are announced once the firewall refuses unencrypted VXLAN from the neighbour.
-                    let (demanded, node) = (
-                        host.firewall.port_rules.demand_encryption(tunnels.remotes()),
-                        host.node.clone(),
-                    );
+                    let demanded = host.firewall.port_rules.demand_encryption(tunnels.remotes());
+                    let node = host.node.clone();
                     let missing =
                         "the nftables rules against unencrypted packets are missing: see weave doctor";
                     tokio::spawn(async move {

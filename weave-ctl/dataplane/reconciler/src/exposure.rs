@@ -174,7 +174,8 @@ impl Exposure {
         if list.is_empty() {
             return;
         }
-        let (nl, name) = (&self.nl, &self.bridges.weave);
+        let nl = &self.nl;
+        let name = &self.bridges.weave;
         // A missing bridge must be restored first.
         let Ok(bridge) = nl.link(name).await else { return };
         let Ok(present) = expose::addresses(nl, &bridge).await else {
@@ -277,7 +278,8 @@ impl Exposure {
     /// Installs the rules of a list, and adds or removes addresses accordingly. An address never exists without its
     /// rules.
     async fn install(&self, cidrs: &[IpNetwork], list: &[Exposed], is_undo: bool) -> Result<(), NetError> {
-        let (nl, name) = (&self.nl, &self.bridges.weave);
+        let nl = &self.nl;
+        let name = &self.bridges.weave;
         let (mut wanted, gone): (Vec<_>, Vec<_>) = cidrs
             .iter()
             .partition(|cidr| list.iter().any(|one| one.cidr == **cidr));

@@ -186,7 +186,8 @@ impl HostHandle {
     /// # Errors
     /// Fails if the daemon stops.
     pub async fn complete(&self, report: NodeReport) -> Result<Report, RequestError> {
-        let (config, report) = (self.config(), Arc::new(report));
+        let config = self.config();
+        let report = Arc::new(report);
         let asked = self.0.ask(|answer| Command::Report(Arc::clone(&report), answer));
         let mut report = match time_limit::within(REPORT_LIMIT, "the kernel", asked).await {
             Ok(complete) => complete?,

@@ -61,7 +61,8 @@ pub(crate) async fn follow(host: Arc<Shared>) {
 async fn follow_bridge(host: &Shared) -> Result<Infallible, NetError> {
     let bridge = host.nl.link(&host.config.bridge).await?;
     let reports = Reports::open(host.nl.ns(), bridge.index).await?;
-    let (mut ports, mut due) = (BTreeMap::new(), Instant::now() + REREAD);
+    let mut ports = BTreeMap::new();
+    let mut due = Instant::now() + REREAD;
     loop {
         let began = Instant::now();
         let found = host.nl.link_by_index(bridge.index).await?;
@@ -99,7 +100,8 @@ async fn read(host: &Shared, bridge: u32, ports: &mut BTreeMap<u32, Port>) -> Re
     let mut links = host.nl.ports(bridge).await?;
     // The ports of the overlays are isolated.
     links.retain(|link| link.running && !link.port.is_some_and(|port| port.isolated));
-    let (mut earlier, mut has_changed) = (std::mem::take(ports), false);
+    let mut earlier = std::mem::take(ports);
+    let mut has_changed = false;
     let containers = tokio::sync::OnceCell::new();
     for link in links {
         let known = earlier.remove(&link.index).filter(|port| port.link == link);

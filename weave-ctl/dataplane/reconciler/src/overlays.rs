@@ -202,7 +202,8 @@ impl Overlays {
         let (Ok(backend), Some(tables), true) = (&mut self.fastdp, &self.tables, is_asked) else {
             return Ok(None);
         };
-        let ([current, previous], mut has_started) = (&mut self.used, false);
+        let [current, previous] = &mut self.used;
+        let mut has_started = false;
         let neighbours = tables.peers.iter().filter(|(id, hop)| hop.via == **id);
         for id in neighbours.filter_map(|(id, _)| u16::try_from(*id).ok()) {
             has_started |= backend.take_sent_flag(id)? && current.insert(id) && !previous.contains(&id);

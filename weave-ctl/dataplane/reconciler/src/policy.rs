@@ -90,8 +90,10 @@ struct State {
 
 /// Enforces the snapshots of the node, and keeps their rules in the kernel. Runs until aborted.
 pub(crate) async fn run(host: Arc<Shared>) {
-    let (kernel, mut firewall) = (&host.policy, host.firewall.changes());
-    let (mut commands, mut is_enabled) = (kernel.commands.1.lock().await, false);
+    let kernel = &host.policy;
+    let mut firewall = host.firewall.changes();
+    let mut commands = kernel.commands.1.lock().await;
+    let mut is_enabled = false;
     let mut samples = tokio::time::interval(SAMPLE_INTERVAL);
     samples.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -258,12 +260,14 @@ impl State {
         }
         // Only a complete success lets the next change take the short way above.
         self.ports.clear();
-        let (bridge, flags) = (nl.link(&self.bridge).await?, self.flags.take());
+        let bridge = nl.link(&self.bridge).await?;
+        let flags = self.flags.take();
         let routes = !self.after_nat && !expose::addresses(nl, &bridge).await?.is_empty();
-        let exits = match self.after_nat {
-            true => exits(nl, &self.bridge).await?,
-            false => Vec::new(),
-        };
+        let exits = if self.after_nat {
+exits(nl, &self.bridge).await?
+} else {
+Vec::new()
+};
         // These rules come first, as they vouch for packets by the address of a container. Their failure does not keep
         // the others from being updated.
         let wanted = routes.then_some((world, bridge.name.as_str()));
@@ -326,7 +330,8 @@ impl State {
                 None => self.tables.addresses.remove(&block),
             };
         }
-        (self.world, self.flags) = (Arc::clone(world), flags);
+        self.world = Arc::clone(world);
+        self.flags = flags;
         Ok(true)
     }
 
@@ -338,7 +343,8 @@ impl State {
         (tables, written): (Tables, Option<u32>),
         (ports, exits): (&BTreeMap<u32, FilteredPort>, &[Exit]),
     ) -> anyhow::Result<BTreeMap<u32, String>> {
-        let (mut flags, mut failed) = (0, BTreeMap::new());
+        let mut flags = 0;
+        let mut failed = BTreeMap::new();
         if world.policies().next().is_none() {
             let ports = ports.values().map(|port| &port.name);
             enforcer.disable(ports.chain(exits.iter().map(|exit| &exit.2)))?;
@@ -356,7 +362,8 @@ impl State {
                 enforcer.set_rules(&tables, flags)?;
             }
         }
-        (self.tables, self.flags) = (tables, Some(flags));
+        self.tables = tables;
+        self.flags = Some(flags);
         Ok(failed)
     }
 

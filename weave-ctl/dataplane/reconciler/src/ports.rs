@@ -140,10 +140,11 @@ impl Ports {
     fn attach_program(&mut self, config: &Config, datapath: Option<&mut Datapath>, port: &PortInfo) {
         let PortInfo { ifindex, name, .. } = port;
         let has_networks = checked(config, port).is_some_and(|sender| sender.sources != Sources::None);
-        match has_networks {
-            true => self.allowing.insert(*ifindex, port.clone()),
-            false => self.allowing.remove(ifindex),
-        };
+        if has_networks {
+self.allowing.insert(*ifindex, port.clone())
+} else {
+self.allowing.remove(ifindex)
+};
         let Some(datapath) = datapath else { return };
         // A floating address goes on working while the daemon restarts.
         let is_adopted = has_networks && self.free.is_none() && datapath.sources().contains_key(ifindex);

@@ -106,7 +106,8 @@ impl Guarded {
         short_id: ShortId,
         saved: &[expose::Exposed],
     ) -> anyhow::Result<Prepared> {
-        let (nl, mut config) = (&self.nl, self.config.clone());
+        let nl = &self.nl;
+        let mut config = self.config.clone();
         let mut mtu = match config.mtu {
             Some(bytes) => Mtu::fixed(bytes),
             None => first_mtu(nl, &config).await?,
@@ -211,7 +212,8 @@ impl Guarded {
 
 /// Determines the MTU from this host's interfaces: the narrowest of those that lead to other hosts, or else of all.
 async fn first_mtu(nl: &Netlink, config: &Config) -> Result<Mtu, NetError> {
-    let (addresses, links) = (underlay::addresses(nl).await?, nl.links().await?);
+    let addresses = underlay::addresses(nl).await?;
+    let links = nl.links().await?;
     let addresses_of = |link: &Link| {
         let own = addresses.iter().filter(|(index, _)| *index == link.index);
         Vec::from_iter(own.map(|(_, ip)| *ip))
@@ -240,7 +242,9 @@ async fn obstacle_to_ipv6(nl: &Netlink, mtu: &Mtu) -> Option<String> {
     if !ipv6::is_supported(nl.ns()).await {
         return Some("the kernel of this host does not support IPv6".to_owned());
     }
-    let (needed, bytes, reason) = (ipv6::MIN_MTU, mtu.bytes(), mtu.reason());
+    let needed = ipv6::MIN_MTU;
+    let bytes = mtu.bytes();
+    let reason = mtu.reason();
     (bytes < needed).then(|| format!("they need an MTU of {needed} bytes, and it is {bytes} ({reason})"))
 }
 

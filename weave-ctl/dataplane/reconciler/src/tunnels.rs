@@ -110,7 +110,8 @@ impl Tunnels {
         self.end_session(session.conn);
         let (states, offer) = session.add_inbound(&self.xfrm, remote)?;
         let tunnel = self.tunnels.entry(remote).or_default();
-        (tunnel.needed_at, tunnel.ends) = (now, session.udp.map(|(_, outer)| [session.local, outer.ip()]));
+        tunnel.needed_at = now;
+        tunnel.ends = session.udp.map(|(_, outer)| [session.local, outer.ip()]);
         tunnel.states.offer(now, states);
         if session.is_weave_net {
             tunnel.states.confirm(now);

@@ -187,7 +187,8 @@ impl Worker {
     }
 
     async fn execute(&mut self, command: Command) -> anyhow::Result<()> {
-        let (host, now) = (&self.host, self.now());
+        let host = &self.host;
+        let now = self.now();
         match command {
             Command::Kernel(command) => return self.change_kernel(*command).await,
             Command::Tables(new) => {
@@ -228,7 +229,8 @@ impl Worker {
     }
 
     async fn change_kernel(&mut self, command: KernelCommand) -> anyhow::Result<()> {
-        let (host, now) = (&Arc::clone(&self.host), self.now());
+        let host = &Arc::clone(&self.host);
+        let now = self.now();
         match command {
             KernelCommand::Open(conn, path) => {
                 if path.outer.is_some()
@@ -281,8 +283,10 @@ impl Worker {
     }
 
     async fn on_change(&mut self, change: Change) {
-        let (host, overlays) = (&self.host, &mut self.overlays);
-        let (mut is_broken, mut may_reach_more) = (true, false);
+        let host = &self.host;
+        let overlays = &mut self.overlays;
+        let mut is_broken = true;
+        let mut may_reach_more = false;
         if matches!(change, Change::Link(_) | Change::LinkDeleted(_) | Change::Lost) {
             host.links_changed.notify_one();
         }
@@ -466,7 +470,8 @@ impl Worker {
     }
 
     async fn repair_devices(&mut self, now: Now, repairs: &mut Repairs) -> Result<(), NetError> {
-        let (host, overlays) = (&self.host, &mut self.overlays);
+        let host = &self.host;
+        let overlays = &mut self.overlays;
         let bridge = self.devices.repair_bridge(host, now, repairs).await?;
         let chosen = self.devices.choose_pairs(host, overlays, &bridge).await;
         let mut links = host.nl.links().await?;

@@ -62,7 +62,8 @@ async fn attach(nl: &Netlink, request: &AttachRequest<'_>) -> Result<Mac, NetErr
 
 /// Removes addresses from the interface behind `vethwepl1`.
 async fn detach(nl: &Netlink, ns: &Netns, gone: &[&str]) {
-    let (port, gone) = (nl.link("vethwepl1").await.unwrap(), addresses(gone));
+    let port = nl.link("vethwepl1").await.unwrap();
+    let gone = addresses(gone);
     let mut identity = Identity::from_alias(port.alias.as_ref().unwrap()).unwrap();
     identity
         .addrs
@@ -135,7 +136,8 @@ async fn options_are_applied() {
 #[ignore = "needs root"]
 async fn two_containers_communicate() {
     let nl = host().await;
-    let (one, two) = (new_netns(), new_netns());
+    let one = new_netns();
+    let two = new_netns();
     attach(&nl, &request(&one, "vethwepl1", &["10.32.0.1/12"]))
         .await
         .unwrap();
@@ -261,8 +263,10 @@ async fn detaching_keeps_the_other_addresses_of_a_subnet() {
 #[ignore = "needs root"]
 async fn containers_are_listed_and_get_a_new_mtu() {
     let nl = host().await;
-    let (one, two) = (new_netns(), new_netns());
-    let (first, second) = (Sleeper::in_ns(&one).await, Sleeper::in_ns(&two).await);
+    let one = new_netns();
+    let two = new_netns();
+    let first = Sleeper::in_ns(&one).await;
+    let second = Sleeper::in_ns(&two).await;
     let attached = attach(&nl, &request(&one, "vethwepl1", &["10.32.0.1/12"]))
         .await
         .unwrap();

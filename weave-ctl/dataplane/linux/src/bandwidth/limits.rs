@@ -151,14 +151,15 @@ impl Limits {
 /// `rate=100mbit burst=1mb`; with the prefixes `ingress-` and `egress-` if the directions differ.
 impl fmt::Display for Limits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let words: Vec<String> = match self.ingress == self.egress {
-            true => self.ingress.words("").collect(),
-            false => self
+        let words: Vec<String> = if self.ingress == self.egress {
+self.ingress.words("").collect()
+} else {
+self
                 .ingress
                 .words("ingress-")
                 .chain(self.egress.words("egress-"))
-                .collect(),
-        };
+                .collect()
+};
         f.write_str(&words.join(" "))
     }
 }

@@ -89,10 +89,11 @@ async fn install(nl: &Netlink, port: &Link, limits: Limits) -> Result<(), NetErr
     let frame = guest
         .map_or(0, |guest| guest.mtu + ETHERNET_HEADER)
         .max(JUMBO_FRAME);
-    match limits.ingress.is_set() {
-        true => tc::set_bucket(nl, port, limits.ingress, frame).await?,
-        false => tc::remove_bucket(nl, port).await?,
-    }
+    if limits.ingress.is_set() {
+tc::set_bucket(nl, port, limits.ingress, frame).await?
+} else {
+tc::remove_bucket(nl, port).await?
+}
     let found = nl.find_link(&ifb_name(port)).await?;
     if found.is_none() || !limits.egress.is_set() {
         // A redirection to a deleted device drops all frames.
@@ -140,7 +141,8 @@ pub async fn reconcile(nl: &Netlink, links: &[Link]) -> Result<Vec<String>, NetE
     }
     let buckets = tc::devices_with_bucket(nl).await?;
     for port in limited {
-        let (Limits { ingress, egress }, name) = (port.bandwidth, ifb_name(port));
+        let Limits { ingress, egress } = port.bandwidth;
+        let name = ifb_name(port);
         let has_ifb = links
             .iter()
             .any(|ifb| ifb.name == name && ifb.up && buckets.contains(&ifb.index));

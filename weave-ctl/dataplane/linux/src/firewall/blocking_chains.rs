@@ -294,16 +294,17 @@ fn packets<'a>(traffic: &'a Traffic, routes: &'a Routes) -> Vec<Packet<'a>> {
     };
     let routed = routes.external.iter().flat_map(|(device, subnet)| {
         let ipv6 = subnet.is_ipv6();
-        let (inbound, outbound) = match ipv6 {
-            false => (
-                "packets from other machines to exposed subnets",
-                "packets from exposed subnets to other machines",
-            ),
-            true => (
+        let (inbound, outbound) = if ipv6 {
+(
                 "IPv6 packets from other machines to exposed subnets",
                 "IPv6 packets from exposed subnets to other machines",
-            ),
-        };
+            )
+} else {
+(
+                "packets from other machines to exposed subnets",
+                "packets from exposed subnets to other machines",
+            )
+};
         [
             Packet {
                 ipv6,
@@ -342,10 +343,11 @@ fn rule([family, table, chain]: Name<'_>, packets: &[Packet<'_>]) -> String {
     let all = |what: &str, value: &dyn Fn(&Packet<'_>) -> Option<String>| -> String {
         let values: BTreeSet<String> = packets.iter().filter_map(value).collect();
         let values: Vec<String> = values.into_iter().collect();
-        match values.is_empty() {
-            true => String::new(),
-            false => format!("{what} {{ {} }} ", values.join(", ")),
-        }
+        if values.is_empty() {
+String::new()
+} else {
+format!("{what} {{ {} }} ", values.join(", "))
+}
     };
     let quoted = |name: &str| Some(format!("\"{name}\""));
     // In tables of the bridge family, `iifname` is the port and `ibrname` the bridge.
@@ -383,7 +385,8 @@ impl Packet<'_> {
     /// Returns whether the packet certainly matches a condition.
     fn matches(&self, condition: &Value) -> bool {
         let left = &condition["left"];
-        let (meta, field) = (left["meta"]["key"].as_str(), left["payload"]["field"].as_str());
+        let meta = left["meta"]["key"].as_str();
+        let field = left["payload"]["field"].as_str();
         let protocol = left["payload"]["protocol"].as_str();
         if protocol == Some(nft::family(!self.ipv6)) {
             return false;

@@ -80,11 +80,12 @@ pub(crate) async fn remove_bridge(ns: &Netns, bridge: &str) -> Result<(), NetErr
     let has_no_pending_changes = has_no_pending_changes(ns).await;
     command(ns, &[PERMANENT, &format!("--delete-policy={POLICY}")]).await?;
     command(ns, &[PERMANENT, &format!("--delete-zone={ZONE}")]).await?;
-    match has_no_pending_changes {
-        true => command(ns, &["--reload"]).await.map(drop),
-        // The zone is now empty and disappears with the next reload.
-        false => Ok(()),
-    }
+    if has_no_pending_changes {
+command(ns, &["--reload"]).await.map(drop)
+} else {
+// The zone is now empty and disappears with the next reload.
+Ok(())
+}
 }
 
 async fn zone_rules(ns: &Netns) -> Option<String> {
@@ -93,7 +94,8 @@ async fn zone_rules(ns: &Netns) -> Option<String> {
 
 /// Adds the zone and the policy of weave to the permanent configuration, which takes effect with the next reload.
 async fn add_zone(ns: &Netns, bridge: &str) -> Result<(), NetError> {
-    let (zone, policy) = (format!("--zone={ZONE}"), format!("--policy={POLICY}"));
+    let zone = format!("--zone={ZONE}");
+    let policy = format!("--policy={POLICY}");
     for (scope, change) in [
         ("", format!("--new-zone={ZONE}")),
         (&zone, "--set-target=ACCEPT".to_owned()),

@@ -70,7 +70,8 @@ impl Chains {
         traffic: &Traffic,
         only_legacy: bool,
     ) -> Result<bool, NetError> {
-        let (mut repaired, mut failed) = (false, None);
+        let mut repaired = false;
+        let mut failed = None;
         for (table, installed) in TABLES.iter().zip(&mut self.0) {
             if only_legacy && !table.legacy {
                 continue;
@@ -179,10 +180,11 @@ impl Table {
         let (programs, listed) = match list(self.programs).await {
             Err(NetError::NoProgram(_)) => {
                 // Some distributions have only the programs without a suffix, of either kind.
-                let (list_program, restore) = match self.ipv6 {
-                    true => ("ip6tables", "ip6tables-restore"),
-                    false => ("iptables", "iptables-restore"),
-                };
+                let (list_program, restore) = if self.ipv6 {
+("ip6tables", "ip6tables-restore")
+} else {
+("iptables", "iptables-restore")
+};
                 let plain = Programs {
                     list: list_program,
                     restore,
@@ -223,7 +225,8 @@ impl Table {
             let accept = |what: &str| format!("-A {chain} {what} -j ACCEPT\n");
             let services = traffic.services.iter();
             for (address, protocol) in services.filter(|(address, _)| address.is_ipv6() == self.ipv6) {
-                let (ip, port) = (address.ip(), address.port());
+                let ip = address.ip();
+                let port = address.port();
                 text += &accept(&format!(
                     "-m conntrack --ctstate DNAT --ctproto {protocol} --ctorigdst {ip} --ctorigdstport {port}"
                 ));
@@ -235,7 +238,8 @@ impl Table {
                 }
                 if traffic.has_aliases && !self.ipv6 {
                     // Without the mark, anyone could pass the firewall with such a source address.
-                    let ((network, length), mark) = (ALIASES, DECRYPTED_MARK);
+                    let (network, length) = ALIASES;
+                    let mark = DECRYPTED_MARK;
                     text += &accept(&format!(
                         "-s {network}/{length} -p udp -m mark --mark {mark:#x}/{mark:#x}"
                     ));

@@ -232,7 +232,8 @@ fn script_text(ports: &Ports, external: &External) -> String {
         .map(SocketAddr::port)
         .chain([ports.mesh.saturating_add(1)]);
     let vxlan = BTreeSet::from_iter(vxlan.map(|port| port.to_string()));
-    let (mesh, vxlan) = (ports.mesh, Vec::from_iter(vxlan).join(", "));
+    let mesh = ports.mesh;
+    let vxlan = Vec::from_iter(vxlan).join(", ");
     let hook = |name: &str, priority: i32, chain: &str| {
         format!(
             "chain {name} {{\ntype filter hook {name} priority {priority}; policy accept;\n\
@@ -250,13 +251,14 @@ fn script_text(ports: &Ports, external: &External) -> String {
             rules.concat()
         )
     };
-    let (pinned, translated) = match ports.has_tenants {
-        true => (
+    let (pinned, translated) = if ports.has_tenants {
+(
             pin("prerouting", "fib daddr type local ") + &pin("output", ""),
             format!("ct status dnat oifname != \"{}\" counter drop\n", ports.bridge),
-        ),
-        false => Default::default(),
-    };
+        )
+} else {
+Default::default()
+};
     [
         nft::delete_table(FAMILY, TABLE),
         format!("table {FAMILY} {TABLE} {{\n"),

@@ -44,7 +44,9 @@ pub async fn senders(ns: &Netns) -> Vec<(IpAddr, String)> {
 fn read(set: &str) -> io::Result<Vec<(IpAddr, String)>> {
     const GET_ELEMENTS: u16 = (libc::NFNL_SUBSYS_NFTABLES << 8 | libc::NFT_MSG_GETSETELEM) as u16;
     // Attributes `NFTA_SET_ELEM_LIST_…` of `linux/netfilter/nf_tables.h`.
-    let (table, name, elements) = (1, 2, 3);
+    let table = 1;
+    let name = 2;
+    let elements = 3;
     let names = [nfnetlink::text(table, TABLE), nfnetlink::text(name, set)];
     let request = nfnetlink::message(GET_ELEMENTS, NLM_F_DUMP, libc::NFPROTO_INET as u8, 0, &names);
     let mut found = Vec::new();

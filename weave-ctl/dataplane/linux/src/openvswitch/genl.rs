@@ -73,7 +73,8 @@ impl Socket {
 
     /// Returns the ID of a family; `None` if the kernel has no module for it. The kernel loads modules on demand.
     pub(super) fn family(&mut self, name: &str) -> io::Result<Option<u16>> {
-        let (name, mut id) = (Attributes::text(FAMILY_NAME, name), None);
+        let name = Attributes::text(FAMILY_NAME, name);
+        let mut id = None;
         let read = |reply: &[u8]| id = find_array(reply.get(4..).unwrap_or_default(), FAMILY_ID);
         match self.request(CONTROL, false, &[&GET_FAMILY, name.as_ref()], read) {
             Err(error) if error.raw_os_error() != Some(libc::ENOENT) => Err(error),

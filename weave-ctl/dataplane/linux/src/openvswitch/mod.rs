@@ -123,7 +123,8 @@ impl Client {
     /// # Errors
     /// [`io::ErrorKind::Unsupported`] if the kernel has no Open vSwitch.
     pub fn open(name: &'static str) -> io::Result<Self> {
-        let (mut socket, mut families) = (Socket::open()?, [0; 4]);
+        let mut socket = Socket::open()?;
+        let mut families = [0; 4];
         let missing =
             "the kernel has no Open vSwitch: install its module, so that `modprobe openvswitch` works";
         for (id, (family, _)) in families.iter_mut().zip(FAMILIES) {
@@ -148,7 +149,8 @@ impl Client {
         mut read: impl FnMut(&[u8]),
     ) -> io::Result<()> {
         let is_dump = matches!((family, command), (Family::Flow, GET));
-        let (id, (_, version)) = (self.families[family as usize], FAMILIES[family as usize]);
+        let id = self.families[family as usize];
+        let (_, version) = FAMILIES[family as usize];
         let parts = [
             &[command, version, 0, 0],
             &self.index.to_ne_bytes(),
@@ -265,7 +267,8 @@ impl Client {
     /// Returns all flows.
     pub fn flows(&mut self, with_keys: bool) -> io::Result<Vec<ListedFlow>> {
         let omitted = OMIT_MASK_AND_ACTIONS | if with_keys { 0 } else { OMIT_KEY };
-        let (request, mut flows) = (Attributes::of(FLOW_OMIT, omitted.to_ne_bytes()), Vec::new());
+        let request = Attributes::of(FLOW_OMIT, omitted.to_ne_bytes());
+        let mut flows = Vec::new();
         self.exchange(Family::Flow, GET, &request, |flow| {
             let [id, key] = [FLOW_ID, FLOW_KEY].map(|kind| find(flow, kind).unwrap_or_default().to_vec());
             let used = counters(flow, FLOW_STATS);

@@ -80,7 +80,8 @@ pub(crate) fn sweep(mut is_stale: impl FnMut(Flow) -> bool) -> io::Result<()> {
     if !count.is_ok_and(|count| count.trim() != "0") {
         return Ok(());
     }
-    let (lister, deleter) = (Socket::new(NETLINK_NETFILTER)?, Socket::new(NETLINK_NETFILTER)?);
+    let lister = Socket::new(NETLINK_NETFILTER)?;
+    let deleter = Socket::new(NETLINK_NETFILTER)?;
     let request = raw_netlink::request(IPCTNL_MSG_CT_GET, NLM_F_DUMP, 0, &ALL_FAMILIES);
     let mut deleted = Ok(0);
     raw_netlink::exchange(&lister, &request, |entry| {

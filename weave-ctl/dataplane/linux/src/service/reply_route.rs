@@ -95,10 +95,11 @@ async fn is_conflict_free(
     let routes = guest.routes(gateway, RouteHeader::RT_TABLE_MAIN).await?;
     let is_other_router = |attribute: &RouteAttribute| matches!(attribute, RouteAttribute::Gateway(router) if *router != gateway.into());
     Ok(routes.iter().all(
-        |route| match route.attributes.contains(&RouteAttribute::Oif(index)) {
-            true => !route.attributes.iter().any(is_other_router),
-            false => protocol == Protocol::Tcp,
-        },
+        |route| if route.attributes.contains(&RouteAttribute::Oif(index)) {
+!route.attributes.iter().any(is_other_router)
+} else {
+protocol == Protocol::Tcp
+},
     ))
 }
 

@@ -66,7 +66,8 @@ impl Chains {
         let ip = nft::family(address.is_ipv6());
         let to =
             |address: &SocketAddr| format!("{ip} daddr {} {protocol} dport {}", address.ip(), address.port());
-        let (to_frontend, to_relay) = (to(address), format!("dnat {ip} to {relay}"));
+        let to_frontend = to(address);
+        let to_relay = format!("dnat {ip} to {relay}");
         let translated = format!(
             "meta l4proto {protocol} ct status dnat ct original {ip} daddr {} ct original proto-dst {}",
             address.ip(),

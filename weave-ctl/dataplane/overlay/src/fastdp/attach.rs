@@ -128,10 +128,11 @@ impl Hook {
     }
 
     fn direction(self) -> TcAttachType {
-        match self.is_egress() {
-            true => TcAttachType::Egress,
-            false => TcAttachType::Ingress,
-        }
+        if self.is_egress() {
+TcAttachType::Egress
+} else {
+TcAttachType::Ingress
+}
     }
 }
 

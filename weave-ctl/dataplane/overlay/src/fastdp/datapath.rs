@@ -127,7 +127,8 @@ impl Datapath {
     /// Leaves the forwarding to Open vSwitch. The programs still validate the source addresses of containers, and keep
     /// unencrypted VXLAN from leaving.
     pub fn without_forwarding(mut self) -> Result<Self, DatapathError> {
-        (self.forwards, self.xdp) = (false, xdp::XdpPolicy::Off);
+        self.forwards = false;
+        self.xdp = xdp::XdpPolicy::Off;
         self.config.vxlan_ifindex = 0;
         self.enable(false)?;
         Ok(self)
@@ -157,7 +158,8 @@ impl Datapath {
 
     /// Attaches the program of a hook, for example again after another process has detached it.
     pub fn attach(&mut self, hook: Hook, name: &str, ifindex: u32) -> Result<(), DatapathError> {
-        let (bpf_dir, mode) = (self.bpf_dir.clone(), self.mode);
+        let bpf_dir = self.bpf_dir.clone();
+        let mode = self.mode;
         self.mode = attach::attach(self.program(hook)?, &bpf_dir, hook, name, ifindex, mode)?;
         Ok(())
     }
@@ -420,10 +422,11 @@ impl Datapath {
     }
 
     fn set_flag(&mut self, flag: u32, on: bool) -> Result<(), DatapathError> {
-        match on {
-            true => self.config.flags |= flag,
-            false => self.config.flags &= !flag,
-        }
+        if on {
+self.config.flags |= flag;
+} else {
+self.config.flags &= !flag;
+}
         self.write_config()
     }
 
@@ -451,7 +454,8 @@ impl Datapath {
         let mut wanted = BTreeMap::new();
         for (kind, lists) in [(Listener::PORT, ports), (0, neighbours)] {
             // Each kind has half of the map, in which old and new entries must fit at once. Short lists come first.
-            let (mut lists, end) = (Vec::from_iter(lists), wanted.len() + MAX_LISTENERS as usize / 4);
+            let mut lists = Vec::from_iter(lists);
+            let end = wanted.len() + MAX_LISTENERS as usize / 4;
             lists.sort_by_key(|(_, groups)| groups.len());
             for (id, groups) in lists {
                 if wanted.len() + groups.len() < end {

@@ -212,7 +212,8 @@ mod tests {
 
     #[test]
     fn inbound_states_remain_until_the_sender_has_left_them() {
-        let (old, new) = (state(Direction::In, 1), state(Direction::In, 2));
+        let old = state(Direction::In, 1);
+        let new = state(Direction::In, 2);
         let mut states = States::default();
         states.adopt(old);
         states.confirm(Now::ZERO);

@@ -70,7 +70,8 @@ struct MapLayout {
 
 impl MapLayout {
     const fn of<K, V>(name: &'static str, max_entries: u32) -> Self {
-        let (key, value) = (size_of::<K>(), size_of::<V>());
+        let key = size_of::<K>();
+        let value = size_of::<V>();
         Self {
             name,
             key,
@@ -110,10 +111,11 @@ pub fn maps_dir(bpf_dir: &Path) -> PathBuf {
 /// Returns the path of a map's pin.
 pub(crate) fn pin_path(bpf_dir: &Path, name: &str) -> PathBuf {
     let is_policy_map = name.starts_with(pins::SETTINGS) || edges::MAPS.contains(&name);
-    match is_policy_map {
-        true => pins::dir(bpf_dir).join(name),
-        false => maps_dir(bpf_dir).join(name),
-    }
+    if is_policy_map {
+pins::dir(bpf_dir).join(name)
+} else {
+maps_dir(bpf_dir).join(name)
+}
 }
 
 /// Returns the names of the pinned maps that the fast path uses.
@@ -250,10 +252,11 @@ fn load_hooks(
     pins::use_pinned_maps(&mut loader, bpf_dir);
     let mut ebpf = loader
         .load(&object.bytes()?)
-        .map_err(|error| match is_permission_error(&error) {
-            true => LoadError::NotPermitted(Box::new(error)),
-            false => LoadError::Load(Box::new(error)),
-        })?;
+        .map_err(|error| if is_permission_error(&error) {
+LoadError::NotPermitted(Box::new(error))
+} else {
+LoadError::Load(Box::new(error))
+})?;
     for hook in hooks {
         program(&mut ebpf, *hook)?;
     }

@@ -229,7 +229,8 @@ impl Maps {
     /// Restores the MAC addresses of this host's containers, which no other peer may claim. The programs learn all
     /// other addresses again from the next frame.
     fn repair_macs(&mut self) -> Result<usize, MapsError> {
-        let (sources, mut repaired) = (self.sources.written(), 0);
+        let sources = self.sources.written();
+        let mut repaired = 0;
         for (port, source) in sources {
             // Several containers may have one address, which is then behind any of their ports.
             let is_right = |entry: MacEntry| {

@@ -63,7 +63,9 @@ impl Sender {
     ///
     /// Returns `EMSGSIZE` if the payload is longer than the path's MTU, and other errors of the kernel.
     pub fn send(&mut self, hop: &NextHop, payload: &[u8]) -> io::Result<()> {
-        let (local, remote, port) = (ip_addr(hop.local_ip), ip_addr(hop.remote_ip), hop.port);
+        let local = ip_addr(hop.local_ip);
+        let remote = ip_addr(hop.remote_ip);
+        let port = hop.port;
         if !self.sockets.contains_key(&local) {
             if self.sockets.len() >= MAX_SOCKETS {
                 self.sockets.clear();

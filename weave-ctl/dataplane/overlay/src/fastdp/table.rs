@@ -81,7 +81,8 @@ impl<K: Pod, V: Pod> Hash<K, V> {
 
     fn read(&self) -> io::Result<Vec<(K, V)>> {
         let mut capacity = (CHUNK / (size_of::<K>() + size_of::<V>())).max(16);
-        let (mut entries, mut position) = (Vec::new(), None::<u32>);
+        let mut entries = Vec::new();
+        let mut position = None::<u32>;
         loop {
             let mut keys = Vec::<K>::with_capacity(capacity);
             let mut values = Vec::<V>::with_capacity(capacity);

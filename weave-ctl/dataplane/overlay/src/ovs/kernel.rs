@@ -70,7 +70,8 @@ impl Kernel {
             };
             self.written.insert(id, key);
             let actions = actions(&key, decision, self.heartbeats);
-            let (values, mask) = (Part::Values.encode(&key), Part::Mask.encode(&key));
+            let values = Part::Values.encode(&key);
+            let mask = Part::Mask.encode(&key);
             let put = self.client.put_flow(&id, &values, &mask, &actions);
             if put.is_err() {
                 // The earlier actions must not stay in force.
@@ -119,7 +120,8 @@ impl Kernel {
     /// Reads all flows: takes their counters, restores missing flows, and deletes foreign and unused ones.
     pub(super) fn read_back(&mut self) -> io::Result<()> {
         self.status.lookups = self.client.check()?;
-        let (mut missing, mut result) = (self.written.clone(), Ok(()));
+        let mut missing = self.written.clone();
+        let mut result = Ok(());
         self.read_at = self.now();
         let listed = self.client.flows(false)?;
         self.has_stale_flows = false;
@@ -145,10 +147,11 @@ impl Kernel {
             self.flows.statistics.count("drop_malformed", 1);
             return None;
         };
-        let decision = match is_miss {
-            true => self.flows.on_miss(now, key, frame.len()),
-            false => self.flows.rules().decide(&key),
-        };
+        let decision = if is_miss {
+self.flows.on_miss(now, key, frame.len())
+} else {
+self.flows.rules().decide(&key)
+};
         let _repeated_later = self.write();
         if let (Ingress::Vxlan(outer), true) = (key.ingress, decision.to_daemon) {
             let limit = self.senders.entry(decision.from).or_insert(TokenBucket::new(now));

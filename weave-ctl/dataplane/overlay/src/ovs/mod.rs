@@ -198,7 +198,8 @@ impl Backend for OpenVswitch {
     }
 
     fn stop(&mut self) -> Result<()> {
-        (self.receiver, self.thread) = (None, None);
+        self.receiver = None;
+        self.thread = None;
         // The ports are pointed to netlink address 0. Otherwise any local user could bind the address of a closed
         // socket, and receive the frames that match no flow.
         self.queues = [0; 4];
@@ -236,7 +237,8 @@ impl Backend for OpenVswitch {
 
     fn take_sent_flag(&mut self, short_id: u16) -> Result<bool> {
         let kernel = &mut *lock(&self.kernel);
-        let (sent, id) = (&mut kernel.flows.statistics.sent, short_id.into());
+        let sent = &mut kernel.flows.statistics.sent;
+        let id = short_id.into();
         // Traffic counts as going on until the counters are read again.
         Ok(sent.get(&id).is_some_and(|at| *at >= kernel.read_at) || sent.remove(&id).is_some())
     }

@@ -195,10 +195,11 @@ impl Rules {
 
     /// Returns the location of an address: `None` if unknown, `Some(None)` on this host, else the short ID of its peer.
     pub(super) fn locate(&self, mac: Mac) -> Option<Option<u32>> {
-        match self.interfaces.contains(&mac) {
-            true => Some(None),
-            false => self.macs.get(&mac).map(|location| location.peer),
-        }
+        if self.interfaces.contains(&mac) {
+Some(None)
+} else {
+self.macs.get(&mac).map(|location| location.peer)
+}
     }
 
     fn usable_next_hop(&self, peer: u32) -> Option<&NextHop> {
@@ -209,7 +210,8 @@ impl Rules {
     }
 
     fn decide_from_bridge(&self, key: &Key) -> Result<Decision, &'static str> {
-        let ([src_mac, dst_mac], src) = (valid_macs(key)?, self.own_id);
+        let [src_mac, dst_mac] = valid_macs(key)?;
+        let src = self.own_id;
         refuse_if(dst_mac == SPANNING_TREE, "drop_spanning_tree")?;
         let decision = match self.locate(dst_mac) {
             None => self.flood(src, TTL, "flood"),
@@ -239,7 +241,8 @@ impl Rules {
                 ..Decision::new("heartbeat")
             });
         }
-        let (neighbour, Peers { dst, src }) = (from.ok_or("drop_unknown_sender")?, outer.peers);
+        let neighbour = from.ok_or("drop_unknown_sender")?;
+        let Peers { dst, src } = outer.peers;
         refuse_if(src == self.own_id, "drop_own_source")?;
         // Loops end by the TTL, by the spanning tree, and because nothing returns to its sender (wire.md 12.13).
         let ttl = outer.ttl.saturating_sub(1);

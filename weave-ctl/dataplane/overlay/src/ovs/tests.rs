@@ -38,7 +38,8 @@ fn tables() -> Tables {
         (ENCRYPTED, NextHop::ENCRYPTED, DECRYPTED_MARK),
         (ON_SLEEVE, NextHop::SLEEVE, 0),
     ] {
-        let (flags, remote_ip) = (flags | NextHop::USABLE, host_ip(ip(via)));
+        let flags = flags | NextHop::USABLE;
+        let remote_ip = host_ip(ip(via));
         tables.peers.insert(
             via,
             NextHop {
@@ -63,7 +64,8 @@ fn tables() -> Tables {
         (ON_SLEEVE, &[2, 3]),
     ] {
         let tree: &mut FloodHops = tables.floods.entry(from).or_default();
-        (tree.from, tree.count) = (from, to.len() as u32);
+        tree.from = from;
+        tree.count = to.len() as u32;
         tree.hops[..to.len()].copy_from_slice(to);
     }
     tables
@@ -129,7 +131,10 @@ fn outputs(flows: &Flows, key: Key) -> String {
 
 #[test]
 fn frames_are_delivered_flooded_relayed_and_refused() {
-    let (mut flows, here, there, zero) = (flows(), mac(OWN), mac(PLAIN), [0; 6]);
+    let mut flows = flows();
+    let here = mac(OWN);
+    let there = mac(PLAIN);
+    let zero = [0; 6];
     #[rustfmt::skip]
     let cases = [
         (local(here, [0xff; 6]), "flood 2/64 3/64 sleeve:1>1"),
@@ -143,7 +148,8 @@ fn frames_are_delivered_flooded_relayed_and_refused() {
         (local(here, mac(ON_SLEEVE)), "to_sleeve sleeve:1>4"),
         (vxlan(PLAIN, there, ALL, |o| o.peers.dst = ENCRYPTED), "relay 3/63"),
         (vxlan(PLAIN, there, ALL, |o| o.peers.dst = ON_SLEEVE), "relay_sleeve sleeve:2>4"),
-        (vxlan(PLAIN, there, ALL, |o| (o.peers.dst, o.ttl) = (ENCRYPTED, 1)), "drop_ttl"),
+        (vxlan(PLAIN, there, ALL, |o| {o.peers.dst = ENCRYPTED;
+                                      o.ttl = 1;}), "drop_ttl"),
         (vxlan(PLAIN, there, ALL, |o| o.peers.dst = PLAIN), "drop_returning"),
         (vxlan(PLAIN, there, ALL, |o| o.peers.dst = UNKNOWN_PEER), "drop_no_route"),
         (vxlan(PLAIN, there, ALL, |o| o.peers.src = UNKNOWN_PEER), "drop_unknown_source"),
@@ -167,7 +173,8 @@ fn frames_are_delivered_flooded_relayed_and_refused() {
 
 #[test]
 fn flows_follow_an_address_and_its_peer() {
-    let (mut flows, out) = (flows(), local(mac(OWN), mac(7)));
+    let mut flows = flows();
+    let out = local(mac(OWN), mac(7));
     let back = |peer| vxlan(peer, mac(7), mac(OWN), |_| ());
     flows.on_miss(START, out, 100);
     for (peer, other) in [(PLAIN, ENCRYPTED), (ENCRYPTED, PLAIN), (PLAIN, ENCRYPTED)] {
@@ -188,11 +195,9 @@ fn flows_follow_an_address_and_its_peer() {
 
 #[test]
 fn only_used_flows_and_addresses_stay() {
-    let (mut flows, out, back) = (
-        flows(),
-        local(mac(OWN), mac(7)),
-        vxlan(PLAIN, mac(7), ALL, |_| ()),
-    );
+    let mut flows = flows();
+    let out = local(mac(OWN), mac(7));
+    let back = vxlan(PLAIN, mac(7), ALL, |_| ());
     flows.on_miss(START, back, 100);
     flows.on_miss(START, out, 100);
     flows.on_counters(MAX_IDLE, &out, [5, 500]);
@@ -206,7 +211,8 @@ fn only_used_flows_and_addresses_stay() {
 
 #[test]
 fn forged_addresses_fill_the_tables_only_to_their_limits() {
-    let (mut flows, real) = (flows(), local(mac(OWN), ALL));
+    let mut flows = flows();
+    let real = local(mac(OWN), ALL);
     for number in 0..5000 {
         flows.on_miss(START, vxlan(UNKNOWN_PEER, mac(number), ALL, |_| ()), 100);
     }
@@ -227,7 +233,8 @@ fn forged_addresses_fill_the_tables_only_to_their_limits() {
 
 #[test]
 fn varied_destinations_and_tags_leave_room_for_other_flows() {
-    let (mut flows, idle) = (flows(), vxlan(PLAIN, mac(PLAIN), mac(OWN), |_| ()));
+    let mut flows = flows();
+    let idle = vxlan(PLAIN, mac(PLAIN), mac(OWN), |_| ());
     flows.on_miss(START, idle, 100);
     for number in 10..MAX_FLOWS as u32 / 4 {
         let tags = [Some([0x8100, number as u16]), None];
@@ -249,7 +256,8 @@ fn varied_destinations_and_tags_leave_room_for_other_flows() {
 
 #[test]
 fn an_address_that_keeps_moving_causes_few_writes() {
-    let (mut flows, remote) = (flows(), vxlan(PLAIN, mac(7), ALL, |_| ()));
+    let mut flows = flows();
+    let remote = vxlan(PLAIN, mac(7), ALL, |_| ());
     flows.on_miss(START, remote, 100);
     for number in 10..1000 {
         flows.on_miss(START, local(mac(number), mac(7)), 100);

@@ -59,9 +59,11 @@ impl Receiver {
     }
 
     fn run(mut self, stopped: &PipeReader) {
-        let (mut earliest, mut due) = (Instant::now(), Instant::now());
+        let mut earliest = Instant::now();
+        let mut due = Instant::now();
         while self.wait(stopped, due.saturating_duration_since(Instant::now())) {
-            let (started, mut is_flooded) = (Instant::now(), false);
+            let started = Instant::now();
+            let mut is_flooded = false;
             for queue in 0..self.sockets.len() {
                 match self.process_batch(queue) {
                     Ok(()) => is_flooded = true,

@@ -117,7 +117,8 @@ impl Banks {
         self.ports.replace(&ports)?;
 
         self.map.set(0, settings, 0).map_err(failed(pins::SETTINGS))?;
-        (self.settings, self.switched) = (settings, Instant::now());
+        self.settings = settings;
+        self.switched = Instant::now();
         Ok(())
     }
 

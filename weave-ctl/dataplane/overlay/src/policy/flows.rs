@@ -34,7 +34,8 @@ impl Flows {
             is_new: host.flow_sets != flow_sets,
         };
         if flows.is_new {
-            (flows.host.flow_sets, flows.host.seed) = (flow_sets, RandomState::new().hash_one(0) as u32);
+            flows.host.flow_sets = flow_sets;
+            flows.host.seed = RandomState::new().hash_one(0) as u32;
             flows.write()?;
             for key in Vec::from_iter(flows.sets.keys().map_while(Result::ok)) {
                 flows.sets.remove(&key).map_err(failed(pins::TRACKED))?;
@@ -84,7 +85,8 @@ impl Flows {
     /// Returns the number of live entries in the fullest table.
     #[must_use]
     pub fn fullest(&self) -> usize {
-        let (mut tables, now) = (BTreeMap::new(), monotonic_s());
+        let mut tables = BTreeMap::new();
+        let now = monotonic_s();
         for (key, set) in self.sets.iter().map_while(Result::ok) {
             let live = set.ways.iter().filter(|state| state.expires_s >= now);
             *tables.entry(key.data().table()).or_default() += live.count();

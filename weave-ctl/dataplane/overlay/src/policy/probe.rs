@@ -26,10 +26,8 @@ pub struct TestFrame {
 
 impl From<&Probe> for TestFrame {
     fn from(probe: &Probe) -> Self {
-        let (source, destination) = (
-            (probe.source, FIRST_CLIENT_PORT),
-            (probe.destination, probe.port.number),
-        );
+        let source = (probe.source, FIRST_CLIENT_PORT);
+        let destination = (probe.destination, probe.port.number);
         Self {
             ifindex: probe.ifindex,
             bytes: first_frame(probe.port.protocol, source.into(), destination.into()),
@@ -46,7 +44,8 @@ impl TestFrame {
             Some(rest) => [&host_mac, rest].concat(),
             None => self.bytes.clone(),
         };
-        let (mut input, mut output) = ([[0; 4]; CB + 5], [[0; 4]; CONTEXT_WORDS]);
+        let mut input = [[0; 4]; CB + 5];
+        let mut output = [[0; 4]; CONTEXT_WORDS];
         input[PRIORITY] = if self.is_from_host { stamp::TRUSTED } else { 0 }.to_ne_bytes();
         input[CB + test_run::PORT] = self.ifindex.to_ne_bytes();
         input[CB + test_run::MODE] = (self.mode as u32).to_ne_bytes();

@@ -213,7 +213,8 @@ impl Engine {
 
     /// Stops the threads, which removes the TAP.
     fn stop_threads(&mut self) {
-        (self.stop, self.from_streams) = (None, Mutex::default());
+        self.stop = None;
+        self.from_streams = Mutex::default();
         for thread in self.threads.drain(..) {
             let _ = thread.join();
         }
@@ -225,7 +226,9 @@ impl Engine {
         stop: &Arc<PipeReader>,
         run: impl FnOnce(BorrowedFd<'_>) -> io::Result<()> + Send + 'static,
     ) -> io::Result<()> {
-        let (stop, failed, thread) = (Arc::clone(stop), Arc::clone(&self.failed), name.clone());
+        let stop = Arc::clone(stop);
+        let failed = Arc::clone(&self.failed);
+        let thread = name.clone();
         let work = move || {
             if let Err(error) = run(stop.as_fd()) {
                 // The event loop checks for failed threads, and restarts the engine.
@@ -319,7 +322,8 @@ impl Engine {
             .get(&conn)
             .ok_or(io::ErrorKind::NotConnected)?;
         let remote = connection.state.remote.ok_or(io::ErrorKind::NotConnected)?;
-        let (df, packet) = (special_df(special), self.special_packet(connection, special)?);
+        let df = special_df(special);
+        let packet = self.special_packet(connection, special)?;
         let message = Message {
             remote,
             local: connection.state.local,
@@ -357,7 +361,8 @@ impl Engine {
 
     fn special_packet(&self, connection: &Connection, special: SpecialFrame) -> io::Result<Vec<u8>> {
         connection.shared.has_sent.store(false, Ordering::Relaxed);
-        let (own_name, mut packet) = (self.context.own_name, Vec::new());
+        let own_name = self.context.own_name;
+        let mut packet = Vec::new();
         packet::start(&mut packet, connection.our_label(own_name), connection.sealed());
         append_special(&mut packet, own_name, connection.remote, special);
         if let Some(sealer) = &connection.shared.sealer {

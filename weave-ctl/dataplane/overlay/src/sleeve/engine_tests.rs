@@ -283,7 +283,8 @@ async fn pair(sealed: bool) -> (Host, Host) {
 }
 
 async fn pair_over(headers: Headers) -> (Host, Host) {
-    let (a, b) = (Host::new(1).await, Host::new(2).await);
+    let a = Host::new(1).await;
+    let b = Host::new(2).await;
     a.connect_over(&b, 1, headers).await;
     a.engine
         .set_tables(tables(&[&a, &b], &[(&b, 1)], &[(&a, &[(&b, 1)])]));
@@ -313,7 +314,8 @@ async fn check_transfers(headers: Headers) {
     let target = IpAddr::V6(Ipv6Addr::new(0xfd09, 0, 0, 0, 0, 0, 0, 2));
     a.assert_transfer_to(&b, target, 4 << 20).await;
 
-    let (sent, received) = (a.engine.counters(), b.engine.counters());
+    let sent = a.engine.counters();
+    let received = b.engine.counters();
     assert!(received.coalesced > 1000, "{received:?}");
     assert!(sent.sent_batches * 4 < sent.sent_packets, "{sent:?}");
     let traffic = a.engine.traffic(1).unwrap();
@@ -404,7 +406,9 @@ async fn a_smaller_path_mtu_is_reported_to_daemon_and_containers() {
 #[ignore = "needs root"]
 async fn frames_are_relayed_by_a_third_peer() {
     for sealed in [false, true] {
-        let (a, b, relay) = (Host::new(1).await, Host::new(2).await, Host::new(3).await);
+        let a = Host::new(1).await;
+        let b = Host::new(2).await;
+        let relay = Host::new(3).await;
         a.connect(&relay, 1, sealed).await;
         relay.connect(&b, 2, false).await;
         let all = [&a, &b, &relay];
@@ -429,7 +433,9 @@ async fn frames_are_relayed_by_a_third_peer() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_broadcast_from_an_unexpected_neighbour_is_not_relayed() {
-    let (a, b, relay) = (Host::new(1).await, Host::new(2).await, Host::new(3).await);
+    let a = Host::new(1).await;
+    let b = Host::new(2).await;
+    let relay = Host::new(3).await;
     a.connect(&relay, 1, false).await;
     relay.connect(&b, 2, false).await;
     let all = [&a, &b, &relay];
@@ -457,7 +463,9 @@ async fn a_broadcast_from_an_unexpected_neighbour_is_not_relayed() {
 #[ignore = "needs root"]
 async fn a_broadcast_to_several_neighbours_is_sent_by_one_system_call() {
     for sealed in [false, true] {
-        let (a, b, c) = (Host::new(1).await, Host::new(2).await, Host::new(3).await);
+        let a = Host::new(1).await;
+        let b = Host::new(2).await;
+        let c = Host::new(3).await;
         a.connect(&b, 1, sealed).await;
         a.connect(&c, 2, sealed).await;
         let all = [&a, &b, &c];
@@ -523,10 +531,8 @@ async fn malformed_and_forged_datagrams_are_dropped() {
         },
         state,
     );
-    let (names, target) = (
-        [a.name, b.name, absent_peer],
-        SocketAddr::from(([192, 0, 1, 2], PORT)),
-    );
+    let names = [a.name, b.name, absent_peer];
+    let target = SocketAddr::from(([192, 0, 1, 2], PORT));
     a.ns.run(move || {
         let socket = UdpSocket::bind("192.0.1.1:0").unwrap();
         let mut rng = SmallRng::seed_from_u64(1);
@@ -714,10 +720,8 @@ fn receive_text(socket: &UdpSocket) -> String {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn prefixes_select_the_destination_and_tags_name_the_source() {
-    let (a, b) = (
-        Host::with_source(1, FrameSource::Bpf).await,
-        Host::with_source(2, FrameSource::Bpf).await,
-    );
+    let a = Host::with_source(1, FrameSource::Bpf).await;
+    let b = Host::with_source(2, FrameSource::Bpf).await;
     a.connect(&b, 1, false).await;
     let ids = [(a.name, 0x123), (b.name, 0xabc)];
     let mut tables_a = tables(&[&a, &b], &[(&b, 1)], &[(&a, &[(&b, 1)])]);
@@ -767,7 +771,8 @@ async fn the_kernel_accepts_super_packets_with_a_vlan_tag() {
             let mut frame = datagram(1, 2, "");
             frame.truncate(34);
             frame[17] = 45;
-            (frame[20], frame[23]) = (0x40, 6);
+            frame[20] = 0x40;
+            frame[23] = 6;
             frame[24..26].fill(0);
             let checksum = super::fragment::checksum(&[&frame[14..]]);
             frame[24..26].copy_from_slice(&checksum.to_be_bytes());
@@ -792,7 +797,8 @@ async fn the_kernel_accepts_super_packets_with_a_vlan_tag() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn the_engine_learns_addresses_of_peers_without_short_id() {
-    let (a, b) = (Host::new(1).await, Host::with_source(2, FrameSource::Bpf).await);
+    let a = Host::new(1).await;
+    let b = Host::with_source(2, FrameSource::Bpf).await;
     a.connect(&b, 1, false).await;
     a.engine
         .set_tables(tables(&[&a, &b], &[(&b, 1)], &[(&a, &[(&b, 1)])]));
@@ -813,7 +819,9 @@ async fn the_engine_learns_addresses_of_peers_without_short_id() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn frames_are_relayed_to_the_fast_path() {
-    let (a, relay, b) = (Host::new(1).await, Host::new(3).await, Host::new(2).await);
+    let a = Host::new(1).await;
+    let relay = Host::new(3).await;
+    let b = Host::new(2).await;
     a.connect(&relay, 1, true).await;
     relay.connect(&b, 2, false).await;
     let all = [&a, &b, &relay];

@@ -92,7 +92,8 @@ fn ipv6(frame: &[u8], mtu: u16, scratch: &mut Vec<u8>, mut emit: impl FnMut(&[u8
     let length = u16::from_be_bytes(*frame.get(ETH_LEN + 4..)?.first_chunk()?);
     let frame = frame.get(..EXTENSIONS + usize::from(length))?;
     // Each fragment repeats the headers for options and routing. `next` is the place of the following header's type.
-    let (mut next, mut end) = (ETH_LEN + 6, EXTENSIONS);
+    let mut next = ETH_LEN + 6;
+    let mut end = EXTENSIONS;
     while matches!(frame.get(next)?, 0 | 43 | 60) {
         (next, end) = (end, end + 8 * (1 + usize::from(*frame.get(end + 1)?)));
     }
@@ -130,7 +131,8 @@ fn ipv4(frame: &[u8], mtu: u16, scratch: &mut Vec<u8>, mut emit: impl FnMut(&[u8
     };
     // The ID of a whole packet with DF need not be unique (RFC 6864).
     let id = (packet.fragment == DF).then(rand::random::<[u8; 2]>);
-    let (head, start) = (packet.header.len(), packet.fragment & OFFSET);
+    let head = packet.header.len();
+    let start = packet.fragment & OFFSET;
     let segment = usize::from(mtu).saturating_sub(head) & !7;
     // The offset of the last fragment must also fit into 13 bits.
     if segment == 0 || usize::from(start) * 8 + packet.payload.len() > usize::from(u16::MAX) {
@@ -194,7 +196,8 @@ pub(super) mod tests {
     }
 
     fn pieces(frame: &[u8], mtu: u16) -> Vec<Vec<u8>> {
-        let (mut scratch, mut pieces) = (vec![9; 3], Vec::new());
+        let mut scratch = vec![9; 3];
+        let mut pieces = Vec::new();
         let count = split(frame, mtu, &mut scratch, |piece| pieces.push(piece.to_vec()));
         assert_eq!(count, pieces.len());
         pieces

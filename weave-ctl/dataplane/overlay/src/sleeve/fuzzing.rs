@@ -144,7 +144,8 @@ pub fn frame(data: &[u8]) {
     let Some((mtu, frame)) = data.split_first_chunk::<2>() else {
         return;
     };
-    let (mtu, mut scratch) = (u16::from_be_bytes(*mtu), Vec::new());
+    let mtu = u16::from_be_bytes(*mtu);
+    let mut scratch = Vec::new();
     let _ = packet::kind(frame);
     let kind = match fragment::kind(frame) {
         fragment::Kind::Ipv4 { .. } => fragment::Kind::Ipv4 { df: false },

@@ -52,8 +52,10 @@ fn datagrams(pcap: &[u8]) -> Vec<Datagram> {
         let Some(ip) = fragment::parse(frame).filter(|ip| ip.header[9] == 17) else {
             continue;
         };
-        let (from, to) = (ip.header[15], ip.header[19]);
-        let (offset, more) = (usize::from(ip.fragment & 0x1fff) * 8, ip.fragment & 0x2000 != 0);
+        let from = ip.header[15];
+        let to = ip.header[19];
+        let offset = usize::from(ip.fragment & 0x1fff) * 8;
+        let more = ip.fragment & 0x2000 != 0;
         let id = (from, [ip.header[4], ip.header[5]]);
         let whole = if offset == 0 && !more {
             ip.payload.to_vec()
@@ -136,7 +138,8 @@ impl Capture {
 }
 
 fn plain(pcap: &[u8], packets: usize) -> Capture {
-    let (mut capture, datagrams) = (Capture::default(), datagrams(pcap));
+    let mut capture = Capture::default();
+    let datagrams = datagrams(pcap);
     assert_eq!(datagrams.len(), packets);
     for datagram in datagrams {
         let (sender, records) = packet::split(&datagram.payload).unwrap();
@@ -161,7 +164,9 @@ fn keys(keylog: &str) -> HashMap<(u8, u8), (Opener, Cipher)> {
             .map(|at| u8::from_str_radix(&fields["sessionkey"][at..at + 2], 16).unwrap())
             .collect();
         let key = SessionKey::new(key.try_into().unwrap());
-        let (local, remote, outbound) = (host("local"), host("remote"), fields["outbound"] == "true");
+        let local = host("local");
+        let remote = host("remote");
+        let outbound = fields["outbound"] == "true";
         for (from, to, outbound) in [(remote, local, outbound), (local, remote, !outbound)] {
             let key = key.clone();
             let theirs = Cipher::new(&key, !outbound);
@@ -183,7 +188,8 @@ fn keys(keylog: &str) -> HashMap<(u8, u8), (Opener, Cipher)> {
 
 fn sealed(pcap: &[u8], packets: usize, keylog: &str) -> Capture {
     let keys = keys(keylog);
-    let (mut capture, datagrams) = (Capture::default(), datagrams(pcap));
+    let mut capture = Capture::default();
+    let datagrams = datagrams(pcap);
     assert_eq!(datagrams.len(), packets);
     for datagram in datagrams {
         let (sender, _) = packet::split(&datagram.payload).unwrap();
@@ -278,7 +284,8 @@ fn the_mtu_search_sends_the_tests_of_weave_net_2() {
     );
     let mut actions = forwarder.on_control(Now::ZERO, CONTROL_ACK, &[]);
     actions.extend(forwarder.on_event(Now::ZERO, PathEvent::TooBig { path_mtu: 1500 }));
-    let (mut tested, mut now) = (Vec::new(), Now::ZERO);
+    let mut tested = Vec::new();
+    let mut now = Now::ZERO;
     // The capture ends before either side verifies the result.
     while now < Now::from_secs(20) {
         for action in std::mem::take(&mut actions) {

@@ -38,7 +38,8 @@ fn ipv4(frame: &[u8], mtu: u16) -> Option<Vec<u8>> {
     let packet = fragment::parse(frame)?;
     let header = packet.header;
     let address = |at: usize| header.get(at..at + 4)?.try_into().ok().map(Ipv4Addr::from_octets);
-    let (src, dst) = (address(12)?, address(16)?);
+    let src = address(12)?;
+    let dst = address(16)?;
     let invalid_address =
         |ip: Ipv4Addr| ip.is_multicast() || ip.is_broadcast() || ip.is_unspecified() || ip.is_loopback();
     // Destination unreachable, source quench, redirect, time exceeded, parameter problem.
@@ -88,7 +89,8 @@ fn ipv6(packet: &[u8], mtu: u16) -> Option<Vec<u8>> {
             .ok()
             .map(Ipv6Addr::from_octets)
     };
-    let (src, dst) = (address(8)?, address(24)?);
+    let src = address(8)?;
+    let dst = address(24)?;
     let invalid_address = |ip: Ipv6Addr| ip.is_multicast() || ip.is_unspecified() || ip.is_loopback();
     if invalid_address(src) || invalid_address(dst) || !may_be_answered(header[6], &packet[IPV6_HEADER_LEN..])
     {
@@ -141,7 +143,8 @@ fn may_be_answered(mut next: u8, mut rest: &[u8]) -> bool {
         let Some((header, tail)) = rest.split_at_checked(length) else {
             return false;
         };
-        (next, rest) = (header[0], tail);
+        next = header[0];
+        rest = tail;
     }
 }
 

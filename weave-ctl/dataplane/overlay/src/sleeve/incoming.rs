@@ -99,7 +99,8 @@ impl Incoming {
     pub(crate) fn run(mut self, stop: BorrowedFd<'_>) -> io::Result<()> {
         let mut buffer = vec![0; MAX_MESSAGES * MESSAGE_BUFFER_LEN];
         let sockets = Arc::clone(&self.sender.context.sockets);
-        let ([df, df6], [fragmenting, fragmenting6]) = (sockets.df.both(), sockets.fragmenting.both());
+        let [df, df6] = sockets.df.both();
+        let [fragmenting, fragmenting6] = sockets.fragmenting.both();
         loop {
             let [stopped, ready @ ..] =
                 wait([Some(stop), fd(df), fd(df6), fd(fragmenting), fd(fragmenting6)])?;
@@ -351,10 +352,11 @@ impl Incoming {
     fn relay(&mut self, snapshot: &Snapshot, connection: &Connection, peers: PeerPair, frame: &[u8]) {
         let counters = &self.sender.context.counters;
         let Some(next_hop) = snapshot.tables.unicast.get(&peers.dst) else {
-            return match snapshot.tables.known.contains(&peers.dst) {
-                true => counters.drop_no_route.count(),
-                false => counters.drop_unknown_peer.count(),
-            };
+            return if snapshot.tables.known.contains(&peers.dst) {
+counters.drop_no_route.count()
+} else {
+counters.drop_unknown_peer.count()
+};
         };
         let returning = match next_hop {
             NextHop::Sleeve(conn) => snapshot

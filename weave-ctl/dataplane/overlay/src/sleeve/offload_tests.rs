@@ -113,10 +113,11 @@ impl Sample {
 /// Returns the pseudo header for IPv4 or IPv6.
 fn pseudo(frame: &[u8], l3: usize, l4_len: usize) -> Vec<u8> {
     let v6 = frame[l3] >> 4 == 6;
-    let (addresses, protocol) = match v6 {
-        true => (l3 + 8..l3 + 40, frame[l3 + 6]),
-        false => (l3 + 12..l3 + 20, frame[l3 + 9]),
-    };
+    let (addresses, protocol) = if v6 {
+(l3 + 8..l3 + 40, frame[l3 + 6])
+} else {
+(l3 + 12..l3 + 20, frame[l3 + 9])
+};
     let mut bytes = frame[addresses].to_vec();
     bytes.extend((l4_len as u32).to_be_bytes());
     bytes.extend([0, 0, 0, protocol]);
@@ -173,7 +174,8 @@ fn coalesce(frames: &[Vec<u8>], tag: Option<u16>) -> Vec<(VnetHeader, Vec<u8>)> 
             buffer.len() - frame.len()..buffer.len()
         })
         .collect();
-    let (mut coalescer, mut writes) = (Coalescer::default(), Writes::default());
+    let mut coalescer = Coalescer::default();
+    let mut writes = Writes::default();
     for range in ranges {
         coalescer.push(&buffer, range, tag, &mut writes);
     }

@@ -195,10 +195,11 @@ pub(crate) fn kind(frame: &[u8]) -> Kind {
         return Kind::Special(SpecialFrame::Heartbeat { conn_uid });
     }
     if frame.len() == FRAGMENTATION_TEST_LEN {
-        return match rest.iter().all(|byte| *byte == 0) {
-            true => Kind::Special(SpecialFrame::FragmentationTest),
-            false => Kind::Damaged,
-        };
+        return if rest.iter().all(|byte| *byte == 0) {
+Kind::Special(SpecialFrame::FragmentationTest)
+} else {
+Kind::Damaged
+};
     }
     if let [kind @ (1 | 2), token @ ..] = rest
         && let Some(token) = token.first_chunk().copied().map(u64::from_be_bytes)
@@ -229,7 +230,8 @@ mod tests {
 
     #[test]
     fn a_heartbeat_has_the_bytes_of_the_specification() {
-        let (a, b) = (name(0x0200_0000_000a), name(0x0200_0000_000b));
+        let a = name(0x0200_0000_000a);
+        let b = name(0x0200_0000_000b);
         let mut packet = Vec::new();
         start(&mut packet, a, false);
         append_special(&mut packet, a, b, SpecialFrame::Heartbeat { conn_uid: UID });
@@ -267,7 +269,8 @@ mod tests {
 
     #[test]
     fn records_before_an_error_are_returned() {
-        let (a, b) = (name(1), name(2));
+        let a = name(1);
+        let b = name(2);
         let frame = [7; 20];
         let good = Record {
             src: a,
@@ -303,7 +306,8 @@ mod tests {
 
     #[test]
     fn records_with_zero_names_or_short_frames_are_skipped() {
-        let (a, b) = (name(1), name(2));
+        let a = name(1);
+        let b = name(2);
         let mut packet = vec![0; 12];
         packet.extend_from_slice(&[0, 1, 9]);
         append_record(&mut packet, a, b, &[7; 13]).unwrap();

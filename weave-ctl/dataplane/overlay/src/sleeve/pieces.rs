@@ -37,11 +37,9 @@ impl Piece {
     }
 
     pub(crate) fn header(self) -> [u8; ETH_LEN] {
-        let ([a, b, c, d], [e, f], [g, h]) = (
-            self.id.to_be_bytes(),
-            self.offset.to_be_bytes(),
-            self.total.to_be_bytes(),
-        );
+        let [a, b, c, d] = self.id.to_be_bytes();
+        let [e, f] = self.offset.to_be_bytes();
+        let [g, h] = self.total.to_be_bytes();
         [a, b, c, d, e, f, 0, 0, 0, 0, 0, 0, g, h]
     }
 }

@@ -45,10 +45,11 @@ enum Algorithm {
 
 impl Algorithm {
     fn new(session: &Session, sender_outbound: bool) -> Self {
-        match session.aes_gcm {
-            true => Self::Gcm(Box::new(Gcm::new(&session.key, sender_outbound))),
-            false => Self::Salsa(Cipher::new(&session.key, sender_outbound)),
-        }
+        if session.aes_gcm {
+Self::Gcm(Box::new(Gcm::new(&session.key, sender_outbound)))
+} else {
+Self::Salsa(Cipher::new(&session.key, sender_outbound))
+}
     }
 }
 
@@ -129,10 +130,11 @@ impl Opener {
         let window = &self.windows[usize::from(number & DF != 0)];
         // A poisoned lock can be ignored: no code under the lock can panic.
         let mut window = window.lock().unwrap_or_else(PoisonError::into_inner);
-        match window.accept(number & !DF) {
-            true => Ok(records),
-            false => Err(OpenError::Replay),
-        }
+        if window.accept(number & !DF) {
+Ok(records)
+} else {
+Err(OpenError::Replay)
+}
     }
 }
 
@@ -176,7 +178,8 @@ impl Window {
         if skipped >= WINDOW {
             return self.seen.fill(0);
         }
-        let (mut at, end) = (self.next, self.next + skipped + 1);
+        let mut at = self.next;
+        let end = self.next + skipped + 1;
         while at < end {
             let count = (64 - at % 64).min(end - at);
             self.seen[word(at)] &= !(u64::MAX >> (64 - count) << (at % 64));

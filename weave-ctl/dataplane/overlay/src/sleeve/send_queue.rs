@@ -207,7 +207,8 @@ impl SendQueue {
             };
             *header = piece.header();
             space.copy_from_slice(now);
-            (piece.offset, data) = (piece.offset + now.len() as u16, later);
+            piece.offset = piece.offset + now.len() as u16;
+            data = later;
         }
     }
 
@@ -415,10 +416,11 @@ fn transmit(
 ) {
     let count = packets.len().div_ceil(segment.max(1)) as u64;
     if connection.state.carrier == Carrier::Tcp {
-        return match connection.shared.stream.push(packets.chunks(segment.max(1))) {
-            true => connection.shared.traffic.record_sent(count, packets.len() as u64),
-            false => context.counters.drop_busy.add(count),
-        };
+        return if connection.shared.stream.push(packets.chunks(segment.max(1))) {
+connection.shared.traffic.record_sent(count, packets.len() as u64)
+} else {
+context.counters.drop_busy.add(count)
+};
     }
     let Some(remote) = connection.state.remote else {
         return context.counters.drop_no_contact.count();
@@ -479,7 +481,8 @@ fn on_send_error(context: &ThreadContext, connection: &Connection, df: bool, err
 /// Reports once in a second if the kernel believes that packets of the size in use are too long.
 /// Sending does not fail because of ICMP errors, so nothing else would show them.
 fn watch_path_mtu(context: &ThreadContext, connection: &Connection) {
-    let (second, checked) = (context.now().as_secs(), &connection.shared.mtu_checked);
+    let second = context.now().as_secs();
+    let checked = &connection.shared.mtu_checked;
     if checked.load(Ordering::Relaxed) != second
         && connection.state.carrier == Carrier::Udp
         && checked.swap(second, Ordering::Relaxed) != second

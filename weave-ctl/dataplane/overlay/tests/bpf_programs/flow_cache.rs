@@ -136,7 +136,8 @@ fn changes_of_the_maps_apply_to_the_next_packet() {
         }),
         ("limited", Fixture::limit_port),
     ];
-    let (config, peers) = (fixture.maps.config().unwrap(), fixture.maps.peers().unwrap());
+    let config = fixture.maps.config().unwrap();
+    let peers = fixture.maps.peers().unwrap();
     let senders = peers.iter().map(|(&short_id, hop)| {
         (
             hop.remote_ip,
@@ -187,7 +188,8 @@ fn the_program_for_netkit_sends_or_leaves_frames_untouched() {
     }
     let [mut forged, mut advertisement] = sent();
     forged[29] = 2;
-    (advertisement[20], advertisement[54]) = (58, 134);
+    advertisement[20] = 58;
+    advertisement[54] = 134;
     let too_long = ipv4_frame(REMOTE_MAC, LOCAL_MAC, 1417, true);
     let before = fixture.maps.counters().unwrap();
     for frame in [

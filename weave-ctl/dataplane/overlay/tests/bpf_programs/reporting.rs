@@ -79,7 +79,8 @@ fn packets_and_bytes_are_counted_by_neighbour() {
     let packet = vxlan(THEIR_IP, OUR_IP, OTHER_ID, 0x555, 64, &inner);
     assert_eq!(fixture.tc("weave_underlay", &packet).0, REDIRECT);
     assert_eq!(fixture.xdp(&packet).0, XDP_TX);
-    let (theirs, other) = (traffic([4, 392, 4, 456]), traffic([0, 0, 2, 196]));
+    let theirs = traffic([4, 392, 4, 456]);
+    let other = traffic([0, 0, 2, 196]);
     assert_eq!(both(&fixture), [theirs, other], "relayed");
 
     // Not counted: dropped frames, heartbeats, frames counted by other programs, and local frames.

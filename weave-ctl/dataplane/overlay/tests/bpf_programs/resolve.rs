@@ -63,7 +63,8 @@ fn questions_for_a_known_address_are_not_flooded() {
     fixture.set_local_mac(LOCAL_MAC, LO);
     fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
     let owners: Hash<Ipv6, Owner> = Hash::open(&fixture.dir.0, "OWNERS").unwrap();
-    let (own, own_ipv6) = ([10, 32, 0, 1], "fd00::1");
+    let own = [10, 32, 0, 1];
+    let own_ipv6 = "fd00::1";
     let families = [
         (
             "arp_to_owner",

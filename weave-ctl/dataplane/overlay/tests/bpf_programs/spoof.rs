@@ -39,7 +39,8 @@ fn frames_with_foreign_source_addresses_are_dropped() {
             &allowed.parse::<Sources>().unwrap().ranges(&[].into()),
         )
     };
-    let (mut spoofed_ip, spoofed_mac) = (ipv4_frame([0xff; 6], LOCAL_MAC, 60, true), [2, 0, 0, 0, 0, 9]);
+    let mut spoofed_ip = ipv4_frame([0xff; 6], LOCAL_MAC, 60, true);
+    let spoofed_mac = [2, 0, 0, 0, 0, 9];
     spoofed_ip[14 + 12..14 + 16].copy_from_slice(&[10, 32, 0, 2]);
     let table: [(&str, Vec<u8>, Option<&str>); 9] = [
         ("its own", ipv4_frame([0xff; 6], LOCAL_MAC, 60, true), None),
@@ -71,10 +72,8 @@ fn frames_with_foreign_source_addresses_are_dropped() {
     // Receivers also accept packets behind VLAN tags. The kernel has removed one more tag before the program
     // runs.
     let own = ipv4_frame([0xff; 6], LOCAL_MAC, 60, true);
-    let (own_arp, spoofed_arp) = (
-        arp_frame(LOCAL_MAC, LOCAL_MAC, ours),
-        arp_frame(LOCAL_MAC, LOCAL_MAC, [10, 32, 0, 2]),
-    );
+    let own_arp = arp_frame(LOCAL_MAC, LOCAL_MAC, ours);
+    let spoofed_arp = arp_frame(LOCAL_MAC, LOCAL_MAC, [10, 32, 0, 2]);
     let other_mac_arp = arp_frame(LOCAL_MAC, spoofed_mac, ours);
     let mut table = Vec::from(table);
     for tags in [
@@ -109,7 +108,8 @@ fn frames_with_foreign_source_addresses_are_dropped() {
             ),
         ]);
     }
-    let (mut with_options, mut fragment) = (spoofed_ip.clone(), spoofed_ip.clone());
+    let mut with_options = spoofed_ip.clone();
+    let mut fragment = spoofed_ip.clone();
     with_options[14] = 0x4f;
     // The last fragment, which has no TCP header.
     fragment[14 + 6..14 + 8].copy_from_slice(&[0, 100]);
@@ -230,11 +230,9 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
     let echo = [128, 0, 0, 0, 0, 1, 0, 1];
     // Multicast listener report, behind the hop-by-hop option "router alert".
     let report = [&[ICMPV6, 0, 5, 2, 0, 0, 1, 0, 143][..], &[0; 27]].concat();
-    let (ip, mac, ra) = (
-        Some("drop_spoofed_ip"),
-        Some("drop_spoofed_mac"),
-        Some("drop_router_advertisement"),
-    );
+    let ip = Some("drop_spoofed_ip");
+    let mac = Some("drop_spoofed_mac");
+    let ra = Some("drop_router_advertisement");
     let long = |next: u8, headers, rest: &[u8]| {
         let mut packet = behind_options(next, rest);
         for _ in 1..headers {

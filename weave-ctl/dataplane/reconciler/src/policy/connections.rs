@@ -61,7 +61,8 @@ impl Translations {
     async fn of(ns: Option<&Netns>) -> Self {
         let mut all = BTreeMap::new();
         for flow in flows(ns, Flow::is_translated).await {
-            let (frontend, protocol) = (flow.frontend.0, flow.frontend.1 as u8);
+            let frontend = flow.frontend.0;
+            let protocol = flow.frontend.1 as u8;
             let to_target = (flow.seen_as, flow.destination);
             let to_client = (frontend, flow.client);
             all.insert((protocol, (flow.client, frontend)), to_target);
@@ -168,8 +169,8 @@ impl Container<'_> {
                 let [was_denied, is_denied] = worlds.map(|world| denies(world, self.ifindex));
                 // A connection that exists although the old rules denied it was opened from the other end.
                 all.retain(|one| {
-                    let (accepted_at, (_, remote)) =
-                        (one.is_accepted.then_some(one.local.port()), host.apply(one));
+                    let accepted_at = one.is_accepted.then_some(one.local.port());
+                    let (_, remote) = host.apply(one);
                     is_denied(one.protocol, accepted_at, remote)
                         && !was_denied(one.protocol, accepted_at, remote)
                 });

@@ -30,7 +30,8 @@ pub(crate) async fn watch(dir: PathBuf, node: NodeHandle) {
     }
     let mut published: Option<Listing> = None;
     loop {
-        let (dir, before) = (dir.clone(), published.clone());
+        let dir = dir.clone();
+        let before = published.clone();
         if let Ok(Some((listing, contents))) = spawn_blocking(move || changes(&dir, before.as_ref())).await {
             published = Some(listing);
             node.tell(Input::Policy(PolicyInput::Directory(contents))).await;
@@ -75,8 +76,10 @@ fn list(dir: &Path) -> Listing {
 }
 
 fn read(dir: &Path, listing: &Listing) -> Directory {
-    let (mut files, mut owners) = (BTreeMap::new(), BTreeMap::new());
-    let (mut problems, mut missing) = (Vec::new(), None);
+    let mut files = BTreeMap::new();
+    let mut owners = BTreeMap::new();
+    let mut problems = Vec::new();
+    let mut missing = None;
     match listing.as_ref().err().cloned() {
         Some((io::ErrorKind::NotFound, why)) => missing = Some(why),
         error => problems.extend(error.map(|(_, why)| why)),

@@ -76,7 +76,8 @@ impl Gcm {
     fn with_key<T>(&self, number: u64, apply: impl FnOnce(&LessSafeKey, Nonce) -> Option<T>) -> Option<T> {
         let [_, _, _, _, nonce @ ..] = u128::from(number).to_be_bytes();
         let nonce = Nonce::assume_unique_for_key(nonce);
-        let (epoch, latest) = (number >> EPOCH_SHIFT, &self.latest[(number >> 63) as usize]);
+        let epoch = number >> EPOCH_SHIFT;
+        let latest = &self.latest[(number >> 63) as usize];
         if let Some((known, key)) = &*latest.read().unwrap_or_else(PoisonError::into_inner)
             && *known == epoch
         {
@@ -116,7 +117,8 @@ mod tests {
 
     #[test]
     fn only_genuine_packets_open_in_any_order_of_epochs() {
-        let (sender, receiver) = (cipher(true), cipher(true));
+        let sender = cipher(true);
+        let receiver = cipher(true);
         let next = 1 << EPOCH_SHIFT;
         for number in [0, next, next - 1, 1 << 63, next + 1, u64::MAX] {
             let mut data = [0x5a; 100];
