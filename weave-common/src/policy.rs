@@ -32,10 +32,15 @@ pub const MAX_COUNTED_PORTS: u32 = 1024;
 pub const DENIAL_RING_SIZE: u32 = 64 * 1024;
 
 // Numbers of IP protocols.
+/// ICMP for IPv4 (RFC 792).
 pub const ICMP: u8 = 1;
+/// TCP (RFC 9293).
 pub const TCP: u8 = 6;
+/// UDP (RFC 768).
 pub const UDP: u8 = 17;
+/// ICMP for IPv6 (RFC 4443).
 pub const ICMPV6: u8 = 58;
+/// SCTP (RFC 9260).
 pub const SCTP: u8 = 132;
 
 /// Lowest port that Linux gives to clients by default (`ip_local_port_range`).
@@ -180,6 +185,7 @@ pub const fn mac_word([a, b, c, d, e, f]: [u8; 6]) -> u64 {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
 pub struct PortKey {
+    /// Copy of the tables to which the entry belongs: 0 or 1.
     pub bank: u32,
     /// Interface index of the container's port.
     pub ifindex: u32,
@@ -207,6 +213,7 @@ impl PortRules {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
 pub struct AddressKey {
+    /// Copy of the tables to which the entry belongs: 0 or 1.
     pub bank: u32,
     /// IPv6 address, or IPv4-mapped address.
     pub address: [u8; 16],
@@ -242,9 +249,11 @@ impl AddressIdentity {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
 pub struct RuleKey {
+    /// Number of the rule set, from [`PortRules::rule_sets`].
     pub rule_set: u32,
     /// [`AddressIdentity::identity`] of the other end.
     pub identity: u32,
+    /// Copy of the tables to which the entry belongs: 0 or 1.
     pub bank: u8,
     /// Number of the IP protocol.
     pub protocol: u8,
@@ -268,9 +277,11 @@ pub struct Verdict {
 }
 
 impl Verdict {
+    /// The packet passes.
     pub const ALLOW: u32 = 0;
     /// The packet passes, but a document in audit mode would deny it.
     pub const AUDIT: u32 = 1;
+    /// The packet is denied.
     pub const DENY: u32 = 2;
 
     /// No rule applies.
@@ -360,6 +371,7 @@ impl FlowSetKey {
     /// Length of the key, in bits.
     pub const BITS: u32 = 64;
 
+    /// Creates the key of set `index` (below 2^24) in one level of a port's table.
     #[must_use]
     #[inline(always)]
     pub const fn new(ifindex: u32, origin: Direction, level: u32, index: u32) -> Self {
@@ -378,6 +390,7 @@ impl FlowSetKey {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Pod, Zeroable)]
 pub struct FlowSet {
+    /// Slots of the set, one flow each.
     pub ways: [FlowState; FLOW_WAYS],
 }
 
@@ -385,6 +398,7 @@ pub struct FlowSet {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Pod, Zeroable)]
 pub struct FlowState {
+    /// Addresses and ports of the connection.
     pub flow: Flow,
     /// End of the entry's life, in seconds of the kernel's monotonic clock.
     pub expires_s: u32,
@@ -398,7 +412,9 @@ pub struct FlowState {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Pod, Zeroable)]
 pub struct Denial {
+    /// Addresses and ports of the connection.
     pub flow: Flow,
+    /// Action, and the rule that decided it.
     pub verdict: Verdict,
     /// [`Direction`] of the packet.
     pub direction: u64,

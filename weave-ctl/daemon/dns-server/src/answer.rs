@@ -41,6 +41,9 @@ pub struct InvalidDomain(pub String);
 
 impl LocalDomain {
     /// Creates a local domain. `domain` may end in a dot and is case-insensitive; `ttl` is in seconds.
+    ///
+    /// # Errors
+    /// If `domain` is the root, or is not a valid DNS name.
     pub fn new(domain: &str, ttl: u32) -> Result<Self, InvalidDomain> {
         let name = wire_name(domain).filter(|name| name.len() > 1);
         let mut name = name.ok_or_else(|| InvalidDomain(domain.to_owned()))?;
@@ -232,7 +235,9 @@ impl<R: Rng> ResponseBuilder<R> {
         if zone.awaits_docker && (is_inside || is_bare) {
             return Source::Undecided;
         }
-        if let Some(container) = container.filter(|_| beside_docker) {
+        if let Some(container) = container
+            && beside_docker
+        {
             if container.has_link(name) {
                 return Source::OtherServer;
             }
@@ -246,7 +251,10 @@ impl<R: Rng> ResponseBuilder<R> {
         let mut buffer = [0; MAX_NAME];
         let head = name.len() - if is_inside { domain.len() } else { 1 };
         let full = buffer.get_mut(..head + domain.len());
-        let Some(full) = full.filter(|_| is_ours || beside_docker) else {
+        if !is_ours && !beside_docker {
+            return Source::OtherServer;
+        }
+        let Some(full) = full else {
             return if is_ours {
                 Source::Zone
             } else {
@@ -254,7 +262,9 @@ impl<R: Rng> ResponseBuilder<R> {
             };
         };
         let letters = name.iter().take(head).chain(&**domain);
-        full.iter_mut().zip(letters).for_each(|(to, from)| *to = *from);
+        for (to, from) in full.iter_mut().zip(letters) {
+            *to = *from;
+        }
         let wanted = Wanted {
             name: full,
             domain: domain.len(),
@@ -347,7 +357,11 @@ impl<R: Rng> ResponseBuilder<R> {
         zone: &Zone,
         out: &mut Vec<u8>,
     ) -> Verdict {
-        let address = address(name).filter(|_| query.header.counts[0] == 1 && question.kind == wire::PTR);
+        let address = if query.header.counts[0] == 1 && question.kind == wire::PTR {
+            address(name)
+        } else {
+            None
+        };
         let Some(address) = address else {
             return put_nxdomain(query, question, out);
         };
@@ -420,7 +434,10 @@ fn ipv6_address(labels: &[u8]) -> Option<Ipv6Addr> {
     }
     let mut address = 0;
     for [length, digit] in labels.iter().rev() {
-        let digit = char::from(*digit).to_digit(16).filter(|_| *length == 1)?;
+        if *length != 1 {
+            return None;
+        }
+        let digit = char::from(*digit).to_digit(16)?;
         address = address << 4 | u128::from(digit);
     }
     Some(address.into())
@@ -461,7 +478,9 @@ fn finish_header(out: &mut [u8], flags: u16, answers: usize) {
     if let [_, _, first, second, _, _, count @ ..] = out {
         *first |= high;
         *second |= low;
-        count.iter_mut().zip(answers).for_each(|(to, from)| *to = from);
+        for (to, from) in count.iter_mut().zip(answers) {
+            *to = from;
+        }
     }
 }
 

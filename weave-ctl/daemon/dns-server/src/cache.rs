@@ -162,7 +162,9 @@ pub(crate) fn put_answer(answer: &[u8], request: &[u8], age: u32, out: &mut Vec<
     }
     while let Some(record) = reader.record() {
         let place = out.get_mut(record.ttl_at..record.ttl_at + 4);
-        if let Some(place) = place.filter(|_| record.kind != OPT) {
+        if let Some(place) = place
+            && record.kind != OPT
+        {
             place.copy_from_slice(&record.ttl.saturating_sub(age).to_be_bytes());
         }
     }

@@ -46,10 +46,12 @@ async fn query(server: SocketAddr, name: &Hostname, kind: u16) -> io::Result<Vec
             break;
         }
     }
-    let (mut flags, mut addresses) = parse(&response?)?;
+    let mut parsed = parse(&response?)?;
+    let (flags, _) = parsed;
     if flags & wire::TC != 0 {
-        (flags, addresses) = parse(&timeout(TIMEOUT, query_over_tcp(&sockets, server, &question)).await??)?;
+        parsed = parse(&timeout(TIMEOUT, query_over_tcp(&sockets, server, &question)).await??)?;
     }
+    let (flags, addresses) = parsed;
     let failed = |why: &str| Err(io::Error::other(why));
     match flags & wire::RCODE {
         rcode::OK | rcode::NXDOMAIN => Ok(addresses),

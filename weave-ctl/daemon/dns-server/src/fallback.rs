@@ -4,6 +4,13 @@
 //! of other hosts, so its denials and its answers for short names may be wrong. Those queries wait for the daemon for a
 //! limited time. After that, Docker's answer is passed on, but a denial becomes SERVFAIL, which resolvers treat as
 //! temporary.
+//!
+//! States of a socket's relay: *expecting* the daemon until the deadline; *overdue* after it, when no query
+//! waits; *handed back* once the daemon returns, when waiting queries go to it and the socket is no longer
+//! read.
+//!
+//! Invariants: no state is entered twice, a denial from Docker never reaches the client, and waiting queries
+//! never take all the room for pending ones.
 
 use std::io;
 use std::net::SocketAddr;

@@ -58,6 +58,7 @@ impl Listen {
 pub struct Config {
     /// Domain and TTL of the names in this cluster.
     pub local: LocalDomain,
+    /// Where the server accepts queries.
     pub listen: Listen,
     /// Time that upstream servers have to answer.
     pub fallback_timeout: Duration,
@@ -174,10 +175,10 @@ impl ClientNetworks {
 impl Shared {
     /// Returns the servers for a query that this one does not answer.
     pub(super) fn upstream(&self, bypasses_docker: bool) -> &Arc<Upstream> {
-        self.inside
-            .as_ref()
-            .filter(|_| bypasses_docker)
-            .map_or(&self.upstream, |(of_host, _)| of_host)
+        match &self.inside {
+            Some((of_host, _)) if bypasses_docker => of_host,
+            _ => &self.upstream,
+        }
     }
 
     /// Returns the client as the container in which this server runs, if it does.
@@ -384,7 +385,7 @@ impl Shared {
                     listeners.all.insert(ip, listener);
                 }
                 Err(error) if listeners.refused.insert(ip) => {
-                    tracing::warn!(%error, "DNS queries to {ip} are not answered");
+                    tracing::warn!(%error, %ip, "DNS queries to an address are not answered");
                 }
                 Err(_) => {}
             }
@@ -491,7 +492,7 @@ impl Listener {
             .name("dns".to_owned())
             .spawn(move || udp::serve(&ours.0, &ours.1, *listen.ip(), &ours.2, &jobs))
             .map_err(failed("UDP"))?;
-        tracing::info!("Listening for DNS queries on {address}");
+        tracing::info!(%address, "Listening for DNS queries");
         Ok(Self {
             address,
             tasks: vec![
@@ -512,7 +513,7 @@ impl Listener {
     ) -> Self {
         let (jobs, waiting) = mpsc::channel(MAX_PENDING + MAX_HELD);
         let answers = udp::serve_task(shared.clone(), udp.clone(), *address.ip(), jobs);
-        tracing::debug!("Listening for DNS queries on {address} in a container");
+        tracing::debug!(%address, "Listening for DNS queries in a container");
         Self {
             address,
             thread: None,

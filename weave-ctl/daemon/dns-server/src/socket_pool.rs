@@ -54,6 +54,9 @@ impl SocketPool {
     }
 
     /// Creates an unconnected socket for a query to `server`, in the container's network namespace if the pool has one.
+    ///
+    /// # Errors
+    /// If the namespace cannot be entered, or the kernel refuses the socket.
     pub async fn open(&self, server: SocketAddr, kind: Type) -> io::Result<Socket> {
         if let Some(container) = &self.container {
             return open_beside(container, kind).await;
@@ -134,7 +137,9 @@ mod tests {
         for _ in 0..=MAX_IDLE {
             many.push(sockets.get(two).await.unwrap());
         }
-        many.into_iter().for_each(|used| sockets.put_back(used));
+        for used in many {
+            sockets.put_back(used);
+        }
         assert!(sockets.idle.lock().unwrap().len() <= MAX_IDLE);
     }
 }

@@ -112,18 +112,20 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
                 _ => ready.push_back(out),
             }
         }
-        let answer = match ready.is_empty() {
-            false => ready.into_iter().flat_map(encode_frame).collect(),
+        let answer = if !ready.is_empty() {
+            ready.into_iter().flat_map(encode_frame).collect()
+        } else if !is_open && waiting.is_empty() {
+            return Ok(());
+        } else {
             // A client that has closed its direction still reads the answers that it waits for.
-            true if !is_open && waiting.is_empty() => return Ok(()),
-            true => tokio::select! {
+            tokio::select! {
                 Some(answer) = waiting.next() => encode_frame(answer),
                 count = stream.read_buf(&mut read), if is_open && waiting.len() < MAX_PENDING => {
                     is_open = count? > 0;
                     continue;
                 }
                 () = sleep_until(until), if waiting.is_empty() => return Ok(()),
-            },
+            }
         };
         timeout(WRITE_TIMEOUT, stream.write_all(&answer)).await??;
     }

@@ -199,7 +199,11 @@ impl Responder {
                             slot,
                             bypasses_docker,
                         });
-                        if job.is_none_or(|job| jobs.try_send(Job::Forward(job)).is_err()) {
+                        let is_queued = match job {
+                            Some(job) => jobs.try_send(Job::Forward(job)).is_ok(),
+                            None => false,
+                        };
+                        if !is_queued {
                             put_servfail(request, out);
                             shared.counters.count(Verdict::Refused);
                         }

@@ -110,8 +110,10 @@ impl Upstream {
         let servers = servers.to_vec();
         drop(resolv);
         if changed {
-            self.cache.iter().for_each(|cache| lock(cache).clear());
-            tracing::debug!("upstream DNS servers: {servers:?}");
+            for cache in self.cache.iter() {
+                lock(cache).clear();
+            }
+            tracing::debug!(?servers, "the upstream DNS servers have changed");
         }
         servers
     }
@@ -275,9 +277,9 @@ fn is_response_to<'a>(message: &'a [u8], request: &'a [u8], id: u16) -> bool {
 fn with_new_id(request: &[u8]) -> (u16, Vec<u8>) {
     let id: u16 = rand::random();
     let mut sent = request.to_vec();
-    sent.iter_mut()
-        .zip(id.to_be_bytes())
-        .for_each(|(to, from)| *to = from);
+    for (to, from) in sent.iter_mut().zip(id.to_be_bytes()) {
+        *to = from;
+    }
     (id, sent)
 }
 
@@ -320,8 +322,8 @@ pub(crate) async fn query_over_tcp(
     let mut answer = vec![0; stream.read_u16().await?.into()];
     stream.read_exact(&mut answer).await?;
     if is_response_to(&answer, request, id) {
-Ok(answer)
-} else {
-Err(io::ErrorKind::InvalidData.into())
-}
+        Ok(answer)
+    } else {
+        Err(io::ErrorKind::InvalidData.into())
+    }
 }

@@ -150,7 +150,10 @@ impl Installed {
         let has_target = |link: &&Link| addresses(link).is_some_and(|all| all.contains(&target.ip()));
         let port = self.links.iter().find(has_target);
         let mut routed = Vec::new();
-        let Some(port) = port.filter(|_| service.kind != Kind::Import && !service.masquerade) else {
+        if service.kind == Kind::Import || service.masquerade {
+            return routed;
+        }
+        let Some(port) = port else {
             return routed;
         };
         for protocol in service.listen.protocols() {
@@ -158,7 +161,9 @@ impl Installed {
                 Entry::Occupied(known) => *known.get(),
                 Entry::Vacant(new) => {
                     let result = reply_route::ensure(&self.nl, port, target, protocol).await;
-                    let result = result.inspect_err(|error| tracing::debug!("{error}"));
+                    if let Err(error) = &result {
+                        tracing::debug!(%error, "a service's target has no reply route");
+                    }
                     *new.insert((result.unwrap_or(false), Instant::now()))
                 }
             };
@@ -214,8 +219,12 @@ impl Installed {
                 };
                 let (address, protocol) = frontend;
                 let explain = |error| format!("cannot listen at {address}/{protocol}: {error}");
-                let Ok(relay) = relay.map_err(|error| plan.status.errors.push(explain(error))) else {
-                    continue;
+                let relay = match relay {
+                    Ok(relay) => relay,
+                    Err(error) => {
+                        plan.status.errors.push(explain(error));
+                        continue;
+                    }
                 };
                 relay.targets.send_replace(choice.targets.clone());
                 forwards.push(Forward {

@@ -88,6 +88,9 @@ impl Services {
     }
 
     /// Adds, changes or removes a service. The change is in effect and saved when this returns.
+    ///
+    /// # Errors
+    /// If the change is invalid, cannot be applied or saved, or the daemon is stopping.
     pub async fn change(&self, change: ServiceChange) -> Result<(), RequestError> {
         let (answer, result) = oneshot::channel();
         let _ = self.changes.send((change, answer)).await;
@@ -192,7 +195,7 @@ impl Worker {
         let known: Vec<String> = before.iter().flat_map(ServiceStatus::problems).collect();
         for problem in status.iter().flat_map(ServiceStatus::problems) {
             if !known.contains(&problem) {
-                tracing::info!("service {problem}");
+                tracing::info!(%problem, "a service has a problem");
             }
         }
         applied

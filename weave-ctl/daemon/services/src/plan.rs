@@ -228,9 +228,9 @@ impl Planner<'_> {
         let mut failures = protocols.map(|protocol| Some((protocol, self.failure(address, protocol)?)));
         let (protocol, why) = failures.clone().flatten().next()?;
         if failures.all(|failure| failure.is_some()) {
-Some(why)
-} else {
-Some(format!("{protocol}: {why}"))
-}
+            Some(why)
+        } else {
+            Some(format!("{protocol}: {why}"))
+        }
     }
 }

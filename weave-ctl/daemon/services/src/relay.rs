@@ -124,7 +124,7 @@ impl Balancer {
         let port = Port { protocol, number };
         if !world.allows(client, target.ip(), port) {
             let server = target.ip();
-            tracing::debug!("network policy denies {client} -> {server} {port} through a service");
+            tracing::debug!(%client, %server, %port, "network policy denies a connection through a service");
             return None;
         }
         let (entry, evicted) = oneshot::channel();

@@ -228,8 +228,12 @@ impl Resolver {
                     .extract_if(.., |address, _| !addresses.contains(address));
                 gone.count() > 0
             });
-            let new = addresses.iter().filter(|address| running.insert(**address));
-            probes.extend(new.map(|address| probe(*address, Duration::ZERO)));
+            for address in &addresses {
+                if running.insert(*address) {
+                    probes.push(probe(*address, Duration::ZERO));
+                }
+            }
+
             let (address, health) = tokio::select! {
                 Some(result) = probes.next() => result,
                 _ = changes.changed() => continue,

@@ -6,6 +6,11 @@
 //!
 //! All content is cached in memory, so reading needs no disk. While the disk fails (full, read-only), changes that a
 //! client waits for are refused; others are kept in memory and saved later.
+//!
+//! States: *writable*, and *failing* from a failed write until a write or [`Store::recover`] succeeds.
+//!
+//! Invariants: reads see every accepted change, saved or delayed, and never a refused one. Delayed changes
+//! reach the disk no later than the next change that does.
 
 mod disk;
 
@@ -78,6 +83,7 @@ struct Memory {
 /// Content of the store, without the values that only the node reads ([`Store::saved`]).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Stored {
+    /// Identity of this peer; `None` if never saved.
     pub identity: Option<PeerIdentity>,
     /// State of address allocation.
     pub ipam: Option<Persisted>,
@@ -118,6 +124,9 @@ pub enum StoreError {
 impl Store {
     /// Opens or creates the file (mode 0600, directory 0700). A file that can be read but not written is accepted; see
     /// [`Store::write_failure`].
+    ///
+    /// # Errors
+    /// If another process has the file open, or the file is inaccessible, damaged or of another format version.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, StoreError> {
         let path = path.as_ref().to_owned();
         let (disk, all, write_failure) = match Disk::open(&path) {
@@ -192,6 +201,9 @@ impl Store {
     }
 
     /// Reads the content.
+    ///
+    /// # Errors
+    /// [`StoreError::Corrupt`] if a stored entry cannot be parsed.
     pub fn load(&self) -> Result<Stored, StoreError> {
         Ok(Stored {
             identity: self.get(PeerIdentity::KEY)?,
@@ -205,6 +217,9 @@ impl Store {
     }
 
     /// Reads the state of the node that has this identity.
+    ///
+    /// # Errors
+    /// [`StoreError::Corrupt`] if a stored entry cannot be parsed.
     pub fn saved(&self, identity: PeerIdentity) -> Result<Saved, StoreError> {
         let all = self.all("").into_iter();
         let all = all.filter(|(key, _)| !key.starts_with(IPAM_PREFIX));
@@ -235,6 +250,9 @@ impl Store {
     }
 
     /// Reads the state of the allocator.
+    ///
+    /// # Errors
+    /// [`StoreError::Corrupt`] if a stored entry cannot be parsed.
     pub fn ipam(&self) -> Result<Option<Persisted>, StoreError> {
         let Some(head) = self.get::<Head>(KEY_IPAM_HEAD)? else {
             return Ok(None);
@@ -254,11 +272,17 @@ impl Store {
     }
 
     /// Saves changes of the allocator's state atomically. Never delayed, because other peers will rely on the changes.
+    ///
+    /// # Errors
+    /// If the changes cannot be encoded or written to disk.
     pub fn save_ipam(&self, changes: &Changes) -> Result<(), StoreError> {
         self.commit_now(self.writes(changes)?)
     }
 
     /// Saves changes of the allocator's state, delayed if the disk fails; for changes received from other peers.
+    ///
+    /// # Errors
+    /// If the changes cannot be encoded. A disk failure is not an error.
     pub fn save_ipam_or_delay(&self, changes: &Changes) -> Result<(), StoreError> {
         self.commit_or_delay(self.writes(changes)?);
         Ok(())
@@ -289,6 +313,9 @@ impl Store {
     }
 
     /// Saves the direct peers as the user wrote them.
+    ///
+    /// # Errors
+    /// If the list cannot be encoded, or the disk fails while the store is in strict mode.
     pub fn save_direct_peers(&self, peers: &[String]) -> Result<(), StoreError> {
         self.put(KEY_DIRECT_PEERS, peers)
     }
@@ -303,11 +330,17 @@ impl Store {
     }
 
     /// Saves the exposed addresses of the bridge.
+    ///
+    /// # Errors
+    /// If the list cannot be encoded, or the disk fails while the store is in strict mode.
     pub fn save_exposed(&self, exposed: &[Exposed]) -> Result<(), StoreError> {
         self.put(KEY_EXPOSED, exposed)
     }
 
     /// Saves the exported, imported and routed ports.
+    ///
+    /// # Errors
+    /// If the list cannot be encoded, or the disk fails while the store is in strict mode.
     pub fn save_services(&self, services: &[Service]) -> Result<(), StoreError> {
         self.put(KEY_SERVICES, services)
     }
@@ -321,6 +354,9 @@ impl Store {
     }
 
     /// Returns the values of all keys with the prefix, by the rest of the key.
+    ///
+    /// # Errors
+    /// [`StoreError::Corrupt`] if a stored entry cannot be parsed.
     pub fn load_prefixed<T: DeserializeOwned>(
         &self,
         prefix: &str,

@@ -3,6 +3,13 @@
 //! The protocol has no message for a failed handshake. A peer that detects different passwords therefore
 //! waits until the remote can detect this as well: closing at once would discard the data that the remote
 //! needs for that.
+//!
+//! States, in order: *headers*, which settle the version; *keys*, by the password's key exchange or by TLS,
+//! unless the connection is unencrypted; *features*; *established*. A stream for frames leaves after the
+//! headers with its ticket, and a joining host after TLS.
+//!
+//! Invariants: no state is entered twice, every read has a deadline, and the caller gets no connection after a
+//! failure.
 
 use std::io;
 use std::net::SocketAddr;
@@ -102,7 +109,9 @@ impl HandshakeFailure {
 /// Connection that has completed its handshake. Dropping both halves closes it with RST and discards unsent
 /// data. Dropping only the writer tells the remote that no more messages will follow.
 pub struct Connected {
+    /// Receiving half of the connection.
     pub reader: Reader,
+    /// Sending half of the connection.
     pub writer: Writer,
     /// Local address; IPv4 addresses are never IPv4-mapped.
     pub local: SocketAddr,
@@ -191,6 +200,9 @@ impl Connected {
 /// Performs the handshake on a new connection (wire.md 2.2 to 2.5): the header within 10 s, the rest within
 /// 60 s, or 20 s if the remote dialled. Messages are encrypted if there is a `password`, which must not be
 /// empty. `outbound`: this peer dialled. Not cancel safe: drop the connection after a cancelled call.
+///
+/// # Errors
+/// If the connection fails or times out, the remote speaks another protocol, or the passwords do not match.
 pub async fn perform_handshake(
     stream: TcpStream,
     ours: &Features,
@@ -204,6 +216,9 @@ pub async fn perform_handshake(
 
 /// Like [`perform_handshake`], for a host that may have a key, and with it version 3 of the protocol (wire.md 13.3).
 /// `passwords`: the one to use, and a previous one that a dialling peer may use instead.
+///
+/// # Errors
+/// As [`perform_handshake`], and if either end refuses the other's key.
 pub async fn greet(
     stream: TcpStream,
     ours: &Features,
@@ -226,7 +241,7 @@ pub async fn greet(
         let ticket = link.reader.buffer.first_chunk().copied().unwrap_or_default();
         return Ok((link, Accepted::Stream(u64::from_be_bytes(ticket))));
     }
-    let Some(credentials) = credentials.filter(|_| version == KEYS) else {
+    let (Some(credentials), KEYS) = (credentials, version) else {
         let theirs = parameters.finish_classic(&mut link).await?;
         return Ok((link, Accepted::Peer(theirs)));
     };
@@ -280,10 +295,10 @@ impl<'a> HandshakeParameters<'a> {
         link.trusted_by_us = self.ours.trusted;
         let version = exchange_headers(&mut link, versions, self.outbound).await?;
         let rest = if self.outbound {
-self.read_timeout
-} else {
-self.read_timeout.min(INBOUND_TIMEOUT)
-};
+            self.read_timeout
+        } else {
+            self.read_timeout.min(INBOUND_TIMEOUT)
+        };
         link.reader.deadline = Some(Instant::now() + rest);
         Ok((link, version))
     }
@@ -291,7 +306,9 @@ self.read_timeout.min(INBOUND_TIMEOUT)
     /// Performs the rest of the handshake of version 2.
     async fn finish_classic(&self, link: &mut Connected) -> Result<Features, HandshakeFailure> {
         let theirs = async {
-            (link.session, link.proofs) = self.exchange_keys(link).await?.unzip();
+            let (session, proofs) = self.exchange_keys(link).await?.unzip();
+            link.session = session;
+            link.proofs = proofs;
             self.exchange_features(link).await
         };
         let theirs = theirs.await;
@@ -433,10 +450,10 @@ pub(crate) async fn exchange_headers(
         (result, _) => {
             let cause = result.err().map_or_else(String::new, |e| e.to_string());
             Err(if got.is_empty() {
-HeaderError::Nothing(cause)
-} else {
-HeaderError::Incomplete { got, cause }
-}
+                HeaderError::Nothing(cause)
+            } else {
+                HeaderError::Incomplete { got, cause }
+            }
             .into())
         }
     }

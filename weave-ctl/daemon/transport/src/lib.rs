@@ -103,6 +103,9 @@ impl Reader {
     /// [`Message::decode`]) only increase `Self::skipped`. After an error nothing more can be read.
     ///
     /// Cancel safe: the next call continues where a cancelled one stopped, with the same deadline.
+    ///
+    /// # Errors
+    /// If the connection ends, fails or times out, or the message is too long, malformed or cannot be decrypted.
     pub async fn next(&mut self) -> Result<Message, TransportError> {
         loop {
             let frame = self.frame(MAX_BODY).await?;
@@ -234,11 +237,16 @@ impl Writer {
     /// Sends a length-prefixed body, encrypted if necessary, in a single write unless the socket buffer is
     /// full. The only deadline is the kernel's (`TCP_USER_TIMEOUT`, 10 s without acknowledgement). Not cancel
     /// safe.
+    ///
+    /// # Errors
+    /// If the body is too long or cannot be encrypted, or the connection fails.
     pub async fn send(&mut self, body: &[u8]) -> Result<(), TransportError> {
         let tag = if self.sealer.is_some() { TAG } else { 0 };
         let size = body.len().saturating_add(tag);
-        let length = u32::try_from(size).ok().filter(|_| size <= MAX_BODY);
-        let length = length.ok_or(TransportError::Outgoing(size))?;
+        let length = match u32::try_from(size) {
+            Ok(length) if size <= MAX_BODY => length,
+            _ => return Err(TransportError::Outgoing(size)),
+        };
 
         let mut frame = Vec::with_capacity(LENGTH + size);
         frame.extend_from_slice(&length.to_be_bytes());

@@ -199,10 +199,8 @@ async fn handshake_error(bytes: &[u8], password: Option<&str>, reset: bool) -> S
 #[tokio::test]
 async fn an_early_close_is_reported_as_a_probable_password_mismatch() {
     let probably = |theirs: &str| format!(": the peer at THEM probably {theirs} {SAME}");
-    let (has, none) = (
-        "has a password, but this host has none",
-        "has no password, but this host has one",
-    );
+    let has = "has a password, but this host has none";
+    let none = "has no password, but this host has one";
     assert_eq!(
         handshake_error(&HEADER, None, false).await,
         format!("EOF{}", probably(has))

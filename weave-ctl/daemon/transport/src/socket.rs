@@ -82,6 +82,9 @@ pub async fn dial(address: SocketAddr, bind: Option<IpAddr>) -> io::Result<TcpSt
 /// Listens on `host`, or on all IPv4 and IPv6 addresses; on IPv4 only if the kernel lacks IPv6. Port 0
 /// selects a free port. Must be called within a tokio runtime. Pass the addresses of accepted connections to
 /// [`canonical`].
+///
+/// # Errors
+/// If the port is in use, or the kernel refuses the socket or its options.
 pub fn listen(host: Option<IpAddr>, port: u16) -> io::Result<TcpListener> {
     let v4 = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
     match host {
@@ -101,6 +104,9 @@ fn no_ipv6(error: &io::Error) -> bool {
 }
 
 /// Listens on one address, even if this host does not have the address yet.
+///
+/// # Errors
+/// If the port is in use, or the kernel refuses the socket or its options.
 pub fn listen_on(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     if address.ip() == IpAddr::V6(Ipv6Addr::UNSPECIFIED) {

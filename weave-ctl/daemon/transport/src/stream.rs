@@ -15,7 +15,9 @@ const MAX_UNSENT: i32 = 32 << 10;
 
 /// Connection behind its ticket.
 pub struct Stream {
+    /// Receiving half of the connection.
     pub reader: Box<dyn AsyncRead + Send + Sync + Unpin>,
+    /// Sending half of the connection.
     pub writer: Box<dyn AsyncWrite + Send + Sync + Unpin>,
 }
 

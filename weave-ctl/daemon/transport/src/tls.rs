@@ -279,6 +279,10 @@ pub struct Issuer(Connected);
 
 impl Issuer {
     /// Checks that the host at the other end has issued the token. Nothing secret is sent.
+    ///
+    /// # Errors
+    /// [`HandshakeFailure::Impostor`] if the host is not the issuer. Also fails if the connection or the
+    /// handshake does.
     pub async fn meet(
         stream: tokio::net::TcpStream,
         token: &Token,
@@ -298,6 +302,10 @@ impl Issuer {
     }
 
     /// Uses the token, and returns the roster in which this host is a member.
+    ///
+    /// # Errors
+    /// If the issuer refuses, the connection fails, or the answer is not a roster of the token's cluster with
+    /// this host.
     pub async fn join(
         self,
         token: &Token,

@@ -104,7 +104,11 @@ pub async fn attach<E: From<NetError>, F: Future<Output = Result<(), E>>>(
                 guest: guest.link(&request.interface.name).await?,
             },
         };
-        let range = ipv6::range_of(&bridge).filter(|_| ipv6::is_mtu_sufficient(request.interface.mtu));
+        let range = if ipv6::is_mtu_sufficient(request.interface.mtu) {
+            ipv6::range_of(&bridge)
+        } else {
+            None
+        };
         let addrs = ipv6::complete(range, &request.addrs);
         configure(nl, &guest, request, &addrs, &pair, created, admit).await
     };
@@ -133,7 +137,10 @@ impl Pair {
             return Ok(None);
         };
         let nsid = nl.nsid_of(guest.ns()).await?;
-        let Some(index) = host.peer.filter(|_| nsid.is_some() && host.peer_nsid == nsid) else {
+        if nsid.is_none() || host.peer_nsid != nsid {
+            return Ok(None);
+        }
+        let Some(index) = host.peer else {
             return Ok(None);
         };
         let found = guest.link_by_index(index).await?;
@@ -181,10 +188,10 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     bandwidth::set(nl, host, request.limits).await?;
     let known = host.identity();
     let mut current = if created {
-Vec::new()
-} else {
-guest.all_addresses_in(None, link.index).await?
-};
+        Vec::new()
+    } else {
+        guest.all_addresses_in(None, link.index).await?
+    };
     let mut added = Vec::new();
     for address in addrs {
         if !current.iter().any(|known| known.ip() == address.ip()) {

@@ -130,7 +130,8 @@ pub async fn apply(
     let mut program = program(bridges, exposed, marking);
     if program.len() > MAX_INSTRUCTIONS {
         tracing::warn!(
-            "{bridge} has too many subnets for its filter: a flush of the firewall would open this host to them"
+            %bridge,
+            "the bridge has too many subnets for its filter: a flush of the firewall would open this host to them"
         );
         program = self::program(bridges, exposed, Marking::Unsupported);
     }

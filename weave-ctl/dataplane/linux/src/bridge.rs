@@ -51,6 +51,9 @@ pub struct BridgeConfig {
 }
 
 /// Creates or reconfigures the bridge. An existing bridge keeps its addresses and ports.
+///
+/// # Errors
+/// If the name is invalid or belongs to a device that is not a Linux bridge, or the kernel refuses a setting.
 pub async fn ensure(nl: &Netlink, config: &BridgeConfig) -> Result<Link, NetError> {
     let name = &config.name;
     if nl.find_link(name).await?.is_none() {
@@ -78,6 +81,10 @@ pub async fn ensure(nl: &Netlink, config: &BridgeConfig) -> Result<Link, NetErro
 
 /// Returns the type of a bridge in Weave Net's terms (control.md 7.1), derived from its devices, so that no daemon is
 /// needed. `None` if the bridge does not exist.
+///
+/// # Errors
+/// [`NetError::WrongKind`] if the device is not a bridge. Also fails if the name is invalid or the devices
+/// cannot be listed.
 pub async fn kind(nl: &Netlink, name: &str) -> Result<Option<&'static str>, NetError> {
     let Some(bridge) = nl.find_link(name).await? else {
         return Ok(None);
@@ -107,6 +114,9 @@ pub(crate) fn check_kind(bridge: &Link) -> Result<(), NetError> {
 }
 
 /// Applies the sysctl settings of the bridge.
+///
+/// # Errors
+/// If the name is invalid, or a setting cannot be written.
 pub async fn apply_sysctls(nl: &Netlink, name: &str) -> Result<(), NetError> {
     check_name(name)?;
     let mut settings = sysctls(name);
@@ -140,6 +150,9 @@ pub struct PortFlags {
 }
 
 /// Adds an overlay device (VXLAN, or the TAP device of sleeve) to the bridge and sets the device up.
+///
+/// # Errors
+/// If the device or the bridge is gone, or the kernel refuses a port setting.
 pub async fn add_overlay_port(
     nl: &Netlink,
     link: &Link,
@@ -182,6 +195,10 @@ pub(super) async fn set_max_mtu(nl: &Netlink, link: &Link) -> Result<(), NetErro
 ///
 /// `flood`: whether the bridge floods frames to this device. Only the main device may flood, otherwise frames would be
 /// sent twice.
+///
+/// # Errors
+/// [`NetError::PortInUse`] if the UDP port is taken. Also fails if the kernel refuses to create or configure a
+/// device.
 pub async fn ensure_vxlan(
     nl: &Netlink,
     name: &str,
@@ -254,6 +271,9 @@ pub(crate) async fn add_port(nl: &Netlink, link: &Link, bridge: &Link) -> Result
 }
 
 /// Renames a device and leaves it down: Linux before 6.2 renames only devices that are down.
+///
+/// # Errors
+/// If the kernel refuses, for example because the name is taken. The device may then be left down.
 pub async fn rename(nl: &Netlink, link: &Link, name: &str) -> Result<(), NetError> {
     let down = LinkUnspec::new_with_index(link.index).down().build();
     nl.change_link(&format!("set {} down", link.name), down).await?;
@@ -263,6 +283,9 @@ pub async fn rename(nl: &Netlink, link: &Link, name: &str) -> Result<(), NetErro
 }
 
 /// Removes a device from its bridge, if the device is a port.
+///
+/// # Errors
+/// If the device is gone, or the kernel refuses the change.
 pub async fn remove_port(nl: &Netlink, link: &Link) -> Result<(), NetError> {
     if link.master.is_none() {
         return Ok(());
@@ -274,6 +297,9 @@ pub async fn remove_port(nl: &Netlink, link: &Link) -> Result<(), NetError> {
 /// Removes the host end of a container interface from its bridge and adds it again with the correct port options.
 ///
 /// `hairpin`: whether the bridge may send frames of the container back to it.
+///
+/// # Errors
+/// If the device or the bridge is gone, or the kernel refuses a port setting.
 pub async fn reset_container_port(
     nl: &Netlink,
     link: &Link,
@@ -296,6 +322,9 @@ pub(crate) async fn set_hairpin(nl: &Netlink, port: &Link, hairpin: bool) -> Res
 
 /// Gives the bridge a permanent entry for the MAC address behind a port, and stops flooding unicast to that port. `None`
 /// undoes both. `earlier` is the address of the last call.
+///
+/// # Errors
+/// If the kernel refuses the new entry or the port setting.
 pub async fn pin_mac(
     nl: &Netlink,
     port: &Link,
@@ -325,6 +354,9 @@ pub async fn pin_mac(
 }
 
 /// Removes the VXLAN devices of the bridge. Without their BPF programs these devices would only drop frames.
+///
+/// # Errors
+/// If the devices cannot be listed, or one cannot be deleted.
 pub async fn delete_vxlans(nl: &Netlink, bridge: &Link) -> Result<(), NetError> {
     for link in nl.links().await? {
         if is_overlay_vxlan(&link) && link.master == Some(bridge.index) {
@@ -371,6 +403,9 @@ fn is_ours(link: &Link, bridge: Option<u32>) -> bool {
 
 /// Returns the Ethernet address and the IPv4 addresses of the bridge, for the `weave:expose` line of `weave ps` (cli.md
 /// 4.14).
+///
+/// # Errors
+/// [`NetError::NotAttached`] if the bridge is missing. Also fails if devices or addresses cannot be read.
 pub async fn exposed(nl: &Netlink, bridge: &str) -> Result<(Mac, Vec<weave_types::address::Cidr>), NetError> {
     let link = nl.find_link(bridge).await?.ok_or(NetError::NotAttached)?;
     let addresses = nl.addresses(link.index).await?;

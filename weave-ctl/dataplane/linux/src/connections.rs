@@ -28,7 +28,9 @@ type SocketId = [u8; 48];
 pub struct Connection {
     /// Number of the IP protocol.
     pub protocol: u8,
+    /// Address and port of the socket.
     pub local: SocketAddr,
+    /// Address and port of the other end.
     pub remote: SocketAddr,
     /// Whether the remote end opened the connection. If the TCP counters are inconclusive, this is assumed if the local
     /// port has a listener, or if only the remote port is ephemeral.

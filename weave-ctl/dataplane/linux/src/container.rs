@@ -51,6 +51,9 @@ impl Container {
 
 /// Resolves `netns:NAME`, `netns:/path` or `pid:N`. Returns `None` for any other text, which may be a name known to a
 /// container engine.
+///
+/// # Errors
+/// If the text has one of these prefixes, but names no accessible namespace or process.
 pub fn resolve(text: &str) -> Option<Result<Container, NetError>> {
     if let Some(name) = text.strip_prefix("netns:") {
         return Some(from_netns(text, name));

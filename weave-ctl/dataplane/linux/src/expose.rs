@@ -32,6 +32,7 @@ pub struct Exposed {
 }
 
 impl Exposed {
+    /// Creates an exposed address with a single use.
     #[must_use]
     pub fn new(cidr: IpNetwork, purpose: Use, masquerade: bool) -> Self {
         Self {
@@ -82,6 +83,9 @@ pub fn complete(exposed: &[Exposed], range: Option<Ipv6Range>) -> Vec<Exposed> {
 }
 
 /// Adds an address to the bridge and announces it. Idempotent.
+///
+/// # Errors
+/// [`NetError::NoBridge`] if the bridge is missing. Also fails if the address cannot be added or announced.
 pub async fn add_address(nl: &Netlink, bridge: &str, cidr: IpNetwork) -> Result<(), NetError> {
     let missing = || NetError::NoBridge(bridge.to_owned());
     let link = nl.find_link(bridge).await?.ok_or_else(missing)?;
@@ -90,12 +94,18 @@ pub async fn add_address(nl: &Netlink, bridge: &str, cidr: IpNetwork) -> Result<
 }
 
 /// Returns the addresses of the bridge, IPv4 first, without link-local ones.
+///
+/// # Errors
+/// If the kernel does not list the addresses.
 pub async fn addresses(nl: &Netlink, bridge: &Link) -> Result<Vec<IpNetwork>, NetError> {
     nl.all_addresses_in(None, bridge.index).await
 }
 
 /// Restores the route to the subnet of an address if another program has deleted the route. Returns whether it was
 /// missing.
+///
+/// # Errors
+/// If the kernel refuses the route. An existing route is not an error.
 pub async fn restore_route(nl: &Netlink, bridge: &Link, cidr: IpNetwork) -> Result<bool, NetError> {
     let route = match cidr {
         IpNetwork::V4(_) => match ipv4(&[cidr]).next() {
@@ -147,6 +157,9 @@ fn ipv6_route(bridge: &Link, cidr: Ipv6Network) -> Option<RouteMessage> {
 }
 
 /// Removes an address from the bridge. Idempotent.
+///
+/// # Errors
+/// If the bridge cannot be looked up, or the kernel refuses the removal. A missing bridge is not an error.
 pub async fn remove_address(nl: &Netlink, bridge: &str, cidr: IpNetwork) -> Result<(), NetError> {
     match nl.find_link(bridge).await? {
         Some(link) => nl.remove_address(&link, cidr).await,

@@ -33,6 +33,9 @@ impl Netlink {
     }
 
     /// Returns whether the device has a filter of this priority, for outgoing (`egress`) or for incoming packets.
+    ///
+    /// # Errors
+    /// If the kernel does not list the filters.
     pub async fn has_filter(&self, ifindex: u32, egress: bool, priority: u16) -> Result<bool, NetError> {
         Ok(self.filter_priorities(ifindex, egress).await?.contains(&priority))
     }

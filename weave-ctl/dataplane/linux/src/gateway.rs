@@ -38,6 +38,7 @@ pub enum Use {
 }
 
 impl Use {
+    /// All uses.
     pub const ALL: [Self; 3] = [Self::Service, Self::Gateway, Self::Expose];
 
     /// Returns the name in the HTTP interface and in the report.
@@ -64,6 +65,7 @@ impl Use {
 /// Subnet in which the bridge has an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Subnet {
+    /// Address and prefix length of the subnet.
     pub network: IpNetwork,
     /// Widest use of the bridge's addresses in the subnet.
     pub access: Use,
@@ -277,10 +279,10 @@ impl Table<'_> {
             ),
         };
         let from_docker = if docker.is_empty() || docker == weave {
-String::new()
-} else {
-format!("iifname \"{docker}\" oifname \"{weave}\" drop")
-};
+            String::new()
+        } else {
+            format!("iifname \"{docker}\" oifname \"{weave}\" drop")
+        };
         let all = |field, verdict: &str| self.each(field, |_| verdict);
         let forwarded = self.each("daddr", |access| match access {
             Use::Service => "drop",

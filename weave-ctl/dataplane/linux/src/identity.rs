@@ -53,9 +53,15 @@ impl Identity {
     #[must_use]
     pub fn new(mac: Mac, addrs: impl IntoIterator<Item = IpAddr>) -> Self {
         let mut seen = BTreeSet::new();
+        let mut distinct = Vec::new();
+        for addr in addrs {
+            if seen.insert(addr) {
+                distinct.push(addr);
+            }
+        }
         Self {
             mac,
-            addrs: addrs.into_iter().filter(|addr| seen.insert(*addr)).collect(),
+            addrs: distinct,
             sources: Sources::None,
         }
     }
@@ -151,15 +157,16 @@ impl Identity {
         }
         let mut rest = rest.as_slice();
         while !rest.is_empty() {
-            let name;
-            (name, rest) = take_fitting(rest, MAX_NAME_LEN, |some| prefix.clone() + &words(some).join(","));
+            let (name, remaining) =
+                take_fitting(rest, MAX_NAME_LEN, |some| prefix.clone() + &words(some).join(","));
             names.push(name);
+            rest = remaining;
         }
         if names.len() <= MAX_NAMES {
-Ok((first, names))
-} else {
-Err(NetError::TooManyAddresses(addrs.len()))
-}
+            Ok((first, names))
+        } else {
+            Err(NetError::TooManyAddresses(addrs.len()))
+        }
     }
 }
 
@@ -277,7 +284,9 @@ mod tests {
             assert_eq!(BTreeSet::from_iter(&read), BTreeSet::from_iter(addrs));
             old = link.address_names;
         };
-        (0..=addrs.len()).for_each(|count| store(&addrs[..count]));
+        for count in (0..=addrs.len()) {
+            store(&addrs[..count]);
+        }
         while !addrs.is_empty() {
             addrs.remove(addrs.len() % 2 * addrs.len() / 2);
             store(&addrs);

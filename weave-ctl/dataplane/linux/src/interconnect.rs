@@ -29,10 +29,10 @@ pub async fn connect(nl: &Netlink, weave: &str, other: &str) -> Result<(), NetEr
     let other = nl.link(other).await?;
     if !other.is(&InfoKind::Bridge) || other.index == ours.index {
         let found = if other.index == ours.index {
-"weave's own bridge".to_owned()
-} else {
-other.kind.unwrap_or_else(|| "hardware".to_owned())
-};
+            "weave's own bridge".to_owned()
+        } else {
+            other.kind.unwrap_or_else(|| "hardware".to_owned())
+        };
         return Err(NetError::WrongKind {
             name: other.name,
             found,
@@ -54,10 +54,10 @@ other.kind.unwrap_or_else(|| "hardware".to_owned())
 
 async fn create_pair(nl: &Netlink, ours: &Link, other: &Link) -> Result<(), NetError> {
     let id = if OUR_END.len() + other.name.len() <= MAX_NAME {
-other.name.clone()
-} else {
-other.index.to_string()
-};
+        other.name.clone()
+    } else {
+        other.index.to_string()
+    };
     let our_end = format!("{OUR_END}{id}");
     let other_end = format!("{OTHER_END}{id}");
     // Maximum MTU for the end on the weave bridge, as for containers; the other bridge keeps its MTU.

@@ -39,7 +39,11 @@ pub fn stored_range(bridge: &Link) -> Option<Ipv6Range> {
 /// inherit, is too small.
 #[must_use]
 pub(crate) fn range_of(bridge: &Link) -> Option<Ipv6Range> {
-    stored_range(bridge).filter(|_| bridge.mtu >= MIN_MTU)
+    if bridge.mtu >= MIN_MTU {
+        stored_range(bridge)
+    } else {
+        None
+    }
 }
 
 /// Returns the range of the weave bridge with this name; `None` if there is none, or no bridge.
@@ -139,7 +143,7 @@ pub(crate) async fn add_implied(
 ) -> Result<Vec<IpNetwork>, NetError> {
     let mut present = guest.all_addresses_in(None, link.index).await?;
     present.retain(|address| is_given(address.ip()));
-    let range = range.filter(|_| link.mtu >= MIN_MTU);
+    let range = if link.mtu >= MIN_MTU { range } else { None };
     let addresses = complete(range, &present);
     add(guest, link, addresses.get(present.len()..).unwrap_or_default()).await?;
     Ok(addresses)

@@ -211,6 +211,10 @@ impl Link {
 }
 
 /// Returns an error for names that are invalid for the kernel or in a path below `/proc/sys`.
+///
+/// # Errors
+/// [`NetError::BadName`] unless the name has 1 to 15 visible ASCII characters other than `/` and `:`, and is
+/// neither `.` nor `..`.
 pub fn check_name(name: &str) -> Result<(), NetError> {
     let is_allowed = |b: u8| b.is_ascii_graphic() && b != b'/' && b != b':';
     if !(1..=15).contains(&name.len()) || !name.bytes().all(is_allowed) || name == "." || name == ".." {
@@ -221,6 +225,9 @@ pub fn check_name(name: &str) -> Result<(), NetError> {
 
 impl Netlink {
     /// Returns the device with this name, or [`NetError::NoDevice`].
+    ///
+    /// # Errors
+    /// If the device is missing, the name is invalid, or the netlink request fails.
     pub async fn link(&self, name: &str) -> Result<Link, NetError> {
         self.find_link(name)
             .await?
@@ -228,6 +235,9 @@ impl Netlink {
     }
 
     /// Returns the device with this name, if it exists.
+    ///
+    /// # Errors
+    /// If the name is invalid, or the netlink request fails.
     pub async fn find_link(&self, name: &str) -> Result<Option<Link>, NetError> {
         check_name(name)?;
         let mut message = LinkMessage::default();
@@ -236,6 +246,9 @@ impl Netlink {
     }
 
     /// Returns the device with this index, if it exists.
+    ///
+    /// # Errors
+    /// If the netlink request fails.
     pub async fn link_by_index(&self, index: u32) -> Result<Option<Link>, NetError> {
         let mut message = LinkMessage::default();
         message.header.index = index;
@@ -261,12 +274,18 @@ impl Netlink {
     }
 
     /// Returns all devices.
+    ///
+    /// # Errors
+    /// If the kernel does not list the devices.
     pub async fn links(&self) -> Result<Vec<Link>, NetError> {
         let request = Message::GetLink(LinkMessage::default());
         Ok(links(self.dump("list network devices", request).await?).collect())
     }
 
     /// Returns the ports of the bridge with this index.
+    ///
+    /// # Errors
+    /// If the kernel does not list the devices.
     pub async fn ports(&self, bridge: u32) -> Result<Vec<Link>, NetError> {
         let mut message = LinkMessage::default();
         message.attributes.push(LinkAttribute::Controller(bridge));
@@ -275,6 +294,9 @@ impl Netlink {
     }
 
     /// Returns the IPv4 addresses of a device, oldest first.
+    ///
+    /// # Errors
+    /// If the kernel does not list the addresses.
     pub async fn addresses(&self, index: u32) -> Result<Vec<Cidr>, NetError> {
         let found = self.addresses_of(AddressFamily::Inet, None, index).await?;
         Ok(ipv4(&found).collect())
@@ -358,6 +380,9 @@ impl Netlink {
     }
 
     /// Gives a device another name, and sets it up. Before Linux 6.2 it has to be down for that.
+    ///
+    /// # Errors
+    /// If the kernel refuses, for example because the name is taken. The device may then be left down.
     pub async fn rename(&self, link: &Link, name: &str) -> Result<(), NetError> {
         let action = format!("rename {} to {name}", link.name);
         let change = || LinkUnspec::new_with_index(link.index);
@@ -366,6 +391,9 @@ impl Netlink {
     }
 
     /// Sets the MTU of a device, in bytes.
+    ///
+    /// # Errors
+    /// If the device is gone, or does not support this MTU.
     pub async fn set_mtu(&self, link: &Link, mtu: u32) -> Result<(), NetError> {
         let action = format!("set the MTU of {} to {mtu}", link.name);
         self.set(&action, link.index, LinkAttribute::Mtu(mtu)).await
@@ -379,6 +407,9 @@ impl Netlink {
     }
 
     /// Deletes a device. Idempotent.
+    ///
+    /// # Errors
+    /// If the kernel refuses. A missing device is not an error.
     pub async fn delete(&self, link: &Link) -> Result<(), NetError> {
         let message = LinkUnspec::new_with_index(link.index).build();
         let action = format!("delete {}", link.name);
@@ -397,6 +428,9 @@ impl Netlink {
     }
 
     /// Sets [`Link::refuses_gso`].
+    ///
+    /// # Errors
+    /// If the device is gone, or the kernel refuses the change.
     pub async fn refuse_gso(&self, link: &Link, refuses: bool) -> Result<(), NetError> {
         let limit = LinkAttribute::GsoMaxSegs(if refuses { 1 } else { u16::MAX.into() });
         let action = format!("set the size of GSO packets on {}", link.name);
@@ -421,10 +455,10 @@ impl Netlink {
         }
         let link = LinkUnspec::new_with_index(index).append_extra_attribute(LinkAttribute::PropList(names));
         if is_set {
-self.add(action, Message::NewLinkProp(link.build())).await
-} else {
-self.change(action, Message::DelLinkProp(link.build())).await
-}
+            self.add(action, Message::NewLinkProp(link.build())).await
+        } else {
+            self.change(action, Message::DelLinkProp(link.build())).await
+        }
     }
 
     pub(crate) async fn create_link(&self, action: &str, message: LinkMessage) -> Result<(), NetError> {

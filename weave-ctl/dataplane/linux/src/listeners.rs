@@ -48,6 +48,9 @@ pub struct Reports(AsyncFd<Socket>);
 
 impl Reports {
     /// Opens the socket at the bridge with this interface index.
+    ///
+    /// # Errors
+    /// If the namespace cannot be entered, or the packet socket cannot be opened or bound.
     pub async fn open(ns: &Netns, bridge: u32) -> Result<Self, NetError> {
         let open = move || {
             let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), None)?;
@@ -120,7 +123,10 @@ pub async fn joined(ns: &Netns, index: u32) -> Option<BTreeSet<IpAddr>> {
         // These lists have a heading, and a line for each interface of a multicast router.
         let routing = [list("ip_mr_vif")?, list("ip6_mr_vif")?];
         let is_router = routing.iter().any(|list| list.lines().count() > 1);
-        parse(&list("igmp")?, &list("igmp6")?, index).filter(|_| !is_router)
+        if is_router {
+            return None;
+        }
+        parse(&list("igmp")?, &list("igmp6")?, index)
     };
     ns.run(read).await.ok()?
 }

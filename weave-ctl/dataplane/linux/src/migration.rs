@@ -29,6 +29,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Removes the devices that only Weave Net 2 uses, and returns their names. Also removes its IPsec settings, raises the
 /// MTU of container ports, and clears the forwarding table of the bridge. The entries of that table may be outdated;
 /// without them the bridge floods frames until it has learnt the addresses again.
+///
+/// # Errors
+/// If the kernel refuses to list, delete or change a device. A failure to remove IPsec settings is only logged.
 pub async fn from_weave_net(nl: &Netlink, bridge: &Link) -> Result<Vec<&'static str>, NetError> {
     let mut removed = Vec::new();
     if remove_datapath(nl).await? {
@@ -101,12 +104,18 @@ async fn remove_datapath(nl: &Netlink) -> Result<bool, NetError> {
 }
 
 /// Removes the list of addresses from a port whose addresses Weave Net 2 has changed. It then counts as one of Weave Net.
+///
+/// # Errors
+/// If the device is gone, or the kernel refuses the change.
 pub async fn disown(nl: &Netlink, port: &Link) -> Result<(), NetError> {
     nl.set_alias("forget the addresses of a container", port.index, String::new())
         .await
 }
 
 /// Returns the addresses that Weave Net 2 has left on the bridge; none without a bridge.
+///
+/// # Errors
+/// If the name is invalid, or the bridge or its addresses cannot be read.
 pub async fn bridge_addresses(
     nl: &Netlink,
     bridge: &str,
@@ -129,6 +138,9 @@ pub enum WeaveNetMode {
 /// Prepares the host for the launch of Weave Net 2. Removes the VXLAN devices of weave, which use the UDP port of Weave
 /// Net, and creates the datapath from which Weave Net derives the type of the existing bridge. With `no_fastdp`, or
 /// without Open vSwitch, creates the veth pair at which Weave Net captures frames instead.
+///
+/// # Errors
+/// If the bridge is missing, or the kernel refuses to delete, create or configure a device.
 pub async fn to_weave_net(nl: &Netlink, bridge: &str, no_fastdp: bool) -> Result<WeaveNetMode, NetError> {
     let link = nl.link(bridge).await?;
     bridge::delete_vxlans(nl, &link).await?;

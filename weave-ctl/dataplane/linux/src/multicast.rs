@@ -76,7 +76,7 @@ fn rules(table: &str, ifname: &str, addresses: &[IpNetwork]) -> String {
 
 async fn apply(ns: &Netns, ifname: &str, script: String) {
     if let Err(e) = nft::run_script(ns, script).await {
-        debug!(ifname, "cannot change the multicast filter in the container: {e}");
+        debug!(error = %e, ifname, "cannot change the multicast filter in the container");
     }
 }
 

@@ -88,11 +88,17 @@ impl Netlink {
     }
 
     /// Connects to the namespace of the calling thread. Requires a tokio runtime.
+    ///
+    /// # Errors
+    /// If the thread's namespace or the netlink socket cannot be opened.
     pub async fn current() -> Result<Self, NetError> {
         Self::open(&Netns::current()?).await
     }
 
     /// Connects to the namespace `ns`. Requires a tokio runtime.
+    ///
+    /// # Errors
+    /// If the namespace cannot be entered, or the netlink socket cannot be opened.
     pub async fn open(ns: &Netns) -> Result<Self, NetError> {
         let runtime = runtime::Handle::current();
         let socket = move || {

@@ -53,11 +53,17 @@ impl NetnsId {
 
 impl Netns {
     /// Returns the namespace of the calling thread.
+    ///
+    /// # Errors
+    /// [`NetError::NoNamespace`] if `/proc` is not accessible.
     pub fn current() -> Result<Self, NetError> {
         Self::open(Path::new("/proc/thread-self/ns/net"))
     }
 
     /// Opens a namespace file such as `/run/netns/NAME` or `/proc/PID/ns/net`.
+    ///
+    /// # Errors
+    /// [`NetError::NoNamespace`] if the file cannot be opened, or is not a network namespace.
     pub fn open(path: &Path) -> Result<Self, NetError> {
         let missing = |source| NetError::NoNamespace {
             path: path.display().to_string(),
@@ -73,6 +79,9 @@ impl Netns {
     }
 
     /// Opens a namespace file by its path in another process, whose root directory is `root` (`/proc/PID/root`).
+    ///
+    /// # Errors
+    /// [`NetError::NoNamespace`] if the file cannot be opened, or is not a network namespace.
     pub fn open_below(root: &Path, path: &str) -> Result<Self, NetError> {
         // Absolute symbolic links, such as /var/run, must also resolve within that root.
         let how = OpenHow::new()
@@ -99,6 +108,9 @@ impl Netns {
     }
 
     /// Returns the namespace of a socket.
+    ///
+    /// # Errors
+    /// If the descriptor is not a socket, or the caller lacks `CAP_NET_ADMIN` in its namespace.
     pub fn of_socket(socket: &impl AsRawFd) -> Result<Self, NetError> {
         let failed = |error| NetError::kernel("find the network namespace of a socket", error);
         // SAFETY: the request takes no argument, and the descriptor is open for the whole call.
@@ -112,11 +124,17 @@ impl Netns {
     }
 
     /// Returns the namespace of a process.
+    ///
+    /// # Errors
+    /// [`NetError::NoNamespace`] if the process has ended, or the caller may not inspect it.
     pub fn of_pid(pid: u32) -> Result<Self, NetError> {
         Self::open(&PathBuf::from(format!("/proc/{pid}/ns/net")))
     }
 
     /// Opens a namespace created with `ip netns add NAME`.
+    ///
+    /// # Errors
+    /// [`NetError::NoNamespace`] if the name is invalid, or no namespace of that name can be opened.
     pub fn named(name: &str) -> Result<Self, NetError> {
         if name.is_empty() || name.contains('/') || name.starts_with('.') {
             return Err(NetError::NoNamespace {
@@ -139,6 +157,9 @@ impl Netns {
 
     /// Runs `work` inside the namespace on a new thread, so that no other code runs in the wrong namespace. Child
     /// processes inherit the namespace.
+    ///
+    /// # Errors
+    /// If the thread cannot start or enter the namespace, or `work` panics.
     pub async fn run<T, F>(&self, work: F) -> Result<T, NetError>
     where
         F: FnOnce() -> T + Send + 'static,
@@ -172,6 +193,9 @@ impl Netns {
     }
 
     /// Runs a future inside the namespace, with a separate runtime on a new thread.
+    ///
+    /// # Errors
+    /// As [`Self::run`], and if the runtime cannot start.
     pub async fn run_future<T, F, Fut>(&self, make: F) -> Result<T, NetError>
     where
         F: FnOnce() -> Fut + Send + 'static,

@@ -42,6 +42,9 @@ fn destination(route: &RouteMessage, ignored: &[u32]) -> Option<IpNetwork> {
 
 /// Returns an error if an allocation range overlaps a route of the host. Routes through the devices in `ignore` are
 /// allowed.
+///
+/// # Errors
+/// [`NetError::NetworkOverlap`] with the first such route. Also fails if the routes cannot be listed.
 pub async fn check_network(nl: &Netlink, network: IpNetwork, ignore: &[&str]) -> Result<(), NetError> {
     let mut routes = host_routes(nl, network, ignore).await?.into_iter();
     match routes.find(|route| network.contains(route.ip()) || route.contains(network.network())) {
@@ -52,6 +55,9 @@ pub async fn check_network(nl: &Netlink, network: IpNetwork, ignore: &[&str]) ->
 
 /// Returns an error if an address given by the user is within a route of the host. An address without host bits is
 /// checked as a network, as in [`check_network`].
+///
+/// # Errors
+/// [`NetError::AddressOverlap`] with the first such route, or an error of [`check_network`].
 pub async fn check_address(nl: &Netlink, given: IpNetwork, ignore: &[&str]) -> Result<(), NetError> {
     let address = given.ip();
     if given.network() == address {

@@ -66,6 +66,9 @@ impl AttachedContainer {
 }
 
 /// Returns the weave interfaces of one container; [`NetError::NotAttached`] if the bridge is missing (cli.md 4.14).
+///
+/// # Errors
+/// [`NetError::NotAttached`] if the bridge is missing. Also fails if devices or addresses cannot be read.
 pub async fn attached(nl: &Netlink, bridge: &str, ns: &Netns) -> Result<Vec<AttachedInterface>, NetError> {
     let ports = guest_ports(nl, bridge).await?;
     let Some(wanted) = nl.nsid_of(ns).await? else {
@@ -81,6 +84,9 @@ pub async fn attached(nl: &Netlink, bridge: &str, ns: &Netns) -> Result<Vec<Atta
 }
 
 /// Returns the host ends of the weave interfaces of one container.
+///
+/// # Errors
+/// If the namespace's ID or the devices cannot be read.
 pub async fn host_ends(nl: &Netlink, ns: &Netns) -> Result<Vec<Link>, NetError> {
     let nsid = nl.nsid_of(ns).await?;
     let mut links = nl.links().await?;
@@ -89,6 +95,9 @@ pub async fn host_ends(nl: &Netlink, ns: &Netns) -> Result<Vec<Link>, NetError> 
 }
 
 /// Returns the weave interfaces of all containers that have a process or a named namespace, with and without Docker.
+///
+/// # Errors
+/// [`NetError::NotAttached`] if the bridge is missing. Also fails if devices or addresses cannot be read.
 pub async fn list_attached(nl: &Netlink, bridge: &str) -> Result<Vec<AttachedContainer>, NetError> {
     let ports = guest_ports(nl, bridge).await?;
     if ports.is_empty() {
@@ -116,6 +125,9 @@ pub async fn list_attached(nl: &Netlink, bridge: &str) -> Result<Vec<AttachedCon
 }
 
 /// Returns the IPv6 addresses that the bridge and the interfaces of its containers have now.
+///
+/// # Errors
+/// If the bridge is missing, or its ports or their addresses cannot be listed.
 pub async fn ipv6_addresses(nl: &Netlink, bridge: &str) -> Result<BTreeSet<Ipv6Addr>, NetError> {
     let mut found = nl.ipv6_addresses_in(None, nl.link(bridge).await?.index).await?;
     for (nsid, peer, _) in guest_ports(nl, bridge).await? {
@@ -173,7 +185,10 @@ async fn set_mtu_in(ns: &Netns, index: u32, mtu: u32) -> Result<Option<u32>, Net
 async fn guest_ports(nl: &Netlink, bridge: &str) -> Result<Vec<(i32, u32, Option<Identity>)>, NetError> {
     let bridge = nl.find_link(bridge).await?.ok_or(NetError::NotAttached)?;
     let other_end = |port: Link| {
-        let (nsid, peer) = port.peer_nsid.zip(port.peer).filter(|_| port.is_pair())?;
+        if !port.is_pair() {
+            return None;
+        }
+        let (nsid, peer) = port.peer_nsid.zip(port.peer)?;
         Some((nsid, peer, port.identity()))
     };
     let ports = nl.ports(bridge.index).await?;
@@ -181,6 +196,9 @@ async fn guest_ports(nl: &Netlink, bridge: &str) -> Result<Vec<(i32, u32, Option
 }
 
 /// Returns the container interface behind a port; `None` if it is in no container.
+///
+/// # Errors
+/// If the interface or its addresses cannot be read.
 pub async fn behind(nl: &Netlink, port: &Link) -> Result<Option<AttachedInterface>, NetError> {
     let Some((nsid, peer)) = port.peer_nsid.zip(port.peer) else {
         return Ok(None);

@@ -13,7 +13,9 @@ use super::{NetError, Netlink, Netns, arp, ipv6, multicast, namespaces};
 /// Old and new range; `None` without IPv6 addresses.
 #[derive(Clone, Copy, Debug)]
 pub struct RangeChange {
+    /// IPv6 range before the change, if any.
     pub old: Option<Ipv6Range>,
+    /// IPv6 range after the change, if any.
     pub new: Option<Ipv6Range>,
 }
 
@@ -58,7 +60,8 @@ impl RangeChange {
         let (old, kept): (Vec<IpNetwork>, Vec<IpNetwork>) = present
             .filter(ours)
             .partition(|address| self.is_old(address.ip()));
-        let all = ipv6::complete(self.new.filter(|_| link.mtu >= ipv6::MIN_MTU), &kept);
+        let range = if link.mtu >= ipv6::MIN_MTU { self.new } else { None };
+        let all = ipv6::complete(range, &kept);
         if let Some(mut identity) = identity {
             identity.addrs.retain(|address| !self.is_old(*address));
             let changed = identity.with(all.iter().map(IpNetwork::ip));

@@ -58,6 +58,7 @@ pub const FIRST_SOURCE_PORT: u16 = 0x8000;
 /// Properties of packets by which the kernel's rules select their route.
 #[derive(Clone, Copy, Debug)]
 pub struct Flow {
+    /// Destination address.
     pub remote: IpAddr,
     /// Source address; `None` for that of the route.
     pub local: Option<IpAddr>,
@@ -87,11 +88,17 @@ impl Flow {
 }
 
 /// Looks up the route to a remote address.
+///
+/// # Errors
+/// If there is no route with a device and a source address, or a netlink request fails.
 pub async fn path_to(nl: &Netlink, remote: impl Into<IpAddr>) -> Result<Path, NetError> {
     path_of(nl, Flow::to(remote.into())).await
 }
 
 /// Looks up the route that the kernel gives a flow.
+///
+/// # Errors
+/// If there is no route with a device and a source address, or a netlink request fails.
 pub async fn path_of(nl: &Netlink, flow: Flow) -> Result<Path, NetError> {
     let action = format!("find a route to {}", flow.remote);
     let route = look_up(nl, &action, flow).await?;
@@ -100,7 +107,7 @@ pub async fn path_of(nl: &Netlink, flow: Flow) -> Result<Path, NetError> {
     let mut oif = None;
     let mut source = None;
     let mut gateway = None;
-    let limit = mtu(&route).filter(|_| !is_learnt(&route));
+    let limit = if is_learnt(&route) { None } else { mtu(&route) };
     for attribute in route.attributes {
         match attribute {
             RouteAttribute::Oif(index) => oif = Some(index),
@@ -210,6 +217,9 @@ async fn look_up(nl: &Netlink, action: &str, flow: Flow) -> Result<Option<RouteM
 }
 
 /// Looks up a neighbour; `None` if the kernel has no entry.
+///
+/// # Errors
+/// If the netlink request fails.
 pub async fn neighbour(nl: &Netlink, oif: u32, address: IpAddr) -> Result<Option<Neighbour>, NetError> {
     let action = format!("look up neighbour {address}");
     let request = Message::GetNeighbour(request(oif, address));
@@ -224,6 +234,9 @@ pub async fn neighbour(nl: &Netlink, oif: u32, address: IpAddr) -> Result<Option
 }
 
 /// Starts the resolution of a neighbour in the kernel. The result is reported as [`super::watch::Change::Neighbour`].
+///
+/// # Errors
+/// If the kernel refuses the request, for example because the device is gone.
 pub async fn solicit(nl: &Netlink, oif: u32, address: IpAddr) -> Result<(), NetError> {
     let mut message = request(oif, address);
     message.header.flags = NeighbourFlags::Use;
@@ -238,6 +251,9 @@ pub async fn solicit(nl: &Netlink, oif: u32, address: IpAddr) -> Result<(), NetE
 }
 
 /// Returns the addresses in the namespace, except link-local IPv6 ones, with the index of their device.
+///
+/// # Errors
+/// If the kernel does not list the addresses.
 pub async fn addresses(nl: &Netlink) -> Result<BTreeSet<(u32, IpAddr)>, NetError> {
     // `Unspec` lists IPv4 and IPv6.
     let request = Message::GetAddress(AddressMessage::default());

@@ -83,6 +83,9 @@ pub struct Watcher {
 
 impl Watcher {
     /// Subscribes to changes. All changes after the return are reported.
+    ///
+    /// # Errors
+    /// If the namespace cannot be entered, or the netlink socket cannot be opened.
     pub async fn open(ns: &Netns) -> Result<Self, NetError> {
         let failed = |e| NetError::kernel("watch network changes", e);
         let socket = ns.run(subscribe).await?.map_err(failed)?;
@@ -102,6 +105,9 @@ impl Watcher {
     }
 
     /// Waits for the next change. Cancel safe.
+    ///
+    /// # Errors
+    /// If the runtime can no longer poll the socket.
     pub async fn next(&mut self) -> Result<Change, NetError> {
         loop {
             if let Some(change) = self.ready.pop_front() {
@@ -130,7 +136,7 @@ impl Watcher {
                 Ok(Err(e)) if e.raw_os_error() == Some(libc::ENOBUFS) => return Ok(Change::Lost),
                 Ok(Err(e)) if e.kind() == io::ErrorKind::Interrupted => {}
                 Ok(Err(e)) => {
-                    tracing::debug!("{}", failed(e));
+                    tracing::debug!(error = %e, "cannot read network changes");
                     self.delay_until = Some(Instant::now() + ERROR_DELAY);
                     return Ok(Change::Lost);
                 }
@@ -181,7 +187,8 @@ fn change(message: &Message) -> Option<Change> {
         Message::NewRule(_) | Message::DelRule(_) => Some(Change::Route),
         Message::NewNeighbour(neighbour) => {
             let now = underlay::read(neighbour);
-            neighbour_change(neighbour, now.mac.filter(|_| now.usable))
+            let mac = if now.usable { now.mac } else { None };
+            neighbour_change(neighbour, mac)
         }
         Message::DelNeighbour(neighbour) => neighbour_change(neighbour, None),
         _ => None,

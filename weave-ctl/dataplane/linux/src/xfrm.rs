@@ -42,6 +42,7 @@ pub enum Direction {
 /// Identity of a state (security association).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct State {
+    /// Whether the state decrypts inbound or encrypts outbound packets.
     pub direction: Direction,
     /// Address of this host.
     pub local: IpAddr,
@@ -61,6 +62,7 @@ pub struct State {
 pub struct Policy {
     /// Address of the neighbour, with the UDP port of VXLAN.
     pub remote: SocketAddr,
+    /// Packets to which the policy applies.
     pub packets: Packets,
 }
 
@@ -94,13 +96,17 @@ impl Policy {
             ..UserPolicyInfo::default()
         };
         match self.packets {
-            Packets::Forwarded => {info.direction = XFRM_POLICY_FWD;
-                                  info.action = XFRM_POLICY_BLOCK;},
-            Packets::Out(lane) => {info.selector.sport = lane;
-                                  info.selector.sport_mask = LANES as u16 - 1;},
+            Packets::Forwarded => {
+                info.direction = XFRM_POLICY_FWD;
+                info.action = XFRM_POLICY_BLOCK;
+            }
+            Packets::Out(lane) => {
+                info.selector.sport = lane;
+                info.selector.sport_mask = LANES as u16 - 1;
+            }
             Packets::In => {
-                {info.direction = XFRM_POLICY_IN;
-                info.selector = selector(Direction::In, self.remote);}
+                info.direction = XFRM_POLICY_IN;
+                info.selector = selector(Direction::In, self.remote);
             }
         }
         info
@@ -225,6 +231,9 @@ impl Xfrm {
     }
 
     /// Deletes a state.
+    ///
+    /// # Errors
+    /// If the kernel refuses the deletion.
     pub fn delete_state(&self, state: State) -> Result<(), NetError> {
         self.delete_listed_state(&state_info(state))
     }
@@ -246,8 +255,11 @@ impl Xfrm {
 
     /// Adds a policy, or replaces it atomically. `spi` selects the state; 0 allows any of weave's states.
     /// `ends`: this host's address and [`State::outer`], if the states have that.
+    ///
+    /// # Errors
+    /// If the kernel rejects the policy.
     pub fn set_policy(&self, policy: Policy, spi: u32, ends: Option<[IpAddr; 2]>) -> Result<(), NetError> {
-        let outbound = ends.filter(|_| policy.packets != Packets::In);
+        let outbound = if policy.packets != Packets::In { ends } else { None };
         let [saddr, daddr] = outbound
             .map(|ends| ends.map(|ip| Address::from_ip(&ip)))
             .unwrap_or_default();
@@ -272,6 +284,9 @@ impl Xfrm {
     }
 
     /// Deletes a policy.
+    ///
+    /// # Errors
+    /// If the kernel refuses the deletion.
     pub fn delete_policy(&self, policy: Policy) -> Result<(), NetError> {
         self.delete_listed_policy(&policy.info(), Vec::new())
     }
@@ -287,6 +302,9 @@ impl Xfrm {
     }
 
     /// Returns weave's states, each with the number of packets that it has processed.
+    ///
+    /// # Errors
+    /// If the kernel does not list the IPsec states.
     pub fn states(&self) -> Result<Vec<(State, u64)>, NetError> {
         // While an IKE daemon listens, the kernel replaces a missing state by a placeholder with the same request ID
         // and SPI (`XFRM_STATE_ACQ`). It has neither key nor flags, and expires by itself.
@@ -314,6 +332,9 @@ impl Xfrm {
     }
 
     /// Returns weave's policies, each with the SPI that it selects.
+    ///
+    /// # Errors
+    /// If the kernel does not list the IPsec policies.
     pub fn policies(&self) -> Result<Vec<(Policy, u32)>, NetError> {
         let policy = |message: policy::ModifyMessage| {
             let template = template(&message).filter(|template| template.reqid == REQUEST_ID)?;
@@ -352,6 +373,9 @@ impl Xfrm {
 
     /// Deletes all states and policies of weave. The caller must have stopped VXLAN to their neighbours, which would
     /// otherwise leave unencrypted.
+    ///
+    /// # Errors
+    /// If states or policies cannot be listed or deleted. Stops at the first failure.
     pub fn clear(&self) -> Result<(), NetError> {
         for (state, _) in self.states()? {
             self.delete_state(state)?;

@@ -40,6 +40,7 @@ impl Choice {
 /// MAC address that the fast path has learnt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LearntMac {
+    /// Ethernet address.
     pub mac: Mac,
     /// Short ID of its peer; `None` for this host.
     pub peer: Option<u32>,
@@ -51,46 +52,82 @@ pub struct LearntMac {
 /// refuses.
 pub trait Backend: Send + Sync {
     /// Adds the VXLAN device for a UDP port, or replaces it. The first device is the main one.
+    ///
+    /// # Errors
+    /// If the backend has no room for another port, or the kernel refuses to connect the device.
     fn add_vxlan(&mut self, name: &str, ifindex: u32, port: u16) -> Result<()>;
 
     /// Returns the interface indices of all VXLAN devices, by UDP port.
     fn vxlans(&self) -> &BTreeMap<u16, u32>;
 
     /// Sets the TAP through which frames are exchanged with sleeve.
+    ///
+    /// # Errors
+    /// If the kernel refuses to connect the device to the datapath.
     fn set_sleeve(&mut self, name: &str, ifindex: u32) -> Result<()>;
 
     /// Sets the short ID of this host.
+    ///
+    /// # Errors
+    /// If the BPF maps or the Open vSwitch flows cannot be updated.
     fn set_short_id(&mut self, id: u16) -> Result<()>;
 
     /// Sets the MAC addresses of this host's containers, which no other peer may claim.
     fn set_container_macs(&mut self, macs: &BTreeSet<Mac>);
 
     /// Returns the next hops that an earlier daemon has left and that still carry traffic, by short ID.
+    ///
+    /// # Errors
+    /// If the backend keeps them in a BPF map that cannot be read.
     fn inherited_next_hops(&self) -> Result<BTreeMap<u32, NextHop>>;
 
     /// Makes the kernel forward by these tables.
+    ///
+    /// # Errors
+    /// If the BPF maps or the Open vSwitch flows cannot be updated.
     fn apply(&mut self, tables: &Tables) -> Result<()>;
 
     /// Ends the exchange of frames with other hosts.
+    ///
+    /// # Errors
+    /// If the BPF maps or the Open vSwitch flows cannot be updated.
     fn stop(&mut self) -> Result<()>;
 
     /// Returns the next hops in use, by short ID.
+    ///
+    /// # Errors
+    /// If the backend keeps them in a BPF map that cannot be read.
     fn next_hops(&self) -> Result<BTreeMap<u32, NextHop>>;
 
     /// Returns all known MAC addresses.
+    ///
+    /// # Errors
+    /// If the backend keeps them in a BPF map that cannot be read.
     fn learnt_macs(&self) -> Result<Vec<LearntMac>>;
 
     /// Returns whether a frame has been sent to a neighbour since the last call.
+    ///
+    /// # Errors
+    /// If the backend cannot read or reset the flag in the kernel.
     fn take_sent_flag(&mut self, short_id: u16) -> Result<bool>;
 
     /// Returns a neighbour's traffic counters, counted since the neighbour got this short ID.
+    ///
+    /// # Errors
+    /// If the backend keeps them in a BPF map that cannot be read.
     fn traffic(&self, short_id: u16) -> Result<NeighbourTraffic>;
 
     /// Returns the numbers of packets by verdict, with the names of [`weave_common::Counters`].
+    ///
+    /// # Errors
+    /// If the backend keeps them in a BPF map that cannot be read.
     fn verdicts(&self) -> Result<BTreeMap<&'static str, u64>>;
 
     /// Returns the BPF programs, or the reason why there are none. With Open vSwitch they only validate sources and
     /// enforce network policy.
+    ///
+    /// # Errors
+    /// If the BPF programs could not be loaded on this host.
     fn programs(&self) -> Result<&Datapath, &str>;
 
     /// Returns the BPF programs, if there are any.

@@ -151,12 +151,12 @@ pub(crate) fn tables() -> Tables {
 /// Returns a frame with IPv4, which the shortcut handles, or with IPv6 and no payload, which it leaves alone.
 fn frame([src, dst]: [Mac; 2], is_ipv4: bool) -> Vec<u8> {
     let header: &[u8] = if is_ipv4 {
-&[
+        &[
             8, 0, 0x45, 0, 0, 60, 0, 0, 0x40, 0, 64, 17, 0, 0, 10, 32, 0, 1, 10, 32, 0, 2,
         ]
-} else {
-&[0x86, 0xdd, 0x60, 0, 0, 0, 0, 20, 59, 64, 0xfd]
-};
+    } else {
+        &[0x86, 0xdd, 0x60, 0, 0, 0, 0, 20, 59, 64, 0xfd]
+    };
     let mut frame = [&dst, &src, header].concat();
     frame.resize(74, 0);
     frame
@@ -208,8 +208,8 @@ fn check_bpf(with_shortcut: bool) {
         .unwrap();
     }
     let mut pass = |hook, packet: &[u8]| {
-        let (program, mut out): (&mut SchedClassifier, _) =
-            (loader::program(&mut ebpf, hook).unwrap(), vec![0; 512]);
+        let program: &mut SchedClassifier = loader::program(&mut ebpf, hook).unwrap();
+        let mut out = vec![0; 512];
         let options = TestRunOptions {
             data_in: Some(packet),
             data_out: Some(&mut out),

@@ -22,6 +22,7 @@ const IDLE: (Duration, Duration) = (Duration::from_secs(120), Duration::from_sec
 /// The programs' counts since the last [`Edges::read`].
 #[derive(Debug, Default)]
 pub struct Reading {
+    /// Increase of each changed entry since the previous reading.
     pub counted: Vec<(EdgeKey, EdgeCounts)>,
     /// Number of connections for which there was no room, with the interface index of their port.
     pub lost: Vec<(u32, u64)>,
@@ -53,6 +54,9 @@ impl Edges {
     }
 
     /// Returns a descriptor that is readable after a new connection that no reading has had.
+    ///
+    /// # Errors
+    /// If the descriptor cannot be duplicated.
     pub fn news(&self) -> std::io::Result<OwnedFd> {
         self.events.as_fd().try_clone_to_owned()
     }
@@ -64,6 +68,9 @@ impl Edges {
     }
 
     /// Reads all entries, removes unused ones, and has bytes counted from now on if `is_watched`.
+    ///
+    /// # Errors
+    /// If one of the BPF maps involved cannot be read or updated.
     pub fn read(&mut self, is_watched: bool) -> anyhow::Result<Reading> {
         while self.events.next().is_some() {}
         self.flags.set(WATCHED, u32::from(is_watched), 0)?;

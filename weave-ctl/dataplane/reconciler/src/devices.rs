@@ -31,7 +31,7 @@ pub(crate) fn set_guest_mtu(nl: &Netlink, bridge: &str, bytes: u32) {
     let bridge = bridge.to_owned();
     tokio::spawn(async move {
         if let Err(error) = ps::set_guest_mtu(&nl, &bridge, bytes).await {
-            tracing::warn!(%error, "cannot set the MTU of all containers to {bytes}");
+            tracing::warn!(%error, mtu = bytes, "cannot set the MTU of all containers");
         }
     });
 }

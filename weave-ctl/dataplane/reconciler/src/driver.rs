@@ -105,10 +105,10 @@ impl PathDriver {
                 mut packet,
             } => {
                 let sent = if self.is_bpf {
-self.sender.send_by_programs(&hop, &mut packet)
-} else {
-self.sender.send(&hop, &packet)
-};
+                    self.sender.send_by_programs(&hop, &mut packet)
+                } else {
+                    self.sender.send(&hop, &packet)
+                };
                 let result = match sent {
                     Ok(()) => Ok(()),
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => return None,
@@ -153,12 +153,12 @@ self.sender.send(&hop, &packet)
             SleeveCommand::Update(conn, state) => engine.update(conn, state),
             SleeveCommand::Send(conn, special) => {
                 if let Err(error) = engine.send(conn, special) {
-                    tracing::debug!(%error, "cannot send {special:?}");
+                    tracing::debug!(%error, frame = ?special, "cannot send a control frame");
                 }
             }
             SleeveCommand::Probe(conn, to, probe, ttl) => {
                 if let Err(error) = engine.probe(conn, to, probe, ttl) {
-                    tracing::debug!(%error, "cannot send a probe to {to}");
+                    tracing::debug!(%error, %to, "cannot send a probe");
                 }
             }
             SleeveCommand::Dial(conn, from, to, ticket) => {

@@ -20,10 +20,10 @@ const MIN_KERNEL_FOR_SOURCE_IP: [u32; 2] = [5, 19];
 
 fn explain(error: &NetError) -> String {
     if xfrm::is_unsupported(error) {
-"the kernel of this host lacks ESP with AES-GCM".to_owned()
-} else {
-error.to_string()
-}
+        "the kernel of this host lacks ESP with AES-GCM".to_owned()
+    } else {
+        error.to_string()
+    }
 }
 
 fn remote_of(hop: &NextHop) -> SocketAddr {
@@ -93,7 +93,12 @@ impl Esp {
     ) -> bool {
         let NewPath { local, remote, .. } = *path;
         let key = match &path.key {
-            None => return self.0.as_mut().is_ok_and(|tunnels| tunnels.remove(remote)),
+            None => {
+                let Ok(tunnels) = &mut self.0 else {
+                    return false;
+                };
+                return tunnels.remove(remote);
+            }
             Some(_) if !path.has_fast_path => return false,
             Some(key) => key.clone(),
         };
@@ -154,7 +159,9 @@ impl Esp {
 
     /// Ends the exchange of keys on a connection.
     pub(crate) fn end_session(&mut self, conn: ConnId) {
-        self.0.iter_mut().for_each(|tunnels| tunnels.end_session(conn));
+        for tunnels in self.0.iter_mut() {
+            tunnels.end_session(conn);
+        }
     }
 
     /// Replaces old keys, repairs tunnels, and deletes those that neither a connection nor one of `hops` has used within

@@ -88,7 +88,7 @@ impl Exposure {
         }
         for cidr in exposure.wanted_addresses(&list).await {
             if let Err(error) = expose::add_address(&exposure.nl, &exposure.bridges.weave, cidr).await {
-                tracing::warn!(%error, "cannot restore the exposed address {cidr}");
+                tracing::warn!(%error, %cidr, "cannot restore an exposed address");
             }
         }
         exposure
@@ -260,7 +260,9 @@ impl Exposure {
     ) -> Result<bool, RequestError> {
         let mut list = self.list.lock().await;
         let mut new = list.clone();
-        cidrs.iter().for_each(|cidr| edit(&mut new, *cidr));
+        for cidr in cidrs.iter() {
+            edit(&mut new, *cidr);
+        }
         if new == *list && !always {
             return Ok(false);
         }
@@ -296,7 +298,8 @@ impl Exposure {
         }
         let bridge = nl.find_link(name).await;
         let mtu_allows_ipv6 = bridge.is_ok_and(|found| found.is_some_and(|link| link.mtu >= ipv6::MIN_MTU));
-        for address in ipv6::complete(self.ipv6.filter(|_| mtu_allows_ipv6), &wanted) {
+        let range = if mtu_allows_ipv6 { self.ipv6 } else { None };
+        for address in ipv6::complete(range, &wanted) {
             expose::add_address(nl, name, address).await?;
         }
         Ok(())

@@ -1,5 +1,10 @@
 //! Retries after failures of host operations (deleted device, no memory, no route). Such failures never end the daemon;
 //! all kernel state is synchronised again after a delay.
+//!
+//! States: *idle*, and *retry pending* from a failure until the retry is taken.
+//!
+//! Invariants: at most one retry is pending, and further failures do not postpone it. The delay doubles up to
+//! its maximum, and starts over after twice that time without a failure.
 
 use std::time::Duration;
 
@@ -39,7 +44,7 @@ impl Failures {
 
     /// Returns the latest failure while a retry is pending.
     pub(super) fn current(&self) -> impl Iterator<Item = String> {
-        let latest = self.latest.as_ref().filter(|_| self.retry_at.is_some());
+        let latest = self.retry_at.and(self.latest.as_ref());
         latest.map(|(error, _)| error.clone()).into_iter()
     }
 

@@ -25,10 +25,15 @@ pub(crate) type FastPath = Result<Box<dyn Backend>, String>;
 
 /// Everything that is needed to start a back end.
 pub(super) struct Start<'a> {
+    /// Settings of the host.
     pub config: &'a Config,
+    /// Connection to the host's network namespace.
     pub nl: &'a Netlink,
+    /// The weave bridge.
     pub bridge: &'a Link,
+    /// Node that receives the fast path's events.
     pub node: &'a NodeHandle,
+    /// Short ID of this host.
     pub short_id: ShortId,
 }
 
@@ -56,7 +61,7 @@ impl Start<'_> {
         if fast_path.is_err() {
             self.clear_bpf().await;
             if let Err(error) = devices::remove(self.nl).await {
-                tracing::warn!("{error}");
+                tracing::warn!(%error, "the Open vSwitch datapath may remain");
             }
         }
         Ok(fast_path)
@@ -68,14 +73,17 @@ impl Start<'_> {
             Ok(backend) => return Ok(backend),
             Err(error) => one_line(&error),
         };
-        self.ovs(Some(no_bpf.clone())).await.map_err(|error| {
-            let why = match one_line(&error) {
-                no_ovs if no_ovs == no_bpf => no_bpf,
-                no_ovs => format!("{no_bpf}; and {no_ovs}"),
-            };
-            tracing::warn!("No fast path on this host ({why}); frames take sleeve, through userspace");
-            why
-        })
+        let no_ovs = match self.ovs(Some(no_bpf.clone())).await {
+            Ok(backend) => return Ok(backend),
+            Err(error) => one_line(&error),
+        };
+        let why = if no_ovs == no_bpf {
+            no_bpf
+        } else {
+            format!("{no_bpf}; and {no_ovs}")
+        };
+        tracing::warn!(error = %why, "No fast path on this host; frames take sleeve, through userspace");
+        Err(why)
     }
 
     fn load_programs(&self) -> Result<Datapath> {
@@ -126,12 +134,12 @@ impl Start<'_> {
                 self.nl.delete(&link).await?;
             }
         }
-        tracing::info!("The fast path uses the Open vSwitch datapath {DATAPATH}");
+        tracing::info!(datapath = DATAPATH, "The fast path uses Open vSwitch");
         if self.config.options.copy_dscp {
             tracing::warn!("Open vSwitch does not copy the DSCP: --copy-dscp applies to sleeve only");
         }
         if let Err(why) = backend.programs() {
-            tracing::warn!("{UNCHECKED} ({why})");
+            tracing::warn!(error = %why, "{UNCHECKED}");
         }
         Ok(Box::new(backend))
     }
@@ -142,7 +150,7 @@ impl Start<'_> {
         if let Err(error) = weave_overlay::policy::pins::remove_others(pins)
             && error.kind() != std::io::ErrorKind::NotFound
         {
-            tracing::warn!(%error, "cannot remove {}", pins.display());
+            tracing::warn!(%error, directory = %pins.display(), "cannot remove the BPF pins");
         }
         let network = async {
             // Filters, unlike pinned links, remain without their pins.
@@ -152,7 +160,7 @@ impl Start<'_> {
             bridge::delete_vxlans(self.nl, self.bridge).await
         };
         if let Err(error) = network.await {
-            tracing::warn!("{error}");
+            tracing::warn!(%error, "filters or devices of the BPF fast path may remain");
         }
     }
 }

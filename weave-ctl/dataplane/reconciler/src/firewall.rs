@@ -106,7 +106,10 @@ pub(crate) async fn repair(host: Arc<Shared>) {
         if !is_poll {
             // Subscribed before the check, so that no change is missed.
             let subscribed = Subscription::subscribe(host.nl.ns()).await;
-            subscription = subscribed.inspect_err(|error| tracing::debug!("{error}")).ok();
+            match subscribed {
+                Ok(subscribed) => subscription = Some(subscribed),
+                Err(error) => tracing::debug!(%error, "polling the firewall for changes"),
+            }
         }
         let began = Instant::now();
         let mut repairs = Repairs::default();
@@ -141,7 +144,7 @@ async fn wait_for_change(subscription: Option<&Subscription>, traffic_rules: &Tr
         match tokio::time::timeout(INTERVAL, subscription.wait()).await {
             Ok(Ok(())) => return true,
             Ok(Err(error)) => {
-                tracing::debug!("{error}");
+                tracing::debug!(%error, "the subscription to firewall changes has failed");
                 return true;
             }
             Err(_) if traffic_rules.needs_polling().await => return false,

@@ -63,7 +63,9 @@ pub struct Config {
     pub bridge: String,
     /// Name of Docker's bridge.
     pub docker_bridge: String,
+    /// Whether weave works with Docker on this host.
     pub uses_docker: bool,
+    /// Whether this host is a Kubernetes node.
     pub is_kubernetes: bool,
     /// Overlay MTU in bytes; `None` to derive it from the underlay.
     pub mtu: Option<u32>,
@@ -75,15 +77,23 @@ pub struct Config {
     pub traffic: Traffic,
     /// Port of WeaveDNS to which queries for port 53 are redirected; `None` if it needs no such rules.
     pub dns_redirect: Option<u16>,
+    /// Requested backend of the fast path.
     pub datapath: Choice,
+    /// When to use XDP on underlay interfaces.
     pub xdp: XdpPolicy,
     /// Unprivileged user who occupies sleeve's UDP port.
     pub udp_port_user: Option<u32>,
+    /// Whether traffic between hosts is encrypted.
     pub is_encrypted: bool,
+    /// Limits after which ESP keys are replaced.
     pub key_lifetime: KeyLifetime,
+    /// Underlay subnets in which frames need no encryption.
     pub trusted_subnets: TrustedSubnets,
+    /// Subnets given with `--peers-behind`.
     pub peers_behind: TrustedSubnets,
+    /// Settings of network policy.
     pub policy: policy::Options,
+    /// Directories for state, runtime files and BPF pins.
     pub paths: Paths,
 }
 

@@ -80,7 +80,9 @@ async fn follow_bridge(host: &Shared) -> Result<Infallible, NetError> {
             };
             let Some(senders) = senders else {
                 due = Instant::now() + REREAD;
-                ports.values_mut().for_each(|port| port.is_current = false);
+                for port in ports.values_mut() {
+                    port.is_current = false;
+                }
                 break;
             };
             let has_sent = |mac: Option<Mac>| mac.is_some_and(|mac| senders.contains(&mac));
@@ -111,7 +113,11 @@ async fn read(host: &Shared, bridge: u32, ports: &mut BTreeMap<u32, Port>) -> Re
             continue;
         }
         // A port that weave has not made, or that may send in the name of others, may also listen for them.
-        let mac = ports::checked_mac(&host.config, &link).filter(|_| is_port(&link.name));
+        let mac = if is_port(&link.name) {
+            ports::checked_mac(&host.config, &link)
+        } else {
+            None
+        };
         let mut groups = None;
         if let (Some(_), Some(_), Some(index)) = (mac, link.peer_nsid, link.peer) {
             let containers = containers.get_or_init(|| namespaces::by_nsid(&host.nl)).await;
@@ -132,11 +138,13 @@ async fn read(host: &Shared, bridge: u32, ports: &mut BTreeMap<u32, Port>) -> Re
         .iter()
         .filter_map(|(index, port)| Some((*index, port.groups.clone()?)));
     let listed: BTreeMap<u32, Groups> = listed.collect();
-    let mut all = listeners::joined(host.nl.ns(), bridge)
-        .await
-        .filter(|_| listed.len() == ports.len());
-    all.iter_mut()
-        .for_each(|all| all.extend(listed.values().flatten()));
+    let mut all = listeners::joined(host.nl.ns(), bridge).await;
+    if listed.len() != ports.len() {
+        all = None;
+    }
+    if let Some(all) = &mut all {
+        all.extend(listed.values().flatten());
+    }
     host.listeners.send_modify(|listeners| listeners.ports = listed);
     host.node.tell(Input::Groups(all)).await;
     Ok(has_changed)

@@ -78,10 +78,10 @@ impl Overlays {
         match migration::from_weave_net(nl, &bridge).await {
             Ok(removed) if removed.is_empty() => {}
             Ok(removed) => tracing::info!(
-                "Removed interfaces and rules of Weave Net 2: {}",
-                removed.join(", ")
+                removed = %removed.join(", "),
+                "Removed interfaces and rules of Weave Net 2"
             ),
-            Err(error) => tracing::warn!("{error}"),
+            Err(error) => tracing::warn!(%error, "interfaces of Weave Net 2 may remain"),
         }
         let start = Start {
             config,
@@ -100,7 +100,7 @@ impl Overlays {
                  container with --privileged --net=host"
             ),
             (Ok(_), Err(why)) => {
-                tracing::warn!("No sleeve on this host ({why}): only the fast path carries frames")
+                tracing::warn!(error = %why, "No sleeve on this host; only the fast path carries frames")
             }
             _ => {}
         }
@@ -187,9 +187,9 @@ impl Overlays {
 
     /// Sets the MAC addresses of this host's containers, which no other peer may claim.
     pub(crate) fn set_container_macs(&mut self, macs: BTreeSet<Mac>) {
-        self.fastdp
-            .iter_mut()
-            .for_each(|backend| backend.set_container_macs(&macs));
+        for backend in self.fastdp.iter_mut() {
+            backend.set_container_macs(&macs);
+        }
         if let Ok(sleeve) = &self.sleeve {
             sleeve.engine().set_container_macs(macs);
         }
@@ -224,7 +224,7 @@ impl Overlays {
         }
         if let Err(error) = datapath.link_next_port() {
             // The container may have ended. Otherwise the next reconciliation attaches the program.
-            tracing::debug!("{error}");
+            tracing::debug!(%error, "a new port has no BPF link yet");
         }
     }
 
@@ -376,7 +376,7 @@ pub(super) fn one_line(error: &anyhow::Error) -> String {
     let mut lines = text.lines();
     let first = lines.next().unwrap_or_default().to_owned();
     if lines.next().is_some() {
-        tracing::debug!("{text}");
+        tracing::debug!(error = %text, "full text of a shortened error");
     }
     first
 }

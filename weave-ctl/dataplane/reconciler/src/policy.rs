@@ -223,7 +223,10 @@ impl State {
     async fn maintain(&mut self, nl: &Netlink) -> bool {
         let start = Instant::now();
         self.read_samples();
-        let Some(enforcer) = self.enforcer.as_mut().filter(|_| self.next_check < Some(start)) else {
+        if self.next_check >= Some(start) {
+            return false;
+        }
+        let Some(enforcer) = self.enforcer.as_mut() else {
             return false;
         };
         let mut was_changed = block_in_place(|| enforcer.was_changed()).unwrap_or(true);
@@ -241,7 +244,9 @@ impl State {
         }
         let pause = (start.elapsed() * CHECK_PAUSE_FACTOR).clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL);
         self.next_check = Some(Instant::now() + pause);
-        self.flags = self.flags.filter(|_| !was_changed);
+        if was_changed {
+            self.flags = None;
+        }
         was_changed
     }
 
@@ -264,10 +269,10 @@ impl State {
         let flags = self.flags.take();
         let routes = !self.after_nat && !expose::addresses(nl, &bridge).await?.is_empty();
         let exits = if self.after_nat {
-exits(nl, &self.bridge).await?
-} else {
-Vec::new()
-};
+            exits(nl, &self.bridge).await?
+        } else {
+            Vec::new()
+        };
         // These rules come first, as they vouch for packets by the address of a container. Their failure does not keep
         // the others from being updated.
         let wanted = routes.then_some((world, bridge.name.as_str()));
@@ -308,7 +313,10 @@ Vec::new()
     /// Puts a snapshot in force in which only pods of other nodes have come or gone, by changing their addresses alone.
     /// Returns false if that is not enough.
     fn follow_addresses(&mut self, world: &Arc<World>) -> anyhow::Result<bool> {
-        let Some(enforcer) = self.enforcer.as_mut().filter(|_| self.flags.is_some()) else {
+        if self.flags.is_none() {
+            return Ok(false);
+        }
+        let Some(enforcer) = self.enforcer.as_mut() else {
             return Ok(false);
         };
         let Some(changes) = self.compiler.changes(&self.tables, &self.world, world) else {

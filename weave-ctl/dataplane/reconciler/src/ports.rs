@@ -74,9 +74,11 @@ pub(crate) fn checked_mac(config: &Config, link: &Link) -> Option<Mac> {
 /// Returns the sources that a port's container may use; `None` for all.
 fn source(config: &Config, port: &PortInfo, free: &FreeSources) -> Option<Source> {
     let sender = checked(config, port)?;
-    let further = free
-        .get(&port.ifindex)
-        .filter(|_| sender.sources != Sources::None);
+    let further = if sender.sources != Sources::None {
+        free.get(&port.ifindex)
+    } else {
+        None
+    };
     let further = further.map_or(&[][..], Vec::as_slice);
     Some(datapath::source(sender.mac, &sender.addresses, further))
 }
@@ -117,9 +119,10 @@ pub(crate) async fn find_attached(host: Arc<Shared>) {
         let containers = containers.into_iter().map(|c| (c.id, c.cidrs));
         Ok::<_, NetError>(containers.chain([(expose::OWNER.to_owned(), exposed)]).collect())
     };
-    let found = found
-        .await
-        .inspect_err(|error| tracing::warn!(%error, "cannot look for attached containers"));
+    let found = found.await;
+    if let Err(error) = &found {
+        tracing::warn!(%error, "cannot look for attached containers");
+    }
     host.node.tell(Input::Attached(found.unwrap_or_default())).await;
 }
 
@@ -141,22 +144,25 @@ impl Ports {
         let PortInfo { ifindex, name, .. } = port;
         let has_networks = checked(config, port).is_some_and(|sender| sender.sources != Sources::None);
         if has_networks {
-self.allowing.insert(*ifindex, port.clone())
-} else {
-self.allowing.remove(ifindex)
-};
+            self.allowing.insert(*ifindex, port.clone())
+        } else {
+            self.allowing.remove(ifindex)
+        };
         let Some(datapath) = datapath else { return };
         // A floating address goes on working while the daemon restarts.
         let is_adopted = has_networks && self.free.is_none() && datapath.sources().contains_key(ifindex);
         let wanted = source(config, port, self.free.as_ref().unwrap_or(&FreeSources::new()));
         if !is_adopted && let Err(error) = datapath.set_source(*ifindex, wanted) {
-            tracing::warn!(%error, "cannot enable source validation for {name}");
+            tracing::warn!(%error, port = %name, "cannot enable source validation");
         }
         // A short-lived container may be gone already.
         if let Err(error) = datapath.add_port(name, *ifindex)
             && nix::net::if_::if_nametoindex(name.as_str()) == Ok(*ifindex)
         {
-            tracing::warn!(%error, "cannot attach the fast path to {name}; its traffic takes the bridge");
+            tracing::warn!(
+                %error, port = %name,
+                "cannot attach the fast path to a port; its traffic takes the bridge"
+            );
         }
     }
 
@@ -175,7 +181,7 @@ self.allowing.remove(ifindex)
                 self.pinned.extend(wanted.map(|mac| (link.index, mac)));
             }
             // The container has ended, or the next reconciliation tries again.
-            Err(error) => tracing::debug!("{error}"),
+            Err(error) => tracing::debug!(%error, "a container's MAC address is not pinned to its port"),
         }
     }
 
@@ -309,7 +315,10 @@ self.allowing.remove(ifindex)
             let known = self.hairpin.get(&link.index).copied();
             let is_ours = known.is_some()
                 || is_port(&link.name) && link.master.is_none_or(|master| master == bridge.index);
-            let Some(fault) = bridge_check::port_fault(Some(link), bridge, None).filter(|_| is_ours) else {
+            if !is_ours {
+                continue;
+            }
+            let Some(fault) = bridge_check::port_fault(Some(link), bridge, None) else {
                 continue;
             };
             let since = misconfigured.remove(&link.index).unwrap_or(now);

@@ -147,15 +147,14 @@ impl History {
         self.failures.extend(failed.map(|text| (text, now)));
         if !self.log.take(now, LOG_LIMIT) {
             self.unlogged += 1;
-            texts.iter().flatten().for_each(|text| tracing::debug!("{text}"));
+            for text in texts.iter().flatten() {
+                tracing::debug!(repair = %text, "the host's network setup needed a repair");
+            }
             return;
         }
-        let more = match std::mem::take(&mut self.unlogged) {
-            0 => String::new(),
-            count => format!(" ({count} earlier repairs were not logged)"),
-        };
+        let unlogged = std::mem::take(&mut self.unlogged);
         for text in texts.iter().flatten() {
-            tracing::warn!("{text}{more}");
+            tracing::warn!(repair = %text, unlogged, "the host's network setup needed a repair");
         }
     }
 

@@ -75,7 +75,10 @@ impl Routes {
         has_tunnels: bool,
         only: Option<ConnId>,
     ) -> anyhow::Result<()> {
-        let known = self.1.take().filter(|_| only.is_some());
+        if only.is_none() {
+            self.1 = None;
+        }
+        let known = self.1.take();
         let steering = self.1.insert(match known {
             Some(known) => known,
             None => Steering::read(&host.nl).await,
@@ -93,14 +96,16 @@ impl Routes {
                 Ok(found) if followed.route.as_ref() == Some(&found) => continue,
                 Ok(found) => {
                     let (route, _) = followed.route.insert(found);
-                    if let Some(datapath) = overlays.programs_mut().filter(|_| followed.has_fast_path)
+                    if let Some(datapath) = overlays.programs_mut()
+                        && followed.has_fast_path
                         && let Err(error) = datapath
                             .add_underlay(&route.device, route.ifindex, route.mtu)
                             .and_then(|()| datapath.guard_underlay(route.ifindex, has_tunnels))
                     {
                         let name = &route.device;
                         tracing::warn!(
-                            %error, "cannot attach the fast path to interface {name}; VXLAN packets take the kernel's path"
+                            %error, interface = %name,
+                            "cannot attach the fast path to an interface; VXLAN packets take the kernel's path"
                         );
                     }
                     PathInput::Route(*conn, route.clone())
@@ -123,10 +128,10 @@ impl Routes {
         match underlay::forget_mtu_below(nl, flow, arrived).await {
             Ok(None) => {}
             Ok(Some(mtu)) => tracing::info!(
-                "an ICMP error has claimed an MTU of {mtu} for {}, but the path carries more",
-                flow.remote
+                mtu, remote = %flow.remote,
+                "an ICMP error has claimed an MTU, but the path carries more"
             ),
-            Err(error) => tracing::debug!("{error}"),
+            Err(error) => tracing::debug!(%error, "the kernel keeps its cached path MTU"),
         }
     }
 
@@ -186,7 +191,7 @@ impl Followed {
         if neighbour.is_none()
             && let Err(error) = underlay::solicit(nl, path.oif, next_hop).await
         {
-            tracing::debug!("{error}; the kernel resolves the address when it sends a packet");
+            tracing::debug!(%error, "the kernel resolves the neighbour when it sends a packet");
         }
         let dst_mac = neighbour.and_then(|neighbour| neighbour.mac);
         let route = UnderlayRoute {

@@ -75,22 +75,22 @@ impl Guarded {
             return;
         }
         if let Err(error) = mesh_ports::clear(self.nl.ns()).await {
-            tracing::warn!("{error}");
+            tracing::warn!(%error, "the rules for weave's ports remain after the failed start");
         }
         if !has_prepared {
             return;
         }
         if let Err(error) = bridge::delete_all(&self.nl, &self.config.bridge).await {
-            tracing::warn!("{error}");
+            tracing::warn!(%error, "devices remain after the failed start");
         }
         if let Err(error) = gateway::clear(self.nl.ns()).await {
-            tracing::warn!("{error}");
+            tracing::warn!(%error, "gateway rules remain after the failed start");
         }
         let pins = &self.config.paths.bpf_dir;
         if let Err(error) = std::fs::remove_dir_all(pins)
             && error.kind() != std::io::ErrorKind::NotFound
         {
-            tracing::warn!(%error, "cannot remove {}", pins.display());
+            tracing::warn!(%error, directory = %pins.display(), "cannot remove the BPF pins");
         }
     }
 
@@ -120,7 +120,7 @@ impl Guarded {
         if config.ipv6.is_some()
             && let Some(problem) = obstacle_to_ipv6(nl, &mtu).await
         {
-            tracing::warn!("containers get no IPv6 addresses: {problem}");
+            tracing::warn!(error = %problem, "containers get no IPv6 addresses");
             config.ipv6 = None;
         }
         let overlays = Overlays::start(&config, nl, node, short_id, mtu.bytes()).await?;
@@ -129,7 +129,9 @@ impl Guarded {
             let bridge = nl.link(&config.bridge).await?;
             Mark::Encrypted.set(nl, &bridge, config.is_encrypted).await
         };
-        marked.await.unwrap_or_else(|error| tracing::warn!("{error}"));
+        if let Err(error) = marked.await {
+            tracing::warn!(%error, "the bridge's encryption mark was not updated");
+        }
         if self.bridge.as_ref().is_some_and(|link| link.mtu != mtu.bytes()) {
             // The operator has asked for another MTU, or the containers' own is of no use.
             set_guest_mtu(nl, &config.bridge, mtu.bytes());
@@ -138,7 +140,10 @@ impl Guarded {
         let inherited = overlays.backend().map(|backend| backend.inherited_next_hops());
         let mut inherited = inherited.transpose()?.unwrap_or_default();
         if !inherited.is_empty() {
-            tracing::info!("Adopted {} next hops of an earlier daemon", inherited.len());
+            tracing::info!(
+                count = inherited.len(),
+                "Adopted the next hops of an earlier daemon"
+            );
         }
         inherited.retain(|_, hop| esp.may_keep(&config, hop));
         self.port_rules.demand_encryption(esp.remotes()).await;
@@ -249,6 +254,7 @@ async fn obstacle_to_ipv6(nl: &Netlink, mtu: &Mtu) -> Option<String> {
 }
 
 impl Prepared {
+    /// Returns the handle through which other tasks reach the host.
     #[must_use]
     pub fn handle(&self) -> &HostHandle {
         &self.handle

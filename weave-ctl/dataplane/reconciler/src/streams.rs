@@ -1,4 +1,9 @@
 //! TCP streams that carry sleeve's packets where UDP does not pass (wire.md 14.1).
+//!
+//! States of a connection's stream: *opening* until both ends have sent an empty packet, *open*, and *ended*
+//! after the first error.
+//!
+//! Invariants: a connection has at most one stream, and a ticket is redeemed at most once.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -30,7 +35,8 @@ impl Streams {
     /// Uses up a ticket, and returns its connection.
     pub(crate) fn redeem(&mut self, ticket: u64) -> Option<ConnId> {
         let (&conn, _) = self.tickets.iter().find(|(_, known)| **known == ticket)?;
-        self.tickets.remove(&conn).map(|_| conn)
+        self.tickets.remove(&conn);
+        Some(conn)
     }
 
     /// Replaces the stream of a connection. The node hears when it opens and when it ends.
@@ -43,19 +49,19 @@ impl Streams {
     ) {
         let mut task = JoinSet::new();
         task.spawn(async move {
-            let tell = |is_open| node.tell(Input::Path(PathInput::Sleeve(conn, PathEvent::Stream(is_open))));
+            let tell = |event| node.tell(Input::Path(PathInput::Sleeve(conn, event)));
             let carry = async {
                 let mut stream = stream.await?;
                 // Each end begins with an empty packet, so the one that has dialled knows that its ticket was good.
                 stream.writer.write_u16(0).await?;
                 stream.reader.read_u16().await?;
-                tell(true).await;
+                tell(PathEvent::Stream(true)).await;
                 carry(conn, &sleeve, stream).await
             };
             if let Err(error) = carry.await {
                 tracing::info!(%error, "a TCP stream for frames has ended");
             }
-            tell(false).await;
+            tell(PathEvent::Stream(false)).await;
         });
         self.tasks.insert(conn, task);
     }

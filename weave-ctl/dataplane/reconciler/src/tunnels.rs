@@ -1,5 +1,13 @@
 //! ESP tunnels of this host: keeps the kernel's IPsec states and policies in line with the keys of each neighbour
 //! (docs/encryption.md). A tunnel exists before the first VXLAN packet to its neighbour, and until after the last.
+//!
+//! States of a tunnel: *connected* while it has a session, over which keys are exchanged; *detached* after the
+//! connection has ended, or when adopted from an earlier daemon. A new connection makes it connected again. It
+//! is deleted once it has been out of use for a grace period, or when it is detached and an unencrypted
+//! connection replaces it.
+//!
+//! Invariants: a connection has at most one tunnel. Missing policies are restored, but missing states never
+//! are, because their sequence numbers would repeat: the connection is reported as broken instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -203,12 +211,14 @@ impl Tunnels {
         });
         let mut checked = TunnelCheck::default();
         for (remote, tunnel) in &mut self.tunnels {
-            let changed = tunnel
-                .policies
-                .iter()
-                .filter(|(policy, spi)| policies.remove(policy) != Some(**spi));
-            let restored = changed.map(|(policy, spi)| self.xfrm.set_policy(*policy, *spi, tunnel.ends));
-            if let Some(result) = restored.reduce(Result::and) {
+            let mut restored = Vec::new();
+            for (policy, spi) in &tunnel.policies {
+                if policies.remove(policy) != Some(*spi) {
+                    restored.push(self.xfrm.set_policy(*policy, *spi, tunnel.ends));
+                }
+            }
+
+            if let Some(result) = restored.into_iter().reduce(Result::and) {
                 let fault = format!("the IPsec policies for {} had been changed", remote.ip());
                 checked.repairs.add("ipsec", fault, result);
             }
@@ -237,14 +247,12 @@ impl Tunnels {
             }
             tunnel.delete_expired(&self.xfrm, now);
         }
-        states
-            .into_keys()
-            .map(|state| self.xfrm.delete_state(state))
-            .for_each(log_leftover);
-        policies
-            .into_keys()
-            .map(|policy| self.xfrm.delete_policy(policy))
-            .for_each(log_leftover);
+        for state in states.into_keys() {
+            log_leftover(self.xfrm.delete_state(state));
+        }
+        for policy in policies.into_keys() {
+            log_leftover(self.xfrm.delete_policy(policy));
+        }
         Ok(checked)
     }
 }
@@ -252,7 +260,7 @@ impl Tunnels {
 /// Logs a failed deletion. The next check repeats it, if the entry still exists.
 fn log_leftover(deleted: Result<(), NetError>) {
     if let Err(error) = deleted {
-        tracing::debug!("{error}");
+        tracing::debug!(%error, "an unused IPsec entry may remain");
     }
 }
 

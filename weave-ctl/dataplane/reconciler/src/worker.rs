@@ -202,7 +202,7 @@ impl Worker {
             Command::Policy(output) => {
                 // The filters find the maps of the fast path by their pins.
                 let is_first = matches!(&output, PolicyOutput::Enforce(snapshot) if snapshot.is_first);
-                let programs = self.overlays.programs().filter(|_| is_first);
+                let programs = if is_first { self.overlays.programs() } else { None };
                 let pinned = programs.map(Datapath::restore_pins);
                 host.policy.send(output);
                 pinned.transpose()?;
@@ -246,7 +246,7 @@ impl Worker {
                 if path.has_fast_path
                     && let Err(error) = self.overlays.ensure_vxlan(host, path.remote.port()).await
                 {
-                    tracing::warn!("{error}");
+                    tracing::warn!(%error, "no VXLAN device for a neighbour's port");
                 }
                 self.routes.add(conn, &path);
                 self.resolve_routes(Some(conn)).await?;
@@ -316,7 +316,10 @@ impl Worker {
                 self.on_addresses().await;
                 self.due.resolve = Now::ZERO;
             }
-            Change::Route => (self.due.resolve, may_reach_more) = (Now::ZERO, self.routes.is_empty()),
+            Change::Route => {
+                self.due.resolve = Now::ZERO;
+                may_reach_more = self.routes.is_empty();
+            }
             Change::Neighbour { ip, oif, mac } => return self.routes.on_neighbour(host, ip, oif, mac).await,
         }
         if is_broken {
@@ -375,9 +378,11 @@ impl Worker {
     async fn run_timers(&mut self) -> anyhow::Result<()> {
         let now = self.now();
         let is_due = |deadline: &mut Now, interval| {
-            (*deadline <= now)
-                .then(|| *deadline = next_multiple(now, interval))
-                .is_some()
+            if *deadline > now {
+                return false;
+            }
+            *deadline = next_multiple(now, interval);
+            true
         };
         if self.failures.take_retry(now) {
             self.on_change(Change::Lost).await;
@@ -405,7 +410,7 @@ impl Worker {
                 .overlays
                 .programs_mut()
                 .map_or(Ok(0), Datapath::expire_macs)?;
-            tracing::debug!("deleted {expired} expired MAC addresses");
+            tracing::debug!(count = expired, "deleted expired MAC addresses");
         }
         if self.due.reconcile <= now {
             self.reconcile().await;
@@ -443,7 +448,7 @@ impl Worker {
     fn record_failure(&mut self, result: anyhow::Result<()>) {
         if let Err(error) = result {
             let error = format!("{error:#}");
-            tracing::warn!("{error}; trying again");
+            tracing::warn!(%error, "a host operation has failed; trying again");
             self.failures.record(self.now(), error);
         }
     }

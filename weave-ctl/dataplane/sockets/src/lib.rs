@@ -108,6 +108,7 @@ impl SocketFile {
 /// A held socket.
 #[derive(Clone, Debug)]
 pub struct Entry {
+    /// Descriptor of the socket.
     pub socket: Arc<OwnedFd>,
     /// When the socket was inherited or its claim was dropped; `None` while it's claimed.
     pub unclaimed_since: Option<Instant>,

@@ -254,7 +254,9 @@ async fn detaching_keeps_the_other_addresses_of_a_subnet() {
     };
     detach(&nl, &ns, &["10.2.1.1/24", "10.9.9.9/24"]).await;
     let mut left = shown().await;
-    left.iter_mut().for_each(|l| l.sort_unstable());
+    for l in left.iter_mut() {
+        l.sort_unstable();
+    }
     // By default the kernel removes the other addresses of a subnet together with the first one.
     assert_eq!(left, [cidrs(&["10.2.1.2/24", "10.32.0.1/12"])]);
 }

@@ -152,14 +152,13 @@ impl Limits {
 impl fmt::Display for Limits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let words: Vec<String> = if self.ingress == self.egress {
-self.ingress.words("").collect()
-} else {
-self
-                .ingress
+            self.ingress.words("").collect()
+        } else {
+            self.ingress
                 .words("ingress-")
                 .chain(self.egress.words("egress-"))
                 .collect()
-};
+        };
         f.write_str(&words.join(" "))
     }
 }

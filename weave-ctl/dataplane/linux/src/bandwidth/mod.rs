@@ -90,10 +90,10 @@ async fn install(nl: &Netlink, port: &Link, limits: Limits) -> Result<(), NetErr
         .map_or(0, |guest| guest.mtu + ETHERNET_HEADER)
         .max(JUMBO_FRAME);
     if limits.ingress.is_set() {
-tc::set_bucket(nl, port, limits.ingress, frame).await?
-} else {
-tc::remove_bucket(nl, port).await?
-}
+        tc::set_bucket(nl, port, limits.ingress, frame).await?
+    } else {
+        tc::remove_bucket(nl, port).await?
+    }
     let found = nl.find_link(&ifb_name(port)).await?;
     if found.is_none() || !limits.egress.is_set() {
         // A redirection to a deleted device drops all frames.

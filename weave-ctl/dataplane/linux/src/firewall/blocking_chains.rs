@@ -295,16 +295,16 @@ fn packets<'a>(traffic: &'a Traffic, routes: &'a Routes) -> Vec<Packet<'a>> {
     let routed = routes.external.iter().flat_map(|(device, subnet)| {
         let ipv6 = subnet.is_ipv6();
         let (inbound, outbound) = if ipv6 {
-(
+            (
                 "IPv6 packets from other machines to exposed subnets",
                 "IPv6 packets from exposed subnets to other machines",
             )
-} else {
-(
+        } else {
+            (
                 "packets from other machines to exposed subnets",
                 "packets from exposed subnets to other machines",
             )
-};
+        };
         [
             Packet {
                 ipv6,
@@ -344,10 +344,10 @@ fn rule([family, table, chain]: Name<'_>, packets: &[Packet<'_>]) -> String {
         let values: BTreeSet<String> = packets.iter().filter_map(value).collect();
         let values: Vec<String> = values.into_iter().collect();
         if values.is_empty() {
-String::new()
-} else {
-format!("{what} {{ {} }} ", values.join(", "))
-}
+            String::new()
+        } else {
+            format!("{what} {{ {} }} ", values.join(", "))
+        }
     };
     let quoted = |name: &str| Some(format!("\"{name}\""));
     // In tables of the bridge family, `iifname` is the port and `ibrname` the bridge.

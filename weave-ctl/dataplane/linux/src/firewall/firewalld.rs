@@ -81,11 +81,11 @@ pub(crate) async fn remove_bridge(ns: &Netns, bridge: &str) -> Result<(), NetErr
     command(ns, &[PERMANENT, &format!("--delete-policy={POLICY}")]).await?;
     command(ns, &[PERMANENT, &format!("--delete-zone={ZONE}")]).await?;
     if has_no_pending_changes {
-command(ns, &["--reload"]).await.map(drop)
-} else {
-// The zone is now empty and disappears with the next reload.
-Ok(())
-}
+        command(ns, &["--reload"]).await.map(drop)
+    } else {
+        // The zone is now empty and disappears with the next reload.
+        Ok(())
+    }
 }
 
 async fn zone_rules(ns: &Netns) -> Option<String> {

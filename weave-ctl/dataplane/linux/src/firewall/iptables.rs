@@ -181,10 +181,10 @@ impl Table {
             Err(NetError::NoProgram(_)) => {
                 // Some distributions have only the programs without a suffix, of either kind.
                 let (list_program, restore) = if self.ipv6 {
-("ip6tables", "ip6tables-restore")
-} else {
-("iptables", "iptables-restore")
-};
+                    ("ip6tables", "ip6tables-restore")
+                } else {
+                    ("iptables", "iptables-restore")
+                };
                 let plain = Programs {
                     list: list_program,
                     restore,
@@ -232,9 +232,11 @@ impl Table {
                 ));
             }
             if chain == INPUT {
-                for (port, bridge) in traffic.dns_sources().filter(|_| !self.ipv6) {
-                    text += &accept(&format!("-i {bridge} -p udp -m udp --dport {port}"));
-                    text += &accept(&format!("-i {bridge} -p tcp -m tcp --dport {port}"));
+                if !self.ipv6 {
+                    for (port, bridge) in traffic.dns_sources() {
+                        text += &accept(&format!("-i {bridge} -p udp -m udp --dport {port}"));
+                        text += &accept(&format!("-i {bridge} -p tcp -m tcp --dport {port}"));
+                    }
                 }
                 if traffic.has_aliases && !self.ipv6 {
                     // Without the mark, anyone could pass the firewall with such a source address.

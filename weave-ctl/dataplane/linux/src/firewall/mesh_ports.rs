@@ -60,15 +60,17 @@ pub async fn script(nl: &Netlink, links: &[Link], ports: &Ports) -> String {
     };
     let candidates: Vec<&Link> = links.iter().filter(is_candidate).collect();
     // Most hosts have no such interface, and need no look-ups.
-    for peer in ports.given.iter().filter(|_| !candidates.is_empty()) {
-        let flow = underlay::Flow {
-            zone: zone(*peer),
-            ..underlay::Flow::to(peer.ip())
-        };
-        if let Ok(path) = underlay::path_of(nl, flow).await
-            && candidates.iter().any(|link| link.index == path.oif)
-        {
-            external.devices.insert(path.device);
+    if !candidates.is_empty() {
+        for peer in &ports.given {
+            let flow = underlay::Flow {
+                zone: zone(*peer),
+                ..underlay::Flow::to(peer.ip())
+            };
+            if let Ok(path) = underlay::path_of(nl, flow).await
+                && candidates.iter().any(|link| link.index == path.oif)
+            {
+                external.devices.insert(path.device);
+            }
         }
     }
     script_text(ports, &external)
@@ -252,13 +254,13 @@ fn script_text(ports: &Ports, external: &External) -> String {
         )
     };
     let (pinned, translated) = if ports.has_tenants {
-(
+        (
             pin("prerouting", "fib daddr type local ") + &pin("output", ""),
             format!("ct status dnat oifname != \"{}\" counter drop\n", ports.bridge),
         )
-} else {
-Default::default()
-};
+    } else {
+        Default::default()
+    };
     [
         nft::delete_table(FAMILY, TABLE),
         format!("table {FAMILY} {TABLE} {{\n"),
@@ -310,7 +312,7 @@ mod tests {
             name: name.to_owned(),
             kind: Some(kind.to_owned()).filter(|kind| !kind.is_empty()),
             master: Some(master).filter(|master| *master != 0),
-            mac: Some([2, 0, 0, 0, 0, 1]).filter(|_| name != "tun0"),
+            mac: (name != "tun0").then_some([2, 0, 0, 0, 0, 1]),
             ..Link::default()
         }
     }
@@ -419,10 +421,9 @@ mod tests {
         // Neighbours with other ports, of which one is this host's port of the mesh.
         let mut ports = ports("");
         let neighbours = [6783, 7001].map(|port| SocketAddr::from(([198, 51, 100, 1], port)));
-        ports
-            .encrypted
-            .iter_mut()
-            .for_each(|encrypted| encrypted.neighbours = neighbours.into());
+        for encrypted in ports.encrypted.iter_mut() {
+            encrypted.neighbours = neighbours.into();
+        }
         apply(nl.ns(), script(&nl, &links, &ports).await).await.unwrap();
         let shown = list(nl.ns(), false).await.unwrap();
         assert!(

@@ -14,6 +14,9 @@ pub struct Subscription(AsyncFd<Socket>);
 
 impl Subscription {
     /// Subscribes to changes. Each change after the return is noticed.
+    ///
+    /// # Errors
+    /// If the namespace cannot be entered, or the netlink socket cannot be opened.
     pub async fn subscribe(ns: &Netns) -> Result<Self, NetError> {
         let failed = |e| NetError::kernel("watch the packet filter", e);
         let subscribe = || raw_netlink::subscribe(NETLINK_NETFILTER, &[NFTABLES]);
@@ -25,6 +28,9 @@ impl Subscription {
     }
 
     /// Waits for the first change.
+    ///
+    /// # Errors
+    /// If the runtime can no longer poll the socket.
     pub async fn wait(&self) -> Result<(), NetError> {
         let readable = self.0.readable().await;
         readable

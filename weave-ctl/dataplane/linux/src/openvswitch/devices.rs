@@ -60,6 +60,10 @@ async fn ensure(nl: &Netlink, bridge: &Link) -> Result<Link, NetError> {
 
 /// Creates the datapath and the VXLAN device `name` for a UDP port, if they are missing. The device is then ready for
 /// [`Client::set_port`].
+///
+/// # Errors
+/// [`NetError::PortInUse`] if the UDP port is taken. Also fails if the kernel refuses to create or configure a
+/// device.
 pub async fn ensure_vxlan(nl: &Netlink, name: &str, port: u16, bridge: &Link) -> Result<Link, NetError> {
     let datapath = ensure(nl, bridge).await?;
     let link = bridge::ensure_vxlan_for(nl, name, port, &datapath, None).await?;
@@ -69,6 +73,9 @@ pub async fn ensure_vxlan(nl: &Netlink, name: &str, port: u16, bridge: &Link) ->
 }
 
 /// Makes a device ready for [`Client::set_port`], and takes it out of a bridge into which another program has put it.
+///
+/// # Errors
+/// If the device is gone, or the kernel refuses the change.
 pub async fn prepare_port(nl: &Netlink, link: &Link) -> Result<(), NetError> {
     if link.port.is_some() {
         bridge::remove_port(nl, link).await?;
@@ -95,6 +102,9 @@ pub fn port_fault(found: Option<&Link>, bridge: &Link, links: &[Link]) -> Option
 }
 
 /// Removes the datapath with its flows and VXLAN devices, if they exist. Does not load the kernel's module.
+///
+/// # Errors
+/// If the devices cannot be listed, or one cannot be deleted.
 pub async fn remove(nl: &Netlink) -> Result<(), NetError> {
     for link in nl.links().await? {
         if is_datapath(&link) {

@@ -188,6 +188,9 @@ impl Client {
 
     /// Finds the datapath, which may have been created again, and directs the misses of its own device to the socket
     /// with the address `upcalls`. Must precede requests about ports, flows and packets.
+    ///
+    /// # Errors
+    /// If the datapath is missing, or the kernel refuses its settings.
     pub fn direct_misses(&mut self, upcalls: u32) -> io::Result<()> {
         self.index = nix::net::if_::if_nametoindex(self.name)?;
         // `ovs-dpctl` may switch a datapath to sockets by CPU, even if it only reads. Misses must arrive then, too.
@@ -207,6 +210,9 @@ impl Client {
     }
 
     /// Restores the features of the datapath if they have changed, and returns its statistics.
+    ///
+    /// # Errors
+    /// If the datapath is missing, or the kernel refuses its settings.
     pub fn check(&mut self) -> io::Result<Lookups> {
         let reply = self.request(Family::Datapath, GET, &Attributes::text(DATAPATH_NAME, self.name))?;
         if find_array(&reply, DATAPATH_FEATURES) != Some(BY_PORT.to_ne_bytes()) {
@@ -218,6 +224,9 @@ impl Client {
 
     /// Makes a device the port `number`, whose misses go to the socket with the address `upcalls`. If it is that port
     /// already, its traffic is not interrupted.
+    ///
+    /// # Errors
+    /// If the kernel refuses to remove a stale port, or to add or change this one.
     pub fn set_port(&mut self, number: u32, name: &str, ifindex: u32, upcalls: u32) -> io::Result<()> {
         let by_number = Attributes::of(PORT_NUMBER, number.to_ne_bytes());
         let by_name = Attributes::text(PORT_NAME, name);
@@ -234,6 +243,9 @@ impl Client {
     }
 
     /// Adds a flow, or replaces the actions of the flow with this `id` of up to 16 bytes.
+    ///
+    /// # Errors
+    /// If the datapath is missing, or the kernel rejects the key, the mask or the actions.
     pub fn put_flow(
         &mut self,
         id: &[u8],
@@ -256,6 +268,9 @@ impl Client {
     }
 
     /// Deletes a flow, if it exists. `key` is needed only if `id` is empty.
+    ///
+    /// # Errors
+    /// If the kernel refuses. A missing flow is not an error.
     pub fn delete_flow(&mut self, id: &[u8], key: &[u8]) -> io::Result<()> {
         let flow = match id {
             [] => Attributes::of(FLOW_KEY, key),
@@ -265,6 +280,9 @@ impl Client {
     }
 
     /// Returns all flows.
+    ///
+    /// # Errors
+    /// If the datapath is missing, or the netlink request fails.
     pub fn flows(&mut self, with_keys: bool) -> io::Result<Vec<ListedFlow>> {
         let omitted = OMIT_MASK_AND_ACTIONS | if with_keys { 0 } else { OMIT_KEY };
         let request = Attributes::of(FLOW_OMIT, omitted.to_ne_bytes());
@@ -278,6 +296,9 @@ impl Client {
     }
 
     /// Applies actions to one frame.
+    ///
+    /// # Errors
+    /// If the datapath is missing, or the kernel rejects the frame, the key or the actions.
     pub fn execute(&mut self, frame: &[u8], key: &Attributes, actions: &Attributes) -> io::Result<()> {
         let packet = Attributes::of(PACKET_FRAME, frame).with(PACKET_KEY, key);
         self.request(Family::Packet, EXECUTE, &packet.with(PACKET_ACTIONS, actions))
@@ -290,6 +311,9 @@ pub struct Upcalls(Socket);
 
 impl Upcalls {
     /// Opens a socket.
+    ///
+    /// # Errors
+    /// If the kernel refuses a generic netlink socket.
     pub fn open() -> io::Result<Self> {
         let socket = Socket::open()?;
         // Forcing the buffer size fails in a user namespace, where the socket keeps the default size.

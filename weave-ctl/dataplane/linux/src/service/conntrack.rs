@@ -32,6 +32,7 @@ pub struct Flow {
     pub frontend: Frontend,
     /// Destination after translation.
     pub destination: SocketAddr,
+    /// Source address and port of the first packet.
     pub client: SocketAddr,
     /// Source after translation.
     pub seen_as: SocketAddr,

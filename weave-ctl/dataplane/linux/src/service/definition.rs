@@ -15,7 +15,9 @@ const MAX_NAME: usize = 253;
 /// Port of this host whose connections are forwarded to one or more targets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {
+    /// Whether the service is exported, imported or routed.
     pub kind: Kind,
+    /// Where clients connect.
     pub listen: Listen,
     /// Servers that share the connections; at least one.
     pub targets: Vec<Target>,
@@ -87,7 +89,9 @@ pub enum ListenScope {
 /// Listening side of a service, which also identifies it: `[PLACE:]PORT[/PROTOCOL]`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listen {
+    /// Addresses at which the port is open.
     pub place: ListenScope,
+    /// Port to which clients connect.
     pub port: u16,
     /// `None` for both protocols.
     pub protocol: Option<Protocol>,
@@ -175,6 +179,7 @@ impl fmt::Display for Listen {
 pub struct Target {
     /// IP address without brackets, DNS name, or container as in `weave attach`.
     pub host: String,
+    /// Port at which the target listens.
     pub port: u16,
 }
 

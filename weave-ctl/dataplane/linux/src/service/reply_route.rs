@@ -94,13 +94,13 @@ async fn is_conflict_free(
 ) -> Result<bool, NetError> {
     let routes = guest.routes(gateway, RouteHeader::RT_TABLE_MAIN).await?;
     let is_other_router = |attribute: &RouteAttribute| matches!(attribute, RouteAttribute::Gateway(router) if *router != gateway.into());
-    Ok(routes.iter().all(
-        |route| if route.attributes.contains(&RouteAttribute::Oif(index)) {
-!route.attributes.iter().any(is_other_router)
-} else {
-protocol == Protocol::Tcp
-},
-    ))
+    Ok(routes.iter().all(|route| {
+        if route.attributes.contains(&RouteAttribute::Oif(index)) {
+            !route.attributes.iter().any(is_other_router)
+        } else {
+            protocol == Protocol::Tcp
+        }
+    }))
 }
 
 fn rule(family: AddressFamily) -> RuleMessage {

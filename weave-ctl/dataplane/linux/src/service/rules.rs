@@ -21,6 +21,7 @@ pub type Frontend = (SocketAddr, Protocol);
 /// Destination to which the kernel forwards connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Destination {
+    /// Address and port of the server.
     pub address: SocketAddr,
     /// Whether replies to other machines return through this host, so that their address need not be replaced.
     pub keeps_client: bool,
@@ -29,6 +30,7 @@ pub struct Destination {
 /// Treatment of new connections to one frontend.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Forward {
+    /// Address, port and protocol to which clients connect.
     pub frontend: Frontend,
     /// Interfaces whose clients go to `destinations`, as do clients on this host.
     pub interfaces: BTreeSet<String>,

@@ -129,10 +129,10 @@ impl Hook {
 
     fn direction(self) -> TcAttachType {
         if self.is_egress() {
-TcAttachType::Egress
-} else {
-TcAttachType::Ingress
-}
+            TcAttachType::Egress
+        } else {
+            TcAttachType::Ingress
+        }
     }
 }
 
@@ -228,7 +228,7 @@ fn attach_tcx(program: &mut SchedClassifier, pin: &Path, hook: Hook, interface: 
                 }
                 // The interface was removed, and a new one has its index: the link no longer works.
                 Err(error) => {
-                    tracing::debug!(%error, "replacing the unusable BPF link {}", pin.display());
+                    tracing::debug!(%error, pin = %pin.display(), "replacing an unusable BPF link");
                     fs::remove_file(pin)?;
                 }
             }
@@ -289,7 +289,7 @@ pub(crate) fn detach(bpf_dir: &Path, hook: Hook, interface: &str, ifindex: u32) 
     let pin = link_pin(bpf_dir, hook, ifindex);
     if pin.exists() {
         if let Err(error) = fs::remove_file(&pin) {
-            tracing::warn!(%error, "cannot remove {}", pin.display());
+            tracing::warn!(%error, pin = %pin.display(), "cannot remove a BPF link");
         }
         return;
     }
@@ -335,10 +335,7 @@ pub fn remove_filter(interface: &str) {
 /// exists.
 pub(crate) fn remove_stale_pins(bpf_dir: &Path, alive: impl Fn(u32) -> bool) {
     for pin in stale_pins(bpf_dir, alive) {
-        tracing::debug!(
-            "removing the BPF link {}: its interface no longer exists",
-            pin.display()
-        );
+        tracing::debug!(pin = %pin.display(), "removing the BPF link of a deleted interface");
         let _ = fs::remove_file(pin);
     }
 }

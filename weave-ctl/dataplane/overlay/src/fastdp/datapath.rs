@@ -92,6 +92,9 @@ pub struct Datapath {
 impl Datapath {
     /// Loads programs and maps. The contents of an earlier daemon's maps are adopted. For `host_nat` see
     /// [`loader::load`].
+    ///
+    /// # Errors
+    /// If the kernel rejects the BPF object, or its maps cannot be pinned or opened below `bpf_dir`.
     pub fn load(bpf_dir: &Path, wanted: xdp::XdpPolicy, host_nat: bool) -> Result<Self, DatapathError> {
         let loaded = loader::load(bpf_dir, host_nat)?;
         let maps = Maps::open(bpf_dir)?;
@@ -126,6 +129,9 @@ impl Datapath {
 
     /// Leaves the forwarding to Open vSwitch. The programs still validate the source addresses of containers, and keep
     /// unencrypted VXLAN from leaving.
+    ///
+    /// # Errors
+    /// If the configuration cannot be written to its BPF map.
     pub fn without_forwarding(mut self) -> Result<Self, DatapathError> {
         self.forwards = false;
         self.xdp = xdp::XdpPolicy::Off;
@@ -157,6 +163,9 @@ impl Datapath {
     }
 
     /// Attaches the program of a hook, for example again after another process has detached it.
+    ///
+    /// # Errors
+    /// If the kernel refuses to load or attach a program, for example because the interface is gone.
     pub fn attach(&mut self, hook: Hook, name: &str, ifindex: u32) -> Result<(), DatapathError> {
         let bpf_dir = self.bpf_dir.clone();
         let mode = self.mode;
@@ -165,6 +174,9 @@ impl Datapath {
     }
 
     /// Attaches the program to the host end of a container's interface.
+    ///
+    /// # Errors
+    /// If the kernel refuses to load or attach a program, for example because the interface is gone.
     pub fn add_port(&mut self, name: &str, ifindex: u32) -> Result<(), DatapathError> {
         if self.ports.get(&ifindex).is_some_and(|known| known == name) {
             return Ok(());
@@ -200,6 +212,9 @@ impl Datapath {
 
     /// Creates the TCX link of one new port, so that many containers can start at the same time without waiting for it.
     /// Does nothing if ports were added since the last call: more are likely to follow.
+    ///
+    /// # Errors
+    /// If the kernel refuses to load or attach a program, for example because the interface is gone.
     pub fn link_next_port(&mut self) -> Result<(), DatapathError> {
         if std::mem::take(&mut self.has_new_ports) {
             return Ok(());
@@ -218,6 +233,9 @@ impl Datapath {
 
     /// Sets the permitted source addresses of a container's interface, or `None` to permit all. Also records the
     /// container's MAC address as local.
+    ///
+    /// # Errors
+    /// If one of the BPF maps involved cannot be read or updated.
     pub fn set_source(&mut self, ifindex: u32, source: Option<Source>) -> Result<(), DatapathError> {
         if self.sources().get(&ifindex) == source.as_ref() {
             return Ok(());
@@ -233,6 +251,9 @@ impl Datapath {
     }
 
     /// Sets whether a container's interface has a bandwidth limit, whose queues its frames must not bypass.
+    ///
+    /// # Errors
+    /// If one of the BPF maps involved cannot be read or updated.
     pub fn set_limited(&mut self, ifindex: u32, is_limited: bool) -> Result<(), DatapathError> {
         if self.maps.limited.written().contains_key(&ifindex) == is_limited {
             return Ok(());
@@ -265,6 +286,9 @@ impl Datapath {
     }
 
     /// Detaches the programs from a container's interface, and removes its map entries and the MAC addresses behind it.
+    ///
+    /// # Errors
+    /// If one of the BPF maps involved cannot be read or updated.
     pub fn remove_port(&mut self, ifindex: u32) -> Result<(), DatapathError> {
         // An interface that vanished before its program was attached has only a source, with its MAC address.
         let is_known = self.ports.contains_key(&ifindex) || self.sources().contains_key(&ifindex);
@@ -309,6 +333,9 @@ impl Datapath {
     }
 
     /// Adds an underlay interface, on which VXLAN packets arrive.
+    ///
+    /// # Errors
+    /// If a program cannot be loaded, the tc program cannot be attached, or the configuration cannot be written.
     pub fn add_underlay(&mut self, name: &str, ifindex: u32, mtu: u32) -> Result<(), DatapathError> {
         if let Some(known) = self.underlays.get_mut(&ifindex)
             && known.name == name
@@ -321,10 +348,8 @@ impl Datapath {
         }
         let xdp = self.attach_xdp(name, ifindex)?;
         tracing::info!(
-            "Underlay interface {name}: {} attached, XDP {} ({})",
-            self.mode,
-            xdp.mode,
-            xdp.reason
+            interface = %name, mode = %self.mode, xdp = %xdp.mode, xdp_reason = %xdp.reason,
+            "Underlay interface attached"
         );
         let underlay = Underlay {
             name: name.to_owned(),
@@ -337,6 +362,9 @@ impl Datapath {
     }
 
     /// Attaches or detaches the program that keeps unencrypted VXLAN from leaving by an underlay interface.
+    ///
+    /// # Errors
+    /// If the kernel refuses to load or attach a program, for example because the interface is gone.
     pub fn guard_underlay(&mut self, ifindex: u32, on: bool) -> Result<(), DatapathError> {
         let to_change = self.underlays.get(&ifindex).filter(|u| u.guarded != Some(on));
         match to_change.map(|underlay| underlay.name.clone()) {
@@ -362,11 +390,12 @@ impl Datapath {
             .iter()
             .filter(|(index, _)| !self.unlinked.contains(index));
         let ports = linked.map(|(index, name)| (Hook::Port, name, *index));
-        let underlays = self
-            .underlays
-            .iter()
-            .filter(|_| self.forwards)
-            .map(|(index, u)| (Hook::Underlay, &u.name, *index));
+        let mut underlays = Vec::new();
+        if self.forwards {
+            for (index, underlay) in &self.underlays {
+                underlays.push((Hook::Underlay, &underlay.name, *index));
+            }
+        }
         let sleeve = self
             .sleeve
             .iter()
@@ -389,11 +418,18 @@ impl Datapath {
 
     /// Restores missing pins of maps, so that the next daemon finds the maps. Returns the number of restored
     /// pins.
+    ///
+    /// # Errors
+    /// If a map cannot be pinned.
     pub fn restore_pins(&self) -> anyhow::Result<usize> {
         loader::restore_pins(&self.ebpf, &self.bpf_dir, loader::pinned_maps())
     }
 
     /// Attaches the XDP program of an underlay interface again.
+    ///
+    /// # Errors
+    /// If the program cannot be loaded, or the configuration cannot be written. A failure to attach only leaves
+    /// XDP off.
     pub fn reattach_xdp(&mut self, ifindex: u32) -> Result<(), DatapathError> {
         let Some(name) = self.underlays.get(&ifindex).map(|u| u.name.clone()) else {
             return Ok(());
@@ -406,6 +442,9 @@ impl Datapath {
     }
 
     /// Forgets an underlay interface, and removes its pinned links.
+    ///
+    /// # Errors
+    /// If the configuration cannot be written to its BPF map.
     pub fn remove_underlay(&mut self, ifindex: u32) -> Result<(), DatapathError> {
         if self.underlays.remove(&ifindex).is_some() {
             attach::remove_stale_pins(&self.bpf_dir, |other| other != ifindex);
@@ -423,10 +462,10 @@ impl Datapath {
 
     fn set_flag(&mut self, flag: u32, on: bool) -> Result<(), DatapathError> {
         if on {
-self.config.flags |= flag;
-} else {
-self.config.flags &= !flag;
-}
+            self.config.flags |= flag;
+        } else {
+            self.config.flags &= !flag;
+        }
         self.write_config()
     }
 
@@ -435,17 +474,26 @@ self.config.flags &= !flag;
     }
 
     /// Enables or disables the exchange of frames with other peers. Local traffic is not affected.
+    ///
+    /// # Errors
+    /// If the configuration cannot be written to its BPF map.
     pub fn enable(&mut self, on: bool) -> Result<(), DatapathError> {
         self.set_flag(Config::ENABLED, on)
     }
 
     /// Sets whether outer headers get the DSCP of the inner packet.
+    ///
+    /// # Errors
+    /// If the configuration cannot be written to its BPF map.
     pub fn set_copy_dscp(&mut self, on: bool) -> Result<(), DatapathError> {
         self.set_flag(Config::COPY_DSCP, on)
     }
 
     /// Sets the multicast groups of ports (by interface index) and neighbours (by short ID). Those that are not listed, or
     /// for which the map has no room, get all groups.
+    ///
+    /// # Errors
+    /// If a BPF map cannot be updated, or the filter cannot be attached to a port.
     pub fn set_listeners(
         &mut self,
         ports: &BTreeMap<u32, BTreeSet<IpAddr>>,
@@ -484,18 +532,29 @@ self.config.flags &= !flag;
     }
 
     /// Keeps the multicast filters in force. Must be called every second.
+    ///
+    /// # Errors
+    /// If the configuration cannot be written to its BPF map.
     pub fn confirm_listeners(&mut self) -> Result<(), DatapathError> {
-        let now = ClockId::CLOCK_MONOTONIC.now().ok().filter(|_| self.has_listeners);
+        let now = if self.has_listeners {
+            ClockId::CLOCK_MONOTONIC.now().ok()
+        } else {
+            None
+        };
         let until = now.map(|now| Duration::from(now) + LISTENERS_LEASE);
         self.config.listeners_until_ns = until.unwrap_or_default().as_nanos() as u64;
         self.write_config()
     }
 
     /// Sets the underlay addresses of this host. VXLAN packets for other addresses are ignored.
+    ///
+    /// # Errors
+    /// If the configuration cannot be written to its BPF map.
     pub fn set_local_ips(&mut self, addresses: &[IpAddr]) -> Result<(), DatapathError> {
         if addresses.len() > MAX_LOCAL_IPS {
             tracing::warn!(
-                "this host has more than {MAX_LOCAL_IPS} underlay addresses: the fast path uses only the first {MAX_LOCAL_IPS}"
+                limit = MAX_LOCAL_IPS,
+                "this host has too many underlay addresses: the fast path uses only the first ones"
             );
         }
         let mut local_ips = [[0; 2]; MAX_LOCAL_IPS];
@@ -510,6 +569,9 @@ self.config.flags &= !flag;
     }
 
     /// Sets the clock for the age of MAC addresses, in seconds.
+    ///
+    /// # Errors
+    /// If the configuration cannot be written to its BPF map.
     pub fn set_clock(&mut self, seconds: u32) -> Result<(), DatapathError> {
         self.config.clock_s = seconds;
         self.write_config()
@@ -517,6 +579,9 @@ self.config.flags &= !flag;
 
     /// Removes MAC addresses not seen for [`MacEntry::MAX_AGE_S`], except those of local containers'
     /// interfaces. Returns their number.
+    ///
+    /// # Errors
+    /// If one of the BPF maps involved cannot be read or updated.
     pub fn expire_macs(&mut self) -> Result<usize, DatapathError> {
         let now = self.config.clock_s;
         let sources = self.sources().iter();
@@ -532,7 +597,9 @@ self.config.flags &= !flag;
     fn move_macs(&mut self, renumbered: &[(u32, u32)]) -> Result<(), DatapathError> {
         let new: BTreeMap<u32, u32> = renumbered.iter().copied().collect();
         for (mac, entry) in self.maps.macs()? {
-            if let Some(id) = new.get(&entry.peer.into()).filter(|_| !is_local(&entry)) {
+            if let Some(id) = new.get(&entry.peer.into())
+                && !is_local(&entry)
+            {
                 let peer = *id as u16;
                 self.maps.set_mac(mac, Some(MacEntry { peer, ..entry }))?;
             }
@@ -542,6 +609,9 @@ self.config.flags &= !flag;
 
     /// Repairs entries of the maps that another process has changed. The statistics are in
     /// [`Datapath::repairs`].
+    ///
+    /// # Errors
+    /// If one of the BPF maps involved cannot be read or updated.
     pub fn repair(&mut self, now: Now) -> Result<(), DatapathError> {
         for (map, entries) in self.maps.repair()? {
             self.repairs.record(now, map, entries);

@@ -6,6 +6,13 @@
 //! adds inbound states  ------- Keys ------>    adds outbound states, points its policies to them
 //! retires older ones   <----- InUse -------    retires older ones
 //! ```
+//!
+//! An inbound state is *offered*, *in use* once the neighbour confirms it, and *retired* when its successor is
+//! confirmed. A new offer retires an unconfirmed one. An outbound state is in use until it is replaced, and
+//! then retired.
+//!
+//! Invariants: at most one offer is open, and no keys are due while it is. Only retired states expire, oldest
+//! first: after [`GRACE`], or earlier if the neighbour has too many states.
 
 use std::time::Duration;
 
@@ -52,6 +59,7 @@ pub fn derive_key(
 /// Limits after which keys are replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeyLifetime {
+    /// Time since the keys were offered.
     pub age: Duration,
     /// Number of packets with one key.
     pub packets: u64,

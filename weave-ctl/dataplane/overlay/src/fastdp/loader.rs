@@ -112,10 +112,10 @@ pub fn maps_dir(bpf_dir: &Path) -> PathBuf {
 pub(crate) fn pin_path(bpf_dir: &Path, name: &str) -> PathBuf {
     let is_policy_map = name.starts_with(pins::SETTINGS) || edges::MAPS.contains(&name);
     if is_policy_map {
-pins::dir(bpf_dir).join(name)
-} else {
-maps_dir(bpf_dir).join(name)
-}
+        pins::dir(bpf_dir).join(name)
+    } else {
+        maps_dir(bpf_dir).join(name)
+    }
 }
 
 /// Returns the names of the pinned maps that the fast path uses.
@@ -145,6 +145,9 @@ pub(crate) fn restore_pins(
 }
 
 /// Returns the program of a hook, which is loaded into the kernel at its first use.
+///
+/// # Errors
+/// If the object lacks the program, or the kernel rejects it.
 pub fn program(ebpf: &mut Ebpf, hook: Hook) -> Result<&mut SchedClassifier, LoadError> {
     let name = hook.program();
     let program = ebpf.program_mut(name).and_then(|program| program.try_into().ok());
@@ -182,6 +185,9 @@ pub struct Loaded {
 /// Loads all programs and maps. Maps pinned below `bpf_dir` are reused if their layout matches. If debug messages
 /// are logged, the debug object is loaded, whose programs log the frames that they drop or relay.
 /// `host_nat`: whether the host translates connections between containers, as kube-proxy does.
+///
+/// # Errors
+/// If the kernel rejects the BPF object, or its maps cannot be pinned or opened below `bpf_dir`.
 pub fn load(bpf_dir: &Path, host_nat: bool) -> Result<Loaded, LoadError> {
     if tracing::enabled!(tracing::Level::DEBUG) {
         match load_object(bpf_dir, &DEBUG_BPF_OBJECT, host_nat) {
@@ -191,7 +197,8 @@ pub fn load(bpf_dir: &Path, host_nat: bool) -> Result<Loaded, LoadError> {
                 // The verifier's output has thousands of lines.
                 let reason = error.lines().next().unwrap_or_default();
                 tracing::warn!(
-                    "cannot load the debug version of the BPF programs, so that dropped and relayed frames are not logged: {reason}"
+                    error = %reason,
+                    "cannot load the debug version of the BPF programs, so that dropped and relayed frames are not logged"
                 );
             }
         }
@@ -250,13 +257,13 @@ fn load_hooks(
     raise_memlock();
     prepare_dir(bpf_dir, &pins::dir(bpf_dir))?;
     pins::use_pinned_maps(&mut loader, bpf_dir);
-    let mut ebpf = loader
-        .load(&object.bytes()?)
-        .map_err(|error| if is_permission_error(&error) {
-LoadError::NotPermitted(Box::new(error))
-} else {
-LoadError::Load(Box::new(error))
-})?;
+    let mut ebpf = loader.load(&object.bytes()?).map_err(|error| {
+        if is_permission_error(&error) {
+            LoadError::NotPermitted(Box::new(error))
+        } else {
+            LoadError::Load(Box::new(error))
+        }
+    })?;
     for hook in hooks {
         program(&mut ebpf, *hook)?;
     }

@@ -64,6 +64,9 @@ pub(crate) fn open<T: TryFrom<Map, Error = MapError>>(
 }
 
 /// Opens the ring buffer with heartbeats. There must be only one reader.
+///
+/// # Errors
+/// If a pin is missing or inaccessible, or holds a map of another type.
 pub fn open_events(bpf_dir: &Path) -> Result<RingBuf<MapData>, MapsError> {
     open(bpf_dir, "EVENTS")
 }
@@ -81,6 +84,9 @@ pub struct MapUsage {
 
 impl Maps {
     /// Opens the pinned maps.
+    ///
+    /// # Errors
+    /// If a pin is missing or inaccessible, or holds a map of another type.
     pub fn open(bpf_dir: &Path) -> Result<Self, MapsError> {
         Ok(Self {
             generation: open(bpf_dir, "GENERATION")?,
@@ -114,11 +120,17 @@ impl Maps {
     }
 
     /// Returns the configuration as the BPF programs see it.
+    ///
+    /// # Errors
+    /// If the kernel refuses to read the map.
     pub fn config(&self) -> Result<Config, MapsError> {
         self.config.get(&0, 0).map_err(failed("CONFIG"))
     }
 
     /// Replaces the configuration.
+    ///
+    /// # Errors
+    /// If the configuration cannot be written to its BPF map.
     pub fn set_config(&mut self, config: Config) -> Result<(), MapsError> {
         self.config_repaired += usize::from(self.is_config_changed()?);
         self.change(|maps| maps.config.set(0, config, 0).map_err(failed("CONFIG")))?;
@@ -133,11 +145,17 @@ impl Maps {
     }
 
     /// Returns all known MAC addresses.
+    ///
+    /// # Errors
+    /// If the kernel refuses to read the map.
     pub fn macs(&self) -> Result<Vec<(MacKey, MacEntry)>, MapsError> {
         self.macs.entries()
     }
 
     /// Writes or deletes one MAC address.
+    ///
+    /// # Errors
+    /// If the kernel refuses an update, for example because the map is full.
     pub fn set_mac(&mut self, mac: MacKey, entry: Option<MacEntry>) -> Result<(), MapsError> {
         self.change(|maps| maps.macs.set(mac, entry))
     }
@@ -158,11 +176,17 @@ impl Maps {
     }
 
     /// Returns all next hops, by short ID.
+    ///
+    /// # Errors
+    /// If the kernel refuses to read the map.
     pub fn peers(&self) -> Result<BTreeMap<u32, NextHop>, MapsError> {
         Ok(self.peers.entries()?.into_iter().collect())
     }
 
     /// Replaces the next hops. Returns the short IDs that were removed.
+    ///
+    /// # Errors
+    /// If the kernel refuses an update, for example because the map is full.
     pub fn sync_peers(&mut self, wanted: &BTreeMap<u32, NextHop>) -> Result<Vec<u32>, MapsError> {
         self.change(|maps| maps.peers.replace(wanted))
     }
@@ -182,6 +206,9 @@ impl Maps {
     }
 
     /// Replaces the permitted senders.
+    ///
+    /// # Errors
+    /// If the kernel refuses an update, for example because the map is full.
     pub fn sync_senders(&mut self, wanted: &BTreeMap<Ipv6, Sender>) -> Result<(), MapsError> {
         self.change(|maps| maps.senders.replace(wanted)).map(drop)
     }
@@ -193,6 +220,9 @@ impl Maps {
     }
 
     /// Sets the permitted source addresses of a container's interface, or `None` to permit all.
+    ///
+    /// # Errors
+    /// If one of the BPF maps involved cannot be read or updated.
     pub fn set_source(&mut self, ifindex: u32, source: Option<Source>) -> Result<(), MapsError> {
         self.change(|maps| maps.sources.set(ifindex, source))?;
         // The address may be permitted now.
@@ -200,6 +230,9 @@ impl Maps {
     }
 
     /// Returns the latest frame that source validation has dropped at each port since its addresses were set.
+    ///
+    /// # Errors
+    /// If the kernel refuses to read the map.
     pub fn refusals(&self) -> Result<Vec<(u32, Refusal)>, MapsError> {
         self.refused.entries()
     }
@@ -257,6 +290,9 @@ impl Maps {
     }
 
     /// Returns whether a frame has been sent to a neighbour since the last call.
+    ///
+    /// # Errors
+    /// If the short ID is out of range, or the kernel refuses access to the map.
     pub fn take_sent_flag(&mut self, short_id: u32) -> Result<bool, MapsError> {
         let used = self.traffic.get(&short_id, 0).map_err(failed("TRAFFIC"))? != 0;
         if used {
@@ -266,6 +302,9 @@ impl Maps {
     }
 
     /// Returns the traffic with a neighbour, summed over the CPUs.
+    ///
+    /// # Errors
+    /// If the kernel refuses to read the map.
     pub fn neighbour(&self, short_id: u32) -> Result<NeighbourTraffic, MapsError> {
         let cpus = self.neighbours.get(&short_id, 0).map_err(failed("NEIGHBOURS"))?;
         let mut sum = NeighbourTraffic::default();
@@ -282,12 +321,16 @@ impl Maps {
             let zeros = vec![NeighbourTraffic::default(); cpus];
             PerCpuValues::try_from(zeros).map_err(MapError::from)
         });
-        zeros
-            .and_then(|zeros| self.neighbours.set(short_id, zeros, 0))
+        let zeros = zeros.map_err(failed("NEIGHBOURS"))?;
+        self.neighbours
+            .set(short_id, zeros, 0)
             .map_err(failed("NEIGHBOURS"))
     }
 
     /// Returns the usage of the maps with a variable number of entries.
+    ///
+    /// # Errors
+    /// If the kernel refuses to read one of the maps.
     pub fn usage(&self) -> Result<[MapUsage; 7], MapsError> {
         let usage = |name, entries, capacity: u32| MapUsage {
             name,
@@ -307,6 +350,9 @@ impl Maps {
     }
 
     /// Returns the counters, summed over the CPUs.
+    ///
+    /// # Errors
+    /// If the kernel refuses to read the map.
     pub fn counters(&self) -> Result<Counters, MapsError> {
         let mut sum = Counters::default();
         for cpu in self.counters.get(&0, 0).map_err(failed("COUNTERS"))?.iter() {

@@ -38,8 +38,8 @@ impl Repairs {
         if repaired.next_log <= now {
             repaired.next_log = now + LOG_INTERVAL;
             tracing::warn!(
-                "Another process has changed the BPF map {map}: {entries} entries repaired, {} since the start",
-                repaired.entries
+                %map, repaired = entries, total = repaired.entries,
+                "Another process has changed a BPF map"
             );
         }
     }

@@ -41,6 +41,9 @@ pub struct Hash<K: Pod, V: Pod> {
 
 impl<K: Pod, V: Pod> Hash<K, V> {
     /// Opens a pinned map.
+    ///
+    /// # Errors
+    /// If a pin is missing or inaccessible, or holds a map of another type.
     pub fn open(bpf_dir: &Path, name: &'static str) -> Result<Self, MapsError> {
         let data = MapData::from_pin(pin_path(bpf_dir, name)).map_err(failed(name))?;
         let descriptor = data.fd().as_fd().try_clone_to_owned();
@@ -59,6 +62,9 @@ impl<K: Pod, V: Pod> Hash<K, V> {
     }
 
     /// Writes or deletes one entry.
+    ///
+    /// # Errors
+    /// If the kernel refuses an update, for example because the map is full.
     pub fn set(&mut self, key: K, value: Option<V>) -> Result<(), MapsError> {
         match value {
             Some(value) => self.map.insert(key, value, 0),
@@ -75,6 +81,9 @@ impl<K: Pod, V: Pod> Hash<K, V> {
 
     /// Returns all entries. One system call reads many entries (since Linux 5.6). The entries of one hash
     /// bucket are consistent.
+    ///
+    /// # Errors
+    /// If the kernel refuses to read the map.
     pub fn entries(&self) -> Result<Vec<(K, V)>, MapsError> {
         self.read().map_err(|error| failed(self.name)(error.into()))
     }
@@ -106,7 +115,9 @@ impl<K: Pod, V: Pod> Hash<K, V> {
                 capacity *= 2;
                 continue;
             }
-            if let Some(error) = error.filter(|_| reason != Some(libc::ENOENT)) {
+            if let Some(error) = error
+                && reason != Some(libc::ENOENT)
+            {
                 return Err(error);
             }
             let count = (batch.count as usize).min(capacity);

@@ -112,7 +112,7 @@ fn detach_others(bpf_dir: &Path, ifindex: u32, keep: Option<&str>) {
         if pin.exists()
             && let Err(error) = fs::remove_file(&pin)
         {
-            tracing::warn!(%error, "cannot remove {}", pin.display());
+            tracing::warn!(%error, pin = %pin.display(), "cannot remove a BPF link");
         }
     }
 }

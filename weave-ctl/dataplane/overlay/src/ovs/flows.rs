@@ -32,6 +32,7 @@ struct Flow {
 /// Statistics of all flows, including deleted ones.
 #[derive(Debug, Default)]
 pub(super) struct Statistics {
+    /// Numbers of packets by verdict.
     pub verdicts: BTreeMap<&'static str, u64>,
     /// Traffic by short ID of the neighbour.
     pub traffic: BTreeMap<u32, NeighbourTraffic>,
@@ -74,6 +75,7 @@ pub(super) struct Flows {
     quota: Quota,
     /// Flows that have to be written to the kernel, or deleted there.
     pub changed: BTreeSet<Key>,
+    /// Statistics of the flow table.
     pub statistics: Statistics,
 }
 

@@ -23,8 +23,11 @@ const HEARTBEAT_RATE: Rate = Rate {
 
 /// State that the daemon's loop shares with the thread for upcalls.
 pub(super) struct Kernel {
+    /// Netlink client of the datapath.
     pub client: Client,
+    /// Flows that the daemon keeps in the datapath.
     pub flows: Flows,
+    /// State for reports, with the latest failure.
     pub status: Status,
     /// Time at which the flows were last read back.
     pub read_at: Now,
@@ -148,10 +151,10 @@ impl Kernel {
             return None;
         };
         let decision = if is_miss {
-self.flows.on_miss(now, key, frame.len())
-} else {
-self.flows.rules().decide(&key)
-};
+            self.flows.on_miss(now, key, frame.len())
+        } else {
+            self.flows.rules().decide(&key)
+        };
         let _repeated_later = self.write();
         if let (Ingress::Vxlan(outer), true) = (key.ingress, decision.to_daemon) {
             let limit = self.senders.entry(decision.from).or_insert(TokenBucket::new(now));

@@ -42,6 +42,7 @@ pub type OnHeartbeat = Box<dyn Fn(Heartbeat) + Send + Sync>;
 pub struct Status {
     /// Number of flows.
     pub flows: usize,
+    /// The kernel's counts of flow hits, misses and lost packets.
     pub lookups: Lookups,
     /// Number of times that a socket for upcalls has overflowed.
     pub overflows: u64,
@@ -170,7 +171,7 @@ impl Backend for OpenVswitch {
         if let Some(receiver) = self.receiver.take() {
             match kernel.adopt() {
                 Ok(0) => {}
-                Ok(count) => tracing::info!("Adopted {count} flows of an earlier daemon"),
+                Ok(count) => tracing::info!(count, "Adopted the flows of an earlier daemon"),
                 Err(error) => {
                     kernel.has_stale_flows = true;
                     tracing::warn!(%error, "cannot adopt the flows of an earlier daemon");
@@ -184,7 +185,10 @@ impl Backend for OpenVswitch {
             self.hops.clone_from(&tables.peers);
             if let Err(error) = saved::write(&self.hops_file, &self.hops) {
                 let file = self.hops_file.display();
-                tracing::warn!(%error, "cannot write {file}; a restart will interrupt the traffic");
+                tracing::warn!(
+                    %error, %file,
+                    "cannot save the forwarding state; a restart will interrupt the traffic"
+                );
                 let _maybe_absent = std::fs::remove_file(&self.hops_file);
             }
         }

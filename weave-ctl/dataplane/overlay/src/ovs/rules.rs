@@ -24,9 +24,13 @@ pub(super) const GROUPS: Mac = [3, 0, 0, 0, 0, 0];
 pub(super) struct Outer {
     /// UDP destination port.
     pub port: u16,
+    /// Underlay address of the neighbour.
     pub remote: IpAddr,
+    /// Underlay address of this host.
     pub local: IpAddr,
+    /// Source and destination peer, as in the VNI.
     pub peers: Peers,
+    /// TTL of the outer IP header.
     pub ttl: u8,
     /// Whether one of weave's IPsec states has decrypted the packet.
     pub decrypted: bool,
@@ -35,7 +39,9 @@ pub(super) struct Outer {
 /// Short IDs of the destination and the source of a frame (wire.md 8.4).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Peers {
+    /// Short ID of the destination peer.
     pub dst: u32,
+    /// Short ID of the source peer.
     pub src: u32,
 }
 
@@ -52,6 +58,7 @@ pub(super) enum Ingress {
 /// Fields that a flow matches. The default is the smallest key.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Key {
+    /// Where the frame entered the datapath.
     pub ingress: Ingress,
     /// Source and destination address; `None` for any.
     pub macs: Option<[Mac; 2]>,
@@ -66,9 +73,13 @@ pub(super) struct Tunnel {
     pub via: u32,
     /// UDP destination port.
     pub port: u16,
+    /// Underlay address of the neighbour.
     pub remote: IpAddr,
+    /// Underlay address of this host.
     pub local: IpAddr,
+    /// Source and destination peer, as in the VNI.
     pub peers: Peers,
+    /// TTL of the outer IP header.
     pub ttl: u8,
     /// Maximum inner packet size in bytes; sleeve's threads fragment or refuse longer ones. `None`: the kernel
     /// fragments the outer packet.
@@ -84,8 +95,11 @@ pub(super) struct Decision {
     pub source: Option<(Mac, Option<u32>)>,
     /// Short ID of the neighbour from which accepted VXLAN has come.
     pub from: Option<u32>,
+    /// Whether the local bridge gets the frame.
     pub to_bridge: bool,
+    /// Whether the daemon gets the frame.
     pub to_daemon: bool,
+    /// VXLAN tunnels that each get a copy.
     pub tunnels: Vec<Tunnel>,
     /// Copy for sleeve. The destination of a flood is this host.
     pub to_sleeve: Option<Peers>,
@@ -113,6 +127,7 @@ impl Decision {
 pub(super) struct Location {
     /// Short ID of the peer; `None` for this host.
     pub peer: Option<u32>,
+    /// Time at which the address was last seen as a source.
     pub last_seen: Now,
 }
 
@@ -121,7 +136,9 @@ pub(super) struct Location {
 pub(super) struct Rules {
     /// Short ID of this host.
     pub own_id: u32,
+    /// Forwarding tables in force.
     pub tables: Tables,
+    /// Locations of the learnt MAC addresses.
     pub macs: HashMap<Mac, Location>,
     /// Addresses of this host's containers.
     pub interfaces: BTreeSet<Mac>,
@@ -196,10 +213,10 @@ impl Rules {
     /// Returns the location of an address: `None` if unknown, `Some(None)` on this host, else the short ID of its peer.
     pub(super) fn locate(&self, mac: Mac) -> Option<Option<u32>> {
         if self.interfaces.contains(&mac) {
-Some(None)
-} else {
-self.macs.get(&mac).map(|location| location.peer)
-}
+            Some(None)
+        } else {
+            self.macs.get(&mac).map(|location| location.peer)
+        }
     }
 
     fn usable_next_hop(&self, peer: u32) -> Option<&NextHop> {
@@ -282,7 +299,10 @@ self.macs.get(&mac).map(|location| location.peer)
     /// Copies frames to the next hops in the spanning tree of `src`.
     fn flood(&self, src: u32, ttl: u8, verdict: &'static str) -> Decision {
         let mut decision = Decision::new(verdict);
-        let tree = self.tables.floods.get(&src).filter(|_| ttl > 0).into_iter();
+        if ttl == 0 {
+            return decision;
+        }
+        let tree = self.tables.floods.get(&src).into_iter();
         for neighbour in tree.flat_map(|tree| tree.hops.iter().take(tree.count as usize)) {
             let dst = u32::from(*neighbour);
             if *neighbour == FLOOD_SLEEVE {

@@ -35,7 +35,9 @@ pub(super) enum Queue {
 pub(super) struct Receiver {
     /// Sockets in the order of [`Queue`].
     pub sockets: [Upcalls; 4],
+    /// Datapath state, shared with the backend.
     pub kernel: Arc<Mutex<Kernel>>,
+    /// Called for each received heartbeat.
     pub on_heartbeat: OnHeartbeat,
 }
 
@@ -117,7 +119,9 @@ impl Receiver {
     fn read_back(&self) {
         let mut kernel = lock(&self.kernel);
         let failure = kernel.read_back().err().map(|error| error.to_string());
-        if let Some(error) = failure.as_ref().filter(|_| kernel.status.error.is_none()) {
+        if let Some(error) = failure.as_ref()
+            && kernel.status.error.is_none()
+        {
             tracing::warn!(%error, "cannot update the flows of Open vSwitch, trying again");
         }
         kernel.status.error = failure;

@@ -1,5 +1,11 @@
 //! Atomic update of the network policy maps, which hold two copies (banks) of ports, addresses and rules: writes the
 //! differences into the bank that is not in use, then switches.
+//!
+//! States: bank 0 or bank 1 is *in use*, as the lowest bit of the generation says; the other is *spare*.
+//!
+//! Invariants: the switch is a commit's last write, so a failed commit leaves the earlier rules in force. The
+//! spare bank is not written until its readers have had time to finish. Only single addresses change in the
+//! bank in use. Each completed change advances the generation, which invalidates cached verdicts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

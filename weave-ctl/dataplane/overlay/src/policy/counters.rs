@@ -11,6 +11,7 @@ use crate::fastdp::maps::open;
 
 type CounterMap = PerCpuHashMap<MapData, u32, u64>;
 
+/// Counts and samples of the packets that network policy has denied.
 pub struct Counters {
     denied: CounterMap,
     /// Keys of `denied`.
@@ -21,8 +22,8 @@ pub struct Counters {
 
 impl Counters {
     pub(super) fn open(bpf_dir: &Path) -> anyhow::Result<Self> {
-        let (denied, mut blocked): (CounterMap, CounterMap) =
-            (open(bpf_dir, pins::DENIED)?, open(bpf_dir, pins::BLOCKED)?);
+        let denied: CounterMap = open(bpf_dir, pins::DENIED)?;
+        let mut blocked: CounterMap = open(bpf_dir, pins::BLOCKED)?;
         for other_ports in [TCP, UDP].map(|protocol| protocol_port(protocol, 0)) {
             if blocked.get(&other_ports, 0).is_err() {
                 create(&mut blocked, other_ports)?;

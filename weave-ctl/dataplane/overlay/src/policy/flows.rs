@@ -73,9 +73,12 @@ impl Flows {
             for level in 0..FLOW_LEVELS {
                 let keys =
                     (0..self.host.sets_in(level)).map(|index| FlowSetKey::new(ifindex, origin, level, index));
-                let removed = keys.filter(|key| self.sets.remove(&Key::new(FlowSetKey::BITS, *key)).is_ok());
+                let mut was_used = false;
+                for key in keys {
+                    was_used |= self.sets.remove(&Key::new(FlowSetKey::BITS, key)).is_ok();
+                }
                 // A level is used only after the one before it.
-                if removed.count() == 0 {
+                if !was_used {
                     break;
                 }
             }

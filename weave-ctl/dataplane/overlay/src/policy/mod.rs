@@ -38,6 +38,7 @@ pub type Exit = (Hook, u32, String);
 /// Container's port that needs the filters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FilteredPort {
+    /// Name of the host end of the container's interface.
     pub name: String,
     /// Permitted source addresses; `None` for all.
     pub source: Option<Source>,
@@ -51,7 +52,9 @@ pub struct Enforcer {
     ebpf: Ebpf,
     banks: Banks,
     sources: Table<u32, Source>,
+    /// Counts and samples of denied packets.
     pub counters: Counters,
+    /// Tables of tracked connections.
     pub flows: Flows,
     senders: Table<u64, u32>,
     /// Attached filters, with the index of their interface.
@@ -79,19 +82,25 @@ impl Enforcer {
 
     /// Replaces all rules at one moment; after an error the earlier ones stay. `flags` are those of
     /// [`weave_common::policy::Settings`].
+    ///
+    /// # Errors
+    /// If the rules do not fit into the BPF maps, or the kernel refuses an update.
     pub fn set_rules(&mut self, tables: &Tables, flags: u32) -> anyhow::Result<()> {
         let denying = tables.rules.iter().filter(|(_, name)| name.denies);
         self.counters.set_rules(denying.map(|(number, _)| *number))?;
         let before = self.banks.restricted();
         self.banks.commit(tables, flags)?;
-        (&before - &self.banks.restricted())
-            .into_iter()
-            .for_each(|ifindex| self.flows.remove(ifindex));
+        for ifindex in &before - &self.banks.restricted() {
+            self.flows.remove(ifindex);
+        }
         self.flows.is_new = false;
         Ok(())
     }
 
     /// Changes single addresses in the rules in force; `None` removes one.
+    ///
+    /// # Errors
+    /// If the kernel refuses an update, for example because the map is full.
     pub fn set_addresses(&mut self, changes: &[(Block, Option<AddressIdentity>)]) -> anyhow::Result<()> {
         Ok(self.banks.set_addresses(changes)?)
     }
@@ -110,11 +119,17 @@ impl Enforcer {
     }
 
     /// Enters a TCP connection that the container behind a port has accepted.
+    ///
+    /// # Errors
+    /// If the BPF program that records the connection cannot be loaded or run.
     pub fn track(&mut self, ifindex: u32, local: SocketAddr, remote: SocketAddr) -> anyhow::Result<()> {
         self.remember(ifindex, Direction::Ingress, probe::acknowledgement(remote, local))
     }
 
     /// Lets the reset of a TCP connection leave a port, although the rules forbid the connection.
+    ///
+    /// # Errors
+    /// If the BPF program that records the connection cannot be loaded or run.
     pub fn permit_reset(
         &mut self,
         ifindex: u32,
@@ -135,6 +150,9 @@ impl Enforcer {
     }
 
     /// Attaches the filters to these ports, by interface index. Returns the ports for which that failed, with the reason.
+    ///
+    /// # Errors
+    /// If the BPF maps of source addresses and senders cannot be updated.
     pub fn set_ports(
         &mut self,
         ports: &BTreeMap<u32, FilteredPort>,
@@ -162,6 +180,9 @@ impl Enforcer {
     /// Attaches the filters that judge translated packets ([`Settings::AFTER_NAT`]).
     ///
     /// [`Settings::AFTER_NAT`]: weave_common::policy::Settings::AFTER_NAT
+    ///
+    /// # Errors
+    /// If a program cannot be loaded, pinned or attached.
     pub fn set_exits(&mut self, exits: &[Exit]) -> anyhow::Result<()> {
         if !self.filters.iter().any(|(_, hook)| *hook == Hook::ToHost) {
             let program = loader::program(&mut self.ebpf, Hook::Exit)?;
@@ -200,18 +221,28 @@ impl Enforcer {
     }
 
     /// Lets all packets pass, and removes the filters from these interfaces.
+    ///
+    /// # Errors
+    /// If the BPF maps cannot be cleared. The filters then stay attached.
     pub fn disable<'a>(&mut self, interfaces: impl Iterator<Item = &'a String>) -> anyhow::Result<()> {
         self.counters.set_rules(std::iter::empty())?;
         let before = self.banks.restricted();
         self.banks.clear()?;
-        before.into_iter().for_each(|ifindex| self.flows.remove(ifindex));
-        interfaces.for_each(|name| remove_filters(name));
+        for ifindex in before {
+            self.flows.remove(ifindex);
+        }
+        for name in interfaces {
+            remove_filters(name);
+        }
         let _ = std::fs::remove_file(exit_pin(&self.bpf_dir));
         self.filters.clear();
         Ok(())
     }
 
     /// Returns whether another process has changed the maps. The next [`Self::set_rules`] repairs them.
+    ///
+    /// # Errors
+    /// If a map cannot be read, repaired or pinned again.
     pub fn was_changed(&mut self) -> anyhow::Result<bool> {
         let pins = loader::restore_pins(&self.ebpf, &self.bpf_dir, pins::MAPS)?;
         Ok(self.banks.reread()?
@@ -220,6 +251,9 @@ impl Enforcer {
     }
 
     /// Runs a frame through the loaded program of a port, without sending it.
+    ///
+    /// # Errors
+    /// If the kernel refuses to load or run the program.
     pub fn test(&mut self, direction: Direction, frame: &TestFrame) -> anyhow::Result<Verdict> {
         let program = loader::program(&mut self.ebpf, HOOKS[direction as usize])?;
         frame

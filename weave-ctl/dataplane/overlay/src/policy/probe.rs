@@ -18,9 +18,11 @@ const CONTEXT_WORDS: usize = 128;
 pub struct TestFrame {
     /// Interface index of the port.
     pub ifindex: u32,
+    /// The frame, from its Ethernet header on.
     pub bytes: Vec<u8>,
     /// Whether a process of this host sends the frame.
     pub is_from_host: bool,
+    /// How the program treats the frame.
     pub mode: Mode,
 }
 

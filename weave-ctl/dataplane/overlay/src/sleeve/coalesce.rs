@@ -173,10 +173,10 @@ impl Flow {
     /// Returns whether a frame has the addresses and ports of this flow.
     fn has_same_endpoints(&self, frame: &[u8]) -> bool {
         let (addresses, l4) = if self.first.v6 {
-(L3 + 8..L3 + 40, L3 + 40)
-} else {
-(L3 + 12..L3 + 20, L3 + 20)
-};
+            (L3 + 8..L3 + 40, L3 + 40)
+        } else {
+            (L3 + 12..L3 + 20, L3 + 20)
+        };
         let ports = l4..l4 + 4;
         self.has_same_bytes(frame, 0..L3)
             && self.has_same_bytes(frame, addresses)

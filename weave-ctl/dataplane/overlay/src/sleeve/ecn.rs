@@ -41,7 +41,9 @@ pub(super) fn mark_all(records: &mut [u8], outer: u8) {
         .map(|record| place(record.frame))
         .collect();
     for frame in frames {
-        records.get_mut(frame).and_then(|frame| mark(frame, outer));
+        if let Some(frame) = records.get_mut(frame) {
+            mark(frame, outer);
+        }
     }
 }
 

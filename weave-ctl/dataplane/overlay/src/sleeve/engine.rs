@@ -50,6 +50,7 @@ pub struct Config {
 /// Learnt MAC address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KnownMac {
+    /// Ethernet address.
     pub mac: Mac,
     /// Peer on whose host the address is. May be this host.
     pub peer: PeerName,
@@ -387,9 +388,9 @@ impl Engine {
         let mut incoming = self.from_streams.lock().unwrap_or_else(PoisonError::into_inner);
         let packets = super::stream::packets(bytes);
         let end = packets.last().map_or(0, |last| last.end);
-        incoming
-            .iter_mut()
-            .for_each(|incoming| incoming.process_stream(conn, bytes, &packets));
+        for incoming in incoming.iter_mut() {
+            incoming.process_stream(conn, bytes, &packets);
+        }
         end
     }
 

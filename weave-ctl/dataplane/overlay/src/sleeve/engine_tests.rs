@@ -637,11 +637,9 @@ pub(crate) fn packet_socket(dev: &str, all: bool) -> OwnedFd {
         let fd = libc::socket(libc::AF_PACKET, libc::SOCK_RAW, 0);
         assert!(fd >= 0);
         let fd = OwnedFd::from_raw_fd(fd);
-        let (raw, on, address) = (
-            fd.as_raw_fd(),
-            (&raw const on).cast(),
-            (&raw const address).cast(),
-        );
+        let raw = fd.as_raw_fd();
+        let on = (&raw const on).cast();
+        let address = (&raw const address).cast();
         assert_eq!(
             libc::setsockopt(raw, libc::SOL_PACKET, libc::PACKET_AUXDATA, on, 4),
             0

@@ -51,7 +51,10 @@ pub(super) fn parse(frame: &[u8]) -> Option<Ipv4<'_>> {
 
 /// Returns the IPv4 header and the packet's length in bytes.
 fn header(frame: &[u8]) -> Option<(&[u8], usize)> {
-    let packet = frame.get(ETH_LEN..).filter(|_| frame[12..14] == [8, 0])?;
+    let packet = frame.get(ETH_LEN..)?;
+    if frame[12..14] != [8, 0] {
+        return None;
+    }
     let [first, _, high, low, ..] = *packet.first_chunk::<20>()?;
     let length = match usize::from(u16::from_be_bytes([high, low])) {
         // The kernel writes 0 if the length does not fit into the 16-bit field.
@@ -95,7 +98,8 @@ fn ipv6(frame: &[u8], mtu: u16, scratch: &mut Vec<u8>, mut emit: impl FnMut(&[u8
     let mut next = ETH_LEN + 6;
     let mut end = EXTENSIONS;
     while matches!(frame.get(next)?, 0 | 43 | 60) {
-        (next, end) = (end, end + 8 * (1 + usize::from(*frame.get(end + 1)?)));
+        next = end;
+        end += 8 * (1 + usize::from(*frame.get(end + 1)?));
     }
     let (head, rest) = frame.split_at_checked(end)?;
     let [a, b, c, d] = rand::random();

@@ -79,9 +79,10 @@ fn ipv6(packet: &[u8], mtu: u16) -> Option<Vec<u8>> {
     } else {
         IPV6_HEADER_LEN + length
     };
-    let packet = packet
-        .get(..end)
-        .filter(|_| end > usize::from(IPV6_MIN_MTU) && header[0] >> 4 == 6)?;
+    if end <= usize::from(IPV6_MIN_MTU) || header[0] >> 4 != 6 {
+        return None;
+    }
+    let packet = packet.get(..end)?;
     let address = |at: usize| {
         header
             .get(at..at + 16)?

@@ -108,8 +108,10 @@ impl Incoming {
                 return Ok(());
             }
             let ready = [df, df6, fragmenting, fragmenting6].into_iter().zip(ready);
-            for socket in ready.filter_map(|(socket, ready)| socket.filter(|_| ready)) {
-                self.process_batch(socket, &mut buffer);
+            for (socket, is_ready) in ready {
+                if is_ready && let Some(socket) = socket {
+                    self.process_batch(socket, &mut buffer);
+                }
             }
         }
     }
@@ -353,10 +355,10 @@ impl Incoming {
         let counters = &self.sender.context.counters;
         let Some(next_hop) = snapshot.tables.unicast.get(&peers.dst) else {
             return if snapshot.tables.known.contains(&peers.dst) {
-counters.drop_no_route.count()
-} else {
-counters.drop_unknown_peer.count()
-};
+                counters.drop_no_route.count()
+            } else {
+                counters.drop_unknown_peer.count()
+            };
         };
         let returning = match next_hop {
             NextHop::Sleeve(conn) => snapshot

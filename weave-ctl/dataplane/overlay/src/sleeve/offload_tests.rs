@@ -114,10 +114,10 @@ impl Sample {
 fn pseudo(frame: &[u8], l3: usize, l4_len: usize) -> Vec<u8> {
     let v6 = frame[l3] >> 4 == 6;
     let (addresses, protocol) = if v6 {
-(l3 + 8..l3 + 40, frame[l3 + 6])
-} else {
-(l3 + 12..l3 + 20, frame[l3 + 9])
-};
+        (l3 + 8..l3 + 40, frame[l3 + 6])
+    } else {
+        (l3 + 12..l3 + 20, frame[l3 + 9])
+    };
     let mut bytes = frame[addresses].to_vec();
     bytes.extend((l4_len as u32).to_be_bytes());
     bytes.extend([0, 0, 0, protocol]);

@@ -96,7 +96,9 @@ impl<'a> Iterator for Records<'a> {
             };
             self.rest = rest;
             let peers = PeerName::from_bytes(src).zip(PeerName::from_bytes(dst));
-            if let Some((src, dst)) = peers.filter(|_| frame.len() >= ETH_LEN) {
+            if let Some((src, dst)) = peers
+                && frame.len() >= ETH_LEN
+            {
                 return Some(Ok(Record { src, dst, frame }));
             }
         }
@@ -196,10 +198,10 @@ pub(crate) fn kind(frame: &[u8]) -> Kind {
     }
     if frame.len() == FRAGMENTATION_TEST_LEN {
         return if rest.iter().all(|byte| *byte == 0) {
-Kind::Special(SpecialFrame::FragmentationTest)
-} else {
-Kind::Damaged
-};
+            Kind::Special(SpecialFrame::FragmentationTest)
+        } else {
+            Kind::Damaged
+        };
     }
     if let [kind @ (1 | 2), token @ ..] = rest
         && let Some(token) = token.first_chunk().copied().map(u64::from_be_bytes)

@@ -1,4 +1,10 @@
 //! Pieces: frames that carry parts of the encrypted packets of distant peers, so that these fit any path (wire.md 14.3).
+//!
+//! States of a packet: *incomplete* from offset 0 on, until it is *complete* and returned, or *discarded*
+//! because data arrived out of order or newer packets displaced it.
+//!
+//! Invariants: an incomplete packet has no gaps, there is at most one for each sender and ID, and their number
+//! is bounded.
 
 use std::collections::VecDeque;
 
@@ -55,11 +61,15 @@ impl Joiner {
             .0
             .iter()
             .position(|(peer, id, _)| (*peer, *id) == (src, piece.id));
-        let mut packet = earlier
-            .and_then(|at| self.0.remove(at))
-            .map(|(.., packet)| packet)
-            .unwrap_or_default();
-        (packet.len() == usize::from(piece.offset)).then(|| packet.extend_from_slice(data))?;
+        let earlier = match earlier {
+            Some(at) => self.0.remove(at),
+            None => None,
+        };
+        let mut packet = earlier.map(|(.., packet)| packet).unwrap_or_default();
+        if packet.len() != usize::from(piece.offset) {
+            return None;
+        }
+        packet.extend_from_slice(data);
         if packet.len() == usize::from(piece.total) {
             return Some(packet);
         }

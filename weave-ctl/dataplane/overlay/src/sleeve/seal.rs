@@ -46,10 +46,10 @@ enum Algorithm {
 impl Algorithm {
     fn new(session: &Session, sender_outbound: bool) -> Self {
         if session.aes_gcm {
-Self::Gcm(Box::new(Gcm::new(&session.key, sender_outbound)))
-} else {
-Self::Salsa(Cipher::new(&session.key, sender_outbound))
-}
+            Self::Gcm(Box::new(Gcm::new(&session.key, sender_outbound)))
+        } else {
+            Self::Salsa(Cipher::new(&session.key, sender_outbound))
+        }
     }
 }
 
@@ -131,10 +131,10 @@ impl Opener {
         // A poisoned lock can be ignored: no code under the lock can panic.
         let mut window = window.lock().unwrap_or_else(PoisonError::into_inner);
         if window.accept(number & !DF) {
-Ok(records)
-} else {
-Err(OpenError::Replay)
-}
+            Ok(records)
+        } else {
+            Err(OpenError::Replay)
+        }
     }
 }
 

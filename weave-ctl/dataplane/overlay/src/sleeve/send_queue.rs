@@ -417,10 +417,10 @@ fn transmit(
     let count = packets.len().div_ceil(segment.max(1)) as u64;
     if connection.state.carrier == Carrier::Tcp {
         return if connection.shared.stream.push(packets.chunks(segment.max(1))) {
-connection.shared.traffic.record_sent(count, packets.len() as u64)
-} else {
-context.counters.drop_busy.add(count)
-};
+            connection.shared.traffic.record_sent(count, packets.len() as u64)
+        } else {
+            context.counters.drop_busy.add(count)
+        };
     }
     let Some(remote) = connection.state.remote else {
         return context.counters.drop_no_contact.count();

@@ -44,7 +44,11 @@ impl PortRules {
                 given: Vec::new(),
                 has_tenants: config.is_kubernetes,
                 behind: config.peers_behind.clone(),
-                encrypted: Encrypted::outside(config.trusted_subnets.clone()).filter(|_| config.is_encrypted),
+                encrypted: if config.is_encrypted {
+                    Encrypted::outside(config.trusted_subnets.clone())
+                } else {
+                    None
+                },
             })),
             installed: Arc::default(),
             encrypted: watch::Sender::default(),
@@ -56,7 +60,7 @@ impl PortRules {
     async fn update(&self, ports: &Ports) {
         match self.nl.links().await {
             Ok(links) => self.install_for(&links, ports).await,
-            Err(error) => tracing::warn!("{error}"),
+            Err(error) => tracing::warn!(%error, "the firewall rules for weave's ports were not updated"),
         }
     }
 

@@ -51,11 +51,11 @@ impl TrafficRules {
         };
         match nl.links().await {
             Ok(links) => rules.adapt(&links).await,
-            Err(error) => tracing::warn!("{error}"),
+            Err(error) => tracing::warn!(%error, "the firewall rules for DNS were not updated"),
         }
         let traffic = rules.state.lock().await.traffic.clone();
         for obstacle in blocking_chains::find(nl, &traffic).await {
-            tracing::warn!("{obstacle}");
+            tracing::warn!(%obstacle, "the host's firewall blocks traffic");
         }
         rules
     }

@@ -43,12 +43,11 @@ pub(super) async fn containers<'a>(nl: &Netlink, world: &'a World, ports: Vec<u3
 /// Returns the flows that connection tracking knows in a namespace, if `is_wanted`.
 async fn flows(ns: Option<&Netns>, is_wanted: impl Fn(&Flow) -> bool + Send + 'static) -> Vec<Flow> {
     let Some(ns) = ns else { return Vec::new() };
-    conntrack::list(ns, is_wanted).await.unwrap_or_else(|error| {
-        tracing::warn!(
-            %error, "a change of network policy may interrupt translated connections, or miss them"
-        );
-        Vec::new()
-    })
+    let listed = conntrack::list(ns, is_wanted).await;
+    if let Err(error) = &listed {
+        tracing::warn!(%error, "a change of network policy may interrupt translated connections, or miss them");
+    }
+    listed.unwrap_or_default()
 }
 
 /// Local and remote end of a socket.
@@ -85,7 +84,10 @@ pub(super) async fn track_accepted(
     enforcer: &mut Enforcer,
 ) {
     let is_tcp = |flow: &Flow| flow.frontend.1 as u8 == TCP;
-    let tracked = flows(host.filter(|_| !containers.is_empty()), is_tcp).await;
+    if containers.is_empty() {
+        return;
+    }
+    let tracked = flows(host, is_tcp).await;
     for container in containers {
         let entered = async {
             let sockets = container.connections().await?.into_iter();
@@ -102,7 +104,10 @@ pub(super) async fn track_accepted(
         };
         if let Err(error) = entered.await {
             let name = container.name();
-            tracing::warn!("existing connections to {name} pause until their clients send again: {error:#}");
+            tracing::warn!(
+                error = %format!("{error:#}"), container = %name,
+                "existing connections pause until their clients send again"
+            );
         }
     }
 }
@@ -115,7 +120,10 @@ pub(super) async fn end_forbidden(
     enforcer: &mut Enforcer,
     worlds: [&Arc<World>; 2],
 ) {
-    let translations = Translations::of(host.filter(|_| !containers.is_empty())).await;
+    if containers.is_empty() {
+        return;
+    }
+    let translations = Translations::of(host).await;
     let mut forbidden = BTreeSet::new();
     for container in containers {
         container.end_forbidden(enforcer, worlds, &translations).await;
@@ -128,7 +136,8 @@ pub(super) async fn end_forbidden(
             }
         }
     }
-    if let Some(host) = host.filter(|_| !forbidden.is_empty())
+    if let Some(host) = host
+        && !forbidden.is_empty()
         && let Err(error) = conntrack::delete(host, move |flow| {
             forbidden.contains(&(flow.client, flow.frontend.0))
         })
@@ -147,7 +156,9 @@ impl Container<'_> {
         let translations = Translations::of(Some(&self.ns)).await;
         let own = &self.port.addresses;
         all.retain_mut(|one| {
-            (one.local, one.remote) = translations.apply(one);
+            let (local, remote) = translations.apply(one);
+            one.local = local;
+            one.remote = remote;
             let remote = one.remote.ip();
             own.contains(&one.local.ip())
                 && !own.contains(&remote)
@@ -186,10 +197,11 @@ impl Container<'_> {
         match ended.await {
             Ok(0) => {}
             Ok(count) => {
-                tracing::info!("Reset {count} connections of {name} that network policy forbids now")
+                tracing::info!(count, container = %name, "Reset connections that network policy forbids now")
             }
             Err(error) => tracing::warn!(
-                %error, "cannot reset the connections of {name} that network policy forbids now (the kernel needs \
+                %error, container = %name,
+                "cannot reset the connections that network policy forbids now (the kernel needs \
                  CONFIG_INET_DIAG_DESTROY); restart the container to end them"
             ),
         }

@@ -121,11 +121,13 @@ impl State {
             ends.reverse();
         }
         let protocol = flow.protocol as u8;
-        let [from, to] = ends.map(|end| if has_ports(protocol) {
-end.to_string()
-} else {
-end.ip().to_string()
-});
+        let [from, to] = ends.map(|end| {
+            if has_ports(protocol) {
+                end.to_string()
+            } else {
+                end.ip().to_string()
+            }
+        });
         let [sender, receiver] = ends.map(|end| match self.world.workload(end.ip()) {
             Some(name) => format!(" ({name})"),
             None => String::new(),

@@ -26,7 +26,7 @@ type Listing = Result<BTreeMap<String, Option<(u64, u64, i64, i64)>>, (io::Error
 /// Follows the directory until the task is aborted.
 pub(crate) async fn watch(dir: PathBuf, node: NodeHandle) {
     if dir != Path::new(POLICY_DIR) && !dir.exists() {
-        tracing::warn!("the policy directory {} does not exist yet", dir.display());
+        tracing::warn!(directory = %dir.display(), "the policy directory does not exist yet");
     }
     let mut published: Option<Listing> = None;
     loop {
@@ -96,10 +96,13 @@ fn read(dir: &Path, listing: &Listing) -> Directory {
                 if let Some((id, other)) = documents.iter().find_map(|one| owners.get_key_value(&one.id)) {
                     return Err(format!("{path}: {id} is also in {other}: rename or remove one"));
                 }
-                owners.extend(documents.iter().map(|document| (document.id.clone(), name)));
                 Ok(documents)
             });
-        files.insert(name.clone(), documents.map_err(|why| problems.push(why)).ok());
+        match &documents {
+            Ok(documents) => owners.extend(documents.iter().map(|document| (document.id.clone(), name))),
+            Err(why) => problems.push(why.clone()),
+        }
+        files.insert(name.clone(), documents.ok());
     }
     Directory {
         files: listing.is_ok().then_some(files),

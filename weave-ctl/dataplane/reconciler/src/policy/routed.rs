@@ -27,7 +27,8 @@ impl RoutedRules {
         let chains = wanted.and_then(|(world, bridge)| block_in_place(|| netfilter::chains(world, bridge)));
         if self.chains.as_deref() != Some(chains.as_deref().unwrap_or_default()) {
             policy_table::apply(ns, chains.as_deref()).await?;
-            (self.chains, self.listed) = (Some(chains.unwrap_or_default()), policy_table::list(ns).await);
+            self.listed = policy_table::list(ns).await;
+            self.chains = Some(chains.unwrap_or_default());
         }
         Ok(())
     }

@@ -179,11 +179,13 @@ async fn check_routed(family: &str, exposed: &str, setting: &'static str, cases:
         let routed: Vec<&BlockingChain> = found.iter().filter(|blocking| blocking.routed).collect();
         let directions: Vec<&str> = routed
             .iter()
-            .map(|blocking| if blocking.remedy.contains(" daddr") {
-"to"
-} else {
-"from"
-})
+            .map(|blocking| {
+                if blocking.remedy.contains(" daddr") {
+                    "to"
+                } else {
+                    "from"
+                }
+            })
             .collect();
         assert_eq!(directions, dropped, "{rules}: {found:?}");
         for blocking in found {
