@@ -234,8 +234,11 @@ async fn send_forged_messages(
             continue;
         };
         let limit = Duration::from_secs(3);
-        let handshake =
-            tokio::time::timeout(limit, transport::perform_handshake(stream, &features, None, true)).await;
+        let handshake = tokio::time::timeout(
+            limit,
+            transport::perform_handshake(stream, &features, None, transport::Direction::Outbound),
+        )
+        .await;
         let Ok(Ok((mut connected, _))) = handshake else {
             continue;
         };
@@ -291,7 +294,8 @@ pub fn send_policy_records(attacker: &Host, victim: &Host, records: &[Value]) ->
     let features = stranger_features()?;
     let attack = async || {
         let stream = transport::dial((victim.address(), PORT).into(), None).await?;
-        let (mut connected, _) = transport::perform_handshake(stream, &features, None, true).await?;
+        let (mut connected, _) =
+            transport::perform_handshake(stream, &features, None, transport::Direction::Outbound).await?;
         for record in records {
             let message = gossip("weave-policy", features.name, record.to_string().into_bytes());
             connected.writer.send(&message).await?;

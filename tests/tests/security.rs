@@ -85,8 +85,13 @@ fn the_key_of_an_ended_connection_is_not_in_memory() {
         let visit = async || {
             let stream = transport::dial((host.address(), 6783).into(), None).await?;
             let password = PASSWORD.parse()?;
-            let (mut link, _) =
-                transport::perform_handshake(stream, &features, Some(&password), true).await?;
+            let (mut link, _) = transport::perform_handshake(
+                stream,
+                &features,
+                Some(&password),
+                transport::Direction::Outbound,
+            )
+            .await?;
             link.reader.next().await?;
             let key = *link.session.as_ref().context("no key")?.as_bytes();
             ensure!(

@@ -46,7 +46,9 @@ fn a_peer_of_another_dialect_is_refused() {
             };
             let stream = transport::dial((host.address(), 6783).into(), None).await?;
             anyhow::Ok(
-                match transport::perform_handshake(stream, &features, None, true).await {
+                match transport::perform_handshake(stream, &features, None, transport::Direction::Outbound)
+                    .await
+                {
                     Ok((mut link, _)) => link.reader.next().await.is_ok(),
                     Err(_) => false,
                 },

@@ -9,6 +9,7 @@ use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use weave_common::policy::test_run::Mode;
 use weave_common::policy::{ICMP, SCTP, Settings, TCP, UDP, Verdict};
+use weave_overlay::fastdp::loader::HostNat;
 use weave_overlay::policy::Enforcer;
 use weave_overlay::policy::probe::{TestFrame, first_frame, frame};
 use weave_policy::Direction::{self, Egress, Ingress};
@@ -31,7 +32,7 @@ fn with_kernel(name: &str, body: impl FnOnce(&mut Kernel) -> Result<()>) {
     let plan = Plan::mesh(1).without_keys().dual_stack().without_firewall();
     plan.test(name, |lab| {
         body(&mut Kernel(
-            Enforcer::load(lab.host(1)?.bpf_dir(), false)?,
+            Enforcer::load(lab.host(1)?.bpf_dir(), HostNat::Off)?,
             Compiler::default(),
         ))
     });

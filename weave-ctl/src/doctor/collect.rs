@@ -79,7 +79,9 @@ pub(super) async fn collect(env: &Env) -> Observations {
             // New containers have the program as a filter, which the daemon replaces at a rate of one a second.
             for link in &links {
                 if bridge.without_program.contains(&link.name)
-                    && let Ok(true) = nl.has_filter(link.index, false, attach::PRIORITY).await
+                    && let Ok(true) = nl
+                        .has_filter(link.index, weave_linux::TcDirection::Ingress, attach::PRIORITY)
+                        .await
                 {
                     bridge.without_program.retain(|name| *name != link.name);
                 }
@@ -114,7 +116,7 @@ pub(super) async fn collect(env: &Env) -> Observations {
 }
 
 async fn firewall(facts: &mut HostFacts, env: &Env, nl: &Netlink, links: &[Link], report: Option<&Report>) {
-    facts.port_rules = match mesh_ports::list(nl.ns(), true).await {
+    facts.port_rules = match mesh_ports::list(nl.ns(), mesh_ports::Listing::WithCounters).await {
         Some(shown) => PortRules::Dropped(mesh_ports::dropped_packets(&shown)),
         None => PortRules::Absent,
     };
@@ -139,7 +141,10 @@ async fn firewall(facts: &mut HostFacts, env: &Env, nl: &Netlink, links: &[Link]
             continue;
         };
         // A TCX link runs before all filters.
-        let filters = nl.filter_priorities(link.index, false).await.unwrap_or_default();
+        let filters = nl
+            .filter_priorities(link.index, weave_linux::TcDirection::Ingress)
+            .await
+            .unwrap_or_default();
         let own = filters.iter().copied().find(|at| *at == attach::PRIORITY);
         if filters.iter().any(|at| Some(*at) > own) {
             let name = &link.name;

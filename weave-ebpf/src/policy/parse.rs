@@ -203,7 +203,9 @@ fn ipv6(ctx: &TcContext, packet: &mut Packet) -> Kind {
         return Kind::Unreadable;
     }
     let (local, remote) =
-        packet.local_and_remote(packet.header.get::<Ipv6, 8>(), packet.header.get::<Ipv6, 24>()); packet.flow.local = local; packet.flow.remote = remote;
+        packet.local_and_remote(packet.header.get::<Ipv6, 8>(), packet.header.get::<Ipv6, 24>());
+    packet.flow.local = local;
+    packet.flow.remote = remote;
     // An IPv4-mapped address (::ffff:0:0/96) would match the rules for that IPv4 address.
     if packet.flow.remote[0] == 0 && u64::from_be(packet.flow.remote[1]) >> 32 == 0xffff {
         return Kind::Unreadable;
@@ -257,7 +259,9 @@ fn transport(ctx: &TcContext, packet: &mut Packet) -> Kind {
         return icmp(packet);
     }
     let [source, destination] = packet.header.get::<[u16; 2], 0>();
-    let (local_port, remote_port) = packet.local_and_remote(source, destination); packet.flow.local_port = local_port; packet.flow.remote_port = remote_port;
+    let (local_port, remote_port) = packet.local_and_remote(source, destination);
+    packet.flow.local_port = local_port;
+    packet.flow.remote_port = remote_port;
     if has_flags { tcp(packet) } else { Kind::Data }
 }
 

@@ -296,7 +296,15 @@ impl Shared {
             };
             let ours = self.greeting_for(target).features;
             let is_moving = password.is_some() && credentials.is_some_and(|ours| !ours.is_locked());
-            match weave_transport::greet(stream, &ours, (password, None), credentials, true).await {
+            match weave_transport::greet(
+                stream,
+                &ours,
+                (password, None),
+                credentials,
+                weave_transport::Direction::Outbound,
+            )
+            .await
+            {
                 Ok(done) => return Event::Connected(Box::new(done), Some(target), ours.conn_id),
                 Err(HandshakeFailure::Password { .. }) if previous.is_some() => password = previous.take(),
                 Err(HandshakeFailure::Unwelcome(..)) if is_moving => credentials = None,
@@ -309,7 +317,15 @@ impl Shared {
     async fn answer(self: Arc<Self>, stream: TcpStream, remote: SocketAddr) -> Event {
         let ours = self.greeting_for(remote);
         let (passwords, credentials) = (both(ours.passwords.as_ref()), ours.credentials.as_deref());
-        match weave_transport::greet(stream, &ours.features, passwords, credentials, false).await {
+        match weave_transport::greet(
+            stream,
+            &ours.features,
+            passwords,
+            credentials,
+            weave_transport::Direction::Inbound,
+        )
+        .await
+        {
             Ok(done) => Event::Connected(Box::new(done), None, ours.features.conn_id),
             Err(error) => MeshInput::AcceptFailed {
                 remote: weave_transport::canonical(remote),
@@ -498,9 +514,14 @@ mod tests {
         }
         for (uid, host) in [(2, "127.0.0.2"), (3, "127.0.0.3"), (4, "127.0.1.4")] {
             let stream = from(host.to_owned()).await.unwrap();
-            weave_transport::perform_handshake(stream, &features(uid), None, true)
-                .await
-                .unwrap();
+            weave_transport::perform_handshake(
+                stream,
+                &features(uid),
+                None,
+                weave_transport::Direction::Outbound,
+            )
+            .await
+            .unwrap();
             assert_eq!(next_handshake(&mut connections).await.mesh.features.uid, uid);
         }
     }
@@ -520,7 +541,14 @@ mod tests {
             let mut refused = 0;
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
-                match weave_transport::perform_handshake(stream, &features(2), Some(&old), false).await {
+                match weave_transport::perform_handshake(
+                    stream,
+                    &features(2),
+                    Some(&old),
+                    weave_transport::Direction::Inbound,
+                )
+                .await
+                {
                     Ok(handshake) => return (handshake, refused),
                     Err(_) => refused += 1,
                 }
@@ -548,10 +576,14 @@ mod tests {
         for (host, trusted) in [("127.0.0.2", true), ("127.0.0.3", false)] {
             let host: IpAddr = host.parse().unwrap();
             let stream = weave_transport::dial(to_us, Some(host)).await.unwrap();
-            let (_kept, announced) =
-                weave_transport::perform_handshake(stream, &features(2), Some(&password), true)
-                    .await
-                    .unwrap();
+            let (_kept, announced) = weave_transport::perform_handshake(
+                stream,
+                &features(2),
+                Some(&password),
+                weave_transport::Direction::Outbound,
+            )
+            .await
+            .unwrap();
             assert_eq!(announced.trusted, trusted, "accepted from {host}");
 
             let remote_listener = weave_transport::listen(Some(host), 0).unwrap();
@@ -560,10 +592,14 @@ mod tests {
                 names: Vec::new(),
             });
             let (stream, _) = remote_listener.accept().await.unwrap();
-            let (_kept_too, announced) =
-                weave_transport::perform_handshake(stream, &features(2), Some(&password), false)
-                    .await
-                    .unwrap();
+            let (_kept_too, announced) = weave_transport::perform_handshake(
+                stream,
+                &features(2),
+                Some(&password),
+                weave_transport::Direction::Inbound,
+            )
+            .await
+            .unwrap();
             assert_eq!(announced.trusted, trusted, "dialled {host}");
 
             for _ in 0..2 {

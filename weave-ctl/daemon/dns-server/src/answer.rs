@@ -7,7 +7,7 @@ use rand::seq::SliceRandom as _;
 
 use weave_types::name::PeerName;
 
-use super::wire::{self, Header, Query, Question, rcode};
+use super::wire::{self, Header, Query, Question, Transport, rcode};
 use weave_names::containers::Asker;
 use weave_names::entry::Scope;
 use weave_names::gaps::Gaps;
@@ -70,8 +70,8 @@ impl LocalDomain {
 /// Client of a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Client {
-    /// True for a query over TCP.
-    pub(crate) tcp: bool,
+    /// Protocol over which the query has arrived.
+    pub(crate) transport: Transport,
     /// Address and mask of the weave bridge's subnet that contains the client, if any.
     pub(crate) subnet: Option<(Ipv4Addr, Ipv4Addr)>,
     pub(crate) access: Access,
@@ -99,7 +99,7 @@ impl Client {
     /// Returns the maximum size of a response, in bytes.
     fn limit(&self, query: &Query<'_>) -> usize {
         match query.udp_size {
-            _ if self.tcp => MAX_TCP,
+            _ if self.transport == Transport::Tcp => MAX_TCP,
             Some(size) => usize::from(size).clamp(PLAIN_UDP, MAX_UDP),
             None => PLAIN_UDP,
         }

@@ -14,13 +14,14 @@ use weave_types::name::PeerName;
 
 use super::answer::{Access, Client, LocalDomain, ResponseBuilder, Verdict, put_servfail};
 use super::cache::put_answer;
+use crate::wire::Transport;
 use weave_names::containers::{Asker, Container, Membership};
 use weave_names::entry::Scope;
 use weave_names::gaps::{Expected, Gaps};
 use weave_names::zone::{Answer, Zone};
 
 const UDP: Client = Client {
-    tcp: false,
+    transport: Transport::Udp,
     subnet: None,
     access: Access::Full,
     asker: Asker::Container(0),
@@ -376,13 +377,13 @@ fn other_names_are_forwarded() {
 #[test]
 fn responses_fit_the_clients_limit() {
     let all: BTreeSet<Ipv4Addr> = (0..50).map(|i| [10, 32, 1, i].into()).collect();
-    for (size, tcp, limit) in [
-        (None, false, 512),
-        (Some(100), false, 512),
-        (Some(700), false, 700),
-        (Some(4096), false, 4096),
-        (Some(65535), false, 4096),
-        (None, true, 65535),
+    for (size, transport, limit) in [
+        (None, Transport::Udp, 512),
+        (Some(100), Transport::Udp, 512),
+        (Some(700), Transport::Udp, 700),
+        (Some(4096), Transport::Udp, 4096),
+        (Some(65535), Transport::Udp, 4096),
+        (None, Transport::Tcp, 65535),
     ] {
         let mut asked = query("many.weave.local.", RecordType::A);
         if let Some(size) = size {
@@ -396,14 +397,18 @@ fn responses_fit_the_clients_limit() {
             bytes[place..place + 2].copy_from_slice(&u16::to_be_bytes(size));
         }
         let mut out = Vec::new();
-        builder(2).answer(&bytes, &zone(), Client { tcp, ..UDP }, &mut out);
+        builder(2).answer(&bytes, &zone(), Client { transport, ..UDP }, &mut out);
         let message = Message::from_vec(&out).unwrap();
         let whole = 12 + 22 + 50 * 16;
-        assert!(out.len() <= limit, "{size:?} {tcp}");
-        assert_eq!(message.metadata.truncation, whole > limit, "{size:?} {tcp}");
+        assert!(out.len() <= limit, "{size:?} {transport:?}");
+        assert_eq!(
+            message.metadata.truncation,
+            whole > limit,
+            "{size:?} {transport:?}"
+        );
         assert!(
             out.len() + 16 > limit.min(whole),
-            "as many as fit: {size:?} {tcp}"
+            "as many as fit: {size:?} {transport:?}"
         );
         let got: BTreeSet<_> = addresses(&message).into_iter().collect();
         assert_eq!(got.len(), message.answers.len());
@@ -568,8 +573,9 @@ proptest! {
     /// response has the client's ID; malformed queries get only a header.
     #[test]
     fn hostile_queries(request in prop_oneof![prop::collection::vec(any::<u8>(), 0..600), mangled()], tcp: bool) {
+        let transport = if tcp { Transport::Tcp } else { Transport::Udp };
         let mut out = Vec::new();
-        let verdict = builder(1).answer(&request, &zone(), Client { tcp, ..UDP }, &mut out);
+        let verdict = builder(1).answer(&request, &zone(), Client { transport, ..UDP }, &mut out);
         prop_assert_eq!(out.is_empty(), matches!(verdict, Verdict::Forward | Verdict::Ignore));
         if !out.is_empty() {
             prop_assert_eq!(&out[..2], &request[..2]);

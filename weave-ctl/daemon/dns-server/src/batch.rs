@@ -46,7 +46,7 @@ impl Batch {
     pub(crate) fn receive(&mut self, socket: &impl AsRawFd) -> io::Result<()> {
         self.received.clear();
         let mut buffers = Vec::from_iter(self.queries.iter_mut().map(|query| [IoSliceMut::new(query)]));
-        let mut headers = headers(MAX_BATCH, true);
+        let mut headers = MultiHeaders::<SockaddrIn>::preallocate(MAX_BATCH, Some(address_space()));
         let flags = MsgFlags::MSG_DONTWAIT;
         let datagrams = recvmmsg(socket.as_raw_fd(), &mut headers, &mut buffers, flags, None)?;
         for (index, datagram) in datagrams.enumerate() {
@@ -75,9 +75,9 @@ impl Batch {
     }
 }
 
-/// Returns the headers of `count` datagrams, with or without room for this server's address.
-fn headers(count: usize, with_server: bool) -> MultiHeaders<SockaddrIn> {
-    MultiHeaders::preallocate(count, with_server.then(|| nix::cmsg_space!(libc::in_pktinfo)))
+/// Returns a buffer for the control message with this server's address.
+fn address_space() -> Vec<u8> {
+    nix::cmsg_space!(libc::in_pktinfo)
 }
 
 /// Sends responses without blocking. Those that the kernel does not accept at once are dropped, which UDP allows.
@@ -96,7 +96,8 @@ pub(crate) fn send(socket: &impl AsRawFd, mut endpoints: &[Endpoints], mut answe
             ipi_addr: libc::in_addr { s_addr: 0 },
         });
         let control = Vec::from_iter(info.as_ref().map(ControlMessage::Ipv4PacketInfo));
-        let mut headers = headers(clients.len(), server.is_some());
+        let mut headers =
+            MultiHeaders::<SockaddrIn>::preallocate(clients.len(), server.is_some().then(address_space));
         let socket = socket.as_raw_fd();
         let flags = MsgFlags::MSG_DONTWAIT;
         let sent = sendmmsg(socket, &mut headers, &buffers, &clients, &control, flags);

@@ -7,7 +7,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
-use super::wire::{self, HEADER, OPT, Query, Reader, SOA, rcode};
+use super::wire::{self, HEADER, OPT, Query, Reader, SOA, Transport, rcode};
 
 /// Maximum size of the cache, in bytes.
 const MAX_BYTES: usize = 4 << 20;
@@ -22,12 +22,12 @@ const OVERHEAD: usize = 160;
 pub(crate) type Key = Box<[u8]>;
 
 /// Writes the key of a query to `out`, replacing its content. Returns false if the query has no question.
-pub(crate) fn put_key(request: &[u8], tcp: bool, out: &mut Vec<u8>) -> bool {
+pub(crate) fn put_key(request: &[u8], transport: Transport, out: &mut Vec<u8>) -> bool {
     out.clear();
     let Some(question) = Reader::new(request.get(HEADER..).unwrap_or_default()).question() else {
         return false;
     };
-    out.push(tcp.into());
+    out.push(u8::from(transport == Transport::Tcp));
     out.extend(request.get(2..).unwrap_or_default());
     // The key has one byte for the transport in place of the two bytes of the ID, so the name starts a byte earlier.
     let name = HEADER - 1..HEADER - 1 + question.name.len();
@@ -274,7 +274,7 @@ mod tests {
     #[test]
     fn responses_get_the_clients_id_and_case_and_remaining_ttl() {
         let mut key = Vec::new();
-        assert!(put_key(&request("A.Example.", 1), false, &mut key));
+        assert!(put_key(&request("A.Example.", 1), Transport::Udp, &mut key));
         let mut cache = Cache::default();
         let answer = response("a.example.", &[60, 90], |m| {
             let _ = m.set_edns(Edns::new());
@@ -283,10 +283,10 @@ mod tests {
 
         let asked = request("a.eXAMPLE.", 0x4321);
         let mut other = Vec::new();
-        assert!(put_key(&asked, false, &mut other));
+        assert!(put_key(&asked, Transport::Udp, &mut other));
         assert_eq!(key, other, "ID and letter case do not matter");
         assert!(
-            put_key(&asked, true, &mut other) && key != other,
+            put_key(&asked, Transport::Tcp, &mut other) && key != other,
             "the transport matters"
         );
 
@@ -308,7 +308,7 @@ mod tests {
         let mut key = Vec::new();
         for i in 0..60_000 {
             let host = format!("n{}.example.", i % 50_000);
-            assert!(put_key(&request(&host, 1), false, &mut key));
+            assert!(put_key(&request(&host, 1), Transport::Udp, &mut key));
             cache.put(key.as_slice().into(), &response(&host, &[60; 4], |_| {}), 0);
             assert!(cache.bytes <= MAX_BYTES && cache.order.len() <= 2 * cache.entries.len() + 16);
         }

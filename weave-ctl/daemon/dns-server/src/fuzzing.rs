@@ -10,7 +10,7 @@ use weave_types::name::PeerName;
 
 use crate::answer::{Access, Client, LocalDomain, ResponseBuilder, Verdict};
 use crate::cache::{Cache, put_answer, put_key};
-use crate::wire::Query;
+use crate::wire::{Query, Transport};
 use weave_names::containers::Asker;
 use weave_names::entry::Scope;
 use weave_names::names::Names;
@@ -45,7 +45,7 @@ pub fn message(data: &[u8]) {
         (local, Access::Local),
     ] {
         let client = Client {
-            tcp: false,
+            transport: Transport::Udp,
             subnet: None,
             access,
             asker: Asker::Unknown,
@@ -60,7 +60,7 @@ pub fn message(data: &[u8]) {
         }
     }
     let mut key = Vec::new();
-    put_key(data, false, &mut key);
+    put_key(data, Transport::Udp, &mut key);
     Cache::default().put(key.into(), &Arc::from(data), 0);
     put_answer(data, data, 5, &mut out);
 }

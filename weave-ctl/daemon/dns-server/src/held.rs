@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep};
 use super::answer::{ResponseBuilder, Verdict, put_servfail};
 use super::server::Shared;
 use super::tcp::resolve_upstream;
+use crate::wire::Transport;
 
 /// Maximum number of held UDP queries of one server. Further ones are dropped, and their clients repeat them.
 pub(crate) const MAX_HELD: usize = 1024;
@@ -24,7 +25,7 @@ pub(crate) struct Request {
     pub(crate) from: Ipv4Addr,
     /// Address of this server that the client has used.
     pub(crate) to: Option<Ipv4Addr>,
-    pub(crate) tcp: bool,
+    pub(crate) transport: Transport,
 }
 
 /// Returns the response to a query as soon as it is known; nothing if there is to be none.
@@ -34,7 +35,11 @@ pub(crate) async fn answer(shared: &Shared, request: Request) -> Vec<u8> {
     let deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {
         sleep(RETRY_INTERVAL).await;
-        let client = shared.identify(shared.networks().client(request.tcp, request.from, request.to));
+        let client = shared.identify(
+            shared
+                .networks()
+                .client(request.transport, request.from, request.to),
+        );
         let verdict = builder.answer(&request.message, &shared.zone.read(), client, &mut out);
         shared.counters.count(verdict);
         match verdict {

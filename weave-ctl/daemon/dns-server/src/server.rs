@@ -20,6 +20,7 @@ use super::quota::Quota;
 use super::udp::Responder;
 use super::upstream::{IN_CONTAINER_ADDRESS, ServerSource, Upstream, lock};
 use super::{other_servers, tcp, udp};
+use crate::wire::Transport;
 use weave_names::containers::Asker;
 use weave_names::zone::SharedZone;
 
@@ -146,7 +147,12 @@ pub(super) struct ClientNetworks {
 
 impl ClientNetworks {
     /// Classifies a client by its address and the address of this server that it used.
-    pub(crate) fn client(&self, tcp: bool, client: Ipv4Addr, local_address: Option<Ipv4Addr>) -> Client {
+    pub(crate) fn client(
+        &self,
+        transport: Transport,
+        client: Ipv4Addr,
+        local_address: Option<Ipv4Addr>,
+    ) -> Client {
         let within = |(address, mask): &&Subnet| {
             u32::from(client) & u32::from(*mask) == u32::from(*address) & u32::from(*mask)
         };
@@ -164,7 +170,7 @@ impl ClientNetworks {
         };
         let asker = Asker::Address(client.into());
         Client {
-            tcp,
+            transport,
             subnet,
             access,
             asker,
@@ -492,7 +498,8 @@ impl Listener {
             .name("dns".to_owned())
             .spawn(move || udp::serve(&ours.0, &ours.1, *listen.ip(), &ours.2, &jobs))
             .map_err(failed("UDP"))?;
-        tracing::info!(%address, "Listening for DNS queries");
+        // Same wording as Weave Net (cli.md 5).
+        tracing::info!("Listening for DNS queries on {address}");
         Ok(Self {
             address,
             tasks: vec![

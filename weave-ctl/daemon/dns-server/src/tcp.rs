@@ -24,6 +24,7 @@ use super::quota::Quota;
 use super::server::Shared;
 use super::udp::forward_one;
 use super::upstream::Upstream;
+use crate::wire::Transport;
 
 /// Maximum number of connections, of which one client gets at most half. Further connections are closed at once.
 const MAX_CONNECTIONS: usize = 256;
@@ -93,14 +94,14 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
         {
             until = Instant::now() + IDLE_TIMEOUT;
             let mut out = Vec::new();
-            let client = shared.identify(shared.networks().client(true, from, local_address));
+            let client = shared.identify(shared.networks().client(Transport::Tcp, from, local_address));
             let verdict = builder.answer(&request, &shared.zone.read(), client, &mut out);
             shared.counters.count(verdict);
             let request = Request {
                 message: request,
                 from,
                 to: local_address,
-                tcp: true,
+                transport: Transport::Tcp,
             };
             match verdict {
                 Verdict::Forward => {
@@ -136,12 +137,12 @@ pub(crate) async fn resolve_upstream(shared: &Shared, upstream: &Arc<Upstream>, 
     let Request {
         message: request,
         from,
-        tcp,
+        transport,
         ..
     } = request;
     let mut key = Vec::new();
     let mut out = Vec::new();
-    if !put_key(&request, tcp, &mut key) {
+    if !put_key(&request, transport, &mut key) {
         return out;
     }
     match upstream.cached(&key) {
@@ -150,7 +151,17 @@ pub(crate) async fn resolve_upstream(shared: &Shared, upstream: &Arc<Upstream>, 
             shared.counters.count(Verdict::Cached);
         }
         None => match shared.pending.acquire(from) {
-            Some(slot) => forward_one((shared, upstream), key.into(), &request, slot, tcp, &mut out).await,
+            Some(slot) => {
+                forward_one(
+                    (shared, upstream),
+                    key.into(),
+                    &request,
+                    slot,
+                    transport,
+                    &mut out,
+                )
+                .await
+            }
             None => {
                 put_servfail(&request, &mut out);
                 shared.counters.count(Verdict::Refused);

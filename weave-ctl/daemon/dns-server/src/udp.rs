@@ -22,6 +22,7 @@ use super::held::{self, Request};
 use super::quota::Slot;
 use super::server::Shared;
 use super::upstream::{Upstream, lock};
+use crate::wire::Transport;
 
 /// Maximum number of REFUSED responses per second. Without a limit, an attacker could forge the source address of
 /// queries to flood a victim with responses.
@@ -164,7 +165,7 @@ impl Responder {
                 break;
             };
             let own = from.server.unwrap_or(address);
-            let client = shared.identify(clients.client(false, *from.client.ip(), Some(own)));
+            let client = shared.identify(clients.client(Transport::Udp, *from.client.ip(), Some(own)));
             let verdict = builder.answer(request, &zone, client, out);
             shared.counters.count(verdict);
             if verdict == Verdict::Refused && !may_refuse(refusals) {
@@ -175,7 +176,7 @@ impl Responder {
                     message: request.into(),
                     from: *from.client.ip(),
                     to: Some(own),
-                    tcp: false,
+                    transport: Transport::Udp,
                 };
                 match shared.held.acquire(request.from) {
                     // The queue has room for all slots.
@@ -183,7 +184,7 @@ impl Responder {
                     None => shared.counters.count(Verdict::Refused),
                 }
             }
-            if verdict == Verdict::Forward && put_key(request, false, key) {
+            if verdict == Verdict::Forward && put_key(request, Transport::Udp, key) {
                 let bypasses_docker = builder.bypasses_docker;
                 match shared.upstream(bypasses_docker).cached(key) {
                     Some((answer, age)) => {
@@ -243,7 +244,7 @@ impl Job {
                     query.key,
                     &query.request,
                     query.slot,
-                    false,
+                    Transport::Udp,
                     &mut out,
                 )
                 .await;
@@ -264,7 +265,8 @@ pub async fn forward<S: AsRawFd + Send + Sync + 'static>(
         tokio::select! {
             job = jobs.recv() => {
                 let Some(job) = job else { return };
-                let (shared, socket) = (shared.clone(), socket.clone());
+                let shared = shared.clone();
+                let socket = socket.clone();
                 waiting.spawn(async move {
                     let (endpoints, out) = job.run(&shared).await;
                     if !out.is_empty() {
@@ -283,10 +285,10 @@ pub(crate) async fn forward_one(
     key: Box<[u8]>,
     request: &[u8],
     slot: Slot,
-    tcp: bool,
+    transport: Transport,
     out: &mut Vec<u8>,
 ) {
-    match upstream.resolve(key, request, slot, tcp).await {
+    match upstream.resolve(key, request, slot, transport).await {
         Some(answer) => {
             put_answer(&answer, request, 0, out);
             shared.counters.count(Verdict::Forwarded);

@@ -21,7 +21,7 @@ use super::cache::{Cache, Key};
 use super::quota::Slot;
 use super::resolv::ResolvConf;
 use super::socket_pool::SocketPool;
-use super::wire::{self, Query, Question, Reader, rcode};
+use super::wire::{self, Query, Question, Reader, Transport, rcode};
 
 /// Time after which the next server is asked too.
 const HEDGE_DELAY: Duration = Duration::from_millis(150);
@@ -110,7 +110,7 @@ impl Upstream {
         let servers = servers.to_vec();
         drop(resolv);
         if changed {
-            for cache in self.cache.iter() {
+            if let Some(cache) = &self.cache {
                 lock(cache).clear();
             }
             tracing::debug!(?servers, "the upstream DNS servers have changed");
@@ -130,8 +130,14 @@ impl Upstream {
     /// Resolves a query, or waits for the response to an identical one that is in progress. Uses TCP if the client
     /// does, as the response may be large. The quota slot stays taken until there is a response, even if the client
     /// disconnects.
-    pub(crate) async fn resolve(self: &Arc<Self>, key: Key, request: &[u8], slot: Slot, tcp: bool) -> Reply {
-        let (mut result, _slot) = self.start_query(key, request, slot, tcp);
+    pub(crate) async fn resolve(
+        self: &Arc<Self>,
+        key: Key,
+        request: &[u8],
+        slot: Slot,
+        transport: Transport,
+    ) -> Reply {
+        let (mut result, _slot) = self.start_query(key, request, slot, transport);
         let reply = result.wait_for(Option::is_some).await.ok()?;
         reply.clone().flatten()
     }
@@ -143,7 +149,7 @@ impl Upstream {
         key: Key,
         request: &[u8],
         slot: Slot,
-        tcp: bool,
+        transport: Transport,
     ) -> (watch::Receiver<Option<Reply>>, Option<Slot>) {
         let mut in_progress = lock(&self.in_progress);
         if let Some(running_query) = in_progress.get(&key) {
@@ -156,7 +162,7 @@ impl Upstream {
         let request = request.to_vec();
         // Runs as a task: the first client may disconnect while others wait for the same response.
         tokio::spawn(async move {
-            let reply: Reply = this.query_servers(&request, tcp).await.map(Arc::from);
+            let reply: Reply = this.query_servers(&request, transport).await.map(Arc::from);
             if let Some((answer, cache)) = reply.as_ref().zip(this.cache.as_ref()) {
                 lock(cache).put(key.clone(), answer, this.now());
             }
@@ -191,12 +197,17 @@ impl Upstream {
 
     /// Returns the first conclusive response (see [`is_conclusive`]), or else the first error response, or `None` if no
     /// server answers in time.
-    async fn query_servers(&self, request: &[u8], tcp: bool) -> Option<Vec<u8>> {
+    async fn query_servers(&self, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let (servers, first_gap) = self.order();
         let count = servers.len();
         let mut order = servers.iter().cycle().copied();
         // TCP retransmits by itself.
-        let mut left = count + if tcp || count == 0 { 0 } else { MAX_RETRIES };
+        let mut left = count
+            + if transport == Transport::Tcp || count == 0 {
+                0
+            } else {
+                MAX_RETRIES
+            };
         let mut asked = 0;
         let mut error_response: Option<Vec<u8>> = None;
         let mut running = FuturesUnordered::new();
@@ -223,9 +234,9 @@ impl Upstream {
                 () = tokio::time::sleep_until(next_at), if left > 0 => {
                     let Some(server) = order.next() else { break };
                     running.push(async move {
-                        let answer = match tcp {
-                            true => query_over_tcp(&self.sockets, server, request).await,
-                            false => query_over_udp(&self.sockets, server, request).await,
+                        let answer = match transport {
+                            Transport::Tcp => query_over_tcp(&self.sockets, server, request).await,
+                            Transport::Udp => query_over_udp(&self.sockets, server, request).await,
                         };
                         (server, answer)
                     });

@@ -54,6 +54,15 @@ pub(crate) mod rcode {
     pub(crate) const REFUSED: u16 = 5;
 }
 
+/// Protocol over which a query has arrived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Transport {
+    /// Length-prefixed messages on a connection.
+    Tcp,
+    /// One datagram for each message.
+    Udp,
+}
+
 /// Header of a message: the first twelve bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {

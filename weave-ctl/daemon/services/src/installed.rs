@@ -27,6 +27,13 @@ use super::targets::Findings;
 /// Time after which the routes in a container are written again, as the container may have changed them.
 const ROUTE_AGE: Duration = Duration::from_secs(30);
 
+/// Result of [`reply_route::ensure`], with its time.
+#[derive(Clone, Copy, Debug)]
+struct ReplyRoute {
+    is_routed: bool,
+    written: Instant,
+}
+
 /// State of all services in the kernel.
 pub(super) struct Installed {
     nl: Netlink,
@@ -39,7 +46,7 @@ pub(super) struct Installed {
     links: Vec<Link>,
     relays: BTreeMap<Frontend, Relay>,
     /// Results of [`reply_route::ensure`] with their time, by interface index, server and protocol.
-    reply_routes: BTreeMap<(u32, SocketAddr, Protocol), (bool, Instant)>,
+    reply_routes: BTreeMap<(u32, SocketAddr, Protocol), ReplyRoute>,
     /// Addresses from which this host reaches the targets.
     sources: BTreeMap<IpAddr, IpAddr>,
     /// Targets of all frontends, for `weave policy check`.
@@ -102,7 +109,7 @@ impl Installed {
         let mut plans = Vec::new();
         self.sources.clear();
         self.reply_routes
-            .retain(|_, (_, written)| !services.is_empty() && written.elapsed() < ROUTE_AGE);
+            .retain(|_, route| !services.is_empty() && route.written.elapsed() < ROUTE_AGE);
         if services.is_empty() {
             return Ok(plans);
         }
@@ -157,14 +164,17 @@ impl Installed {
             return routed;
         };
         for protocol in service.listen.protocols() {
-            let (is_routed, _) = match self.reply_routes.entry((port.index, target, protocol)) {
+            let ReplyRoute { is_routed, .. } = match self.reply_routes.entry((port.index, target, protocol)) {
                 Entry::Occupied(known) => *known.get(),
                 Entry::Vacant(new) => {
                     let result = reply_route::ensure(&self.nl, port, target, protocol).await;
                     if let Err(error) = &result {
                         tracing::debug!(%error, "a service's target has no reply route");
                     }
-                    *new.insert((result.unwrap_or(false), Instant::now()))
+                    *new.insert(ReplyRoute {
+                        is_routed: result.unwrap_or(false),
+                        written: Instant::now(),
+                    })
                 }
             };
             routed.extend(is_routed.then_some(protocol));

@@ -48,6 +48,15 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// so the remote reports `Unable to decrypt TCP msg`, as for the features of a peer with another password.
 const REFUSAL: &[u8] = b"wrong password";
 
+/// Which end has opened a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Direction {
+    /// This host dialled.
+    Outbound,
+    /// The remote dialled.
+    Inbound,
+}
+
 /// Error that ends a handshake.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HandshakeFailure {
@@ -199,7 +208,7 @@ impl Connected {
 
 /// Performs the handshake on a new connection (wire.md 2.2 to 2.5): the header within 10 s, the rest within
 /// 60 s, or 20 s if the remote dialled. Messages are encrypted if there is a `password`, which must not be
-/// empty. `outbound`: this peer dialled. Not cancel safe: drop the connection after a cancelled call.
+/// empty. Not cancel safe: drop the connection after a cancelled call.
 ///
 /// # Errors
 /// If the connection fails or times out, the remote speaks another protocol, or the passwords do not match.
@@ -207,9 +216,9 @@ pub async fn perform_handshake(
     stream: TcpStream,
     ours: &Features,
     password: Option<&Password>,
-    outbound: bool,
+    direction: Direction,
 ) -> Result<(Connected, Features), HandshakeFailure> {
-    HandshakeParameters::new(ours, password, outbound)
+    HandshakeParameters::new(ours, password, direction)
         .perform(stream)
         .await
 }
@@ -224,11 +233,11 @@ pub async fn greet(
     ours: &Features,
     (password, previous): (Option<&Password>, Option<&Password>),
     credentials: Option<&Credentials>,
-    outbound: bool,
+    direction: Direction,
 ) -> Result<(Connected, Accepted), HandshakeFailure> {
     let parameters = HandshakeParameters {
         previous,
-        ..HandshakeParameters::new(ours, password, outbound)
+        ..HandshakeParameters::new(ours, password, direction)
     };
     let min = match credentials {
         Some(credentials) if credentials.is_locked() || password.is_none() => KEYS,
@@ -245,7 +254,7 @@ pub async fn greet(
         let theirs = parameters.finish_classic(&mut link).await?;
         return Ok((link, Accepted::Peer(theirs)));
     };
-    match tls::authenticate(&mut link, credentials, outbound).await? {
+    match tls::authenticate(&mut link, credentials, direction).await? {
         Remote::Applicant(key, secret, host) => return Ok((link, Accepted::Applicant(key, secret, host))),
         Remote::Member(key, chain) => link.key = Some((key, chain)),
     }
@@ -260,22 +269,26 @@ pub(crate) struct HandshakeParameters<'a> {
     pub(crate) secret: Option<(KeyPair, &'a Password)>,
     /// Previous password, which the dialling peer may still use.
     pub(crate) previous: Option<&'a Password>,
-    pub(crate) outbound: bool,
+    pub(crate) direction: Direction,
     pub(crate) header_timeout: Duration,
     pub(crate) read_timeout: Duration,
 }
 
 impl<'a> HandshakeParameters<'a> {
-    fn new(ours: &'a Features, password: Option<&'a Password>, outbound: bool) -> Self {
+    fn new(ours: &'a Features, password: Option<&'a Password>, direction: Direction) -> Self {
         let private = || KeyPair::generate(&mut SecretSource::System);
         Self {
             ours,
             secret: password.map(|password| (private(), password)),
             previous: None,
-            outbound,
+            direction,
             header_timeout: HEADER_TIMEOUT,
             read_timeout: READ_TIMEOUT,
         }
+    }
+
+    fn is_outbound(&self) -> bool {
+        self.direction == Direction::Outbound
     }
 
     pub(crate) async fn perform(&self, stream: TcpStream) -> Result<(Connected, Features), HandshakeFailure> {
@@ -293,8 +306,8 @@ impl<'a> HandshakeParameters<'a> {
         let mut link = Connected::new(stream, self.header_timeout)?;
         link.reader.timeout = self.read_timeout;
         link.trusted_by_us = self.ours.trusted;
-        let version = exchange_headers(&mut link, versions, self.outbound).await?;
-        let rest = if self.outbound {
+        let version = exchange_headers(&mut link, versions, self.direction).await?;
+        let rest = if self.is_outbound() {
             self.read_timeout
         } else {
             self.read_timeout.min(INBOUND_TIMEOUT)
@@ -374,15 +387,15 @@ impl<'a> HandshakeParameters<'a> {
             // The first encrypted message shows which password the dialling peer uses. That peer sends it without
             // waiting for this one, so there is no deadlock. If nothing arrives, the exchange of features reports the
             // reason.
-            let opener = TcpCipher::new(&other, !self.outbound);
+            let opener = TcpCipher::new(&other, !self.is_outbound());
             if reader.can_decrypt_next(MAX_FEATURES, opener).await == Ok(true) {
                 session = other;
                 password = previous;
             }
         }
-        writer.sealer = Some(TcpCipher::new(&session, self.outbound));
-        reader.opener = Some(TcpCipher::new(&session, !self.outbound));
-        let proofs = Proofs::new(&session, self.outbound, password);
+        writer.sealer = Some(TcpCipher::new(&session, self.is_outbound()));
+        reader.opener = Some(TcpCipher::new(&session, !self.is_outbound()));
+        let proofs = Proofs::new(&session, self.is_outbound(), password);
         Ok(Some((session, proofs)))
     }
 
@@ -405,7 +418,7 @@ impl<'a> HandshakeParameters<'a> {
         };
         // Every encrypted message lets its receiver test passwords offline, so the listener sends none before the
         // remote has proved that it knows the password. The dialling peer does not wait, in Weave Net neither.
-        let waits = self.secret.is_some() && !self.outbound;
+        let waits = self.secret.is_some() && !self.is_outbound();
         let ours = self.ours.encode();
         if !waits {
             writer.send(&ours).await.map_err(differs)?;
@@ -432,14 +445,18 @@ impl<'a> HandshakeParameters<'a> {
 pub(crate) async fn exchange_headers(
     link: &mut Connected,
     versions: RangeInclusive<u8>,
-    is_outbound: bool,
+    direction: Direction,
 ) -> Result<u8, HandshakeFailure> {
     let Connected { reader, writer, .. } = link;
     writer.write(&header(&versions)).await?;
     let header = reader.fill_in_time(HEADER.len()).await;
     let got = std::mem::take(&mut reader.buffer);
     match (header, <[u8; 7]>::try_from(got.as_slice())) {
-        (Ok(()), Ok(theirs)) if !is_outbound && theirs == self::header(&(STREAM..=STREAM)) => Ok(STREAM),
+        (Ok(()), Ok(theirs))
+            if direction == Direction::Inbound && theirs == self::header(&(STREAM..=STREAM)) =>
+        {
+            Ok(STREAM)
+        }
         (Ok(()), Ok(header)) => {
             let version = check_header(header, versions);
             if matches!(version, Err(HeaderError::Incompatible { .. })) {

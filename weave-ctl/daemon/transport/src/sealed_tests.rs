@@ -24,11 +24,14 @@ async fn handshake_pair(
 ) -> [(Result<(Connected, Features), HandshakeFailure>, String); 2] {
     let (a, b) = pair().await;
     let addresses = [&a, &b].map(|stream| stream.local_addr().unwrap().to_string());
-    let [a, b] =
-        [(a, 1, password, false), (b, 2, dialler, true)].map(async |(stream, number, password, outbound)| {
-            let password: Option<Password> = password.map(|text| text.parse().unwrap());
-            perform_handshake(stream, &features(number), password.as_ref(), outbound).await
-        });
+    let [a, b] = [
+        (a, 1, password, Direction::Inbound),
+        (b, 2, dialler, Direction::Outbound),
+    ]
+    .map(async |(stream, number, password, direction)| {
+        let password: Option<Password> = password.map(|text| text.parse().unwrap());
+        perform_handshake(stream, &features(number), password.as_ref(), direction).await
+    });
     let (a, b) = tokio::join!(a, b);
     let [accepted, dialled] = addresses;
     [(a, accepted), (b, dialled)]
@@ -145,9 +148,9 @@ async fn both_passwords_are_accepted_during_a_change() {
                 &ours,
                 (Some(&passwords.current), passwords.previous.as_ref()),
                 None,
-                false
+                Direction::Inbound
             ),
-            perform_handshake(b, &theirs, Some(dialler), true)
+            perform_handshake(b, &theirs, Some(dialler), Direction::Outbound)
         );
         if !accepted {
             assert!(matches!(a, Err(HandshakeFailure::Password { .. })));
@@ -181,7 +184,7 @@ async fn handshake_error(bytes: &[u8], password: Option<&str>, reset: bool) -> S
     }
     let password: Option<Password> = password.map(|text| text.parse().unwrap());
     let ours = features(1);
-    let handshake = perform_handshake(stream, &ours, password.as_ref(), false);
+    let handshake = perform_handshake(stream, &ours, password.as_ref(), Direction::Inbound);
     let error = if reset {
         let reset = async {
             // Header and flag, at least.
@@ -291,7 +294,11 @@ async fn captured_connections_of_weave_net_decrypt() {
                 ours: &ours,
                 secret: Some((key_pair(&secret), &password)),
                 previous: None,
-                outbound: secret.outbound,
+                direction: if secret.outbound {
+                    Direction::Outbound
+                } else {
+                    Direction::Inbound
+                },
                 header_timeout: Duration::from_secs(60),
                 read_timeout: Duration::from_secs(60),
             };
@@ -434,8 +441,8 @@ async fn trust_is_exchanged() {
     let ours = features(2);
     let theirs = Some(&password);
     let (a, b) = tokio::join!(
-        perform_handshake(a, &trusting, theirs, false),
-        perform_handshake(b, &ours, theirs, true)
+        perform_handshake(a, &trusting, theirs, Direction::Inbound),
+        perform_handshake(b, &ours, theirs, Direction::Outbound)
     );
     let (a, of_b) = a.unwrap();
     let (b, of_a) = b.unwrap();
@@ -463,8 +470,9 @@ async fn both_ends_of_tls_get_the_same_new_key() {
     let mut keys = Vec::new();
     for _ in 0..2 {
         let (a, b) = pair().await;
-        let end = |stream, outbound| greet(stream, &features, (None, None), Some(&ours), outbound);
-        let ((mut a, _), (mut b, _)) = tokio::try_join!(end(a, false), end(b, true)).unwrap();
+        let end = |stream, direction| greet(stream, &features, (None, None), Some(&ours), direction);
+        let ((mut a, _), (mut b, _)) =
+            tokio::try_join!(end(a, Direction::Inbound), end(b, Direction::Outbound)).unwrap();
         assert!(a.session.is_some() && a.session == b.session && !keys.contains(&a.session));
         let large = Message::Reconcile(vec![7; 1 << 20]);
         let body = large.encode();
@@ -484,9 +492,13 @@ async fn a_stranger_inside_tls_is_told_only_that_it_is_refused() {
     let features = features(1);
     let stranger = async {
         let mut link = Connected::new(b, Duration::from_secs(60)).unwrap();
-        establish::exchange_headers(&mut link, 3..=3, true).await.unwrap();
+        establish::exchange_headers(&mut link, 3..=3, Direction::Outbound)
+            .await
+            .unwrap();
         assert_eq!(
-            tls::encrypt(&mut link, &theirs.key, true).await.unwrap(),
+            tls::encrypt(&mut link, &theirs.key, Direction::Outbound)
+                .await
+                .unwrap(),
             ours.key.public()
         );
         // The admissions of the listener itself do not help another key.
@@ -501,6 +513,9 @@ async fn a_stranger_inside_tls_is_told_only_that_it_is_refused() {
         );
         assert!(link.reader.frame(1000).await.is_err());
     };
-    let (refused, ()) = tokio::join!(greet(a, &features, (None, None), Some(&ours), false), stranger);
+    let (refused, ()) = tokio::join!(
+        greet(a, &features, (None, None), Some(&ours), Direction::Inbound),
+        stranger
+    );
     assert!(matches!(refused, Err(HandshakeFailure::Unwelcome(..))));
 }

@@ -39,8 +39,8 @@ async fn connected() -> (Connected, Connected) {
     let ours = features(1);
     let theirs = features(2);
     let (a, b) = tokio::join!(
-        perform_handshake(a, &ours, None, false),
-        perform_handshake(b, &theirs, None, true)
+        perform_handshake(a, &ours, None, Direction::Inbound),
+        perform_handshake(b, &theirs, None, Direction::Outbound)
     );
     let (a, from_a) = a.unwrap();
     let (b, from_b) = b.unwrap();
@@ -54,7 +54,10 @@ async fn handshake_with(bytes: &[u8]) -> (Result<(Connected, Features), Handshak
     let (stream, mut remote) = pair().await;
     remote.write_all(bytes).await.unwrap();
     remote.shutdown().await.unwrap();
-    (perform_handshake(stream, &features(1), None, false).await, remote)
+    (
+        perform_handshake(stream, &features(1), None, Direction::Inbound).await,
+        remote,
+    )
 }
 
 async fn failure(bytes: &[u8]) -> String {
@@ -121,7 +124,9 @@ async fn captured_session() {
     );
     beta.write_all(&session).await.unwrap();
     let ours = features(1);
-    let (mut connected, theirs) = perform_handshake(stream, &ours, None, false).await.unwrap();
+    let (mut connected, theirs) = perform_handshake(stream, &ours, None, Direction::Inbound)
+        .await
+        .unwrap();
     assert_eq!(theirs.name.to_string(), "02:00:00:00:00:0b");
     assert_eq!(theirs.conn_id, 17_575_438_686_995_783_316);
     assert_eq!(connected.reader.next().await, Ok(Message::Heartbeat));
@@ -213,7 +218,7 @@ async fn silent_remotes_time_out() {
         ours: &ours,
         secret: None,
         previous: None,
-        outbound: false,
+        direction: Direction::Inbound,
         header_timeout,
         read_timeout,
     };

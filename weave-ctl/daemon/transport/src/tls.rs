@@ -20,7 +20,7 @@ use tokio_rustls::rustls::{
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use zeroize::Zeroizing;
 
-use super::establish::{Connected, HandshakeFailure, exchange_headers};
+use super::establish::{Connected, Direction, HandshakeFailure, exchange_headers};
 use super::{Reader, TransportError, Writer};
 use weave_membership::roster::token::Token;
 use weave_membership::roster::{
@@ -147,7 +147,7 @@ fn export_key<Side>(tls: &ConnectionCommon<Side>) -> Result<SessionKey, Error> {
 async fn start_tls(
     link: &mut Connected,
     key: &SecretKey,
-    outbound: bool,
+    direction: Direction,
 ) -> Result<(PublicKey, SessionKey), Box<dyn std::error::Error + Send + Sync>> {
     let private = Zeroizing::new([PRIVATE_PREFIX, &Hex::from(key.clone()).0].concat());
     let public = [PUBLIC_PREFIX, &key.public().0].concat();
@@ -159,7 +159,7 @@ async fn start_tls(
         std::mem::replace(&mut link.writer.half, Box::new(tokio::io::sink())),
     );
     // Sessions are never resumed, so that each connection proves both keys.
-    let (secret, tls): (_, TlsStream<_>) = if outbound {
+    let (secret, tls): (_, TlsStream<_>) = if direction == Direction::Outbound {
         let mut config = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])?
             .dangerous()
@@ -194,10 +194,10 @@ async fn start_tls(
 pub(crate) async fn encrypt(
     link: &mut Connected,
     key: &SecretKey,
-    outbound: bool,
+    direction: Direction,
 ) -> Result<PublicKey, HandshakeFailure> {
     let deadline = link.reader.deadline.unwrap_or_else(tokio::time::Instant::now);
-    let result = tokio::time::timeout_at(deadline, start_tls(link, key, outbound)).await;
+    let result = tokio::time::timeout_at(deadline, start_tls(link, key, direction)).await;
     let result = result.unwrap_or_else(|_| Err(super::socket::TIMEOUT.into()));
     let (theirs, session) =
         result.map_err(|error| TransportError::Io(format!("TLS with {}: {error}", link.remote)))?;
@@ -226,9 +226,9 @@ pub(crate) enum Remote {
 pub(crate) async fn authenticate(
     link: &mut Connected,
     ours: &Credentials,
-    outbound: bool,
+    direction: Direction,
 ) -> Result<Remote, HandshakeFailure> {
-    let key = encrypt(link, &ours.key, outbound).await?;
+    let key = encrypt(link, &ours.key, direction).await?;
     let remote = link.remote;
     let Connected { reader, writer, .. } = link;
     let roster = &ours.roster;
@@ -238,18 +238,22 @@ pub(crate) async fn authenticate(
     let role = roster.hosts().get(&key).map(|host| host.role);
     let verdict = if role == Some(Role::Revoked) {
         // The revocation may be void: only the recovery key's word is taken from this remote.
-        if !outbound && let Ok(Hello::Member(lines)) = receive(reader, MAX_FEATURES).await {
+        if direction == Direction::Inbound
+            && let Ok(Hello::Member(lines)) = receive(reader, MAX_FEATURES).await
+        {
             verdicts = lines;
             verdicts.retain(|line| Purpose::Roster.signer(line) == Some(roster.root()));
         }
         Err(Refusal::Revoked)
     } else {
-        if outbound {
+        if direction == Direction::Outbound {
             send(writer, &hello).await?;
         }
         match receive(reader, if is_known { MAX_BODY } else { MAX_FEATURES }).await? {
             Hello::Member(chain) => roster.check(key, &chain).map(|_| chain),
-            Hello::Join(secret, host) if !outbound => return Ok(Remote::Applicant(key, secret, host)),
+            Hello::Join(secret, host) if direction == Direction::Inbound => {
+                return Ok(Remote::Applicant(key, secret, host));
+            }
             // Anybody can say this, but only the word of a member counts.
             Hello::Refused(why, records) if is_known => {
                 return Err(HandshakeFailure::Refused { remote, why, records });
@@ -259,7 +263,7 @@ pub(crate) async fn authenticate(
     };
     match verdict {
         Ok(chain) => {
-            if !outbound {
+            if direction == Direction::Inbound {
                 send(writer, &hello).await?;
             }
             reader.authenticated().store(true, Ordering::Relaxed);
@@ -290,10 +294,10 @@ impl Issuer {
     ) -> Result<Self, HandshakeFailure> {
         let mut link = Connected::new(stream, super::establish::HEADER_TIMEOUT)?;
         let remote = link.remote;
-        match exchange_headers(&mut link, KEYS..=KEYS, true).await {
+        match exchange_headers(&mut link, KEYS..=KEYS, Direction::Outbound).await {
             Err(HandshakeFailure::Header(weave_mesh::handshake::HeaderError::Incompatible { .. })) => {}
             Err(error) => return Err(error),
-            Ok(_) if encrypt(&mut link, key, true).await?.fingerprint() == token.issuer => {
+            Ok(_) if encrypt(&mut link, key, Direction::Outbound).await?.fingerprint() == token.issuer => {
                 return Ok(Self(link));
             }
             Ok(_) => {}

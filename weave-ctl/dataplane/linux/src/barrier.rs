@@ -25,6 +25,7 @@ use super::filter::ingress_filter;
 use super::firewall::nft;
 use super::gateway::{self, Bridges, Use};
 use super::{NetError, Netlink, Netns};
+use crate::TcDirection;
 
 /// Priority of the filter: before those with weave's BPF programs.
 const PRIORITY: u16 = 0x7760;
@@ -160,7 +161,7 @@ pub async fn apply(
 /// If the kernel refuses.
 pub async fn exists(nl: &Netlink, bridge: &str) -> Result<bool, NetError> {
     match nl.find_link(bridge).await? {
-        Some(link) => nl.has_filter(link.index, false, PRIORITY).await,
+        Some(link) => nl.has_filter(link.index, TcDirection::Ingress, PRIORITY).await,
         None => Ok(false),
     }
 }

@@ -7,7 +7,7 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Message};
 use rtnetlink::{LinkBridge, LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVxlan};
 use weave_types::ipv6_range::Ipv6Range;
 
-use super::link::{Link, check_name};
+use super::link::{Link, Vxlan, check_name};
 use super::openvswitch::devices;
 use super::{Mac, NetError, Netlink, bandwidth, ipv6, plugin_pair};
 
@@ -30,6 +30,15 @@ pub(crate) const MAX_MTU: u32 = 65535;
 const VXLAN_OVERHEAD: u32 = 70;
 /// Minimum MTU of a bridge port, in bytes. The size limit of the overlay is applied per packet, not by the MTU.
 pub(crate) const MIN_PORT_MTU: u32 = MAX_MTU - VXLAN_OVERHEAD;
+
+/// Role of a VXLAN device in the bridge.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum VxlanRole {
+    /// The bridge floods frames to this device.
+    Main,
+    /// The device serves a further UDP port, and gets no flooded frames.
+    Additional,
+}
 
 /// Returns whether a device name is that of the host end of a container interface.
 #[must_use]
@@ -193,8 +202,7 @@ pub(super) async fn set_max_mtu(nl: &Netlink, link: &Link) -> Result<(), NetErro
 /// settings. The device takes the tunnel key from packet metadata: BPF or tc sets the key and requests a zero UDP
 /// checksum. The device receives such packets also over IPv6.
 ///
-/// `flood`: whether the bridge floods frames to this device. Only the main device may flood, otherwise frames would be
-/// sent twice.
+/// Only one device may be the main one, otherwise flooded frames would be sent twice.
 ///
 /// # Errors
 /// [`NetError::PortInUse`] if the UDP port is taken. Also fails if the kernel refuses to create or configure a
@@ -204,11 +212,11 @@ pub async fn ensure_vxlan(
     name: &str,
     port: u16,
     bridge: &Link,
-    flood: bool,
+    role: VxlanRole,
 ) -> Result<Link, NetError> {
     let flags = PortFlags {
         isolated: true,
-        flood,
+        flood: role == VxlanRole::Main,
     };
     ensure_vxlan_for(nl, name, port, bridge, Some(flags)).await
 }
@@ -233,7 +241,13 @@ pub(crate) async fn ensure_vxlan_for(
         Some(link) if !link.is(&InfoKind::Vxlan) => return Err(NetError::wrong_kind(&link, "vxlan")),
         // The device belongs to another program, for example to an Open vSwitch datapath.
         Some(link) if link.master.is_some_and(|m| m != bridge.index) => return Err(taken()),
-        Some(link) if link.vxlan != Some((port, true)) => {
+        Some(link)
+            if link.vxlan
+                != Some(Vxlan {
+                    port,
+                    suits_fast_path: true,
+                }) =>
+        {
             nl.delete(&link).await?;
             None
         }
@@ -496,7 +510,12 @@ mod tests {
             ("vxlan-7000", 7000, false),
             ("vxlan-6784", 6784, true),
         ] {
-            let link = ensure_vxlan(&nl, name, port, &bridge, flood).await.unwrap();
+            let role = if flood {
+                VxlanRole::Main
+            } else {
+                VxlanRole::Additional
+            };
+            let link = ensure_vxlan(&nl, name, port, &bridge, role).await.unwrap();
             assert_eq!((link.master, link.up), (Some(bridge.index), true));
             assert!(link.mtu >= MIN_PORT_MTU);
         }
@@ -529,7 +548,7 @@ mod tests {
             .run(|| UdpSocket::bind("0.0.0.0:6784").unwrap())
             .await
             .unwrap();
-        let error = ensure_vxlan(&nl, "vxlan-6784", 6784, &bridge, true)
+        let error = ensure_vxlan(&nl, "vxlan-6784", 6784, &bridge, VxlanRole::Main)
             .await
             .unwrap_err();
         assert!(
@@ -540,7 +559,7 @@ mod tests {
 
         ip(nl.ns(), "link add other type vxlan external dstport 7000").await;
         ip(nl.ns(), "link set other up").await;
-        let error = ensure_vxlan(&nl, "vxlan-7000", 7000, &bridge, true)
+        let error = ensure_vxlan(&nl, "vxlan-7000", 7000, &bridge, VxlanRole::Main)
             .await
             .unwrap_err();
         assert!(
@@ -557,10 +576,16 @@ mod tests {
         let nl = new_host().await;
         let bridge = ensure(&nl, &config(1376)).await.unwrap();
         ip(nl.ns(), "link add vxlan-6784 type vxlan id 1 dstport 6784").await;
-        let link = ensure_vxlan(&nl, "vxlan-6784", 6784, &bridge, true)
+        let link = ensure_vxlan(&nl, "vxlan-6784", 6784, &bridge, VxlanRole::Main)
             .await
             .unwrap();
-        assert_eq!(link.vxlan, Some((6784, true)));
+        assert_eq!(
+            link.vxlan,
+            Some(Vxlan {
+                port: 6784,
+                suits_fast_path: true
+            })
+        );
     }
 
     #[tokio::test]
@@ -568,7 +593,7 @@ mod tests {
     async fn delete_all_keeps_the_devices_of_other_programs() {
         let nl = new_host().await;
         let bridge = ensure(&nl, &config(1376)).await.unwrap();
-        ensure_vxlan(&nl, "vxlan-6784", 6784, &bridge, true)
+        ensure_vxlan(&nl, "vxlan-6784", 6784, &bridge, VxlanRole::Main)
             .await
             .unwrap();
         for command in [

@@ -15,7 +15,7 @@ const MAX_LENGTH: u64 = 64 * 1024;
 /// If the file is not a regular file, is not UTF-8, is too long, or cannot be read.
 pub(super) fn read(path: &Path) -> io::Result<String> {
     let mut text = String::new();
-    open(path, false)?
+    open(path, OpenOptions::new().read(true))?
         .take(MAX_LENGTH + 1)
         .read_to_string(&mut text)?;
     if text.len() as u64 > MAX_LENGTH {
@@ -29,7 +29,7 @@ pub(super) fn read(path: &Path) -> io::Result<String> {
 /// # Errors
 /// If the file is not a regular file, or cannot be written.
 pub(super) fn write(path: &Path, text: &str) -> io::Result<Metadata> {
-    let mut file = open(path, true)?;
+    let mut file = open(path, OpenOptions::new().write(true))?;
     file.write_all(text.as_bytes())?;
     let end = file.stream_position()?;
     file.set_len(end)?;
@@ -37,10 +37,8 @@ pub(super) fn write(path: &Path, text: &str) -> io::Result<Metadata> {
 }
 
 /// Opens a regular file and follows no symbolic link, as other users may be able to write to the directory.
-fn open(path: &Path, write: bool) -> io::Result<File> {
-    let file = OpenOptions::new()
-        .read(!write)
-        .write(write)
+fn open(path: &Path, options: &mut OpenOptions) -> io::Result<File> {
+    let file = options
         .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)
         .open(path)?;
     if file.metadata()?.is_file() {

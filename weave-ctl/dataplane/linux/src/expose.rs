@@ -20,6 +20,15 @@ pub const OWNER: &str = "weave:expose";
 /// Metric of the routes that the kernel creates for IPv6 addresses (`IP6_RT_PRIO_ADDRCONF`).
 const IPV6_METRIC: u32 = 256;
 
+/// Whether the host translates the source of traffic that it routes from and to an exposed subnet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Masquerade {
+    /// The source becomes an address of the host.
+    On,
+    /// The source is kept.
+    Off,
+}
+
 /// Address of the bridge.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exposed {

@@ -6,6 +6,15 @@ use netlink_packet_route::tc::{TcAttribute, TcHandle, TcMessage};
 use super::link::Link;
 use super::{NetError, Netlink};
 
+/// Packets of a device that a filter sees.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TcDirection {
+    /// Outgoing packets.
+    Egress,
+    /// Incoming packets.
+    Ingress,
+}
+
 /// Returns a handle of the clsact qdisc: its own for 0, and otherwise that of the filters of one direction.
 fn clsact(minor: u16) -> TcHandle {
     let major = TcHandle::CLSACT.major;
@@ -32,26 +41,37 @@ impl Netlink {
             .map(drop)
     }
 
-    /// Returns whether the device has a filter of this priority, for outgoing (`egress`) or for incoming packets.
+    /// Returns whether the device has a filter of this priority in one direction.
     ///
     /// # Errors
     /// If the kernel does not list the filters.
-    pub async fn has_filter(&self, ifindex: u32, egress: bool, priority: u16) -> Result<bool, NetError> {
-        Ok(self.filter_priorities(ifindex, egress).await?.contains(&priority))
+    pub async fn has_filter(
+        &self,
+        ifindex: u32,
+        direction: TcDirection,
+        priority: u16,
+    ) -> Result<bool, NetError> {
+        Ok(self
+            .filter_priorities(ifindex, direction)
+            .await?
+            .contains(&priority))
     }
 
     /// Returns the priorities of the clsact filters of an interface, in one direction.
     ///
     /// # Errors
     /// If the kernel refuses.
-    pub async fn filter_priorities(&self, ifindex: u32, egress: bool) -> Result<Vec<u16>, NetError> {
-        let direction = if egress {
-            TcHandle::MIN_EGRESS
-        } else {
-            TcHandle::MIN_INGRESS
+    pub async fn filter_priorities(
+        &self,
+        ifindex: u32,
+        direction: TcDirection,
+    ) -> Result<Vec<u16>, NetError> {
+        let minor = match direction {
+            TcDirection::Egress => TcHandle::MIN_EGRESS,
+            TcDirection::Ingress => TcHandle::MIN_INGRESS,
         };
         let mut message = TcMessage::with_index(ifindex.cast_signed());
-        message.header.parent = clsact(direction);
+        message.header.parent = clsact(minor);
         let request = Message::GetTrafficFilter(message);
         let answers = self.dump("list filters", request).await?;
         let priorities = answers.iter().filter_map(|answer| match answer {
@@ -66,6 +86,7 @@ impl Netlink {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use super::TcDirection;
     use crate::testing::{new_host, tc};
 
     #[tokio::test]
@@ -73,17 +94,26 @@ mod tests {
     async fn filters_are_found_by_direction_and_priority() {
         let nl = new_host().await;
         let lo = nl.link("lo").await.unwrap().index;
-        assert!(!nl.has_filter(lo, false, 7).await.unwrap(), "without the qdisc");
+        assert!(
+            !nl.has_filter(lo, TcDirection::Ingress, 7).await.unwrap(),
+            "without the qdisc"
+        );
         tc(nl.ns(), "qdisc add dev lo clsact").await;
         tc(
             nl.ns(),
             "filter add dev lo egress protocol all prio 7 u32 match u32 0 0",
         )
         .await;
-        assert!(nl.has_filter(lo, true, 7).await.unwrap());
-        assert!(!nl.has_filter(lo, false, 7).await.unwrap(), "the other way");
-        assert!(!nl.has_filter(lo, true, 8).await.unwrap(), "another priority");
+        assert!(nl.has_filter(lo, TcDirection::Egress, 7).await.unwrap());
+        assert!(
+            !nl.has_filter(lo, TcDirection::Ingress, 7).await.unwrap(),
+            "the other way"
+        );
+        assert!(
+            !nl.has_filter(lo, TcDirection::Egress, 8).await.unwrap(),
+            "another priority"
+        );
         tc(nl.ns(), "qdisc del dev lo clsact").await;
-        assert!(!nl.has_filter(lo, true, 7).await.unwrap());
+        assert!(!nl.has_filter(lo, TcDirection::Egress, 7).await.unwrap());
     }
 }

@@ -125,9 +125,9 @@ impl Identity {
             rest.cloned().map(Prop::AltIfName).collect()
         };
         // New names come before the alias, and old ones go after it, so that no address that stays is ever missing.
-        nl.set_names(ACTION, index, without(&names, &old), true).await?;
+        nl.add_names(ACTION, index, without(&names, &old)).await?;
         nl.set_alias(ACTION, index, alias).await?;
-        nl.set_names(ACTION, index, without(&old, &names), false).await
+        nl.remove_names(ACTION, index, without(&old, &names)).await
     }
 
     /// Divides the addresses between the alias and alternative names. Full names in `old` are kept if possible.
@@ -284,7 +284,7 @@ mod tests {
             assert_eq!(BTreeSet::from_iter(&read), BTreeSet::from_iter(addrs));
             old = link.address_names;
         };
-        for count in (0..=addrs.len()) {
+        for count in 0..=addrs.len() {
             store(&addrs[..count]);
         }
         while !addrs.is_empty() {

@@ -53,6 +53,7 @@ pub mod watch;
 pub mod xfrm;
 
 pub use error::NetError;
+pub use filter::TcDirection;
 pub use netlink::Netlink;
 pub use netns::Netns;
 

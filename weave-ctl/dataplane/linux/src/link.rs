@@ -16,6 +16,15 @@ use super::identity::Identity;
 use super::marks::Mark;
 use super::{Mac, NetError, Netlink, pair, underlay};
 
+/// Settings of a VXLAN device.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Vxlan {
+    /// UDP port.
+    pub port: u16,
+    /// Whether the tunnel key comes from packet metadata, and IPv6 packets without UDP checksum are received.
+    pub suits_fast_path: bool,
+}
+
 /// State of a network device as reported by the kernel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Link {
@@ -47,9 +56,8 @@ pub struct Link {
     pub alias: Option<String>,
     /// Alternative names with source addresses for which the kernel's alias has no room.
     pub address_names: Vec<String>,
-    /// VXLAN devices only: UDP port, and whether the tunnel key comes from packet metadata and IPv6 packets without UDP
-    /// checksum are received.
-    pub vxlan: Option<(u16, bool)>,
+    /// VXLAN devices only: their settings.
+    pub vxlan: Option<Vxlan>,
     /// Bridges only: whether the spanning tree protocol or multicast snooping is enabled.
     pub restricts_flooding: bool,
     /// Bridges only: whether new containers get netkit pairs; see [`pair`].
@@ -137,7 +145,11 @@ impl Link {
                         |one: &LinkXdp| matches!(one, LinkXdp::Attached(how) if *how != XdpAttached::None);
                     link.xdp = xdp.iter().any(attached);
                 }
-                LinkAttribute::LinkInfo(infos) => infos.iter().for_each(|info| link.read_info(info)),
+                LinkAttribute::LinkInfo(infos) => {
+                    for info in infos.iter() {
+                        link.read_info(info);
+                    }
+                }
                 _ => {}
             }
         }
@@ -185,7 +197,10 @@ impl Link {
                         _ => {}
                     }
                 }
-                self.vxlan = Some((port, metadata && without_checksum));
+                self.vxlan = Some(Vxlan {
+                    port,
+                    suits_fast_path: metadata && without_checksum,
+                });
             }
             _ => {}
         }
@@ -442,23 +457,27 @@ impl Netlink {
         self.set(action, index, LinkAttribute::IfAlias(alias)).await
     }
 
-    /// Adds alternative names to a device, or removes them.
-    pub(crate) async fn set_names(
+    /// Adds alternative names to a device.
+    pub(crate) async fn add_names(&self, action: &str, index: u32, names: Vec<Prop>) -> Result<(), NetError> {
+        if names.is_empty() {
+            return Ok(());
+        }
+        let link = LinkUnspec::new_with_index(index).append_extra_attribute(LinkAttribute::PropList(names));
+        self.add(action, Message::NewLinkProp(link.build())).await
+    }
+
+    /// Removes alternative names from a device.
+    pub(crate) async fn remove_names(
         &self,
         action: &str,
         index: u32,
         names: Vec<Prop>,
-        is_set: bool,
     ) -> Result<(), NetError> {
         if names.is_empty() {
             return Ok(());
         }
         let link = LinkUnspec::new_with_index(index).append_extra_attribute(LinkAttribute::PropList(names));
-        if is_set {
-            self.add(action, Message::NewLinkProp(link.build())).await
-        } else {
-            self.change(action, Message::DelLinkProp(link.build())).await
-        }
+        self.change(action, Message::DelLinkProp(link.build())).await
     }
 
     pub(crate) async fn create_link(&self, action: &str, message: LinkMessage) -> Result<(), NetError> {

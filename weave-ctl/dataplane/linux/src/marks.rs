@@ -39,7 +39,12 @@ impl Mark {
             return Ok(());
         }
         let action = format!("change the alternative names of {}", link.name);
-        nl.set_names(&action, link.index, vec![self.name(link.index)], is_set)
-            .await
+        if is_set {
+            nl.add_names(&action, link.index, vec![self.name(link.index)])
+                .await
+        } else {
+            nl.remove_names(&action, link.index, vec![self.name(link.index)])
+                .await
+        }
     }
 }

@@ -205,7 +205,7 @@ mod tests {
     #[ignore = "needs root"]
     async fn migration_in_both_directions() {
         let (nl, bridge) = host().await;
-        ensure_vxlan(&nl, "vxlan-6784", 6784, &bridge, true)
+        ensure_vxlan(&nl, "vxlan-6784", 6784, &bridge, bridge::VxlanRole::Main)
             .await
             .unwrap();
         // Twice, as the first attempt may have been interrupted.

@@ -25,6 +25,13 @@ const NLM_F_DUMP_INTR: u16 = 0x10;
 /// Maximum number of attempts to get a consistent dump.
 const DUMP_ATTEMPTS: usize = 5;
 
+/// The kernel's response to one request.
+struct Response {
+    answers: Vec<Message>,
+    /// Whether the objects of a dump changed while it was read.
+    interrupted: bool,
+}
+
 /// Netlink connection to one network namespace. Cheap to clone; the last clone closes the connection.
 #[derive(Clone, Debug)]
 pub struct Netlink {
@@ -37,7 +44,7 @@ pub struct Netlink {
 impl Netlink {
     /// Reads one object.
     pub(crate) async fn get(&self, action: &str, message: Message) -> Result<Vec<Message>, NetError> {
-        Ok(self.request(action, 0, message).await?.0)
+        Ok(self.request(action, 0, message).await?.answers)
     }
 
     /// Reads all objects that match. A dump whose objects changed meanwhile is repeated; after [`DUMP_ATTEMPTS`] the
@@ -45,11 +52,12 @@ impl Netlink {
     pub(crate) async fn dump(&self, action: &str, message: Message) -> Result<Vec<Message>, NetError> {
         let _only_dump = self.dumping.lock().await;
         for _ in 1..DUMP_ATTEMPTS {
-            if let (answers, false) = self.request(action, NLM_F_DUMP, message.clone()).await? {
-                return Ok(answers);
+            let response = self.request(action, NLM_F_DUMP, message.clone()).await?;
+            if !response.interrupted {
+                return Ok(response.answers);
             }
         }
-        Ok(self.request(action, NLM_F_DUMP, message).await?.0)
+        Ok(self.request(action, NLM_F_DUMP, message).await?.answers)
     }
 
     /// Creates an object, which must not exist.
@@ -129,12 +137,7 @@ impl Netlink {
 
     /// Sends one request. Returns all messages of the reply, and whether it is a dump whose objects changed meanwhile.
     /// `action` is used in the error message "cannot ACTION: …".
-    async fn request(
-        &self,
-        action: &str,
-        flags: u16,
-        message: Message,
-    ) -> Result<(Vec<Message>, bool), NetError> {
+    async fn request(&self, action: &str, flags: u16, message: Message) -> Result<Response, NetError> {
         let mut request = NetlinkMessage::from(message);
         request.header.flags = NLM_F_REQUEST | flags;
         let closed = || NetError::kernel(action, io::Error::other("the netlink connection is closed"));
@@ -153,7 +156,7 @@ impl Netlink {
                 _ => {}
             }
         }
-        Ok((answers, interrupted))
+        Ok(Response { answers, interrupted })
     }
 
     /// Returns the ID that this namespace has assigned to `other`; `None` if no device connects the two.

@@ -47,7 +47,11 @@ pub async fn choose(nl: &Netlink, bridge: &Link, netkit: bool) -> Result<(), Net
     }
     let name = Prop::AltIfName(format!("{ALT_NAME_PREFIX}{}", bridge.index));
     let action = format!("store the kind of containers' interfaces at {}", bridge.name);
-    nl.set_names(&action, bridge.index, vec![name], netkit).await
+    if netkit {
+        nl.add_names(&action, bridge.index, vec![name]).await
+    } else {
+        nl.remove_names(&action, bridge.index, vec![name]).await
+    }
 }
 
 /// Returns the IDs of the network namespaces of all containers that are attached by netkit pairs.

@@ -267,15 +267,16 @@ pub async fn addresses(nl: &Netlink) -> Result<BTreeSet<(u32, IpAddr)>, NetError
 
 /// Returns the address in a kernel message.
 pub(super) fn address(message: &AddressMessage) -> Option<IpAddr> {
-    let find = |local: bool| {
-        message.attributes.iter().find_map(|attribute| match attribute {
-            AddressAttribute::Local(address) if local => Some(*address),
-            AddressAttribute::Address(address) if !local => Some(*address),
-            _ => None,
-        })
-    };
+    let local = message.attributes.iter().find_map(|attribute| match attribute {
+        AddressAttribute::Local(address) => Some(*address),
+        _ => None,
+    });
+    let other = message.attributes.iter().find_map(|attribute| match attribute {
+        AddressAttribute::Address(address) => Some(*address),
+        _ => None,
+    });
     // On point-to-point devices, `Address` is that of the other end.
-    find(true).or_else(|| find(false))
+    local.or(other)
 }
 
 pub(super) fn ip(address: &RouteAddress) -> Option<IpAddr> {

@@ -78,10 +78,12 @@ pub enum Packets {
 }
 
 impl Policy {
-    /// Returns all policies for a neighbour, in the order in which they are set. `is_alias`: see [`State::outer`].
-    pub fn all(remote: SocketAddr, is_alias: bool) -> impl Iterator<Item = Self> {
+    /// Returns all policies for a neighbour, in the order in which they are set. `ends`: see
+    /// [`Xfrm::set_policy`].
+    pub fn all(remote: SocketAddr, ends: Option<[IpAddr; 2]>) -> impl Iterator<Item = Self> {
         let lanes = (0..LANES as u16).map(Packets::Out);
-        let all = is_alias
+        let all = ends
+            .is_some()
             .then_some(Packets::Forwarded)
             .into_iter()
             .chain(lanes)

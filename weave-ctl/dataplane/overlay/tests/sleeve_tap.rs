@@ -16,9 +16,10 @@ use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, unshare};
 use weave_common::{FLOOD_SLEEVE, FloodHops, LEAF_TAG, MacEntry, NextHop, Sender, SleevePrefix, ipv4_mapped};
-use weave_linux::bridge::{BridgeConfig, PortFlags, add_overlay_port, ensure, ensure_vxlan};
+use weave_linux::bridge::{BridgeConfig, PortFlags, VxlanRole, add_overlay_port, ensure, ensure_vxlan};
 use weave_linux::{Mac, Netlink, Netns};
 use weave_overlay::backend::Backend;
+use weave_overlay::fastdp::loader::HostNat;
 use weave_overlay::fastdp::{datapath::Datapath, xdp};
 use weave_overlay::forwarding::Tables;
 
@@ -159,16 +160,16 @@ async fn host(test: &str, own: u16, mac: Mac, peers: &[u16]) -> Host {
             ipv6: None,
         };
         let bridge = ensure(&nl, &config).await.unwrap();
-        let vxlan = ensure_vxlan(&nl, "vxlan-6784", 6784, &bridge, true)
+        let vxlan = ensure_vxlan(&nl, "vxlan-6784", 6784, &bridge, VxlanRole::Main)
             .await
             .unwrap();
         let tap = open_tap();
         let link = nl.link(TAP).await.unwrap();
-        let mut datapath = Datapath::load(&dir, xdp::XdpPolicy::Off, false).unwrap();
+        let mut datapath = Datapath::load(&dir, xdp::XdpPolicy::Off, HostNat::Off).unwrap();
         datapath.set_short_id(own).unwrap();
         datapath.set_local_ips(&[[127, 0, 0, 1].into()]).unwrap();
         datapath.apply(&tables).unwrap();
-        datapath.enable(true).unwrap();
+        datapath.set_enabled(true).unwrap();
         datapath.add_vxlan("vxlan-6784", vxlan.index, 6784).unwrap();
         datapath.set_sleeve(TAP, link.index).unwrap();
         let flags = PortFlags {

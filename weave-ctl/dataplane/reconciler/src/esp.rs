@@ -159,7 +159,7 @@ impl Esp {
 
     /// Ends the exchange of keys on a connection.
     pub(crate) fn end_session(&mut self, conn: ConnId) {
-        for tunnels in self.0.iter_mut() {
+        if let Ok(tunnels) = &mut self.0 {
             tunnels.end_session(conn);
         }
     }

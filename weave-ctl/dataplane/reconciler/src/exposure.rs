@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::sync::{Mutex, watch};
 use weave_api_types::service::HostAddress;
 use weave_linux::barrier::Marking;
-use weave_linux::expose::{self, Exposed};
+use weave_linux::expose::{self, Exposed, Masquerade};
 use weave_linux::gateway::{self, Bridges, Use};
 use weave_linux::{NetError, Netlink, barrier, ipv6};
 use weave_node::RequestError;
@@ -14,6 +14,15 @@ use weave_types::address::{Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
 
 use crate::{Config, Repairs, TrafficRules};
+
+/// Why a list is installed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    /// A change has failed, and the earlier list is restored.
+    Undo,
+    /// The list is new.
+    Apply,
+}
 
 /// Exposed addresses and their firewall rules.
 pub(crate) struct Exposure {
@@ -147,8 +156,9 @@ impl Exposure {
         &self,
         cidrs: &[IpNetwork],
         purpose: Use,
-        masquerade: bool,
+        masquerade: Masquerade,
     ) -> Result<bool, RequestError> {
+        let masquerade = masquerade == Masquerade::On;
         let add = |list: &mut _, cidr| expose::add_use(list, cidr, purpose, masquerade);
         // Other uses are asked for with each container or service, and cost nothing if they exist.
         self.change(cidrs, add, purpose == Use::Expose).await
@@ -260,16 +270,16 @@ impl Exposure {
     ) -> Result<bool, RequestError> {
         let mut list = self.list.lock().await;
         let mut new = list.clone();
-        for cidr in cidrs.iter() {
+        for cidr in cidrs {
             edit(&mut new, *cidr);
         }
         if new == *list && !always {
             return Ok(false);
         }
         self.save(&new).await?;
-        if let Err(error) = self.install(cidrs, &new, false).await {
+        if let Err(error) = self.install(cidrs, &new, Step::Apply).await {
             // The first error is reported.
-            let _ = self.install(cidrs, &list, true).await;
+            let _ = self.install(cidrs, &list, Step::Undo).await;
             let _ = self.save(&list).await;
             return Err(RequestError::internal(error));
         }
@@ -279,7 +289,7 @@ impl Exposure {
 
     /// Installs the rules of a list, and adds or removes addresses accordingly. An address never exists without its
     /// rules.
-    async fn install(&self, cidrs: &[IpNetwork], list: &[Exposed], is_undo: bool) -> Result<(), NetError> {
+    async fn install(&self, cidrs: &[IpNetwork], list: &[Exposed], step: Step) -> Result<(), NetError> {
         let nl = &self.nl;
         let name = &self.bridges.weave;
         let (mut wanted, gone): (Vec<_>, Vec<_>) = cidrs
@@ -289,7 +299,7 @@ impl Exposure {
             expose::remove_address(nl, name, address).await?;
         }
         let applied = self.apply(list).await;
-        if is_undo {
+        if step == Step::Undo {
             // The firewall may still fail, and then has the rules from before the change.
             let protected = self.wanted_addresses(list).await;
             wanted.retain(|cidr| protected.contains(cidr));

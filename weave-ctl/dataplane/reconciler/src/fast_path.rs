@@ -3,7 +3,7 @@
 
 use anyhow::{Result, anyhow};
 use weave_api_types::fastdp::UNCHECKED;
-use weave_linux::bridge::{self, PortFlags};
+use weave_linux::bridge::{self, PortFlags, VxlanRole};
 use weave_linux::link::Link;
 use weave_linux::openvswitch::devices::DATAPATH;
 use weave_linux::openvswitch::{Client, devices};
@@ -13,6 +13,7 @@ use weave_node_handle::NodeHandle;
 use weave_overlay::backend::{Backend, Choice};
 use weave_overlay::fastdp::attach;
 use weave_overlay::fastdp::datapath::{Datapath, vxlan_name};
+use weave_overlay::fastdp::loader::HostNat;
 use weave_overlay::ovs::OpenVswitch;
 use weave_paths::PathInput;
 use weave_types::name::ShortId;
@@ -88,7 +89,12 @@ impl Start<'_> {
 
     fn load_programs(&self) -> Result<Datapath> {
         let config = self.config;
-        let mut datapath = Datapath::load(&config.paths.bpf_dir, config.xdp, config.is_kubernetes)?;
+        let host_nat = if config.is_kubernetes {
+            HostNat::On
+        } else {
+            HostNat::Off
+        };
+        let mut datapath = Datapath::load(&config.paths.bpf_dir, config.xdp, host_nat)?;
         datapath.log_frames()?;
         Ok(datapath)
     }
@@ -104,7 +110,7 @@ impl Start<'_> {
         devices::remove(self.nl).await?;
         self.connect(&mut datapath).await?;
         datapath.set_copy_dscp(self.config.options.copy_dscp)?;
-        datapath.enable(true)?;
+        datapath.set_enabled(true)?;
         Ok(Box::new(datapath))
     }
 
@@ -176,7 +182,14 @@ pub(super) async fn receive_vxlan(
     let name = vxlan_name(port);
     let link = match backend.open_vswitch() {
         Some(_) => devices::ensure_vxlan(nl, &name, port, bridge).await?,
-        None => bridge::ensure_vxlan(nl, &name, port, bridge, port == config.vxlan_port()).await?,
+        None => {
+            let role = if port == config.vxlan_port() {
+                VxlanRole::Main
+            } else {
+                VxlanRole::Additional
+            };
+            bridge::ensure_vxlan(nl, &name, port, bridge, role).await?
+        }
     };
     backend.add_vxlan(&name, link.index, port)
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
+use weave_linux::firewall::iptables::Scope;
 use weave_linux::firewall::subscription::Subscription;
 use weave_linux::link::Link;
 use weave_types::address::Cidr;
@@ -113,7 +114,8 @@ pub(crate) async fn repair(host: Arc<Shared>) {
         }
         let began = Instant::now();
         let mut repairs = Repairs::default();
-        traffic_rules.repair(is_poll, &mut repairs).await;
+        let scope = if is_poll { Scope::Legacy } else { Scope::All };
+        traffic_rules.repair(scope, &mut repairs).await;
         if !is_poll {
             host.firewall.changed.send_replace(());
             host.exposure.repair_rules(&mut repairs).await;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use weave_api_types::Report;
+use weave_linux::expose::Masquerade;
 use weave_linux::firewall::refused;
 use weave_linux::gateway::Use;
 use weave_linux::link::Link;
@@ -136,7 +137,7 @@ impl HostHandle {
         &self,
         cidrs: &[IpNetwork],
         purpose: Use,
-        masquerade: bool,
+        masquerade: Masquerade,
     ) -> Result<(), RequestError> {
         self.check_peers_stay_reachable(cidrs).await?;
         if self.0.exposure.expose(cidrs, purpose, masquerade).await? {

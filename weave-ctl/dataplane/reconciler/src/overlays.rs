@@ -31,6 +31,15 @@ use crate::{Config, Repairs};
 /// Maximum number of sleeve threads. More gain nothing, as each flow stays on one thread.
 const MAX_WORKERS: usize = 8;
 
+/// Occasion on which the traffic flags are read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TrafficPoll {
+    /// A reporting period ends.
+    EndOfPeriod,
+    /// Only the start of traffic matters.
+    WithinPeriod,
+}
+
 /// Threads between the TAP device and UDP, which the daemon's loop shares with the worker.
 #[derive(Clone)]
 pub(crate) struct Sleeve(Arc<RwLock<Engine>>);
@@ -187,7 +196,7 @@ impl Overlays {
 
     /// Sets the MAC addresses of this host's containers, which no other peer may claim.
     pub(crate) fn set_container_macs(&mut self, macs: BTreeSet<Mac>) {
-        for backend in self.fastdp.iter_mut() {
+        if let Ok(backend) = &mut self.fastdp {
             backend.set_container_macs(&macs);
         }
         if let Ok(sleeve) = &self.sleeve {
@@ -197,16 +206,22 @@ impl Overlays {
 
     /// Returns the short IDs of the neighbours to which the fast path has sent frames, if the node has to hear of them.
     /// The BPF programs report the start of traffic themselves, so they are asked only when a period ends.
-    pub(crate) fn poll_traffic(&mut self, ends_period: bool) -> anyhow::Result<Option<BTreeSet<u16>>> {
-        let is_asked = ends_period || !self.is_bpf();
-        let (Ok(backend), Some(tables), true) = (&mut self.fastdp, &self.tables, is_asked) else {
+    pub(crate) fn poll_traffic(&mut self, poll: TrafficPoll) -> anyhow::Result<Option<BTreeSet<u16>>> {
+        let ends_period = poll == TrafficPoll::EndOfPeriod;
+        if !ends_period && self.is_bpf() {
+            return Ok(None);
+        }
+        let (Ok(backend), Some(tables)) = (&mut self.fastdp, &self.tables) else {
             return Ok(None);
         };
         let [current, previous] = &mut self.used;
         let mut has_started = false;
         let neighbours = tables.peers.iter().filter(|(id, hop)| hop.via == **id);
         for id in neighbours.filter_map(|(id, _)| u16::try_from(*id).ok()) {
-            has_started |= backend.take_sent_flag(id)? && current.insert(id) && !previous.contains(&id);
+            if backend.take_sent_flag(id)? {
+                let is_new = current.insert(id);
+                has_started |= is_new && !previous.contains(&id);
+            }
         }
         if ends_period {
             *previous = std::mem::take(current);
@@ -255,9 +270,10 @@ impl Overlays {
         links: &[Link],
         repairs: &mut Repairs,
     ) -> bool {
-        let (Ok(backend), mut was_broken) = (&mut self.fastdp, false) else {
+        let Ok(backend) = &mut self.fastdp else {
             return false;
         };
+        let mut was_broken = false;
         for (port, index) in backend.vxlans().clone() {
             let found = find(links, index);
             let flags = PortFlags {
@@ -341,7 +357,7 @@ impl Overlays {
         for (hook, name, index) in datapath.hooks() {
             let is_attached = match mode {
                 Mode::Clsact if hook != Hook::Netkit => {
-                    nl.has_filter(index, hook.is_egress(), PRIORITY).await.ok()
+                    nl.has_filter(index, hook.direction(), PRIORITY).await.ok()
                 }
                 _ => attach::is_attached(hook, &name),
             };

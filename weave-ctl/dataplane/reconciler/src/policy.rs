@@ -18,6 +18,7 @@ use weave_linux::{NetError, Netlink, bridge, expose};
 use weave_node::policy::{Enforcement, PolicyInput, PolicyOutput, Snapshot};
 use weave_node::{Input, RequestError};
 use weave_overlay::fastdp::attach::Hook;
+use weave_overlay::fastdp::loader::HostNat;
 use weave_overlay::policy::{Enforcer, Exit, FilteredPort, pins};
 use weave_policy::compile::{Compiler, Tables};
 use weave_policy::explain::{self, Forwarded, Probe};
@@ -231,7 +232,7 @@ impl State {
         };
         let mut was_changed = block_in_place(|| enforcer.was_changed()).unwrap_or(true);
         for (ifindex, hook) in enforcer.filters() {
-            let has_filter = nl.has_filter(ifindex, hook.is_egress(), hook.priority()).await;
+            let has_filter = nl.has_filter(ifindex, hook.direction(), hook.priority()).await;
             if matches!(has_filter, Ok(false)) && matches!(nl.link_by_index(ifindex).await, Ok(Some(_))) {
                 enforcer.forget_filter((ifindex, hook));
                 was_changed = true;
@@ -280,7 +281,10 @@ impl State {
 
         let mut enforcer = match self.enforcer.take() {
             Some(enforcer) => enforcer,
-            None => block_in_place(|| Enforcer::load(&self.bpf_dir, self.after_nat))?,
+            None => {
+                let host_nat = if self.after_nat { HostNat::On } else { HostNat::Off };
+                block_in_place(|| Enforcer::load(&self.bpf_dir, host_nat))?
+            }
         };
         let written = async {
             enforcer.flows.set_host_mac(bridge.mac.unwrap_or_default())?;

@@ -81,8 +81,16 @@ pub(crate) fn complete(
             underlays.insert(index, Underlay { name, mtu });
         };
         match overlays.programs().map(Datapath::underlays) {
-            Some(all) => all.iter().for_each(|(index, u)| add(*index, &u.name, u.mtu)),
-            None => routes.iter().for_each(|r| add(r.ifindex, &r.device, r.mtu)),
+            Some(all) => {
+                for (index, u) in all.iter() {
+                    add(*index, &u.name, u.mtu);
+                }
+            }
+            None => {
+                for r in routes.iter() {
+                    add(r.ifindex, &r.device, r.mtu);
+                }
+            }
         }
         fast.interfaces = veth.map_or("netkit".to_owned(), |why| format!("veth ({why})"));
         fast.next_hops = next_hops(backend, &underlays, &peers);

@@ -103,7 +103,7 @@ impl Tunnels {
     pub(crate) fn protects(&self, remote: SocketAddr) -> bool {
         let tunnel = self.tunnels.get(&remote);
         tunnel.is_some_and(|tunnel| {
-            Policy::all(remote, false).all(|policy| tunnel.policies.contains_key(&policy))
+            Policy::all(remote, None).all(|policy| tunnel.policies.contains_key(&policy))
         })
     }
 
@@ -124,7 +124,7 @@ impl Tunnels {
         if session.is_weave_net {
             tunnel.states.confirm(now);
         }
-        for policy in Policy::all(remote, tunnel.ends.is_some()) {
+        for policy in Policy::all(remote, tunnel.ends) {
             self.xfrm
                 .set_policy(policy, *tunnel.policies.entry(policy).or_default(), tunnel.ends)?;
         }

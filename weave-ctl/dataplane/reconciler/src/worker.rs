@@ -31,7 +31,7 @@ use crate::drops::DropHistory;
 use crate::esp::Esp;
 use crate::failures::Failures;
 use crate::handle::Shared;
-use crate::overlays::Overlays;
+use crate::overlays::{Overlays, TrafficPoll};
 use crate::ports::Ports;
 use crate::repairs::REPAIR_LIMIT;
 use crate::routes::Routes;
@@ -390,7 +390,7 @@ impl Worker {
         }
         if is_due(&mut self.due.maps, CHECK_MAPS) {
             self.overlays.check_maps(now);
-            self.report_traffic(false).await?;
+            self.report_traffic(TrafficPoll::WithinPeriod).await?;
         }
         if is_due(&mut self.due.clock, CLOCK_STEP) {
             for (overlay, counters) in crate::report::counters(&self.overlays) {
@@ -400,7 +400,7 @@ impl Worker {
                 let seconds = u32::try_from(now.as_secs()).unwrap_or(u32::MAX);
                 datapath.set_clock(self.clock_base.wrapping_add(seconds))?;
             }
-            self.report_traffic(true).await?;
+            self.report_traffic(TrafficPoll::EndOfPeriod).await?;
             if self.esp.has_tunnels() {
                 self.check_tunnels(GRACE).await?;
             }
@@ -429,8 +429,8 @@ impl Worker {
             .await
     }
 
-    async fn report_traffic(&mut self, ends_period: bool) -> anyhow::Result<()> {
-        if let Some(used) = self.overlays.poll_traffic(ends_period)? {
+    async fn report_traffic(&mut self, poll: TrafficPoll) -> anyhow::Result<()> {
+        if let Some(used) = self.overlays.poll_traffic(poll)? {
             self.host.node.tell(Input::Path(PathInput::Traffic(used))).await;
         }
         Ok(())

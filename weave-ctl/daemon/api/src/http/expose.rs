@@ -3,6 +3,7 @@
 use axum::Router;
 use axum::extract::{Path, State};
 use axum::routing::post;
+use weave_linux::expose::Masquerade;
 use weave_linux::gateway::Use;
 use weave_node::RequestError;
 use weave_reconciler::HostHandle;
@@ -36,7 +37,8 @@ async fn expose(
         })?,
     };
     let purpose = purpose(&params)?.unwrap_or(Use::Expose);
-    let exposed = host.expose(&cidrs, purpose, !skip_nat).await;
+    let masquerade = if skip_nat { Masquerade::Off } else { Masquerade::On };
+    let exposed = host.expose(&cidrs, purpose, masquerade).await;
     exposed.map_err(|error| match error {
         RequestError::Internal(why) => RequestError::Internal(format!("unable to expose: {why}")),
         other => other,

@@ -254,7 +254,7 @@ async fn detaching_keeps_the_other_addresses_of_a_subnet() {
     };
     detach(&nl, &ns, &["10.2.1.1/24", "10.9.9.9/24"]).await;
     let mut left = shown().await;
-    for l in left.iter_mut() {
+    for l in &mut left {
         l.sort_unstable();
     }
     // By default the kernel removes the other addresses of a subnet together with the first one.

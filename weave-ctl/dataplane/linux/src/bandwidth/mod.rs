@@ -68,11 +68,10 @@ pub async fn set(nl: &Netlink, port: &Link, limits: Limits) -> Result<(), NetErr
             let _ = install(nl, port, port.bandwidth).await;
             return Err(error);
         }
-        nl.set_names(&action, port.index, name(limits), true).await?;
+        nl.add_names(&action, port.index, name(limits)).await?;
     }
     if port.bandwidth.is_set() {
-        nl.set_names(&action, port.index, name(port.bandwidth), false)
-            .await?;
+        nl.remove_names(&action, port.index, name(port.bandwidth)).await?;
     }
     if !limits.is_set() {
         install(nl, port, limits).await?;

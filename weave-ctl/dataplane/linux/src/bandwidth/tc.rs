@@ -12,7 +12,7 @@ use netlink_packet_route::tc::{
 use super::Limit;
 use crate::filter::ingress_filter;
 use crate::link::Link;
-use crate::{NetError, Netlink};
+use crate::{NetError, Netlink, TcDirection};
 
 /// Handle that distinguishes the qdiscs of weave from others.
 const HANDLE: TcHandle = TcHandle {
@@ -102,7 +102,7 @@ pub(super) async fn devices_with_bucket(nl: &Netlink) -> Result<Vec<u32>, NetErr
 
 /// Returns whether the frames that arrive at `port` are redirected.
 pub(super) async fn has_redirection(nl: &Netlink, port: &Link) -> Result<bool, NetError> {
-    nl.has_filter(port.index, false, PRIORITY).await
+    nl.has_filter(port.index, TcDirection::Ingress, PRIORITY).await
 }
 
 /// Redirects all frames that arrive at `port` to the device `to`.

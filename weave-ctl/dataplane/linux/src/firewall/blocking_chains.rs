@@ -15,6 +15,15 @@ use weave_types::address::IpNetwork;
 /// Maximum depth of nested jumps.
 const MAX_DEPTH: usize = 16;
 
+/// Chain that is attached to a netfilter hook.
+#[derive(Debug)]
+struct BaseChain<'a> {
+    name: Name<'a>,
+    hook: &'a str,
+    /// Whether the default policy is "drop".
+    drops: bool,
+}
+
 /// Firewall chain that drops weave traffic.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("The firewall's chain '{chain}' drops {traffic}. To accept this traffic, run: {remedy}")]
@@ -164,8 +173,7 @@ type Name<'a> = [&'a str; 3];
 
 #[derive(Default)]
 struct Ruleset<'a> {
-    /// Base chains: name, hook, and whether the default policy is "drop".
-    hooks: Vec<(Name<'a>, &'a str, bool)>,
+    hooks: Vec<BaseChain<'a>>,
     rules: BTreeMap<Name<'a>, Vec<&'a [Value]>>,
 }
 
@@ -178,8 +186,11 @@ impl<'a> Ruleset<'a> {
                 let name = [text(chain, "family"), text(chain, "table"), text(chain, "name")];
                 // Our own table drops on purpose what nobody has exposed, so no remedy may open it.
                 if name[1] != gateway::TABLE {
-                    all.hooks
-                        .push((name, text(chain, "hook"), chain["policy"] == "drop"));
+                    all.hooks.push(BaseChain {
+                        name,
+                        hook: text(chain, "hook"),
+                        drops: chain["policy"] == "drop",
+                    });
                 }
             }
             if let Some(rule) = item.get("rule")
@@ -195,7 +206,7 @@ impl<'a> Ruleset<'a> {
     fn blocking_chains(&self, traffic: &Traffic, routes: &Routes) -> Vec<BlockingChain> {
         let mut found: BTreeMap<(Name<'_>, &str), Vec<Packet<'_>>> = BTreeMap::new();
         for packet in packets(traffic, routes) {
-            for (name, hook, drops) in &self.hooks {
+            for BaseChain { name, hook, drops } in &self.hooks {
                 if *hook != packet.hook || !packet.is_seen_by(name[0]) {
                     continue;
                 }

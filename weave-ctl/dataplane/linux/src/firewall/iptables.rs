@@ -24,6 +24,15 @@ const NO_TABLE: [&str; 2] = ["not supported", "does not exist"];
 /// Options that make iptables wait up to five seconds for its lock.
 const WAIT_FOR_LOCK: [&str; 2] = ["-w", "5"];
 
+/// Firewall rules that a check covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// Only those of legacy iptables, for which the kernel sends no notifications.
+    Legacy,
+    /// Those of all back ends.
+    All,
+}
+
 /// Address family and back end of a `filter` table, with the programs that access it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Table {
@@ -39,10 +48,38 @@ struct Programs {
 }
 
 const TABLES: [Table; 4] = [
-    Table::new(false, false, "iptables-nft", "iptables-nft-restore"),
-    Table::new(true, false, "ip6tables-nft", "ip6tables-nft-restore"),
-    Table::new(false, true, "iptables-legacy", "iptables-legacy-restore"),
-    Table::new(true, true, "ip6tables-legacy", "ip6tables-legacy-restore"),
+    Table {
+        ipv6: false,
+        legacy: false,
+        programs: Programs {
+            list: "iptables-nft",
+            restore: "iptables-nft-restore",
+        },
+    },
+    Table {
+        ipv6: true,
+        legacy: false,
+        programs: Programs {
+            list: "ip6tables-nft",
+            restore: "ip6tables-nft-restore",
+        },
+    },
+    Table {
+        ipv6: false,
+        legacy: true,
+        programs: Programs {
+            list: "iptables-legacy",
+            restore: "iptables-legacy-restore",
+        },
+    },
+    Table {
+        ipv6: true,
+        legacy: true,
+        programs: Programs {
+            list: "ip6tables-legacy",
+            restore: "ip6tables-legacy-restore",
+        },
+    },
 ];
 
 /// Installed rules of all tables, used to detect changes by other programs.
@@ -59,21 +96,15 @@ struct Installed {
 
 impl Chains {
     /// Installs missing or changed rules in each table that may drop packets. Returns whether another program had
-    /// changed the rules. `only_legacy`: checks only the tables of the legacy back end, for which the kernel sends no
-    /// notifications.
+    /// changed the rules.
     ///
     /// # Errors
     /// The first error. All other tables are processed nevertheless.
-    pub async fn reconcile(
-        &mut self,
-        ns: &Netns,
-        traffic: &Traffic,
-        only_legacy: bool,
-    ) -> Result<bool, NetError> {
+    pub async fn reconcile(&mut self, ns: &Netns, traffic: &Traffic, scope: Scope) -> Result<bool, NetError> {
         let mut repaired = false;
         let mut failed = None;
         for (table, installed) in TABLES.iter().zip(&mut self.0) {
-            if only_legacy && !table.legacy {
+            if scope == Scope::Legacy && !table.legacy {
                 continue;
             }
             match table.reconcile(ns, traffic, installed).await {
@@ -87,12 +118,12 @@ impl Chains {
 
 /// Returns whether the legacy back end has a `filter` table. The kernel sends no notifications when its rules change.
 pub async fn has_legacy(ns: &Netns) -> bool {
-    legacy(ns, false).await || legacy(ns, true).await
+    legacy(ns, "ip").await || legacy(ns, "ip6").await
 }
 
-/// Returns whether `/proc/net` lists a `filter` table of the legacy back end, for IPv4 or for IPv6.
-async fn legacy(ns: &Netns, ipv6: bool) -> bool {
-    let names = format!("{}_tables_names", nft::family(ipv6));
+/// Returns whether `/proc/net` lists a `filter` table of the legacy back end, for the family `ip` or `ip6`.
+async fn legacy(ns: &Netns, family: &str) -> bool {
+    let names = format!("{family}_tables_names");
     let read = ns.run(move || std::fs::read_to_string(Path::new("/proc/thread-self/net").join(names)));
     let names = read.await.ok().and_then(Result::ok);
     names.is_some_and(|names| names.lines().any(|name| name == "filter"))
@@ -124,15 +155,6 @@ pub(super) async fn restore(ns: &Netns, program: &'static str, script: String) -
 }
 
 impl Table {
-    const fn new(ipv6: bool, legacy: bool, list: &'static str, restore: &'static str) -> Self {
-        let programs = Programs { list, restore };
-        Self {
-            ipv6,
-            legacy,
-            programs,
-        }
-    }
-
     async fn reconcile(
         &self,
         ns: &Netns,
@@ -172,7 +194,7 @@ impl Table {
     /// Returns all rules of the table and the programs that access it; `None` if the table is not in use.
     async fn rules(&self, ns: &Netns) -> Result<Option<(Programs, Rules)>, NetError> {
         // Listing a legacy table would create it.
-        if self.legacy && !legacy(ns, self.ipv6).await {
+        if self.legacy && !legacy(ns, nft::family(self.ipv6)).await {
             return Ok(None);
         }
         let args = [&WAIT_FOR_LOCK[..], &["-S"]].concat();
@@ -452,7 +474,10 @@ mod tests {
     async fn tables_that_drop_nothing_are_not_changed() {
         let ns = new_netns();
         let mut chains = Chains::default();
-        match chains.reconcile(&ns, &traffic(&["10.32.0.0/12"]), false).await {
+        match chains
+            .reconcile(&ns, &traffic(&["10.32.0.0/12"]), Scope::All)
+            .await
+        {
             Err(NetError::NoProgram(_)) => return,
             result => assert!(!result.unwrap()),
         }
@@ -467,10 +492,17 @@ mod tests {
     async fn a_failure_of_the_program_for_ipv6_is_an_error() {
         let ns = new_netns();
         assert!(
-            Table::new(true, false, "false", "false")
-                .rules(&ns)
-                .await
-                .is_err()
+            Table {
+                ipv6: true,
+                legacy: false,
+                programs: Programs {
+                    list: "false",
+                    restore: "false"
+                }
+            }
+            .rules(&ns)
+            .await
+            .is_err()
         );
     }
 }

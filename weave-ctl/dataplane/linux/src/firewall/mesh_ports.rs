@@ -34,6 +34,15 @@ const EXTERNAL_ADDRESSES: [IpAddr; 2] = [
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
 
+/// Content of a listing of the table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Listing {
+    /// Rules and their packet counts.
+    WithCounters,
+    /// Rules alone, so that two listings can be compared.
+    RulesOnly,
+}
+
 /// Parameters of the rules.
 #[derive(Clone, Debug)]
 pub struct Ports {
@@ -115,9 +124,13 @@ pub async fn apply(ns: &Netns, script: String) -> Result<(), NetError> {
 
 /// Returns the table in the format of `nft list`, with or without packet counters, and without the refused senders; `None` if the table or `nft` is
 /// missing.
-pub async fn list(ns: &Netns, counters: bool) -> Option<String> {
+pub async fn list(ns: &Netns, listing: Listing) -> Option<String> {
     let args = ["-s", "list", "table", FAMILY, TABLE];
-    let args = if counters { &args[1..] } else { &args };
+    let args = if listing == Listing::WithCounters {
+        &args[1..]
+    } else {
+        &args
+    };
     let shown = nft::run_program(ns, "nft", args, String::new()).await.ok()?;
     Some(refused::without_sets(&shown))
 }
@@ -409,7 +422,7 @@ mod tests {
                     result => result.unwrap(),
                 }
             }
-            let shown = list(nl.ns(), true).await.unwrap();
+            let shown = list(nl.ns(), Listing::WithCounters).await.unwrap();
             assert_eq!(
                 shown.matches("ip6 saddr fd00::/64").count(),
                 if behind.is_empty() { 0 } else { 3 },
@@ -421,17 +434,17 @@ mod tests {
         // Neighbours with other ports, of which one is this host's port of the mesh.
         let mut ports = ports("");
         let neighbours = [6783, 7001].map(|port| SocketAddr::from(([198, 51, 100, 1], port)));
-        for encrypted in ports.encrypted.iter_mut() {
+        if let Some(encrypted) = &mut ports.encrypted {
             encrypted.neighbours = neighbours.into();
         }
         apply(nl.ns(), script(&nl, &links, &ports).await).await.unwrap();
-        let shown = list(nl.ns(), false).await.unwrap();
+        let shown = list(nl.ns(), Listing::RulesOnly).await.unwrap();
         assert!(
             ports.encrypted.is_none() || shown.contains("6784, 7001 } jump from_host"),
             "{shown}"
         );
         clear(nl.ns()).await.unwrap();
         clear(nl.ns()).await.unwrap();
-        assert_eq!(list(nl.ns(), true).await, None);
+        assert_eq!(list(nl.ns(), Listing::WithCounters).await, None);
     }
 }

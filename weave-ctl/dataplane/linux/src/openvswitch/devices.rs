@@ -44,7 +44,7 @@ pub(crate) fn is_datapath(link: &Link) -> bool {
 /// Returns the UDP port of a device if it is one of the datapath's VXLAN devices.
 #[must_use]
 pub fn vxlan_port(link: &Link) -> Option<u16> {
-    let (port, _) = link.vxlan?;
+    let port = link.vxlan?.port;
     (link.alias.as_deref() == Some(ALIAS)).then_some(port)
 }
 

@@ -18,6 +18,15 @@ const GET_FAMILY: [u8; 4] = [3, 1, 0, 0];
 const FAMILY_ID: u16 = 1;
 const FAMILY_NAME: u16 = 2;
 
+/// What a request asks the kernel for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Replies {
+    /// All objects that match.
+    Dump,
+    /// At most one object, and an acknowledgement.
+    Single,
+}
+
 /// Encoded list of netlink attributes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Attributes(Vec<u8>);
@@ -76,7 +85,7 @@ impl Socket {
         let name = Attributes::text(FAMILY_NAME, name);
         let mut id = None;
         let read = |reply: &[u8]| id = find_array(reply.get(4..).unwrap_or_default(), FAMILY_ID);
-        match self.request(CONTROL, false, &[&GET_FAMILY, name.as_ref()], read) {
+        match self.request(CONTROL, Replies::Single, &[&GET_FAMILY, name.as_ref()], read) {
             Err(error) if error.raw_os_error() != Some(libc::ENOENT) => Err(error),
             _ => Ok(id.map(u16::from_ne_bytes)),
         }
@@ -86,13 +95,17 @@ impl Socket {
     pub(super) fn request(
         &mut self,
         family: u16,
-        is_dump: bool,
+        replies: Replies,
         parts: &[&[u8]],
         mut read: impl FnMut(&[u8]),
     ) -> io::Result<()> {
         self.sequence = self.sequence.wrapping_add(1);
         let sequence = self.sequence;
-        let flags = if is_dump { NLM_F_DUMP } else { NLM_F_ACK };
+        let flags = if replies == Replies::Dump {
+            NLM_F_DUMP
+        } else {
+            NLM_F_ACK
+        };
         self.socket
             .send(&raw_netlink::request(family, flags, sequence, &parts.concat()), 0)?;
         loop {

@@ -14,6 +14,15 @@ use weave_types::sockopt;
 
 use crate::raw_netlink::{find, find_array, ignore_errno};
 
+/// Whether a list of flows has their keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FlowKeys {
+    /// IDs, counters and keys.
+    Include,
+    /// IDs and counters suffice.
+    Omit,
+}
+
 /// Netlink families, in the order of [`FAMILIES`].
 #[derive(Clone, Copy)]
 enum Family {
@@ -148,7 +157,10 @@ impl Client {
         attributes: &Attributes,
         mut read: impl FnMut(&[u8]),
     ) -> io::Result<()> {
-        let is_dump = matches!((family, command), (Family::Flow, GET));
+        let replies = match (family, command) {
+            (Family::Flow, GET) => genl::Replies::Dump,
+            _ => genl::Replies::Single,
+        };
         let id = self.families[family as usize];
         let (_, version) = FAMILIES[family as usize];
         let parts = [
@@ -156,7 +168,7 @@ impl Client {
             &self.index.to_ne_bytes(),
             attributes.as_ref(),
         ];
-        self.socket.request(id, is_dump, &parts, |reply| {
+        self.socket.request(id, replies, &parts, |reply| {
             read(reply.get(HEADERS_LEN..).unwrap_or_default())
         })
     }
@@ -283,8 +295,8 @@ impl Client {
     ///
     /// # Errors
     /// If the datapath is missing, or the netlink request fails.
-    pub fn flows(&mut self, with_keys: bool) -> io::Result<Vec<ListedFlow>> {
-        let omitted = OMIT_MASK_AND_ACTIONS | if with_keys { 0 } else { OMIT_KEY };
+    pub fn flows(&mut self, keys: FlowKeys) -> io::Result<Vec<ListedFlow>> {
+        let omitted = OMIT_MASK_AND_ACTIONS | if keys == FlowKeys::Include { 0 } else { OMIT_KEY };
         let request = Attributes::of(FLOW_OMIT, omitted.to_ne_bytes());
         let mut flows = Vec::new();
         self.exchange(Family::Flow, GET, &request, |flow| {

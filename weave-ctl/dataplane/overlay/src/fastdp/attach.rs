@@ -5,6 +5,7 @@ use std::fs;
 use std::io;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
+use weave_linux::TcDirection;
 
 use aya::programs::links::{FdLink, LinkError, PinnedLink};
 use aya::programs::tc::{self, NlOptions, SchedClassifierLink, TcAttachOptions, TcHandle};
@@ -107,13 +108,15 @@ impl Hook {
         }
     }
 
-    /// Returns whether the program handles frames that leave by the interface, instead of frames that arrive.
+    /// Returns whether the program handles frames that leave by the interface, or frames that arrive.
     #[must_use]
-    pub fn is_egress(self) -> bool {
-        matches!(
-            self,
-            Self::ToPort | Self::Guard | Self::VxlanOut | Self::SleeveOut | Self::PodIn | Self::Exit
-        )
+    pub fn direction(self) -> TcDirection {
+        match self {
+            Self::ToPort | Self::Guard | Self::VxlanOut | Self::SleeveOut | Self::PodIn | Self::Exit => {
+                TcDirection::Egress
+            }
+            _ => TcDirection::Ingress,
+        }
     }
 
     /// Returns the priority of the clsact filter. The filters of network policy run after that of the fast path, which
@@ -128,7 +131,7 @@ impl Hook {
     }
 
     fn direction(self) -> TcAttachType {
-        if self.is_egress() {
+        if self.direction() == TcDirection::Egress {
             TcAttachType::Egress
         } else {
             TcAttachType::Ingress

@@ -19,7 +19,7 @@ use weave_types::Now;
 
 use super::attach::{self, AttachError, Hook, Mode};
 use super::frame_log::FrameLog;
-use super::loader::{self, LoadError};
+use super::loader::{self, HostNat, LoadError};
 use super::maps::{Maps, MapsError};
 use super::repairs::Repairs;
 use super::{netkit, xdp};
@@ -86,16 +86,15 @@ pub struct Datapath {
     /// Whether the programs forward frames; see [`Datapath::without_forwarding`].
     forwards: bool,
     /// Whether flows begin on the bridge, and every port needs [`Hook::ToPort`] to see which of them may leave it.
-    host_nat: bool,
+    host_nat: HostNat,
 }
 
 impl Datapath {
-    /// Loads programs and maps. The contents of an earlier daemon's maps are adopted. For `host_nat` see
-    /// [`loader::load`].
+    /// Loads programs and maps. The contents of an earlier daemon's maps are adopted.
     ///
     /// # Errors
     /// If the kernel rejects the BPF object, or its maps cannot be pinned or opened below `bpf_dir`.
-    pub fn load(bpf_dir: &Path, wanted: xdp::XdpPolicy, host_nat: bool) -> Result<Self, DatapathError> {
+    pub fn load(bpf_dir: &Path, wanted: xdp::XdpPolicy, host_nat: HostNat) -> Result<Self, DatapathError> {
         let loaded = loader::load(bpf_dir, host_nat)?;
         let maps = Maps::open(bpf_dir)?;
         // The TAP of an earlier daemon was removed with that daemon.
@@ -136,7 +135,7 @@ impl Datapath {
         self.forwards = false;
         self.xdp = xdp::XdpPolicy::Off;
         self.config.vxlan_ifindex = 0;
-        self.enable(false)?;
+        self.set_enabled(false)?;
         Ok(self)
     }
 
@@ -189,7 +188,7 @@ impl Datapath {
             self.attach(Hook::Port, name, ifindex)?;
         }
         self.ports.insert(ifindex, name.to_owned());
-        if self.host_nat || self.forwards {
+        if self.host_nat == HostNat::On || self.forwards {
             self.filter_port(ifindex)?;
         }
         // The program of an earlier daemon may use maps that nobody updates any more.
@@ -477,7 +476,7 @@ impl Datapath {
     ///
     /// # Errors
     /// If the configuration cannot be written to its BPF map.
-    pub fn enable(&mut self, on: bool) -> Result<(), DatapathError> {
+    pub fn set_enabled(&mut self, on: bool) -> Result<(), DatapathError> {
         self.set_flag(Config::ENABLED, on)
     }
 
@@ -722,7 +721,7 @@ impl Backend for Datapath {
     }
 
     fn stop(&mut self) -> anyhow::Result<()> {
-        self.enable(false)?;
+        self.set_enabled(false)?;
         self.apply(&Tables::default())
     }
 

@@ -20,6 +20,15 @@ use super::attach::Hook;
 use crate::edges;
 use crate::policy::{self, pins};
 
+/// Whether the host translates connections between containers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HostNat {
+    /// It does, as with kube-proxy.
+    On,
+    /// Containers connect to each other directly.
+    Off,
+}
+
 /// Error while loading the fast path.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
@@ -184,11 +193,10 @@ pub struct Loaded {
 
 /// Loads all programs and maps. Maps pinned below `bpf_dir` are reused if their layout matches. If debug messages
 /// are logged, the debug object is loaded, whose programs log the frames that they drop or relay.
-/// `host_nat`: whether the host translates connections between containers, as kube-proxy does.
 ///
 /// # Errors
 /// If the kernel rejects the BPF object, or its maps cannot be pinned or opened below `bpf_dir`.
-pub fn load(bpf_dir: &Path, host_nat: bool) -> Result<Loaded, LoadError> {
+pub fn load(bpf_dir: &Path, host_nat: HostNat) -> Result<Loaded, LoadError> {
     if tracing::enabled!(tracing::Level::DEBUG) {
         match load_object(bpf_dir, &DEBUG_BPF_OBJECT, host_nat) {
             Ok(loaded) => return Ok(loaded),
@@ -206,7 +214,7 @@ pub fn load(bpf_dir: &Path, host_nat: bool) -> Result<Loaded, LoadError> {
     load_object(bpf_dir, &BPF_OBJECT, host_nat)
 }
 
-fn load_object(bpf_dir: &Path, object: &File, host_nat: bool) -> Result<Loaded, LoadError> {
+fn load_object(bpf_dir: &Path, object: &File, host_nat: HostNat) -> Result<Loaded, LoadError> {
     let maps = maps_dir(bpf_dir);
     prepare_dir(bpf_dir, &maps)?;
     prepare_dir(bpf_dir, &links_dir(bpf_dir))?;
@@ -215,7 +223,7 @@ fn load_object(bpf_dir: &Path, object: &File, host_nat: bool) -> Result<Loaded, 
     for map in &MAPS {
         loader.map_pin_path(map.name, maps.join(map.name));
     }
-    let mut ebpf = load_hooks(loader, bpf_dir, (object, host_nat), &Hook::ALL)?;
+    let mut ebpf = load_hooks(loader, bpf_dir, object, host_nat, &Hook::ALL)?;
     let loaded = xdp_program(&mut ebpf)?.load();
     loaded.map_err(|error| program_error(XDP_PROGRAM, error))?;
     remove_other_versions(bpf_dir);
@@ -223,7 +231,7 @@ fn load_object(bpf_dir: &Path, object: &File, host_nat: bool) -> Result<Loaded, 
 }
 
 /// Loads only the programs of network policy, which leaves the fast path as it is.
-pub(crate) fn load_policy(bpf_dir: &Path, host_nat: bool) -> Result<Ebpf, LoadError> {
+pub(crate) fn load_policy(bpf_dir: &Path, host_nat: HostNat) -> Result<Ebpf, LoadError> {
     let mut loader = EbpfLoader::new();
     // The object also defines the maps of the fast path. They are unused here, so they get the smallest size.
     for unused in MAPS.iter().filter(|map| map.key != 0 && map.name != "SOURCES") {
@@ -236,19 +244,20 @@ pub(crate) fn load_policy(bpf_dir: &Path, host_nat: bool) -> Result<Ebpf, LoadEr
     let sources = pin_path(bpf_dir, pins::SOURCES);
     let _ = fs::remove_file(&sources);
     loader.map_pin_path("SOURCES", sources);
-    load_hooks(loader, bpf_dir, (&BPF_OBJECT, host_nat), &policy::HOOKS)
+    load_hooks(loader, bpf_dir, &BPF_OBJECT, host_nat, &policy::HOOKS)
 }
 
 /// Creates the maps of the object, and loads the programs of these hooks.
 fn load_hooks(
     loader: EbpfLoader<'_>,
     bpf_dir: &Path,
-    (object, host_nat): (&File, bool),
+    object: &File,
+    host_nat: HostNat,
     hooks: &[Hook],
 ) -> Result<Ebpf, LoadError> {
     let mut secret = 0;
     let mut loader = loader;
-    if host_nat {
+    if host_nat == HostNat::On {
         secret = RandomState::new().hash_one(0) as u32 | 1;
     } else {
         loader.map_max_entries("DIRECT_FLOWS", 1);

@@ -12,6 +12,14 @@ use weave_linux::driver::driver;
 
 use super::loader::links_dir;
 
+/// How the program runs on an interface.
+#[derive(Debug)]
+struct Setup {
+    mode: XdpMode,
+    /// Whether the program may relay frames.
+    relays: bool,
+}
+
 /// XDP mode requested with `--xdp`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum XdpPolicy {
@@ -77,13 +85,22 @@ const NATIVE_DRIVERS: [&str; 11] = [
 /// # Errors
 ///
 /// Returns the reason why XDP stays off.
-fn decide(wanted: XdpPolicy, driver: Option<&str>) -> Result<(XdpMode, bool), String> {
+fn decide(wanted: XdpPolicy, driver: Option<&str>) -> Result<Setup, String> {
     let relays = driver.is_some_and(|d| NATIVE_DRIVERS.contains(&d));
     match (wanted, driver) {
         (XdpPolicy::Off, _) => Err("switched off".to_owned()),
-        (XdpPolicy::Native, _) => Ok((XdpMode::Driver, relays)),
-        (XdpPolicy::Generic, _) => Ok((XdpMode::Skb, false)),
-        (XdpPolicy::Auto, _) if relays => Ok((XdpMode::Driver, true)),
+        (XdpPolicy::Native, _) => Ok(Setup {
+            mode: XdpMode::Driver,
+            relays,
+        }),
+        (XdpPolicy::Generic, _) => Ok(Setup {
+            mode: XdpMode::Skb,
+            relays: false,
+        }),
+        (XdpPolicy::Auto, _) if relays => Ok(Setup {
+            mode: XdpMode::Driver,
+            relays: true,
+        }),
         (XdpPolicy::Auto, Some("veth")) => {
             Err("auto: native XDP on veth turns the peer's offloads off".to_owned())
         }
@@ -130,7 +147,7 @@ pub(crate) fn attach(
         reason,
         relays: false,
     };
-    let (mode, relays) = match decide(wanted, driver(interface).as_deref()) {
+    let Setup { mode, relays } = match decide(wanted, driver(interface).as_deref()) {
         Ok(decided) => decided,
         Err(reason) => {
             detach_others(bpf_dir, ifindex, None);
@@ -197,7 +214,10 @@ mod tests {
         );
         assert!(matches!(
             decide(XdpPolicy::Auto, Some("mlx5_core")),
-            Ok((XdpMode::Driver, true))
+            Ok(Setup {
+                mode: XdpMode::Driver,
+                relays: true
+            })
         ));
     }
 
@@ -206,11 +226,17 @@ mod tests {
         // Frames on virtual interfaces have partial checksums, which XDP_TX does not complete.
         assert!(matches!(
             decide(XdpPolicy::Native, None),
-            Ok((XdpMode::Driver, false))
+            Ok(Setup {
+                mode: XdpMode::Driver,
+                relays: false
+            })
         ));
         assert!(matches!(
             decide(XdpPolicy::Generic, Some("mlx5_core")),
-            Ok((XdpMode::Skb, false))
+            Ok(Setup {
+                mode: XdpMode::Skb,
+                relays: false
+            })
         ));
         assert!(
             "fast"

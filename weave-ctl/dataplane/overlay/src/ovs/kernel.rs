@@ -5,7 +5,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use weave_common::{Heartbeat, host_ip};
-use weave_linux::openvswitch::Client;
+use weave_linux::openvswitch::{Client, FlowKeys};
 use weave_mesh::token_bucket::{Rate, TokenBucket};
 use weave_types::Now;
 
@@ -101,7 +101,7 @@ impl Kernel {
     /// Takes over the flows of an earlier daemon, and the MAC addresses in them, and deletes all other flows. Returns
     /// the number of adopted flows.
     pub(super) fn adopt(&mut self) -> io::Result<usize> {
-        let listed = self.client.flows(true)?;
+        let listed = self.client.flows(FlowKeys::Include)?;
         let mut ours: Vec<(Key, [u64; 2])> = Vec::new();
         for flow in listed {
             let key = read_key(&flow.key).map(|key| self.flows.rules().widen(key));
@@ -126,7 +126,7 @@ impl Kernel {
         let mut missing = self.written.clone();
         let mut result = Ok(());
         self.read_at = self.now();
-        let listed = self.client.flows(false)?;
+        let listed = self.client.flows(FlowKeys::Omit)?;
         self.has_stale_flows = false;
         for flow in listed {
             if let Some(key) = missing.remove(flow.id.as_slice()) {
@@ -156,7 +156,9 @@ impl Kernel {
             self.flows.rules().decide(&key)
         };
         let _repeated_later = self.write();
-        if let (Ingress::Vxlan(outer), true) = (key.ingress, decision.to_daemon) {
+        if decision.to_daemon
+            && let Ingress::Vxlan(outer) = key.ingress
+        {
             let limit = self.senders.entry(decision.from).or_insert(TokenBucket::new(now));
             let (verdict, heartbeat) = match read_heartbeat(&outer, frame) {
                 None => ("drop_malformed", None),

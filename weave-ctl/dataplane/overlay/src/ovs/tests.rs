@@ -271,7 +271,9 @@ fn an_address_that_keeps_moving_causes_few_writes() {
 proptest! {
     #[test]
     fn the_written_flows_always_agree_with_the_rules(steps in prop::collection::vec((0..6u32, 1..5u32, 1..5u32), 0..40)) {
-        let (mut flows, mut kernel, mut now) = (flows(), BTreeMap::new(), START);
+        let mut flows = flows();
+        let mut kernel = BTreeMap::new();
+        let mut now = START;
         for (step, a, b) in steps {
             now += MAX_IDLE / 8;
             match step {

@@ -22,7 +22,7 @@ use weave_policy::block::Block;
 use weave_policy::compile::Tables;
 
 use crate::fastdp::attach::{self, Hook};
-use crate::fastdp::loader;
+use crate::fastdp::loader::{self, HostNat};
 use crate::fastdp::table::Table;
 use banks::Banks;
 pub use counters::Counters;
@@ -67,7 +67,7 @@ impl Enforcer {
     ///
     /// # Errors
     /// Fails if the kernel refuses. So do the other functions.
-    pub fn load(bpf_dir: &Path, host_nat: bool) -> anyhow::Result<Self> {
+    pub fn load(bpf_dir: &Path, host_nat: HostNat) -> anyhow::Result<Self> {
         Ok(Self {
             ebpf: loader::load_policy(bpf_dir, host_nat)?,
             bpf_dir: bpf_dir.to_owned(),

@@ -19,7 +19,7 @@ use super::frame_sender::FrameSender;
 use super::incoming::Incoming;
 use super::macs::{Location, Mac, Macs};
 use super::outgoing::Outgoing;
-use super::packet::{self, append_special, special_df};
+use super::packet::{self, Df, append_special, special_df};
 use super::send_queue::report_path_mtu;
 use super::shared::{OnPathEvent, Sockets, ThreadContext};
 use super::snapshot::{Connection, SharedSnapshot, SnapshotReader};
@@ -109,8 +109,8 @@ impl Engine {
         let sockets = (0..config.workers.max(1))
             .map(|worker| {
                 Ok(Arc::new(Sockets {
-                    df: DualSocket::shared(config.host, port, 2 * worker, true)?,
-                    fragmenting: DualSocket::shared(config.host, port, 2 * worker + 1, false)?,
+                    df: DualSocket::shared(config.host, port, 2 * worker, Df::Set)?,
+                    fragmenting: DualSocket::shared(config.host, port, 2 * worker + 1, Df::Clear)?,
                     vxlan: DualSocket::vxlan()?,
                 }))
             })
@@ -323,7 +323,7 @@ impl Engine {
             .get(&conn)
             .ok_or(io::ErrorKind::NotConnected)?;
         let remote = connection.state.remote.ok_or(io::ErrorKind::NotConnected)?;
-        let df = special_df(special);
+        let df = Df::from(special_df(special));
         let packet = self.special_packet(connection, special)?;
         let message = Message {
             remote,
@@ -337,7 +337,7 @@ impl Engine {
                 connection.shared.traffic.record_sent(1, packet.len() as u64);
                 Ok(())
             }
-            Err(error) if df && error.raw_os_error() == Some(libc::EMSGSIZE) => {
+            Err(error) if df == Df::Set && error.raw_os_error() == Some(libc::EMSGSIZE) => {
                 report_path_mtu(&self.context, connection);
                 Ok(())
             }
@@ -357,7 +357,7 @@ impl Engine {
             .get(&conn)
             .ok_or(io::ErrorKind::NotConnected)?;
         let packet = self.special_packet(connection, SpecialFrame::Probe(probe))?;
-        self.context.socket(true).send_with_ttl(&packet, to, ttl)
+        self.context.socket(Df::Set).send_with_ttl(&packet, to, ttl)
     }
 
     fn special_packet(&self, connection: &Connection, special: SpecialFrame) -> io::Result<Vec<u8>> {
@@ -368,7 +368,7 @@ impl Engine {
         append_special(&mut packet, own_name, connection.remote, special);
         if let Some(sealer) = &connection.shared.sealer {
             sealer
-                .seal(special_df(special), &mut packet)
+                .seal(Df::from(special_df(special)), &mut packet)
                 .map_err(io::Error::other)?;
         }
         Ok(packet)
@@ -388,7 +388,7 @@ impl Engine {
         let mut incoming = self.from_streams.lock().unwrap_or_else(PoisonError::into_inner);
         let packets = super::stream::packets(bytes);
         let end = packets.last().map_or(0, |last| last.end);
-        for incoming in incoming.iter_mut() {
+        if let Some(incoming) = incoming.as_mut() {
             incoming.process_stream(conn, bytes, &packets);
         }
         end

@@ -296,7 +296,8 @@ pub(super) mod tests {
         ) {
             let more = if more { MF } else { 0 };
             let original = frame(options * 4, offset | more, &payload, padding);
-            let (mut parts, pieces) = (Parts::new(), pieces(&original, mtu));
+            let mut parts = Parts::new();
+            let pieces = pieces(&original, mtu);
             for (i, piece) in pieces.iter().enumerate() {
                 let ip = parse(piece).unwrap();
                 prop_assert!(piece.len() <= usize::from(mtu) + 14);

@@ -10,7 +10,7 @@ use weave_common::{ip_addr, multicast};
 use super::coalesce::{Sink, write_single};
 use super::fragment::{self, Kind};
 use super::icmp::{self, IPV6_MIN_MTU};
-use super::packet::ETH_LEN;
+use super::packet::{Df, ETH_LEN};
 use super::pieces::Piece;
 use super::segment::Frames;
 use super::send_queue::{PeerPair, ResolvedNextHop, SendQueue};
@@ -18,6 +18,15 @@ use super::shared::ThreadContext;
 use super::snapshot::{Connection, Snapshot};
 use super::tap::Tap;
 use super::{Carrier, FrameSource, Limits, NextHop, PathEvent, ecn};
+
+/// Why frames go to a next hop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Delivery {
+    /// They are one copy of a broadcast.
+    Flood,
+    /// It leads to their destination.
+    Unicast,
+}
 
 /// Handling of a frame, depending on its length and the path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -99,7 +108,7 @@ impl FrameSender {
     /// Queues frames for one peer, through the next hop on the route there.
     pub(crate) fn unicast(&mut self, snapshot: &Snapshot, peers: PeerPair, frames: &Frames<'_>) {
         match snapshot.tables.unicast.get(&peers.dst) {
-            Some(next_hop) => self.send(snapshot, *next_hop, peers, frames, false),
+            Some(next_hop) => self.send(snapshot, *next_hop, peers, frames, Delivery::Unicast),
             None => self.context.counters.drop_no_route.count(),
         }
     }
@@ -130,19 +139,19 @@ impl FrameSender {
                     src: peers.src,
                     dst: *neighbour,
                 };
-                self.send(snapshot, *next_hop, peers, frames, true);
+                self.send(snapshot, *next_hop, peers, frames, Delivery::Flood);
             }
         }
     }
 
-    /// Queues frames for one next hop. `flooded`: the frames are a broadcast copy.
+    /// Queues frames for one next hop.
     pub(crate) fn send(
         &mut self,
         snapshot: &Snapshot,
         next_hop: NextHop,
         peers: PeerPair,
         frames: &Frames<'_>,
-        flooded: bool,
+        delivery: Delivery,
     ) {
         let class = ecn::class(frames.head()) & self.context.copied;
         let (resolved, limits) = match next_hop {
@@ -184,16 +193,18 @@ impl FrameSender {
             }
         };
         let kind = fragment::kind(frames.head());
-        let flooded = flooded || is_for_group(frames.head());
+        let flooded = delivery == Delivery::Flood || is_for_group(frames.head());
         for index in 0..frames.count() {
             let len = frames.len(index);
             let handling = handling(kind, len, limits, flooded);
             match handling {
                 Handling::SendDf | Handling::SendFragmentable => {
-                    let Some(out) =
-                        self.send_queue
-                            .reserve(&resolved, handling == Handling::SendDf, peers, len)
-                    else {
+                    let Some(out) = self.send_queue.reserve(
+                        &resolved,
+                        Df::from(handling == Handling::SendDf),
+                        peers,
+                        len,
+                    ) else {
                         return;
                     };
                     frames.write(index, out);
@@ -239,7 +250,7 @@ impl FrameSender {
     ) {
         let send_queue = &mut self.send_queue;
         let pieces = fragment::split(frame, mtu, &mut self.piece, |piece| {
-            if let Some(out) = send_queue.reserve(resolved, true, peers, piece.len())
+            if let Some(out) = send_queue.reserve(resolved, Df::Set, peers, piece.len())
                 && out.len() == piece.len()
             {
                 out.copy_from_slice(piece);

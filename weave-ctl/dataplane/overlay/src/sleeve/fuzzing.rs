@@ -7,7 +7,7 @@ use std::time::Duration;
 use weave_mesh::crypto::SessionKey;
 use weave_types::Now;
 
-use super::packet::{self, Headers, SEALED_OVERHEAD};
+use super::packet::{self, Df, Headers, SEALED_OVERHEAD};
 use super::seal::{OpenError, Opener, Sealer};
 use super::{PathEvent, Session, fragment, icmp};
 use weave_paths::heartbeat_timing::Intervals;
@@ -61,7 +61,7 @@ pub fn open(data: &[u8]) {
     let mut sealed = vec![1; SEALED_OVERHEAD];
     sealed.extend_from_slice(data);
     assert_eq!(
-        Sealer::new(&session(true)).seal(data.len().is_multiple_of(2), &mut sealed),
+        Sealer::new(&session(true)).seal(Df::from(data.len().is_multiple_of(2)), &mut sealed),
         Ok(())
     );
     assert!(

@@ -14,7 +14,7 @@ use weave_mesh::ConnId;
 use weave_types::name::PeerName;
 
 use super::coalesce::Coalescer;
-use super::frame_sender::FrameSender;
+use super::frame_sender::{Delivery, FrameSender};
 use super::macs::{Location, Macs, Spoofed};
 use super::outgoing::macs;
 use super::packet::{self, Kind, NAME_LEN, Record, SEALED_OVERHEAD};
@@ -22,7 +22,7 @@ use super::pieces::{Joiner, Piece};
 use super::seal::OpenError;
 use super::segment::Frames;
 use super::send_queue::PeerPair;
-use super::snapshot::{Connection, Snapshot, SnapshotReader};
+use super::snapshot::{Connection, Origin, Snapshot, SnapshotReader};
 use super::socket::{Socket, wait};
 use super::{FrameSource, NextHop, OVS_LEAF_TAG, PathEvent, SpecialFrame, ecn};
 
@@ -344,7 +344,12 @@ impl Incoming {
             SpecialFrame::Probe(probe) if connection.sealed() => PathEvent::Probe(probe, from),
             SpecialFrame::MtuProvocation | SpecialFrame::Probe(_) => return,
         };
-        if !connection.may_report(context.now(), trusted) {
+        let origin = if trusted {
+            Origin::Neighbour
+        } else {
+            Origin::Unauthenticated
+        };
+        if !connection.may_report(context.now(), origin) {
             return context.counters.drop_special_rate.count();
         }
         context.counters.special.count();
@@ -375,8 +380,13 @@ impl Incoming {
             return counters.drop_returning.count();
         }
         counters.relayed.count();
-        self.sender
-            .send(snapshot, *next_hop, peers, &Frames::single(frame), false);
+        self.sender.send(
+            snapshot,
+            *next_hop,
+            peers,
+            &Frames::single(frame),
+            Delivery::Unicast,
+        );
     }
 
     /// Delivers a frame to this host. With [`FrameSource::Bridge`], also relays frames whose destination is not known

@@ -215,7 +215,8 @@ proptest! {
         let mut payload: Vec<u8> = Vec::new();
         for (index, segment) in segments.iter().enumerate() {
             assert_valid(segment, sample.l3());
-            let (first, last) = (index == 0, index + 1 == segments.len());
+            let first = index == 0;
+            let last = index + 1 == segments.len();
             prop_assert!(last || segment.len() == headers + usize::from(sample.size));
             if sample.tcp {
                 let seq = u32::from_be_bytes(segment[l4 + 4..l4 + 8].try_into().unwrap());

@@ -15,6 +15,21 @@ pub(crate) const HEARTBEAT_LEN: usize = ETH_LEN + 8;
 /// Length of a probe behind the Ethernet header and without padding, in bytes: 1 for a request or 2 for a reply, and the token.
 const PROBE_LEN: u16 = 9;
 
+/// "Don't fragment" flag of a packet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Df {
+    /// The packet is never fragmented.
+    Set,
+    /// The IP stack may fragment the packet.
+    Clear,
+}
+
+impl From<bool> for Df {
+    fn from(is_set: bool) -> Self {
+        if is_set { Self::Set } else { Self::Clear }
+    }
+}
+
 /// Error while decoding a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum DecodeError {

@@ -7,7 +7,7 @@ use std::sync::{Mutex, PoisonError};
 use super::Session;
 use super::cipher::gcm::Gcm;
 use super::cipher::{Cipher, TAG_LEN};
-use super::packet::{NAME_LEN, NUMBER_LEN, SEALED_OVERHEAD};
+use super::packet::{Df, NAME_LEN, NUMBER_LEN, SEALED_OVERHEAD};
 
 /// Bit of the packet number that marks packets sent with DF set.
 const DF: u64 = 1 << 63;
@@ -73,18 +73,18 @@ impl Sealer {
 
     /// Encrypts a packet in place. The packet starts with the name and space for packet number and tag
     /// ([`SEALED_OVERHEAD`] bytes in all), followed by the records.
-    pub(crate) fn seal(&self, df: bool, packet: &mut [u8]) -> Result<(), SealError> {
+    pub(crate) fn seal(&self, df: Df, packet: &mut [u8]) -> Result<(), SealError> {
         let len = packet.len();
         let Some((head, records)) = packet.split_first_chunk_mut::<SEALED_OVERHEAD>() else {
             return Err(SealError::Short(len));
         };
         // The numbers only have to be unique, so no memory ordering is required. The counter keeps growing after the
         // last number, but would wrap to zero only after 2^63 further calls.
-        let number = self.next[usize::from(df)].fetch_add(1, Ordering::Relaxed);
+        let number = self.next[usize::from(df == Df::Set)].fetch_add(1, Ordering::Relaxed);
         if number & DF != 0 {
             return Err(SealError::Exhausted);
         }
-        let number = if df { number | DF } else { number };
+        let number = if df == Df::Set { number | DF } else { number };
         let tag = match &self.cipher {
             Algorithm::Salsa(cipher) => cipher.seal(number, records),
             Algorithm::Gcm(cipher) => cipher.seal(number, records),
@@ -236,7 +236,7 @@ mod tests {
         packet
     }
 
-    fn sealed(sealer: &Sealer, df: bool) -> Vec<u8> {
+    fn sealed(sealer: &Sealer, df: Df) -> Vec<u8> {
         let mut packet = heartbeat();
         sealer.seal(df, &mut packet).unwrap();
         packet
@@ -249,19 +249,19 @@ mod tests {
         for (sealer, df, expected) in [
             (
                 &outbound,
-                true,
+                Df::Set,
                 "02000000000a8000000000000000\
                  17760f5ed34c7c5ea1ca35b9a8f11b84fa6a5f2a43f7940c537c4a1ef873cf857a9d48e304a3475a71e11f757d9ce117d525651d",
             ),
             (
                 &outbound,
-                true,
+                Df::Set,
                 "02000000000a8000000000000001\
                  feeecc397ec6d7c25a54567e5186fb4a757c55cf7535882dd72c7f860a32f2bc42ac123d2ee195b02b2a8a49d2e89e43de6d3a03",
             ),
             (
                 &inbound,
-                false,
+                Df::Clear,
                 "02000000000a0000000000000000\
                  94bd61a38401333812788dd1cd2a567bcd3f74dbfea87f64d5e6bc09aa76eb07b34b55cfe4836f1f41a13c787aff679df14a466a",
             ),
@@ -274,7 +274,7 @@ mod tests {
     fn a_packet_is_accepted_once() {
         let sealer = Sealer::new(&session(true));
         let opener = Opener::new(&session(false));
-        for df in [true, false, true] {
+        for df in [Df::Set, Df::Clear, Df::Set] {
             let packet = sealed(&sealer, df);
             let records = &heartbeat()[SEALED_OVERHEAD..];
             assert_eq!(opener.open(&mut packet.clone()).unwrap(), records);
@@ -292,7 +292,7 @@ mod tests {
     fn forged_packets_change_neither_data_nor_window() {
         let sealer = Sealer::new(&session(true));
         let opener = Opener::new(&session(false));
-        let good = sealed(&sealer, true);
+        let good = sealed(&sealer, Df::Set);
         for at in NAME_LEN..good.len() {
             let mut forged = good.clone();
             forged[at] ^= 1 << (at % 8);
@@ -308,7 +308,7 @@ mod tests {
         for len in 0..SEALED_OVERHEAD {
             assert_eq!(opener.open(&mut good[..len].to_vec()), Err(OpenError::Short));
             assert_eq!(
-                sealer.seal(true, &mut good[..len].to_vec()),
+                sealer.seal(Df::Set, &mut good[..len].to_vec()),
                 Err(SealError::Short(len))
             );
         }
@@ -319,14 +319,14 @@ mod tests {
         let sealer = Sealer::new(&session(true));
         sealer.next[1].store(DF - 1, Ordering::Relaxed);
         assert_eq!(
-            sealed(&sealer, true)[NAME_LEN..NAME_LEN + NUMBER_LEN],
+            sealed(&sealer, Df::Set)[NAME_LEN..NAME_LEN + NUMBER_LEN],
             [0xff; NUMBER_LEN]
         );
         for _ in 0..2 {
-            assert_eq!(sealer.seal(true, &mut heartbeat()), Err(SealError::Exhausted));
+            assert_eq!(sealer.seal(Df::Set, &mut heartbeat()), Err(SealError::Exhausted));
         }
         assert!(
-            sealer.seal(false, &mut heartbeat()).is_ok(),
+            sealer.seal(Df::Clear, &mut heartbeat()).is_ok(),
             "packets without DF have their own numbers"
         );
     }
@@ -340,7 +340,7 @@ mod tests {
                 .map(|_| {
                     scope.spawn(|| {
                         (0..500)
-                            .filter(|i| opener.open(&mut sealed(&sealer, i % 3 == 0)).is_ok())
+                            .filter(|i| opener.open(&mut sealed(&sealer, Df::from(i % 3 == 0))).is_ok())
                             .count()
                     })
                 })
@@ -390,7 +390,9 @@ mod tests {
 
         #[test]
         fn the_window_matches_a_simple_model(start in 0..DF, steps in steps()) {
-            let (mut window, mut seen, mut highest) = (Window::default(), HashSet::new(), None);
+            let mut window = Window::default();
+            let mut seen = HashSet::new();
+            let mut highest = None;
             let mut number = start;
             for step in steps {
                 let fresh = !seen.contains(&number) && highest.is_none_or(|h| h < number + WINDOW);

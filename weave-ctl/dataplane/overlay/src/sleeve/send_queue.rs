@@ -9,12 +9,12 @@ use weave_paths::sleeve::headers::Headers;
 use weave_types::name::PeerName;
 
 use super::packet::{
-    self, ETH_LEN, MAX_PAYLOAD, NAME_LEN, NUMBER_LEN, RECORD_HEADER_LEN, SEALED_OVERHEAD, packet_overhead,
-    record_header,
+    self, Df, ETH_LEN, MAX_PAYLOAD, NAME_LEN, NUMBER_LEN, RECORD_HEADER_LEN, SEALED_OVERHEAD,
+    packet_overhead, record_header,
 };
 use super::pieces::Piece;
 use super::shared::ThreadContext;
-use super::snapshot::Connection;
+use super::snapshot::{Connection, Origin};
 use super::socket::{MAX_SEGMENTS, Message, path_mtu};
 use super::{Carrier, NextHop, PathEvent};
 
@@ -58,7 +58,7 @@ pub(crate) struct SendQueue {
 /// Builds packets for one neighbour on one path (DF or fragmentable).
 struct PacketBuilder {
     connection: Arc<Connection>,
-    df: bool,
+    df: Df,
     /// Traffic class of all packets in `buffer`.
     class: u8,
     /// Finished packets of `segment` bytes each, followed by the packet that still takes frames.
@@ -92,7 +92,7 @@ impl SendQueue {
     pub(crate) fn reserve_frame(
         &mut self,
         connection: &Arc<Connection>,
-        df: bool,
+        df: Df,
         class: u8,
         peers: PeerPair,
         len: usize,
@@ -114,7 +114,7 @@ impl SendQueue {
     pub(crate) fn reserve(
         &mut self,
         resolved: &ResolvedNextHop<'_>,
-        df: bool,
+        df: Df,
         peers: PeerPair,
         len: usize,
     ) -> Option<&mut [u8]> {
@@ -152,7 +152,7 @@ impl SendQueue {
             .shared
             .sealer
             .as_ref()
-            .is_some_and(|sealer| sealer.seal(true, &mut whole).is_ok())
+            .is_some_and(|sealer| sealer.seal(Df::Set, &mut whole).is_ok())
         {
             // The end of the packet number tells packets apart.
             let id = whole
@@ -186,7 +186,7 @@ impl SendQueue {
     ) {
         while !data.is_empty()
             && let Some(builder) = self
-                .builder(next, true)
+                .builder(next, Df::Set)
                 .and_then(|index| self.builders.get(index))
         {
             let room = |used: usize| {
@@ -200,7 +200,7 @@ impl SendQueue {
             };
             let (now, later) = data.split_at(room.min(data.len()));
             let Some((header, space)) = self
-                .reserve_frame(next, true, 0, peers, ETH_LEN + now.len())
+                .reserve_frame(next, Df::Set, 0, peers, ETH_LEN + now.len())
                 .and_then(<[u8]>::split_first_chunk_mut)
             else {
                 return;
@@ -212,7 +212,7 @@ impl SendQueue {
         }
     }
 
-    fn builder(&mut self, connection: &Arc<Connection>, df: bool) -> Option<usize> {
+    fn builder(&mut self, connection: &Arc<Connection>, df: Df) -> Option<usize> {
         let same = |builder: &PacketBuilder| builder.df == df && Arc::ptr_eq(&builder.connection, connection);
         if let Some(index) = self.builders.iter().position(same) {
             return Some(index);
@@ -245,7 +245,7 @@ impl SendQueue {
         for builder in &mut self.builders {
             builder.finish(&self.context);
         }
-        for df in [true, false] {
+        for df in [Df::Set, Df::Clear] {
             self.send_together(df);
         }
         for mut builder in self.builders.drain(..) {
@@ -258,7 +258,7 @@ impl SendQueue {
 
     /// Sends the packets for several neighbours in one system call. Packets that the kernel refuses stay
     /// queued: they are then sent one neighbour at a time, which shows which of them cannot be reached.
-    fn send_together(&mut self, df: bool) {
+    fn send_together(&mut self, df: Df) {
         let context = &self.context;
         let socket = context.socket(df);
         let can_send = |builder: &&mut PacketBuilder| {
@@ -329,7 +329,7 @@ impl PacketBuilder {
             }
         }
         if self.frames == 0 {
-            let max_packet_len = if self.df {
+            let max_packet_len = if self.df == Df::Set {
                 max_payload
             } else {
                 usize::from(MAX_PAYLOAD)
@@ -409,7 +409,7 @@ impl PacketBuilder {
 fn transmit(
     context: &ThreadContext,
     connection: &Connection,
-    df: bool,
+    df: Df,
     class: u8,
     packets: &[u8],
     segment: usize,
@@ -465,11 +465,11 @@ fn transmit(
     }
 }
 
-fn on_send_error(context: &ThreadContext, connection: &Connection, df: bool, error: &io::Error, count: u64) {
+fn on_send_error(context: &ThreadContext, connection: &Connection, df: Df, error: &io::Error, count: u64) {
     match error.raw_os_error() {
         Some(libc::EMSGSIZE) => {
             context.counters.drop_path_mtu.add(count);
-            if df && connection.may_report(context.now(), true) {
+            if df == Df::Set && connection.may_report(context.now(), Origin::Neighbour) {
                 report_path_mtu(context, connection);
             }
         }
@@ -488,8 +488,8 @@ fn watch_path_mtu(context: &ThreadContext, connection: &Connection) {
         && checked.swap(second, Ordering::Relaxed) != second
         && let Some(remote) = connection.state.remote
         && let Ok(path_mtu) = path_mtu(connection.state.local, remote)
-        && let (ipv6, sealed) = (remote.is_ipv6(), connection.sealed())
-        && path_mtu.saturating_sub(Headers { ipv6, sealed }.ip_udp()) < connection.limits().max_payload
+        && let headers = (Headers {ipv6: remote.is_ipv6(), sealed: connection.sealed()})
+        && path_mtu.saturating_sub(headers.ip_udp()) < connection.limits().max_payload
         // Before the first search there is no size in use.
         && connection.limits().max_payload < MAX_PAYLOAD
     {

@@ -8,6 +8,7 @@ use weave_types::Now;
 use weave_types::name::PeerName;
 
 use super::counters::ThreadCounters;
+use super::packet::Df;
 use super::socket::DualSocket;
 use super::{FrameSource, PathEvent};
 
@@ -46,8 +47,8 @@ pub(crate) struct ThreadContext {
 impl ThreadContext {
     /// Returns the sockets of the DF or the fragmentable path.
     #[must_use]
-    pub(crate) fn socket(&self, df: bool) -> &DualSocket {
-        if df {
+    pub(crate) fn socket(&self, df: Df) -> &DualSocket {
+        if df == Df::Set {
             &self.sockets.df
         } else {
             &self.sockets.fragmenting

@@ -15,6 +15,15 @@ use super::seal::{Opener, Sealer};
 use super::stream::StreamQueue;
 use super::{Limits, PathState, SleeveConnection, Tables};
 
+/// Sender of the packet that causes a report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// The neighbour, as far as this host can tell.
+    Neighbour,
+    /// Possibly somebody else.
+    Unauthenticated,
+}
+
 /// Connection, as the worker threads see it.
 #[derive(Clone)]
 pub(crate) struct Connection {
@@ -105,11 +114,15 @@ impl Connection {
     }
 
     /// Returns whether another event may be reported to the daemon, and counts it. Unauthenticated senders
-    /// (not `trusted`) do not use up the neighbour's quota. Threads that race may exceed the limit by a few.
+    /// do not use up the neighbour's quota. Threads that race may exceed the limit by a few.
     #[must_use]
-    pub(crate) fn may_report(&self, now: Now, trusted: bool) -> bool {
+    pub(crate) fn may_report(&self, now: Now, origin: Origin) -> bool {
         let [unauthenticated, neighbour] = &self.shared.reports;
-        let reports = if trusted { neighbour } else { unauthenticated };
+        let reports = if origin == Origin::Neighbour {
+            neighbour
+        } else {
+            unauthenticated
+        };
         let period = now.as_millis() as u64 / REPORT_PERIOD_MS + 1;
         let before = reports.load(Ordering::Relaxed);
         let count = if before >> 32 == period & 0xffff_ffff {

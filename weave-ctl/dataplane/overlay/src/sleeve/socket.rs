@@ -1,6 +1,7 @@
 //! UDP sockets of sleeve, with and without the "don't fragment" bit (DF). One system call sends or receives several
 //! messages, each with several packets.
 
+use super::packet::Df;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -59,8 +60,8 @@ pub(crate) struct Message<'a> {
 /// Purpose of a socket.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Purpose {
-    /// Sleeve packets, which are never fragmented if `df`. Several sockets share the port, and each has its `index`.
-    Sleeve { df: bool, index: usize },
+    /// Sleeve packets, which are never fragmented if `df` is set. Several sockets share the port, and each has its `index`.
+    Sleeve { df: Df, index: usize },
     /// Sending VXLAN: any source port, DF set, no checksum (wire.md 8.1).
     Vxlan,
 }
@@ -68,7 +69,7 @@ enum Purpose {
 impl DualSocket {
     /// Opens one of several pairs of sockets on the same port, for all addresses or for `host` only. `df`: packets are
     /// never fragmented.
-    pub(crate) fn shared(host: Option<IpAddr>, port: u16, index: usize, df: bool) -> io::Result<Self> {
+    pub(crate) fn shared(host: Option<IpAddr>, port: u16, index: usize, df: Df) -> io::Result<Self> {
         Self::open(host, port, Purpose::Sleeve { df, index })
     }
 
@@ -204,12 +205,12 @@ impl Socket {
     fn open(address: SocketAddr, purpose: Purpose) -> io::Result<Self> {
         let (df, index) = match purpose {
             Purpose::Sleeve { df, index } => (df, index),
-            Purpose::Vxlan => (true, 0),
+            Purpose::Vxlan => (Df::Set, 0),
         };
         let (socket, claim) = weave_sockets::open(Key::Udp(address, index), || Self::bind(address, purpose))?;
         let state = UdpSocketState::new((&socket).into())?;
         // `UdpSocketState::new` has set these options to other values.
-        sockopt::set_df(&socket, address.ip(), df)?;
+        sockopt::set_df(&socket, address.ip(), df == Df::Set)?;
         let _ = set(&socket, libc::SOL_SOCKET, libc::SO_TIMESTAMPNS, 0);
         for (forced, plain) in [
             (libc::SO_RCVBUFFORCE, libc::SO_RCVBUF),

@@ -1,6 +1,7 @@
 //! Tests of the reports to the daemon: traffic counters and heartbeats.
 
 use weave_overlay::backend::Backend;
+use weave_overlay::fastdp::loader::HostNat;
 
 use super::*;
 
@@ -114,7 +115,7 @@ fn packets_and_bytes_are_counted_by_neighbour() {
     assert_eq!(both(&fixture), [theirs, other]);
 
     // The counters outlive the daemon, and are reset when the neighbour is removed or has a new short ID.
-    let mut datapath = Datapath::load(&fixture.dir.0, XdpPolicy::Off, false).unwrap();
+    let mut datapath = Datapath::load(&fixture.dir.0, XdpPolicy::Off, HostNat::Off).unwrap();
     let both = |datapath: &Datapath| [THEIR_ID, OTHER_ID].map(|id| datapath.traffic(id as u16).unwrap());
     assert_eq!(both(&datapath), [theirs, other]);
     peers.remove(&OTHER_ID);

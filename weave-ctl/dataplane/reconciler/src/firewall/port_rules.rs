@@ -118,7 +118,9 @@ impl PortRules {
             return;
         };
         // Nothing was listed if the rules were deleted right after their installation.
-        if installed.listed.is_none() || mesh_ports::list(self.nl.ns(), false).await != installed.listed {
+        if installed.listed.is_none()
+            || mesh_ports::list(self.nl.ns(), mesh_ports::Listing::RulesOnly).await != installed.listed
+        {
             let what = "the firewall rules that protect the mesh ports had been changed".to_owned();
             repairs.add("rules", what, self.reinstall(&mut installed, script).await);
         }
@@ -127,7 +129,7 @@ impl PortRules {
     async fn reinstall(&self, installed: &mut Installed, script: String) -> Result<(), NetError> {
         installed.script = None;
         mesh_ports::apply(self.nl.ns(), script.clone()).await?;
-        installed.listed = mesh_ports::list(self.nl.ns(), false).await;
+        installed.listed = mesh_ports::list(self.nl.ns(), mesh_ports::Listing::RulesOnly).await;
         installed.script = Some(script);
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tokio::sync::Mutex;
 use weave_linux::firewall::dns_redirect::DnsRedirect;
-use weave_linux::firewall::iptables::{self, Chains};
+use weave_linux::firewall::iptables::{self, Chains, Scope};
 use weave_linux::firewall::{Traffic, blocking_chains, firewalld};
 use weave_linux::gateway::Subnet;
 use weave_linux::link::Link;
@@ -66,7 +66,7 @@ impl TrafficRules {
         let before = state.traffic.dns_bridges.clone();
         state.traffic.set_dns_bridges(links, &self.docker);
         if state.traffic.dns_bridges != before {
-            let result = state.update(&self.nl, false).await;
+            let result = state.update(&self.nl, Scope::All).await;
             state.log_failure(result.err());
         }
     }
@@ -79,7 +79,7 @@ impl TrafficRules {
         let mut state = self.state.lock().await;
         if state.traffic.subnets != subnets {
             state.traffic.subnets = subnets;
-            state.update(&self.nl, false).await?;
+            state.update(&self.nl, Scope::All).await?;
         }
         Ok(())
     }
@@ -89,15 +89,15 @@ impl TrafficRules {
         let mut state = self.state.lock().await;
         if state.traffic.services != services {
             state.traffic.services = services;
-            let result = state.update(&self.nl, false).await;
+            let result = state.update(&self.nl, Scope::All).await;
             state.log_failure(result.err());
         }
     }
 
-    /// Reinstalls missing rules. `legacy_only`: checks only legacy iptables, which reports no changes.
-    pub(crate) async fn repair(&self, legacy_only: bool, repairs: &mut Repairs) {
+    /// Reinstalls missing rules.
+    pub(crate) async fn repair(&self, scope: Scope, repairs: &mut Repairs) {
         let mut state = self.state.lock().await;
-        match state.update(&self.nl, legacy_only).await {
+        match state.update(&self.nl, scope).await {
             Ok(false) => state.failure_logged = false,
             Ok(true) => repairs.add("rules", REPAIRED.to_owned(), Ok::<_, NetError>(())),
             Err(error) => state.log_failure(Some(error)),
@@ -115,9 +115,9 @@ const REPAIRED: &str = "the firewall rules that admit container traffic had been
 
 impl State {
     /// Installs missing rules. Returns whether another program had changed existing ones.
-    async fn update(&mut self, nl: &Netlink, legacy_only: bool) -> Result<bool, NetError> {
-        let chains = self.chains.reconcile(nl.ns(), &self.traffic, legacy_only).await;
-        if legacy_only {
+    async fn update(&mut self, nl: &Netlink, scope: Scope) -> Result<bool, NetError> {
+        let chains = self.chains.reconcile(nl.ns(), &self.traffic, scope).await;
+        if scope == Scope::Legacy {
             return chains;
         }
         let dns = self.dns.reconcile(nl.ns(), &self.traffic).await;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use weave_endpoints::{Container, Error, Namespace, Options, Record, Runtime, Slot, Wanted, qualify};
 use weave_linux::bandwidth::{Limit, Limits};
+use weave_linux::expose::Masquerade;
 use weave_linux::gateway::Use;
 use weave_linux::{Netns, attach, expose, ipv6, mac_text, parse_mac, restore_guard};
 use weave_policy::records::Endpoint;
@@ -278,7 +279,10 @@ impl Cni {
                 allocated.saved.await.map(|()| allocated.cidr)?
             }
         };
-        control.host.expose(&[cidr.into()], Use::Gateway, true).await?;
+        control
+            .host
+            .expose(&[cidr.into()], Use::Gateway, Masquerade::On)
+            .await?;
         let all = ipv6::complete(self.endpoints.settings().ipv6, &[cidr.into()]);
         Ok(all.iter().map(IpNetwork::ip).collect())
     }
