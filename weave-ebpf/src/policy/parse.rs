@@ -154,12 +154,11 @@ pub fn quoted(ctx: &TcContext, error: &Packet, packet: &mut Packet) {
 #[inline(never)]
 fn ip(ctx: &TcContext, packet: &mut Packet) {
     packet.end = ctx.len();
-    (packet.has_more_fragments, packet.has_fin) = (false, false);
-    (
-        packet.flow.local_port,
-        packet.flow.remote_port,
-        packet.flow.packet_id,
-    ) = (0, 0, 0);
+    packet.has_more_fragments = false;
+    packet.has_fin = false;
+    packet.flow.local_port = 0;
+    packet.flow.remote_port = 0;
+    packet.flow.packet_id = 0;
     let kind = if packet.is_ipv6 {
         ipv6(ctx, packet)
     } else {
@@ -203,8 +202,10 @@ fn ipv6(ctx: &TcContext, packet: &mut Packet) -> Kind {
     if !packet.load(ctx, Ipv6Hdr::LEN as u32) || packet.header.0[0] >> 4 != 6 {
         return Kind::Unreadable;
     }
-    (packet.flow.local, packet.flow.remote) =
+    let (local, remote) =
         packet.local_and_remote(packet.header.get::<Ipv6, 8>(), packet.header.get::<Ipv6, 24>());
+    packet.flow.local = local;
+    packet.flow.remote = remote;
     // An IPv4-mapped address (::ffff:0:0/96) would match the rules for that IPv4 address.
     if packet.flow.remote[0] == 0 && u64::from_be(packet.flow.remote[1]) >> 32 == 0xffff {
         return Kind::Unreadable;
@@ -258,7 +259,9 @@ fn transport(ctx: &TcContext, packet: &mut Packet) -> Kind {
         return icmp(packet);
     }
     let [source, destination] = packet.header.get::<[u16; 2], 0>();
-    (packet.flow.local_port, packet.flow.remote_port) = packet.local_and_remote(source, destination);
+    let (local_port, remote_port) = packet.local_and_remote(source, destination);
+    packet.flow.local_port = local_port;
+    packet.flow.remote_port = remote_port;
     if has_flags { tcp(packet) } else { Kind::Data }
 }
 
@@ -291,7 +294,8 @@ fn icmp(packet: &mut Packet) -> Kind {
     const MAX_DISCOVERY: u32 = 40;
     let id = packet.header.get::<u16, 4>();
     // The identifier of echo messages takes the place of both ports.
-    (packet.flow.local_port, packet.flow.remote_port) = (id, id);
+    packet.flow.local_port = id;
+    packet.flow.remote_port = id;
     match (packet.is_ipv6, packet.header.0[0]) {
         // Echo reply.
         (false, 0) | (true, 129) => Kind::Reply,

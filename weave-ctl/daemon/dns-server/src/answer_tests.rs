@@ -14,13 +14,14 @@ use weave_types::name::PeerName;
 
 use super::answer::{Access, Client, LocalDomain, ResponseBuilder, Verdict, put_servfail};
 use super::cache::put_answer;
+use crate::wire::Transport;
 use weave_names::containers::{Asker, Container, Membership};
 use weave_names::entry::Scope;
 use weave_names::gaps::{Expected, Gaps};
 use weave_names::zone::{Answer, Zone};
 
 const UDP: Client = Client {
-    tcp: false,
+    transport: Transport::Udp,
     subnet: None,
     access: Access::Full,
     asker: Asker::Container(0),
@@ -224,10 +225,8 @@ fn each_asker_gets_the_names_of_one_scope() {
         } else {
             Asker::container(asker)
         };
-        let (request, mut out) = (
-            query(&format!("{name}."), RecordType::A).to_vec().unwrap(),
-            Vec::new(),
-        );
+        let request = query(&format!("{name}."), RecordType::A).to_vec().unwrap();
+        let mut out = Vec::new();
         match builder.answer(&request, zone, Client { asker, ..UDP }, &mut out) {
             Verdict::Forward if builder.bypasses_docker => "the Internet".to_owned(),
             Verdict::Forward => "Docker".to_owned(),
@@ -378,13 +377,13 @@ fn other_names_are_forwarded() {
 #[test]
 fn responses_fit_the_clients_limit() {
     let all: BTreeSet<Ipv4Addr> = (0..50).map(|i| [10, 32, 1, i].into()).collect();
-    for (size, tcp, limit) in [
-        (None, false, 512),
-        (Some(100), false, 512),
-        (Some(700), false, 700),
-        (Some(4096), false, 4096),
-        (Some(65535), false, 4096),
-        (None, true, 65535),
+    for (size, transport, limit) in [
+        (None, Transport::Udp, 512),
+        (Some(100), Transport::Udp, 512),
+        (Some(700), Transport::Udp, 700),
+        (Some(4096), Transport::Udp, 4096),
+        (Some(65535), Transport::Udp, 4096),
+        (None, Transport::Tcp, 65535),
     ] {
         let mut asked = query("many.weave.local.", RecordType::A);
         if let Some(size) = size {
@@ -398,14 +397,18 @@ fn responses_fit_the_clients_limit() {
             bytes[place..place + 2].copy_from_slice(&u16::to_be_bytes(size));
         }
         let mut out = Vec::new();
-        builder(2).answer(&bytes, &zone(), Client { tcp, ..UDP }, &mut out);
+        builder(2).answer(&bytes, &zone(), Client { transport, ..UDP }, &mut out);
         let message = Message::from_vec(&out).unwrap();
         let whole = 12 + 22 + 50 * 16;
-        assert!(out.len() <= limit, "{size:?} {tcp}");
-        assert_eq!(message.metadata.truncation, whole > limit, "{size:?} {tcp}");
+        assert!(out.len() <= limit, "{size:?} {transport:?}");
+        assert_eq!(
+            message.metadata.truncation,
+            whole > limit,
+            "{size:?} {transport:?}"
+        );
         assert!(
             out.len() + 16 > limit.min(whole),
-            "as many as fit: {size:?} {tcp}"
+            "as many as fit: {size:?} {transport:?}"
         );
         let got: BTreeSet<_> = addresses(&message).into_iter().collect();
         assert_eq!(got.len(), message.answers.len());
@@ -433,7 +436,8 @@ fn local_addresses_come_first_in_random_order() {
             .map(|a| a.octets()[3]);
         octets.collect::<Vec<u8>>()
     };
-    let (mut firsts, mut thirds) = (BTreeSet::new(), BTreeSet::new());
+    let mut firsts = BTreeSet::new();
+    let mut thirds = BTreeSet::new();
     for _ in 0..200 {
         let got = resolve(&zone, UDP);
         assert_eq!(got.len(), 6);
@@ -569,8 +573,9 @@ proptest! {
     /// response has the client's ID; malformed queries get only a header.
     #[test]
     fn hostile_queries(request in prop_oneof![prop::collection::vec(any::<u8>(), 0..600), mangled()], tcp: bool) {
+        let transport = if tcp { Transport::Tcp } else { Transport::Udp };
         let mut out = Vec::new();
-        let verdict = builder(1).answer(&request, &zone(), Client { tcp, ..UDP }, &mut out);
+        let verdict = builder(1).answer(&request, &zone(), Client { transport, ..UDP }, &mut out);
         prop_assert_eq!(out.is_empty(), matches!(verdict, Verdict::Forward | Verdict::Ignore));
         if !out.is_empty() {
             prop_assert_eq!(&out[..2], &request[..2]);
@@ -587,17 +592,16 @@ proptest! {
 
 #[test]
 fn access_limits_the_names_a_client_may_resolve() {
-    let (ours, others) = (
-        query("seven.weave.local.", RecordType::A),
-        query("www.example.", RecordType::A),
-    );
+    let ours = query("seven.weave.local.", RecordType::A);
+    let others = query("www.example.", RecordType::A);
     for (access, of_ours, of_others) in [
         (Access::Full, Verdict::Local, Verdict::Forward),
         (Access::Local, Verdict::Local, Verdict::Refused),
         (Access::Denied, Verdict::Refused, Verdict::Refused),
     ] {
         for (query, expected) in [(&ours, of_ours), (&others, of_others)] {
-            let (bytes, mut out) = (query.to_vec().unwrap(), Vec::new());
+            let bytes = query.to_vec().unwrap();
+            let mut out = Vec::new();
             let verdict = builder(1).answer(&bytes, &zone(), Client { access, ..UDP }, &mut out);
             assert_eq!(verdict, expected);
             if verdict == Verdict::Refused {

@@ -31,7 +31,9 @@ pub async fn lookup(server: SocketAddr, name: &Hostname) -> io::Result<Vec<IpAdd
 /// Queries like `dig`: over UDP, then over TCP if the answer was truncated.
 async fn query(server: SocketAddr, name: &Hostname, kind: u16) -> io::Result<Vec<IpAddr>> {
     // Each attempt gets a random ID.
-    let (flags, counts, mut question) = (wire::RD, [1, 0, 0, 0], Vec::new());
+    let flags = wire::RD;
+    let counts = [1, 0, 0, 0];
+    let mut question = Vec::new();
     wire::put_header(&mut question, Header { id: 0, flags, counts });
     let name = zone::wire(name.as_str()).ok_or(io::ErrorKind::InvalidInput)?;
     question.extend([&name[..], &kind.to_be_bytes(), &wire::IN.to_be_bytes()].concat());
@@ -44,10 +46,12 @@ async fn query(server: SocketAddr, name: &Hostname, kind: u16) -> io::Result<Vec
             break;
         }
     }
-    let (mut flags, mut addresses) = parse(&response?)?;
+    let mut parsed = parse(&response?)?;
+    let (flags, _) = parsed;
     if flags & wire::TC != 0 {
-        (flags, addresses) = parse(&timeout(TIMEOUT, query_over_tcp(&sockets, server, &question)).await??)?;
+        parsed = parse(&timeout(TIMEOUT, query_over_tcp(&sockets, server, &question)).await??)?;
     }
+    let (flags, addresses) = parsed;
     let failed = |why: &str| Err(io::Error::other(why));
     match flags & wire::RCODE {
         rcode::OK | rcode::NXDOMAIN => Ok(addresses),

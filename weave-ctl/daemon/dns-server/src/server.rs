@@ -20,6 +20,7 @@ use super::quota::Quota;
 use super::udp::Responder;
 use super::upstream::{IN_CONTAINER_ADDRESS, ServerSource, Upstream, lock};
 use super::{other_servers, tcp, udp};
+use crate::wire::Transport;
 use weave_names::containers::Asker;
 use weave_names::zone::SharedZone;
 
@@ -58,6 +59,7 @@ impl Listen {
 pub struct Config {
     /// Domain and TTL of the names in this cluster.
     pub local: LocalDomain,
+    /// Where the server accepts queries.
     pub listen: Listen,
     /// Time that upstream servers have to answer.
     pub fallback_timeout: Duration,
@@ -145,7 +147,12 @@ pub(super) struct ClientNetworks {
 
 impl ClientNetworks {
     /// Classifies a client by its address and the address of this server that it used.
-    pub(crate) fn client(&self, tcp: bool, client: Ipv4Addr, local_address: Option<Ipv4Addr>) -> Client {
+    pub(crate) fn client(
+        &self,
+        transport: Transport,
+        client: Ipv4Addr,
+        local_address: Option<Ipv4Addr>,
+    ) -> Client {
         let within = |(address, mask): &&Subnet| {
             u32::from(client) & u32::from(*mask) == u32::from(*address) & u32::from(*mask)
         };
@@ -163,7 +170,7 @@ impl ClientNetworks {
         };
         let asker = Asker::Address(client.into());
         Client {
-            tcp,
+            transport,
             subnet,
             access,
             asker,
@@ -174,10 +181,10 @@ impl ClientNetworks {
 impl Shared {
     /// Returns the servers for a query that this one does not answer.
     pub(super) fn upstream(&self, bypasses_docker: bool) -> &Arc<Upstream> {
-        self.inside
-            .as_ref()
-            .filter(|_| bypasses_docker)
-            .map_or(&self.upstream, |(of_host, _)| of_host)
+        match &self.inside {
+            Some((of_host, _)) if bypasses_docker => of_host,
+            _ => &self.upstream,
+        }
     }
 
     /// Returns the client as the container in which this server runs, if it does.
@@ -212,7 +219,8 @@ impl Handle {
     /// Returns the names in wire format that a container must not get from Docker's server, which knows no projects.
     #[must_use]
     pub fn unsafe_with_docker(&self, asker: Asker) -> Vec<Vec<u8>> {
-        let (zone, domain) = (self.0.zone.read(), self.0.local.domain.len());
+        let zone = self.0.zone.read();
+        let domain = self.0.local.domain.len();
         zone.containers
             .find(asker)
             .map(|asker| zone.unsafe_with_docker(asker, domain))
@@ -383,13 +391,14 @@ impl Shared {
                     listeners.all.insert(ip, listener);
                 }
                 Err(error) if listeners.refused.insert(ip) => {
-                    tracing::warn!(%error, "DNS queries to {ip} are not answered");
+                    tracing::warn!(%error, %ip, "DNS queries to an address are not answered");
                 }
                 Err(_) => {}
             }
         }
         // The server must not send queries to itself.
-        let (mut own, mut redirected) = (Vec::new(), Vec::new());
+        let mut own = Vec::new();
+        let mut redirected = Vec::new();
         for (ip, listener) in &listeners.all {
             if self.listen.redirects_to(listener.address) {
                 redirected.push(*ip);
@@ -489,6 +498,7 @@ impl Listener {
             .name("dns".to_owned())
             .spawn(move || udp::serve(&ours.0, &ours.1, *listen.ip(), &ours.2, &jobs))
             .map_err(failed("UDP"))?;
+        // Same wording as Weave Net (cli.md 5).
         tracing::info!("Listening for DNS queries on {address}");
         Ok(Self {
             address,
@@ -510,7 +520,7 @@ impl Listener {
     ) -> Self {
         let (jobs, waiting) = mpsc::channel(MAX_PENDING + MAX_HELD);
         let answers = udp::serve_task(shared.clone(), udp.clone(), *address.ip(), jobs);
-        tracing::debug!("Listening for DNS queries on {address} in a container");
+        tracing::debug!(%address, "Listening for DNS queries in a container");
         Self {
             address,
             thread: None,

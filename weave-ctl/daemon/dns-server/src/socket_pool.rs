@@ -54,6 +54,9 @@ impl SocketPool {
     }
 
     /// Creates an unconnected socket for a query to `server`, in the container's network namespace if the pool has one.
+    ///
+    /// # Errors
+    /// If the namespace cannot be entered, or the kernel refuses the socket.
     pub async fn open(&self, server: SocketAddr, kind: Type) -> io::Result<Socket> {
         if let Some(container) = &self.container {
             return open_beside(container, kind).await;
@@ -103,7 +106,8 @@ mod tests {
     #[tokio::test]
     async fn sockets_are_reused_briefly_and_only_for_the_same_server() {
         let sockets = SocketPool::default();
-        let (one, two) = ("127.0.0.1:9".parse().unwrap(), "127.0.0.2:9".parse().unwrap());
+        let one = "127.0.0.1:9".parse().unwrap();
+        let two = "127.0.0.2:9".parse().unwrap();
         let port = |c: &PooledSocket| c.socket.local_addr().unwrap().port();
         let first = sockets.get(one).await.unwrap();
         let used = port(&first);
@@ -133,7 +137,9 @@ mod tests {
         for _ in 0..=MAX_IDLE {
             many.push(sockets.get(two).await.unwrap());
         }
-        many.into_iter().for_each(|used| sockets.put_back(used));
+        for used in many {
+            sockets.put_back(used);
+        }
         assert!(sockets.idle.lock().unwrap().len() <= MAX_IDLE);
     }
 }

@@ -24,6 +24,7 @@ use super::quota::Quota;
 use super::server::Shared;
 use super::udp::forward_one;
 use super::upstream::Upstream;
+use crate::wire::Transport;
 
 /// Maximum number of connections, of which one client gets at most half. Further connections are closed at once.
 const MAX_CONNECTIONS: usize = 256;
@@ -83,7 +84,8 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
     shared.wait_until_identified().await;
     let mut builder = ResponseBuilder::new(shared.local.clone(), StdRng::seed_from_u64(rand::random()));
     let mut waiting = FuturesUnordered::new();
-    let (mut read, mut is_open) = (Vec::new(), true);
+    let mut read = Vec::new();
+    let mut is_open = true;
     let mut until = Instant::now() + IDLE_TIMEOUT;
     loop {
         let mut ready = VecDeque::new();
@@ -92,14 +94,14 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
         {
             until = Instant::now() + IDLE_TIMEOUT;
             let mut out = Vec::new();
-            let client = shared.identify(shared.networks().client(true, from, local_address));
+            let client = shared.identify(shared.networks().client(Transport::Tcp, from, local_address));
             let verdict = builder.answer(&request, &shared.zone.read(), client, &mut out);
             shared.counters.count(verdict);
             let request = Request {
                 message: request,
                 from,
                 to: local_address,
-                tcp: true,
+                transport: Transport::Tcp,
             };
             match verdict {
                 Verdict::Forward => {
@@ -111,18 +113,20 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
                 _ => ready.push_back(out),
             }
         }
-        let answer = match ready.is_empty() {
-            false => ready.into_iter().flat_map(encode_frame).collect(),
+        let answer = if !ready.is_empty() {
+            ready.into_iter().flat_map(encode_frame).collect()
+        } else if !is_open && waiting.is_empty() {
+            return Ok(());
+        } else {
             // A client that has closed its direction still reads the answers that it waits for.
-            true if !is_open && waiting.is_empty() => return Ok(()),
-            true => tokio::select! {
+            tokio::select! {
                 Some(answer) = waiting.next() => encode_frame(answer),
                 count = stream.read_buf(&mut read), if is_open && waiting.len() < MAX_PENDING => {
                     is_open = count? > 0;
                     continue;
                 }
                 () = sleep_until(until), if waiting.is_empty() => return Ok(()),
-            },
+            }
         };
         timeout(WRITE_TIMEOUT, stream.write_all(&answer)).await??;
     }
@@ -133,11 +137,12 @@ pub(crate) async fn resolve_upstream(shared: &Shared, upstream: &Arc<Upstream>, 
     let Request {
         message: request,
         from,
-        tcp,
+        transport,
         ..
     } = request;
-    let (mut key, mut out) = (Vec::new(), Vec::new());
-    if !put_key(&request, tcp, &mut key) {
+    let mut key = Vec::new();
+    let mut out = Vec::new();
+    if !put_key(&request, transport, &mut key) {
         return out;
     }
     match upstream.cached(&key) {
@@ -146,7 +151,17 @@ pub(crate) async fn resolve_upstream(shared: &Shared, upstream: &Arc<Upstream>, 
             shared.counters.count(Verdict::Cached);
         }
         None => match shared.pending.acquire(from) {
-            Some(slot) => forward_one((shared, upstream), key.into(), &request, slot, tcp, &mut out).await,
+            Some(slot) => {
+                forward_one(
+                    (shared, upstream),
+                    key.into(),
+                    &request,
+                    slot,
+                    transport,
+                    &mut out,
+                )
+                .await
+            }
             None => {
                 put_servfail(&request, &mut out);
                 shared.counters.count(Verdict::Refused);

@@ -22,6 +22,7 @@ use super::held::{self, Request};
 use super::quota::Slot;
 use super::server::Shared;
 use super::upstream::{Upstream, lock};
+use crate::wire::Transport;
 
 /// Maximum number of REFUSED responses per second. Without a limit, an attacker could forge the source address of
 /// queries to flood a victim with responses.
@@ -157,13 +158,14 @@ impl Responder {
         endpoints.clear();
         let mut buffers = responses.iter_mut();
         let mut next_buffer = buffers.next();
-        let (zone, clients) = (shared.zone.read(), shared.networks());
+        let zone = shared.zone.read();
+        let clients = shared.networks();
         for (from, request) in batch.queries() {
             let Some(out) = next_buffer.as_deref_mut() else {
                 break;
             };
             let own = from.server.unwrap_or(address);
-            let client = shared.identify(clients.client(false, *from.client.ip(), Some(own)));
+            let client = shared.identify(clients.client(Transport::Udp, *from.client.ip(), Some(own)));
             let verdict = builder.answer(request, &zone, client, out);
             shared.counters.count(verdict);
             if verdict == Verdict::Refused && !may_refuse(refusals) {
@@ -174,7 +176,7 @@ impl Responder {
                     message: request.into(),
                     from: *from.client.ip(),
                     to: Some(own),
-                    tcp: false,
+                    transport: Transport::Udp,
                 };
                 match shared.held.acquire(request.from) {
                     // The queue has room for all slots.
@@ -182,7 +184,7 @@ impl Responder {
                     None => shared.counters.count(Verdict::Refused),
                 }
             }
-            if verdict == Verdict::Forward && put_key(request, false, key) {
+            if verdict == Verdict::Forward && put_key(request, Transport::Udp, key) {
                 let bypasses_docker = builder.bypasses_docker;
                 match shared.upstream(bypasses_docker).cached(key) {
                     Some((answer, age)) => {
@@ -198,7 +200,11 @@ impl Responder {
                             slot,
                             bypasses_docker,
                         });
-                        if job.is_none_or(|job| jobs.try_send(Job::Forward(job)).is_err()) {
+                        let is_queued = match job {
+                            Some(job) => jobs.try_send(Job::Forward(job)).is_ok(),
+                            None => false,
+                        };
+                        if !is_queued {
                             put_servfail(request, out);
                             shared.counters.count(Verdict::Refused);
                         }
@@ -218,7 +224,8 @@ impl Responder {
 /// Counts a refusal. Returns false if the limit for this second is exceeded.
 fn may_refuse((since, count): &mut (Instant, u32)) -> bool {
     if since.elapsed() >= Duration::from_secs(1) {
-        (*since, *count) = (Instant::now(), 0);
+        *since = Instant::now();
+        *count = 0;
     }
     *count += 1;
     *count <= MAX_REFUSALS
@@ -237,7 +244,7 @@ impl Job {
                     query.key,
                     &query.request,
                     query.slot,
-                    false,
+                    Transport::Udp,
                     &mut out,
                 )
                 .await;
@@ -258,7 +265,8 @@ pub async fn forward<S: AsRawFd + Send + Sync + 'static>(
         tokio::select! {
             job = jobs.recv() => {
                 let Some(job) = job else { return };
-                let (shared, socket) = (shared.clone(), socket.clone());
+                let shared = shared.clone();
+                let socket = socket.clone();
                 waiting.spawn(async move {
                     let (endpoints, out) = job.run(&shared).await;
                     if !out.is_empty() {
@@ -277,10 +285,10 @@ pub(crate) async fn forward_one(
     key: Box<[u8]>,
     request: &[u8],
     slot: Slot,
-    tcp: bool,
+    transport: Transport,
     out: &mut Vec<u8>,
 ) {
-    match upstream.resolve(key, request, slot, tcp).await {
+    match upstream.resolve(key, request, slot, transport).await {
         Some(answer) => {
             put_answer(&answer, request, 0, out);
             shared.counters.count(Verdict::Forwarded);

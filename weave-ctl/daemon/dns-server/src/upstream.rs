@@ -21,7 +21,7 @@ use super::cache::{Cache, Key};
 use super::quota::Slot;
 use super::resolv::ResolvConf;
 use super::socket_pool::SocketPool;
-use super::wire::{self, Query, Question, Reader, rcode};
+use super::wire::{self, Query, Question, Reader, Transport, rcode};
 
 /// Time after which the next server is asked too.
 const HEDGE_DELAY: Duration = Duration::from_millis(150);
@@ -110,8 +110,10 @@ impl Upstream {
         let servers = servers.to_vec();
         drop(resolv);
         if changed {
-            self.cache.iter().for_each(|cache| lock(cache).clear());
-            tracing::debug!("upstream DNS servers: {servers:?}");
+            if let Some(cache) = &self.cache {
+                lock(cache).clear();
+            }
+            tracing::debug!(?servers, "the upstream DNS servers have changed");
         }
         servers
     }
@@ -128,8 +130,14 @@ impl Upstream {
     /// Resolves a query, or waits for the response to an identical one that is in progress. Uses TCP if the client
     /// does, as the response may be large. The quota slot stays taken until there is a response, even if the client
     /// disconnects.
-    pub(crate) async fn resolve(self: &Arc<Self>, key: Key, request: &[u8], slot: Slot, tcp: bool) -> Reply {
-        let (mut result, _slot) = self.start_query(key, request, slot, tcp);
+    pub(crate) async fn resolve(
+        self: &Arc<Self>,
+        key: Key,
+        request: &[u8],
+        slot: Slot,
+        transport: Transport,
+    ) -> Reply {
+        let (mut result, _slot) = self.start_query(key, request, slot, transport);
         let reply = result.wait_for(Option::is_some).await.ok()?;
         reply.clone().flatten()
     }
@@ -141,7 +149,7 @@ impl Upstream {
         key: Key,
         request: &[u8],
         slot: Slot,
-        tcp: bool,
+        transport: Transport,
     ) -> (watch::Receiver<Option<Reply>>, Option<Slot>) {
         let mut in_progress = lock(&self.in_progress);
         if let Some(running_query) = in_progress.get(&key) {
@@ -150,10 +158,11 @@ impl Upstream {
         let (sender, result) = watch::channel(None);
         in_progress.insert(key.clone(), result.clone());
         drop(in_progress);
-        let (this, request) = (self.clone(), request.to_vec());
+        let this = self.clone();
+        let request = request.to_vec();
         // Runs as a task: the first client may disconnect while others wait for the same response.
         tokio::spawn(async move {
-            let reply: Reply = this.query_servers(&request, tcp).await.map(Arc::from);
+            let reply: Reply = this.query_servers(&request, transport).await.map(Arc::from);
             if let Some((answer, cache)) = reply.as_ref().zip(this.cache.as_ref()) {
                 lock(cache).put(key.clone(), answer, this.now());
             }
@@ -188,12 +197,17 @@ impl Upstream {
 
     /// Returns the first conclusive response (see [`is_conclusive`]), or else the first error response, or `None` if no
     /// server answers in time.
-    async fn query_servers(&self, request: &[u8], tcp: bool) -> Option<Vec<u8>> {
+    async fn query_servers(&self, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let (servers, first_gap) = self.order();
         let count = servers.len();
         let mut order = servers.iter().cycle().copied();
         // TCP retransmits by itself.
-        let mut left = count + if tcp || count == 0 { 0 } else { MAX_RETRIES };
+        let mut left = count
+            + if transport == Transport::Tcp || count == 0 {
+                0
+            } else {
+                MAX_RETRIES
+            };
         let mut asked = 0;
         let mut error_response: Option<Vec<u8>> = None;
         let mut running = FuturesUnordered::new();
@@ -220,9 +234,9 @@ impl Upstream {
                 () = tokio::time::sleep_until(next_at), if left > 0 => {
                     let Some(server) = order.next() else { break };
                     running.push(async move {
-                        let answer = match tcp {
-                            true => query_over_tcp(&self.sockets, server, request).await,
-                            false => query_over_udp(&self.sockets, server, request).await,
+                        let answer = match transport {
+                            Transport::Tcp => query_over_tcp(&self.sockets, server, request).await,
+                            Transport::Udp => query_over_udp(&self.sockets, server, request).await,
                         };
                         (server, answer)
                     });
@@ -274,9 +288,9 @@ fn is_response_to<'a>(message: &'a [u8], request: &'a [u8], id: u16) -> bool {
 fn with_new_id(request: &[u8]) -> (u16, Vec<u8>) {
     let id: u16 = rand::random();
     let mut sent = request.to_vec();
-    sent.iter_mut()
-        .zip(id.to_be_bytes())
-        .for_each(|(to, from)| *to = from);
+    for (to, from) in sent.iter_mut().zip(id.to_be_bytes()) {
+        *to = from;
+    }
     (id, sent)
 }
 
@@ -318,8 +332,9 @@ pub(crate) async fn query_over_tcp(
     let mut stream = dialled.await.map_err(|_| io::ErrorKind::TimedOut)??;
     let mut answer = vec![0; stream.read_u16().await?.into()];
     stream.read_exact(&mut answer).await?;
-    match is_response_to(&answer, request, id) {
-        true => Ok(answer),
-        false => Err(io::ErrorKind::InvalidData.into()),
+    if is_response_to(&answer, request, id) {
+        Ok(answer)
+    } else {
+        Err(io::ErrorKind::InvalidData.into())
     }
 }

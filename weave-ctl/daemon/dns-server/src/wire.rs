@@ -54,6 +54,15 @@ pub(crate) mod rcode {
     pub(crate) const REFUSED: u16 = 5;
 }
 
+/// Protocol over which a query has arrived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Transport {
+    /// Length-prefixed messages on a connection.
+    Tcp,
+    /// One datagram for each message.
+    Udp,
+}
+
 /// Header of a message: the first twelve bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
@@ -121,7 +130,8 @@ impl<'a> Reader<'a> {
 
     /// Reads the header.
     pub(crate) fn header(&mut self) -> Option<Header> {
-        let (id, flags) = (self.u16()?, self.u16()?);
+        let id = self.u16()?;
+        let flags = self.u16()?;
         let counts = [self.u16()?, self.u16()?, self.u16()?, self.u16()?];
         Some(Header { id, flags, counts })
     }
@@ -162,7 +172,8 @@ impl<'a> Reader<'a> {
     /// Reads a record of any section.
     pub(crate) fn record(&mut self) -> Option<Record<'a>> {
         self.skip_name()?;
-        let (kind, class) = (self.u16()?, self.u16()?);
+        let kind = self.u16()?;
+        let class = self.u16()?;
         let ttl_at = self.at;
         let ttl = self.u32()?;
         let length = self.u16()?;

@@ -27,6 +27,13 @@ use super::targets::Findings;
 /// Time after which the routes in a container are written again, as the container may have changed them.
 const ROUTE_AGE: Duration = Duration::from_secs(30);
 
+/// Result of [`reply_route::ensure`], with its time.
+#[derive(Clone, Copy, Debug)]
+struct ReplyRoute {
+    is_routed: bool,
+    written: Instant,
+}
+
 /// State of all services in the kernel.
 pub(super) struct Installed {
     nl: Netlink,
@@ -39,7 +46,7 @@ pub(super) struct Installed {
     links: Vec<Link>,
     relays: BTreeMap<Frontend, Relay>,
     /// Results of [`reply_route::ensure`] with their time, by interface index, server and protocol.
-    reply_routes: BTreeMap<(u32, SocketAddr, Protocol), (bool, Instant)>,
+    reply_routes: BTreeMap<(u32, SocketAddr, Protocol), ReplyRoute>,
     /// Addresses from which this host reaches the targets.
     sources: BTreeMap<IpAddr, IpAddr>,
     /// Targets of all frontends, for `weave policy check`.
@@ -102,7 +109,7 @@ impl Installed {
         let mut plans = Vec::new();
         self.sources.clear();
         self.reply_routes
-            .retain(|_, (_, written)| !services.is_empty() && written.elapsed() < ROUTE_AGE);
+            .retain(|_, route| !services.is_empty() && route.written.elapsed() < ROUTE_AGE);
         if services.is_empty() {
             return Ok(plans);
         }
@@ -150,16 +157,24 @@ impl Installed {
         let has_target = |link: &&Link| addresses(link).is_some_and(|all| all.contains(&target.ip()));
         let port = self.links.iter().find(has_target);
         let mut routed = Vec::new();
-        let Some(port) = port.filter(|_| service.kind != Kind::Import && !service.masquerade) else {
+        if service.kind == Kind::Import || service.masquerade {
+            return routed;
+        }
+        let Some(port) = port else {
             return routed;
         };
         for protocol in service.listen.protocols() {
-            let (is_routed, _) = match self.reply_routes.entry((port.index, target, protocol)) {
+            let ReplyRoute { is_routed, .. } = match self.reply_routes.entry((port.index, target, protocol)) {
                 Entry::Occupied(known) => *known.get(),
                 Entry::Vacant(new) => {
                     let result = reply_route::ensure(&self.nl, port, target, protocol).await;
-                    let result = result.inspect_err(|error| tracing::debug!("{error}"));
-                    *new.insert((result.unwrap_or(false), Instant::now()))
+                    if let Err(error) = &result {
+                        tracing::debug!(%error, "a service's target has no reply route");
+                    }
+                    *new.insert(ReplyRoute {
+                        is_routed: result.unwrap_or(false),
+                        written: Instant::now(),
+                    })
                 }
             };
             routed.extend(is_routed.then_some(protocol));
@@ -202,7 +217,8 @@ impl Installed {
     /// Gives each frontend (listen address and protocol) a relay with the current targets, and stops all other relays.
     /// Returns the NAT rules of the frontends.
     async fn update_relays(&mut self, plans: &mut [Plan]) -> Vec<Forward> {
-        let (mut running, mut forwards) = (std::mem::take(&mut self.relays), Vec::new());
+        let mut running = std::mem::take(&mut self.relays);
+        let mut forwards = Vec::new();
         for plan in plans {
             for (frontend, choice) in &plan.frontends {
                 let relay = match running.remove(frontend) {
@@ -213,8 +229,12 @@ impl Installed {
                 };
                 let (address, protocol) = frontend;
                 let explain = |error| format!("cannot listen at {address}/{protocol}: {error}");
-                let Ok(relay) = relay.map_err(|error| plan.status.errors.push(explain(error))) else {
-                    continue;
+                let relay = match relay {
+                    Ok(relay) => relay,
+                    Err(error) => {
+                        plan.status.errors.push(explain(error));
+                        continue;
+                    }
                 };
                 relay.targets.send_replace(choice.targets.clone());
                 forwards.push(Forward {

@@ -3,6 +3,13 @@
 //! The protocol has no message for a failed handshake. A peer that detects different passwords therefore
 //! waits until the remote can detect this as well: closing at once would discard the data that the remote
 //! needs for that.
+//!
+//! States, in order: *headers*, which settle the version; *keys*, by the password's key exchange or by TLS,
+//! unless the connection is unencrypted; *features*; *established*. A stream for frames leaves after the
+//! headers with its ticket, and a joining host after TLS.
+//!
+//! Invariants: no state is entered twice, every read has a deadline, and the caller gets no connection after a
+//! failure.
 
 use std::io;
 use std::net::SocketAddr;
@@ -40,6 +47,15 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Unencrypted answer of a listener to a first message that it cannot decrypt. It is shorter than any encrypted message,
 /// so the remote reports `Unable to decrypt TCP msg`, as for the features of a peer with another password.
 const REFUSAL: &[u8] = b"wrong password";
+
+/// Which end has opened a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Direction {
+    /// This host dialled.
+    Outbound,
+    /// The remote dialled.
+    Inbound,
+}
 
 /// Error that ends a handshake.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -102,7 +118,9 @@ impl HandshakeFailure {
 /// Connection that has completed its handshake. Dropping both halves closes it with RST and discards unsent
 /// data. Dropping only the writer tells the remote that no more messages will follow.
 pub struct Connected {
+    /// Receiving half of the connection.
     pub reader: Reader,
+    /// Sending half of the connection.
     pub writer: Writer,
     /// Local address; IPv4 addresses are never IPv4-mapped.
     pub local: SocketAddr,
@@ -143,7 +161,8 @@ impl Connected {
         socket::configure(&stream).map_err(io_error)?;
         let local = canonical(stream.local_addr().map_err(io_error)?);
         let remote = canonical(stream.peer_addr().map_err(io_error)?);
-        let (endpoints, socket) = (format!("tcp {local}->{remote}"), stream.as_raw_fd());
+        let endpoints = format!("tcp {local}->{remote}");
+        let socket = stream.as_raw_fd();
         let (read, write) = stream.into_split();
         Ok(Self {
             writer: Writer {
@@ -189,30 +208,36 @@ impl Connected {
 
 /// Performs the handshake on a new connection (wire.md 2.2 to 2.5): the header within 10 s, the rest within
 /// 60 s, or 20 s if the remote dialled. Messages are encrypted if there is a `password`, which must not be
-/// empty. `outbound`: this peer dialled. Not cancel safe: drop the connection after a cancelled call.
+/// empty. Not cancel safe: drop the connection after a cancelled call.
+///
+/// # Errors
+/// If the connection fails or times out, the remote speaks another protocol, or the passwords do not match.
 pub async fn perform_handshake(
     stream: TcpStream,
     ours: &Features,
     password: Option<&Password>,
-    outbound: bool,
+    direction: Direction,
 ) -> Result<(Connected, Features), HandshakeFailure> {
-    HandshakeParameters::new(ours, password, outbound)
+    HandshakeParameters::new(ours, password, direction)
         .perform(stream)
         .await
 }
 
 /// Like [`perform_handshake`], for a host that may have a key, and with it version 3 of the protocol (wire.md 13.3).
 /// `passwords`: the one to use, and a previous one that a dialling peer may use instead.
+///
+/// # Errors
+/// As [`perform_handshake`], and if either end refuses the other's key.
 pub async fn greet(
     stream: TcpStream,
     ours: &Features,
     (password, previous): (Option<&Password>, Option<&Password>),
     credentials: Option<&Credentials>,
-    outbound: bool,
+    direction: Direction,
 ) -> Result<(Connected, Accepted), HandshakeFailure> {
     let parameters = HandshakeParameters {
         previous,
-        ..HandshakeParameters::new(ours, password, outbound)
+        ..HandshakeParameters::new(ours, password, direction)
     };
     let min = match credentials {
         Some(credentials) if credentials.is_locked() || password.is_none() => KEYS,
@@ -225,11 +250,11 @@ pub async fn greet(
         let ticket = link.reader.buffer.first_chunk().copied().unwrap_or_default();
         return Ok((link, Accepted::Stream(u64::from_be_bytes(ticket))));
     }
-    let Some(credentials) = credentials.filter(|_| version == KEYS) else {
+    let (Some(credentials), KEYS) = (credentials, version) else {
         let theirs = parameters.finish_classic(&mut link).await?;
         return Ok((link, Accepted::Peer(theirs)));
     };
-    match tls::authenticate(&mut link, credentials, outbound).await? {
+    match tls::authenticate(&mut link, credentials, direction).await? {
         Remote::Applicant(key, secret, host) => return Ok((link, Accepted::Applicant(key, secret, host))),
         Remote::Member(key, chain) => link.key = Some((key, chain)),
     }
@@ -244,22 +269,26 @@ pub(crate) struct HandshakeParameters<'a> {
     pub(crate) secret: Option<(KeyPair, &'a Password)>,
     /// Previous password, which the dialling peer may still use.
     pub(crate) previous: Option<&'a Password>,
-    pub(crate) outbound: bool,
+    pub(crate) direction: Direction,
     pub(crate) header_timeout: Duration,
     pub(crate) read_timeout: Duration,
 }
 
 impl<'a> HandshakeParameters<'a> {
-    fn new(ours: &'a Features, password: Option<&'a Password>, outbound: bool) -> Self {
+    fn new(ours: &'a Features, password: Option<&'a Password>, direction: Direction) -> Self {
         let private = || KeyPair::generate(&mut SecretSource::System);
         Self {
             ours,
             secret: password.map(|password| (private(), password)),
             previous: None,
-            outbound,
+            direction,
             header_timeout: HEADER_TIMEOUT,
             read_timeout: READ_TIMEOUT,
         }
+    }
+
+    fn is_outbound(&self) -> bool {
+        self.direction == Direction::Outbound
     }
 
     pub(crate) async fn perform(&self, stream: TcpStream) -> Result<(Connected, Features), HandshakeFailure> {
@@ -275,11 +304,13 @@ impl<'a> HandshakeParameters<'a> {
         versions: RangeInclusive<u8>,
     ) -> Result<(Connected, u8), HandshakeFailure> {
         let mut link = Connected::new(stream, self.header_timeout)?;
-        (link.reader.timeout, link.trusted_by_us) = (self.read_timeout, self.ours.trusted);
-        let version = exchange_headers(&mut link, versions, self.outbound).await?;
-        let rest = match self.outbound {
-            true => self.read_timeout,
-            false => self.read_timeout.min(INBOUND_TIMEOUT),
+        link.reader.timeout = self.read_timeout;
+        link.trusted_by_us = self.ours.trusted;
+        let version = exchange_headers(&mut link, versions, self.direction).await?;
+        let rest = if self.is_outbound() {
+            self.read_timeout
+        } else {
+            self.read_timeout.min(INBOUND_TIMEOUT)
         };
         link.reader.deadline = Some(Instant::now() + rest);
         Ok((link, version))
@@ -288,7 +319,9 @@ impl<'a> HandshakeParameters<'a> {
     /// Performs the rest of the handshake of version 2.
     async fn finish_classic(&self, link: &mut Connected) -> Result<Features, HandshakeFailure> {
         let theirs = async {
-            (link.session, link.proofs) = self.exchange_keys(link).await?.unzip();
+            let (session, proofs) = self.exchange_keys(link).await?.unzip();
+            link.session = session;
+            link.proofs = proofs;
             self.exchange_features(link).await
         };
         let theirs = theirs.await;
@@ -347,20 +380,22 @@ impl<'a> HandshakeParameters<'a> {
             SessionKey::derive(pair, theirs, password)
                 .map_err(|error| HandshakeFailure::Key { error, remote })
         };
-        let (mut session, mut password) = (derive(password)?, *password);
+        let mut session = derive(password)?;
+        let mut password = *password;
         if let Some(previous) = self.previous {
             let other = derive(previous)?;
             // The first encrypted message shows which password the dialling peer uses. That peer sends it without
             // waiting for this one, so there is no deadlock. If nothing arrives, the exchange of features reports the
             // reason.
-            let opener = TcpCipher::new(&other, !self.outbound);
+            let opener = TcpCipher::new(&other, !self.is_outbound());
             if reader.can_decrypt_next(MAX_FEATURES, opener).await == Ok(true) {
-                (session, password) = (other, previous);
+                session = other;
+                password = previous;
             }
         }
-        writer.sealer = Some(TcpCipher::new(&session, self.outbound));
-        reader.opener = Some(TcpCipher::new(&session, !self.outbound));
-        let proofs = Proofs::new(&session, self.outbound, password);
+        writer.sealer = Some(TcpCipher::new(&session, self.is_outbound()));
+        reader.opener = Some(TcpCipher::new(&session, !self.is_outbound()));
+        let proofs = Proofs::new(&session, self.is_outbound(), password);
         Ok(Some((session, proofs)))
     }
 
@@ -383,7 +418,7 @@ impl<'a> HandshakeParameters<'a> {
         };
         // Every encrypted message lets its receiver test passwords offline, so the listener sends none before the
         // remote has proved that it knows the password. The dialling peer does not wait, in Weave Net neither.
-        let waits = self.secret.is_some() && !self.outbound;
+        let waits = self.secret.is_some() && !self.is_outbound();
         let ours = self.ours.encode();
         if !waits {
             writer.send(&ours).await.map_err(differs)?;
@@ -410,14 +445,18 @@ impl<'a> HandshakeParameters<'a> {
 pub(crate) async fn exchange_headers(
     link: &mut Connected,
     versions: RangeInclusive<u8>,
-    is_outbound: bool,
+    direction: Direction,
 ) -> Result<u8, HandshakeFailure> {
     let Connected { reader, writer, .. } = link;
     writer.write(&header(&versions)).await?;
     let header = reader.fill_in_time(HEADER.len()).await;
     let got = std::mem::take(&mut reader.buffer);
     match (header, <[u8; 7]>::try_from(got.as_slice())) {
-        (Ok(()), Ok(theirs)) if !is_outbound && theirs == self::header(&(STREAM..=STREAM)) => Ok(STREAM),
+        (Ok(()), Ok(theirs))
+            if direction == Direction::Inbound && theirs == self::header(&(STREAM..=STREAM)) =>
+        {
+            Ok(STREAM)
+        }
         (Ok(()), Ok(header)) => {
             let version = check_header(header, versions);
             if matches!(version, Err(HeaderError::Incompatible { .. })) {
@@ -427,9 +466,10 @@ pub(crate) async fn exchange_headers(
         }
         (result, _) => {
             let cause = result.err().map_or_else(String::new, |e| e.to_string());
-            Err(match got.is_empty() {
-                true => HeaderError::Nothing(cause),
-                false => HeaderError::Incomplete { got, cause },
+            Err(if got.is_empty() {
+                HeaderError::Nothing(cause)
+            } else {
+                HeaderError::Incomplete { got, cause }
             }
             .into())
         }

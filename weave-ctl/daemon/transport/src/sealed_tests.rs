@@ -24,11 +24,14 @@ async fn handshake_pair(
 ) -> [(Result<(Connected, Features), HandshakeFailure>, String); 2] {
     let (a, b) = pair().await;
     let addresses = [&a, &b].map(|stream| stream.local_addr().unwrap().to_string());
-    let [a, b] =
-        [(a, 1, password, false), (b, 2, dialler, true)].map(async |(stream, number, password, outbound)| {
-            let password: Option<Password> = password.map(|text| text.parse().unwrap());
-            perform_handshake(stream, &features(number), password.as_ref(), outbound).await
-        });
+    let [a, b] = [
+        (a, 1, password, Direction::Inbound),
+        (b, 2, dialler, Direction::Outbound),
+    ]
+    .map(async |(stream, number, password, direction)| {
+        let password: Option<Password> = password.map(|text| text.parse().unwrap());
+        perform_handshake(stream, &features(number), password.as_ref(), direction).await
+    });
     let (a, b) = tokio::join!(a, b);
     let [accepted, dialled] = addresses;
     [(a, accepted), (b, dialled)]
@@ -37,7 +40,8 @@ async fn handshake_pair(
 #[tokio::test]
 async fn peers_with_the_same_password_connect() {
     let [(a, _), (b, _)] = handshake_pair(Some("wombat"), Some("wombat")).await;
-    let ((mut a, of_b), (mut b, of_a)) = (a.unwrap(), b.unwrap());
+    let (mut a, of_b) = a.unwrap();
+    let (mut b, of_a) = b.unwrap();
     assert_eq!((of_a, of_b), (features(1), features(2)));
     assert!(a.session.is_some() && a.session == b.session);
     let message = Message::OverlayControl {
@@ -84,7 +88,8 @@ async fn every_connection_has_its_own_key() {
 #[tokio::test]
 async fn a_cancelled_read_loses_no_encrypted_data() {
     let [(a, _), (b, _)] = handshake_pair(Some("wombat"), Some("wombat")).await;
-    let (mut a, mut b) = (a.unwrap().0, b.unwrap().0);
+    let mut a = a.unwrap().0;
+    let mut b = b.unwrap().0;
     let mut sealed = Message::Heartbeat.encode();
     let tag = a.writer.sealer.as_mut().unwrap().seal(&mut sealed).unwrap();
     let size = u32::try_from(TAG + sealed.len()).unwrap();
@@ -135,23 +140,25 @@ async fn both_passwords_are_accepted_during_a_change() {
     };
     for (dialler, accepted) in [(&new, true), (&old, true), (&other, false)] {
         let (a, b) = pair().await;
-        let (ours, theirs) = (features(1), features(2));
+        let ours = features(1);
+        let theirs = features(2);
         let (a, b) = tokio::join!(
             greet(
                 a,
                 &ours,
                 (Some(&passwords.current), passwords.previous.as_ref()),
                 None,
-                false
+                Direction::Inbound
             ),
-            perform_handshake(b, &theirs, Some(dialler), true)
+            perform_handshake(b, &theirs, Some(dialler), Direction::Outbound)
         );
         if !accepted {
             assert!(matches!(a, Err(HandshakeFailure::Password { .. })));
             assert!(matches!(b, Err(HandshakeFailure::Password { .. })));
             continue;
         }
-        let ((mut a, of_b), (mut b, of_a)) = (a.unwrap(), b.unwrap());
+        let (mut a, of_b) = a.unwrap();
+        let (mut b, of_a) = b.unwrap();
         assert!(of_a == features(1) && matches!(of_b, Accepted::Peer(of_b) if of_b == features(2)));
         assert!(a.session == b.session && a.proofs.unwrap().remote_has(dialler));
         let body = Message::Heartbeat.encode();
@@ -177,7 +184,7 @@ async fn handshake_error(bytes: &[u8], password: Option<&str>, reset: bool) -> S
     }
     let password: Option<Password> = password.map(|text| text.parse().unwrap());
     let ours = features(1);
-    let handshake = perform_handshake(stream, &ours, password.as_ref(), false);
+    let handshake = perform_handshake(stream, &ours, password.as_ref(), Direction::Inbound);
     let error = if reset {
         let reset = async {
             // Header and flag, at least.
@@ -195,10 +202,8 @@ async fn handshake_error(bytes: &[u8], password: Option<&str>, reset: bool) -> S
 #[tokio::test]
 async fn an_early_close_is_reported_as_a_probable_password_mismatch() {
     let probably = |theirs: &str| format!(": the peer at THEM probably {theirs} {SAME}");
-    let (has, none) = (
-        "has a password, but this host has none",
-        "has no password, but this host has one",
-    );
+    let has = "has a password, but this host has none";
+    let none = "has no password, but this host has one";
     assert_eq!(
         handshake_error(&HEADER, None, false).await,
         format!("EOF{}", probably(has))
@@ -283,12 +288,17 @@ async fn captured_connections_of_weave_net_decrypt() {
         for secret in capture::secrets(keys) {
             let (stream, mut remote) = pair().await;
             let (bytes, _) = captured(pcap, &secret, true);
-            let (ours, password) = (features(1), secret.password.parse().unwrap());
+            let ours = features(1);
+            let password = secret.password.parse().unwrap();
             let parameters = HandshakeParameters {
                 ours: &ours,
                 secret: Some((key_pair(&secret), &password)),
                 previous: None,
-                outbound: secret.outbound,
+                direction: if secret.outbound {
+                    Direction::Outbound
+                } else {
+                    Direction::Inbound
+                },
                 header_timeout: Duration::from_secs(60),
                 read_timeout: Duration::from_secs(60),
             };
@@ -428,12 +438,14 @@ async fn trust_is_exchanged() {
         trusted: true,
         ..features(1)
     };
-    let (ours, theirs) = (features(2), Some(&password));
+    let ours = features(2);
+    let theirs = Some(&password);
     let (a, b) = tokio::join!(
-        perform_handshake(a, &trusting, theirs, false),
-        perform_handshake(b, &ours, theirs, true)
+        perform_handshake(a, &trusting, theirs, Direction::Inbound),
+        perform_handshake(b, &ours, theirs, Direction::Outbound)
     );
-    let ((a, of_b), (b, of_a)) = (a.unwrap(), b.unwrap());
+    let (a, of_b) = a.unwrap();
+    let (b, of_a) = b.unwrap();
     assert_eq!((a.trusted_by_us, of_b.trusted), (true, false));
     assert_eq!((b.trusted_by_us, of_a.trusted), (false, true));
     // The control connection is encrypted all the same.
@@ -453,11 +465,14 @@ fn founder(number: u8) -> Credentials {
 
 #[tokio::test]
 async fn both_ends_of_tls_get_the_same_new_key() {
-    let (ours, features, mut keys) = (founder(1), features(1), Vec::new());
+    let ours = founder(1);
+    let features = features(1);
+    let mut keys = Vec::new();
     for _ in 0..2 {
         let (a, b) = pair().await;
-        let end = |stream, outbound| greet(stream, &features, (None, None), Some(&ours), outbound);
-        let ((mut a, _), (mut b, _)) = tokio::try_join!(end(a, false), end(b, true)).unwrap();
+        let end = |stream, direction| greet(stream, &features, (None, None), Some(&ours), direction);
+        let ((mut a, _), (mut b, _)) =
+            tokio::try_join!(end(a, Direction::Inbound), end(b, Direction::Outbound)).unwrap();
         assert!(a.session.is_some() && a.session == b.session && !keys.contains(&a.session));
         let large = Message::Reconcile(vec![7; 1 << 20]);
         let body = large.encode();
@@ -471,12 +486,19 @@ async fn both_ends_of_tls_get_the_same_new_key() {
 
 #[tokio::test]
 async fn a_stranger_inside_tls_is_told_only_that_it_is_refused() {
-    let ((a, b), ours, theirs, features) = (pair().await, founder(1), founder(2), features(1));
+    let (a, b) = pair().await;
+    let ours = founder(1);
+    let theirs = founder(2);
+    let features = features(1);
     let stranger = async {
         let mut link = Connected::new(b, Duration::from_secs(60)).unwrap();
-        establish::exchange_headers(&mut link, 3..=3, true).await.unwrap();
+        establish::exchange_headers(&mut link, 3..=3, Direction::Outbound)
+            .await
+            .unwrap();
         assert_eq!(
-            tls::encrypt(&mut link, &theirs.key, true).await.unwrap(),
+            tls::encrypt(&mut link, &theirs.key, Direction::Outbound)
+                .await
+                .unwrap(),
             ours.key.public()
         );
         // The admissions of the listener itself do not help another key.
@@ -491,6 +513,9 @@ async fn a_stranger_inside_tls_is_told_only_that_it_is_refused() {
         );
         assert!(link.reader.frame(1000).await.is_err());
     };
-    let (refused, ()) = tokio::join!(greet(a, &features, (None, None), Some(&ours), false), stranger);
+    let (refused, ()) = tokio::join!(
+        greet(a, &features, (None, None), Some(&ours), Direction::Inbound),
+        stranger
+    );
     assert!(matches!(refused, Err(HandshakeFailure::Unwelcome(..))));
 }

@@ -36,12 +36,14 @@ pub(crate) async fn pair() -> (TcpStream, TcpStream) {
 
 async fn connected() -> (Connected, Connected) {
     let (a, b) = pair().await;
-    let (ours, theirs) = (features(1), features(2));
+    let ours = features(1);
+    let theirs = features(2);
     let (a, b) = tokio::join!(
-        perform_handshake(a, &ours, None, false),
-        perform_handshake(b, &theirs, None, true)
+        perform_handshake(a, &ours, None, Direction::Inbound),
+        perform_handshake(b, &theirs, None, Direction::Outbound)
     );
-    let ((a, from_a), (b, from_b)) = (a.unwrap(), b.unwrap());
+    let (a, from_a) = a.unwrap();
+    let (b, from_b) = b.unwrap();
     assert_eq!((from_a, from_b), (theirs, ours));
     assert_eq!((a.local, a.remote), (b.remote, b.local));
     (a, b)
@@ -52,7 +54,10 @@ async fn handshake_with(bytes: &[u8]) -> (Result<(Connected, Features), Handshak
     let (stream, mut remote) = pair().await;
     remote.write_all(bytes).await.unwrap();
     remote.shutdown().await.unwrap();
-    (perform_handshake(stream, &features(1), None, false).await, remote)
+    (
+        perform_handshake(stream, &features(1), None, Direction::Inbound).await,
+        remote,
+    )
 }
 
 async fn failure(bytes: &[u8]) -> String {
@@ -119,7 +124,9 @@ async fn captured_session() {
     );
     beta.write_all(&session).await.unwrap();
     let ours = features(1);
-    let (mut connected, theirs) = perform_handshake(stream, &ours, None, false).await.unwrap();
+    let (mut connected, theirs) = perform_handshake(stream, &ours, None, Direction::Inbound)
+        .await
+        .unwrap();
     assert_eq!(theirs.name.to_string(), "02:00:00:00:00:0b");
     assert_eq!(theirs.conn_id, 17_575_438_686_995_783_316);
     assert_eq!(connected.reader.next().await, Ok(Message::Heartbeat));
@@ -211,7 +218,7 @@ async fn silent_remotes_time_out() {
         ours: &ours,
         secret: None,
         previous: None,
-        outbound: false,
+        direction: Direction::Inbound,
         header_timeout,
         read_timeout,
     };

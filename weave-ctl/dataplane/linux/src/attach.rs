@@ -104,7 +104,11 @@ pub async fn attach<E: From<NetError>, F: Future<Output = Result<(), E>>>(
                 guest: guest.link(&request.interface.name).await?,
             },
         };
-        let range = ipv6::range_of(&bridge).filter(|_| ipv6::is_mtu_sufficient(request.interface.mtu));
+        let range = if ipv6::is_mtu_sufficient(request.interface.mtu) {
+            ipv6::range_of(&bridge)
+        } else {
+            None
+        };
         let addrs = ipv6::complete(range, &request.addrs);
         configure(nl, &guest, request, &addrs, &pair, created, admit).await
     };
@@ -133,7 +137,10 @@ impl Pair {
             return Ok(None);
         };
         let nsid = nl.nsid_of(guest.ns()).await?;
-        let Some(index) = host.peer.filter(|_| nsid.is_some() && host.peer_nsid == nsid) else {
+        if nsid.is_none() || host.peer_nsid != nsid {
+            return Ok(None);
+        }
+        let Some(index) = host.peer else {
             return Ok(None);
         };
         let found = guest.link_by_index(index).await?;
@@ -144,7 +151,8 @@ impl Pair {
 /// Creates the pair, with the container end in its namespace under its final name. The host end counts as unfinished until
 /// it is configured, so that nothing else brings it up, and the daemon after a crash deletes it.
 async fn create_pair(nl: &Netlink, request: &AttachRequest<'_>, bridge: &Link) -> Result<(), NetError> {
-    let (port, Interface { name, mac, mtu, .. }) = (request.port, &request.interface);
+    let port = request.port;
+    let Interface { name, mac, mtu, .. } = &request.interface;
     let guest = LinkUnspec::new_with_name(name)
         .mtu(if *mtu == 0 { bridge.mtu } else { *mtu })
         .append_extra_attribute(LinkAttribute::NetNsFd(request.ns.as_fd().as_raw_fd()));
@@ -179,9 +187,10 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     }
     bandwidth::set(nl, host, request.limits).await?;
     let known = host.identity();
-    let mut current = match created {
-        true => Vec::new(),
-        false => guest.all_addresses_in(None, link.index).await?,
+    let mut current = if created {
+        Vec::new()
+    } else {
+        guest.all_addresses_in(None, link.index).await?
     };
     let mut added = Vec::new();
     for address in addrs {

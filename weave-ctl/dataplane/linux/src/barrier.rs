@@ -28,6 +28,7 @@ use super::filter::ingress_filter;
 use super::firewall::nft;
 use super::gateway::{self, Bridges, Use};
 use super::{NetError, Netlink, Netns};
+use crate::TcDirection;
 
 /// Priority of the filter: before those with weave's BPF programs.
 const PRIORITY: u16 = 0x7760;
@@ -154,7 +155,8 @@ pub async fn apply(
     let mut program = program(bridges, exposed, marking);
     if program.len() > MAX_INSTRUCTIONS {
         tracing::warn!(
-            "{bridge} has too many subnets for its filter: a flush of the firewall would open this host to them"
+            %bridge,
+            "the bridge has too many subnets for its filter: a flush of the firewall would open this host to them"
         );
         program = self::program(bridges, exposed, Marking::Unsupported);
     }
@@ -183,7 +185,7 @@ pub async fn apply(
 /// If the kernel refuses.
 pub async fn exists(nl: &Netlink, bridge: &str) -> Result<bool, NetError> {
     match nl.find_link(bridge).await? {
-        Some(link) => nl.has_filter(link.index, false, PRIORITY).await,
+        Some(link) => nl.has_filter(link.index, TcDirection::Ingress, PRIORITY).await,
         None => Ok(false),
     }
 }

@@ -7,7 +7,7 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Message};
 use rtnetlink::{LinkBridge, LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVxlan};
 use weave_types::ipv6_range::Ipv6Range;
 
-use super::link::{Link, check_name};
+use super::link::{Link, Vxlan, check_name};
 use super::openvswitch::devices;
 use super::{Mac, NetError, Netlink, bandwidth, ipv6, plugin_pair};
 
@@ -31,6 +31,15 @@ const VXLAN_OVERHEAD: u32 = 70;
 /// Minimum MTU of a bridge port, in bytes. The size limit of the overlay is applied per packet, not by the MTU.
 pub(crate) const MIN_PORT_MTU: u32 = MAX_MTU - VXLAN_OVERHEAD;
 
+/// Role of a VXLAN device in the bridge.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum VxlanRole {
+    /// The bridge floods frames to this device.
+    Main,
+    /// The device serves a further UDP port, and gets no flooded frames.
+    Additional,
+}
+
 /// Returns whether a device name is that of the host end of a container interface.
 #[must_use]
 pub fn is_port(name: &str) -> bool {
@@ -51,6 +60,9 @@ pub struct BridgeConfig {
 }
 
 /// Creates or reconfigures the bridge. An existing bridge keeps its addresses and ports.
+///
+/// # Errors
+/// If the name is invalid or belongs to a device that is not a Linux bridge, or the kernel refuses a setting.
 pub async fn ensure(nl: &Netlink, config: &BridgeConfig) -> Result<Link, NetError> {
     let name = &config.name;
     if nl.find_link(name).await?.is_none() {
@@ -78,6 +90,10 @@ pub async fn ensure(nl: &Netlink, config: &BridgeConfig) -> Result<Link, NetErro
 
 /// Returns the type of a bridge in Weave Net's terms (control.md 7.1), derived from its devices, so that no daemon is
 /// needed. `None` if the bridge does not exist.
+///
+/// # Errors
+/// [`NetError::WrongKind`] if the device is not a bridge. Also fails if the name is invalid or the devices
+/// cannot be listed.
 pub async fn kind(nl: &Netlink, name: &str) -> Result<Option<&'static str>, NetError> {
     let Some(bridge) = nl.find_link(name).await? else {
         return Ok(None);
@@ -107,6 +123,9 @@ pub(crate) fn check_kind(bridge: &Link) -> Result<(), NetError> {
 }
 
 /// Applies the sysctl settings of the bridge.
+///
+/// # Errors
+/// If the name is invalid, or a setting cannot be written.
 pub async fn apply_sysctls(nl: &Netlink, name: &str) -> Result<(), NetError> {
     check_name(name)?;
     let mut settings = sysctls(name);
@@ -140,6 +159,9 @@ pub struct PortFlags {
 }
 
 /// Adds an overlay device (VXLAN, or the TAP device of sleeve) to the bridge and sets the device up.
+///
+/// # Errors
+/// If the device or the bridge is gone, or the kernel refuses a port setting.
 pub async fn add_overlay_port(
     nl: &Netlink,
     link: &Link,
@@ -180,18 +202,21 @@ pub(super) async fn set_max_mtu(nl: &Netlink, link: &Link) -> Result<(), NetErro
 /// settings. The device takes the tunnel key from packet metadata: BPF or tc sets the key and requests a zero UDP
 /// checksum. The device receives such packets also over IPv6.
 ///
-/// `flood`: whether the bridge floods frames to this device. Only the main device may flood, otherwise frames would be
-/// sent twice.
+/// Only one device may be the main one, otherwise flooded frames would be sent twice.
+///
+/// # Errors
+/// [`NetError::PortInUse`] if the UDP port is taken. Also fails if the kernel refuses to create or configure a
+/// device.
 pub async fn ensure_vxlan(
     nl: &Netlink,
     name: &str,
     port: u16,
     bridge: &Link,
-    flood: bool,
+    role: VxlanRole,
 ) -> Result<Link, NetError> {
     let flags = PortFlags {
         isolated: true,
-        flood,
+        flood: role == VxlanRole::Main,
     };
     ensure_vxlan_for(nl, name, port, bridge, Some(flags)).await
 }
@@ -216,7 +241,13 @@ pub(crate) async fn ensure_vxlan_for(
         Some(link) if !link.is(&InfoKind::Vxlan) => return Err(NetError::wrong_kind(&link, "vxlan")),
         // The device belongs to another program, for example to an Open vSwitch datapath.
         Some(link) if link.master.is_some_and(|m| m != bridge.index) => return Err(taken()),
-        Some(link) if link.vxlan != Some((port, true)) => {
+        Some(link)
+            if link.vxlan
+                != Some(Vxlan {
+                    port,
+                    suits_fast_path: true,
+                }) =>
+        {
             nl.delete(&link).await?;
             None
         }
@@ -254,6 +285,9 @@ pub(crate) async fn add_port(nl: &Netlink, link: &Link, bridge: &Link) -> Result
 }
 
 /// Renames a device and leaves it down: Linux before 6.2 renames only devices that are down.
+///
+/// # Errors
+/// If the kernel refuses, for example because the name is taken. The device may then be left down.
 pub async fn rename(nl: &Netlink, link: &Link, name: &str) -> Result<(), NetError> {
     let down = LinkUnspec::new_with_index(link.index).down().build();
     nl.change_link(&format!("set {} down", link.name), down).await?;
@@ -263,6 +297,9 @@ pub async fn rename(nl: &Netlink, link: &Link, name: &str) -> Result<(), NetErro
 }
 
 /// Removes a device from its bridge, if the device is a port.
+///
+/// # Errors
+/// If the device is gone, or the kernel refuses the change.
 pub async fn remove_port(nl: &Netlink, link: &Link) -> Result<(), NetError> {
     if link.master.is_none() {
         return Ok(());
@@ -274,6 +311,9 @@ pub async fn remove_port(nl: &Netlink, link: &Link) -> Result<(), NetError> {
 /// Removes the host end of a container interface from its bridge and adds it again with the correct port options.
 ///
 /// `hairpin`: whether the bridge may send frames of the container back to it.
+///
+/// # Errors
+/// If the device or the bridge is gone, or the kernel refuses a port setting.
 pub async fn reset_container_port(
     nl: &Netlink,
     link: &Link,
@@ -296,6 +336,9 @@ pub(crate) async fn set_hairpin(nl: &Netlink, port: &Link, hairpin: bool) -> Res
 
 /// Gives the bridge a permanent entry for the MAC address behind a port, and stops flooding unicast to that port. `None`
 /// undoes both. `earlier` is the address of the last call.
+///
+/// # Errors
+/// If the kernel refuses the new entry or the port setting.
 pub async fn pin_mac(
     nl: &Netlink,
     port: &Link,
@@ -325,6 +368,9 @@ pub async fn pin_mac(
 }
 
 /// Removes the VXLAN devices of the bridge. Without their BPF programs these devices would only drop frames.
+///
+/// # Errors
+/// If the devices cannot be listed, or one cannot be deleted.
 pub async fn delete_vxlans(nl: &Netlink, bridge: &Link) -> Result<(), NetError> {
     for link in nl.links().await? {
         if is_overlay_vxlan(&link) && link.master == Some(bridge.index) {
@@ -344,7 +390,8 @@ pub async fn delete_all(nl: &Netlink, bridge: &str) -> Result<Vec<String>, NetEr
     let found = nl.find_link(bridge).await?;
     let bridge = found.filter(|link| link.is(&InfoKind::Bridge));
     let master = bridge.as_ref().map(|b| b.index);
-    let (mut removed, mut errors) = (Vec::new(), Vec::new());
+    let mut removed = Vec::new();
+    let mut errors = Vec::new();
     errors.extend(devices::remove(nl).await.err());
     let ours = nl.links().await?.into_iter().filter(|link| is_ours(link, master));
     for link in ours.chain(bridge.clone()) {
@@ -370,6 +417,9 @@ fn is_ours(link: &Link, bridge: Option<u32>) -> bool {
 
 /// Returns the Ethernet address and the IPv4 addresses of the bridge, for the `weave:expose` line of `weave ps` (cli.md
 /// 4.14).
+///
+/// # Errors
+/// [`NetError::NotAttached`] if the bridge is missing. Also fails if devices or addresses cannot be read.
 pub async fn exposed(nl: &Netlink, bridge: &str) -> Result<(Mac, Vec<weave_types::address::Cidr>), NetError> {
     let link = nl.find_link(bridge).await?.ok_or(NetError::NotAttached)?;
     let addresses = nl.addresses(link.index).await?;
@@ -460,16 +510,19 @@ mod tests {
             ("vxlan-7000", 7000, false),
             ("vxlan-6784", 6784, true),
         ] {
-            let link = ensure_vxlan(&nl, name, port, &bridge, flood).await.unwrap();
+            let role = if flood {
+                VxlanRole::Main
+            } else {
+                VxlanRole::Additional
+            };
+            let link = ensure_vxlan(&nl, name, port, &bridge, role).await.unwrap();
             assert_eq!((link.master, link.up), (Some(bridge.index), true));
             assert!(link.mtu >= MIN_PORT_MTU);
         }
         for (name, port, flood) in [("vxlan-6784", 6784, true), ("vxlan-7000", 7000, false)] {
             let seen = ip_link(nl.ns(), name).await;
-            let (info, slave) = (
-                &seen["linkinfo"]["info_data"],
-                &seen["linkinfo"]["info_slave_data"],
-            );
+            let info = &seen["linkinfo"]["info_data"];
+            let slave = &seen["linkinfo"]["info_slave_data"];
             assert_eq!(info["external"], true);
             assert_eq!(info["port"], port);
             assert_eq!(info["learning"], false);
@@ -495,7 +548,7 @@ mod tests {
             .run(|| UdpSocket::bind("0.0.0.0:6784").unwrap())
             .await
             .unwrap();
-        let error = ensure_vxlan(&nl, "vxlan-6784", 6784, &bridge, true)
+        let error = ensure_vxlan(&nl, "vxlan-6784", 6784, &bridge, VxlanRole::Main)
             .await
             .unwrap_err();
         assert!(
@@ -506,7 +559,7 @@ mod tests {
 
         ip(nl.ns(), "link add other type vxlan external dstport 7000").await;
         ip(nl.ns(), "link set other up").await;
-        let error = ensure_vxlan(&nl, "vxlan-7000", 7000, &bridge, true)
+        let error = ensure_vxlan(&nl, "vxlan-7000", 7000, &bridge, VxlanRole::Main)
             .await
             .unwrap_err();
         assert!(
@@ -523,10 +576,16 @@ mod tests {
         let nl = new_host().await;
         let bridge = ensure(&nl, &config(1376)).await.unwrap();
         ip(nl.ns(), "link add vxlan-6784 type vxlan id 1 dstport 6784").await;
-        let link = ensure_vxlan(&nl, "vxlan-6784", 6784, &bridge, true)
+        let link = ensure_vxlan(&nl, "vxlan-6784", 6784, &bridge, VxlanRole::Main)
             .await
             .unwrap();
-        assert_eq!(link.vxlan, Some((6784, true)));
+        assert_eq!(
+            link.vxlan,
+            Some(Vxlan {
+                port: 6784,
+                suits_fast_path: true
+            })
+        );
     }
 
     #[tokio::test]
@@ -534,7 +593,7 @@ mod tests {
     async fn delete_all_keeps_the_devices_of_other_programs() {
         let nl = new_host().await;
         let bridge = ensure(&nl, &config(1376)).await.unwrap();
-        ensure_vxlan(&nl, "vxlan-6784", 6784, &bridge, true)
+        ensure_vxlan(&nl, "vxlan-6784", 6784, &bridge, VxlanRole::Main)
             .await
             .unwrap();
         for command in [

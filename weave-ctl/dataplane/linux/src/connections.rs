@@ -28,7 +28,9 @@ type SocketId = [u8; 48];
 pub struct Connection {
     /// Number of the IP protocol.
     pub protocol: u8,
+    /// Address and port of the socket.
     pub local: SocketAddr,
+    /// Address and port of the other end.
     pub remote: SocketAddr,
     /// Whether the remote end opened the connection. If the TCP counters are inconclusive, this is assumed if the local
     /// port has a listener, or if only the remote port is ephemeral.
@@ -114,9 +116,13 @@ fn is_accepted(message: &[u8]) -> Option<bool> {
     let word = |bytes, at| field(bytes, at).map(u32::from_ne_bytes).map(i128::from);
     let long = |at| field(info, at).map(u64::from_ne_bytes).map(i128::from);
     // Byte offsets of `idiag_wqueue`, `tcpi_unacked` and `tcpi_notsent_bytes`.
-    let (queued, unacked_packets, not_sent) = (word(message, 60)?, word(info, 24)?, word(info, 144)?);
+    let queued = word(message, 60)?;
+    let unacked_packets = word(info, 24)?;
+    let not_sent = word(info, 144)?;
     // Byte offsets of `tcpi_bytes_acked`, `tcpi_bytes_sent` and `tcpi_bytes_retrans`.
-    let (acked, sent, resent) = (long(120)?, long(200)?, long(208)?);
+    let acked = long(120)?;
+    let sent = long(200)?;
+    let resent = long(208)?;
     let in_flight = if unacked_packets == 0 {
         0
     } else {

@@ -43,6 +43,7 @@ pub enum Use {
 }
 
 impl Use {
+    /// All uses.
     pub const ALL: [Self; 3] = [Self::Service, Self::Gateway, Self::Expose];
 
     /// Returns the name in the HTTP interface and in the report.
@@ -69,6 +70,7 @@ impl Use {
 /// Subnet in which the bridge has an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Subnet {
+    /// Address and prefix length of the subnet.
     pub network: IpNetwork,
     /// Widest use of the bridge's addresses in the subnet.
     pub access: Use,
@@ -274,7 +276,8 @@ impl Table<'_> {
 
     fn filters(&self) -> String {
         let Bridges { weave, docker, .. } = self.bridges;
-        let (service, trusted) = (Text(SERVICE), Text(TRUSTED));
+        let service = Text(SERVICE);
+        let trusted = Text(TRUSTED);
         let (redirect, discovery) = match self.family {
             "ip" => ("icmp type redirect", ""),
             _ => (
@@ -282,9 +285,10 @@ impl Table<'_> {
                 "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept",
             ),
         };
-        let from_docker = match docker.is_empty() || docker == weave {
-            true => String::new(),
-            false => format!("iifname \"{docker}\" oifname \"{weave}\" drop"),
+        let from_docker = if docker.is_empty() || docker == weave {
+            String::new()
+        } else {
+            format!("iifname \"{docker}\" oifname \"{weave}\" drop")
         };
         let all = |field, verdict: &str| self.each(field, |_| verdict);
         let forwarded = self.each("daddr", |access| match access {

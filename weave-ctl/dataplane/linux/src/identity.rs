@@ -53,9 +53,15 @@ impl Identity {
     #[must_use]
     pub fn new(mac: Mac, addrs: impl IntoIterator<Item = IpAddr>) -> Self {
         let mut seen = BTreeSet::new();
+        let mut distinct = Vec::new();
+        for addr in addrs {
+            if seen.insert(addr) {
+                distinct.push(addr);
+            }
+        }
         Self {
             mac,
-            addrs: addrs.into_iter().filter(|addr| seen.insert(*addr)).collect(),
+            addrs: distinct,
             sources: Sources::None,
         }
     }
@@ -119,9 +125,9 @@ impl Identity {
             rest.cloned().map(Prop::AltIfName).collect()
         };
         // New names come before the alias, and old ones go after it, so that no address that stays is ever missing.
-        nl.set_names(ACTION, index, without(&names, &old), true).await?;
+        nl.add_names(ACTION, index, without(&names, &old)).await?;
         nl.set_alias(ACTION, index, alias).await?;
-        nl.set_names(ACTION, index, without(&old, &names), false).await
+        nl.remove_names(ACTION, index, without(&old, &names)).await
     }
 
     /// Divides the addresses between the alias and alternative names. Full names in `old` are kept if possible.
@@ -138,7 +144,9 @@ impl Identity {
             return Err(NetError::TooManyAddresses(addrs.len()));
         }
         let (first, rest) = take_fitting(addrs, MAX_LEN, |some| self.alias_with(some));
-        let (prefix, mut rest, mut names) = (name_prefix(index), rest.to_vec(), Vec::new());
+        let prefix = name_prefix(index);
+        let mut rest = rest.to_vec();
+        let mut names = Vec::new();
         let is_full = |name: &&String| name.len() > MAX_NAME_LEN - "255.255.255.255,".len();
         for name in old.iter().filter(is_full) {
             let listed = parse_all(name.strip_prefix(&prefix).unwrap_or_default().split(','));
@@ -149,13 +157,15 @@ impl Identity {
         }
         let mut rest = rest.as_slice();
         while !rest.is_empty() {
-            let name;
-            (name, rest) = take_fitting(rest, MAX_NAME_LEN, |some| prefix.clone() + &words(some).join(","));
+            let (name, remaining) =
+                take_fitting(rest, MAX_NAME_LEN, |some| prefix.clone() + &words(some).join(","));
             names.push(name);
+            rest = remaining;
         }
-        match names.len() <= MAX_NAMES {
-            true => Ok((first, names)),
-            false => Err(NetError::TooManyAddresses(addrs.len())),
+        if names.len() <= MAX_NAMES {
+            Ok((first, names))
+        } else {
+            Err(NetError::TooManyAddresses(addrs.len()))
         }
     }
 }
@@ -274,7 +284,9 @@ mod tests {
             assert_eq!(BTreeSet::from_iter(&read), BTreeSet::from_iter(addrs));
             old = link.address_names;
         };
-        (0..=addrs.len()).for_each(|count| store(&addrs[..count]));
+        for count in 0..=addrs.len() {
+            store(&addrs[..count]);
+        }
         while !addrs.is_empty() {
             addrs.remove(addrs.len() % 2 * addrs.len() / 2);
             store(&addrs);

@@ -16,6 +16,15 @@ use super::identity::Identity;
 use super::marks::Mark;
 use super::{Mac, NetError, Netlink, pair, underlay};
 
+/// Settings of a VXLAN device.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Vxlan {
+    /// UDP port.
+    pub port: u16,
+    /// Whether the tunnel key comes from packet metadata, and IPv6 packets without UDP checksum are received.
+    pub suits_fast_path: bool,
+}
+
 /// State of a network device as reported by the kernel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Link {
@@ -47,9 +56,8 @@ pub struct Link {
     pub alias: Option<String>,
     /// Alternative names with source addresses for which the kernel's alias has no room.
     pub address_names: Vec<String>,
-    /// VXLAN devices only: UDP port, and whether the tunnel key comes from packet metadata and IPv6 packets without UDP
-    /// checksum are received.
-    pub vxlan: Option<(u16, bool)>,
+    /// VXLAN devices only: their settings.
+    pub vxlan: Option<Vxlan>,
     /// Bridges only: whether the spanning tree protocol or multicast snooping is enabled.
     pub restricts_flooding: bool,
     /// Bridges only: whether new containers get netkit pairs; see [`pair`].
@@ -137,7 +145,11 @@ impl Link {
                         |one: &LinkXdp| matches!(one, LinkXdp::Attached(how) if *how != XdpAttached::None);
                     link.xdp = xdp.iter().any(attached);
                 }
-                LinkAttribute::LinkInfo(infos) => infos.iter().for_each(|info| link.read_info(info)),
+                LinkAttribute::LinkInfo(infos) => {
+                    for info in infos.iter() {
+                        link.read_info(info);
+                    }
+                }
                 _ => {}
             }
         }
@@ -174,7 +186,9 @@ impl Link {
                 });
             }
             LinkInfo::Data(InfoData::Vxlan(data)) => {
-                let (mut port, mut metadata, mut without_checksum) = (0, false, false);
+                let mut port = 0;
+                let mut metadata = false;
+                let mut without_checksum = false;
                 for item in data {
                     match item {
                         InfoVxlan::Port(number) => port = *number,
@@ -183,7 +197,10 @@ impl Link {
                         _ => {}
                     }
                 }
-                self.vxlan = Some((port, metadata && without_checksum));
+                self.vxlan = Some(Vxlan {
+                    port,
+                    suits_fast_path: metadata && without_checksum,
+                });
             }
             _ => {}
         }
@@ -209,6 +226,10 @@ impl Link {
 }
 
 /// Returns an error for names that are invalid for the kernel or in a path below `/proc/sys`.
+///
+/// # Errors
+/// [`NetError::BadName`] unless the name has 1 to 15 visible ASCII characters other than `/` and `:`, and is
+/// neither `.` nor `..`.
 pub fn check_name(name: &str) -> Result<(), NetError> {
     let is_allowed = |b: u8| b.is_ascii_graphic() && b != b'/' && b != b':';
     if !(1..=15).contains(&name.len()) || !name.bytes().all(is_allowed) || name == "." || name == ".." {
@@ -219,6 +240,9 @@ pub fn check_name(name: &str) -> Result<(), NetError> {
 
 impl Netlink {
     /// Returns the device with this name, or [`NetError::NoDevice`].
+    ///
+    /// # Errors
+    /// If the device is missing, the name is invalid, or the netlink request fails.
     pub async fn link(&self, name: &str) -> Result<Link, NetError> {
         self.find_link(name)
             .await?
@@ -226,6 +250,9 @@ impl Netlink {
     }
 
     /// Returns the device with this name, if it exists.
+    ///
+    /// # Errors
+    /// If the name is invalid, or the netlink request fails.
     pub async fn find_link(&self, name: &str) -> Result<Option<Link>, NetError> {
         check_name(name)?;
         let mut message = LinkMessage::default();
@@ -234,6 +261,9 @@ impl Netlink {
     }
 
     /// Returns the device with this index, if it exists.
+    ///
+    /// # Errors
+    /// If the netlink request fails.
     pub async fn link_by_index(&self, index: u32) -> Result<Option<Link>, NetError> {
         let mut message = LinkMessage::default();
         message.header.index = index;
@@ -259,12 +289,18 @@ impl Netlink {
     }
 
     /// Returns all devices.
+    ///
+    /// # Errors
+    /// If the kernel does not list the devices.
     pub async fn links(&self) -> Result<Vec<Link>, NetError> {
         let request = Message::GetLink(LinkMessage::default());
         Ok(links(self.dump("list network devices", request).await?).collect())
     }
 
     /// Returns the ports of the bridge with this index.
+    ///
+    /// # Errors
+    /// If the kernel does not list the devices.
     pub async fn ports(&self, bridge: u32) -> Result<Vec<Link>, NetError> {
         let mut message = LinkMessage::default();
         message.attributes.push(LinkAttribute::Controller(bridge));
@@ -273,6 +309,9 @@ impl Netlink {
     }
 
     /// Returns the IPv4 addresses of a device, oldest first.
+    ///
+    /// # Errors
+    /// If the kernel does not list the addresses.
     pub async fn addresses(&self, index: u32) -> Result<Vec<Cidr>, NetError> {
         let found = self.addresses_of(AddressFamily::Inet, None, index).await?;
         Ok(ipv4(&found).collect())
@@ -356,6 +395,9 @@ impl Netlink {
     }
 
     /// Gives a device another name, and sets it up. Before Linux 6.2 it has to be down for that.
+    ///
+    /// # Errors
+    /// If the kernel refuses, for example because the name is taken. The device may then be left down.
     pub async fn rename(&self, link: &Link, name: &str) -> Result<(), NetError> {
         let action = format!("rename {} to {name}", link.name);
         let change = || LinkUnspec::new_with_index(link.index);
@@ -364,6 +406,9 @@ impl Netlink {
     }
 
     /// Sets the MTU of a device, in bytes.
+    ///
+    /// # Errors
+    /// If the device is gone, or does not support this MTU.
     pub async fn set_mtu(&self, link: &Link, mtu: u32) -> Result<(), NetError> {
         let action = format!("set the MTU of {} to {mtu}", link.name);
         self.set(&action, link.index, LinkAttribute::Mtu(mtu)).await
@@ -377,6 +422,9 @@ impl Netlink {
     }
 
     /// Deletes a device. Idempotent.
+    ///
+    /// # Errors
+    /// If the kernel refuses. A missing device is not an error.
     pub async fn delete(&self, link: &Link) -> Result<(), NetError> {
         let message = LinkUnspec::new_with_index(link.index).build();
         let action = format!("delete {}", link.name);
@@ -395,6 +443,9 @@ impl Netlink {
     }
 
     /// Sets [`Link::refuses_gso`].
+    ///
+    /// # Errors
+    /// If the device is gone, or the kernel refuses the change.
     pub async fn refuse_gso(&self, link: &Link, refuses: bool) -> Result<(), NetError> {
         let limit = LinkAttribute::GsoMaxSegs(if refuses { 1 } else { u16::MAX.into() });
         let action = format!("set the size of GSO packets on {}", link.name);
@@ -406,22 +457,27 @@ impl Netlink {
         self.set(action, index, LinkAttribute::IfAlias(alias)).await
     }
 
-    /// Adds alternative names to a device, or removes them.
-    pub(crate) async fn set_names(
+    /// Adds alternative names to a device.
+    pub(crate) async fn add_names(&self, action: &str, index: u32, names: Vec<Prop>) -> Result<(), NetError> {
+        if names.is_empty() {
+            return Ok(());
+        }
+        let link = LinkUnspec::new_with_index(index).append_extra_attribute(LinkAttribute::PropList(names));
+        self.add(action, Message::NewLinkProp(link.build())).await
+    }
+
+    /// Removes alternative names from a device.
+    pub(crate) async fn remove_names(
         &self,
         action: &str,
         index: u32,
         names: Vec<Prop>,
-        is_set: bool,
     ) -> Result<(), NetError> {
         if names.is_empty() {
             return Ok(());
         }
         let link = LinkUnspec::new_with_index(index).append_extra_attribute(LinkAttribute::PropList(names));
-        match is_set {
-            true => self.add(action, Message::NewLinkProp(link.build())).await,
-            false => self.change(action, Message::DelLinkProp(link.build())).await,
-        }
+        self.change(action, Message::DelLinkProp(link.build())).await
     }
 
     pub(crate) async fn create_link(&self, action: &str, message: LinkMessage) -> Result<(), NetError> {
@@ -483,11 +539,9 @@ mod tests {
             "link add a0 master br0 address 02:00:00:00:00:0a mtu 1400 type veth peer name b0",
         )
         .await;
-        let (br, a, b) = (
-            nl.link("br0").await.unwrap(),
-            nl.link("a0").await.unwrap(),
-            nl.link("b0").await.unwrap(),
-        );
+        let br = nl.link("br0").await.unwrap();
+        let a = nl.link("a0").await.unwrap();
+        let b = nl.link("b0").await.unwrap();
         assert_eq!((a.mac, a.mtu), (Some([2, 0, 0, 0, 0, 10]), 1400));
         assert_eq!((a.master, a.peer), (Some(br.index), Some(b.index)));
         assert!(a.is(&InfoKind::Veth) && br.is(&InfoKind::Bridge) && !a.up);

@@ -48,6 +48,9 @@ pub struct Reports(AsyncFd<Socket>);
 
 impl Reports {
     /// Opens the socket at the bridge with this interface index.
+    ///
+    /// # Errors
+    /// If the namespace cannot be entered, or the packet socket cannot be opened or bound.
     pub async fn open(ns: &Netns, bridge: u32) -> Result<Self, NetError> {
         let open = move || {
             let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), None)?;
@@ -68,7 +71,8 @@ impl Reports {
     /// Waits for messages, and returns their senders; `None` if some were lost. Cancel safe.
     pub async fn senders(&self) -> Option<BTreeSet<Mac>> {
         let mut guard = self.0.readable().await.ok()?;
-        let (mut senders, mut macs) = (BTreeSet::new(), [[0; 6]; 2]);
+        let mut senders = BTreeSet::new();
+        let mut macs = [[0; 6]; 2];
         for _ in 0..BATCH {
             match guard.try_io(|socket| socket.get_ref().read(macs.as_flattened_mut())) {
                 Ok(read) => senders.insert(read.map(|_| macs[1]).ok()?),
@@ -92,7 +96,9 @@ fn list(name: &str) -> Option<String> {
 
 /// Returns the groups of one interface from the lists `igmp` and `igmp6`, without those that everybody gets.
 fn parse(igmp: &str, igmp6: &str, index: u32) -> Option<BTreeSet<IpAddr>> {
-    let (index, mut groups, mut is_ours) = (index.to_string(), BTreeSet::new(), false);
+    let index = index.to_string();
+    let mut groups = BTreeSet::new();
+    let mut is_ours = false;
     // The line of an interface is followed by an indented one for each group.
     for line in igmp.lines() {
         let first = line.split_ascii_whitespace().next()?;
@@ -117,7 +123,10 @@ pub async fn joined(ns: &Netns, index: u32) -> Option<BTreeSet<IpAddr>> {
         // These lists have a heading, and a line for each interface of a multicast router.
         let routing = [list("ip_mr_vif")?, list("ip6_mr_vif")?];
         let is_router = routing.iter().any(|list| list.lines().count() > 1);
-        parse(&list("igmp")?, &list("igmp6")?, index).filter(|_| !is_router)
+        if is_router {
+            return None;
+        }
+        parse(&list("igmp")?, &list("igmp6")?, index)
     };
     ns.run(read).await.ok()?
 }

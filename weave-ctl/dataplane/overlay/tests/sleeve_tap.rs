@@ -16,9 +16,10 @@ use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, unshare};
 use weave_common::{FLOOD_SLEEVE, FloodHops, LEAF_TAG, MacEntry, NextHop, Sender, SleevePrefix, ipv4_mapped};
-use weave_linux::bridge::{BridgeConfig, PortFlags, add_overlay_port, ensure, ensure_vxlan};
+use weave_linux::bridge::{BridgeConfig, PortFlags, VxlanRole, add_overlay_port, ensure, ensure_vxlan};
 use weave_linux::{Mac, Netlink, Netns};
 use weave_overlay::backend::Backend;
+use weave_overlay::fastdp::loader::HostNat;
 use weave_overlay::fastdp::{datapath::Datapath, xdp};
 use weave_overlay::forwarding::Tables;
 
@@ -98,7 +99,8 @@ fn open_tap() -> File {
 /// Creates the host with short ID `own`, whose container has the address `mac`. `peers` are reached through
 /// sleeve, as are broadcasts of this host and of these peers.
 async fn host(test: &str, own: u16, mac: Mac, peers: &[u16]) -> Host {
-    let (ns, container) = (new_netns(), new_netns());
+    let ns = new_netns();
+    let container = new_netns();
     let dir = PathBuf::from(format!(
         "/sys/fs/bpf/weave-tap-{}-{test}-{own:x}",
         std::process::id()
@@ -158,16 +160,16 @@ async fn host(test: &str, own: u16, mac: Mac, peers: &[u16]) -> Host {
             ipv6: None,
         };
         let bridge = ensure(&nl, &config).await.unwrap();
-        let vxlan = ensure_vxlan(&nl, "vxlan-6784", 6784, &bridge, true)
+        let vxlan = ensure_vxlan(&nl, "vxlan-6784", 6784, &bridge, VxlanRole::Main)
             .await
             .unwrap();
         let tap = open_tap();
         let link = nl.link(TAP).await.unwrap();
-        let mut datapath = Datapath::load(&dir, xdp::XdpPolicy::Off, false).unwrap();
+        let mut datapath = Datapath::load(&dir, xdp::XdpPolicy::Off, HostNat::Off).unwrap();
         datapath.set_short_id(own).unwrap();
         datapath.set_local_ips(&[[127, 0, 0, 1].into()]).unwrap();
         datapath.apply(&tables).unwrap();
-        datapath.enable(true).unwrap();
+        datapath.set_enabled(true).unwrap();
         datapath.add_vxlan("vxlan-6784", vxlan.index, 6784).unwrap();
         datapath.set_sleeve(TAP, link.index).unwrap();
         let flags = PortFlags {
@@ -485,7 +487,9 @@ async fn tcp_data_passes_the_tap_in_super_packets() {
     let b = host("tcp", B, MAC_B, &[A]).await;
     let stopped = Arc::new(AtomicBool::new(false));
     let pump = |from: &Host, to: &Host| {
-        let (from, to, stopped) = (from.tap.clone(), to.tap.clone(), stopped.clone());
+        let from = from.tap.clone();
+        let to = to.tap.clone();
+        let stopped = stopped.clone();
         thread::spawn(move || {
             let mut buffer = vec![0; 1 << 17];
             let mut gso_packets = 0;

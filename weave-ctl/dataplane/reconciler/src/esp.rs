@@ -19,9 +19,10 @@ use crate::tunnels::{Session, Tunnels};
 const MIN_KERNEL_FOR_SOURCE_IP: [u32; 2] = [5, 19];
 
 fn explain(error: &NetError) -> String {
-    match xfrm::is_unsupported(error) {
-        true => "the kernel of this host lacks ESP with AES-GCM".to_owned(),
-        false => error.to_string(),
+    if xfrm::is_unsupported(error) {
+        "the kernel of this host lacks ESP with AES-GCM".to_owned()
+    } else {
+        error.to_string()
     }
 }
 
@@ -92,7 +93,12 @@ impl Esp {
     ) -> bool {
         let NewPath { local, remote, .. } = *path;
         let key = match &path.key {
-            None => return self.0.as_mut().is_ok_and(|tunnels| tunnels.remove(remote)),
+            None => {
+                let Ok(tunnels) = &mut self.0 else {
+                    return false;
+                };
+                return tunnels.remove(remote);
+            }
             Some(_) if !path.has_fast_path => return false,
             Some(key) => key.clone(),
         };
@@ -115,10 +121,8 @@ impl Esp {
                 Err(error) => explain(&error),
                 Ok(offer) => {
                     // The keys are announced once the firewall refuses unencrypted VXLAN from the neighbour.
-                    let (demanded, node) = (
-                        host.firewall.port_rules.demand_encryption(tunnels.remotes()),
-                        host.node.clone(),
-                    );
+                    let demanded = host.firewall.port_rules.demand_encryption(tunnels.remotes());
+                    let node = host.node.clone();
                     let missing =
                         "the nftables rules against unencrypted packets are missing: see weave doctor";
                     tokio::spawn(async move {
@@ -155,7 +159,9 @@ impl Esp {
 
     /// Ends the exchange of keys on a connection.
     pub(crate) fn end_session(&mut self, conn: ConnId) {
-        self.0.iter_mut().for_each(|tunnels| tunnels.end_session(conn));
+        if let Ok(tunnels) = &mut self.0 {
+            tunnels.end_session(conn);
+        }
     }
 
     /// Replaces old keys, repairs tunnels, and deletes those that neither a connection nor one of `hops` has used within

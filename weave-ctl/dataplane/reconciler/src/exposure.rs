@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::sync::{Mutex, watch};
 use weave_api_types::service::HostAddress;
 use weave_linux::barrier::Marking;
-use weave_linux::expose::{self, Exposed};
+use weave_linux::expose::{self, Exposed, Masquerade};
 use weave_linux::gateway::{self, Bridges, Use};
 use weave_linux::{NetError, Netlink, barrier, ipv6};
 use weave_node::RequestError;
@@ -14,6 +14,15 @@ use weave_types::address::{Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
 
 use crate::{Config, Repairs, TrafficRules};
+
+/// Why a list is installed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    /// A change has failed, and the earlier list is restored.
+    Undo,
+    /// The list is new.
+    Apply,
+}
 
 /// Exposed addresses and their firewall rules.
 pub(crate) struct Exposure {
@@ -88,7 +97,7 @@ impl Exposure {
         }
         for cidr in exposure.wanted_addresses(&list).await {
             if let Err(error) = expose::add_address(&exposure.nl, &exposure.bridges.weave, cidr).await {
-                tracing::warn!(%error, "cannot restore the exposed address {cidr}");
+                tracing::warn!(%error, %cidr, "cannot restore an exposed address");
             }
         }
         exposure
@@ -147,8 +156,9 @@ impl Exposure {
         &self,
         cidrs: &[IpNetwork],
         purpose: Use,
-        masquerade: bool,
+        masquerade: Masquerade,
     ) -> Result<bool, RequestError> {
+        let masquerade = masquerade == Masquerade::On;
         let add = |list: &mut _, cidr| expose::add_use(list, cidr, purpose, masquerade);
         // Other uses are asked for with each container or service, and cost nothing if they exist.
         self.change(cidrs, add, purpose == Use::Expose).await
@@ -174,7 +184,8 @@ impl Exposure {
         if list.is_empty() {
             return;
         }
-        let (nl, name) = (&self.nl, &self.bridges.weave);
+        let nl = &self.nl;
+        let name = &self.bridges.weave;
         // A missing bridge must be restored first.
         let Ok(bridge) = nl.link(name).await else { return };
         let Ok(present) = expose::addresses(nl, &bridge).await else {
@@ -259,14 +270,16 @@ impl Exposure {
     ) -> Result<bool, RequestError> {
         let mut list = self.list.lock().await;
         let mut new = list.clone();
-        cidrs.iter().for_each(|cidr| edit(&mut new, *cidr));
+        for cidr in cidrs {
+            edit(&mut new, *cidr);
+        }
         if new == *list && !always {
             return Ok(false);
         }
         self.save(&new).await?;
-        if let Err(error) = self.install(cidrs, &new, false).await {
+        if let Err(error) = self.install(cidrs, &new, Step::Apply).await {
             // The first error is reported.
-            let _ = self.install(cidrs, &list, true).await;
+            let _ = self.install(cidrs, &list, Step::Undo).await;
             let _ = self.save(&list).await;
             return Err(RequestError::internal(error));
         }
@@ -276,8 +289,9 @@ impl Exposure {
 
     /// Installs the rules of a list, and adds or removes addresses accordingly. An address never exists without its
     /// rules.
-    async fn install(&self, cidrs: &[IpNetwork], list: &[Exposed], is_undo: bool) -> Result<(), NetError> {
-        let (nl, name) = (&self.nl, &self.bridges.weave);
+    async fn install(&self, cidrs: &[IpNetwork], list: &[Exposed], step: Step) -> Result<(), NetError> {
+        let nl = &self.nl;
+        let name = &self.bridges.weave;
         let (mut wanted, gone): (Vec<_>, Vec<_>) = cidrs
             .iter()
             .partition(|cidr| list.iter().any(|one| one.cidr == **cidr));
@@ -285,7 +299,7 @@ impl Exposure {
             expose::remove_address(nl, name, address).await?;
         }
         let applied = self.apply(list).await;
-        if is_undo {
+        if step == Step::Undo {
             // The firewall may still fail, and then has the rules from before the change.
             let protected = self.wanted_addresses(list).await;
             wanted.retain(|cidr| protected.contains(cidr));
@@ -294,7 +308,8 @@ impl Exposure {
         }
         let bridge = nl.find_link(name).await;
         let mtu_allows_ipv6 = bridge.is_ok_and(|found| found.is_some_and(|link| link.mtu >= ipv6::MIN_MTU));
-        for address in ipv6::complete(self.ipv6.filter(|_| mtu_allows_ipv6), &wanted) {
+        let range = if mtu_allows_ipv6 { self.ipv6 } else { None };
+        for address in ipv6::complete(range, &wanted) {
             expose::add_address(nl, name, address).await?;
         }
         Ok(())

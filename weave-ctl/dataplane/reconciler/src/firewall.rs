@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
+use weave_linux::firewall::iptables::Scope;
 use weave_linux::firewall::subscription::Subscription;
 use weave_linux::link::Link;
 use weave_types::address::Cidr;
@@ -106,11 +107,15 @@ pub(crate) async fn repair(host: Arc<Shared>) {
         if !is_poll {
             // Subscribed before the check, so that no change is missed.
             let subscribed = Subscription::subscribe(host.nl.ns()).await;
-            subscription = subscribed.inspect_err(|error| tracing::debug!("{error}")).ok();
+            match subscribed {
+                Ok(subscribed) => subscription = Some(subscribed),
+                Err(error) => tracing::debug!(%error, "polling the firewall for changes"),
+            }
         }
         let began = Instant::now();
         let mut repairs = Repairs::default();
-        traffic_rules.repair(is_poll, &mut repairs).await;
+        let scope = if is_poll { Scope::Legacy } else { Scope::All };
+        traffic_rules.repair(scope, &mut repairs).await;
         if !is_poll {
             host.firewall.changed.send_replace(());
             host.exposure.repair_rules(&mut repairs).await;
@@ -141,7 +146,7 @@ async fn wait_for_change(subscription: Option<&Subscription>, traffic_rules: &Tr
         match tokio::time::timeout(INTERVAL, subscription.wait()).await {
             Ok(Ok(())) => return true,
             Ok(Err(error)) => {
-                tracing::debug!("{error}");
+                tracing::debug!(%error, "the subscription to firewall changes has failed");
                 return true;
             }
             Err(_) if traffic_rules.needs_polling().await => return false,

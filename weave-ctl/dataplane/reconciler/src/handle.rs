@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use weave_api_types::Report;
+use weave_linux::expose::Masquerade;
 use weave_linux::firewall::refused;
 use weave_linux::gateway::Use;
 use weave_linux::link::Link;
@@ -136,7 +137,7 @@ impl HostHandle {
         &self,
         cidrs: &[IpNetwork],
         purpose: Use,
-        masquerade: bool,
+        masquerade: Masquerade,
     ) -> Result<(), RequestError> {
         self.check_peers_stay_reachable(cidrs).await?;
         if self.0.exposure.expose(cidrs, purpose, masquerade).await? {
@@ -186,7 +187,8 @@ impl HostHandle {
     /// # Errors
     /// Fails if the daemon stops.
     pub async fn complete(&self, report: NodeReport) -> Result<Report, RequestError> {
-        let (config, report) = (self.config(), Arc::new(report));
+        let config = self.config();
+        let report = Arc::new(report);
         let asked = self.0.ask(|answer| Command::Report(Arc::clone(&report), answer));
         let mut report = match time_limit::within(REPORT_LIMIT, "the kernel", asked).await {
             Ok(complete) => complete?,

@@ -18,6 +18,7 @@ use weave_linux::{NetError, Netlink, bridge, expose};
 use weave_node::policy::{Enforcement, PolicyInput, PolicyOutput, Snapshot};
 use weave_node::{Input, RequestError};
 use weave_overlay::fastdp::attach::Hook;
+use weave_overlay::fastdp::loader::HostNat;
 use weave_overlay::policy::{Enforcer, Exit, FilteredPort, pins};
 use weave_policy::compile::{Compiler, Tables};
 use weave_policy::explain::{self, Forwarded, Probe};
@@ -90,8 +91,10 @@ struct State {
 
 /// Enforces the snapshots of the node, and keeps their rules in the kernel. Runs until aborted.
 pub(crate) async fn run(host: Arc<Shared>) {
-    let (kernel, mut firewall) = (&host.policy, host.firewall.changes());
-    let (mut commands, mut is_enabled) = (kernel.commands.1.lock().await, false);
+    let kernel = &host.policy;
+    let mut firewall = host.firewall.changes();
+    let mut commands = kernel.commands.1.lock().await;
+    let mut is_enabled = false;
     let mut samples = tokio::time::interval(SAMPLE_INTERVAL);
     samples.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -221,12 +224,15 @@ impl State {
     async fn maintain(&mut self, nl: &Netlink) -> bool {
         let start = Instant::now();
         self.read_samples();
-        let Some(enforcer) = self.enforcer.as_mut().filter(|_| self.next_check < Some(start)) else {
+        if self.next_check >= Some(start) {
+            return false;
+        }
+        let Some(enforcer) = self.enforcer.as_mut() else {
             return false;
         };
         let mut was_changed = block_in_place(|| enforcer.was_changed()).unwrap_or(true);
         for (ifindex, hook) in enforcer.filters() {
-            let has_filter = nl.has_filter(ifindex, hook.is_egress(), hook.priority()).await;
+            let has_filter = nl.has_filter(ifindex, hook.direction(), hook.priority()).await;
             if matches!(has_filter, Ok(false)) && matches!(nl.link_by_index(ifindex).await, Ok(Some(_))) {
                 enforcer.forget_filter((ifindex, hook));
                 was_changed = true;
@@ -239,7 +245,9 @@ impl State {
         }
         let pause = (start.elapsed() * CHECK_PAUSE_FACTOR).clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL);
         self.next_check = Some(Instant::now() + pause);
-        self.flags = self.flags.filter(|_| !was_changed);
+        if was_changed {
+            self.flags = None;
+        }
         was_changed
     }
 
@@ -258,11 +266,13 @@ impl State {
         }
         // Only a complete success lets the next change take the short way above.
         self.ports.clear();
-        let (bridge, flags) = (nl.link(&self.bridge).await?, self.flags.take());
+        let bridge = nl.link(&self.bridge).await?;
+        let flags = self.flags.take();
         let routes = !self.after_nat && !expose::addresses(nl, &bridge).await?.is_empty();
-        let exits = match self.after_nat {
-            true => exits(nl, &self.bridge).await?,
-            false => Vec::new(),
+        let exits = if self.after_nat {
+            exits(nl, &self.bridge).await?
+        } else {
+            Vec::new()
         };
         // These rules come first, as they vouch for packets by the address of a container. Their failure does not keep
         // the others from being updated.
@@ -271,7 +281,10 @@ impl State {
 
         let mut enforcer = match self.enforcer.take() {
             Some(enforcer) => enforcer,
-            None => block_in_place(|| Enforcer::load(&self.bpf_dir, self.after_nat))?,
+            None => {
+                let host_nat = if self.after_nat { HostNat::On } else { HostNat::Off };
+                block_in_place(|| Enforcer::load(&self.bpf_dir, host_nat))?
+            }
         };
         let written = async {
             enforcer.flows.set_host_mac(bridge.mac.unwrap_or_default())?;
@@ -304,7 +317,10 @@ impl State {
     /// Puts a snapshot in force in which only pods of other nodes have come or gone, by changing their addresses alone.
     /// Returns false if that is not enough.
     fn follow_addresses(&mut self, world: &Arc<World>) -> anyhow::Result<bool> {
-        let Some(enforcer) = self.enforcer.as_mut().filter(|_| self.flags.is_some()) else {
+        if self.flags.is_none() {
+            return Ok(false);
+        }
+        let Some(enforcer) = self.enforcer.as_mut() else {
             return Ok(false);
         };
         let Some(changes) = self.compiler.changes(&self.tables, &self.world, world) else {
@@ -326,7 +342,8 @@ impl State {
                 None => self.tables.addresses.remove(&block),
             };
         }
-        (self.world, self.flags) = (Arc::clone(world), flags);
+        self.world = Arc::clone(world);
+        self.flags = flags;
         Ok(true)
     }
 
@@ -338,7 +355,8 @@ impl State {
         (tables, written): (Tables, Option<u32>),
         (ports, exits): (&BTreeMap<u32, FilteredPort>, &[Exit]),
     ) -> anyhow::Result<BTreeMap<u32, String>> {
-        let (mut flags, mut failed) = (0, BTreeMap::new());
+        let mut flags = 0;
+        let mut failed = BTreeMap::new();
         if world.policies().next().is_none() {
             let ports = ports.values().map(|port| &port.name);
             enforcer.disable(ports.chain(exits.iter().map(|exit| &exit.2)))?;
@@ -356,7 +374,8 @@ impl State {
                 enforcer.set_rules(&tables, flags)?;
             }
         }
-        (self.tables, self.flags) = (tables, Some(flags));
+        self.tables = tables;
+        self.flags = Some(flags);
         Ok(failed)
     }
 

@@ -31,7 +31,7 @@ use crate::drops::DropHistory;
 use crate::esp::Esp;
 use crate::failures::Failures;
 use crate::handle::Shared;
-use crate::overlays::Overlays;
+use crate::overlays::{Overlays, TrafficPoll};
 use crate::ports::Ports;
 use crate::repairs::REPAIR_LIMIT;
 use crate::routes::Routes;
@@ -187,7 +187,8 @@ impl Worker {
     }
 
     async fn execute(&mut self, command: Command) -> anyhow::Result<()> {
-        let (host, now) = (&self.host, self.now());
+        let host = &self.host;
+        let now = self.now();
         match command {
             Command::Kernel(command) => return self.change_kernel(*command).await,
             Command::Tables(new) => {
@@ -201,7 +202,7 @@ impl Worker {
             Command::Policy(output) => {
                 // The filters find the maps of the fast path by their pins.
                 let is_first = matches!(&output, PolicyOutput::Enforce(snapshot) if snapshot.is_first);
-                let programs = self.overlays.programs().filter(|_| is_first);
+                let programs = if is_first { self.overlays.programs() } else { None };
                 let pinned = programs.map(Datapath::restore_pins);
                 host.policy.send(output);
                 pinned.transpose()?;
@@ -228,7 +229,8 @@ impl Worker {
     }
 
     async fn change_kernel(&mut self, command: KernelCommand) -> anyhow::Result<()> {
-        let (host, now) = (&Arc::clone(&self.host), self.now());
+        let host = &Arc::clone(&self.host);
+        let now = self.now();
         match command {
             KernelCommand::Open(conn, path) => {
                 if path.outer.is_some()
@@ -244,7 +246,7 @@ impl Worker {
                 if path.has_fast_path
                     && let Err(error) = self.overlays.ensure_vxlan(host, path.remote.port()).await
                 {
-                    tracing::warn!("{error}");
+                    tracing::warn!(%error, "no VXLAN device for a neighbour's port");
                 }
                 self.routes.add(conn, &path);
                 self.resolve_routes(Some(conn)).await?;
@@ -281,8 +283,10 @@ impl Worker {
     }
 
     async fn on_change(&mut self, change: Change) {
-        let (host, overlays) = (&self.host, &mut self.overlays);
-        let (mut is_broken, mut may_reach_more) = (true, false);
+        let host = &self.host;
+        let overlays = &mut self.overlays;
+        let mut is_broken = true;
+        let mut may_reach_more = false;
         if matches!(change, Change::Link(_) | Change::LinkDeleted(_) | Change::Lost) {
             host.links_changed.notify_one();
         }
@@ -312,7 +316,10 @@ impl Worker {
                 self.on_addresses().await;
                 self.due.resolve = Now::ZERO;
             }
-            Change::Route => (self.due.resolve, may_reach_more) = (Now::ZERO, self.routes.is_empty()),
+            Change::Route => {
+                self.due.resolve = Now::ZERO;
+                may_reach_more = self.routes.is_empty();
+            }
             Change::Neighbour { ip, oif, mac } => return self.routes.on_neighbour(host, ip, oif, mac).await,
         }
         if is_broken {
@@ -371,9 +378,11 @@ impl Worker {
     async fn run_timers(&mut self) -> anyhow::Result<()> {
         let now = self.now();
         let is_due = |deadline: &mut Now, interval| {
-            (*deadline <= now)
-                .then(|| *deadline = next_multiple(now, interval))
-                .is_some()
+            if *deadline > now {
+                return false;
+            }
+            *deadline = next_multiple(now, interval);
+            true
         };
         if self.failures.take_retry(now) {
             self.on_change(Change::Lost).await;
@@ -381,7 +390,7 @@ impl Worker {
         }
         if is_due(&mut self.due.maps, CHECK_MAPS) {
             self.overlays.check_maps(now);
-            self.report_traffic(false).await?;
+            self.report_traffic(TrafficPoll::WithinPeriod).await?;
         }
         if is_due(&mut self.due.clock, CLOCK_STEP) {
             for (overlay, counters) in crate::report::counters(&self.overlays) {
@@ -391,7 +400,7 @@ impl Worker {
                 let seconds = u32::try_from(now.as_secs()).unwrap_or(u32::MAX);
                 datapath.set_clock(self.clock_base.wrapping_add(seconds))?;
             }
-            self.report_traffic(true).await?;
+            self.report_traffic(TrafficPoll::EndOfPeriod).await?;
             if self.esp.has_tunnels() {
                 self.check_tunnels(GRACE).await?;
             }
@@ -401,7 +410,7 @@ impl Worker {
                 .overlays
                 .programs_mut()
                 .map_or(Ok(0), Datapath::expire_macs)?;
-            tracing::debug!("deleted {expired} expired MAC addresses");
+            tracing::debug!(count = expired, "deleted expired MAC addresses");
         }
         if self.due.reconcile <= now {
             self.reconcile().await;
@@ -420,8 +429,8 @@ impl Worker {
             .await
     }
 
-    async fn report_traffic(&mut self, ends_period: bool) -> anyhow::Result<()> {
-        if let Some(used) = self.overlays.poll_traffic(ends_period)? {
+    async fn report_traffic(&mut self, poll: TrafficPoll) -> anyhow::Result<()> {
+        if let Some(used) = self.overlays.poll_traffic(poll)? {
             self.host.node.tell(Input::Path(PathInput::Traffic(used))).await;
         }
         Ok(())
@@ -439,7 +448,7 @@ impl Worker {
     fn record_failure(&mut self, result: anyhow::Result<()>) {
         if let Err(error) = result {
             let error = format!("{error:#}");
-            tracing::warn!("{error}; trying again");
+            tracing::warn!(%error, "a host operation has failed; trying again");
             self.failures.record(self.now(), error);
         }
     }
@@ -466,7 +475,8 @@ impl Worker {
     }
 
     async fn repair_devices(&mut self, now: Now, repairs: &mut Repairs) -> Result<(), NetError> {
-        let (host, overlays) = (&self.host, &mut self.overlays);
+        let host = &self.host;
+        let overlays = &mut self.overlays;
         let bridge = self.devices.repair_bridge(host, now, repairs).await?;
         let chosen = self.devices.choose_pairs(host, overlays, &bridge).await;
         let mut links = host.nl.links().await?;

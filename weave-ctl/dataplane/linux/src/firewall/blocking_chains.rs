@@ -15,6 +15,15 @@ use weave_types::address::IpNetwork;
 /// Maximum depth of nested jumps.
 const MAX_DEPTH: usize = 16;
 
+/// Chain that is attached to a netfilter hook.
+#[derive(Debug)]
+struct BaseChain<'a> {
+    name: Name<'a>,
+    hook: &'a str,
+    /// Whether the default policy is "drop".
+    drops: bool,
+}
+
 /// Firewall chain that drops weave traffic.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("The firewall's chain '{chain}' drops {traffic}. To accept this traffic, run: {remedy}")]
@@ -164,8 +173,7 @@ type Name<'a> = [&'a str; 3];
 
 #[derive(Default)]
 struct Ruleset<'a> {
-    /// Base chains: name, hook, and whether the default policy is "drop".
-    hooks: Vec<(Name<'a>, &'a str, bool)>,
+    hooks: Vec<BaseChain<'a>>,
     rules: BTreeMap<Name<'a>, Vec<&'a [Value]>>,
 }
 
@@ -178,8 +186,11 @@ impl<'a> Ruleset<'a> {
                 let name = [text(chain, "family"), text(chain, "table"), text(chain, "name")];
                 // Our own tables drop on purpose what nobody has exposed, so no remedy may open them.
                 if name[1] != gateway::TABLE && name[1] != crate::barrier::BACKSTOP_TABLE.1 {
-                    all.hooks
-                        .push((name, text(chain, "hook"), chain["policy"] == "drop"));
+                    all.hooks.push(BaseChain {
+                        name,
+                        hook: text(chain, "hook"),
+                        drops: chain["policy"] == "drop",
+                    });
                 }
             }
             if let Some(rule) = item.get("rule")
@@ -195,7 +206,7 @@ impl<'a> Ruleset<'a> {
     fn blocking_chains(&self, traffic: &Traffic, routes: &Routes) -> Vec<BlockingChain> {
         let mut found: BTreeMap<(Name<'_>, &str), Vec<Packet<'_>>> = BTreeMap::new();
         for packet in packets(traffic, routes) {
-            for (name, hook, drops) in &self.hooks {
+            for BaseChain { name, hook, drops } in &self.hooks {
                 if *hook != packet.hook || !packet.is_seen_by(name[0]) {
                     continue;
                 }
@@ -294,15 +305,16 @@ fn packets<'a>(traffic: &'a Traffic, routes: &'a Routes) -> Vec<Packet<'a>> {
     };
     let routed = routes.external.iter().flat_map(|(device, subnet)| {
         let ipv6 = subnet.is_ipv6();
-        let (inbound, outbound) = match ipv6 {
-            false => (
-                "packets from other machines to exposed subnets",
-                "packets from exposed subnets to other machines",
-            ),
-            true => (
+        let (inbound, outbound) = if ipv6 {
+            (
                 "IPv6 packets from other machines to exposed subnets",
                 "IPv6 packets from exposed subnets to other machines",
-            ),
+            )
+        } else {
+            (
+                "packets from other machines to exposed subnets",
+                "packets from exposed subnets to other machines",
+            )
         };
         [
             Packet {
@@ -342,9 +354,10 @@ fn rule([family, table, chain]: Name<'_>, packets: &[Packet<'_>]) -> String {
     let all = |what: &str, value: &dyn Fn(&Packet<'_>) -> Option<String>| -> String {
         let values: BTreeSet<String> = packets.iter().filter_map(value).collect();
         let values: Vec<String> = values.into_iter().collect();
-        match values.is_empty() {
-            true => String::new(),
-            false => format!("{what} {{ {} }} ", values.join(", ")),
+        if values.is_empty() {
+            String::new()
+        } else {
+            format!("{what} {{ {} }} ", values.join(", "))
         }
     };
     let quoted = |name: &str| Some(format!("\"{name}\""));
@@ -383,7 +396,8 @@ impl Packet<'_> {
     /// Returns whether the packet certainly matches a condition.
     fn matches(&self, condition: &Value) -> bool {
         let left = &condition["left"];
-        let (meta, field) = (left["meta"]["key"].as_str(), left["payload"]["field"].as_str());
+        let meta = left["meta"]["key"].as_str();
+        let field = left["payload"]["field"].as_str();
         let protocol = left["payload"]["protocol"].as_str();
         if protocol == Some(nft::family(!self.ipv6)) {
             return false;

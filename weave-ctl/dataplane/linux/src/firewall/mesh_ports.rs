@@ -34,6 +34,15 @@ const EXTERNAL_ADDRESSES: [IpAddr; 2] = [
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
 
+/// Content of a listing of the table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Listing {
+    /// Rules and their packet counts.
+    WithCounters,
+    /// Rules alone, so that two listings can be compared.
+    RulesOnly,
+}
+
 /// Parameters of the rules.
 #[derive(Clone, Debug)]
 pub struct Ports {
@@ -60,15 +69,17 @@ pub async fn script(nl: &Netlink, links: &[Link], ports: &Ports) -> String {
     };
     let candidates: Vec<&Link> = links.iter().filter(is_candidate).collect();
     // Most hosts have no such interface, and need no look-ups.
-    for peer in ports.given.iter().filter(|_| !candidates.is_empty()) {
-        let flow = underlay::Flow {
-            zone: zone(*peer),
-            ..underlay::Flow::to(peer.ip())
-        };
-        if let Ok(path) = underlay::path_of(nl, flow).await
-            && candidates.iter().any(|link| link.index == path.oif)
-        {
-            external.devices.insert(path.device);
+    if !candidates.is_empty() {
+        for peer in &ports.given {
+            let flow = underlay::Flow {
+                zone: zone(*peer),
+                ..underlay::Flow::to(peer.ip())
+            };
+            if let Ok(path) = underlay::path_of(nl, flow).await
+                && candidates.iter().any(|link| link.index == path.oif)
+            {
+                external.devices.insert(path.device);
+            }
         }
     }
     script_text(ports, &external)
@@ -113,9 +124,13 @@ pub async fn apply(ns: &Netns, script: String) -> Result<(), NetError> {
 
 /// Returns the table in the format of `nft list`, with or without packet counters, and without the refused senders; `None` if the table or `nft` is
 /// missing.
-pub async fn list(ns: &Netns, counters: bool) -> Option<String> {
+pub async fn list(ns: &Netns, listing: Listing) -> Option<String> {
     let args = ["-s", "list", "table", FAMILY, TABLE];
-    let args = if counters { &args[1..] } else { &args };
+    let args = if listing == Listing::WithCounters {
+        &args[1..]
+    } else {
+        &args
+    };
     let shown = nft::run_program(ns, "nft", args, String::new()).await.ok()?;
     Some(refused::without_sets(&shown))
 }
@@ -232,7 +247,8 @@ fn script_text(ports: &Ports, external: &External) -> String {
         .map(SocketAddr::port)
         .chain([ports.mesh.saturating_add(1)]);
     let vxlan = BTreeSet::from_iter(vxlan.map(|port| port.to_string()));
-    let (mesh, vxlan) = (ports.mesh, Vec::from_iter(vxlan).join(", "));
+    let mesh = ports.mesh;
+    let vxlan = Vec::from_iter(vxlan).join(", ");
     let hook = |name: &str, priority: i32, chain: &str| {
         format!(
             "chain {name} {{\ntype filter hook {name} priority {priority}; policy accept;\n\
@@ -250,12 +266,13 @@ fn script_text(ports: &Ports, external: &External) -> String {
             rules.concat()
         )
     };
-    let (pinned, translated) = match ports.has_tenants {
-        true => (
+    let (pinned, translated) = if ports.has_tenants {
+        (
             pin("prerouting", "fib daddr type local ") + &pin("output", ""),
             format!("ct status dnat oifname != \"{}\" counter drop\n", ports.bridge),
-        ),
-        false => Default::default(),
+        )
+    } else {
+        Default::default()
     };
     [
         nft::delete_table(FAMILY, TABLE),
@@ -308,7 +325,7 @@ mod tests {
             name: name.to_owned(),
             kind: Some(kind.to_owned()).filter(|kind| !kind.is_empty()),
             master: Some(master).filter(|master| *master != 0),
-            mac: Some([2, 0, 0, 0, 0, 1]).filter(|_| name != "tun0"),
+            mac: (name != "tun0").then_some([2, 0, 0, 0, 0, 1]),
             ..Link::default()
         }
     }
@@ -405,7 +422,7 @@ mod tests {
                     result => result.unwrap(),
                 }
             }
-            let shown = list(nl.ns(), true).await.unwrap();
+            let shown = list(nl.ns(), Listing::WithCounters).await.unwrap();
             assert_eq!(
                 shown.matches("ip6 saddr fd00::/64").count(),
                 if behind.is_empty() { 0 } else { 3 },
@@ -417,18 +434,17 @@ mod tests {
         // Neighbours with other ports, of which one is this host's port of the mesh.
         let mut ports = ports("");
         let neighbours = [6783, 7001].map(|port| SocketAddr::from(([198, 51, 100, 1], port)));
-        ports
-            .encrypted
-            .iter_mut()
-            .for_each(|encrypted| encrypted.neighbours = neighbours.into());
+        if let Some(encrypted) = &mut ports.encrypted {
+            encrypted.neighbours = neighbours.into();
+        }
         apply(nl.ns(), script(&nl, &links, &ports).await).await.unwrap();
-        let shown = list(nl.ns(), false).await.unwrap();
+        let shown = list(nl.ns(), Listing::RulesOnly).await.unwrap();
         assert!(
             ports.encrypted.is_none() || shown.contains("6784, 7001 } jump from_host"),
             "{shown}"
         );
         clear(nl.ns()).await.unwrap();
         clear(nl.ns()).await.unwrap();
-        assert_eq!(list(nl.ns(), true).await, None);
+        assert_eq!(list(nl.ns(), Listing::WithCounters).await, None);
     }
 }

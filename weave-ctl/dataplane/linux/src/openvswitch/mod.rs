@@ -14,6 +14,15 @@ use weave_types::sockopt;
 
 use crate::raw_netlink::{find, find_array, ignore_errno};
 
+/// Whether a list of flows has their keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FlowKeys {
+    /// IDs, counters and keys.
+    Include,
+    /// IDs and counters suffice.
+    Omit,
+}
+
 /// Netlink families, in the order of [`FAMILIES`].
 #[derive(Clone, Copy)]
 enum Family {
@@ -123,7 +132,8 @@ impl Client {
     /// # Errors
     /// [`io::ErrorKind::Unsupported`] if the kernel has no Open vSwitch.
     pub fn open(name: &'static str) -> io::Result<Self> {
-        let (mut socket, mut families) = (Socket::open()?, [0; 4]);
+        let mut socket = Socket::open()?;
+        let mut families = [0; 4];
         let missing =
             "the kernel has no Open vSwitch: install its module, so that `modprobe openvswitch` works";
         for (id, (family, _)) in families.iter_mut().zip(FAMILIES) {
@@ -147,14 +157,18 @@ impl Client {
         attributes: &Attributes,
         mut read: impl FnMut(&[u8]),
     ) -> io::Result<()> {
-        let is_dump = matches!((family, command), (Family::Flow, GET));
-        let (id, (_, version)) = (self.families[family as usize], FAMILIES[family as usize]);
+        let replies = match (family, command) {
+            (Family::Flow, GET) => genl::Replies::Dump,
+            _ => genl::Replies::Single,
+        };
+        let id = self.families[family as usize];
+        let (_, version) = FAMILIES[family as usize];
         let parts = [
             &[command, version, 0, 0],
             &self.index.to_ne_bytes(),
             attributes.as_ref(),
         ];
-        self.socket.request(id, is_dump, &parts, |reply| {
+        self.socket.request(id, replies, &parts, |reply| {
             read(reply.get(HEADERS_LEN..).unwrap_or_default())
         })
     }
@@ -186,6 +200,9 @@ impl Client {
 
     /// Finds the datapath, which may have been created again, and directs the misses of its own device to the socket
     /// with the address `upcalls`. Must precede requests about ports, flows and packets.
+    ///
+    /// # Errors
+    /// If the datapath is missing, or the kernel refuses its settings.
     pub fn direct_misses(&mut self, upcalls: u32) -> io::Result<()> {
         self.index = nix::net::if_::if_nametoindex(self.name)?;
         // `ovs-dpctl` may switch a datapath to sockets by CPU, even if it only reads. Misses must arrive then, too.
@@ -205,6 +222,9 @@ impl Client {
     }
 
     /// Restores the features of the datapath if they have changed, and returns its statistics.
+    ///
+    /// # Errors
+    /// If the datapath is missing, or the kernel refuses its settings.
     pub fn check(&mut self) -> io::Result<Lookups> {
         let reply = self.request(Family::Datapath, GET, &Attributes::text(DATAPATH_NAME, self.name))?;
         if find_array(&reply, DATAPATH_FEATURES) != Some(BY_PORT.to_ne_bytes()) {
@@ -216,6 +236,9 @@ impl Client {
 
     /// Makes a device the port `number`, whose misses go to the socket with the address `upcalls`. If it is that port
     /// already, its traffic is not interrupted.
+    ///
+    /// # Errors
+    /// If the kernel refuses to remove a stale port, or to add or change this one.
     pub fn set_port(&mut self, number: u32, name: &str, ifindex: u32, upcalls: u32) -> io::Result<()> {
         let by_number = Attributes::of(PORT_NUMBER, number.to_ne_bytes());
         let by_name = Attributes::text(PORT_NAME, name);
@@ -232,6 +255,9 @@ impl Client {
     }
 
     /// Adds a flow, or replaces the actions of the flow with this `id` of up to 16 bytes.
+    ///
+    /// # Errors
+    /// If the datapath is missing, or the kernel rejects the key, the mask or the actions.
     pub fn put_flow(
         &mut self,
         id: &[u8],
@@ -254,6 +280,9 @@ impl Client {
     }
 
     /// Deletes a flow, if it exists. `key` is needed only if `id` is empty.
+    ///
+    /// # Errors
+    /// If the kernel refuses. A missing flow is not an error.
     pub fn delete_flow(&mut self, id: &[u8], key: &[u8]) -> io::Result<()> {
         let flow = match id {
             [] => Attributes::of(FLOW_KEY, key),
@@ -263,9 +292,13 @@ impl Client {
     }
 
     /// Returns all flows.
-    pub fn flows(&mut self, with_keys: bool) -> io::Result<Vec<ListedFlow>> {
-        let omitted = OMIT_MASK_AND_ACTIONS | if with_keys { 0 } else { OMIT_KEY };
-        let (request, mut flows) = (Attributes::of(FLOW_OMIT, omitted.to_ne_bytes()), Vec::new());
+    ///
+    /// # Errors
+    /// If the datapath is missing, or the netlink request fails.
+    pub fn flows(&mut self, keys: FlowKeys) -> io::Result<Vec<ListedFlow>> {
+        let omitted = OMIT_MASK_AND_ACTIONS | if keys == FlowKeys::Include { 0 } else { OMIT_KEY };
+        let request = Attributes::of(FLOW_OMIT, omitted.to_ne_bytes());
+        let mut flows = Vec::new();
         self.exchange(Family::Flow, GET, &request, |flow| {
             let [id, key] = [FLOW_ID, FLOW_KEY].map(|kind| find(flow, kind).unwrap_or_default().to_vec());
             let used = counters(flow, FLOW_STATS);
@@ -275,6 +308,9 @@ impl Client {
     }
 
     /// Applies actions to one frame.
+    ///
+    /// # Errors
+    /// If the datapath is missing, or the kernel rejects the frame, the key or the actions.
     pub fn execute(&mut self, frame: &[u8], key: &Attributes, actions: &Attributes) -> io::Result<()> {
         let packet = Attributes::of(PACKET_FRAME, frame).with(PACKET_KEY, key);
         self.request(Family::Packet, EXECUTE, &packet.with(PACKET_ACTIONS, actions))
@@ -287,6 +323,9 @@ pub struct Upcalls(Socket);
 
 impl Upcalls {
     /// Opens a socket.
+    ///
+    /// # Errors
+    /// If the kernel refuses a generic netlink socket.
     pub fn open() -> io::Result<Self> {
         let socket = Socket::open()?;
         // Forcing the buffer size fails in a user namespace, where the socket keeps the default size.

@@ -21,6 +21,7 @@ pub type Frontend = (SocketAddr, Protocol);
 /// Destination to which the kernel forwards connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Destination {
+    /// Address and port of the server.
     pub address: SocketAddr,
     /// Whether replies to other machines return through this host, so that their address need not be replaced.
     pub keeps_client: bool,
@@ -29,6 +30,7 @@ pub struct Destination {
 /// Treatment of new connections to one frontend.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Forward {
+    /// Address, port and protocol to which clients connect.
     pub frontend: Frontend,
     /// Interfaces whose clients go to `destinations`, as do clients on this host.
     pub interfaces: BTreeSet<String>,
@@ -66,7 +68,8 @@ impl Chains {
         let ip = nft::family(address.is_ipv6());
         let to =
             |address: &SocketAddr| format!("{ip} daddr {} {protocol} dport {}", address.ip(), address.port());
-        let (to_frontend, to_relay) = (to(address), format!("dnat {ip} to {relay}"));
+        let to_frontend = to(address);
+        let to_relay = format!("dnat {ip} to {relay}");
         let translated = format!(
             "meta l4proto {protocol} ct status dnat ct original {ip} daddr {} ct original proto-dst {}",
             address.ip(),

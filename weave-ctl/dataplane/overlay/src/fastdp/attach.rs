@@ -5,6 +5,7 @@ use std::fs;
 use std::io;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
+use weave_linux::TcDirection;
 
 use aya::programs::links::{FdLink, LinkError, PinnedLink};
 use aya::programs::tc::{self, NlOptions, SchedClassifierLink, TcAttachOptions, TcHandle};
@@ -107,13 +108,15 @@ impl Hook {
         }
     }
 
-    /// Returns whether the program handles frames that leave by the interface, instead of frames that arrive.
+    /// Returns whether the program handles frames that leave by the interface, or frames that arrive.
     #[must_use]
-    pub fn is_egress(self) -> bool {
-        matches!(
-            self,
-            Self::ToPort | Self::Guard | Self::VxlanOut | Self::SleeveOut | Self::PodIn | Self::Exit
-        )
+    pub fn direction(self) -> TcDirection {
+        match self {
+            Self::ToPort | Self::Guard | Self::VxlanOut | Self::SleeveOut | Self::PodIn | Self::Exit => {
+                TcDirection::Egress
+            }
+            _ => TcDirection::Ingress,
+        }
     }
 
     /// Returns the priority of the clsact filter. The filters of network policy run after that of the fast path, which
@@ -128,9 +131,10 @@ impl Hook {
     }
 
     fn direction(self) -> TcAttachType {
-        match self.is_egress() {
-            true => TcAttachType::Egress,
-            false => TcAttachType::Ingress,
+        if self.direction() == TcDirection::Egress {
+            TcAttachType::Egress
+        } else {
+            TcAttachType::Ingress
         }
     }
 }
@@ -227,7 +231,7 @@ fn attach_tcx(program: &mut SchedClassifier, pin: &Path, hook: Hook, interface: 
                 }
                 // The interface was removed, and a new one has its index: the link no longer works.
                 Err(error) => {
-                    tracing::debug!(%error, "replacing the unusable BPF link {}", pin.display());
+                    tracing::debug!(%error, pin = %pin.display(), "replacing an unusable BPF link");
                     fs::remove_file(pin)?;
                 }
             }
@@ -288,7 +292,7 @@ pub(crate) fn detach(bpf_dir: &Path, hook: Hook, interface: &str, ifindex: u32) 
     let pin = link_pin(bpf_dir, hook, ifindex);
     if pin.exists() {
         if let Err(error) = fs::remove_file(&pin) {
-            tracing::warn!(%error, "cannot remove {}", pin.display());
+            tracing::warn!(%error, pin = %pin.display(), "cannot remove a BPF link");
         }
         return;
     }
@@ -334,10 +338,7 @@ pub fn remove_filter(interface: &str) {
 /// exists.
 pub(crate) fn remove_stale_pins(bpf_dir: &Path, alive: impl Fn(u32) -> bool) {
     for pin in stale_pins(bpf_dir, alive) {
-        tracing::debug!(
-            "removing the BPF link {}: its interface no longer exists",
-            pin.display()
-        );
+        tracing::debug!(pin = %pin.display(), "removing the BPF link of a deleted interface");
         let _ = fs::remove_file(pin);
     }
 }

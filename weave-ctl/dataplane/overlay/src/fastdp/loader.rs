@@ -20,6 +20,15 @@ use super::attach::Hook;
 use crate::edges;
 use crate::policy::{self, pins};
 
+/// Whether the host translates connections between containers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HostNat {
+    /// It does, as with kube-proxy.
+    On,
+    /// Containers connect to each other directly.
+    Off,
+}
+
 /// Error while loading the fast path.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
@@ -70,7 +79,8 @@ struct MapLayout {
 
 impl MapLayout {
     const fn of<K, V>(name: &'static str, max_entries: u32) -> Self {
-        let (key, value) = (size_of::<K>(), size_of::<V>());
+        let key = size_of::<K>();
+        let value = size_of::<V>();
         Self {
             name,
             key,
@@ -110,9 +120,10 @@ pub fn maps_dir(bpf_dir: &Path) -> PathBuf {
 /// Returns the path of a map's pin.
 pub(crate) fn pin_path(bpf_dir: &Path, name: &str) -> PathBuf {
     let is_policy_map = name.starts_with(pins::SETTINGS) || edges::MAPS.contains(&name);
-    match is_policy_map {
-        true => pins::dir(bpf_dir).join(name),
-        false => maps_dir(bpf_dir).join(name),
+    if is_policy_map {
+        pins::dir(bpf_dir).join(name)
+    } else {
+        maps_dir(bpf_dir).join(name)
     }
 }
 
@@ -143,6 +154,9 @@ pub(crate) fn restore_pins(
 }
 
 /// Returns the program of a hook, which is loaded into the kernel at its first use.
+///
+/// # Errors
+/// If the object lacks the program, or the kernel rejects it.
 pub fn program(ebpf: &mut Ebpf, hook: Hook) -> Result<&mut SchedClassifier, LoadError> {
     let name = hook.program();
     let program = ebpf.program_mut(name).and_then(|program| program.try_into().ok());
@@ -179,8 +193,10 @@ pub struct Loaded {
 
 /// Loads all programs and maps. Maps pinned below `bpf_dir` are reused if their layout matches. If debug messages
 /// are logged, the debug object is loaded, whose programs log the frames that they drop or relay.
-/// `host_nat`: whether the host translates connections between containers, as kube-proxy does.
-pub fn load(bpf_dir: &Path, host_nat: bool) -> Result<Loaded, LoadError> {
+///
+/// # Errors
+/// If the kernel rejects the BPF object, or its maps cannot be pinned or opened below `bpf_dir`.
+pub fn load(bpf_dir: &Path, host_nat: HostNat) -> Result<Loaded, LoadError> {
     if tracing::enabled!(tracing::Level::DEBUG) {
         match load_object(bpf_dir, &DEBUG_BPF_OBJECT, host_nat) {
             Ok(loaded) => return Ok(loaded),
@@ -189,7 +205,8 @@ pub fn load(bpf_dir: &Path, host_nat: bool) -> Result<Loaded, LoadError> {
                 // The verifier's output has thousands of lines.
                 let reason = error.lines().next().unwrap_or_default();
                 tracing::warn!(
-                    "cannot load the debug version of the BPF programs, so that dropped and relayed frames are not logged: {reason}"
+                    error = %reason,
+                    "cannot load the debug version of the BPF programs, so that dropped and relayed frames are not logged"
                 );
             }
         }
@@ -197,7 +214,7 @@ pub fn load(bpf_dir: &Path, host_nat: bool) -> Result<Loaded, LoadError> {
     load_object(bpf_dir, &BPF_OBJECT, host_nat)
 }
 
-fn load_object(bpf_dir: &Path, object: &File, host_nat: bool) -> Result<Loaded, LoadError> {
+fn load_object(bpf_dir: &Path, object: &File, host_nat: HostNat) -> Result<Loaded, LoadError> {
     let maps = maps_dir(bpf_dir);
     prepare_dir(bpf_dir, &maps)?;
     prepare_dir(bpf_dir, &links_dir(bpf_dir))?;
@@ -206,7 +223,7 @@ fn load_object(bpf_dir: &Path, object: &File, host_nat: bool) -> Result<Loaded, 
     for map in &MAPS {
         loader.map_pin_path(map.name, maps.join(map.name));
     }
-    let mut ebpf = load_hooks(loader, bpf_dir, (object, host_nat), &Hook::ALL)?;
+    let mut ebpf = load_hooks(loader, bpf_dir, object, host_nat, &Hook::ALL)?;
     let loaded = xdp_program(&mut ebpf)?.load();
     loaded.map_err(|error| program_error(XDP_PROGRAM, error))?;
     remove_other_versions(bpf_dir);
@@ -214,7 +231,7 @@ fn load_object(bpf_dir: &Path, object: &File, host_nat: bool) -> Result<Loaded, 
 }
 
 /// Loads only the programs of network policy, which leaves the fast path as it is.
-pub(crate) fn load_policy(bpf_dir: &Path, host_nat: bool) -> Result<Ebpf, LoadError> {
+pub(crate) fn load_policy(bpf_dir: &Path, host_nat: HostNat) -> Result<Ebpf, LoadError> {
     let mut loader = EbpfLoader::new();
     // The object also defines the maps of the fast path. They are unused here, so they get the smallest size.
     for unused in MAPS.iter().filter(|map| map.key != 0 && map.name != "SOURCES") {
@@ -227,19 +244,20 @@ pub(crate) fn load_policy(bpf_dir: &Path, host_nat: bool) -> Result<Ebpf, LoadEr
     let sources = pin_path(bpf_dir, pins::SOURCES);
     let _ = fs::remove_file(&sources);
     loader.map_pin_path("SOURCES", sources);
-    load_hooks(loader, bpf_dir, (&BPF_OBJECT, host_nat), &policy::HOOKS)
+    load_hooks(loader, bpf_dir, &BPF_OBJECT, host_nat, &policy::HOOKS)
 }
 
 /// Creates the maps of the object, and loads the programs of these hooks.
 fn load_hooks(
     loader: EbpfLoader<'_>,
     bpf_dir: &Path,
-    (object, host_nat): (&File, bool),
+    object: &File,
+    host_nat: HostNat,
     hooks: &[Hook],
 ) -> Result<Ebpf, LoadError> {
     let mut secret = 0;
     let mut loader = loader;
-    if host_nat {
+    if host_nat == HostNat::On {
         secret = RandomState::new().hash_one(0) as u32 | 1;
     } else {
         loader.map_max_entries("DIRECT_FLOWS", 1);
@@ -248,12 +266,13 @@ fn load_hooks(
     raise_memlock();
     prepare_dir(bpf_dir, &pins::dir(bpf_dir))?;
     pins::use_pinned_maps(&mut loader, bpf_dir);
-    let mut ebpf = loader
-        .load(&object.bytes()?)
-        .map_err(|error| match is_permission_error(&error) {
-            true => LoadError::NotPermitted(Box::new(error)),
-            false => LoadError::Load(Box::new(error)),
-        })?;
+    let mut ebpf = loader.load(&object.bytes()?).map_err(|error| {
+        if is_permission_error(&error) {
+            LoadError::NotPermitted(Box::new(error))
+        } else {
+            LoadError::Load(Box::new(error))
+        }
+    })?;
     for hook in hooks {
         program(&mut ebpf, *hook)?;
     }

@@ -5,7 +5,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use weave_common::{Heartbeat, host_ip};
-use weave_linux::openvswitch::Client;
+use weave_linux::openvswitch::{Client, FlowKeys};
 use weave_mesh::token_bucket::{Rate, TokenBucket};
 use weave_types::Now;
 
@@ -23,8 +23,11 @@ const HEARTBEAT_RATE: Rate = Rate {
 
 /// State that the daemon's loop shares with the thread for upcalls.
 pub(super) struct Kernel {
+    /// Netlink client of the datapath.
     pub client: Client,
+    /// Flows that the daemon keeps in the datapath.
     pub flows: Flows,
+    /// State for reports, with the latest failure.
     pub status: Status,
     /// Time at which the flows were last read back.
     pub read_at: Now,
@@ -70,7 +73,8 @@ impl Kernel {
             };
             self.written.insert(id, key);
             let actions = actions(&key, decision, self.heartbeats);
-            let (values, mask) = (Part::Values.encode(&key), Part::Mask.encode(&key));
+            let values = Part::Values.encode(&key);
+            let mask = Part::Mask.encode(&key);
             let put = self.client.put_flow(&id, &values, &mask, &actions);
             if put.is_err() {
                 // The earlier actions must not stay in force.
@@ -97,7 +101,7 @@ impl Kernel {
     /// Takes over the flows of an earlier daemon, and the MAC addresses in them, and deletes all other flows. Returns
     /// the number of adopted flows.
     pub(super) fn adopt(&mut self) -> io::Result<usize> {
-        let listed = self.client.flows(true)?;
+        let listed = self.client.flows(FlowKeys::Include)?;
         let mut ours: Vec<(Key, [u64; 2])> = Vec::new();
         for flow in listed {
             let key = read_key(&flow.key).map(|key| self.flows.rules().widen(key));
@@ -119,9 +123,10 @@ impl Kernel {
     /// Reads all flows: takes their counters, restores missing flows, and deletes foreign and unused ones.
     pub(super) fn read_back(&mut self) -> io::Result<()> {
         self.status.lookups = self.client.check()?;
-        let (mut missing, mut result) = (self.written.clone(), Ok(()));
+        let mut missing = self.written.clone();
+        let mut result = Ok(());
         self.read_at = self.now();
-        let listed = self.client.flows(false)?;
+        let listed = self.client.flows(FlowKeys::Omit)?;
         self.has_stale_flows = false;
         for flow in listed {
             if let Some(key) = missing.remove(flow.id.as_slice()) {
@@ -145,12 +150,15 @@ impl Kernel {
             self.flows.statistics.count("drop_malformed", 1);
             return None;
         };
-        let decision = match is_miss {
-            true => self.flows.on_miss(now, key, frame.len()),
-            false => self.flows.rules().decide(&key),
+        let decision = if is_miss {
+            self.flows.on_miss(now, key, frame.len())
+        } else {
+            self.flows.rules().decide(&key)
         };
         let _repeated_later = self.write();
-        if let (Ingress::Vxlan(outer), true) = (key.ingress, decision.to_daemon) {
+        if decision.to_daemon
+            && let Ingress::Vxlan(outer) = key.ingress
+        {
             let limit = self.senders.entry(decision.from).or_insert(TokenBucket::new(now));
             let (verdict, heartbeat) = match read_heartbeat(&outer, frame) {
                 None => ("drop_malformed", None),

@@ -35,7 +35,9 @@ pub(super) enum Queue {
 pub(super) struct Receiver {
     /// Sockets in the order of [`Queue`].
     pub sockets: [Upcalls; 4],
+    /// Datapath state, shared with the backend.
     pub kernel: Arc<Mutex<Kernel>>,
+    /// Called for each received heartbeat.
     pub on_heartbeat: OnHeartbeat,
 }
 
@@ -59,9 +61,11 @@ impl Receiver {
     }
 
     fn run(mut self, stopped: &PipeReader) {
-        let (mut earliest, mut due) = (Instant::now(), Instant::now());
+        let mut earliest = Instant::now();
+        let mut due = Instant::now();
         while self.wait(stopped, due.saturating_duration_since(Instant::now())) {
-            let (started, mut is_flooded) = (Instant::now(), false);
+            let started = Instant::now();
+            let mut is_flooded = false;
             for queue in 0..self.sockets.len() {
                 match self.process_batch(queue) {
                     Ok(()) => is_flooded = true,
@@ -115,7 +119,9 @@ impl Receiver {
     fn read_back(&self) {
         let mut kernel = lock(&self.kernel);
         let failure = kernel.read_back().err().map(|error| error.to_string());
-        if let Some(error) = failure.as_ref().filter(|_| kernel.status.error.is_none()) {
+        if let Some(error) = failure.as_ref()
+            && kernel.status.error.is_none()
+        {
             tracing::warn!(%error, "cannot update the flows of Open vSwitch, trying again");
         }
         kernel.status.error = failure;

@@ -19,7 +19,7 @@ use super::frame_sender::FrameSender;
 use super::incoming::Incoming;
 use super::macs::{Location, Mac, Macs};
 use super::outgoing::Outgoing;
-use super::packet::{self, append_special, special_df};
+use super::packet::{self, Df, append_special, special_df};
 use super::send_queue::report_path_mtu;
 use super::shared::{OnPathEvent, Sockets, ThreadContext};
 use super::snapshot::{Connection, SharedSnapshot, SnapshotReader};
@@ -50,6 +50,7 @@ pub struct Config {
 /// Learnt MAC address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KnownMac {
+    /// Ethernet address.
     pub mac: Mac,
     /// Peer on whose host the address is. May be this host.
     pub peer: PeerName,
@@ -108,8 +109,8 @@ impl Engine {
         let sockets = (0..config.workers.max(1))
             .map(|worker| {
                 Ok(Arc::new(Sockets {
-                    df: DualSocket::shared(config.host, port, 2 * worker, true)?,
-                    fragmenting: DualSocket::shared(config.host, port, 2 * worker + 1, false)?,
+                    df: DualSocket::shared(config.host, port, 2 * worker, Df::Set)?,
+                    fragmenting: DualSocket::shared(config.host, port, 2 * worker + 1, Df::Clear)?,
                     vxlan: DualSocket::vxlan()?,
                 }))
             })
@@ -213,7 +214,8 @@ impl Engine {
 
     /// Stops the threads, which removes the TAP.
     fn stop_threads(&mut self) {
-        (self.stop, self.from_streams) = (None, Mutex::default());
+        self.stop = None;
+        self.from_streams = Mutex::default();
         for thread in self.threads.drain(..) {
             let _ = thread.join();
         }
@@ -225,7 +227,9 @@ impl Engine {
         stop: &Arc<PipeReader>,
         run: impl FnOnce(BorrowedFd<'_>) -> io::Result<()> + Send + 'static,
     ) -> io::Result<()> {
-        let (stop, failed, thread) = (Arc::clone(stop), Arc::clone(&self.failed), name.clone());
+        let stop = Arc::clone(stop);
+        let failed = Arc::clone(&self.failed);
+        let thread = name.clone();
         let work = move || {
             if let Err(error) = run(stop.as_fd()) {
                 // The event loop checks for failed threads, and restarts the engine.
@@ -319,7 +323,8 @@ impl Engine {
             .get(&conn)
             .ok_or(io::ErrorKind::NotConnected)?;
         let remote = connection.state.remote.ok_or(io::ErrorKind::NotConnected)?;
-        let (df, packet) = (special_df(special), self.special_packet(connection, special)?);
+        let df = Df::from(special_df(special));
+        let packet = self.special_packet(connection, special)?;
         let message = Message {
             remote,
             local: connection.state.local,
@@ -332,7 +337,7 @@ impl Engine {
                 connection.shared.traffic.record_sent(1, packet.len() as u64);
                 Ok(())
             }
-            Err(error) if df && error.raw_os_error() == Some(libc::EMSGSIZE) => {
+            Err(error) if df == Df::Set && error.raw_os_error() == Some(libc::EMSGSIZE) => {
                 report_path_mtu(&self.context, connection);
                 Ok(())
             }
@@ -352,17 +357,18 @@ impl Engine {
             .get(&conn)
             .ok_or(io::ErrorKind::NotConnected)?;
         let packet = self.special_packet(connection, SpecialFrame::Probe(probe))?;
-        self.context.socket(true).send_with_ttl(&packet, to, ttl)
+        self.context.socket(Df::Set).send_with_ttl(&packet, to, ttl)
     }
 
     fn special_packet(&self, connection: &Connection, special: SpecialFrame) -> io::Result<Vec<u8>> {
         connection.shared.has_sent.store(false, Ordering::Relaxed);
-        let (own_name, mut packet) = (self.context.own_name, Vec::new());
+        let own_name = self.context.own_name;
+        let mut packet = Vec::new();
         packet::start(&mut packet, connection.our_label(own_name), connection.sealed());
         append_special(&mut packet, own_name, connection.remote, special);
         if let Some(sealer) = &connection.shared.sealer {
             sealer
-                .seal(special_df(special), &mut packet)
+                .seal(Df::from(special_df(special)), &mut packet)
                 .map_err(io::Error::other)?;
         }
         Ok(packet)
@@ -382,9 +388,9 @@ impl Engine {
         let mut incoming = self.from_streams.lock().unwrap_or_else(PoisonError::into_inner);
         let packets = super::stream::packets(bytes);
         let end = packets.last().map_or(0, |last| last.end);
-        incoming
-            .iter_mut()
-            .for_each(|incoming| incoming.process_stream(conn, bytes, &packets));
+        if let Some(incoming) = incoming.as_mut() {
+            incoming.process_stream(conn, bytes, &packets);
+        }
         end
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use weave_mesh::crypto::SessionKey;
 use weave_types::Now;
 
-use super::packet::{self, Headers, SEALED_OVERHEAD};
+use super::packet::{self, Df, Headers, SEALED_OVERHEAD};
 use super::seal::{OpenError, Opener, Sealer};
 use super::{PathEvent, Session, fragment, icmp};
 use weave_paths::heartbeat_timing::Intervals;
@@ -61,7 +61,7 @@ pub fn open(data: &[u8]) {
     let mut sealed = vec![1; SEALED_OVERHEAD];
     sealed.extend_from_slice(data);
     assert_eq!(
-        Sealer::new(&session(true)).seal(data.len().is_multiple_of(2), &mut sealed),
+        Sealer::new(&session(true)).seal(Df::from(data.len().is_multiple_of(2)), &mut sealed),
         Ok(())
     );
     assert!(
@@ -144,7 +144,8 @@ pub fn frame(data: &[u8]) {
     let Some((mtu, frame)) = data.split_first_chunk::<2>() else {
         return;
     };
-    let (mtu, mut scratch) = (u16::from_be_bytes(*mtu), Vec::new());
+    let mtu = u16::from_be_bytes(*mtu);
+    let mut scratch = Vec::new();
     let _ = packet::kind(frame);
     let kind = match fragment::kind(frame) {
         fragment::Kind::Ipv4 { .. } => fragment::Kind::Ipv4 { df: false },

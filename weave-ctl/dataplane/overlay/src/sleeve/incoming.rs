@@ -14,7 +14,7 @@ use weave_mesh::ConnId;
 use weave_types::name::PeerName;
 
 use super::coalesce::Coalescer;
-use super::frame_sender::FrameSender;
+use super::frame_sender::{Delivery, FrameSender};
 use super::macs::{Location, Macs, Spoofed};
 use super::outgoing::macs;
 use super::packet::{self, Kind, NAME_LEN, Record, SEALED_OVERHEAD};
@@ -22,7 +22,7 @@ use super::pieces::{Joiner, Piece};
 use super::seal::OpenError;
 use super::segment::Frames;
 use super::send_queue::PeerPair;
-use super::snapshot::{Connection, Snapshot, SnapshotReader};
+use super::snapshot::{Connection, Origin, Snapshot, SnapshotReader};
 use super::socket::{Socket, wait};
 use super::{FrameSource, NextHop, OVS_LEAF_TAG, PathEvent, SpecialFrame, ecn};
 
@@ -99,7 +99,8 @@ impl Incoming {
     pub(crate) fn run(mut self, stop: BorrowedFd<'_>) -> io::Result<()> {
         let mut buffer = vec![0; MAX_MESSAGES * MESSAGE_BUFFER_LEN];
         let sockets = Arc::clone(&self.sender.context.sockets);
-        let ([df, df6], [fragmenting, fragmenting6]) = (sockets.df.both(), sockets.fragmenting.both());
+        let [df, df6] = sockets.df.both();
+        let [fragmenting, fragmenting6] = sockets.fragmenting.both();
         loop {
             let [stopped, ready @ ..] =
                 wait([Some(stop), fd(df), fd(df6), fd(fragmenting), fd(fragmenting6)])?;
@@ -107,8 +108,10 @@ impl Incoming {
                 return Ok(());
             }
             let ready = [df, df6, fragmenting, fragmenting6].into_iter().zip(ready);
-            for socket in ready.filter_map(|(socket, ready)| socket.filter(|_| ready)) {
-                self.process_batch(socket, &mut buffer);
+            for (socket, is_ready) in ready {
+                if is_ready && let Some(socket) = socket {
+                    self.process_batch(socket, &mut buffer);
+                }
             }
         }
     }
@@ -341,7 +344,12 @@ impl Incoming {
             SpecialFrame::Probe(probe) if connection.sealed() => PathEvent::Probe(probe, from),
             SpecialFrame::MtuProvocation | SpecialFrame::Probe(_) => return,
         };
-        if !connection.may_report(context.now(), trusted) {
+        let origin = if trusted {
+            Origin::Neighbour
+        } else {
+            Origin::Unauthenticated
+        };
+        if !connection.may_report(context.now(), origin) {
             return context.counters.drop_special_rate.count();
         }
         context.counters.special.count();
@@ -351,9 +359,10 @@ impl Incoming {
     fn relay(&mut self, snapshot: &Snapshot, connection: &Connection, peers: PeerPair, frame: &[u8]) {
         let counters = &self.sender.context.counters;
         let Some(next_hop) = snapshot.tables.unicast.get(&peers.dst) else {
-            return match snapshot.tables.known.contains(&peers.dst) {
-                true => counters.drop_no_route.count(),
-                false => counters.drop_unknown_peer.count(),
+            return if snapshot.tables.known.contains(&peers.dst) {
+                counters.drop_no_route.count()
+            } else {
+                counters.drop_unknown_peer.count()
             };
         };
         let returning = match next_hop {
@@ -371,8 +380,13 @@ impl Incoming {
             return counters.drop_returning.count();
         }
         counters.relayed.count();
-        self.sender
-            .send(snapshot, *next_hop, peers, &Frames::single(frame), false);
+        self.sender.send(
+            snapshot,
+            *next_hop,
+            peers,
+            &Frames::single(frame),
+            Delivery::Unicast,
+        );
     }
 
     /// Delivers a frame to this host. With [`FrameSource::Bridge`], also relays frames whose destination is not known

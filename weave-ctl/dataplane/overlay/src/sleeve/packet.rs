@@ -15,6 +15,21 @@ pub(crate) const HEARTBEAT_LEN: usize = ETH_LEN + 8;
 /// Length of a probe behind the Ethernet header and without padding, in bytes: 1 for a request or 2 for a reply, and the token.
 const PROBE_LEN: u16 = 9;
 
+/// "Don't fragment" flag of a packet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Df {
+    /// The packet is never fragmented.
+    Set,
+    /// The IP stack may fragment the packet.
+    Clear,
+}
+
+impl From<bool> for Df {
+    fn from(is_set: bool) -> Self {
+        if is_set { Self::Set } else { Self::Clear }
+    }
+}
+
 /// Error while decoding a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum DecodeError {
@@ -96,7 +111,9 @@ impl<'a> Iterator for Records<'a> {
             };
             self.rest = rest;
             let peers = PeerName::from_bytes(src).zip(PeerName::from_bytes(dst));
-            if let Some((src, dst)) = peers.filter(|_| frame.len() >= ETH_LEN) {
+            if let Some((src, dst)) = peers
+                && frame.len() >= ETH_LEN
+            {
                 return Some(Ok(Record { src, dst, frame }));
             }
         }
@@ -195,9 +212,10 @@ pub(crate) fn kind(frame: &[u8]) -> Kind {
         return Kind::Special(SpecialFrame::Heartbeat { conn_uid });
     }
     if frame.len() == FRAGMENTATION_TEST_LEN {
-        return match rest.iter().all(|byte| *byte == 0) {
-            true => Kind::Special(SpecialFrame::FragmentationTest),
-            false => Kind::Damaged,
+        return if rest.iter().all(|byte| *byte == 0) {
+            Kind::Special(SpecialFrame::FragmentationTest)
+        } else {
+            Kind::Damaged
         };
     }
     if let [kind @ (1 | 2), token @ ..] = rest
@@ -229,7 +247,8 @@ mod tests {
 
     #[test]
     fn a_heartbeat_has_the_bytes_of_the_specification() {
-        let (a, b) = (name(0x0200_0000_000a), name(0x0200_0000_000b));
+        let a = name(0x0200_0000_000a);
+        let b = name(0x0200_0000_000b);
         let mut packet = Vec::new();
         start(&mut packet, a, false);
         append_special(&mut packet, a, b, SpecialFrame::Heartbeat { conn_uid: UID });
@@ -267,7 +286,8 @@ mod tests {
 
     #[test]
     fn records_before_an_error_are_returned() {
-        let (a, b) = (name(1), name(2));
+        let a = name(1);
+        let b = name(2);
         let frame = [7; 20];
         let good = Record {
             src: a,
@@ -303,7 +323,8 @@ mod tests {
 
     #[test]
     fn records_with_zero_names_or_short_frames_are_skipped() {
-        let (a, b) = (name(1), name(2));
+        let a = name(1);
+        let b = name(2);
         let mut packet = vec![0; 12];
         packet.extend_from_slice(&[0, 1, 9]);
         append_record(&mut packet, a, b, &[7; 13]).unwrap();

@@ -7,7 +7,7 @@ use std::sync::{Mutex, PoisonError};
 use super::Session;
 use super::cipher::gcm::Gcm;
 use super::cipher::{Cipher, TAG_LEN};
-use super::packet::{NAME_LEN, NUMBER_LEN, SEALED_OVERHEAD};
+use super::packet::{Df, NAME_LEN, NUMBER_LEN, SEALED_OVERHEAD};
 
 /// Bit of the packet number that marks packets sent with DF set.
 const DF: u64 = 1 << 63;
@@ -45,9 +45,10 @@ enum Algorithm {
 
 impl Algorithm {
     fn new(session: &Session, sender_outbound: bool) -> Self {
-        match session.aes_gcm {
-            true => Self::Gcm(Box::new(Gcm::new(&session.key, sender_outbound))),
-            false => Self::Salsa(Cipher::new(&session.key, sender_outbound)),
+        if session.aes_gcm {
+            Self::Gcm(Box::new(Gcm::new(&session.key, sender_outbound)))
+        } else {
+            Self::Salsa(Cipher::new(&session.key, sender_outbound))
         }
     }
 }
@@ -72,18 +73,18 @@ impl Sealer {
 
     /// Encrypts a packet in place. The packet starts with the name and space for packet number and tag
     /// ([`SEALED_OVERHEAD`] bytes in all), followed by the records.
-    pub(crate) fn seal(&self, df: bool, packet: &mut [u8]) -> Result<(), SealError> {
+    pub(crate) fn seal(&self, df: Df, packet: &mut [u8]) -> Result<(), SealError> {
         let len = packet.len();
         let Some((head, records)) = packet.split_first_chunk_mut::<SEALED_OVERHEAD>() else {
             return Err(SealError::Short(len));
         };
         // The numbers only have to be unique, so no memory ordering is required. The counter keeps growing after the
         // last number, but would wrap to zero only after 2^63 further calls.
-        let number = self.next[usize::from(df)].fetch_add(1, Ordering::Relaxed);
+        let number = self.next[usize::from(df == Df::Set)].fetch_add(1, Ordering::Relaxed);
         if number & DF != 0 {
             return Err(SealError::Exhausted);
         }
-        let number = if df { number | DF } else { number };
+        let number = if df == Df::Set { number | DF } else { number };
         let tag = match &self.cipher {
             Algorithm::Salsa(cipher) => cipher.seal(number, records),
             Algorithm::Gcm(cipher) => cipher.seal(number, records),
@@ -129,9 +130,10 @@ impl Opener {
         let window = &self.windows[usize::from(number & DF != 0)];
         // A poisoned lock can be ignored: no code under the lock can panic.
         let mut window = window.lock().unwrap_or_else(PoisonError::into_inner);
-        match window.accept(number & !DF) {
-            true => Ok(records),
-            false => Err(OpenError::Replay),
+        if window.accept(number & !DF) {
+            Ok(records)
+        } else {
+            Err(OpenError::Replay)
         }
     }
 }
@@ -176,7 +178,8 @@ impl Window {
         if skipped >= WINDOW {
             return self.seen.fill(0);
         }
-        let (mut at, end) = (self.next, self.next + skipped + 1);
+        let mut at = self.next;
+        let end = self.next + skipped + 1;
         while at < end {
             let count = (64 - at % 64).min(end - at);
             self.seen[word(at)] &= !(u64::MAX >> (64 - count) << (at % 64));
@@ -233,7 +236,7 @@ mod tests {
         packet
     }
 
-    fn sealed(sealer: &Sealer, df: bool) -> Vec<u8> {
+    fn sealed(sealer: &Sealer, df: Df) -> Vec<u8> {
         let mut packet = heartbeat();
         sealer.seal(df, &mut packet).unwrap();
         packet
@@ -246,19 +249,19 @@ mod tests {
         for (sealer, df, expected) in [
             (
                 &outbound,
-                true,
+                Df::Set,
                 "02000000000a8000000000000000\
                  17760f5ed34c7c5ea1ca35b9a8f11b84fa6a5f2a43f7940c537c4a1ef873cf857a9d48e304a3475a71e11f757d9ce117d525651d",
             ),
             (
                 &outbound,
-                true,
+                Df::Set,
                 "02000000000a8000000000000001\
                  feeecc397ec6d7c25a54567e5186fb4a757c55cf7535882dd72c7f860a32f2bc42ac123d2ee195b02b2a8a49d2e89e43de6d3a03",
             ),
             (
                 &inbound,
-                false,
+                Df::Clear,
                 "02000000000a0000000000000000\
                  94bd61a38401333812788dd1cd2a567bcd3f74dbfea87f64d5e6bc09aa76eb07b34b55cfe4836f1f41a13c787aff679df14a466a",
             ),
@@ -271,7 +274,7 @@ mod tests {
     fn a_packet_is_accepted_once() {
         let sealer = Sealer::new(&session(true));
         let opener = Opener::new(&session(false));
-        for df in [true, false, true] {
+        for df in [Df::Set, Df::Clear, Df::Set] {
             let packet = sealed(&sealer, df);
             let records = &heartbeat()[SEALED_OVERHEAD..];
             assert_eq!(opener.open(&mut packet.clone()).unwrap(), records);
@@ -289,7 +292,7 @@ mod tests {
     fn forged_packets_change_neither_data_nor_window() {
         let sealer = Sealer::new(&session(true));
         let opener = Opener::new(&session(false));
-        let good = sealed(&sealer, true);
+        let good = sealed(&sealer, Df::Set);
         for at in NAME_LEN..good.len() {
             let mut forged = good.clone();
             forged[at] ^= 1 << (at % 8);
@@ -305,7 +308,7 @@ mod tests {
         for len in 0..SEALED_OVERHEAD {
             assert_eq!(opener.open(&mut good[..len].to_vec()), Err(OpenError::Short));
             assert_eq!(
-                sealer.seal(true, &mut good[..len].to_vec()),
+                sealer.seal(Df::Set, &mut good[..len].to_vec()),
                 Err(SealError::Short(len))
             );
         }
@@ -316,14 +319,14 @@ mod tests {
         let sealer = Sealer::new(&session(true));
         sealer.next[1].store(DF - 1, Ordering::Relaxed);
         assert_eq!(
-            sealed(&sealer, true)[NAME_LEN..NAME_LEN + NUMBER_LEN],
+            sealed(&sealer, Df::Set)[NAME_LEN..NAME_LEN + NUMBER_LEN],
             [0xff; NUMBER_LEN]
         );
         for _ in 0..2 {
-            assert_eq!(sealer.seal(true, &mut heartbeat()), Err(SealError::Exhausted));
+            assert_eq!(sealer.seal(Df::Set, &mut heartbeat()), Err(SealError::Exhausted));
         }
         assert!(
-            sealer.seal(false, &mut heartbeat()).is_ok(),
+            sealer.seal(Df::Clear, &mut heartbeat()).is_ok(),
             "packets without DF have their own numbers"
         );
     }
@@ -337,7 +340,7 @@ mod tests {
                 .map(|_| {
                     scope.spawn(|| {
                         (0..500)
-                            .filter(|i| opener.open(&mut sealed(&sealer, i % 3 == 0)).is_ok())
+                            .filter(|i| opener.open(&mut sealed(&sealer, Df::from(i % 3 == 0))).is_ok())
                             .count()
                     })
                 })
@@ -387,7 +390,9 @@ mod tests {
 
         #[test]
         fn the_window_matches_a_simple_model(start in 0..DF, steps in steps()) {
-            let (mut window, mut seen, mut highest) = (Window::default(), HashSet::new(), None);
+            let mut window = Window::default();
+            let mut seen = HashSet::new();
+            let mut highest = None;
             let mut number = start;
             for step in steps {
                 let fresh = !seen.contains(&number) && highest.is_none_or(|h| h < number + WINDOW);

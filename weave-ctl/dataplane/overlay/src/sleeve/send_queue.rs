@@ -9,12 +9,12 @@ use weave_paths::sleeve::headers::Headers;
 use weave_types::name::PeerName;
 
 use super::packet::{
-    self, ETH_LEN, MAX_PAYLOAD, NAME_LEN, NUMBER_LEN, RECORD_HEADER_LEN, SEALED_OVERHEAD, packet_overhead,
-    record_header,
+    self, Df, ETH_LEN, MAX_PAYLOAD, NAME_LEN, NUMBER_LEN, RECORD_HEADER_LEN, SEALED_OVERHEAD,
+    packet_overhead, record_header,
 };
 use super::pieces::Piece;
 use super::shared::ThreadContext;
-use super::snapshot::Connection;
+use super::snapshot::{Connection, Origin};
 use super::socket::{MAX_SEGMENTS, Message, path_mtu};
 use super::{Carrier, NextHop, PathEvent};
 
@@ -58,7 +58,7 @@ pub(crate) struct SendQueue {
 /// Builds packets for one neighbour on one path (DF or fragmentable).
 struct PacketBuilder {
     connection: Arc<Connection>,
-    df: bool,
+    df: Df,
     /// Traffic class of all packets in `buffer`.
     class: u8,
     /// Finished packets of `segment` bytes each, followed by the packet that still takes frames.
@@ -92,7 +92,7 @@ impl SendQueue {
     pub(crate) fn reserve_frame(
         &mut self,
         connection: &Arc<Connection>,
-        df: bool,
+        df: Df,
         class: u8,
         peers: PeerPair,
         len: usize,
@@ -114,7 +114,7 @@ impl SendQueue {
     pub(crate) fn reserve(
         &mut self,
         resolved: &ResolvedNextHop<'_>,
-        df: bool,
+        df: Df,
         peers: PeerPair,
         len: usize,
     ) -> Option<&mut [u8]> {
@@ -152,7 +152,7 @@ impl SendQueue {
             .shared
             .sealer
             .as_ref()
-            .is_some_and(|sealer| sealer.seal(true, &mut whole).is_ok())
+            .is_some_and(|sealer| sealer.seal(Df::Set, &mut whole).is_ok())
         {
             // The end of the packet number tells packets apart.
             let id = whole
@@ -186,7 +186,7 @@ impl SendQueue {
     ) {
         while !data.is_empty()
             && let Some(builder) = self
-                .builder(next, true)
+                .builder(next, Df::Set)
                 .and_then(|index| self.builders.get(index))
         {
             let room = |used: usize| {
@@ -200,18 +200,19 @@ impl SendQueue {
             };
             let (now, later) = data.split_at(room.min(data.len()));
             let Some((header, space)) = self
-                .reserve_frame(next, true, 0, peers, ETH_LEN + now.len())
+                .reserve_frame(next, Df::Set, 0, peers, ETH_LEN + now.len())
                 .and_then(<[u8]>::split_first_chunk_mut)
             else {
                 return;
             };
             *header = piece.header();
             space.copy_from_slice(now);
-            (piece.offset, data) = (piece.offset + now.len() as u16, later);
+            piece.offset = piece.offset + now.len() as u16;
+            data = later;
         }
     }
 
-    fn builder(&mut self, connection: &Arc<Connection>, df: bool) -> Option<usize> {
+    fn builder(&mut self, connection: &Arc<Connection>, df: Df) -> Option<usize> {
         let same = |builder: &PacketBuilder| builder.df == df && Arc::ptr_eq(&builder.connection, connection);
         if let Some(index) = self.builders.iter().position(same) {
             return Some(index);
@@ -244,7 +245,7 @@ impl SendQueue {
         for builder in &mut self.builders {
             builder.finish(&self.context);
         }
-        for df in [true, false] {
+        for df in [Df::Set, Df::Clear] {
             self.send_together(df);
         }
         for mut builder in self.builders.drain(..) {
@@ -257,7 +258,7 @@ impl SendQueue {
 
     /// Sends the packets for several neighbours in one system call. Packets that the kernel refuses stay
     /// queued: they are then sent one neighbour at a time, which shows which of them cannot be reached.
-    fn send_together(&mut self, df: bool) {
+    fn send_together(&mut self, df: Df) {
         let context = &self.context;
         let socket = context.socket(df);
         let can_send = |builder: &&mut PacketBuilder| {
@@ -328,7 +329,7 @@ impl PacketBuilder {
             }
         }
         if self.frames == 0 {
-            let max_packet_len = if self.df {
+            let max_packet_len = if self.df == Df::Set {
                 max_payload
             } else {
                 usize::from(MAX_PAYLOAD)
@@ -408,16 +409,17 @@ impl PacketBuilder {
 fn transmit(
     context: &ThreadContext,
     connection: &Connection,
-    df: bool,
+    df: Df,
     class: u8,
     packets: &[u8],
     segment: usize,
 ) {
     let count = packets.len().div_ceil(segment.max(1)) as u64;
     if connection.state.carrier == Carrier::Tcp {
-        return match connection.shared.stream.push(packets.chunks(segment.max(1))) {
-            true => connection.shared.traffic.record_sent(count, packets.len() as u64),
-            false => context.counters.drop_busy.add(count),
+        return if connection.shared.stream.push(packets.chunks(segment.max(1))) {
+            connection.shared.traffic.record_sent(count, packets.len() as u64)
+        } else {
+            context.counters.drop_busy.add(count)
         };
     }
     let Some(remote) = connection.state.remote else {
@@ -463,11 +465,11 @@ fn transmit(
     }
 }
 
-fn on_send_error(context: &ThreadContext, connection: &Connection, df: bool, error: &io::Error, count: u64) {
+fn on_send_error(context: &ThreadContext, connection: &Connection, df: Df, error: &io::Error, count: u64) {
     match error.raw_os_error() {
         Some(libc::EMSGSIZE) => {
             context.counters.drop_path_mtu.add(count);
-            if df && connection.may_report(context.now(), true) {
+            if df == Df::Set && connection.may_report(context.now(), Origin::Neighbour) {
                 report_path_mtu(context, connection);
             }
         }
@@ -479,14 +481,15 @@ fn on_send_error(context: &ThreadContext, connection: &Connection, df: bool, err
 /// Reports once in a second if the kernel believes that packets of the size in use are too long.
 /// Sending does not fail because of ICMP errors, so nothing else would show them.
 fn watch_path_mtu(context: &ThreadContext, connection: &Connection) {
-    let (second, checked) = (context.now().as_secs(), &connection.shared.mtu_checked);
+    let second = context.now().as_secs();
+    let checked = &connection.shared.mtu_checked;
     if checked.load(Ordering::Relaxed) != second
         && connection.state.carrier == Carrier::Udp
         && checked.swap(second, Ordering::Relaxed) != second
         && let Some(remote) = connection.state.remote
         && let Ok(path_mtu) = path_mtu(connection.state.local, remote)
-        && let (ipv6, sealed) = (remote.is_ipv6(), connection.sealed())
-        && path_mtu.saturating_sub(Headers { ipv6, sealed }.ip_udp()) < connection.limits().max_payload
+        && let headers = (Headers {ipv6: remote.is_ipv6(), sealed: connection.sealed()})
+        && path_mtu.saturating_sub(headers.ip_udp()) < connection.limits().max_payload
         // Before the first search there is no size in use.
         && connection.limits().max_payload < MAX_PAYLOAD
     {

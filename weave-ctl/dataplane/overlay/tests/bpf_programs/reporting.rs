@@ -1,6 +1,7 @@
 //! Tests of the reports to the daemon: traffic counters and heartbeats.
 
 use weave_overlay::backend::Backend;
+use weave_overlay::fastdp::loader::HostNat;
 
 use super::*;
 
@@ -79,7 +80,8 @@ fn packets_and_bytes_are_counted_by_neighbour() {
     let packet = vxlan(THEIR_IP, OUR_IP, OTHER_ID, 0x555, 64, &inner);
     assert_eq!(fixture.tc("weave_underlay", &packet).0, REDIRECT);
     assert_eq!(fixture.xdp(&packet).0, XDP_TX);
-    let (theirs, other) = (traffic([4, 392, 4, 456]), traffic([0, 0, 2, 196]));
+    let theirs = traffic([4, 392, 4, 456]);
+    let other = traffic([0, 0, 2, 196]);
     assert_eq!(both(&fixture), [theirs, other], "relayed");
 
     // Not counted: dropped frames, heartbeats, frames counted by other programs, and local frames.
@@ -113,7 +115,7 @@ fn packets_and_bytes_are_counted_by_neighbour() {
     assert_eq!(both(&fixture), [theirs, other]);
 
     // The counters outlive the daemon, and are reset when the neighbour is removed or has a new short ID.
-    let mut datapath = Datapath::load(&fixture.dir.0, XdpPolicy::Off, false).unwrap();
+    let mut datapath = Datapath::load(&fixture.dir.0, XdpPolicy::Off, HostNat::Off).unwrap();
     let both = |datapath: &Datapath| [THEIR_ID, OTHER_ID].map(|id| datapath.traffic(id as u16).unwrap());
     assert_eq!(both(&datapath), [theirs, other]);
     peers.remove(&OTHER_ID);

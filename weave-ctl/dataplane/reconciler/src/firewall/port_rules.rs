@@ -44,7 +44,11 @@ impl PortRules {
                 given: Vec::new(),
                 has_tenants: config.is_kubernetes,
                 behind: config.peers_behind.clone(),
-                encrypted: Encrypted::outside(config.trusted_subnets.clone()).filter(|_| config.is_encrypted),
+                encrypted: if config.is_encrypted {
+                    Encrypted::outside(config.trusted_subnets.clone())
+                } else {
+                    None
+                },
             })),
             installed: Arc::default(),
             encrypted: watch::Sender::default(),
@@ -56,7 +60,7 @@ impl PortRules {
     async fn update(&self, ports: &Ports) {
         match self.nl.links().await {
             Ok(links) => self.install_for(&links, ports).await,
-            Err(error) => tracing::warn!("{error}"),
+            Err(error) => tracing::warn!(%error, "the firewall rules for weave's ports were not updated"),
         }
     }
 
@@ -114,7 +118,9 @@ impl PortRules {
             return;
         };
         // Nothing was listed if the rules were deleted right after their installation.
-        if installed.listed.is_none() || mesh_ports::list(self.nl.ns(), false).await != installed.listed {
+        if installed.listed.is_none()
+            || mesh_ports::list(self.nl.ns(), mesh_ports::Listing::RulesOnly).await != installed.listed
+        {
             let what = "the firewall rules that protect the mesh ports had been changed".to_owned();
             repairs.add("rules", what, self.reinstall(&mut installed, script).await);
         }
@@ -123,7 +129,7 @@ impl PortRules {
     async fn reinstall(&self, installed: &mut Installed, script: String) -> Result<(), NetError> {
         installed.script = None;
         mesh_ports::apply(self.nl.ns(), script.clone()).await?;
-        installed.listed = mesh_ports::list(self.nl.ns(), false).await;
+        installed.listed = mesh_ports::list(self.nl.ns(), mesh_ports::Listing::RulesOnly).await;
         installed.script = Some(script);
         Ok(())
     }

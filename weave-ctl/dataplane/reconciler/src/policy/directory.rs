@@ -26,11 +26,12 @@ type Listing = Result<BTreeMap<String, Option<(u64, u64, i64, i64)>>, (io::Error
 /// Follows the directory until the task is aborted.
 pub(crate) async fn watch(dir: PathBuf, node: NodeHandle) {
     if dir != Path::new(POLICY_DIR) && !dir.exists() {
-        tracing::warn!("the policy directory {} does not exist yet", dir.display());
+        tracing::warn!(directory = %dir.display(), "the policy directory does not exist yet");
     }
     let mut published: Option<Listing> = None;
     loop {
-        let (dir, before) = (dir.clone(), published.clone());
+        let dir = dir.clone();
+        let before = published.clone();
         if let Ok(Some((listing, contents))) = spawn_blocking(move || changes(&dir, before.as_ref())).await {
             published = Some(listing);
             node.tell(Input::Policy(PolicyInput::Directory(contents))).await;
@@ -75,8 +76,10 @@ fn list(dir: &Path) -> Listing {
 }
 
 fn read(dir: &Path, listing: &Listing) -> Directory {
-    let (mut files, mut owners) = (BTreeMap::new(), BTreeMap::new());
-    let (mut problems, mut missing) = (Vec::new(), None);
+    let mut files = BTreeMap::new();
+    let mut owners = BTreeMap::new();
+    let mut problems = Vec::new();
+    let mut missing = None;
     match listing.as_ref().err().cloned() {
         Some((io::ErrorKind::NotFound, why)) => missing = Some(why),
         error => problems.extend(error.map(|(_, why)| why)),
@@ -93,10 +96,13 @@ fn read(dir: &Path, listing: &Listing) -> Directory {
                 if let Some((id, other)) = documents.iter().find_map(|one| owners.get_key_value(&one.id)) {
                     return Err(format!("{path}: {id} is also in {other}: rename or remove one"));
                 }
-                owners.extend(documents.iter().map(|document| (document.id.clone(), name)));
                 Ok(documents)
             });
-        files.insert(name.clone(), documents.map_err(|why| problems.push(why)).ok());
+        match &documents {
+            Ok(documents) => owners.extend(documents.iter().map(|document| (document.id.clone(), name))),
+            Err(why) => problems.push(why.clone()),
+        }
+        files.insert(name.clone(), documents.ok());
     }
     Directory {
         files: listing.is_ok().then_some(files),
