@@ -11,6 +11,9 @@ use super::{Daemon, Process, World, name, node_of};
 
 impl World<Daemon> {
     /// Checks that all running peers have the same address ring.
+    ///
+    /// # Errors
+    /// Describes the first two rings that differ.
     pub fn rings_agree(&self) -> Result<(), String> {
         let up = self.running_nodes();
         let Some((first, others)) = up.split_first() else {

@@ -148,7 +148,8 @@ impl<A: Application> MeshWorld<A> {
 
     /// Gives a peer new targets, like `weave connect`.
     pub fn connect(&mut self, node: usize, to: &[usize]) {
-        let (peers, replace) = (targets(to), false);
+        let peers = targets(to);
+        let replace = false;
         self.input(node, Input::Connect { peers, replace });
     }
 

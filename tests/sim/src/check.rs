@@ -11,11 +11,17 @@ const BROADCAST_TREES: usize = 12;
 
 impl<P: Process> World<P> {
     /// Checks that all running peers agree on the topology, and that unicast and broadcast messages find their targets.
+    ///
+    /// # Errors
+    /// Describes the first difference in topology, duplicate short ID or wrong route.
     pub fn converged(&mut self) -> Result<(), String> {
         self.converged_among(&self.running_nodes())
     }
 
     /// Checks the same for a group of peers that can all reach each other.
+    ///
+    /// # Errors
+    /// Describes the first difference in topology, duplicate short ID or wrong route.
     pub fn converged_among(&mut self, group: &[usize]) -> Result<(), String> {
         self.topology_agrees(group)?;
         self.short_ids_unique(group)?;
@@ -93,7 +99,8 @@ impl<P: Process> World<P> {
         let index: BTreeMap<PeerName, usize> = group.iter().map(|n| (name(*n), *n)).collect();
         for &from in group {
             for &to in group {
-                let (mut at, mut hops) = (from, 0);
+                let mut at = from;
+                let mut hops = 0;
                 while at != to {
                     let mesh = self.nodes[at].mesh();
                     let hop = mesh
@@ -138,6 +145,9 @@ impl<P: Process> World<P> {
     }
 
     /// Checks that all running peers are connected to each other, and that the mesh has converged.
+    ///
+    /// # Errors
+    /// Names a peer that lacks a connection, or fails like [`Self::converged`].
     pub fn full_mesh(&mut self) -> Result<(), String> {
         let up = self.running_nodes();
         for &node in &up {

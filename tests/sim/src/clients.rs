@@ -29,7 +29,8 @@ impl Cluster {
     }
 
     fn use_addresses(&mut self, node: usize) {
-        let (world, range) = (&mut self.world, self.allocation_range.host_range());
+        let world = &mut self.world;
+        let range = self.allocation_range.host_range();
         let id = format!(
             "c{node}.{}",
             world.rng.random_range(0..CLIENT_IDS[usize::from(node % 8 == 7)])
@@ -50,7 +51,7 @@ impl Cluster {
         let is_change = |request: &ClientRequest| {
             matches!(
                 request,
-                ClientRequest::Name(..) | ClientRequest::Document(..) | ClientRequest::SaveDocument(..)
+                ClientRequest::Name { .. } | ClientRequest::Document(..) | ClientRequest::SaveDocument(..)
             )
         };
         if world.ledger.waiting_at(node).any(is_change) {
@@ -60,7 +61,7 @@ impl Cluster {
         match world.rng.random_range(0..20) {
             0 | 1 => {
                 let name = format!("n{node}-{}", world.rng.random_range(0..NAMES));
-                world.send_request(node, ClientRequest::Name(name, exists));
+                world.send_request(node, ClientRequest::Name { name, exists });
             }
             _ if world.nodes[node].is_weave_net => {}
             2 if node < OPERATORS => {

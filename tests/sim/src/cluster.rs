@@ -131,17 +131,24 @@ impl Cluster {
         self.world.rng.random_range(0..peers)
     }
 
-    /// Starts a new process with the peer's previous disk, or with an empty disk if `reset` is set. A peer that still
-    /// runs is crashed first.
-    pub fn start(&mut self, node: usize, reset: bool) {
+    /// Starts a new process with the peer's previous disk. A peer that still runs is crashed first.
+    pub fn start(&mut self, node: usize) {
+        self.ensure_down(node);
+        self.leaving[node] = false;
+        self.world.launch(node, &self.targets[node]);
+    }
+
+    /// Like [`Self::start`], with an empty disk.
+    pub fn start_erased(&mut self, node: usize) {
+        self.ensure_down(node);
+        self.world.erase(node);
+        self.start(node);
+    }
+
+    fn ensure_down(&mut self, node: usize) {
         if self.world.nodes[node].up {
             self.world.crash(node);
         }
-        if reset {
-            self.world.erase(node);
-        }
-        self.leaving[node] = false;
-        self.world.launch(node, &self.targets[node]);
     }
 
     /// Ends a phase: waits without faults and clients until all peers agree, and checks the result. The statistics
@@ -189,7 +196,8 @@ impl Cluster {
         let granted = self.world.ledger.granted as usize;
         for node in self.world.running_nodes() {
             let entry = &self.world.nodes[node];
-            let (mesh, ipam) = (entry.node().mesh().sizes(), entry.allocator().sizes());
+            let mesh = entry.node().mesh().sizes();
+            let ipam = entry.allocator().sizes();
             let bounds = [
                 ("connections", mesh.connections, peers),
                 ("links", mesh.links, peers * peers),

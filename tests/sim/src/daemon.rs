@@ -155,12 +155,15 @@ impl Process for Daemon {
             .all(|one| one.is_some_and(|one| one.own().is_some()));
         let session =
             (uses_keys || passwords.is_some()).then(|| SessionKey::new([end_of(mesh.conn).0 as u8; 32]));
-        let proofs = session.as_ref().zip(passwords).filter(|_| !uses_keys);
+        let proofs = if uses_keys {
+            None
+        } else {
+            session.as_ref().zip(passwords)
+        };
+        let key_holder = if uses_keys { remote } else { None };
         let handshake = Handshake {
             proofs: proofs.map(|(key, passwords)| Proofs::new(key, mesh.outbound, &passwords.current)),
-            key: remote
-                .filter(|_| uses_keys)
-                .map(|theirs| (theirs.key.public(), theirs.roster.chain(theirs.key.public()))),
+            key: key_holder.map(|theirs| (theirs.key.public(), theirs.roster.chain(theirs.key.public()))),
             mesh,
             local: address(node).ip(),
             session,
@@ -238,7 +241,8 @@ impl World<Daemon> {
         let seed: u64 = self.rng.random();
         let host = &self.nodes[node];
         let credentials = host.saved_credentials();
-        let (launch, sealed) = (&host.launch, host.launch.has_password || credentials.is_some());
+        let launch = &host.launch;
+        let sealed = host.launch.has_password || credentials.is_some();
         Config {
             nickname: format!("host{node}"),
             is_name_given: false,
@@ -306,7 +310,9 @@ impl World<Daemon> {
     pub fn erase(&mut self, node: usize) {
         self.ledger.forget(node);
         let host = &mut self.nodes[node].process;
-        (host.disk, host.data_path, host.containers) = Default::default();
+        host.disk = Default::default();
+        host.data_path = Default::default();
+        host.containers = Default::default();
     }
 
     fn time(&self, node: usize) -> Time {
@@ -335,7 +341,8 @@ impl World<Daemon> {
         let time = self.time(node);
         let memory = self.nodes[node].memory_mut();
         memory.node.flush(time);
-        let (outputs, deadline) = (memory.node.take_outputs(), memory.node.next_deadline());
+        let outputs = memory.node.take_outputs();
+        let deadline = memory.node.next_deadline();
         let has_ended = memory.node.has_ended();
         memory.spins = if deadline.is_some_and(|at| at <= time.now) {
             memory.spins + 1

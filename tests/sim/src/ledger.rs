@@ -27,8 +27,8 @@ pub enum ClientRequest {
     Remove(usize),
     /// Dial these peers.
     Connect(Vec<usize>),
-    /// Add this DNS name, or remove it for `false`. Only one host uses each name.
-    Name(String, bool),
+    /// Add or remove this DNS name. Only one host uses each name.
+    Name { name: String, exists: bool },
     /// Apply this edition of a policy document, or delete it for `None`. Only one host changes each document.
     /// [`Self::SaveDocument`] follows.
     Document(String, Option<u16>),
@@ -100,7 +100,7 @@ impl Ledger {
         match &request {
             ClientRequest::Release(id) => self.release(node, |owner| owner == id),
             ClientRequest::Depart => self.release(node, |_| true),
-            ClientRequest::Name(name, _) => drop(self.names.insert(name.clone(), (node, None))),
+            ClientRequest::Name { name, .. } => drop(self.names.insert(name.clone(), (node, None))),
             ClientRequest::Document(name, _) => drop(self.documents.insert(name.clone(), (node, None))),
             _ => {}
         }
@@ -139,6 +139,9 @@ impl Ledger {
     }
 
     /// Checks that every request has an answer, and describes the oldest one without.
+    ///
+    /// # Errors
+    /// Fails if a request is still open.
     pub fn all_answered(&self) -> Result<(), String> {
         self.open.values().next().map_or(Ok(()), |oldest| {
             Err(format!(

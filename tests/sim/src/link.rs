@@ -103,7 +103,8 @@ impl<P: Process> World<P> {
             );
             return;
         };
-        let (a, b) = (self.rng.random(), self.rng.random());
+        let a = self.rng.random();
+        let b = self.rng.random();
         let end = |node: usize, conn_id, incarnation| End {
             node,
             incarnation,
@@ -145,7 +146,8 @@ impl<P: Process> World<P> {
 
     fn handshake(&self, number: usize, side: usize) -> CompletedHandshake {
         let pipe = &self.pipes[&number];
-        let (end, other) = (&pipe.ends[side], &pipe.ends[1 - side]);
+        let end = &pipe.ends[side];
+        let other = &pipe.ends[1 - side];
         let mut features = self.nodes[other.node].features();
         features.conn_id = other.conn_id;
         let ephemeral = SocketAddr::from((ip(other.node), 20_000 + (number % 40_000) as u16));
@@ -170,7 +172,8 @@ impl<P: Process> World<P> {
         let Some(end) = self.running_end(pipe, side) else {
             return;
         };
-        let (node, added) = (end.node, end.added);
+        let node = end.node;
+        let added = end.added;
         if !added {
             end.inbox.push(body);
         } else if self.nodes[sender].group == self.nodes[node].group {
@@ -214,7 +217,8 @@ impl<P: Process> World<P> {
         let Some(end) = self.running_end(pipe, side) else {
             return;
         };
-        let (node, added) = (end.node, end.added);
+        let node = end.node;
+        let added = end.added;
         let target = self.pipes[&pipe].target;
         self.close_end(pipe, side);
         let error = ConnectionError::other(error);
@@ -283,14 +287,16 @@ impl<P: Process> World<P> {
 
     /// Writes a message after the earlier ones, unless this end is closed.
     pub(super) fn write(&mut self, conn: ConnId, body: Vec<u8>) {
-        let ((pipe, side), now) = (end_of(conn), self.now);
+        let (pipe, side) = end_of(conn);
+        let now = self.now;
         let Some(end) = self.running_end(pipe, side) else {
             return;
         };
         end.writing += 1;
         end.written =
             end.written.max(now) + Duration::from_micros(20 + body.len() as u64 * 1_000_000 / BANDWIDTH);
-        let (node, written) = (end.node, end.written);
+        let node = end.node;
+        let written = end.written;
         self.nodes[node].sent += body.len() as u64;
         self.traffic.count(&body);
         self.send(pipe, 1 - side, written + self.pipes[&pipe].latency, body);
@@ -304,7 +310,8 @@ impl<P: Process> World<P> {
             if happens(faults.lost) {
                 return;
             }
-            let (duplicated, delayed) = (happens(faults.duplicated), happens(faults.delayed));
+            let duplicated = happens(faults.duplicated);
+            let delayed = happens(faults.delayed);
             if duplicated {
                 let body = body.clone();
                 self.schedule_at(arrives, Event::Arrived { pipe, side, body });

@@ -35,11 +35,16 @@ impl Subscriber for Reader {
     }
 
     fn event(&self, event: &Event<'_>) {
-        event.record(&mut |_: &Field, line: &dyn Debug| {
-            if let Some(reason) = format!("{line:?}").strip_prefix("connection closed: ") {
-                REASONS.with_borrow_mut(|reasons| reasons.push(reason.to_owned()));
-            }
+        let mut is_close = false;
+        let mut reason = None;
+        event.record(&mut |field: &Field, value: &dyn Debug| match field.name() {
+            "message" => is_close = format!("{value:?}") == "connection closed",
+            "error" => reason = Some(format!("{value:?}")),
+            _ => {}
         });
+        if is_close {
+            REASONS.with_borrow_mut(|reasons| reasons.extend(reason));
+        }
     }
 
     fn new_span(&self, _: &Attributes<'_>) -> Id {

@@ -138,7 +138,7 @@ pub(crate) fn break_disks(cluster: &mut Cluster) {
     }
     for &node in &broken {
         if cluster.world.rng.random_ratio(1, 3) {
-            cluster.start(node, false);
+            cluster.start(node);
         }
         cluster.world.set_disk(node, DiskHealth::Works);
     }
@@ -148,7 +148,13 @@ pub(crate) fn break_disks(cluster: &mut Cluster) {
 
 /// Checks that a peer with a broken disk still learns names, and spreads a document.
 fn gossip_goes_on(world: &mut World<Daemon>, [broken, healthy]: [usize; 2]) {
-    world.send_request(healthy, ClientRequest::Name("news".to_owned(), true));
+    world.send_request(
+        healthy,
+        ClientRequest::Name {
+            name: "news".to_owned(),
+            exists: true,
+        },
+    );
     world.send_request(broken, ClientRequest::Document("news".to_owned(), Some(1)));
     world.run_until("gossip despite a broken disk", 3, |world| {
         match [

@@ -96,7 +96,11 @@ fn leave_and_return(cluster: &mut Cluster) {
     let mut back = victims.clone();
     back.shuffle(&mut cluster.world.rng);
     for node in back {
-        cluster.start(node, reset.contains(&node));
+        if reset.contains(&node) {
+            cluster.start_erased(node);
+        } else {
+            cluster.start(node);
+        }
         cluster.world.run_for(Duration::from_millis(300));
     }
     cluster.log("all peers have returned");
@@ -118,7 +122,7 @@ fn partition(cluster: &mut Cluster, parts: usize) {
         let node = cluster.random_peer();
         cluster.world.crash(node);
         cluster.run_with_clients(2);
-        cluster.start(node, false);
+        cluster.start(node);
     }
     cluster.world.lose_connections(20);
     let apart = cluster.world.rng.random_range(30..90);
@@ -138,11 +142,13 @@ fn lose_power(cluster: &mut Cluster) {
         cluster.world.set_disk(node, DiskHealth::Hangs);
     }
     cluster.run_with_clients(3);
-    (0..peers).for_each(|node| cluster.world.crash(node));
+    for node in 0..peers {
+        cluster.world.crash(node);
+    }
     cluster.log("all peers have crashed");
     for node in 0..peers {
         cluster.world.set_disk(node, DiskHealth::Works);
-        cluster.start(node, false);
+        cluster.start(node);
         cluster.world.run_for(Duration::from_millis(100));
     }
     cluster.run_with_clients(5);

@@ -9,8 +9,12 @@ use super::scenarios::run;
 
 /// Simulates clusters for the given time, starting with the seed `first`. Every tenth cluster is larger. Returns a
 /// summary. The error contains the command that repeats the failed run; the reason is printed to stderr.
+///
+/// # Errors
+/// Fails at the first run that panics.
 pub fn soak(time: Duration, first: u64) -> Result<String> {
-    let (begin, mut seed) = (Instant::now(), first);
+    let begin = Instant::now();
+    let mut seed = first;
     while begin.elapsed() < time {
         let options = match seed % 10 {
             0 => Options {

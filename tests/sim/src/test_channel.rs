@@ -106,9 +106,11 @@ impl Channels for TestChannels {
         self.test_channel.iter().map(|_| TEST_CHANNEL).collect()
     }
     fn get(&mut self, name: &str) -> Option<&mut dyn Channel> {
+        if name != TEST_CHANNEL {
+            return None;
+        }
         self.test_channel
             .as_mut()
-            .filter(|_| name == TEST_CHANNEL)
             .map(|test_channel| test_channel as &mut dyn Channel)
     }
 }

@@ -179,7 +179,9 @@ impl<P: Process> World<P> {
     /// Notes that a new process runs on a host. Events for the earlier one are dropped.
     pub(super) fn mark_started(&mut self, node: usize) {
         let host = &mut self.nodes[node];
-        (host.up, host.tick_at, host.incarnation) = (true, None, host.incarnation + 1);
+        host.up = true;
+        host.tick_at = None;
+        host.incarnation += 1;
     }
 
     /// Returns the indexes of all running peers.
@@ -252,10 +254,12 @@ impl<P: Process> World<P> {
     }
 
     pub(super) fn schedule_at(&mut self, when: Now, event: Event<P::Event>) {
-        let slot = self.free_slots.pop().unwrap_or_else(|| {
+        let slot = if let Some(slot) = self.free_slots.pop() {
+            slot
+        } else {
             self.slots.push(None);
             self.slots.len() - 1
-        });
+        };
         self.slots[slot] = Some(event);
         self.sequence += 1;
         self.queue.push(Reverse((when, self.sequence, slot)));

@@ -98,7 +98,11 @@ impl Boot {
         while let Some(node) = todo.pop() {
             let own = self.world.nodes[node].node().mesh().own().unwrap();
             let new = own.connections.iter().map(|c| node_of(c.name));
-            todo.extend(new.filter(|n| reached.insert(*n)));
+            for next in new {
+                if reached.insert(next) {
+                    todo.push(next);
+                }
+            }
         }
         reached.len() == self.world.nodes.len()
     }

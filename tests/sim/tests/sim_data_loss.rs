@@ -33,7 +33,9 @@ fn crashed_cluster(seed: u64) -> World<Daemon> {
         has_password: false,
         has_fast_path: true,
     });
-    (0..PEERS).for_each(|node| launch(&mut world, node));
+    for node in 0..PEERS {
+        launch(&mut world, node);
+    }
     world.run(10);
     for node in usize::from(seed.is_multiple_of(3))..PEERS {
         for share in [0, 64, 85, 128, 170, 192] {
@@ -42,7 +44,9 @@ fn crashed_cluster(seed: u64) -> World<Daemon> {
             world.run_until("a claim", 60, |world| world.ledger.all_answered());
         }
     }
-    (0..PEERS).for_each(|node| world.crash(node));
+    for node in 0..PEERS {
+        world.crash(node);
+    }
     world
 }
 
@@ -67,8 +71,12 @@ fn hosts_that_all_lost_their_data_create_a_ring_and_keep_their_addresses() {
     for seed in 0..SEEDS {
         let mut world = crashed_cluster(seed);
         let granted = world.ledger.granted;
-        (0..PEERS).for_each(|node| world.lose_data(node));
-        (0..PEERS).for_each(|node| launch_and_allocate(&mut world, node));
+        for node in 0..PEERS {
+            world.lose_data(node);
+        }
+        for node in 0..PEERS {
+            launch_and_allocate(&mut world, node);
+        }
         check_recovery(&mut world, granted);
     }
 }
@@ -77,9 +85,14 @@ fn hosts_that_all_lost_their_data_create_a_ring_and_keep_their_addresses() {
 fn no_ring_is_created_while_any_host_knows_an_unreachable_peer() {
     for seed in 0..SEEDS {
         let mut world = crashed_cluster(seed);
-        let (granted, last) = (world.ledger.granted, PEERS - 1);
-        (0..last).for_each(|node| world.lose_data(node));
-        (0..last).for_each(|node| launch_and_allocate(&mut world, node));
+        let granted = world.ledger.granted;
+        let last = PEERS - 1;
+        for node in 0..last {
+            world.lose_data(node);
+        }
+        for node in 0..last {
+            launch_and_allocate(&mut world, node);
+        }
         world.run(150);
         if (0..last).any(|node| world.nodes[node].node().allocator().unwrap().has_ring()) {
             world.fail("a second ring was created");

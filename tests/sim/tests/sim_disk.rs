@@ -112,7 +112,13 @@ fn a_stopping_daemon_waits_for_its_saves_and_answers_all_requests() {
     for seed in 0..SEEDS {
         let mut world = cluster(seed, DiskHealth::Hangs);
         world.send_request(0, ClientRequest::Allocate("second".to_owned()));
-        world.send_request(0, ClientRequest::Name("last".to_owned(), true));
+        world.send_request(
+            0,
+            ClientRequest::Name {
+                name: "last".to_owned(),
+                exists: true,
+            },
+        );
         world.send_request(0, ClientRequest::Document("last".to_owned(), Some(1)));
         world.stop(0);
         world.run(5);

@@ -25,7 +25,9 @@ fn line(seed: u64) -> World<Daemon> {
         has_password: true,
         has_fast_path: true,
     });
-    (0..3).for_each(|node| world.launch(node, &Vec::from_iter(node.checked_sub(1))));
+    for node in 0..3 {
+        world.launch(node, &Vec::from_iter(node.checked_sub(1)));
+    }
     wait_session(&mut world, Some(true));
     world
 }
@@ -89,10 +91,8 @@ fn with_host_keys_a_relay_cannot_swap_keys() {
             source: name(2),
             payload,
         };
-        let (conn, before) = (
-            world.nodes[0].node().mesh().connection_to(name(1)).unwrap(),
-            world.sessions(0),
-        );
+        let conn = world.nodes[0].node().mesh().connection_to(name(1)).unwrap();
+        let before = world.sessions(0);
         world.input(
             0,
             Input::Received {

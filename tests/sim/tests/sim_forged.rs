@@ -88,7 +88,8 @@ impl Application for Host {
         if self.node == STRANGER {
             return;
         }
-        let (records, now) = (&mut self.policy.records, now_ms(out));
+        let records = &mut self.policy.records;
+        let now = now_ms(out);
         for (_, message) in self.takeovers.take_received() {
             if let TakeoverMessage::Left { peer } = message {
                 records.forget_host(now, peer).unwrap();
@@ -143,12 +144,14 @@ fn forgeries(world: &mut MeshWorld<Host>) -> Vec<(&'static str, Vec<u8>)> {
     let mut all = vec![("unknown", vec![7; 1 << 20])];
 
     let mut summary = world.nodes[1].mesh.own().unwrap().clone();
-    (summary.nickname, summary.version) = ("forged".to_owned(), summary.version + (1 << 62));
+    summary.nickname = "forged".to_owned();
+    summary.version += 1 << 62;
     all.push((TOPOLOGY, encode_topology(&[summary])));
 
     let mut state = State::decode(&world.act(0, |host, out| full_state(&mut host.ipam, out))).unwrap();
     for entry in &mut state.ring.as_mut().unwrap().entries {
-        (entry.peer, entry.version) = (name(STRANGER), entry.version + (1 << 30));
+        entry.peer = name(STRANGER);
+        entry.version += 1 << 30;
     }
     all.push((allocator::CHANNEL, state.encode(world.unix_time(0))));
 
@@ -202,7 +205,8 @@ fn forgeries(world: &mut MeshWorld<Host>) -> Vec<(&'static str, Vec<u8>)> {
 /// Checks that all members have the real records of all members, and exactly these documents.
 fn check(world: &mut MeshWorld<Host>, documents: &[&str]) -> Result<(), String> {
     for node in MEMBERS {
-        let (mesh, host) = (&world.nodes[node].mesh, &world.nodes[node].app);
+        let mesh = &world.nodes[node].mesh;
+        let host = &world.nodes[node].app;
         let records = &host.policy.records;
         let standing = |host| mesh.peer(host).map_or(Standing::Stranger, |_| Standing::Present);
         let endpoints = records.credible_endpoints(0, standing, |_| None, |_| true);

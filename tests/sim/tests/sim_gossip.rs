@@ -91,7 +91,8 @@ fn joining_costs_less_traffic_than_with_originals() {
         world.run_until("a full mesh of all peers", 120, World::full_mesh);
         world.traffic.since(&before).total().bytes
     };
-    let (ours, theirs) = (bytes(false), bytes(true));
+    let ours = bytes(false);
+    let theirs = bytes(true);
     assert!(ours * 4 < theirs, "{ours} bytes, Weave Net peers {theirs}");
 }
 
@@ -216,7 +217,8 @@ fn the_rate_of_relayed_messages_is_limited() {
             let message = if tick % 2 == 0 {
                 Message::Broadcast(envelope)
             } else {
-                let (to, raw) = (name(2), None);
+                let to = name(2);
+                let raw = None;
                 Message::Unicast { to, envelope, raw }
             };
             world.input(1, Input::Received { conn, message });

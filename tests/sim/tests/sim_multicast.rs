@@ -25,7 +25,10 @@ impl Channels for Host {
     }
 
     fn get(&mut self, name: &str) -> Option<&mut dyn Channel> {
-        Some(self.channel.as_mut().filter(|_| name == CHANNEL)?)
+        if name != CHANNEL {
+            return None;
+        }
+        Some(self.channel.as_mut()?)
     }
 }
 
@@ -34,7 +37,9 @@ impl Application for Host {
     const TICK_INTERVAL: Option<Duration> = Some(Duration::from_secs(5));
 
     fn on_tick(&mut self, out: &mut dyn ChannelContext) {
-        self.channel.iter_mut().for_each(|channel| channel.tick(out));
+        if let Some(channel) = &mut self.channel {
+            channel.tick(out);
+        }
     }
 }
 
@@ -70,8 +75,12 @@ fn unconnected(peers: usize) -> World {
 /// Returns peers that each have a connection to the one before, and listen to their number.
 fn line(peers: usize) -> World {
     let mut world = unconnected(peers);
-    (0..peers).for_each(|node| listen(&mut world, node, groups([node as u32])));
-    (1..peers).for_each(|node| world.connect(node, &[node - 1]));
+    for node in 0..peers {
+        listen(&mut world, node, groups([node as u32]));
+    }
+    for node in 1..peers {
+        world.connect(node, &[node - 1]);
+    }
     world.run(60);
     world
 }
@@ -136,7 +145,8 @@ fn the_owner_corrects_a_forged_record() {
 
 #[test]
 fn peers_for_whose_groups_there_is_no_room_get_all() {
-    let (fitting, most) = (LIMITS.total / LIMITS.per_origin, LIMITS.per_origin as u32);
+    let fitting = LIMITS.total / LIMITS.per_origin;
+    let most = LIMITS.per_origin as u32;
     let mut world = line(3);
     listen(&mut world, 0, groups(0..=most));
     wait_sends(&mut world, 1, (1, 0), None);
@@ -145,7 +155,9 @@ fn peers_for_whose_groups_there_is_no_room_get_all() {
     // Only the centre of this star has the channel.
     let mut world = unconnected(fitting + 2);
     listen(&mut world, 0, Groups::new());
-    (1..fitting + 2).for_each(|node| world.connect(node, &[0]));
+    for node in 1..fitting + 2 {
+        world.connect(node, &[0]);
+    }
     world.run(10);
     for node in 1..fitting + 2 {
         let record =

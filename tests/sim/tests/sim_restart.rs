@@ -81,7 +81,13 @@ fn restarts_change_no_answer_and_the_names_of_dead_hosts_expire() {
     };
     for node in 0..3 {
         launch(&mut world, node);
-        world.send_request(node, ClientRequest::Name("web".to_owned(), true));
+        world.send_request(
+            node,
+            ClientRequest::Name {
+                name: "web".to_owned(),
+                exists: true,
+            },
+        );
     }
     world.run(40);
     for restarted in [&[0][..], &[1], &[0, 2], &[0, 1, 2]] {

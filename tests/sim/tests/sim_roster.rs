@@ -43,9 +43,12 @@ impl Network {
             has_password: true,
             has_fast_path: true,
         });
-        (0..PEERS).for_each(|node| world.launch(node, &WITNESSES));
+        for node in 0..PEERS {
+            world.launch(node, &WITNESSES);
+        }
         world.run_until("a full mesh", 60, |world| world.full_mesh());
-        let (rng, seen_revoked) = (SmallRng::seed_from_u64(seed), Some(vec![BTreeSet::new(); PEERS]));
+        let rng = SmallRng::seed_from_u64(seed);
+        let seen_revoked = Some(vec![BTreeSet::new(); PEERS]);
         let mut network = Self {
             world,
             rng,
@@ -152,10 +155,8 @@ impl Network {
         self.world.run_until("a network of the members", 300, |world| {
             for node in members {
                 let host = world.nodes[*node].node();
-                let (peers, owners) = (
-                    BTreeSet::from_iter(host.mesh().peers().map(|peer| peer.name)),
-                    host.allocator().unwrap().ring().owners(),
-                );
+                let peers = BTreeSet::from_iter(host.mesh().peers().map(|peer| peer.name));
+                let owners = host.allocator().unwrap().ring().owners();
                 if peers != names || !owners.is_subset(&names) {
                     return Err(format!(
                         "host {node} has the peers {peers:?} and the owners {owners:?}"

@@ -12,11 +12,11 @@ pub(super) fn issue(hosts: &mut [Host]) -> Result<()> {
     };
     let admin_key = SecretKey::generate();
     let founder = (admin_key.public(), applicant(admin)?);
-    let founded = Roster::found(&SecretKey::generate(), founder, true).context("cannot found a network")?;
+    let founded = Roster::found(&SecretKey::generate(), founder).context("cannot found a network")?;
     // Each host knows only its own admission, so that one which a test never launches is not missed by the others.
     for member in members {
         let key = SecretKey::generate();
-        let admission = Statement::admit(key.public(), applicant(member)?, false, None);
+        let admission = Statement::admit_member(key.public(), applicant(member)?);
         let line = admin_key.sign(Purpose::Roster, &admission);
         let roster = founded.with(std::iter::once(line.as_str()));
         member.set_credentials(Credentials::new(key, roster.context("cannot admit a host")?));

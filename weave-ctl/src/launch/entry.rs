@@ -289,7 +289,7 @@ impl Entry {
         };
         let Self::Join(token) = self else {
             let recovery = SecretKey::generate();
-            let roster = Roster::found(&recovery, (key.public(), host), true);
+            let roster = Roster::found(&recovery, (key.public(), host));
             save(roster.ok_or_else(|| Failure::error("The nickname is not valid."))?)?;
             print_recovery_key(&recovery);
             out(

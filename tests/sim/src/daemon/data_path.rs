@@ -261,9 +261,8 @@ impl World<Daemon> {
     }
 
     fn send_udp(&mut self, from: usize, to: usize, conn: ConnId, packet: Event) {
-        if let Some(latency) = self
-            .latency(conn)
-            .filter(|_| self.nodes[from].group == self.nodes[to].group)
+        if self.nodes[from].group == self.nodes[to].group
+            && let Some(latency) = self.latency(conn)
         {
             self.post_path(to, latency, packet);
         }
@@ -281,7 +280,8 @@ impl World<Daemon> {
             SleeveCommand::Update(conn, _) if path.sessions.contains_key(&conn) => {}
             SleeveCommand::Remove(conn) if path.sessions.remove(&conn).is_some() => {}
             SleeveCommand::Add(connection, state) => {
-                let (peer, remote) = (node_of(connection.remote), state.remote);
+                let peer = node_of(connection.remote);
+                let remote = state.remote;
                 path.sleeve_paths
                     .insert(connection.conn, SleevePath { remote, peer });
                 path.sleeve_conns.insert(peer, connection.conn);
@@ -402,7 +402,8 @@ impl World<Daemon> {
         match command {
             KernelCommand::Open(conn, new) => {
                 if new.has_fast_path && new.key.is_some() {
-                    let (peer, spi) = (node_of(new.peer), self.rng.random_range(esp::MIN_SPI..u32::MAX));
+                    let peer = node_of(new.peer);
+                    let spi = self.rng.random_range(esp::MIN_SPI..u32::MAX);
                     path.tunnels.insert(
                         conn,
                         Tunnel {
@@ -435,7 +436,8 @@ impl World<Daemon> {
                 path.tunnels.remove(&conn);
             }
             KernelCommand::Tables(tables) => {
-                (path.next_hops, path.senders) = (tables.peers, tables.senders.into_keys().collect())
+                path.next_hops = tables.peers;
+                path.senders = tables.senders.into_keys().collect();
             }
             KernelCommand::Keys(_, esp::Message::InUse | esp::Message::InUdp)
             | KernelCommand::Carries(..)

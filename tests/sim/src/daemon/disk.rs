@@ -125,7 +125,8 @@ impl World<Daemon> {
             ..PeerIdentity::new(name(node))
         };
         let host = &mut self.nodes[node].process;
-        (host.disk, host.containers.ports) = (Disk::default(), ports);
+        host.disk = Disk::default();
+        host.containers.ports = ports;
         host.disk.content.apply(Save::Updates([identity.update()].into()));
         self.record_addresses(node);
         self.ledger.forget_ring();
@@ -135,7 +136,10 @@ impl World<Daemon> {
     pub(super) fn open_disk(&mut self, node: usize) -> Saved {
         let now = self.unix_time(node).unsigned_abs();
         let disk = &mut self.nodes[node].process.disk;
-        (disk.queue, disk.is_stuck, disk.delayed, disk.has_failed) = Default::default();
+        disk.queue = Default::default();
+        disk.is_stuck = false;
+        disk.delayed = Default::default();
+        disk.has_failed = false;
         let saved = disk.content.values.get(PeerIdentity::KEY);
         let saved = saved.map(|value| serde_json::from_value(value.clone()).unwrap());
         let identity = PeerIdentity::for_name(saved, name(node), now, &mut self.rng);
@@ -224,7 +228,9 @@ impl World<Daemon> {
             Save::Addresses(_) => {
                 // The store reads what it has delayed as if it were saved.
                 let mut content = disk.content.clone();
-                delayed.iter().for_each(|save| content.apply(save.clone()));
+                for save in delayed.iter() {
+                    content.apply(save.clone());
+                }
                 addresses = content.addresses;
             }
             Save::LearntAddresses(_) | Save::Updates(_) => delayed.push(save),

@@ -69,14 +69,14 @@ impl World<Daemon> {
                 known: targets(&to),
                 ..Targets::default()
             }),
-            ClientRequest::Name(name, true) => Request::AddName {
+            ClientRequest::Name { name, exists: true } => Request::AddName {
                 owner: NAME_OWNER.to_owned(),
                 scope: Default::default(),
                 addr: address(node).ip(),
                 name,
                 unless_removed: false,
             },
-            ClientRequest::Name(name, false) => Request::RemoveNames(Filter {
+            ClientRequest::Name { name, exists: false } => Request::RemoveNames(Filter {
                 name: Some(name),
                 ..Filter::default()
             }),
@@ -138,7 +138,7 @@ impl World<Daemon> {
             (ClientRequest::Depart | ClientRequest::Remove(_) | ClientRequest::Connect(_), Ok(_)) => {}
             (ClientRequest::Trust(_), Ok(_) | Err(RequestError::BadRequest(_))) => {}
             (ClientRequest::Report, Ok(Reply::Report(_))) => {}
-            (ClientRequest::Name(name, exists), Ok(_)) => {
+            (ClientRequest::Name { name, exists }, Ok(_)) => {
                 let key = weave_node::names::key(
                     &weave_names::entry::Scope::Plain.mark(NAME_OWNER),
                     address(node).ip(),
@@ -180,7 +180,9 @@ impl World<Daemon> {
                 ));
             }
         }
-        if let Some(next) = next.filter(|_| self.nodes[node].is_serving()) {
+        if self.nodes[node].is_serving()
+            && let Some(next) = next
+        {
             let input = self.open_request(node, next);
             self.post(node, Duration::ZERO, Event::Input(input));
         }

@@ -78,7 +78,7 @@ impl Allocator {
 
     fn adopt_ring(&mut self, out: &mut dyn ChannelContext, request: RequestId, conflict: &Conflict) {
         let us = self.config.name;
-        info!("replacing the address ring by that of {}", conflict.peer);
+        info!(peer = %conflict.peer, "replacing the address ring by that of another peer");
         self.conflicts.rings.retain(|c| c.peer != conflict.peer);
         self.ring = Ring {
             peer: us,

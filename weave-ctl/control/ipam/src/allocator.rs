@@ -6,6 +6,15 @@
 //! current state that `encode` puts into queued gossip. A crash at any moment then loses only changes that no
 //! other process has seen. If saving fails, [`Allocator::undo`] must be called before any result leaves the
 //! process.
+//!
+//! # States
+//! The allocator starts *without a ring*, unless one is saved or seeded, and allocations wait until a vote or
+//! another peer provides one. Independently of that it can be *read-only* (nothing can be saved), *stopping*
+//! (new operations are refused) and *departed* (its ranges, even those that arrive later, go to a successor).
+//!
+//! # Invariants
+//! - An address is recorded for at most one ID.
+//! - New addresses come only from ranges that the ring assigns to this peer.
 
 use super::reclaim::Reclaim;
 use super::removal::Removals;
@@ -160,7 +169,7 @@ impl Allocator {
         } = persisted;
         let name = self.config.name;
         let mut discard = |why: String| {
-            info!("{why}");
+            info!(reason = %why, "discarding the saved IPAM data");
             self.saved.discard();
         };
         if peer != name {
@@ -246,7 +255,7 @@ impl Allocator {
         let addresses = self.owned.addresses();
         for (id, cidr) in addresses.filter(|(_, c)| self.ring.range.contains(c.addr)) {
             if let Err(error) = self.space.claim(cidr.addr) {
-                debug!(%error, "{cidr} of {id}");
+                debug!(%error, %cidr, owner = %id, "cannot mark an address as in use");
                 self.orphans.exist = true;
             }
         }
@@ -275,9 +284,10 @@ impl Allocator {
         self.finish_adoptions(Some(out.now()));
         self.retry_pending(out);
         self.on_deadline(out);
-        self.pending.allocates_since = match self.pending.allocates.is_empty() {
-            true => None,
-            false => self.pending.allocates_since.or(Some(out.now())),
+        self.pending.allocates_since = if self.pending.allocates.is_empty() {
+            None
+        } else {
+            self.pending.allocates_since.or(Some(out.now()))
         };
         self.finish();
     }
@@ -316,6 +326,7 @@ impl Allocator {
         self.config.default_subnet
     }
 
+    /// Returns this peer's copy of the ring, which is empty until the range has been divided.
     #[must_use]
     pub fn ring(&self) -> &Ring {
         &self.ring

@@ -15,6 +15,8 @@ use super::mode::InitMode;
 use super::operations::{ANONYMOUS, ClaimOptions, MAX_PENDING, Reply};
 use super::ring::Ring;
 use super::sim::{FakeContext, Sent, UNIX, peer};
+use crate::IfReachable;
+use crate::OwnerKind;
 
 pub(super) fn cidr(text: &str) -> Cidr {
     text.parse().unwrap()
@@ -85,7 +87,8 @@ impl Net {
                 if self.cut_off.contains(&to) || self.cut_off.contains(&from) {
                     continue;
                 }
-                let (name, receiver) = (peer(from), to);
+                let name = peer(from);
+                let receiver = to;
                 match &payload {
                     Some(payload) => self.allocators[receiver]
                         .on_unicast(&mut self.out, name, payload)
@@ -119,7 +122,9 @@ impl Net {
     }
 
     pub(crate) fn allocate(&mut self, n: usize, id: &str, subnet: &str) -> Option<String> {
-        self.at(n, |a, out| a.allocate(out, 1, id, cidr(subnet), true));
+        self.at(n, |a, out| {
+            a.allocate(out, 1, id, cidr(subnet), OwnerKind::Container)
+        });
         self.answer(n)
     }
 
@@ -132,7 +137,7 @@ impl Net {
 
     /// Runs `rmpeer` without objections from other peers.
     pub(crate) fn remove(&mut self, n: usize, text: &str) -> String {
-        self.at(n, |a, out| a.remove_peer(out, 8, text, false));
+        self.at(n, |a, out| a.remove_peer(out, 8, text, IfReachable::Refuse));
         self.allocators[n].take_takeover_messages();
         self.out.now += Duration::from_secs(1);
         self.at(n, |a, out| a.on_deadline(out));
@@ -384,11 +389,11 @@ fn an_observer_triggers_the_vote() {
 fn cancelled_requests_get_no_further_reply() {
     let mut net = Net::new("10.2.0.0/16", 1, &[InitMode::default()]);
     net.at(0, |a, out| {
-        a.allocate(out, 1, "a", cidr("10.2.0.0/16"), true);
-        a.allocate(out, 2, "b", cidr("10.2.0.0/16"), true);
+        a.allocate(out, 1, "a", cidr("10.2.0.0/16"), OwnerKind::Container);
+        a.allocate(out, 2, "b", cidr("10.2.0.0/16"), OwnerKind::Container);
         a.claim(out, 3, "b", cidr("10.2.0.9/16"), ClaimOptions::default());
         a.prime(out, 4);
-        a.allocate(out, 5, "c", cidr("10.2.0.0/16"), true);
+        a.allocate(out, 5, "c", cidr("10.2.0.0/16"), OwnerKind::Container);
     });
     let replies = |net: &mut Net| -> BTreeMap<u64, String> {
         let replies = net.allocators[0].take_replies();
@@ -410,7 +415,9 @@ fn cancelled_requests_get_no_further_reply() {
         replies(&mut net),
         BTreeMap::from([(4, "done".to_owned()), (5, cancelled.clone())])
     );
-    net.at(0, |a, out| a.allocate(out, 6, "d", cidr("10.2.0.0/16"), true));
+    net.at(0, |a, out| {
+        a.allocate(out, 6, "d", cidr("10.2.0.0/16"), OwnerKind::Container)
+    });
     assert_eq!(replies(&mut net), BTreeMap::from([(6, cancelled)]));
 }
 
@@ -612,7 +619,7 @@ fn state_survives_a_restart() {
     assert_eq!(same.lookup("a", None), [cidr("10.2.0.1/16")]);
     assert_eq!(same.ring().seeds, [peer(0)]);
     assert_eq!(same.take_changes(), None);
-    same.allocate(&mut net.out, 1, "b", cidr("10.2.0.0/16"), true);
+    same.allocate(&mut net.out, 1, "b", cidr("10.2.0.0/16"), OwnerKind::Container);
     assert_eq!(same.take_replies()[0].1, Reply::Allocated(cidr("10.2.0.2/16")));
 
     // With another peer name or allocation range, the saved state is replaced.

@@ -97,7 +97,8 @@ impl Allocator {
         if !self.lifecycle.had_ring {
             return false;
         }
-        let (known, now) = (out.membership(), out.now());
+        let known = out.membership();
+        let now = out.now();
         let expected = match self.config.mode {
             InitMode::Consensus(Some(count)) => count.max(2),
             _ => 2,
@@ -124,7 +125,7 @@ impl Allocator {
         self.bootstrap.ring_needed = true;
         if self.bootstrap.paxos.is_some() {
             let votes = self.expected_quorum(out);
-            info!("Assuming quorum size of {votes}");
+            info!(votes, "assuming a quorum size");
         }
         self.propose(out);
     }
@@ -170,7 +171,9 @@ impl Allocator {
             return false;
         }
         // Other proposers are content with a majority. A peer that has made no promise may be waiting for the ring.
-        if let Some(paxos) = self.bootstrap.paxos.as_ref().filter(|_| self.lifecycle.had_ring) {
+        if self.lifecycle.had_ring
+            && let Some(paxos) = self.bootstrap.paxos.as_ref()
+        {
             let answered = &paxos.voters() | &self.bootstrap.observers;
             if !out.membership().peers.is_subset(&answered) {
                 return false;
@@ -193,7 +196,8 @@ impl Allocator {
             self.bootstrap.next_attempt = Some(out.now() + CHECK_INTERVAL * 20);
             return false;
         }
-        let (known, now) = (out.membership(), out.now());
+        let known = out.membership();
+        let now = out.now();
         let waited = self.bootstrap.time_waited(now);
         let complete = !(known.growing || known.connecting) || waited >= MAX_WAIT;
         let ready = complete && (!known.missing || waited >= MAX_WAIT_FOR_MISSING);
@@ -209,9 +213,10 @@ impl Allocator {
         if self.bootstrap.next_attempt.is_none_or(|at| at > out.now()) {
             return;
         }
-        match self.bootstrap.ring_needed {
-            true => self.propose(out),
-            false => drop(self.vote(out)),
+        if self.bootstrap.ring_needed {
+            self.propose(out)
+        } else {
+            self.vote(out);
         }
     }
 
@@ -227,7 +232,11 @@ impl Allocator {
         }
         let votes = self.expected_quorum(out);
         // A host that has lost its ring leaves nobody out.
-        let since = self.bootstrap.votes_since.filter(|_| !self.lifecycle.had_ring);
+        let since = if self.lifecycle.had_ring {
+            None
+        } else {
+            self.bootstrap.votes_since
+        };
         let voting_for = since.map_or(Duration::ZERO, |since| out.now().saturating_sub(since));
         let mut peers = out.membership().peers;
         self.bootstrap.observers.retain(|peer| peers.contains(peer));

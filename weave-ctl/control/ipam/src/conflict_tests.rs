@@ -12,6 +12,7 @@ use super::conflicts::MAX_CONFLICTS;
 use super::mode::InitMode;
 use super::operations::Reply;
 use super::sim::{FakeContext, UNIX, peer};
+use crate::OwnerKind;
 
 const SUBNET: &str = "10.2.0.0/24";
 
@@ -25,7 +26,7 @@ fn two_clusters() -> Net {
     // The first two addresses are in use on both sides.
     for (n, ids) in [(0, &["a1", "a2"][..]), (1, &["b1", "b2", "b3", "b4"][..])] {
         for id in ids {
-            net.allocators[n].allocate(&mut net.out, 1, id, cidr(SUBNET), true);
+            net.allocators[n].allocate(&mut net.out, 1, id, cidr(SUBNET), OwnerKind::Container);
         }
         net.allocators[n].take_replies();
         net.out.sent.clear();

@@ -61,7 +61,7 @@ pub struct Conflict {
 impl Conflicts {
     fn end(&mut self, is_over: impl FnMut(&mut Conflict) -> bool) {
         for conflict in self.rings.extract_if(.., is_over).filter(Conflict::is_confirmed) {
-            info!("the conflict with {} is over", conflict.peer);
+            info!(peer = %conflict.peer, "the ring conflict is over");
         }
     }
 }
@@ -108,12 +108,12 @@ impl Allocator {
         kind: Kind,
     ) {
         let text = self.explain(theirs, error);
-        let (us, peer) = (self.config.name, theirs.peer);
+        let us = self.config.name;
+        let peer = theirs.peer;
         if peer == us {
             return;
         }
-        let found = self.conflicts.rings.iter().position(|c| c.peer == peer);
-        let previous = found.map(|index| self.conflicts.rings.remove(index));
+        let previous = self.conflicts.rings.extract_if(.., |c| c.peer == peer).next();
         let old = previous.as_ref().filter(|c| c.kind == kind);
         let conflict = Conflict {
             peer,
@@ -126,11 +126,7 @@ impl Allocator {
         };
         let logged = previous.is_some_and(|c| c.is_confirmed() && c.text == conflict.text);
         if conflict.is_confirmed() && !logged {
-            warn!(
-                "conflict with {peer}: {}. Remedy: {}",
-                conflict.text,
-                conflict.remedy()
-            );
+            warn!(%peer, error = %conflict.text, remedy = %conflict.remedy(), "ring conflict");
         }
         if self.conflicts.rings.len() >= MAX_CONFLICTS {
             self.conflicts.rings.remove(0);
@@ -147,7 +143,8 @@ impl Allocator {
     /// Ends the conflicts that a change of this peer's ring has resolved, judged by the latest ring of each
     /// peer.
     pub(super) fn remove_resolved_conflicts(&mut self) {
-        let (ring, space) = (&self.ring, &self.space);
+        let ring = &self.ring;
+        let space = &self.space;
         let in_use = |range: Range| space.count_free(range) != range.size();
         let is_resolved = |c: &mut Conflict| {
             let merged = ring.clone().merge(&c.ring, in_use).is_ok();
@@ -174,14 +171,16 @@ impl Allocator {
         };
         match error {
             RingError::DifferentSeeds => {
-                let (received, ours) = (peers(&theirs.seeds), peers(&self.ring.seeds));
+                let received = peers(&theirs.seeds);
+                let ours = peers(&self.ring.seeds);
                 format!(
                     "IP allocation was seeded by different peers (received: [{received}], ours: [{ours}])"
                 )
             }
             RingError::DifferentRange => {
                 use super::allocator::range_text;
-                let (received, ours) = (range_text(theirs.range), range_text(self.ring.range));
+                let received = range_text(theirs.range);
+                let ours = range_text(self.ring.range);
                 format!("Incompatible IP allocation ranges (received: {received}, ours: {ours})")
             }
             other => other.to_string(),

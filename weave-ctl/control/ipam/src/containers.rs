@@ -75,7 +75,7 @@ impl Allocator {
     /// Releases the addresses of all containers that are not in `running`. Called when the daemon starts.
     pub fn retain_containers(&mut self, running: &[String]) {
         for id in self.containers_except(running) {
-            info!("releasing the addresses of {id}: the container is not running");
+            info!(container = %id, "releasing the addresses of a container that is not running");
             self.release_container(&id, Now::ZERO);
         }
     }

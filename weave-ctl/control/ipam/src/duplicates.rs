@@ -81,8 +81,10 @@ impl Allocator {
     pub(super) fn send_addresses(&mut self, now: Now) {
         self.conflicts.duplicates.announced_at = Some(now);
         let mut all = self.addresses_in_range();
-        let claims = self.pending.claims.iter().filter(|_| self.ring.is_empty());
-        all.extend(claims.map(|claim| (claim.id.clone(), claim.cidr)));
+        if self.ring.is_empty() {
+            let claims = self.pending.claims.iter();
+            all.extend(claims.map(|claim| (claim.id.clone(), claim.cidr)));
+        }
         all.truncate(MAX_ADDRESSES);
         for part in all.chunks(ADDRESSES_PER_MESSAGE) {
             let addresses = part
@@ -104,7 +106,10 @@ impl Allocator {
                 duplicates.reserved.insert(addr);
                 duplicates.reserved_at = now;
             }
-            let Some(ours) = self.owned.owner(addr).filter(|_| peer != self.config.name) else {
+            if peer == self.config.name {
+                continue;
+            }
+            let Some(ours) = self.owned.owner(addr) else {
                 continue;
             };
             let found = &self.conflicts.duplicates.found;
@@ -112,7 +117,10 @@ impl Allocator {
             if known.is_none() {
                 reply.push((address, display_id(ours)));
                 let name = self.full_name(peer);
-                warn!("{address} is in use twice: by {ours} here, and by {id} on {name}");
+                warn!(
+                    %address, local_owner = %ours, remote_owner = %id, peer = %name,
+                    "an address is in use twice"
+                );
             }
             let since = known.map_or(now, |d| d.since);
             if found.len() < MAX_ADDRESSES || known.is_some() {

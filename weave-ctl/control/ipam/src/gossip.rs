@@ -62,7 +62,10 @@ impl Allocator {
         message: &Unicast,
     ) -> Result<(), UnicastError> {
         let sent = out.unicast(to, message.encode(out.unix_now()));
-        sent.inspect_err(|error| debug!(%error, "sending to {to}"))
+        if let Err(error) = &sent {
+            debug!(%error, peer = %to, "cannot send an IPAM message");
+        }
+        sent
     }
 
     pub(super) fn send_state(&mut self, out: &mut dyn ChannelContext, to: PeerName) {
@@ -166,7 +169,7 @@ impl Allocator {
             let from = out
                 .neighbour()
                 .map_or_else(|| "an unknown peer".to_owned(), |n| n.name.to_string());
-            warn!("skipping bad IPAM gossip from {from} ({count} so far): {why}");
+            warn!(peer = %from, count, error = %why, "skipping bad IPAM gossip");
         }
     }
 
@@ -200,7 +203,7 @@ impl Allocator {
         }
         match self.donate(range) {
             Some(chunk) => {
-                debug!("granting {chunk} to {from}");
+                debug!(range = %chunk, peer = %from, "granting address space");
                 self.ring.grant(chunk, from);
                 self.conflicts.duplicates.reserved.remove(&chunk.start);
                 broadcast(out);
@@ -263,9 +266,12 @@ impl Channel for Allocator {
         self.finish();
         // An observer has no part in the vote, so its own state would make the sender look like an observer too.
         let is_observing = self.ring.is_empty() && self.bootstrap.paxos.is_none();
-        Ok(used.then(|| match is_observing {
-            true => Arc::new(payload.to_vec()),
-            false => current_state(),
+        Ok(used.then(|| {
+            if is_observing {
+                Arc::new(payload.to_vec())
+            } else {
+                current_state()
+            }
         }))
     }
 
@@ -292,8 +298,10 @@ impl Channel for Allocator {
     }
 
     fn encode(&mut self, unix_now: i64, data: &GossipData) -> Vec<u8> {
-        let relayed = data.downcast_ref::<Vec<u8>>().filter(|_| self.ring.is_empty());
-        relayed.cloned().unwrap_or_else(|| self.state().encode(unix_now))
+        match data.downcast_ref::<Vec<u8>>() {
+            Some(relayed) if self.ring.is_empty() => relayed.clone(),
+            _ => self.state().encode(unix_now),
+        }
     }
 
     fn wants_gossip(&self, neighbour: Neighbour) -> bool {

@@ -45,7 +45,8 @@ impl Allocator {
         if self.gossip.initial_sync.done {
             return true;
         }
-        let (known, now) = (out.membership(), out.now());
+        let known = out.membership();
+        let now = out.now();
         let sync = &mut self.gossip.initial_sync;
         let since = *sync.since.get_or_insert(now);
         let complete = !known.connecting && known.neighbours.is_subset(&sync.synchronised);

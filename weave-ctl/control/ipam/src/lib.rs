@@ -41,3 +41,6 @@ mod takeover;
 pub mod takeover_channel;
 #[cfg(test)]
 mod takeover_tests;
+
+pub use owned::OwnerKind;
+pub use removal::IfReachable;

@@ -18,6 +18,13 @@ use weave_types::address::Range;
 
 use super::ring::{Entry, Ring, RingError};
 
+/// Entries of a merged ring.
+struct Merged {
+    entries: Vec<Entry>,
+    /// Whether the merge has changed our ring.
+    changed: bool,
+}
+
 /// Policy for received entries that assign a range of this peer to another peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MergePolicy<'a> {
@@ -72,7 +79,7 @@ impl Ring {
         if self.range != theirs.range {
             return Err(RingError::DifferentRange);
         }
-        let (entries, changed) = self.merge_entries(theirs, has_allocations, policy)?;
+        let Merged { entries, changed } = self.merge_entries(theirs, has_allocations, policy)?;
         let seeds = if self.seeds.is_empty() {
             &theirs.seeds
         } else {
@@ -94,7 +101,7 @@ impl Ring {
         theirs: &Ring,
         has_allocations: impl Fn(Range) -> bool,
         policy: MergePolicy<'_>,
-    ) -> Result<(Vec<Entry>, bool), RingError> {
+    ) -> Result<Merged, RingError> {
         let us = self.peer;
         let keeps = |new: &Entry| match policy {
             MergePolicy::KeepOwned(recent) => {
@@ -191,7 +198,10 @@ impl Ring {
             last = None;
             changed = true;
         }
-        Ok((result, changed))
+        Ok(Merged {
+            entries: result,
+            changed,
+        })
     }
 
     /// Reduces free counts that exceed the size of a range, because a new token has shortened it.

@@ -129,6 +129,9 @@ impl State {
     }
 
     /// Decodes a state. Skips invalid nicknames and voters; fails on an invalid ring.
+    ///
+    /// # Errors
+    /// Fails if the payload is not the gob encoding of a state, or its ring cannot be decoded.
     pub fn decode(payload: &[u8]) -> Result<Self, MessageError> {
         Self::decode_with_clock(payload).map(|(state, _)| state)
     }
@@ -249,7 +252,8 @@ fn decode_range(payload: &[u8]) -> Result<Range, MessageError> {
 }
 
 fn fields_to_range(value: &Value<'_>) -> Result<Range, MessageError> {
-    let (start, end) = (uint32(value, "Start")?, uint32(value, "End")?);
+    let start = uint32(value, "Start")?;
+    let end = uint32(value, "End")?;
     if start > end {
         return Err(MessageError::OutOfRange("Start"));
     }
@@ -316,6 +320,9 @@ fn decode_names(values: &[Value<'_>], field: &'static str) -> Result<Vec<PeerNam
 
 /// Decodes a ring from a gob value, as used in messages and in Weave Net's data file. Does not check the
 /// ring's invariants.
+///
+/// # Errors
+/// Fails if a field has the wrong type or is out of range, or if there are too many entries or seeds.
 pub fn decode_ring(value: &Value<'_>) -> Result<Ring, MessageError> {
     let name = |value: &Value<'_>| {
         let name = PeerName::from_u64(value.uint("Peer")?);
@@ -329,7 +336,8 @@ pub fn decode_ring(value: &Value<'_>) -> Result<Ring, MessageError> {
             free: uint32(value, "Free")?,
         })
     };
-    let (entries, seeds) = (value.slice("Entries")?, value.slice("Seeds")?);
+    let entries = value.slice("Entries")?;
+    let seeds = value.slice("Seeds")?;
     if entries.len() > MAX_ENTRIES {
         return Err(MessageError::TooMany("ring entries"));
     }
@@ -415,7 +423,8 @@ mod tests {
         for (name, state) in states() {
             assert_eq!(State::decode(&vector(name)).as_ref(), Ok(&state), "{name}");
             // The encoding contains the same values as Weave Net's, and omits the same ones.
-            let (ours, theirs) = (state.encode(1_600_000_000), vector(name));
+            let ours = state.encode(1_600_000_000);
+            let theirs = vector(name);
             let value = |bytes: &[u8]| format!("{:?}", Decoder::new(bytes).require("state").unwrap());
             assert_eq!(value(&ours), value(&theirs), "{name}");
         }

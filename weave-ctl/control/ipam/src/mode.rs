@@ -36,6 +36,9 @@ impl Default for InitMode {
 
 impl InitMode {
     /// Parses `consensus[=N]`, `seed=P1,P2,…` or `observer`; an empty text means `consensus`.
+    ///
+    /// # Errors
+    /// Fails if the mode is unknown, or its parameter is missing, invalid or not expected.
     pub fn parse(text: &str) -> Result<Self, InitModeError> {
         let (mode, parameter) = match text.split_once('=') {
             Some((mode, parameter)) => (mode, Some(parameter)),

@@ -13,6 +13,7 @@ use super::adopt::{Adopted, Adoption};
 use super::allocator::Allocator;
 use super::message::Unicast;
 use super::space::single;
+use crate::OwnerKind;
 
 /// Identifier of a request, chosen by the caller and returned with the reply.
 pub type RequestId = u64;
@@ -122,7 +123,7 @@ pub(super) struct Allocate {
     pub(crate) id: String,
     pub(crate) subnet: Cidr,
     preferred: Option<Address>,
-    is_container: bool,
+    kind: OwnerKind,
 }
 
 /// Options of a claim.
@@ -132,6 +133,16 @@ pub struct ClaimOptions {
     pub is_container: bool,
     /// Whether to reply with success at once while the owner of the address is unknown; the claim continues.
     pub no_error_on_unknown: bool,
+}
+
+impl ClaimOptions {
+    fn kind(&self) -> OwnerKind {
+        if self.is_container {
+            OwnerKind::Container
+        } else {
+            OwnerKind::Other
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -180,9 +191,9 @@ impl Allocator {
         request: RequestId,
         id: &str,
         subnet: Cidr,
-        is_container: bool,
+        kind: OwnerKind,
     ) {
-        self.allocate_preferring(out, request, id, (subnet, None), is_container);
+        self.allocate_preferring(out, request, id, (subnet, None), kind);
     }
 
     /// Same as [`Self::allocate`], but takes the preferred address if that is free in this peer's space.
@@ -192,7 +203,7 @@ impl Allocator {
         request: RequestId,
         id: &str,
         (subnet, preferred): (Cidr, Option<Address>),
-        is_container: bool,
+        kind: OwnerKind,
     ) {
         if self.admit(request) {
             let allocate = Allocate {
@@ -200,7 +211,7 @@ impl Allocator {
                 id: id.to_owned(),
                 subnet,
                 preferred,
-                is_container,
+                kind,
             };
             self.attempt_allocate(out, allocate, &mut BTreeSet::new());
         }
@@ -263,35 +274,40 @@ impl Allocator {
         let unspared = preferred.or_else(|| self.take_unspared(hosts));
         if let Some(addr) = unspared.or_else(|| self.take_address(hosts)) {
             let cidr = Cidr { addr, prefix_len };
-            self.record(id, allocate.is_container, cidr);
+            self.record(id, allocate.kind, cidr);
             return Some(Reply::Allocated(cidr));
         }
         if requested.insert(*subnet) {
             let donors = self.ring.peers_with_space(range, &mut self.rng);
             let request = Unicast::SpaceRequest(range);
-            let _ = donors
-                .into_iter()
-                .find(|donor| self.send(out, *donor, &request).is_ok());
+            for donor in donors {
+                if self.send(out, donor, &request).is_ok() {
+                    break;
+                }
+            }
         }
         None
     }
 
     /// Assigns an address to [`ANONYMOUS`] if it is free in this peer's space, and returns whether it was.
+    ///
+    /// # Errors
+    /// [`IpamError::NotSaved`] in read-only mode.
     pub fn take_free(&mut self, cidr: Cidr) -> Result<bool, IpamError> {
         if self.lifecycle.read_only {
             return Err(IpamError::NotSaved);
         }
         let is_taken = !self.is_paused() && self.space.claim(cidr.addr).is_ok();
         if is_taken {
-            self.record(ANONYMOUS, false, cidr);
+            self.record(ANONYMOUS, OwnerKind::Other, cidr);
             self.finish();
         }
         Ok(is_taken)
     }
 
-    fn record(&mut self, id: &str, is_container: bool, cidr: Cidr) {
+    fn record(&mut self, id: &str, kind: OwnerKind, cidr: Cidr) {
         let id = recorded_id(id, cidr.addr);
-        self.owned.add(&id, is_container, cidr);
+        self.owned.add(&id, kind, cidr);
         self.containers.dead.remove(&id);
         self.orphans.lost.remove(&cidr.addr);
         self.conflicts.duplicates.reserved.remove(&cidr.addr);
@@ -340,7 +356,7 @@ impl Allocator {
             let reply = result.map_or_else(Reply::Failed, |()| Reply::Done);
             self.outbox.reply(claim.request, reply);
         } else if let Err(error) = result {
-            warn!(%error, "claim for {}", claim.id);
+            warn!(%error, owner = %claim.id, "cannot claim an address");
         }
     }
 
@@ -389,9 +405,10 @@ impl Allocator {
     }
 
     fn claim_outside_range(&mut self, claim: &Claim) -> Result<(), IpamError> {
-        let (id, cidr) = (&claim.id, claim.cidr);
+        let id = &claim.id;
+        let cidr = claim.cidr;
         let Some(owner) = self.owned.owner(cidr.addr).map(str::to_owned) else {
-            self.record(id, claim.options.is_container, cidr);
+            self.record(id, claim.options.kind(), cidr);
             return Ok(());
         };
         if owner == *id || id == ANONYMOUS {
@@ -401,15 +418,16 @@ impl Allocator {
             return Err(IpamError::InUseBy(cidr, owner));
         }
         self.owned.remove(&owner, cidr.addr);
-        self.record(id, claim.options.is_container, cidr);
+        self.record(id, claim.options.kind(), cidr);
         Ok(())
     }
 
     fn claim_local(&mut self, claim: &Claim) -> Result<(), IpamError> {
-        let (id, cidr) = (&claim.id, claim.cidr);
+        let id = &claim.id;
+        let cidr = claim.cidr;
         let Some(owner) = self.owned.owner(cidr.addr) else {
             self.space.claim(cidr.addr)?;
-            self.record(id, claim.options.is_container, cidr);
+            self.record(id, claim.options.kind(), cidr);
             return Ok(());
         };
         if owner == id || id == ANONYMOUS {
@@ -542,6 +560,9 @@ impl Allocator {
     }
 
     /// Releases one address. Report success only after [`Allocator::take_changes`] has been saved.
+    ///
+    /// # Errors
+    /// [`IpamError::NotFound`] if `id` does not have the address; otherwise [`IpamError::NotSaved`] in read-only mode.
     pub fn free(&mut self, id: &str, addr: Address) -> Result<(), IpamError> {
         if self.lifecycle.read_only && self.owned.addresses_of(id).iter().any(|cidr| cidr.addr == addr) {
             return Err(IpamError::NotSaved);
@@ -559,6 +580,9 @@ impl Allocator {
     }
 
     /// Releases all addresses of an ID. Report success only after [`Allocator::take_changes`] has been saved.
+    ///
+    /// # Errors
+    /// [`IpamError::NothingOwned`] if `id` has no address; otherwise [`IpamError::NotSaved`] in read-only mode.
     pub fn free_all(&mut self, id: &str) -> Result<(), IpamError> {
         if self.lifecycle.read_only && !self.owned.addresses_of(id).is_empty() {
             return Err(IpamError::NotSaved);
@@ -583,7 +607,7 @@ impl Allocator {
         if let Err(error) = self.space.free(addr)
             && self.ring.owner(addr) == Some(self.config.name)
         {
-            warn!("{error}");
+            warn!(%error, "cannot release an address");
         }
     }
 }

@@ -82,7 +82,10 @@ impl Allocator {
         for addr in addresses {
             let previous = self.orphans.requests.get(&addr).copied();
             let pending = previous.is_some_and(|request| now.saturating_sub(request.at) < RETRY_INTERVAL);
-            let Some(owner) = self.ring.owner(addr).filter(|_| !pending && sent < MAX_REQUESTS) else {
+            if pending || sent >= MAX_REQUESTS {
+                continue;
+            }
+            let Some(owner) = self.ring.owner(addr) else {
                 continue;
             };
             let refused_by = previous.and_then(|request| request.refused_by);
@@ -115,7 +118,10 @@ impl Allocator {
             return;
         };
         let id = id.to_owned();
-        warn!("{cidr} of {id} now belongs to {owner} and is in use there: {id} needs another address");
+        warn!(
+            %cidr, container = %id, peer = %owner,
+            "a container needs another address: another peer now owns and uses it"
+        );
         self.owned.remove(&id, addr);
         if self.orphans.lost.len() < MAX_LOST {
             let lost = LostAddress {
@@ -132,7 +138,10 @@ impl Allocator {
     pub(super) fn log_orphans(&self, why: &str) {
         let count = self.orphans().len();
         if count > 0 {
-            info!("{why}: claiming {count} addresses in use here back from their new owners");
+            info!(
+                reason = why,
+                count, "claiming addresses in use here back from their new owners"
+            );
         }
     }
 

@@ -6,6 +6,15 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use serde::{Deserialize, Serialize};
 use weave_types::address::{Address, Cidr};
 
+/// What the ID that owns an address stands for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OwnerKind {
+    /// A container, whose addresses are released when Docker reports its death.
+    Container,
+    /// Anything to which Docker events do not apply.
+    Other,
+}
+
 /// Addresses of one ID: a container, `weave:expose`, or the text of an address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnedRecord {
@@ -86,7 +95,8 @@ impl Owned {
     }
 
     /// Adds an address to the record of `id`. Does nothing if the address already has an owner.
-    pub(crate) fn add(&mut self, id: &str, is_container: bool, cidr: Cidr) {
+    pub(crate) fn add(&mut self, id: &str, kind: OwnerKind, cidr: Cidr) {
+        let is_container = kind == OwnerKind::Container;
         if self.by_addr.contains_key(&cidr.addr) {
             return;
         }
@@ -142,10 +152,10 @@ mod tests {
     #[test]
     fn records() {
         let mut owned = Owned::default();
-        owned.add("b", false, cidr(1));
-        owned.add("a", true, cidr(2));
-        owned.add("b", true, cidr(3));
-        owned.add("c", true, cidr(3));
+        owned.add("b", OwnerKind::Other, cidr(1));
+        owned.add("a", OwnerKind::Container, cidr(2));
+        owned.add("b", OwnerKind::Container, cidr(3));
+        owned.add("c", OwnerKind::Container, cidr(3));
         assert_eq!(owned.owner(3), Some("b"));
         assert!(owned.is_container("b") && !owned.is_container("c"));
         let changes = owned.take_changes();
@@ -163,7 +173,7 @@ mod tests {
         assert_eq!(owned.remove_all("b"), [cidr(3)]);
         assert_eq!(owned.take_changes(), BTreeMap::from([(0, None)]));
         assert_eq!(owned.remove_all("b"), []);
-        owned.add("b", false, cidr(9));
+        owned.add("b", OwnerKind::Other, cidr(9));
         let ids: Vec<&str> = owned.records().map(|r| r.id.as_str()).collect();
         assert_eq!(ids, ["a", "b"], "the newer record comes last");
     }

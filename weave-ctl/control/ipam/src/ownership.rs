@@ -89,9 +89,10 @@ impl Allocator {
     fn merge_policy(&self, out: &dyn ChannelContext) -> MergePolicy<'_> {
         let owner_returned = self.ownership.unreachable.iter().any(|peer| out.is_known(*peer));
         let takeover_possible = Some(out.now()) < self.ownership.takeover_possible_until;
-        match self.ownership.loaded || owner_returned || takeover_possible || self.lifecycle.departed {
-            true => MergePolicy::AcceptNewOwner,
-            false => MergePolicy::KeepOwned(&self.ownership.recent),
+        if self.ownership.loaded || owner_returned || takeover_possible || self.lifecycle.departed {
+            MergePolicy::AcceptNewOwner
+        } else {
+            MergePolicy::KeepOwned(&self.ownership.recent)
         }
     }
 
@@ -107,13 +108,15 @@ impl Allocator {
     /// contradict each other, or if a correction would exceed [`CORRECTION_RATE`].
     pub(super) fn try_merge(&self, out: &dyn ChannelContext, theirs: &Ring) -> Result<Merged, RingError> {
         let in_use = |range: Range| self.space.count_free(range) != range.size();
-        let (us, merge_policy) = (self.config.name, self.merge_policy(out));
+        let us = self.config.name;
+        let merge_policy = self.merge_policy(out);
         let mut ring = self.ring.clone();
         let changed = ring.merge_with_policy(theirs, in_use, merge_policy)?;
         let given = theirs.entries.iter().filter(|e| changed && e.peer != us);
         let corrected: Vec<&Entry> = given
             .filter(|theirs| {
-                let (was, is) = (self.ring.entry(theirs.token), ring.entry(theirs.token));
+                let was = self.ring.entry(theirs.token);
+                let is = ring.entry(theirs.token);
                 let next = theirs.version.wrapping_add(1);
                 let is_correction = is.is_some_and(|e| e.peer == us && e.version == next);
                 is_correction && was.is_none_or(|e| e.version != next)
@@ -142,8 +145,8 @@ impl Allocator {
         if !self.ownership.logged_at.is_some_and(recently) {
             self.ownership.logged_at = Some(now);
             warn!(
-                "{} assigns {count} address ranges of this peer to others, although no takeover was possible: keeping them",
-                self.full_name(by)
+                peer = %self.full_name(by), count,
+                "keeping address ranges that another peer reassigns although no takeover was possible"
             );
         }
     }
@@ -157,7 +160,9 @@ impl Allocator {
 
     /// Tracks which owners become unreachable or return. Called on every tick.
     pub(super) fn track_returning_owners(&mut self, out: &dyn ChannelContext) {
-        let (now, us, ownership) = (out.now(), self.config.name, &mut self.ownership);
+        let now = out.now();
+        let us = self.config.name;
+        let ownership = &mut self.ownership;
         let returned = ownership.unreachable.extract_if(.., |peer| out.is_known(*peer));
         if returned.count() > 0 {
             ownership.allow_takeover(now + ACCEPT_AFTER_RETURN);
@@ -178,8 +183,8 @@ impl Allocator {
     pub(super) fn accept_takeover(&mut self, now: Now, to: PeerName) {
         if self.ring.owns(to) {
             info!(
-                "{} takes over the address space of this peer, as requested there by an administrator",
-                self.full_name(to)
+                peer = %self.full_name(to),
+                "another peer takes over this peer's address space at an administrator's request"
             );
             self.ownership.allow_takeover(now + ACCEPT_AFTER_START);
         }

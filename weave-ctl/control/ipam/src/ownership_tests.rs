@@ -89,7 +89,9 @@ fn rmpeer_recovers_ranges_stolen_with_the_highest_version() {
     let mut net = net(2);
     for n in 0..2 {
         for entry in &mut net.allocators[n].ring.entries {
-            (entry.peer, entry.version, entry.free) = (peer(LIAR), u32::MAX, 0);
+            entry.peer = peer(LIAR);
+            entry.version = u32::MAX;
+            entry.free = 0;
         }
         net.at(n, |a, out| a.tick(out));
     }
@@ -114,7 +116,8 @@ fn wrong_ring(net: &Net, rng: &mut SmallRng) -> Ring {
         if rng.random_bool(0.5) {
             let at = rng.random_range(0..ring.entries.len());
             let entry = &mut ring.entries[at];
-            (entry.peer, entry.free) = (peer, 0);
+            entry.peer = peer;
+            entry.free = 0;
             entry.version = entry.version.wrapping_add(version);
         } else if ring.entries.get(at).is_none_or(|e| e.token != token) {
             let free = 0;
@@ -130,7 +133,9 @@ fn wrong_ring(net: &Net, rng: &mut SmallRng) -> Ring {
         }
     }
     // A free count above the size of its range would make the ring invalid.
-    ring.entries.iter_mut().for_each(|entry| entry.free = 0);
+    for entry in &mut ring.entries {
+        entry.free = 0;
+    }
     ring
 }
 

@@ -4,6 +4,14 @@
 //! because a voter that forgets its promises could help to choose a second, different value. And a value is
 //! chosen only when a quorum has accepted it *in the same round*, because accepting equal values in different
 //! rounds does not bind later rounds.
+//!
+//! # States
+//! A voter has *claimed nothing*, has *promised* a proposal, or has also *accepted* a value. Voters exchange
+//! these claims instead of requests and replies, and each sees from them whether a value is *chosen*.
+//!
+//! # Invariants
+//! - A voter accepts no proposal older than its promise.
+//! - Accepted values with the same origin are equal.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -136,7 +144,8 @@ impl Paxos {
 
     /// Requires a decision with at least `quorum` votes, including one of each peer in `needed`.
     pub(crate) fn set_quorum(&mut self, quorum: usize, needed: BTreeSet<PeerName>) {
-        (self.quorum, self.needed) = (quorum, needed);
+        self.quorum = quorum;
+        self.needed = needed;
     }
 
     /// Sets the reachable peers; only they get a part of the ring. If the table of voters is half full, unreachable
@@ -157,7 +166,8 @@ impl Paxos {
 
     /// Returns whether these votes are enough for a decision.
     fn is_quorum<'a>(&self, votes: impl Iterator<Item = &'a NodeId>) -> bool {
-        let (mut count, mut needed) = (0, self.needed.clone());
+        let mut count = 0;
+        let mut needed = self.needed.clone();
         for vote in votes {
             count += 1;
             needed.remove(&vote.name);
@@ -311,7 +321,8 @@ mod tests {
 
     #[test]
     fn two_rounds_of_messages() {
-        let (mut a, mut b) = (voter(1, 2), voter(2, 0));
+        let mut a = voter(1, 2);
+        let mut b = voter(2, 0);
         a.propose();
         assert!(b.update(a.nodes().clone()) && b.update_own_claims());
         assert!(a.update(b.nodes().clone()) && a.update_own_claims());
@@ -327,7 +338,9 @@ mod tests {
     #[test]
     fn equal_values_of_different_rounds_are_no_decision() {
         // Voter 1 accepts a value alone; voters 2 and 3 accept another value; then voter 3 proposes the first again.
-        let (p1, p2, p3) = (1, 2, 3);
+        let p1 = 1;
+        let p2 = 2;
+        let p3 = 3;
         let proposal = |round, n| Proposal {
             round,
             proposer: node(n),
@@ -372,7 +385,8 @@ mod tests {
                 (node(9), claims),
             ])
         };
-        let (mut a, mut b) = (voter(1, 2), voter(2, 2));
+        let mut a = voter(1, 2);
+        let mut b = voter(2, 2);
         // State saved by a version that accepted such a claim.
         a.update(lies(u64::MAX));
         let second = 1 << 20;

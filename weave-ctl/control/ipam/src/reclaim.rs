@@ -109,7 +109,8 @@ impl Allocator {
     /// tick.
     pub(super) fn track_absent_owners(&mut self, out: &mut dyn ChannelContext) {
         self.track_returning_owners(out);
-        let (now, us) = (out.now(), self.config.name);
+        let now = out.now();
+        let us = self.config.name;
         let owners = self.ring.owners();
         let reclaim = &mut self.reclaim;
         reclaim
@@ -165,7 +166,8 @@ impl Allocator {
     }
 
     fn propose_takeover(&mut self, out: &mut dyn ChannelContext, owners: &BTreeSet<PeerName>) {
-        let (now, us) = (out.now(), self.config.name);
+        let now = out.now();
+        let us = self.config.name;
         if self.reclaim.proposal.is_some()
             || self.lifecycle.stopping
             || self.lifecycle.read_only
@@ -198,8 +200,8 @@ impl Allocator {
             until: now + COUNTING_TIME,
         });
         info!(
-            "{} has been unreachable for long: proposing to take over its address space",
-            self.full_name(peer)
+            peer = %self.full_name(peer),
+            "proposing to take over the address space of an unreachable peer"
         );
         self.outbox.announce(TakeoverMessage::Ask {
             peer,
@@ -244,7 +246,8 @@ impl Allocator {
         from: PeerName,
         (peer, number, entries): (PeerName, u64, u64),
     ) {
-        let (now, us) = (out.now(), self.config.name);
+        let now = out.now();
+        let us = self.config.name;
         let other = |(by, at): &(PeerName, Now)| *by != from && now.saturating_sub(*at) < VOTE_VALIDITY;
         let bound = self.reclaim.votes.get(&peer).is_some_and(other);
         let agreed = !out.is_known(peer)
@@ -278,10 +281,7 @@ impl Allocator {
         }
         let moved = self.ring.owned_ranges(peer);
         let name = self.full_name(peer);
-        info!(
-            "{votes} of {} ring owners agree: taking over from {name}",
-            owners.len()
-        );
+        info!(peer = %name, votes, owners = owners.len(), "enough ring owners agree: taking over");
         // Before the takeover, so that these ranges are allocated last from the start.
         self.reclaim.taken.extend(moved);
         self.removals.record_completed(now, peer);
@@ -313,7 +313,8 @@ impl Allocator {
         let taken = self.reclaim.taken.iter().filter(|r| r.overlaps(range));
         let mut taken: Vec<Range> = taken.map(clip).collect();
         taken.sort_unstable();
-        let (mut rest, mut start) = (Vec::new(), range.start);
+        let mut rest = Vec::new();
+        let mut start = range.start;
         for part in &taken {
             if start < part.start {
                 rest.push(span(start, part.start));

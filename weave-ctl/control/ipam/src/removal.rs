@@ -3,6 +3,13 @@
 //! If two peers took over from the same peer, its entries would have two owners with equal versions, which no
 //! merge can resolve. Each takeover is therefore announced first; of two announcements, the one from the peer
 //! with the lower name wins.
+//!
+//! # States
+//! A removal is *announced* until the time for objections has passed, and is then carried out or refused.
+//!
+//! # Invariants
+//! - No removal begins in read-only mode, or for a reachable peer unless it is forced.
+//! - A peer never removes itself.
 
 use std::time::Duration;
 
@@ -23,6 +30,15 @@ const ANNOUNCEMENT_VALIDITY: Duration = Duration::from_secs(5);
 const RECENT_TAKEOVER_PERIOD: Duration = Duration::from_secs(60);
 /// Maximum number of announcements and takeovers remembered.
 const MAX_REMEMBERED: usize = 64;
+
+/// What to do if the peer to remove is still reachable.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IfReachable {
+    /// Fail with [`IpamError::StillConnected`].
+    Refuse,
+    /// Take over its ranges anyway.
+    Force,
+}
 
 /// Current and recent takeovers.
 #[derive(Debug, Default)]
@@ -80,16 +96,15 @@ impl Removals {
 
 impl Allocator {
     /// Takes over all ranges of the peer with the given nickname or name. Replies with [`Reply::Removed`]
-    /// after one second, in which other peers can object. `forced` allows the takeover of a peer that is
-    /// still reachable.
+    /// after one second, in which other peers can object.
     pub fn remove_peer(
         &mut self,
         out: &mut dyn ChannelContext,
         request: RequestId,
         text: &str,
-        forced: bool,
+        if_reachable: IfReachable,
     ) {
-        match self.check_removal(out, text, forced) {
+        match self.check_removal(out, text, if_reachable) {
             Ok(Some(_)) if self.lifecycle.read_only => self.outbox.fail(request, IpamError::NotSaved),
             Ok(Some(peer)) => {
                 let until = out.now() + OBJECTION_TIME;
@@ -97,7 +112,10 @@ impl Allocator {
                 self.outbox.announce(TakeoverMessage::Intend { peer });
             }
             Ok(None) => {
-                warn!("cannot take over from '{text}': no other peer with that name owns addresses");
+                warn!(
+                    peer = text,
+                    "cannot take over: no other peer with that name owns addresses"
+                );
                 self.outbox.reply(request, Reply::Removed(0));
             }
             Err(error) => self.outbox.fail(request, error),
@@ -109,14 +127,14 @@ impl Allocator {
         &mut self,
         out: &dyn ChannelContext,
         text: &str,
-        forced: bool,
+        if_reachable: IfReachable,
     ) -> Result<Option<PeerName>, IpamError> {
         let us = self.config.name;
         let found = self.find_peer(out, text).filter(|p| *p != us);
         let Some(peer) = found.filter(|p| self.ring.owns(*p)) else {
             return Ok(None);
         };
-        if out.is_known(peer) && !forced {
+        if out.is_known(peer) && if_reachable == IfReachable::Refuse {
             return Err(IpamError::StillConnected(self.full_name(peer)));
         }
         self.removals.forget_old(out.now());

@@ -101,6 +101,9 @@ impl Ring {
     }
 
     /// Checks the invariants: order of entries, bounds, and free counts.
+    ///
+    /// # Errors
+    /// Returns the first invariant that is violated.
     pub fn check(&self) -> Result<(), RingError> {
         let (Some(first), Some(last)) = (self.entries.first(), self.entries.last()) else {
             return Ok(());
@@ -121,7 +124,8 @@ impl Ring {
             let next = self.next_token(index);
             let distance = self.distance(entry.token, next);
             if entry.free > distance {
-                let (token, next) = (entry.token.into(), next.into());
+                let token = entry.token.into();
+                let next = next.into();
                 return Err(RingError::TooMuchFree(token, next, entry.free, distance));
             }
         }
@@ -152,9 +156,10 @@ impl Ring {
 
     /// Returns `[token, next)` as ranges: two if it wraps around, the lower one last.
     pub(super) fn parts(&self, token: Address, next: Address) -> impl Iterator<Item = Range> + use<> {
-        let parts = match next > token {
-            true => [span(token, next), span(token, token)],
-            false => [span(token, self.range.end), span(self.range.start, next)],
+        let parts = if next > token {
+            [span(token, next), span(token, token)]
+        } else {
+            [span(token, self.range.end), span(self.range.start, next)]
         };
         parts.into_iter().filter(|p| p.start < p.end)
     }

@@ -18,6 +18,7 @@ use super::mode::InitMode;
 use super::operations::{ClaimOptions, IpamError, Reply, RequestId};
 use super::ring::Entry;
 use super::takeover_channel::TakeoverMessage;
+use crate::OwnerKind;
 
 pub(super) const UNIX: i64 = 1_600_000_000;
 
@@ -219,7 +220,9 @@ impl World {
             replies_received: 0,
             reclaim_after: None,
         };
-        (0..count).for_each(|n| world.start(n));
+        for n in 0..count {
+            world.start(n);
+        }
         world
     }
 
@@ -483,11 +486,14 @@ impl World {
 
     fn request_without_limit(&mut self, n: usize, kind: Request) {
         self.next_request += 1;
-        let (request, allocation_range) = (self.next_request, self.allocation_range);
+        let request = self.next_request;
+        let allocation_range = self.allocation_range;
         self.nodes[n].requests.insert(request, kind.clone());
         self.step(n, |allocator, out| {
             match kind {
-                Request::Allocate(id) => allocator.allocate(out, request, &id, allocation_range, true),
+                Request::Allocate(id) => {
+                    allocator.allocate(out, request, &id, allocation_range, OwnerKind::Container)
+                }
                 Request::Claim(id, addr) => {
                     let cidr = Cidr {
                         addr,

@@ -262,7 +262,8 @@ pub(super) fn single(addr: Address) -> Range {
 
 /// Returns the largest CIDR-aligned block of a non-empty range (control.md 1.5, last paragraph but one).
 fn largest_aligned(range: Range) -> Range {
-    let (a, n) = (range.start, range.size());
+    let a = range.start;
+    let n = range.size();
     let s = 1 << n.max(1).ilog2();
     let r = a % s;
     let block = |start: Address, size: u32| span(start, start + size);
@@ -378,7 +379,8 @@ mod tests {
         #[test]
         fn behaves_like_two_plain_sets(ops in proptest::collection::vec(any_op(), 1..60)) {
             let mut space = Space::default();
-            let (mut used, mut free) = (BTreeSet::new(), BTreeSet::new());
+            let mut used = BTreeSet::new();
+            let mut free = BTreeSet::new();
             for op in ops {
                 match op {
                     Op::Extend(r) => {

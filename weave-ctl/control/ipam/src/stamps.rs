@@ -53,7 +53,9 @@ impl Reconcile for Allocator {
     fn scope(&self) -> u32 {
         let Ring { range, seeds, .. } = &self.ring;
         let mut bytes = [range.start.to_be_bytes(), range.end.to_be_bytes()].concat();
-        seeds.iter().for_each(|seed| bytes.extend(seed.to_bytes()));
+        for seed in seeds.iter() {
+            bytes.extend(seed.to_bytes());
+        }
         hash(&bytes) as u32
     }
 
@@ -102,9 +104,7 @@ impl Reconcile for Allocator {
         let (entries, nicknames) = match decode(payload) {
             Ok(decoded) => decoded,
             Err(error) => {
-                tracing::warn!(
-                    %error, "ignoring invalid ring entries from {from}"
-                );
+                tracing::warn!(%error, peer = %from, "ignoring invalid ring entries");
                 return Some(BTreeSet::new());
             }
         };
@@ -164,7 +164,8 @@ type Decoded = (Vec<Entry>, BTreeMap<PeerName, String>);
 
 fn decode(payload: &[u8]) -> Result<Decoded, WireError> {
     let mut input = Reader(payload);
-    let (mut owners, mut nicknames) = (Vec::new(), BTreeMap::new());
+    let mut owners = Vec::new();
+    let mut nicknames = BTreeMap::new();
     for _ in 0..input.count(MIN_ITEM_SIZE)? {
         let name = PeerName::from_bytes(input.take(6)?).ok_or(WireError::OutOfRange("owner"))?;
         let nickname = printable(input.bytes()?);
@@ -262,14 +263,16 @@ mod tests {
             for _ in 0..steps {
                 step(&mut rings, &mut rng);
             }
-            let (requester, responder) = (rng.random_range(0..PEERS), rng.random_range(0..PEERS));
+            let requester = rng.random_range(0..PEERS);
+            let responder = rng.random_range(0..PEERS);
             let has = ring_stamps(&rings[requester]);
             let reply = delta(&rings[responder], &has);
             let everything = rings[responder].clone();
             for _ in 0..later {
                 step(&mut rings, &mut rng);
             }
-            let (mut by_all, mut by_delta) = (rings[requester].clone(), rings[requester].clone());
+            let mut by_all = rings[requester].clone();
+            let mut by_delta = rings[requester].clone();
             let in_use = |range: Range| used && range.contains(1100);
             prop_assert_eq!(by_delta.merge(&reply, in_use), by_all.merge(&everything, in_use));
             prop_assert_eq!(by_delta, by_all);
@@ -279,7 +282,9 @@ mod tests {
         fn any_bytes(seed: u64, at in any::<prop::sample::Index>(), byte: u8) {
             let mut rng = SmallRng::seed_from_u64(seed);
             let mut rings = rings();
-            (0..20).for_each(|_| step(&mut rings, &mut rng));
+            for _ in 0..20 {
+                step(&mut rings, &mut rng);
+            }
             let entries = rings[0].entries.clone();
             let mut nicknames = BTreeMap::from([(peer(0), "one".to_owned())]);
             let mut bytes = encode(&entries, &nicknames);

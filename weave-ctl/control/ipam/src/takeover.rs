@@ -23,7 +23,7 @@ impl Allocator {
         self.ownership.add_recent(out.now(), moved);
         self.ring_updated(out);
         let gained = self.space.total_free().saturating_sub(before);
-        info!("took over {gained} addresses from {peer}");
+        info!(%peer, count = gained, "took over addresses");
         broadcast(out);
         self.prune_nicknames(out);
         self.finish();
@@ -50,15 +50,19 @@ impl Allocator {
         let peer = self.config.name;
         self.outbox.announce(TakeoverMessage::Left { peer });
         self.space.clear();
-        let heir = self.successor(out).filter(|_| self.has_ring());
+        let successor = self.successor(out);
+        let heir = if self.has_ring() { successor } else { None };
         self.hand_over(out);
         // The protocol has no acknowledgement, but every peer answers a request for space with its ring. Nobody owns
         // the address that is asked for.
-        self.lifecycle.heir = heir.filter(|heir| {
-            self.send_state(out, *heir);
-            self.send(out, *heir, &Unicast::SpaceRequest(Range { start: 0, end: 1 }))
-                .is_ok()
-        });
+        self.lifecycle.heir = None;
+        if let Some(heir) = heir {
+            self.send_state(out, heir);
+            let request = Unicast::SpaceRequest(Range { start: 0, end: 1 });
+            if self.send(out, heir, &request).is_ok() {
+                self.lifecycle.heir = Some(heir);
+            }
+        }
         self.finish();
     }
 
@@ -75,7 +79,7 @@ impl Allocator {
         for (id, cidr) in self.addresses_in_range() {
             self.owned.remove(&id, cidr.addr);
         }
-        info!("handed the address space of this peer over to {successor}");
+        info!(%successor, "handed over the address space of this peer");
         broadcast(out);
     }
 

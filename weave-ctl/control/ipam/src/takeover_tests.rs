@@ -11,6 +11,7 @@ use super::allocator_tests::{Net, format_reply};
 use super::mode::InitMode;
 use super::sim::peer;
 use super::takeover_channel::{CHANNEL, TakeoverChannel, TakeoverMessage};
+use crate::IfReachable;
 
 const SUBNET: &str = "10.2.0.0/24";
 
@@ -65,7 +66,7 @@ fn enable_reclaim(net: &mut Net, peers: &[usize]) {
 #[test]
 fn a_connected_peer_is_not_removed() {
     let mut net = net(2);
-    net.at(0, |a, out| a.remove_peer(out, 8, "host2", false));
+    net.at(0, |a, out| a.remove_peer(out, 8, "host2", IfReachable::Refuse));
     let answer = net.answer(0).unwrap();
     assert!(
         answer.contains("00:00:00:00:00:02(host2) is still connected"),
@@ -75,7 +76,7 @@ fn a_connected_peer_is_not_removed() {
         answer.contains("weave status peers") && answer.contains("--force"),
         "{answer}"
     );
-    net.at(0, |a, out| a.remove_peer(out, 8, "host2", true));
+    net.at(0, |a, out| a.remove_peer(out, 8, "host2", IfReachable::Force));
     assert_eq!(net.answer(0), None, "other peers can object");
     net.out.now += Duration::from_secs(1);
     net.at(0, |a, out| a.on_deadline(out));
@@ -87,7 +88,7 @@ fn concurrent_removals_of_one_peer_are_refused() {
     let mut net = net(3);
     net.cut_off(2);
     for n in [1, 0] {
-        net.at(n, |a, out| a.remove_peer(out, 8, "host3", false));
+        net.at(n, |a, out| a.remove_peer(out, 8, "host3", IfReachable::Refuse));
     }
     deliver_takeover_messages(&mut net);
     net.out.now += Duration::from_secs(1);
@@ -111,12 +112,16 @@ fn a_recent_takeover_is_not_repeated() {
     let before = net.allocators[1].ring().clone();
     net.remove(0, "host3");
     net.allocators[1].ring = before;
-    net.at(1, |a, out| a.remove_peer(out, 8, &peer(2).to_string(), false));
+    net.at(1, |a, out| {
+        a.remove_peer(out, 8, &peer(2).to_string(), IfReachable::Refuse)
+    });
     deliver_takeover_messages(&mut net);
     assert!(net.answer(1).unwrap().contains("has just done so"));
     // A cancelled request leaves no timer.
     net.out.now += Duration::from_secs(61);
-    net.at(1, |a, out| a.remove_peer(out, 9, &peer(2).to_string(), false));
+    net.at(1, |a, out| {
+        a.remove_peer(out, 9, &peer(2).to_string(), IfReachable::Refuse)
+    });
     net.allocators[1].cancel(9);
     assert_eq!(net.allocators[1].next_deadline(), None);
 }

@@ -24,7 +24,7 @@ fn applicant(number: u8) -> Applicant {
 pub fn roster(data: &[u8]) {
     static KEYS: std::sync::LazyLock<[SecretKey; 4]> = std::sync::LazyLock::new(keys);
     static FOUNDED: std::sync::LazyLock<Option<Roster>> =
-        std::sync::LazyLock::new(|| Roster::found(&KEYS[0], (KEYS[1].public(), applicant(1)), true));
+        std::sync::LazyLock::new(|| Roster::found(&KEYS[0], (KEYS[1].public(), applicant(1))));
     let (text, Some(founded)) = (String::from_utf8_lossy(data), &*FOUNDED) else {
         return;
     };
@@ -51,7 +51,8 @@ pub fn roster(data: &[u8]) {
 #[must_use]
 pub fn roster_inputs() -> Vec<Vec<u8>> {
     let [_, first, second, _] = keys().map(|key| key.public());
-    let (keeps, hash) = ([first].into(), first.fingerprint());
+    let keeps = [first].into();
+    let hash = first.fingerprint();
     let statements = [
         (
             1,

@@ -120,14 +120,20 @@ impl Proofs {
     #[must_use]
     pub fn proved_key(&self, proof: &str) -> Option<PublicKey> {
         let is_theirs = serde_json::from_str(proof).is_ok_and(|end: End| end == self.end(!self.outbound));
-        Purpose::Connection.signer(proof).filter(|_| is_theirs)
+        if is_theirs {
+            Purpose::Connection.signer(proof)
+        } else {
+            None
+        }
     }
 }
 
 /// Computes HMAC-SHA256 (RFC 2104) of the concatenated parts.
 fn hmac_sha256(key: &[u8], parts: &[&[u8]]) -> [u8; 32] {
     let mut context = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, key));
-    parts.iter().for_each(|part| context.update(part));
+    for part in parts.iter() {
+        context.update(part);
+    }
     context
         .sign()
         .as_ref()
@@ -195,7 +201,8 @@ mod tests {
 
     #[test]
     fn each_end_learns_which_password_the_other_has() {
-        let (old, new) = (password("old"), password("new"));
+        let old = password("old");
+        let new = password("new");
         let session = SessionKey::new([7; 32]);
         let ends = || [true, false].map(|outbound| Proofs::new(&session, outbound, &old));
         let [mut a, mut b] = ends();

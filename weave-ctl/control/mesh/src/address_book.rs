@@ -19,6 +19,15 @@ const INDIRECT_RETENTION: i64 = DAY;
 /// Resolution of the time at which a peer was last seen, in seconds. Coarse, because each change is written to disk.
 const LAST_SEEN_RESOLUTION: i64 = DAY / 4;
 
+/// Where a peer's addresses come from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Source {
+    /// A connection of this peer.
+    Connection,
+    /// The topology records of other peers.
+    Report,
+}
+
 /// Permission to dial a peer at its former addresses.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DialPermission {
@@ -101,7 +110,7 @@ impl AddressBook {
         requested: bool,
         unix_now: i64,
     ) {
-        self.update(name, nickname, &[addr], true, unix_now);
+        self.update(name, nickname, &[addr], Source::Connection, unix_now);
         if let Some(peer) = self.peers.get_mut(&name) {
             let back = peer.standing == DialPermission::Left
                 || requested && peer.standing == DialPermission::Forgotten;
@@ -121,7 +130,7 @@ impl AddressBook {
         unix_now: i64,
     ) {
         let addrs: Vec<SocketAddr> = addrs.iter().take(MAX_ADDRESSES).copied().collect();
-        self.update(name, nickname, &addrs, false, unix_now);
+        self.update(name, nickname, &addrs, Source::Report, unix_now);
     }
 
     /// Updates the time at which a peer was last seen.
@@ -137,7 +146,8 @@ impl AddressBook {
     /// Records the time at which a peer has become unreachable.
     pub(crate) fn mark_lost(&mut self, name: PeerName, unix_now: i64) {
         if let Some(peer) = self.peers.get_mut(&name) {
-            (peer.seen, self.changed) = (unix_now, true);
+            peer.seen = unix_now;
+            self.changed = true;
         }
     }
 
@@ -149,7 +159,15 @@ impl AddressBook {
         self.changed |= self.peers.extract_if(.., |name, _| names.contains(name)).count() > 0;
     }
 
-    fn update(&mut self, name: PeerName, nickname: &str, addrs: &[SocketAddr], met: bool, unix_now: i64) {
+    fn update(
+        &mut self,
+        name: PeerName,
+        nickname: &str,
+        addrs: &[SocketAddr],
+        source: Source,
+        unix_now: i64,
+    ) {
+        let met = source == Source::Connection;
         if addrs.is_empty() || !self.peers.contains_key(&name) && !self.make_room(met, unix_now) {
             return;
         }
@@ -161,10 +179,11 @@ impl AddressBook {
             met,
             standing: DialPermission::Wanted,
         });
-        let known = match met {
+        let known = if met {
             // Addresses seen on a connection take precedence over those reported by other peers.
-            true => peer.addresses.starts_with(addrs),
-            false => addrs.iter().all(|addr| peer.addresses.contains(addr)),
+            peer.addresses.starts_with(addrs)
+        } else {
+            addrs.iter().all(|addr| peer.addresses.contains(addr))
         };
         if !known {
             let older = peer.addresses.iter().filter(|known| !addrs.contains(known));
@@ -187,8 +206,11 @@ impl AddressBook {
         }
         let evicted = self.peers.values().min_by_key(|peer| (peer.met, peer.seen));
         let evicted = evicted.filter(|p| met && !p.met || unix_now.saturating_sub(p.seen) > DAY);
-        let evicted = evicted.map(|peer| peer.name);
-        evicted.and_then(|name| self.peers.remove(&name)).is_some()
+        let Some(name) = evicted.map(|peer| peer.name) else {
+            return false;
+        };
+        self.peers.remove(&name);
+        true
     }
 
     /// Removes peers that have been absent for too long.

@@ -64,7 +64,8 @@ fn absent_peers_expire() {
 #[test]
 fn forgotten_peers_are_not_dialled_again() {
     let mut address_book = AddressBook::default();
-    let (one, two) = (at("10.0.0.1:6783"), at("10.0.0.2:6783"));
+    let one = at("10.0.0.1:6783");
+    let two = at("10.0.0.2:6783");
     let meet = |address_book: &mut AddressBook, requested| {
         address_book.record_connection(name(1), "h1", one, requested, 100);
         address_book.record_connection(name(2), "h2", two, requested, 100);

@@ -83,6 +83,9 @@ pub trait ChannelContext {
         None
     }
     /// Sends to one peer on this channel. Messages are queued when the current call returns.
+    ///
+    /// # Errors
+    /// Fails if there is no route to the peer, or no connection to the next hop.
     fn unicast(&mut self, to: PeerName, payload: Vec<u8>) -> Result<(), UnicastError>;
     /// Sends to all peers along the local broadcast tree.
     fn broadcast(&mut self, data: GossipData);
@@ -98,6 +101,9 @@ pub trait Channel {
     /// Returns the size limits of the channel.
     fn limits(&self) -> Limits;
     /// Handles a unicast (tag 5) addressed to this peer.
+    ///
+    /// # Errors
+    /// Fails if the channel rejects the message, which closes the connection.
     fn on_unicast(
         &mut self,
         out: &mut dyn ChannelContext,
@@ -105,8 +111,14 @@ pub trait Channel {
         payload: &[u8],
     ) -> Result<(), Rejected>;
     /// Handles a broadcast (tag 6) and returns the data to forward along the tree of its originator `from`.
+    ///
+    /// # Errors
+    /// Fails if the channel rejects the message, which closes the connection.
     fn on_broadcast(&mut self, out: &mut dyn ChannelContext, from: PeerName, payload: &[u8]) -> Relayed;
     /// Handles gossip (tag 4) from a neighbour and returns the new data in it, to forward to random neighbours.
+    ///
+    /// # Errors
+    /// Fails if the channel rejects the message, which closes the connection.
     fn on_gossip(&mut self, out: &mut dyn ChannelContext, payload: &[u8]) -> Relayed;
     /// Returns the full state, which is sent every 30 s and to a new neighbour.
     fn full_state(&mut self, out: &mut dyn ChannelContext) -> Option<GossipData>;

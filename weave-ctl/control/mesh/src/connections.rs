@@ -1,4 +1,13 @@
 //! Connections of the mesh: admission, tie-break, closing, dialling (wire.md 2.7, 2.8, 2.10).
+//!
+//! # States
+//! The mesh learns of a connection when its handshake is complete, and *refuses* or *admits* it. An admitted
+//! connection becomes *established* once an overlay works, and is forgotten when it closes.
+//!
+//! # Invariants
+//! - There is at most one connection to each peer, and none to a peer with this peer's name.
+//! - Of two connections to one peer, a dead one loses; otherwise the lower connection UID wins, so both ends
+//!   keep the same one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -87,7 +96,12 @@ impl Mesh {
         let verdict = self.admit(call, &handshake, dialled);
         self.connections.admitting = None;
         if let Some(target) = dialled {
-            self.targets.record_answer(target, remote, verdict.is_ok());
+            let admission = if verdict.is_ok() {
+                targets::Admission::Admitted
+            } else {
+                targets::Admission::Refused
+            };
+            self.targets.record_answer(target, remote, admission);
         }
         if let Err(refusal) = verdict {
             self.refuse(call.now, conn, dialled, &refusal);
@@ -147,7 +161,8 @@ impl Mesh {
                 .flat_map(|uids| uids.split(' '));
             let is_dead =
                 old.remote_uid != theirs.uid || lost.any(|uid| u64::from_str_radix(uid, 16) == Ok(old.uid));
-            let (loses, wins) = (uid > old.uid && !is_dead, uid < old.uid || is_dead);
+            let loses = uid > old.uid && !is_dead;
+            let wins = uid < old.uid || is_dead;
             if !loses {
                 self.close(call, old_conn, multiple.to_error());
             }
@@ -210,7 +225,8 @@ impl Mesh {
             claim,
         });
         if let Some((first, second)) = first.zip(second) {
-            let (conn, body) = (handshake.conn, name_taken(first));
+            let conn = handshake.conn;
+            let body = name_taken(first);
             self.out.push(Output::SendAndClose { conn, body });
             if let Some(connection) = self.connections.get_mut(old_conn) {
                 connection.contested_at.get_or_insert(now);
@@ -451,7 +467,8 @@ impl Mesh {
     pub(super) fn refresh_targets(&mut self, now: Now) {
         self.timers.dial = None;
         let links = self.links();
-        let (mut discovered, mut remembered) = (BTreeSet::new(), BTreeSet::new());
+        let mut discovered = BTreeSet::new();
+        let mut remembered = BTreeSet::new();
         if self.config.discovery {
             if self.targets.room(links.len()) > 0 {
                 discovered.extend(self.reported_addresses(&links).into_values().flatten());
@@ -490,7 +507,8 @@ impl Mesh {
         if self.connections.len() + 1 >= self.peers.len() {
             return reported;
         }
-        let (own_port, ports) = (self.config.port, self.targets.ports(links));
+        let own_port = self.config.port;
+        let ports = self.targets.ports(links);
         for link in self.peers.iter().flat_map(|peer| &peer.connections) {
             let is_distant = link.name != self.config.name && self.connections.id_of(link.name).is_none();
             if is_distant && self.peers.get(link.name).is_some() {

@@ -2,6 +2,14 @@
 //!
 //! The driver calls [`Mesh::handle`] for every event, and with [`Input::Tick`] at [`Mesh::next_deadline`]. It carries
 //! out the outputs in order. After [`Output::Ready`] it fetches the messages to send with [`Mesh::poll_send`].
+//!
+//! # States
+//! The mesh is *running* until its shutdown. Once *stopped*, it ignores inputs and has no deadline.
+//! Connections and dial targets have their own states, described in their modules.
+//!
+//! # Invariants
+//! - A running mesh handles expired timers after every input, not only after a tick.
+//! - Every change of this peer's topology record raises its version.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -208,7 +216,12 @@ impl Mesh {
                 tracing::info!(target: crate::sanitize::STRANGER, %remote, %error, "connection shutting down due to error during handshake");
                 self.statistics.terminations += 1;
             }
-            Input::Connect { peers, replace } => self.connect(call.now, peers, replace),
+            Input::Connect { peers, replace } => {
+                if replace {
+                    self.forget_direct_peers();
+                }
+                self.connect(call.now, peers);
+            }
             Input::ConnectByName { names } => {
                 for name in names {
                     if let Some(addr) = self.targets.address_of(&name) {
@@ -219,14 +232,14 @@ impl Mesh {
                 self.timers.dial = Some(call.now);
             }
             Input::Resolved(peer) if self.targets.unresolved.remove(&peer.text) => {
-                self.connect(call.now, vec![peer], false)
+                self.connect(call.now, vec![peer])
             }
             Input::Resolved(peer) => {
                 self.targets.update_address(&peer);
                 self.timers.dial = Some(call.now);
             }
             Input::ResolveFailed { name, error } => {
-                tracing::warn!("{error}; trying again from time to time");
+                tracing::warn!(%error, "cannot resolve a peer; trying again from time to time");
                 self.targets.unresolved.failed(call.now, &name, error);
             }
             Input::Families(families) => {
@@ -258,15 +271,17 @@ impl Mesh {
         }
     }
 
-    fn connect(&mut self, now: Now, peers: Vec<ResolvedPeer>, replace: bool) {
-        if replace {
-            let earlier: Vec<String> = self.targets.direct().map(str::to_owned).collect();
-            self.forget_peers(&earlier);
-        }
+    fn forget_direct_peers(&mut self) {
+        let earlier: Vec<String> = self.targets.direct().map(str::to_owned).collect();
+        self.forget_peers(&earlier);
+        self.targets.forget_all();
+    }
+
+    fn connect(&mut self, now: Now, peers: Vec<ResolvedPeer>) {
         for peer in &peers {
             self.address_book.allow_dialling(peer.addr.ip().to_canonical());
         }
-        self.targets.connect(now, peers, replace);
+        self.targets.connect(now, peers);
         self.timers.dial = Some(now);
     }
 
@@ -290,8 +305,10 @@ impl Mesh {
     fn run_timers(&mut self, call: &mut Call<'_>) {
         let now = call.now;
         let due = |timer: &mut Option<Now>| timer.take_if(|at| *at <= now).is_some();
-        let (routes, garbage) = (due(&mut self.timers.routes), due(&mut self.timers.garbage));
-        let (update, dial) = (due(&mut self.timers.update), due(&mut self.timers.dial));
+        let routes = due(&mut self.timers.routes);
+        let garbage = due(&mut self.timers.garbage);
+        let update = due(&mut self.timers.update);
+        let dial = due(&mut self.timers.dial);
         if routes {
             self.recalculate(call);
         }
@@ -407,7 +424,12 @@ impl Mesh {
         }
         let free = ids.pick_free(&mut self.rng);
         // Without a free ID, a duplicate works too: neighbours prefer the claims of their own neighbours.
-        let id = free.or_else(|| ids.pick_distant(&mut self.rng).filter(|_| !kept));
+        let id = if free.is_some() {
+            free
+        } else {
+            let distant = ids.pick_distant(&mut self.rng);
+            if kept { None } else { distant }
+        };
         let Some(id) = id else {
             tracing::debug!("no short ID is free: keeping the current one, although other peers claim it");
             return;
@@ -444,7 +466,8 @@ impl Mesh {
 
     /// Takes another short ID if a peer with a better claim uses the local one.
     fn check_short_id(&mut self, now: Now) {
-        let (us, own) = (self.config.name, self.own().and_then(|own| own.short_id));
+        let us = self.config.name;
+        let own = self.own().and_then(|own| own.short_id);
         if own.is_some_and(|id| self.peers.short_ids().is_contested(id, us)) {
             self.reassign_short_id(now);
         }

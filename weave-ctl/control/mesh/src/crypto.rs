@@ -31,6 +31,7 @@ impl Password {
         Self(bytes)
     }
 
+    /// Returns the password in the clear.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
@@ -99,6 +100,9 @@ pub struct SessionKey(Arc<Zeroizing<[u8; 32]>>);
 impl SessionKey {
     /// Derives the session key, which is equal at both ends if their passwords are equal: SHA-256 of NaCl's
     /// `crypto_box_beforenm` result and the password.
+    ///
+    /// # Errors
+    /// Fails if `theirs` is a low-order point, which would make the shared secret predictable.
     pub fn derive(
         ours: &KeyPair,
         theirs: [u8; PUBLIC_KEY],
@@ -118,11 +122,13 @@ impl SessionKey {
         })
     }
 
+    /// Wraps a key, which is wiped when the last clone is dropped.
     #[must_use]
     pub fn new(bytes: [u8; 32]) -> Self {
         Self(Arc::new(Zeroizing::new(bytes)))
     }
 
+    /// Returns the key in the clear.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8; 32] {
         &self.0
@@ -179,6 +185,9 @@ impl TcpCipher {
     }
 
     /// Encrypts a message in place and returns the tag, which is sent in front of the message.
+    ///
+    /// # Errors
+    /// Fails if the message counter is exhausted.
     pub fn seal(&mut self, message: &mut [u8]) -> Result<[u8; TAG], Exhausted> {
         let number = self.next.ok_or(Exhausted)?;
         let nonce = self.nonce(number).into();
@@ -189,6 +198,9 @@ impl TcpCipher {
     }
 
     /// Decrypts a message in place. If this fails, the message and the message counter are unchanged.
+    ///
+    /// # Errors
+    /// Fails if the tag does not authenticate the message as the next one, or the message counter is exhausted.
     pub fn open(&mut self, tag: &[u8; TAG], message: &mut [u8]) -> Result<(), Undecryptable> {
         let number = self.next.ok_or(Undecryptable)?;
         let nonce = self.nonce(number).into();
@@ -238,7 +250,8 @@ mod tests {
     /// Test vectors of wire.md B.1.
     #[test]
     fn session_key() {
-        let (a, b) = (alice(), bob());
+        let a = alice();
+        let b = bob();
         assert_eq!(
             a.public(),
             bytes("07a37cbc142093c8b755dc1b10e86cb426374ad16aa853ed0bdfc0b2b86d1c7c")
@@ -273,7 +286,8 @@ mod tests {
             ),
             (false, ["2dfa995d3af0b062fe418481b2b828ef 38"].as_slice()),
         ] {
-            let (mut sealer, mut opener) = (TcpCipher::new(&key, outbound), TcpCipher::new(&key, outbound));
+            let mut sealer = TcpCipher::new(&key, outbound);
+            let mut opener = TcpCipher::new(&key, outbound);
             for hex in sealed {
                 let mut message = [0];
                 let tag = sealer.seal(&mut message).unwrap();
@@ -323,7 +337,8 @@ mod tests {
             next: Some(u64::MAX),
             ..TcpCipher::new(&key, true)
         };
-        let (mut sealer, mut opener) = (last(), last());
+        let mut sealer = last();
+        let mut opener = last();
         let mut message = [1, 2, 3];
         let tag = sealer.seal(&mut message).unwrap();
         assert_eq!(sealer.seal(&mut [4]), Err(Exhausted));

@@ -113,7 +113,8 @@ pub fn reconcile_packets() -> Vec<Vec<u8>> {
 
 /// Passes `data` to a channel in each way in which a peer can, and lets it write what it then knows.
 pub fn channel(channel: &mut dyn Channel, data: &[u8]) {
-    let (out, from) = (&mut Surroundings, PeerName::MIN);
+    let out = &mut Surroundings;
+    let from = PeerName::MIN;
     let _ = channel.on_gossip(out, data);
     let _ = channel.on_broadcast(out, from, data);
     let _ = channel.on_unicast(out, from, data);
@@ -163,7 +164,8 @@ pub(crate) mod tests {
 
     /// Returns captured message bodies: the features maps, then all other messages.
     fn captured() -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
-        let (mut features, mut messages) = (Vec::new(), Vec::new());
+        let mut features = Vec::new();
+        let mut messages = Vec::new();
         for stream in capture::streams(capture::IPAM).values() {
             let (_, _, bodies) = capture::parts(stream);
             let mut bodies = bodies.into_iter().map(<[u8]>::to_vec);

@@ -216,7 +216,8 @@ impl Mesh {
             Message::NameTaken(holder) => {
                 // A heartbeat proves to the neighbour that this process is alive.
                 if let Some(connection) = self.connections.get_mut(conn) {
-                    (connection.heartbeat_at, self.timers.scan) = (call.now, Some(call.now));
+                    connection.heartbeat_at = call.now;
+                    self.timers.scan = Some(call.now);
                 }
                 self.on_collision_report(call.now, *holder);
                 Ok(())
@@ -394,7 +395,7 @@ impl Mesh {
         let skipped = &mut self.statistics.counters.topology_messages_skipped;
         *skipped += 1;
         if skipped.is_power_of_two() {
-            tracing::warn!("skipping topology gossip, {skipped} so far: {what}");
+            tracing::warn!(count = *skipped, error = %what, "skipping topology gossip");
         }
     }
 

@@ -88,6 +88,9 @@ fn go_bytes(bytes: &[u8]) -> String {
 }
 
 /// Returns the highest version that both the remote's header and `ours` include.
+///
+/// # Errors
+/// Fails if the header is that of another protocol, or there is no common version.
 pub fn check_header(theirs: [u8; 7], ours: RangeInclusive<u8>) -> Result<u8, HeaderError> {
     let [name @ .., min, max] = theirs;
     if !HEADER.starts_with(&name) {
@@ -115,6 +118,9 @@ pub enum FlagError {
 }
 
 /// Accepts the remote's flag byte if both peers have a password, or neither has.
+///
+/// # Errors
+/// Fails if only one peer has a password, or the flag is unknown.
 pub fn check_flag(flag: u8, password: bool) -> Result<(), FlagError> {
     match (flag, password) {
         (FLAG_PLAIN, false) | (FLAG_ENCRYPTED, true) => Ok(()),
@@ -230,12 +236,18 @@ impl Features {
 
     /// Decodes the body of the first message; checks the features in the order of wire.md 2.5. Unknown
     /// features beyond the limits are dropped.
+    ///
+    /// # Errors
+    /// Fails if the body is not a gob map of strings, a required feature is missing, or a value is invalid.
     pub fn decode(body: &[u8]) -> Result<Self, FeaturesError> {
         let value = Decoder::new(body).require("features")?;
         let map = value.as_strings("features")?;
         let required = |key| map.get(key).copied().ok_or(FeaturesError::Missing(key));
-        let (flavour, name, nickname) = (required(FLAVOUR)?, required(NAME)?, required(NICKNAME)?);
-        let (uid, conn_id) = (required(UID)?, required(CONN_ID)?);
+        let flavour = required(FLAVOUR)?;
+        let name = required(NAME)?;
+        let nickname = required(NICKNAME)?;
+        let uid = required(UID)?;
+        let conn_id = required(CONN_ID)?;
         if flavour != FLAVOUR_MAC {
             return Err(FeaturesError::Flavour(flavour.to_owned()));
         }

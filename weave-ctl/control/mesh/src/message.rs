@@ -82,15 +82,18 @@ impl Message {
     /// unknown tag (also 1 to 3, used only by releases without overlay negotiation), overlay control without index or
     /// tag, an envelope with an invalid peer name, an incomplete `NameTaken`, a password proof of the wrong size.
     /// An error closes the connection (wire.md 2.6).
+    ///
+    /// # Errors
+    /// Fails if the gob encoding of a known message is malformed.
     pub fn decode(body: &[u8]) -> Result<Option<Self>, GobError> {
         let Some((tag, payload)) = body.split_first() else {
             return Ok(None);
         };
         Ok(match *tag {
             HEARTBEAT => Some(Self::Heartbeat),
-            GOSSIP => decode_envelope(payload, false)?.map(|(_, envelope)| Self::Gossip(envelope)),
-            BROADCAST => decode_envelope(payload, false)?.map(|(_, envelope)| Self::Broadcast(envelope)),
-            UNICAST => decode_envelope(payload, true)?.map(|(to, envelope)| {
+            GOSSIP => decode_envelope(payload, *tag)?.map(|(_, envelope)| Self::Gossip(envelope)),
+            BROADCAST => decode_envelope(payload, *tag)?.map(|(_, envelope)| Self::Broadcast(envelope)),
+            UNICAST => decode_envelope(payload, *tag)?.map(|(to, envelope)| {
                 let raw = Some(body.to_vec());
                 Self::Unicast { to, envelope, raw }
             }),
@@ -127,11 +130,11 @@ impl Message {
 }
 
 /// Returns the destination (or the source if there is none) and the envelope.
-fn decode_envelope(payload: &[u8], unicast: bool) -> Result<Option<(PeerName, Envelope)>, GobError> {
+fn decode_envelope(payload: &[u8], tag: u8) -> Result<Option<(PeerName, Envelope)>, GobError> {
     let mut decoder = Decoder::new(payload);
     let channel = decoder.require("channel")?.as_str("channel")?.to_owned();
     let source = decoder.require("source")?.as_uint("source")?;
-    let to = if unicast {
+    let to = if tag == UNICAST {
         decoder.require("destination")?.as_uint("destination")?
     } else {
         source

@@ -222,14 +222,16 @@ mod tests {
     #[test]
     fn a_joining_peer_yields_to_a_member() {
         let with = |standing, claim| Claim { standing, ..claim };
-        let (much, little) = (claim(Stake::Containers, 1, 1, 1), claim(Stake::Nothing, 2, 2, 2));
+        let much = claim(Stake::Containers, 1, 1, 1);
+        let little = claim(Stake::Nothing, 2, 2, 2);
         for (keeps, yields) in [
             (Standing::Member(9), Standing::Alone),
             (Standing::Member(9), Standing::Joining),
             (Standing::Member(8), Standing::Member(9)),
             (Standing::Alone, Standing::Joining),
         ] {
-            let (keeps, yields) = (with(keeps, little), with(yields, much));
+            let keeps = with(keeps, little);
+            let yields = with(yields, much);
             assert!(yields.yields_to(Some(&keeps)), "{yields:?}");
             assert!(!keeps.yields_to(Some(&yields)), "{keeps:?}");
         }
@@ -265,7 +267,8 @@ mod tests {
         }
         let ours = claim(Containers, 0, 0, 0);
         assert!(ours.yields_to(None), "Weave Net cannot yield");
-        let (one, other) = (claim(Chosen, 1, 1, 1), claim(Chosen, 2, 2, 2));
+        let one = claim(Chosen, 1, 1, 1);
+        let other = claim(Chosen, 2, 2, 2);
         assert!(!one.yields_to(Some(&other)) && !other.yields_to(Some(&one)));
         assert!(!one.yields_to(None));
     }

@@ -140,16 +140,19 @@ impl Mesh {
             last: now,
             times: 0,
         });
-        (rival.last, rival.times) = (now, rival.times.saturating_add(1));
+        rival.last = now;
+        rival.times = rival.times.saturating_add(1);
         self.name_conflict.rival = Some(rival);
         let is_alive = rival.times >= RIVAL_RECORDS && now.saturating_sub(rival.first) >= CONFIRMED_AFTER;
         if is_alive {
             let chosen = self.is_name_fixed();
             let yields = !chosen && self.config.uid > uid;
-            let outcome = match chosen {
-                true => Outcome::NobodyYields,
-                false if yields => Outcome::WeYield,
-                false => Outcome::TheyYield,
+            let outcome = if chosen {
+                Outcome::NobodyYields
+            } else if yields {
+                Outcome::WeYield
+            } else {
+                Outcome::TheyYield
             };
             let detection = Detection {
                 nickname: String::new(),
@@ -225,10 +228,12 @@ impl Mesh {
 
     /// Records and logs a collision, and requests a new name if this peer must yield.
     fn record_collision(&mut self, now: Now, detection: Detection) {
-        let (nickname, address) = (detection.nickname, detection.address);
-        let outcome = match self.name_conflict.is_bound {
-            true => Outcome::Cloned,
-            false => detection.outcome,
+        let nickname = detection.nickname;
+        let address = detection.address;
+        let outcome = if self.name_conflict.is_bound {
+            Outcome::Cloned
+        } else {
+            detection.outcome
         };
         let seen = &mut self.name_conflict.seen;
         let ip = address.map(|address| address.ip());
@@ -236,11 +241,13 @@ impl Mesh {
         let first = seen.get(&ip).filter(recent).map_or(now, |c| c.first);
         if seen.len() >= MAX_COLLISIONS && !seen.contains_key(&ip) {
             let oldest = seen.iter().min_by_key(|(_, c)| c.last).map(|(ip, _)| *ip);
-            oldest.map(|ip| seen.remove(&ip));
+            if let Some(ip) = oldest {
+                seen.remove(&ip);
+            }
         }
         let place = address.map_or_else(String::new, |address| format!(" at {address}"));
         let why = format!("host {nickname}{place} had the same name {}", self.config.name);
-        tracing::warn!("{why}: {outcome}");
+        tracing::warn!(error = %why, %outcome, "duplicate peer name");
         let collision = Collision {
             nickname,
             address,

@@ -144,7 +144,8 @@ fn deliver(mesh: &mut Mesh, at: u64, message: &Message) -> Vec<Output> {
 
 #[test]
 fn one_of_two_colliding_peers_yields_and_both_retry() {
-    let (older, younger) = (claim(Stake::Space, 5, 1, 21), claim(Stake::Space, 6, 2, 22));
+    let older = claim(Stake::Space, 5, 1, 21);
+    let younger = claim(Stake::Space, 6, 2, 22);
     for (ours, theirs, yields) in [(older, younger, false), (younger, older, true)] {
         // Each peer was given the address of the other one.
         let theirs = Claim {
@@ -204,7 +205,8 @@ fn weave_net_and_chosen_names_never_yield() {
 
 #[test]
 fn a_copied_data_directory_must_be_confirmed() {
-    let (keeps, yields) = (claim(Stake::Space, 5, 1, 21), claim(Stake::Space, 5, 1, 22));
+    let keeps = claim(Stake::Space, 5, 1, 21);
+    let yields = claim(Stake::Space, 5, 1, 22);
     let mut ours = mesh(SHARED, yields);
     for (at, gone) in [(0, false), (5, false), (11, true)] {
         assert_eq!(
@@ -222,7 +224,8 @@ fn a_copied_data_directory_must_be_confirmed() {
 
 #[test]
 fn a_common_neighbour_informs_both_peers() {
-    let (first, second) = (claim(Stake::Space, 5, 1, 21), claim(Stake::Nothing, 6, 2, 22));
+    let first = claim(Stake::Space, 5, 1, 21);
+    let second = claim(Stake::Nothing, 6, 2, 22);
     for (resident, newcomer) in [(first, second), (second, first)] {
         let mut third = third();
         assert!(added(&accept_peer(&mut third, 0, 1, resident)));
@@ -232,10 +235,8 @@ fn a_common_neighbour_informs_both_peers() {
         assert!(!added(&outputs) && outputs.iter().any(closed), "{outputs:?}");
         let resident_stays = third.connection_to(PeerName::from_u64(SHARED).unwrap());
         assert_eq!(resident_stays, Some(1), "nobody is kicked out");
-        let (to_newcomer, to_resident) = (
-            final_message(&outputs).unwrap(),
-            sent_collision_report(&mut third, 1).unwrap(),
-        );
+        let to_newcomer = final_message(&outputs).unwrap();
+        let to_resident = sent_collision_report(&mut third, 1).unwrap();
         for (claim, message) in [(newcomer, to_newcomer), (resident, to_resident)] {
             let mut peer = mesh(SHARED, claim);
             assert!(
@@ -258,13 +259,15 @@ fn a_common_neighbour_informs_both_peers() {
 /// The holder of the name sends a heartbeat between two attempts of the newcomer.
 #[test]
 fn a_newcomer_yields_at_once_to_a_live_peer() {
-    let (resident, newcomer) = (claim(Stake::Nothing, 5, 1, 21), claim(Stake::Space, 5, 2, 22));
+    let resident = claim(Stake::Nothing, 5, 1, 21);
+    let newcomer = claim(Stake::Space, 5, 2, 22);
     for sent_heartbeat in [false, true] {
         let mut third = third();
         accept_peer(&mut third, 0, 1, resident);
         accept_peer(&mut third, 1, 2, newcomer);
         if sent_heartbeat {
-            let (conn, message) = (1, Message::Heartbeat);
+            let conn = 1;
+            let message = Message::Heartbeat;
             third.handle(seconds(2), 0, Input::Received { conn, message }, &mut NoChannels);
         }
         let message = final_message(&accept_peer(&mut third, 3, 3, newcomer)).unwrap();
@@ -300,7 +303,8 @@ fn unrelated_reports_are_ignored() {
 
 #[test]
 fn a_restart_is_not_a_collision() {
-    let (before, after) = (claim(Stake::Space, 5, 1, 21), claim(Stake::Space, 5, 1, 22));
+    let before = claim(Stake::Space, 5, 1, 21);
+    let after = claim(Stake::Space, 5, 1, 22);
     let mut third = third();
     assert!(added(&accept_peer(&mut third, 0, 1, before)));
     assert!(added(&accept_peer(&mut third, 1, 2, after)), "restarted");

@@ -140,7 +140,8 @@ impl Mesh {
             }
             Item::Changes(..) => return None,
         };
-        let (channel, slot) = (key.0.to_string(), key.1);
+        let channel = key.0.to_string();
+        let slot = key.1;
         self.statistics.traffic.full(&channel, payload.len());
         let (kind, source): (fn(_) -> _, _) = match slot {
             Slot::Reconcile => return None,

@@ -15,6 +15,7 @@ pub type Keys = BTreeSet<u64>;
 
 /// Records of a gossip channel. Versions wrap around after `u64::MAX`.
 pub trait RecordSet {
+    /// Size limits of the channel.
     const LIMITS: Limits;
     /// Keys of all records.
     fn keys(&self) -> Keys;

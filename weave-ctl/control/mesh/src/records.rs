@@ -14,6 +14,15 @@ use weave_types::name::PeerName;
 use super::message::MAX_BODY;
 use super::serial;
 
+/// Sender of a record, which decides whether the record may use the reserve.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Provenance {
+    /// The origin itself, which may be this peer.
+    FirstHand,
+    /// Any peer.
+    Relayed,
+}
+
 /// Returns the version with which the owner must publish its record again, after it has received one with the version
 /// `received`; `None` if its own version `ours` prevails anyway. `differs`: whether the contents differ. `last`: the
 /// highest version, as for [`serial::order`].
@@ -101,12 +110,14 @@ impl Shares {
             .unwrap_or((0, Standing::Present))
     }
 
-    /// Returns whether an origin may take `more` room. `is_first_hand`: the record comes from the origin itself, which
-    /// may be this peer. Records of others never take the room of this peer's.
+    /// Returns whether an origin may take `more` room. Records of others never take the room of this peer's.
     #[must_use]
-    pub fn admits(&self, origin: PeerName, more: usize, is_first_hand: bool) -> bool {
+    pub fn admits(&self, origin: PeerName, more: usize, provenance: Provenance) -> bool {
         let (used, standing) = self.share(origin);
-        let reserve = if is_first_hand { self.limits.reserve } else { 0 };
+        let reserve = match provenance {
+            Provenance::FirstHand => self.limits.reserve,
+            Provenance::Relayed => 0,
+        };
         let fits_total = match standing {
             _ if origin == self.own => true,
             Standing::Present => self.present + more <= self.limits.total + reserve,
@@ -200,12 +211,15 @@ mod tests {
         };
         let mut shares = Shares::new(own, limits);
         for origin in [own, a, b] {
-            assert!(shares.admits(origin, 10, false));
+            assert!(shares.admits(origin, 10, Provenance::Relayed));
             shares.add(origin, 10);
-            assert!(!shares.admits(origin, 1, false) && shares.admits(origin, 2, true));
+            assert!(
+                !shares.admits(origin, 1, Provenance::Relayed)
+                    && shares.admits(origin, 2, Provenance::FirstHand)
+            );
         }
-        assert!(!shares.admits(c, 1, false));
-        assert!(shares.review(|_| Standing::Stranger) && shares.admits(c, 10, false));
+        assert!(!shares.admits(c, 1, Provenance::Relayed));
+        assert!(shares.review(|_| Standing::Stranger) && shares.admits(c, 10, Provenance::Relayed));
         shares.add(c, 10);
         shares.set_standing(c, Standing::Absent);
         assert_eq!((shares.excess(), shares.used()), (10, 40));

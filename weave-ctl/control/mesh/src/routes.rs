@@ -226,7 +226,9 @@ fn search(graph: &Graph, from: u32, stop: Option<u32>) -> SearchResult {
     if let Some(start) = hops.get_mut(from as usize) {
         *start = Some(from);
     }
-    let (mut level, mut reached, mut before_stop) = (vec![from], 1, None);
+    let mut level = vec![from];
+    let mut reached = 1;
+    let mut before_stop = None;
     // In a full mesh, all peers are reached after the first level.
     'levels: while !level.is_empty() && reached < graph.len() {
         level.sort_unstable();
@@ -332,7 +334,10 @@ mod tests {
             let all: Vec<char> = ('A'..='Z').take(count).collect();
             let mut links: BTreeMap<char, String> = all.iter().map(|c| (*c, String::new())).collect();
             for (at, a) in all.iter().enumerate() {
-                for b in all.get(at + 1..).unwrap().iter().filter(|_| rng.random_bool(0.3)) {
+                for b in all.get(at + 1..).unwrap() {
+                    if !rng.random_bool(0.3) {
+                        continue;
+                    }
                     links.get_mut(a).unwrap().push(*b);
                     links.get_mut(b).unwrap().push(*a);
                 }

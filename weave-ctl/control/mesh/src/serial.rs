@@ -10,7 +10,8 @@ use std::cmp::Ordering;
 /// Compares two versions between 0 and `last`, which is one less than a power of two.
 #[must_use]
 pub fn order(a: u64, b: u64, last: u64) -> Ordering {
-    let (ahead, half) = (a.wrapping_sub(b) & last, last / 2 + 1);
+    let ahead = a.wrapping_sub(b) & last;
+    let half = last / 2 + 1;
     match ahead {
         0 => Ordering::Equal,
         // The versions are exactly half the range apart: the smaller one wins, as it is more likely to be honest.

@@ -91,11 +91,15 @@ impl ShortIds {
 
     /// Records that a peer has become a neighbour or is no longer one. `id` is the peer's short ID.
     pub(crate) fn set_near(&mut self, peer: PeerName, near: bool, id: Option<ShortId>) -> Effect {
-        let changed = match near {
-            true => self.near.insert(peer),
-            false => self.near.remove(&peer),
+        let changed = if near {
+            self.near.insert(peer)
+        } else {
+            self.near.remove(&peer)
         };
-        let Some(id) = id.filter(|_| changed) else {
+        if !changed {
+            return Effect::default();
+        }
+        let Some(id) = id else {
             return Effect::default();
         };
         let before = self.owner(id);
@@ -231,7 +235,8 @@ mod tests {
 
     #[test]
     fn low_short_ids_are_picked_last() {
-        let (mut table, mut rng) = (ShortIds::default(), SmallRng::seed_from_u64(1));
+        let mut table = ShortIds::default();
+        let mut rng = SmallRng::seed_from_u64(1);
         for n in 0..=ShortId::PREFERRED.len() {
             let id = table.pick_free(&mut rng).unwrap();
             assert_eq!(

@@ -169,7 +169,7 @@ impl Mesh {
             let link = neighbour.connection_with(peer.name)?;
             Some(link.remote_addr.parse::<SocketAddr>().ok()?.ip())
         };
-        let others = self.peers.iter().filter(move |_| include_indirect);
+        let others = include_indirect.then(|| self.peers.iter()).into_iter().flatten();
         let direct = self.target_addresses().map(|address| address.ip());
         direct
             .chain(self.address_book.peer_addresses(include_indirect))
@@ -195,9 +195,10 @@ impl Mesh {
         let connections = self.connections.iter().map(|(conn, c)| ConnectionStatus {
             address: c.remote_addr,
             outbound: c.outbound,
-            state: match c.established {
-                true => ConnectionState::Established,
-                false => ConnectionState::Pending,
+            state: if c.established {
+                ConnectionState::Established
+            } else {
+                ConnectionState::Pending
             },
             error: None,
             retry: None,

@@ -117,7 +117,8 @@ pub fn encode_topology<'a>(peers: impl IntoIterator<Item = &'a PeerSummary>) -> 
 /// relays them, so they must not end the connection. If the payload ends before a peer's list of connections, that peer
 /// is ignored. Any other deviation is an error.
 pub(crate) fn decode_topology(payload: &[u8], skipped: &mut u64) -> Result<Vec<PeerSummary>, GobError> {
-    let (mut decoder, mut peers) = (Decoder::new(payload), Vec::new());
+    let mut decoder = Decoder::new(payload);
+    let mut peers = Vec::new();
     while let Some(peer) = decoder.next_value()?
         && let Some(list) = decoder.next_value()?
     {
@@ -137,7 +138,11 @@ pub(crate) fn decode_topology(payload: &[u8], skipped: &mut u64) -> Result<Vec<P
             nickname: peer.str("NickName")?.to_owned(),
             uid: peer.uint("UID")?,
             version: peer.uint("Version")?,
-            short_id: short_id.filter(|_| peer.bool("HasShortID") == Ok(true)),
+            short_id: if peer.bool("HasShortID") == Ok(true) {
+                short_id
+            } else {
+                None
+            },
             connections,
         });
     }
@@ -149,8 +154,13 @@ fn decode_connection(value: &Value<'_>) -> Result<Option<ConnectionSummary>, Gob
     let Some(name) = PeerName::from_bytes(value.bytes("NameByte")?) else {
         return Ok(None);
     };
-    let (text, outbound) = (value.str("RemoteTCPAddr")?, value.bool("Outbound")?);
-    let ipv6 = ipv6_address::decode(text).filter(|_| !outbound);
+    let text = value.str("RemoteTCPAddr")?;
+    let outbound = value.bool("Outbound")?;
+    let ipv6 = if outbound {
+        None
+    } else {
+        ipv6_address::decode(text)
+    };
     let (remote_addr, outbound) = ipv6.unwrap_or_else(|| (text.to_owned(), outbound));
     Ok(Some(ConnectionSummary {
         name,

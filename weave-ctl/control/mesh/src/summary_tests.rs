@@ -158,7 +158,9 @@ fn the_number_of_connections_is_bounded() {
         encoder.encode_with(&PEER, |out| out.push(0));
         encoder.encode_with(&CONNECTIONS, |out| {
             put_uint(out, count as u64);
-            (0..count).for_each(|_| out.extend([3, 1, 0]));
+            for _ in 0..count {
+                out.extend([3, 1, 0]);
+            }
         });
         let payload = encoder.finish();
         assert_eq!(decode_topology(&payload, &mut 0).is_ok(), count < MAX_VALUES / 2);
@@ -293,7 +295,9 @@ fn put_random(out: &mut Vec<u8>, ty: &Type, rng: &mut SmallRng) {
         Type::Slice(element) => {
             let count = rng.random_range(0..4);
             out.push(count);
-            (0..count).for_each(|_| put_random(out, element, rng));
+            for _ in 0..count {
+                put_random(out, element, rng);
+            }
         }
         Type::Map(key, element) => {
             let count = rng.random_range(0..3);
@@ -321,7 +325,9 @@ fn put_random(out: &mut Vec<u8>, ty: &Type, rng: &mut SmallRng) {
 #[test]
 fn foreign_and_damaged_streams_decode_or_fail() {
     let mut rng = SmallRng::seed_from_u64(6783);
-    let (mut outcomes, mut peers_found, mut skips) = (BTreeSet::new(), 0, 0);
+    let mut outcomes = BTreeSet::new();
+    let mut peers_found = 0;
+    let mut skips = 0;
     for _ in 0..3000 {
         let mut encoder = Encoder::new();
         for _ in 0..rng.random_range(1..4) {

@@ -1,5 +1,14 @@
 //! Dial targets and their retry schedule (wire.md 5). A *direct peer* is one that the user has named; other targets
 //! come from the topology or from the address book.
+//!
+//! # States
+//! A target is *waiting* until its attempt is due, *attempting* during the dial and the handshake, and
+//! *connected* once admitted. When the attempt or the connection ends, it waits again. A direct peer that
+//! needs no dialling is *suspended*; any other such target is dropped.
+//!
+//! # Invariants
+//! - A target that is attempting or connected is not dialled.
+//! - After a permanent failure, no further attempt is scheduled.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -35,6 +44,15 @@ pub(crate) const MAX_DISCOVERED: usize = 4096;
 /// Maximum number of simultaneous attempts to discovered addresses, so that gossip cannot cause a flood of
 /// connections.
 const MAX_ATTEMPTS: usize = 128;
+
+/// Fate of a connection whose handshake has succeeded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Admission {
+    /// It is part of the mesh.
+    Admitted,
+    /// It is closed again.
+    Refused,
+}
 
 /// Peer given by the user, with its resolved address.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -236,12 +254,14 @@ impl Targets {
         self.targets.iter().map(|(addr, target)| (*addr, target))
     }
 
+    /// Removes all direct peers.
+    pub(crate) fn forget_all(&mut self) {
+        self.direct.clear();
+        self.unresolved.clear();
+    }
+
     /// Adds direct peers; existing ones are tried again at once.
-    pub(crate) fn connect(&mut self, now: Now, peers: Vec<ResolvedPeer>, replace: bool) {
-        if replace {
-            self.direct.clear();
-            self.unresolved.clear();
-        }
+    pub(crate) fn connect(&mut self, now: Now, peers: Vec<ResolvedPeer>) {
         for mut peer in peers {
             peer.addr = canonical(peer.addr);
             self.unresolved.remove(&peer.text);
@@ -261,7 +281,7 @@ impl Targets {
     pub(crate) fn connect_by_name(&mut self, now: Now, text: String) {
         match self.direct.iter().find(|d| d.text == text).cloned() {
             // The name is resolved again at the next attempt.
-            Some(known) => self.connect(now, vec![known], false),
+            Some(known) => self.connect(now, vec![known]),
             None => self.unresolved.add(now, text),
         }
     }
@@ -270,12 +290,14 @@ impl Targets {
     /// this peer is `alone`.
     pub(crate) fn remember(&mut self, remembered: BTreeSet<SocketAddr>, alone: bool) {
         for (addr, target) in &mut self.targets {
-            target.longest = match !alone && remembered.contains(addr) {
-                true => LONGEST_REMEMBERED_INTERVAL,
-                false => LONGEST_INTERVAL,
+            target.longest = if !alone && remembered.contains(addr) {
+                LONGEST_REMEMBERED_INTERVAL
+            } else {
+                LONGEST_INTERVAL
             };
         }
-        (self.remembered, self.is_alone) = (remembered, alone);
+        self.remembered = remembered;
+        self.is_alone = alone;
     }
 
     /// Returns whether the address is dialled only because a peer was there earlier.
@@ -320,13 +342,13 @@ impl Targets {
         }
     }
 
-    /// Records that a peer has answered at the target. `up`: the connection was admitted.
-    pub(crate) fn record_answer(&mut self, addr: SocketAddr, by: PeerName, up: bool) {
+    /// Records that a peer has answered at the target.
+    pub(crate) fn record_answer(&mut self, addr: SocketAddr, by: PeerName, admission: Admission) {
         if let Some(target) = self.targets.get_mut(&addr) {
             if target.answered.replace(by).is_none() {
                 self.dials.give_back(DIAL_RATE);
             }
-            if up {
+            if admission == Admission::Admitted {
                 target.state = State::Connected;
                 target.error = None;
             }
@@ -412,13 +434,16 @@ impl Targets {
         // A random sample, so that not all peers dial the same addresses.
         let chosen = BTreeSet::from_iter(others.map(|(addr, _)| *addr).sample(rng, max_dials));
         let mut dial = Vec::new();
-        self.targets.retain(|addr, target| {
-            if !matches!(target.state, State::Waiting | State::Suspended) {
-                return true;
+        let is_idle = |target: &Target| matches!(target.state, State::Waiting | State::Suspended);
+        self.targets
+            .retain(|addr, target| !is_idle(target) || valid.contains(addr) || direct.contains(addr));
+        for (addr, target) in &mut self.targets {
+            if !is_idle(target) {
+                continue;
             }
             if !valid.contains(addr) {
                 target.state = State::Suspended;
-                return direct.contains(addr);
+                continue;
             }
             target.state = State::Waiting;
             if due(target) {
@@ -435,8 +460,7 @@ impl Targets {
                     dial.push(*addr);
                 }
             }
-            true
-        });
+        }
         dial
     }
 
@@ -459,9 +483,10 @@ impl Targets {
 
     /// Address at which a direct peer is dialled, with the local port if the user gave none.
     fn address(&self, peer: &ResolvedPeer) -> SocketAddr {
-        match peer.port_given {
-            true => peer.addr,
-            false => with_port(peer.addr, self.port),
+        if peer.port_given {
+            peer.addr
+        } else {
+            with_port(peer.addr, self.port)
         }
     }
 

@@ -64,7 +64,7 @@ impl World {
     }
     fn connect(&mut self, seconds: u64, texts: &[&str]) {
         self.targets
-            .connect(at(seconds), texts.iter().map(|t| direct(t)).collect(), false);
+            .connect(at(seconds), texts.iter().map(|t| direct(t)).collect());
     }
     fn dials(&mut self, seconds: u64) -> Vec<String> {
         self.dials_at(at(seconds))
@@ -115,7 +115,8 @@ fn an_inbound_connection_satisfies_a_direct_peer_without_a_port() {
         ["10.0.0.1:6784"],
         "with a port it may be another peer"
     );
-    w.targets.record_answer(addr("10.0.0.1:6784"), peer(1), false);
+    w.targets
+        .record_answer(addr("10.0.0.1:6784"), peer(1), Admission::Refused);
     w.fails(at(1), "10.0.0.1:6784", AttemptEnd::Failed);
     assert_eq!(w.dials(100), [""; 0], "it was the same peer");
     assert_eq!(w.state("10.0.0.1:6784"), Some(State::Suspended));
@@ -170,13 +171,15 @@ fn only_a_stable_connection_resets_the_backoff() {
     let mut w = World::new(0);
     w.connect(0, &["10.0.0.1"]);
     w.dials(0);
-    w.targets.record_answer(addr("10.0.0.1:6783"), peer(1), true);
+    w.targets
+        .record_answer(addr("10.0.0.1:6783"), peer(1), Admission::Admitted);
     assert_eq!(w.state("10.0.0.1:6783"), Some(State::Connected));
     w.fails(at(5), "10.0.0.1:6783", AttemptEnd::Lost);
     assert_ne!(w.targets.next_try(), Some(at(5)), "not more than 5 s");
     let tried = w.targets.next_try().unwrap();
     assert_eq!(w.dials_at(tried), ["10.0.0.1:6783"]);
-    w.targets.record_answer(addr("10.0.0.1:6783"), peer(1), true);
+    w.targets
+        .record_answer(addr("10.0.0.1:6783"), peer(1), Admission::Admitted);
     w.fails(tried + at(61), "10.0.0.1:6783", AttemptEnd::Lost);
     assert_eq!(w.dials_at(tried + at(61)), ["10.0.0.1:6783"]);
 }
@@ -209,7 +212,8 @@ fn forget_and_replace() {
     w.fails(at(0), "10.0.0.2:6783", AttemptEnd::Failed);
     w.dials(0);
     assert_eq!(w.state("10.0.0.2:6783"), None);
-    w.targets.connect(at(1), vec![direct("10.0.0.3")], true);
+    w.targets.forget_all();
+    w.targets.connect(at(1), vec![direct("10.0.0.3")]);
     assert_eq!(w.targets.direct().collect::<Vec<_>>(), ["10.0.0.3"]);
 }
 
@@ -289,7 +293,7 @@ fn a_direct_peer_is_dialled_at_its_new_address() {
         addr: SocketAddr::new(ip.parse().unwrap(), 0),
         port_given: false,
     };
-    w.targets.connect(at(0), vec![named("10.0.0.1")], false);
+    w.targets.connect(at(0), vec![named("10.0.0.1")]);
     assert_eq!(w.dials(0), ["10.0.0.1:6783"]);
     let texts = |w: &World, text: &str| w.targets.direct_at(addr(text)).count();
     assert_eq!((texts(&w, "10.0.0.1:6783"), texts(&w, "10.0.0.2:6783")), (1, 0));
@@ -331,7 +335,9 @@ fn a_connected_peer_that_is_given_again_is_not_missing() {
     let mut world = World::new(0);
     world.connect(0, &["10.0.0.1"]);
     assert_eq!(world.dials(0), ["10.0.0.1:6783"]);
-    world.targets.record_answer(addr("10.0.0.1:6783"), peer(1), true);
+    world
+        .targets
+        .record_answer(addr("10.0.0.1:6783"), peer(1), Admission::Admitted);
     world.connect(1, &["10.0.0.1"]);
     assert!(!world.targets.has_unreached_direct_peer() && !world.targets.has_pending_first_attempt());
 }

@@ -66,7 +66,11 @@ mod tests {
         let mut limit = TokenBucket::new(Now::ZERO);
         let taken = |limit: &mut TokenBucket, at: u64| {
             let now = Now::from_millis(at);
-            (0..10_000).filter(|_| limit.take(now, RELAY_RATE)).count()
+            let mut count = 0;
+            for _ in 0..10_000 {
+                count += usize::from(limit.take(now, RELAY_RATE));
+            }
+            count
         };
         assert_eq!(taken(&mut limit, 0), 2000);
         assert_eq!(taken(&mut limit, 4), 0);

@@ -110,7 +110,9 @@ impl Containers {
             });
             for (name, at) in old.names() {
                 unlist(&mut self.by_name, &name, |(other, _)| *other == key);
-                if let Some(one) = old.networks.get(at).filter(|_| container.is_none()) {
+                if container.is_none()
+                    && let Some(one) = old.networks.get(at)
+                {
                     self.ended
                         .entry(name)
                         .or_default()

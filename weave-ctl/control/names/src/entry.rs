@@ -44,6 +44,7 @@ impl Scope {
         }
     }
 
+    /// Returns the name of the project, if the scope is one.
     #[must_use]
     pub fn project(&self) -> Option<&str> {
         match self {
@@ -184,11 +185,13 @@ impl Id {
         &self.container
     }
 
+    /// Returns the scope in which the name is registered.
     #[must_use]
     pub fn scope(&self) -> Scope {
         Scope::split(&self.container).1
     }
 
+    /// Returns the address to which the name resolves.
     #[must_use]
     pub fn ip(&self) -> IpAddr {
         self.addr

@@ -30,6 +30,15 @@ const DESCRIPTORS: &[u8] = b"\x33\xff\x81\x03\x01\x01\x0aGossipData\x01\xff\x82\
     \x01\x0bContainerID\x01\x0c\x00\x01\x06Origin\x01\x06\x00\x01\x04Addr\x01\x06\x00\
     \x01\x08Hostname\x01\x0c\x00\x01\x07Version\x01\x04\x00\x01\x09Tombstone\x01\x04\x00\x00\x00";
 
+/// Peer that has encoded a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Author {
+    /// The neighbour itself, so that the timestamp shows the neighbour's clock.
+    Neighbour,
+    /// Possibly another peer.
+    Unknown,
+}
+
 /// Queued gossip. Encoding uses the state of the entries at the time of sending.
 #[derive(Clone)]
 enum Queued {
@@ -66,7 +75,8 @@ fn encode(timestamp: i64, entries: Vec<(&Id, State)>) -> Vec<u8> {
                 .end();
         };
     // The message begins with the ID of its type.
-    let (mut out, mut value) = (DESCRIPTORS.to_vec(), b"\xff\x82".to_vec());
+    let mut out = DESCRIPTORS.to_vec();
+    let mut value = b"\xff\x82".to_vec();
     Fields::new(&mut value)
         .int(timestamp)
         .slice(entries.into_iter(), write_entry)
@@ -102,11 +112,15 @@ fn decode(payload: &[u8]) -> Result<Decoded, GobError> {
 }
 
 fn read(entry: &Value<'_>) -> Result<Option<(Id, State)>, GobError> {
-    let (container, hostname) = (entry.str("ContainerID")?, entry.str("Hostname")?);
-    let (origin, addr) = (entry.uint("Origin")?, entry.uint("Addr")?);
-    let (version, tombstone) = (entry.int("Version")?, entry.int("Tombstone")?);
+    let container = entry.str("ContainerID")?;
+    let hostname = entry.str("Hostname")?;
+    let origin = entry.uint("Origin")?;
+    let addr = entry.uint("Addr")?;
+    let version = entry.int("Version")?;
+    let tombstone = entry.int("Tombstone")?;
     let read = || {
-        let (origin, addr) = (PeerName::from_u64(origin)?, u32::try_from(addr).ok()?);
+        let origin = PeerName::from_u64(origin)?;
+        let addr = u32::try_from(addr).ok()?;
         let id = Id::from_wire(container, origin, addr, hostname)?;
         Some((id, State::new(u64::try_from(version).ok()?, tombstone)?))
     };
@@ -114,13 +128,12 @@ fn read(entry: &Value<'_>) -> Result<Option<(Id, State)>, GobError> {
 }
 
 impl Names {
-    /// Merges a message. Returns `None` if it cannot be decoded. `directly` is true if the message comes from the
-    /// neighbour itself, so that its timestamp shows the neighbour's clock.
+    /// Merges a message. Returns `None` if it cannot be decoded.
     fn receive(
         &mut self,
         out: &mut dyn ChannelContext,
         payload: &[u8],
-        directly: bool,
+        author: Author,
     ) -> Option<MergeResult> {
         let decoded = match decode(payload) {
             Ok(decoded) => decoded,
@@ -142,15 +155,19 @@ impl Names {
             );
             self.warn(out, &text);
         }
-        if let Some(neighbour) = out.neighbour().filter(|n| n.is_weave_net && directly) {
+        if let Some(neighbour) = out
+            .neighbour()
+            .filter(|n| n.is_weave_net && author == Author::Neighbour)
+        {
             self.remember_clock(neighbour.name, skew);
         }
         let mut result = MergeResult::default();
         for (id, state) in decoded.entries {
             // Computed by the sender's clock alone, as the local clock may differ.
-            let age = match state.is_live() {
-                true => 0,
-                false => decoded.timestamp.saturating_sub(state.tombstone),
+            let age = if state.is_live() {
+                0
+            } else {
+                decoded.timestamp.saturating_sub(state.tombstone)
             };
             let age = Duration::from_secs(u64::try_from(age).unwrap_or_default());
             self.merge_entry(out, Received { id, state, age }, &mut result);
@@ -183,7 +200,7 @@ impl Names {
             self.last_warning = Some(now);
             let from = out.neighbour().map(|n| n.name.to_string());
             let from = from.unwrap_or_else(|| "nobody".to_owned());
-            tracing::warn!("[nameserver] gossip from {from}: {what}");
+            tracing::warn!(peer = %from, error = what, "problem with DNS gossip");
         }
     }
 }
@@ -198,12 +215,12 @@ impl Channel for Names {
     }
 
     fn on_broadcast(&mut self, out: &mut dyn ChannelContext, _: PeerName, payload: &[u8]) -> Relayed {
-        let result = self.receive(out, payload, false).unwrap_or_default();
+        let result = self.receive(out, payload, Author::Unknown).unwrap_or_default();
         Ok((!result.present.is_empty()).then(|| partial_gossip(result.present)))
     }
 
     fn on_gossip(&mut self, out: &mut dyn ChannelContext, payload: &[u8]) -> Relayed {
-        let result = self.receive(out, payload, true).unwrap_or_default();
+        let result = self.receive(out, payload, Author::Neighbour).unwrap_or_default();
         Ok((!result.merged.is_empty()).then(|| partial_gossip(result.merged)))
     }
 

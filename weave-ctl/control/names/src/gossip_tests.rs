@@ -101,12 +101,14 @@ fn captured_messages_are_decoded() {
 
 #[test]
 fn gossip_relays_new_entries_and_broadcasts_relay_all() {
-    let (mut names, mut out) = (names(), from_weave_net());
-    let (gossip, other) = (vector("dns-two"), {
+    let mut names = names();
+    let mut out = from_weave_net();
+    let gossip = vector("dns-two");
+    let other = {
         let three = entry("c3", 2, 3, "three.weave.local.", (0, 0));
         let pending = entry("c4", 99, 4, "four.weave.local.", (0, 0));
         encode(UNIX, vec![(&three.0, three.1), (&pending.0, pending.1)])
-    });
+    };
     // Peer ..01 is this host: its live entry stems from an earlier run, so the deletion is broadcast.
     assert!(names.on_gossip(&mut out, &gossip).unwrap().is_some());
     assert_eq!(out.broadcasts.len(), 1);
@@ -142,7 +144,8 @@ fn gossip_relays_new_entries_and_broadcasts_relay_all() {
 
 #[test]
 fn duplicate_entries_are_merged_and_invalid_ones_skipped() {
-    let (mut names, mut out) = (names(), from_weave_net());
+    let mut names = names();
+    let mut out = from_weave_net();
     let three = entry("c3", 2, 3, "three.weave.local.", (0, 0));
     let later = (
         three.0.clone(),
@@ -170,7 +173,8 @@ fn duplicate_entries_are_merged_and_invalid_ones_skipped() {
 
 #[test]
 fn clock_differences_do_not_end_connections() {
-    let (mut names, mut out) = (names(), from_weave_net());
+    let mut names = names();
+    let mut out = from_weave_net();
     let hour = 3600;
     let live = entry("c3", 2, 3, "three.weave.local.", (0, 0));
     let dead = entry("c3", 2, 3, "four.weave.local.", (1, UNIX + 2 * hour - 60));
@@ -201,7 +205,8 @@ fn clock_differences_do_not_end_connections() {
 proptest! {
     #[test]
     fn damaged_messages_never_panic(at in any::<prop::sample::Index>(), byte: u8, cut in any::<prop::sample::Index>()) {
-        let (mut names, mut out) = (names(), from_weave_net());
+        let mut names = names();
+        let mut out = from_weave_net();
         let mut bytes = vector("dns-two");
         let index = at.index(bytes.len());
         bytes[index] = byte;

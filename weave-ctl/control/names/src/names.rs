@@ -3,6 +3,14 @@
 //!
 //! Tombstones keep old gossip from restoring a deleted name. Each one stays for 30 minutes by the local monotonic
 //! clock, minus its age at the time of reception, so that clocks of different hosts need not agree.
+//!
+//! # States
+//! An entry is *live* or a *tombstone*. Deletion and a new registration move it between the two; an expired
+//! tombstone is forgotten.
+//!
+//! # Invariants
+//! - Each deletion and each new registration raises the entry's version.
+//! - A peer answers a later version of one of its entries with a correction.
 
 mod ipv6;
 mod retained;
@@ -13,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weave_mesh::channel::ChannelContext;
-use weave_mesh::records::{Limits, Shares, correction};
+use weave_mesh::records::{Limits, Provenance, Shares, correction};
 use weave_types::Now;
 use weave_types::hostname::{Hostname, InvalidHostname, strip_domain};
 use weave_types::name::PeerName;
@@ -281,7 +289,8 @@ impl Names {
     /// Returns the name by which everybody reaches a project's name: `db.shop.weave.local.` for `db.weave.local.`. A name
     /// that has this form already has no other.
     fn in_project(&self, hostname: &str, scope: &Scope) -> Option<String> {
-        let (head, project) = (strip_domain(hostname, &self.domain)?, scope.project()?);
+        let head = strip_domain(hostname, &self.domain)?;
+        let project = scope.project()?;
         let full = format!("{head}.{project}.{}", self.domain);
         (strip_domain(head, project).is_none() && full.parse::<Hostname>().is_ok()).then_some(full)
     }
@@ -300,9 +309,7 @@ impl Names {
     ) -> Result<(), NameError> {
         let Some(hostname) = self.qualify(name) else {
             tracing::info!(
-                "[nameserver {}] Ignoring registration {name} {} {container} (not a subdomain of {})",
-                self.local_peer,
-                addr,
+                "Ignoring registration {name} {addr} {container} (not a subdomain of {})",
                 self.domain
             );
             return Ok(());
@@ -464,7 +471,7 @@ impl Names {
     }
 
     fn is_full(&self, origin: PeerName) -> bool {
-        !self.shares.admits(origin, 1, false)
+        !self.shares.admits(origin, 1, Provenance::Relayed)
     }
 
     /// Returns true if a peer may have one more entry. A full table drops tombstones early: a peer that had to
@@ -589,9 +596,10 @@ impl Names {
             None => {
                 let id = Arc::new(id);
                 self.set(&id, state, expires);
-                match corrects {
-                    true => result.corrected.insert(Arc::clone(&id)),
-                    false => result.merged.insert(Arc::clone(&id)),
+                if corrects {
+                    result.corrected.insert(Arc::clone(&id))
+                } else {
+                    result.merged.insert(Arc::clone(&id))
                 };
                 id
             }

@@ -81,7 +81,8 @@ fn names_are_qualified_with_the_domain() {
 
 #[test]
 fn versions_increase_with_deletions_and_registrations() {
-    let (mut names, mut out) = (names(), context());
+    let mut names = names();
+    let mut out = context();
     let one = |filter: Filter| Filter {
         name: Some("one.weave.local".to_owned()),
         ..filter
@@ -115,7 +116,8 @@ fn versions_increase_with_deletions_and_registrations() {
 
 #[test]
 fn filter_fields_are_combined() {
-    let (mut names, mut out) = (names(), context());
+    let mut names = names();
+    let mut out = context();
     for (container, addr, name) in [("c1", 1, "a"), ("c1", 2, "a"), ("c1", 2, "b"), ("c2", 1, "a")] {
         names.register(&mut out, container, ip(addr), name).unwrap();
     }
@@ -133,7 +135,8 @@ fn filter_fields_are_combined() {
 
 #[test]
 fn names_of_stopped_containers_are_deleted() {
-    let (mut names, mut out) = (names(), context());
+    let mut names = names();
+    let mut out = context();
     for container in ["d1", "d2", "weave:extern"] {
         names.register(&mut out, container, ip(1), "a").unwrap();
     }
@@ -151,7 +154,8 @@ fn names_of_stopped_containers_are_deleted() {
 
 #[test]
 fn deleted_names_are_not_answered() {
-    let (mut names, mut out) = (names(), context());
+    let mut names = names();
+    let mut out = context();
     let mut result = MergeResult::default();
     names.merge_entry(
         &out,
@@ -203,7 +207,8 @@ fn deleted_names_are_not_answered() {
 
 #[test]
 fn own_entries_win_over_received_ones() {
-    let (mut names, mut out) = (names(), context());
+    let mut names = names();
+    let mut out = context();
     let merge = |names: &mut Names, name: &str, state: State| {
         let mut result = MergeResult::default();
         names.merge_entry(&out, received(0, "c", name, state), &mut result);
@@ -232,7 +237,8 @@ fn own_entries_win_over_received_ones() {
 
 #[test]
 fn entries_of_unknown_peers_are_pending_for_a_minute() {
-    let (mut names, mut out) = (names(), context());
+    let mut names = names();
+    let mut out = context();
     let mut result = MergeResult::default();
     for (origin, name) in [(5, "new.weave.local."), (6, "gone.weave.local.")] {
         names.merge_entry(&out, received(origin, "c", name, state(0, 0)), &mut result);
@@ -252,7 +258,8 @@ fn entries_of_unknown_peers_are_pending_for_a_minute() {
 
 #[test]
 fn tombstones_expire_by_age_despite_wrong_clocks() {
-    let (mut names, mut out) = (names(), context());
+    let mut names = names();
+    let mut out = context();
     let mut result = MergeResult::default();
     let aged = |name: &str, tombstone, age: Duration| Received {
         age,
@@ -283,7 +290,8 @@ fn tombstones_expire_by_age_despite_wrong_clocks() {
 
 #[test]
 fn entries_per_peer_are_limited() {
-    let (mut names, mut out) = (names(), context());
+    let mut names = names();
+    let mut out = context();
     out.known.extend((10..20).map(peer));
     let mut result = MergeResult::default();
     for n in 0..MAX_PER_ORIGIN + 5 {
@@ -325,7 +333,8 @@ fn forged_entries_are_corrected_at_every_version() {
     let mut out = context();
     for version in [0, 5, MAX_VERSION / 2, MAX_VERSION - 1, MAX_VERSION] {
         for (name, registered) in [("real.weave.local.", true), ("false.weave.local.", false)] {
-            let (mut ours, mut theirs) = (names(), Names::new(peer(1), "weave.local"));
+            let mut ours = names();
+            let mut theirs = Names::new(peer(1), "weave.local");
             if registered {
                 ours.register(&mut out, "c", ip(1), name).unwrap();
             }
@@ -347,7 +356,8 @@ fn forged_entries_are_corrected_at_every_version() {
 
 #[test]
 fn tombstones_of_forged_names_make_room() {
-    let (mut names, mut out) = (names(), context());
+    let mut names = names();
+    let mut out = context();
     for n in 0..MAX_PER_ORIGIN {
         let forged = received(0, "c", &format!("n{n}.weave.local."), state(0, 0));
         names.merge_entry(&out, forged, &mut MergeResult::default());
@@ -364,7 +374,8 @@ fn tombstones_of_forged_names_make_room() {
 #[test]
 fn records_match_the_specification() {
     let origin = PeerName::from_u64(0x0200_0000_0001).unwrap();
-    let (mut names, mut out) = (names(), context());
+    let mut names = names();
+    let mut out = context();
     out.known.insert(origin);
     let hex = "010200000000010a200001026331106f6e652e77656176652e6c6f63616c2e0181a0f8fa053c";
     let bytes: Vec<u8> = (0..hex.len() / 2)
@@ -383,7 +394,9 @@ fn records_match_the_specification() {
 
 #[test]
 fn peers_know_the_ipv6_ranges_of_each_other() {
-    let (mut ours, mut theirs, mut out) = (names(), Names::new(peer(1), "weave.local"), context());
+    let mut ours = names();
+    let mut theirs = Names::new(peer(1), "weave.local");
+    let mut out = context();
     let range = |prefix: &str| Ipv6Range::new("10.32.0.0/12".parse().unwrap(), prefix).unwrap();
     theirs.register_range(&mut out, range("fd77::/64")).unwrap();
     ours.register(&mut out, "c", ip(1), "a").unwrap();

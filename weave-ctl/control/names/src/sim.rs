@@ -176,7 +176,9 @@ impl World {
             return;
         }
         let at = &mut self.peers[n];
-        let (group, is_weave_net, keys) = (at.group, at.is_weave_net, at.names.changed());
+        let group = at.group;
+        let is_weave_net = at.is_weave_net;
+        let keys = at.names.changed();
         for (kind, data) in sent {
             for to in 0..self.peers.len() {
                 if to == n || self.peers[to].group != group {
@@ -184,12 +186,13 @@ impl World {
                 }
                 // Announcement, request and reply in one step.
                 let mut wanted: Stamps = keys.iter().map(|key| (*key, Default::default())).collect();
-                let (kind, payload) = match is_weave_net || self.peers[to].is_weave_net {
-                    true => (kind, self.peers[n].names.encode(unix, &data)),
-                    false => (
+                let (kind, payload) = if is_weave_net || self.peers[to].is_weave_net {
+                    (kind, self.peers[n].names.encode(unix, &data))
+                } else {
+                    (
                         Kind::Records,
                         self.peers[n].names.records(&mut wanted, usize::MAX),
-                    ),
+                    )
                 };
                 if !payload.is_empty() {
                     self.send(Message {
@@ -367,8 +370,12 @@ impl World {
     /// Repairs the network and runs some rounds of gossip.
     fn converge(&mut self, rounds: usize) {
         self.chaos = false;
-        self.peers.iter_mut().for_each(|peer| peer.group = 0);
-        (0..self.peers.len()).for_each(|n| self.update_membership(n));
+        for peer in &mut self.peers {
+            peer.group = 0;
+        }
+        for n in 0..self.peers.len() {
+            self.update_membership(n);
+        }
         for _ in 0..rounds {
             let mut budget = 100_000;
             while self.deliver() {
@@ -378,7 +385,9 @@ impl World {
             self.now += Duration::from_secs(30);
             self.tick();
             for n in 0..self.peers.len() {
-                (0..n).for_each(|other| self.exchange(n, other));
+                for other in 0..n {
+                    self.exchange(n, other);
+                }
             }
         }
         while self.deliver() {}

@@ -55,7 +55,8 @@ impl Reconcile for Names {
     }
 
     fn records(&mut self, wanted: &mut Stamps, limit: usize) -> Vec<u8> {
-        let (mut count, mut records) = (0, Writer::default());
+        let mut count = 0;
+        let mut records = Writer::default();
         while records.0.len() < limit
             && let Some((key, _)) = wanted.pop_first()
         {
@@ -108,13 +109,16 @@ impl Reconcile for Names {
 fn decode(payload: &[u8]) -> Result<(Vec<Received>, u64), WireError> {
     let mut input = Reader(payload);
     let count = input.count(MIN_ENTRY)?;
-    let (mut received, mut skipped) = (Vec::with_capacity(count), 0);
+    let mut received = Vec::with_capacity(count);
+    let mut skipped = 0;
     for _ in 0..count {
         let origin = PeerName::from_bytes(input.take(6)?);
         let addr = u32::from_be_bytes(input.array()?);
         let container = printable(input.bytes()?);
         let hostname = printable(input.bytes()?);
-        let (version, tombstone, age) = (input.uint()?, input.uint()?, input.uint()?);
+        let version = input.uint()?;
+        let tombstone = input.uint()?;
+        let age = input.uint()?;
         let id = origin.and_then(|origin| Id::from_wire(&container, origin, addr, &hostname));
         let state = i64::try_from(tombstone)
             .ok()

@@ -36,7 +36,7 @@ pub struct Answer {
 impl Answer {
     /// Returns the address that distinguishes the answer from others.
     fn key(&self) -> (Option<Ipv4Addr>, Option<Ipv6Addr>) {
-        (self.addr, self.ipv6.filter(|_| self.addr.is_none()))
+        (self.addr, if self.addr.is_none() { self.ipv6 } else { None })
     }
 }
 
@@ -61,7 +61,8 @@ pub struct Wanted<'a> {
 impl Wanted<'_> {
     /// Returns the position and the text of the label before the domain, unless that is the only one.
     fn last_label(&self) -> Option<(usize, &str)> {
-        let (end, mut at) = (self.name.len().checked_sub(self.domain)?, 0);
+        let end = self.name.len().checked_sub(self.domain)?;
+        let mut at = 0;
         loop {
             let next = at + 1 + usize::from(*self.name.get(at)?);
             if next >= end {
@@ -159,6 +160,9 @@ impl Zone {
 
     /// Appends the answers that an asker in this scope gets, `None` for an unknown one (control.md 2.9). They are those of
     /// one scope, and those of Weave Net's hosts.
+    ///
+    /// # Errors
+    /// Fails if several scopes have the name and none takes precedence for this asker.
     pub fn resolve(
         &self,
         wanted: Wanted<'_>,
@@ -193,8 +197,9 @@ impl Zone {
         let is_chosen = |answer: &&Answer| Some(&answer.scope) == chosen || is_old(answer);
         out.extend(all.iter().filter(is_chosen).cloned());
         // Weave Net's hosts know the asker's own service only by its short name.
-        if let Some((at, label)) =
-            last_label.filter(|_| !wanted.is_outside && asker.is_some_and(|own| wanted.names_project(own)))
+        if !wanted.is_outside
+            && asker.is_some_and(|own| wanted.names_project(own))
+            && let Some((at, label)) = last_label
         {
             let short = [wanted.name.get(..at), wanted.name.get(at + 1 + label.len()..)];
             let short = short.map(Option::unwrap_or_default).concat();
@@ -240,7 +245,8 @@ impl SharedZone {
     /// If several projects have the name.
     pub fn lookup(&self, name: &str, domain: &str) -> Result<Vec<Answer>, Ambiguous> {
         let full = in_domain(name, domain);
-        let (name, head) = (name.trim_end_matches('.'), strip_domain(name, domain));
+        let head = strip_domain(name, domain);
+        let name = name.trim_end_matches('.');
         let mut answers = Vec::new();
         if let Some((full, domain)) = wire(&full).zip(wire(domain)) {
             let wanted = Wanted {

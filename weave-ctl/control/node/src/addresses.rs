@@ -13,13 +13,22 @@ use crate::{ContainerLife, Reply, RequestError, RequestId, is_docker_id};
 /// Request ID for claims without a client.
 const NO_CLIENT: RequestId = 0;
 
+/// When an answer of the allocator may be sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Timing {
+    /// At once; the client asks separately whether the change is saved.
+    BeforeSave,
+    /// Once the allocator's changes are saved.
+    AfterSave,
+}
+
 /// Allocator of this host.
 pub(crate) struct Addresses {
     allocator: Allocator,
     /// Address range of the whole network.
     range: Cidr,
     /// Requests that wait for the allocator, each with whether its address is told before it is saved.
-    waiting: BTreeMap<RequestId, bool>,
+    waiting: BTreeMap<RequestId, Timing>,
     /// Parts of the range that this host owned when it was last asked.
     own_ranges: Vec<Cidr>,
 }
@@ -43,8 +52,8 @@ impl Addresses {
     }
 
     /// Returns the allocator for a request whose answer [`Self::take_answers`] returns.
-    pub(crate) fn ask(&mut self, request: RequestId, early: bool) -> &mut Allocator {
-        self.waiting.insert(request, early);
+    pub(crate) fn ask(&mut self, request: RequestId, timing: Timing) -> &mut Allocator {
+        self.waiting.insert(request, timing);
         &mut self.allocator
     }
 
@@ -76,7 +85,7 @@ impl Addresses {
             // given by Weave Net 2 or an API client. It is a real conflict only if both are attached with this address.
             let owner = self.allocator.owner_of(cidr.addr);
             if let Some(owner) = owner.filter(|owner| owner.id != *id && !has_address(&owner.id, cidr.addr)) {
-                tracing::debug!("{cidr} of {id} is already recorded for owner {}", owner.id);
+                tracing::debug!(%cidr, container = %id, owner = %owner.id, "the address is already recorded");
                 continue;
             }
             let options = ClaimOptions {
@@ -100,11 +109,12 @@ impl Addresses {
     }
 
     /// Returns the new answers of the allocator, each with whether it may be sent before its changes are saved.
-    pub(crate) fn take_answers(&mut self) -> Vec<(Answer, bool)> {
+    pub(crate) fn take_answers(&mut self) -> Vec<(Answer, Timing)> {
         let mut answers = Vec::new();
         for (request, reply) in self.allocator.take_replies() {
-            let is_early = match (self.waiting.remove(&request), &reply) {
-                (Some(early), reply) => early && matches!(reply, ipam::Reply::Allocated(_)),
+            let timing = match (self.waiting.remove(&request), &reply) {
+                (Some(timing), ipam::Reply::Allocated(_)) => timing,
+                (Some(_), _) => Timing::AfterSave,
                 // Both errors are expected. `InUse`: the Docker plugin has allocated the address for this container.
                 // `NotSaved`: the claim is repeated when the disk works again.
                 (None, ipam::Reply::Failed(IpamError::InUse(_) | IpamError::NotSaved)) => continue,
@@ -122,7 +132,7 @@ impl Addresses {
                 ipam::Reply::Cancelled => Err(RequestError::Cancelled),
                 ipam::Reply::Failed(error) => Err(error.into()),
             };
-            answers.push(((request, result), is_early));
+            answers.push(((request, result), timing));
         }
         answers
     }

@@ -103,8 +103,11 @@ impl Links {
     /// Counts a held message as being written. Returns `false` if the connection has ended.
     pub(crate) fn release(&mut self, conn: ConnId) -> bool {
         let link = self.by_conn.get_mut(&conn);
-        link.map(|link| (link.held, link.unsent) = (link.held.saturating_sub(1), link.unsent + 1))
-            .is_some()
+        link.map(|link| {
+            link.held = link.held.saturating_sub(1);
+            link.unsent += 1;
+        })
+        .is_some()
     }
 
     /// Forgets a held message that will not be sent.

@@ -12,23 +12,31 @@ pub(crate) const CHANNEL: &str = "weave-ask";
 /// Maximum length of a message, in bytes.
 pub const MAX_MESSAGE: usize = 1 << 20;
 
+/// Treatment of broadcasts on the channel of a mailbox.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Notices {
+    /// They are passed on.
+    Relayed,
+    /// They end here.
+    Dropped,
+}
+
 /// Channel of messages to single peers, and of a notice to all.
 pub(crate) struct Mailbox {
     /// Messages that have arrived in this turn, with their senders.
     pub(crate) received: Vec<(PeerName, Vec<u8>)>,
     /// Time of the latest broadcast, which has no content.
     pub(crate) notice_at: Option<Now>,
-    /// Whether the channel has notices. Otherwise broadcasts end here.
-    has_notices: bool,
+    notices: Notices,
     max_message: usize,
 }
 
 impl Mailbox {
-    pub(crate) fn new(max_message: usize, has_notices: bool) -> Self {
+    pub(crate) fn new(max_message: usize, notices: Notices) -> Self {
         Self {
             received: Vec::new(),
             notice_at: None,
-            has_notices,
+            notices,
             max_message,
         }
     }
@@ -56,7 +64,7 @@ impl Channel for Mailbox {
 
     fn on_broadcast(&mut self, out: &mut dyn ChannelContext, _: PeerName, _: &[u8]) -> Relayed {
         self.notice_at = Some(out.now());
-        Ok(self.has_notices.then(|| Arc::new(()) as GossipData))
+        Ok((self.notices == Notices::Relayed).then(|| Arc::new(()) as GossipData))
     }
 
     fn on_gossip(&mut self, _: &mut dyn ChannelContext, _: &[u8]) -> Relayed {

@@ -9,7 +9,7 @@ use weave_mesh::channel::ChannelContext;
 use weave_mesh::core::Mesh;
 use weave_mesh::reconcile::{Stamp, hash};
 use weave_mesh::record_set::{Keys, RecordSet};
-use weave_mesh::records::{Limits, Shares, correction};
+use weave_mesh::records::{Limits, Provenance, Shares, correction};
 use weave_mesh::serial;
 use weave_types::name::PeerName;
 
@@ -111,7 +111,8 @@ impl Multicast {
     }
 
     fn publish(&mut self, out: &mut dyn ChannelContext, version: u64) {
-        (self.own.version, self.must_repeat) = (version, true);
+        self.own.version = version;
+        self.must_repeat = true;
         self.store(self.own.clone());
         self.broadcast(out, [self.own.peer.as_u64()].into());
     }
@@ -140,7 +141,8 @@ impl Multicast {
             (record.uid == peer.uid).then_some((peer.name, record.groups.as_ref()?))
         });
         let current: BTreeMap<PeerName, &Groups> = current.collect();
-        let (mut filters, mut unfiltered) = (Filters::new(), BTreeSet::new());
+        let mut filters = Filters::new();
+        let mut unfiltered = BTreeSet::new();
         for (to, via) in mesh.unicast_routes().filter_map(|(to, via)| Some((to, via?))) {
             let via = if is_end_to_end { to } else { via };
             let id = mesh.short_id_of(via).map(|id| id.get());
@@ -164,7 +166,10 @@ impl Multicast {
 
     fn store(&mut self, mut record: Record) {
         self.remove(record.peer);
-        if !self.shares.admits(record.peer, record.size(), false) {
+        if !self
+            .shares
+            .admits(record.peer, record.size(), Provenance::Relayed)
+        {
             record.groups = None;
         }
         self.shares.add(record.peer, record.size());
@@ -177,10 +182,12 @@ impl RecordSet for Multicast {
     const LIMITS: Limits = LIMITS;
 
     fn receive(&mut self, out: &mut dyn ChannelContext, payload: &[u8]) -> (Keys, Keys) {
-        let (mut valid, mut new) = (Keys::new(), Keys::new());
+        let mut valid = Keys::new();
+        let mut new = Keys::new();
         let lines = payload.split(|byte| *byte == b'\n');
         for record in lines.filter_map(|line| serde_json::from_slice::<Record>(line).ok()) {
-            let (key, stamp) = (record.peer.as_u64(), record.stamp());
+            let key = record.peer.as_u64();
+            let stamp = record.stamp();
             if !out.is_known(record.peer) || !valid.insert(key) {
                 continue;
             }

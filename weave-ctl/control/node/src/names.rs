@@ -127,7 +127,8 @@ impl NameTable {
     pub(crate) fn restore(&mut self, out: &mut dyn ChannelContext, saved: BTreeMap<String, bool>) {
         for (name, is_live) in saved {
             let key = format!("{PREFIX}{name}");
-            let Some((container, addr, hostname)) = decode(&key).filter(|_| is_live) else {
+            let live = if is_live { decode(&key) } else { None };
+            let Some((container, addr, hostname)) = live else {
                 self.removed.insert(key);
                 continue;
             };
@@ -143,7 +144,7 @@ impl NameTable {
                     .insert(self::key(&marked, addr, hostname), Some(Value::Bool(true)));
             }
             if let Err(error) = self.names.register(out, &marked, addr, hostname) {
-                tracing::warn!(%error, "cannot register {hostname} again");
+                tracing::warn!(%error, %hostname, "cannot register a name again");
             }
             self.restored
                 .extend(is_docker_id(owner).then(|| owner.to_owned()));

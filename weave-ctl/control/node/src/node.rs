@@ -1,4 +1,14 @@
 //! Composition of the parts: where each input goes, and the order in which changes leave the node.
+//!
+//! # States
+//! A node is *starting* until it knows the attached containers and has tried its first connections, and then
+//! *running*. It is *renamed* once it has chosen another peer name, and *stopped* after `Input::Stop`.
+//!
+//! # Invariants
+//! - Requests that need the complete state are served only while the node is running, and policy is updated
+//!   only then.
+//! - A change of the roster takes effect before the next input.
+//! - A stopped node handles only the results of saves.
 
 mod commit;
 mod connections;
@@ -29,10 +39,11 @@ use weave_types::ipv6_range::Ipv6Range;
 pub(crate) use self::members::Waiting;
 use crate::addresses::Addresses;
 use crate::links::Links;
-use crate::mailbox::{self, Mailbox};
+use crate::mailbox::{self, Mailbox, Notices};
 use crate::multicast::Multicast;
 use crate::names::remote::{self, RemoteNames};
 use crate::names::{self, NameTable};
+use crate::node::distant::Occasion;
 use crate::parts::{Gossip, Parts};
 use crate::passwords::Keyring;
 use crate::policy::{self, Policy, PolicyInput};
@@ -142,7 +153,8 @@ impl Node {
         let mut rng = SmallRng::seed_from_u64(config.seed);
         let known = Some(saved.identity.clone());
         let identity = PeerIdentity::for_name(known, config.paths.name, time.unix_ms / 1000, &mut rng);
-        let (name, uid) = (identity.name, rng.random_range(1..=u64::MAX));
+        let name = identity.name;
+        let uid = rng.random_range(1..=u64::MAX);
         let settings = mesh::Config {
             name,
             nickname: config.nickname.clone(),
@@ -190,8 +202,8 @@ impl Node {
             names: domain.map(|domain| NameTable::new(name, domain, config.ipv6, remote)),
             policy: Policy::restore(time, (name, uid), config.policy, &saved)?,
             multicast: Multicast::new(name, uid),
-            mailbox: Mailbox::new(mailbox::MAX_MESSAGE, false),
-            distant: Mailbox::new(distant::MAX_MESSAGE, true),
+            mailbox: Mailbox::new(mailbox::MAX_MESSAGE, Notices::Dropped),
+            distant: Mailbox::new(distant::MAX_MESSAGE, Notices::Relayed),
             trust: Trust::new(Applicant { name, nickname }, std::mem::take(&mut config.host_key)),
         };
         let mut gossip = Gossip::new(mesh, parts);
@@ -406,9 +418,9 @@ impl Node {
         {
             let delayed = std::mem::take(delayed);
             self.stage = Stage::Running;
-            delayed
-                .into_iter()
-                .for_each(|(id, request)| self.on_request(time, id, request));
+            for (id, request) in delayed {
+                self.on_request(time, id, request);
+            }
         }
     }
 
@@ -439,7 +451,7 @@ impl Node {
         self.gossip.names(time, |names, out| names.channel().tick(out));
         self.gossip.multicast(time, Multicast::tick);
         self.tick_roster(time);
-        self.give_notice(time, true);
+        self.give_notice(time, Occasion::Tick);
         self.update_claim();
         if self.gossip.allocator().is_some_and(Allocator::has_ring)
             && !std::mem::replace(&mut self.is_member_saved, true)
@@ -518,11 +530,11 @@ impl Node {
                 self.connection(ConnectionCommand::SendAndClose(conn, body))
             }
             mesh::Output::Close { conn, reason } => {
-                tracing::info!("connection closed: {reason}");
+                tracing::info!(error = %reason, "connection closed");
                 self.disconnect(conn);
             }
             mesh::Output::Removed { conn, remote } => {
-                tracing::info!("connection to {remote} has ended");
+                tracing::info!(%remote, "connection ended");
                 self.disconnect(conn);
                 self.paths.remove(conn);
                 self.greet();
@@ -544,14 +556,14 @@ impl Node {
                 self.gossip
                     .names(time, |names, out| names.set_reachable(out, reachable));
                 self.announce_known_peers();
-                self.give_notice(time, false);
+                self.give_notice(time, Occasion::Event);
             }
             mesh::Output::ShortIdsChanged => {
                 self.paths.topology_changed();
                 self.gossip.parts.multicast.topology_changed();
             }
             mesh::Output::OwnShortIdChanged(id) => {
-                tracing::info!("our short ID is now {}", id.get());
+                tracing::info!(short_id = id.get(), "this host has a new short ID");
                 self.out
                     .push(Output::Path(PathCommand::Kernel(KernelCommand::ShortId(id))));
                 self.paths.topology_changed();

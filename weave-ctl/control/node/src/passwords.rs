@@ -1,4 +1,13 @@
 //! Password of the network, and its change without interrupting connections (see `weave_membership::passwords`).
+//!
+//! # States
+//! A host has *no password*, *one password*, or is *changing* it and accepts the previous one too, until the
+//! user finishes the change.
+//!
+//! # Invariants
+//! - No change begins without a password, or while a neighbour runs Weave Net.
+//! - A change finishes only when it is complete, or by force, which disconnects the neighbours that lack the
+//!   new password.
 
 use std::collections::BTreeMap;
 

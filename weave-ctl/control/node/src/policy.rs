@@ -1,5 +1,13 @@
 //! Network policy: collects changes from all sources, has them enforced, and answers the requests that wait for that
 //! (control.md 6).
+//!
+//! # States
+//! Policy is *waiting for its sources* at first, and the kernel keeps the rules that it has. After that it is
+//! *idle*, or *enforcing* a revision until the result of that attempt arrives.
+//!
+//! # Invariants
+//! - At most one attempt is in progress; later changes go into the next one.
+//! - Other hosts get receipts only after the attempt that covers their records, together with its outcome.
 
 mod events;
 mod members;
@@ -66,6 +74,12 @@ const LABELS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay after a failure to enforce the policy.
 const RETRY: Duration = Duration::from_secs(10);
 
+/// Receipts for an attempt that has ended.
+struct DueReceipts {
+    receipts: Receipts,
+    is_enforced: bool,
+}
+
 /// Settings of network policy.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Config {
@@ -122,7 +136,7 @@ pub(crate) struct Policy {
     /// Attempt in progress, with the receipts that other hosts get after it.
     enforcing: Option<(Attempt, Receipts)>,
     /// Receipts to send, each with whether the rules are enforced.
-    receipts: Vec<(Receipts, bool)>,
+    receipts: Vec<DueReceipts>,
     /// Time at which the wait for a neighbour's documents ends; `None` while the node starts.
     known_from: Option<Now>,
     waiters: Vec<Waiter>,
@@ -165,7 +179,11 @@ impl Policy {
             is_kubernetes: config.is_kubernetes,
             channel: PolicyChannel::new(records),
             ports: Ports::restore(saved.prefixed(PORT_PREFIX)?, config.is_kubernetes),
-            cluster: Cluster::restore(objects.values().filter(|_| config.is_kubernetes)),
+            cluster: if config.is_kubernetes {
+                Cluster::restore(objects.values())
+            } else {
+                Cluster::restore(std::iter::empty())
+            },
             members: Members::restore(saved, config.ipv6)?,
             host_addresses: BTreeSet::new(),
             sources: None,
@@ -223,7 +241,7 @@ impl Policy {
     /// Withdraws the labels of the containers of a host that has left for good.
     pub(crate) fn forget_host(&mut self, time: Time, host: PeerName) {
         if let Err(why) = self.channel.records.forget_host(time.unix_ms, host) {
-            tracing::warn!("{why}");
+            tracing::warn!(error = %why, "cannot withdraw the labels of a host's containers");
         }
     }
 
@@ -236,7 +254,11 @@ impl Policy {
         if self.channel.has_unsent() {
             self.channel.send_changes(out);
         }
-        for (receipts, is_enforced) in self.receipts.drain(..) {
+        for DueReceipts {
+            receipts,
+            is_enforced,
+        } in self.receipts.drain(..)
+        {
             receipts.send(out, is_enforced);
         }
     }
@@ -267,14 +289,14 @@ impl Policy {
                     .filter(|problem| !known.contains(problem))
                 {
                     self.errors += 1;
-                    tracing::warn!("policy file refused; its earlier documents stay in force: {problem}");
+                    tracing::warn!(error = %problem, "policy file refused; its earlier documents stay in force");
                 }
                 self.directory = Some(directory);
             }
             PolicyInput::Cluster(update) => {
                 for problem in self.cluster.update(update) {
                     self.errors += 1;
-                    tracing::warn!("{problem}");
+                    tracing::warn!(error = %problem, "problem with a Kubernetes object");
                 }
                 self.channel.has_other_documents |= self.has_policies();
                 self.find_pods(context);
@@ -295,7 +317,9 @@ impl Policy {
         id: RequestId,
         request: PolicyRequest,
     ) -> Result<Option<Reply>, RequestError> {
-        let (records, unix_ms, mut port) = (&mut self.channel.records, context.time.unix_ms, None);
+        let records = &mut self.channel.records;
+        let unix_ms = context.time.unix_ms;
+        let mut port = None;
         match request {
             PolicyRequest::View => return Ok(Some(Box::new(self.view(context)).into())),
             PolicyRequest::HasSynced => return Ok(Some(self.cluster.has_synced().into())),
@@ -369,9 +393,10 @@ impl Policy {
             self.enforce(context, out);
         }
         self.answer_waiters(context, out);
-        match !self.unsaved.is_empty() && (is_tick || self.has_policies()) {
-            true => std::mem::take(&mut self.unsaved),
-            false => Updates::new(),
+        if !self.unsaved.is_empty() && (is_tick || self.has_policies()) {
+            std::mem::take(&mut self.unsaved)
+        } else {
+            Updates::new()
         }
     }
 
@@ -417,11 +442,14 @@ impl Policy {
         let departed = self
             .members
             .departed(context, &self.channel.records, self.channel.is_in_use());
-        for host in departed.into_iter().filter(|_| may_withdraw) {
-            tracing::info!(
-                "{host} has left, or runs Weave Net: the labels of its containers no longer count"
-            );
-            self.forget_host(context.time, host);
+        if may_withdraw {
+            for host in departed {
+                tracing::info!(
+                    %host,
+                    "a host has left, or runs Weave Net: the labels of its containers no longer count"
+                );
+                self.forget_host(context.time, host);
+            }
         }
         let has_changed = self
             .members
@@ -451,12 +479,14 @@ impl Policy {
         if !ports.is_empty() || is_contradicted {
             self.publish_containers(time);
         }
-        let directory = self.directory.as_ref().filter(|_| is_contradicted);
-        if let Some(why) = directory.and_then(|directory| directory.publish(&mut self.channel.records, time))
+        if is_contradicted
+            && let Some(directory) = &self.directory
+            && let Some(why) = directory.publish(&mut self.channel.records, time)
         {
-            tracing::warn!("{why}");
+            tracing::warn!(error = %why, "cannot publish the policy directory");
         }
-        let (records, objects) = (self.channel.records.take_changes(), self.cluster.take_changes());
+        let records = self.channel.records.take_changes();
+        let objects = self.cluster.take_changes();
         self.revision += (ports.len() + records.len() + objects.len()) as u64;
         for (name, value) in ports {
             self.unsaved.insert(format!("{PORT_PREFIX}{name}"), value);
@@ -471,10 +501,15 @@ impl Policy {
     }
 
     fn publish_containers(&mut self, time: Time) {
-        let endpoints = self.ports.endpoints().filter(|_| !self.has_left);
-        if let Err(why) = self.channel.records.set_endpoints(time.unix_ms, endpoints) {
+        let records = &mut self.channel.records;
+        let published = if self.has_left {
+            records.set_endpoints(time.unix_ms, std::iter::empty())
+        } else {
+            records.set_endpoints(time.unix_ms, self.ports.endpoints())
+        };
+        if let Err(why) = published {
             self.errors += 1;
-            tracing::warn!("{why}");
+            tracing::warn!(error = %why, "cannot publish the labels of this host's containers");
         }
     }
 
@@ -510,9 +545,12 @@ impl Policy {
 
     /// Returns the documents from hosts. In Kubernetes none count, because they would get round its access control.
     fn published(&self) -> impl Iterator<Item = &Arc<Document>> {
-        let all = self.channel.records.documents();
-        all.filter(|_| !self.is_kubernetes)
-            .map(|published| published.document)
+        let all = if self.is_kubernetes {
+            None
+        } else {
+            Some(self.channel.records.documents())
+        };
+        all.into_iter().flatten().map(|published| published.document)
     }
 
     /// Returns the documents with rules, from all sources.
@@ -547,7 +585,8 @@ impl Policy {
 
     /// Returns a snapshot of everything that verdicts depend on.
     fn world(&self, context: &Context<'_>) -> World {
-        let (cluster, records) = (&self.cluster, &self.channel.records);
+        let cluster = &self.cluster;
+        let records = &self.channel.records;
         let mut world = World::default();
         world.host.clone_from(&self.host_addresses);
         world.documents.extend(self.published().cloned());
@@ -602,12 +641,15 @@ impl Policy {
     fn finish(&mut self, attempt: Attempt, receipts: Receipts) {
         let error = attempt.result.first_error();
         if !receipts.is_empty() {
-            self.receipts.push((receipts, error.is_none()));
+            self.receipts.push(DueReceipts {
+                receipts,
+                is_enforced: error.is_none(),
+            });
         }
         if let Some(why) = error {
             self.errors += 1;
             if self.last.result.first_error() != error {
-                tracing::error!("cannot enforce network policy: {why}");
+                tracing::error!(error = %why, "cannot enforce network policy");
             }
         }
         self.last = attempt;

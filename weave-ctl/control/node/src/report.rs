@@ -74,14 +74,16 @@ impl Sources<'_> {
         let ipv6_prefix = self.config.ipv6.map(|range| range.prefix().to_string());
         let ipam = gossip.addresses(self.time, |addresses, out| addresses.allocator().report(out));
         let (trust, around) = gossip.trust_with_surroundings(self.time);
-        let (network, ours) = (trust.report(&around, detail), trust.credentials().cloned());
+        let network = trust.report(&around, detail);
+        let ours = trust.credentials().cloned();
         let trees = (detail == Detail::All).then(|| gossip.mesh.broadcast_routes());
         let trees = trees.unwrap_or_default().into_iter();
         let broadcast_routes = trees.map(|(source, tree)| weave_api_types::BroadcastRoute {
             source: source.to_string(),
             via: tree.to.iter().map(ToString::to_string).collect(),
         });
-        let (mesh, mtu) = (&gossip.mesh, self.paths.mtu());
+        let mesh = &gossip.mesh;
+        let mtu = self.paths.mtu();
         let statuses = mesh.connections_status(self.time.now).into_iter();
         let (connections, paths) = statuses.map(|status| self.connection(gossip, status)).unzip();
         let waits_for_ring = gossip.allocator().is_some_and(|allocator| !allocator.has_ring());
@@ -136,7 +138,8 @@ impl Sources<'_> {
     }
 
     fn router(&self, mesh: &Mesh, detail: Detail) -> Router {
-        let (all, now) = (detail == Detail::All, self.time.now);
+        let all = detail == Detail::All;
+        let now = self.time.now;
         let nickname = |name| mesh.peer(name).map_or("", |peer| &peer.nickname).to_owned();
         let connection = |c: &weave_mesh::summary::ConnectionSummary| weave_api_types::PeerConnection {
             name: c.name.to_string(),
@@ -159,7 +162,10 @@ impl Sources<'_> {
             via: via.map_or_else(|| "00:00:00:00:00:00".to_owned(), |via| via.to_string()),
         });
         let distant = |(peer, via): (PeerName, Option<PeerName>)| {
-            let via = via.filter(|_| mesh.connection_to(peer).is_none())?;
+            let via = via?;
+            if mesh.connection_to(peer).is_some() {
+                return None;
+            }
             let status = self.paths.distant_status(now, peer);
             Some(weave_api_types::DistantPeer {
                 name: peer.to_string(),
@@ -273,7 +279,11 @@ impl Sources<'_> {
         ];
         let attrs = attrs.into_iter().filter(|(_, value)| !value.is_null());
         connection.attrs = Some(attrs.map(|(key, value)| (key.to_owned(), value)).collect());
-        let fast_path = gossip.mesh.short_id_of(name).filter(|_| path.has_fast_path);
+        let fast_path = if path.has_fast_path {
+            gossip.mesh.short_id_of(name)
+        } else {
+            None
+        };
         connection.remote = Some(self.remote(name, nickname, path));
         (connection, Some(ReportedPath { conn, fast_path }))
     }

@@ -1,5 +1,13 @@
 //! Order of saving. Nothing that depends on a change of the allocator leaves the node before that change is on disk;
 //! everything else neither waits for the disk nor needs it.
+//!
+//! # States
+//! The disk is *working* or *failing*. While it fails, the failed writes are retried at intervals, and
+//! requests that need the disk are refused.
+//!
+//! # Invariants
+//! - Saves end in the order in which they started.
+//! - At most one save holds back output; further changes of the allocator wait and are saved together.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -138,8 +146,10 @@ pub(crate) struct Saving {
     retargets: VecDeque<(RequestId, TargetChange)>,
     /// Reason why nothing can be saved, and the time of the next attempt.
     failure: Option<(String, Now)>,
-    /// Time of the last log line about a failure, and whether it was about the current one.
-    logged: Option<(Now, bool)>,
+    /// Time of the last log line about a failure.
+    logged_at: Option<Now>,
+    /// Whether that line was about the current failure.
+    is_failure_logged: bool,
 }
 
 impl Saving {
@@ -203,16 +213,17 @@ impl Saving {
 
     /// Records why nothing can be saved, or that the disk works again.
     pub(crate) fn set_failure(&mut self, now: Now, failure: Option<String>) {
-        match (&self.failure, &failure, &mut self.logged) {
-            (None, Some(why), logged) if logged.is_none_or(|(at, _)| at + LOG_INTERVAL <= now) => {
-                *logged = Some((now, true));
+        match (&self.failure, &failure) {
+            (None, Some(why)) if self.logged_at.is_none_or(|at| at + LOG_INTERVAL <= now) => {
+                self.logged_at = Some(now);
+                self.is_failure_logged = true;
                 tracing::error!(
-                    "nothing can be saved: {why}. Requests that change state are refused until the disk works again; \
-                     everything else continues"
+                    error = %why,
+                    "nothing can be saved, so requests that change state are refused until the disk works again"
                 );
             }
-            (Some(_), None, Some((_, is_current @ true))) => {
-                *is_current = false;
+            (Some(_), None) if self.is_failure_logged => {
+                self.is_failure_logged = false;
                 tracing::info!("changes can be saved again");
             }
             _ => {}

@@ -101,7 +101,9 @@ mod tests {
         quota.sent(Duration::from_secs(9), 3);
         let stuck = quota.stuck(SEND_TIMEOUT);
         assert_eq!(stuck, [0, 1, 2, 4, 5, 6]);
-        stuck.into_iter().for_each(|conn| quota.remove(conn));
+        for conn in stuck {
+            quota.remove(conn);
+        }
         assert_eq!((quota.bytes, quota.take_waiting().len()), (0, 193));
         quota.add(Now::ZERO, 7, size);
         assert!(quota.stuck(SEND_TIMEOUT).is_empty(), "no connection waits");

@@ -1,5 +1,14 @@
 //! Host keys: this host's credentials, the gossip channel `weave-roster`, and the keys that neighbours have proved
 //! (wire.md 13).
+//!
+//! # States
+//! A host has *no roster*, an *unlocked* one while its cluster moves to host keys, or a *locked* one, with
+//! which only keys count.
+//!
+//! # Invariants
+//! - A host asks for admission only after its key is on disk.
+//! - With a locked roster, a neighbour stays connected only if it has proved a member's key and uses the name
+//!   bound to that key.
 
 mod commands;
 mod report;
@@ -111,7 +120,7 @@ impl Trust {
         let new = &roster.keys() - &self.keys();
         if let HostKey::Spare(key) = &self.key {
             let fingerprint = roster.root().fingerprint();
-            tracing::info!("the network moves to host keys; its fingerprint is {fingerprint}");
+            tracing::info!(%fingerprint, "the cluster moves to host keys");
             self.key = HostKey::Saved(Arc::new(Credentials::new(key.clone(), roster.clone())));
         }
         if let Some(credentials) = self.change() {
@@ -125,7 +134,10 @@ impl Trust {
     pub(crate) fn add(&mut self, lines: &[String]) -> bool {
         let lines = lines.iter().map(String::as_str);
         let next = self.roster().and_then(|roster| roster.with(lines));
-        let new = next.map(|roster| self.replace(roster)).unwrap_or_default();
+        let Some(roster) = next else {
+            return false;
+        };
+        let new = self.replace(roster);
         self.unsent.extend(&new);
         !new.is_empty()
     }
@@ -211,8 +223,12 @@ impl Trust {
 
     /// Returns the connections with peers that are not members, each with the reason.
     pub(crate) fn unwelcome(&self) -> Vec<(ConnId, PeerName, &'static str)> {
-        let all = self.neighbours.iter().filter(|_| self.locked().is_some());
-        all.filter_map(|(conn, (name, key))| Some((*conn, *name, self.objection(*name, *key)?)))
+        if self.locked().is_none() {
+            return Vec::new();
+        }
+        self.neighbours
+            .iter()
+            .filter_map(|(conn, (name, key))| Some((*conn, *name, self.objection(*name, *key)?)))
             .collect()
     }
 
@@ -241,7 +257,8 @@ impl Trust {
         let invitation = ours.invitations.iter().find(|one| one.id == id);
         let invitation = invitation.ok_or(Refusal::UnknownToken)?;
         invitation.check(now, &ours.roster)?;
-        let (admin, label) = (invitation.is_admin, format!("{}({})", host.name, host.nickname));
+        let admin = invitation.is_admin;
+        let label = format!("{}({})", host.name, host.nickname);
         match () {
             () if self.is_clone || !ours.roster.is_admin(ours.key.public()) => return Err(Refusal::NotAdmin),
             // Every host joins with a new key.
@@ -249,10 +266,16 @@ impl Trust {
             () if ours.roster.names().contains(&host.name) => return Err(Refusal::NameTaken),
             () => {}
         }
-        if !self.sign(&Statement::admit(key, host, admin, Some(id))) {
+        let admission = Statement::Admit {
+            key,
+            host,
+            admin,
+            token: Some(id),
+        };
+        if !self.sign(&admission) {
             return Err(Refusal::Unacceptable);
         }
-        tracing::info!("{label} has joined, with the key {key:.16}");
+        tracing::info!(host = %label, key = %format_args!("{key:.16}"), "a host has joined");
         Ok(())
     }
 }
@@ -280,7 +303,10 @@ impl RecordSet for Trust {
             Some(ours) => ours.roster.with(lines),
             None => Roster::decode(lines),
         };
-        let new = next.map(|roster| self.replace(roster)).unwrap_or_default();
+        let Some(roster) = next else {
+            return Default::default();
+        };
+        let new = self.replace(roster);
         (new.clone(), new)
     }
 
@@ -305,9 +331,10 @@ impl RecordSet for Trust {
             && let Some(key) = Purpose::Enrolment.signer(&String::from_utf8_lossy(payload))
             && !roster.hosts().contains_key(&key)
         {
-            match roster.names().contains(&from) {
-                true => drop(self.mismatched.insert(from)),
-                false => drop(self.sign(&Statement::admit(key, host, false, None))),
+            if roster.names().contains(&from) {
+                self.mismatched.insert(from);
+            } else {
+                self.sign(&Statement::admit_member(key, host));
             }
         }
     }

@@ -67,7 +67,8 @@ impl Message {
     #[must_use]
     pub fn decode(tag: u8, data: &[u8]) -> Option<Self> {
         let key = |bytes: &[u8]| {
-            let (nonce, spi) = (*bytes.first_chunk()?, u32::from_be_bytes(*bytes.last_chunk()?));
+            let nonce = *bytes.first_chunk()?;
+            let spi = u32::from_be_bytes(*bytes.last_chunk()?);
             (spi >= MIN_SPI).then_some(KeyParameters { nonce, spi })
         };
         let keys = || {

@@ -255,7 +255,9 @@ impl Forwarding {
             .collect();
         for (id, retained) in &mut self.retained {
             let earlier = retained.yields_at.take();
-            if let Some(name) = on_sleeve.get(id).filter(|_| retained.hop.via == *id) {
+            if retained.hop.via == *id
+                && let Some(name) = on_sleeve.get(id)
+            {
                 let at = earlier.unwrap_or(now + PROOF_TIME);
                 if now < at {
                     retained.yields_at = Some(at);
@@ -359,7 +361,8 @@ impl Forwarding {
         // If several neighbours have one address, encryption is demanded as soon as one of them needs it.
         let mut add = |ip, short_id, encrypted: bool, direct: Option<u32>| {
             let sender = senders.entry(ip).or_default();
-            (sender.short_id, sender.ifindex) = (short_id, direct.unwrap_or(0));
+            sender.short_id = short_id;
+            sender.ifindex = direct.unwrap_or(0);
             sender.mark |= if encrypted { DECRYPTED_MARK } else { 0 };
         };
         for (id, retained) in self.replaced.iter().chain(&self.retained) {

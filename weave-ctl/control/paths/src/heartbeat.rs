@@ -1,4 +1,12 @@
 //! Fast path of one connection: a state machine driven by heartbeats (wire.md 8.6). No I/O.
+//!
+//! # States
+//! The path is *unacknowledged* at first, then *usable* while heartbeats arrive at both ends, and *unusable*
+//! while they do not. Between peers that report traffic it is also *busy* or *idle*, which sets the heartbeat
+//! interval; a new path is busy.
+//!
+//! # Invariants
+//! - No failure is final: the path is usable again when heartbeats return.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -267,7 +275,8 @@ impl Path {
 
     /// Runs `event` and adds [`Action::Changed`] if the path's usability has changed.
     fn track_changes(&mut self, event: impl FnOnce(&mut Self, &mut Vec<Action>)) -> Vec<Action> {
-        let (before, mut actions) = (self.usable(), Vec::new());
+        let before = self.usable();
+        let mut actions = Vec::new();
         event(self, &mut actions);
         if before != self.usable() {
             actions.push(Action::Changed);

@@ -1,5 +1,14 @@
 //! Heartbeat timing of one path between two peers: when to send the next heartbeat, and whether the path is
 //! healthy. Shared by the fast path and sleeve (wire.md 6.5, 8.6). Pure state machine.
+//!
+//! # States
+//! The state consists of three facts: the path is *established* (the remote has acknowledged a heartbeat), it
+//! is *healthy* (heartbeats arrive here), and the *peer receives* ours.
+//!
+//! # Invariants
+//! - The path is usable exactly when all three hold.
+//! - An established path stays established.
+//! - A next heartbeat is always scheduled, so a failed path can recover.
 
 use std::time::Duration;
 

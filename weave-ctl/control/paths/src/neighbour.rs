@@ -25,6 +25,12 @@ use crate::{Config, NewConnection, NewPath, UnderlayRoute, esp, feature};
 /// Maximum length of a packet on a TCP stream, in bytes. The receiver can decrypt only whole packets.
 const STREAM_PAYLOAD: u16 = 16 << 10;
 
+/// Result of [`Neighbour::vxlan_limit`].
+pub(crate) struct VxlanLimit {
+    pub(crate) bytes: u32,
+    may_fragment: bool,
+}
+
 /// No overlay can be used on a connection.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Unusable {
@@ -120,7 +126,9 @@ pub struct PathStatus {
 impl Neighbour {
     /// Chooses the overlays that a new connection tries.
     pub(crate) fn new(now: Now, config: &Config, new: &NewConnection<'_>) -> Result<Self, Unusable> {
-        let (extra, local, remote) = (&new.features.extra, new.local, new.remote);
+        let extra = &new.features.extra;
+        let local = new.local;
+        let remote = new.remote;
         let implementation = extra.get(FEATURE_IMPLEMENTATION).cloned();
         let is_weave_net = new.features.dialect() == Dialect::WeaveNet;
         if is_weave_net && remote.is_ipv6() {
@@ -272,12 +280,19 @@ impl Neighbour {
 
     /// Returns the maximum inner packet size that VXLAN can carry, in bytes, and whether the kernel may fragment longer
     /// packets. It may not if containers of this host send such packets, because no probe shows that the fragments arrive.
-    pub(crate) fn vxlan_limit(&self, local_mtu: u32) -> (u32, bool) {
-        let (mtu, known) = (self.mtu(local_mtu), self.known_mtu().unwrap_or(local_mtu));
+    pub(crate) fn vxlan_limit(&self, local_mtu: u32) -> VxlanLimit {
+        let mtu = self.mtu(local_mtu);
+        let known = self.known_mtu().unwrap_or(local_mtu);
         if mtu < local_mtu {
-            (mtu, false)
+            VxlanLimit {
+                bytes: mtu,
+                may_fragment: false,
+            }
         } else {
-            (known, true)
+            VxlanLimit {
+                bytes: known,
+                may_fragment: true,
+            }
         }
     }
 
@@ -356,7 +371,11 @@ impl Neighbour {
         let is_new = self
             .proved
             .is_none_or(|(at, told)| at + INTERVAL <= now || told < bytes);
-        is_new.then(|| self.proved.insert((now, bytes)).1)
+        if !is_new {
+            return None;
+        }
+        self.proved = Some((now, bytes));
+        Some(bytes)
     }
 
     /// Returns whether the host's owner has left the direct way open.
@@ -376,12 +395,13 @@ impl Neighbour {
 
     /// Returns the kinds of the heartbeats that are due together (see [`Heartbeat::kind`]).
     pub(crate) fn heartbeat_kinds(&self) -> &'static [u16] {
-        match self.may_skip_stack()
+        if self.may_skip_stack()
             && !self.is_weave_net()
             && self.switch.fastdp().is_some_and(Path::tests_direct)
         {
-            true => &[Heartbeat::DIRECT, Heartbeat::PAIRED],
-            false => &[0],
+            &[Heartbeat::DIRECT, Heartbeat::PAIRED]
+        } else {
+            &[0]
         }
     }
 
@@ -400,7 +420,8 @@ impl Neighbour {
     /// Returns the fast path for the forwarding tables. Without a route it is not usable, but the neighbour may already
     /// send on it. `local_mtu` is this host's overlay MTU.
     pub(crate) fn fast_path(&self, local_mtu: u32) -> Option<FastPath> {
-        let (path, route) = (self.switch.fastdp()?, self.route.as_ref());
+        let path = self.switch.fastdp()?;
+        let route = self.route.as_ref();
         let devices = route.and_then(|route| Some((route.ifindex, route.vxlan_ifindex?)));
         let (ifindex, vxlan_ifindex) = devices.unwrap_or_default();
         Some(FastPath {
@@ -412,7 +433,7 @@ impl Neighbour {
             mtu: self.mtu(local_mtu),
             // The VXLAN device does not fragment IPv6 packets.
             narrow: self.switch.sleeve().is_some()
-                && (path.remote().is_ipv6() || !self.vxlan_limit(local_mtu).1),
+                && (path.remote().is_ipv6() || !self.vxlan_limit(local_mtu).may_fragment),
             encrypted: self.is_encrypted(),
             receives_directly: self.may_skip_stack(),
             sends_directly: self.sends_directly(),
@@ -430,15 +451,15 @@ impl Neighbour {
         }
         self.since = now;
         let _span = tracing::info_span!("path", peer = %self.remote).entered();
-        let (before, remote) = (std::mem::replace(&mut self.logged, active), self.remote);
+        let before = std::mem::replace(&mut self.logged, active);
         let reason = self.reason().unwrap_or(Fallback::Unknown);
         match (before, active) {
             (_, None) => {}
-            (_, Some(Overlay::Fastdp)) => tracing::info!("fastdp to {remote} is in use"),
+            (_, Some(Overlay::Fastdp)) => tracing::info!("fastdp is in use"),
             (Some(Overlay::Fastdp), Some(Overlay::Sleeve)) => {
-                tracing::warn!("fastdp to {remote} is not in use: {reason}; frames go by sleeve");
+                tracing::warn!(error = %reason, "frames go by sleeve, because fastdp is not in use");
             }
-            (_, Some(Overlay::Sleeve)) => tracing::info!("sleeve to {remote} is in use: {reason}"),
+            (_, Some(Overlay::Sleeve)) => tracing::info!(%reason, "sleeve is in use"),
         }
     }
 
@@ -447,29 +468,34 @@ impl Neighbour {
         let overlay = self.switch.overlay();
         let has_fast_path = self.switch.fastdp().is_some();
         let is_fast = overlay.map_or(has_fast_path, |overlay| overlay == Overlay::Fastdp);
-        let sleeve = self.sleeve_limits(local_mtu).filter(|_| !is_fast);
+        let sleeve = if is_fast {
+            None
+        } else {
+            self.sleeve_limits(local_mtu)
+        };
         let known = self.route.as_ref().map(|route| route.mtu);
         let is_in_use = overlay == Some(Overlay::Fastdp);
-        let failure = self
-            .switch
-            .failure()
-            .map(|sleeve| match self.reason().filter(|_| has_fast_path) {
-                Some(fastdp) => format!("{sleeve}; fastdp: {fastdp}"),
-                None => sleeve.to_owned(),
-            });
+        let failure = self.switch.failure().map(|sleeve| match self.reason() {
+            Some(fastdp) if has_fast_path => format!("{sleeve}; fastdp: {fastdp}"),
+            _ => sleeve.to_owned(),
+        });
         PathStatus {
             overlay,
             is_direct: is_in_use.then(|| self.sends_directly()),
             is_over_tcp: self.switch.is_over_tcp() && !is_in_use,
             needs_daemon: overlay == Some(Overlay::Sleeve) || self.switch.esp_outer().is_some(),
-            detour: self.detour().filter(|_| is_in_use),
+            detour: if is_in_use { self.detour() } else { None },
             failure,
             name: if is_fast { FASTDP } else { SLEEVE },
             since: self.since,
             has_fast_path,
-            fallback: self.reason().filter(|_| !is_in_use),
+            fallback: if is_in_use { None } else { self.reason() },
             mtu: sleeve.map_or_else(|| self.mtu(local_mtu), |limits| limits.mtu.into()),
-            narrow: self.mtu_limit_reason(local_mtu).filter(|_| is_fast),
+            narrow: if is_fast {
+                self.mtu_limit_reason(local_mtu)
+            } else {
+                None
+            },
             remote_mtu: self.remote_mtu,
             path_mtu: known
                 .into_iter()

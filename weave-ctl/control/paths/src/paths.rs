@@ -1,4 +1,11 @@
 //! State machine of all neighbours. An event costs time for its own neighbour only.
+//!
+//! # States
+//! Each connection has a neighbour, whose overlay switch holds the state of its paths. The forwarding tables
+//! are *current* or *stale*: events mark them as stale, and a flush computes them.
+//!
+//! # Invariants
+//! - The timer queue holds the next deadline of each neighbour.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -222,7 +229,8 @@ impl Paths {
 
     /// Starts the overlays of a connection, or closes it if none can be used.
     pub fn add(&mut self, now: Now, mesh: &Mesh, new: NewConnection<'_>) {
-        let (conn, mtu) = (new.conn, self.mtu().bytes());
+        let conn = new.conn;
+        let mtu = self.mtu().bytes();
         let mut neighbour = match Neighbour::new(now, &self.config, &new) {
             Ok(neighbour) => neighbour,
             Err(error) => return self.out.push(PathOutput::Close(conn, error.into())),
@@ -291,7 +299,8 @@ impl Paths {
         self.forwarding.forget_next_hops(is_at);
         self.forwarding.forget_peer(peer);
         self.distant.forget(peer);
-        (self.is_stale, self.has_expelled) = (true, true);
+        self.is_stale = true;
+        self.has_expelled = true;
     }
 
     /// Notes that routes or short IDs of the mesh have changed.
@@ -336,7 +345,8 @@ impl Paths {
                     return;
                 };
                 self.is_stale = true;
-                let (limit, needs_stack) = (route.limit(), route.needs_stack.is_some());
+                let limit = route.limit();
+                let needs_stack = route.needs_stack.is_some();
                 let is_measured = neighbour.switch.sleeve().is_some_and(Forwarder::established);
                 let earlier = neighbour.route.replace(route);
                 if is_measured && earlier.as_ref().map(UnderlayRoute::limit) != Some(limit) {
@@ -377,7 +387,11 @@ impl Paths {
             return;
         }
         let sightings = self.neighbours.values().map(|n| Sighting {
-            seen: n.sighting.seen.filter(|_| !n.switch.is_over_tcp()),
+            seen: if n.switch.is_over_tcp() {
+                None
+            } else {
+                n.sighting.seen
+            },
             ..n.sighting
         });
         self.distant.terms.uid = mesh.own().map_or(0, |own| own.uid);
@@ -458,7 +472,8 @@ impl Paths {
                 mesh.short_id_of(self.config.name),
             ) {
                 (Some(path), Some(dst), Some(src)) => {
-                    let (ids, uid) = ((dst.get(), src.get()), neighbour.switch.conn_uid());
+                    let ids = (dst.get(), src.get());
+                    let uid = neighbour.switch.conn_uid();
                     self.out.extend(neighbour.heartbeat_kinds().iter().map(|kind| {
                         PathOutput::Command(PathCommand::Heartbeat {
                             conn,
@@ -473,7 +488,7 @@ impl Paths {
             },
             Action::FastdpMoved => {
                 let Some(remote) = fastdp else { return };
-                tracing::info!("Peer IP address changed to {remote}");
+                tracing::info!(address = %remote, "peer IP address changed");
                 self.kernel(KernelCommand::Reroute(conn, remote));
                 self.is_stale = true;
             }
@@ -489,15 +504,12 @@ impl Paths {
                 let Some(mut actions) = neighbour.switch.restart_in_udp(now, alias) else {
                     return;
                 };
-                actions.extend(
-                    neighbour
-                        .switch
-                        .send_esp(&Message::InUdp)
-                        .into_iter()
-                        .filter(|_| action == Action::EspInUdp),
-                );
+                if action == Action::EspInUdp {
+                    actions.extend(neighbour.switch.send_esp(&Message::InUdp));
+                }
                 neighbour.path.remote.set_ip(alias);
-                (neighbour.path.outer, neighbour.path.has_fast_path) = (neighbour.switch.esp_outer(), true);
+                neighbour.path.outer = neighbour.switch.esp_outer();
+                neighbour.path.has_fast_path = true;
                 let path = neighbour.path.clone();
                 self.kernel(KernelCommand::Open(conn, path));
                 self.drive(now, mesh, conn, |_| actions);
@@ -508,29 +520,27 @@ impl Paths {
                 let dial = neighbour
                     .dialled
                     .map(|to| SleeveCommand::Dial(conn, neighbour.path.local, to, ticket));
-                dial.into_iter().for_each(|dial| self.sleeve(dial));
+                if let Some(dial) = dial {
+                    self.sleeve(dial);
+                }
             }
             Action::Stream(step) => {
                 let ticket = (step == Step::Offer).then(|| self.distant.random());
-                ticket
-                    .into_iter()
-                    .for_each(|ticket| self.sleeve(SleeveCommand::Expect(conn, ticket)));
+                if let Some(ticket) = ticket {
+                    self.sleeve(SleeveCommand::Expect(conn, ticket));
+                }
                 self.drive(now, mesh, conn, |switch| switch.send_ticket(ticket));
             }
             Action::Seen(seen) => {
-                (neighbour.sighting.seen, neighbour.sighting.routers, self.is_stale) =
-                    (Some(seen), None, true);
+                neighbour.sighting.seen = Some(seen);
+                neighbour.sighting.routers = None;
+                self.is_stale = true;
                 // The replies show how many routers lie between this host and one beyond its NAT.
                 let is_translated = neighbour.is_encrypted() && seen.ip() != neighbour.path.local;
                 if is_translated {
                     neighbour.switch.doubt_protocol_50(Protocol50::Translated);
                 }
-                if let Some(to) = neighbour
-                    .switch
-                    .sleeve()
-                    .and_then(Forwarder::remote)
-                    .filter(|_| is_translated)
-                {
+                if is_translated && let Some(to) = neighbour.switch.sleeve().and_then(Forwarder::remote) {
                     for ttl in LOW_TTLS {
                         let probe = Probe::request(ttl.into(), 0);
                         self.sleeve(SleeveCommand::Probe(conn, to, probe, Some(ttl)));
@@ -539,7 +549,7 @@ impl Paths {
             }
             Action::SleeveChanged => {
                 if let Some(state) = neighbour.sleeve_state(mtu) {
-                    tracing::debug!("sleeve to {}: {state:?}", neighbour.remote);
+                    tracing::debug!(peer = %neighbour.remote, ?state, "sleeve changed");
                     self.sleeve(SleeveCommand::Update(conn, state));
                 }
                 self.is_stale = true;
@@ -569,7 +579,8 @@ impl Paths {
             self.sleeve(SleeveCommand::Probe(conn, from, Probe::reply(probe.token), None));
         } else if let Some(Neighbour { sighting, .. }) = self.neighbours.get_mut(&conn) {
             let routers = u8::try_from(probe.token.saturating_sub(1)).ok();
-            (sighting.routers, self.is_stale) = (routers.into_iter().chain(sighting.routers).min(), true);
+            sighting.routers = routers.into_iter().chain(sighting.routers).min();
+            self.is_stale = true;
         }
     }
 
@@ -602,10 +613,8 @@ impl Paths {
         let Some(remote) = neighbour.switch.fastdp().map(heartbeat::Path::remote) else {
             return;
         };
-        let (remote, mtu) = (
-            neighbour.switch.esp_outer().map_or(remote, |outer| outer.ip()),
-            neighbour.mtu(self.config.mtu.bytes()),
-        );
+        let remote = neighbour.switch.esp_outer().map_or(remote, |outer| outer.ip());
+        let mtu = neighbour.mtu(self.config.mtu.bytes());
         let problem = result.as_ref().err().map(|error| match error {
             SendError::TooBig => Fallback::MtuTooLarge { address: remote, mtu },
             SendError::Other(error) => Fallback::SendFailed {
@@ -646,7 +655,7 @@ impl Paths {
             TunnelEvent::Unusable(why) => self.give_up_esp(now, mesh, conn, &why),
             TunnelEvent::Deleted => {
                 let reason = "another program has deleted the IPsec states of a connection";
-                tracing::warn!("{reason}; connecting again for new keys");
+                tracing::warn!(error = %reason, "connecting again for new keys");
                 self.out
                     .push(PathOutput::Close(conn, ConnectionError::other(reason)));
             }

@@ -1,5 +1,16 @@
 //! Overlay switch of one neighbour (wire.md 7): runs the fast path and sleeve side by side, and selects the
 //! preferred overlay that works. No I/O.
+//!
+//! # States
+//! The selected overlay is *none* at first and after ESP restarts in UDP, otherwise *fastdp* or *sleeve*.
+//! Sleeve's frames go over UDP, or over TCP while UDP fails and a stream is open.
+//!
+//! # Invariants
+//! - A usable fast path is always selected.
+//! - While no path works, the selection does not change.
+//! - With a remote that sends frequent heartbeats, sleeve replaces the fast path only once the remote daemon
+//!   shows that it is alive.
+//! - The connection is reported as established at most once.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -120,8 +131,10 @@ pub struct Switch {
     fastdp: Option<(u8, Path)>,
     sleeve: Option<(u8, Forwarder)>,
     proof: Proof,
-    /// Latest [`CONTROL_FAILING`] that this host has sent, and that it has received.
-    failing: (bool, bool),
+    /// Latest [`CONTROL_FAILING`] that this host has sent.
+    reported_failing: bool,
+    /// Latest [`CONTROL_FAILING`] that this host has received.
+    peer_is_failing: bool,
     /// Reason why the fast path is not available.
     fastdp_unavailable: Option<Fallback>,
     /// The fast path is protected by ESP.
@@ -178,7 +191,8 @@ impl Switch {
             index += u8::from(at.is_some());
             at
         };
-        let (fastdp_index, sleeve_index) = (slot(FASTDP), slot(SLEEVE));
+        let fastdp_index = slot(FASTDP);
+        let sleeve_index = slot(SLEEVE);
         let mut fastdp_unavailable = None;
         let fastdp = match (fastdp_index, config.fastdp) {
             (Some(at), Ok(remote)) => Some((at, Path::new(now, config.conn_uid, remote, intervals))),
@@ -208,7 +222,8 @@ impl Switch {
             fastdp,
             sleeve,
             proof: Proof::default(),
-            failing: (false, false),
+            reported_failing: false,
+            peer_is_failing: false,
             fastdp_unavailable,
             encrypted: config.headers.sealed,
             awaits_keys: config.headers.sealed,
@@ -263,12 +278,10 @@ impl Switch {
             .filter(|outer| outer.is_ipv4() && self.has_carriers())?;
         self.fastdp.as_mut()?.1 = Path::new(now, self.conn_uid, alias, Intervals::QUICK).in_doubt();
         // The remote has just shown that it is alive, so frames go by sleeve meanwhile.
-        (
-            self.esp_outer,
-            self.esp_fails_since,
-            self.awaits_keys,
-            self.overlay,
-        ) = (Some(outer), None, true, None);
+        self.esp_outer = Some(outer);
+        self.esp_fails_since = None;
+        self.awaits_keys = true;
+        self.overlay = None;
         Some(self.apply(now, vec![heartbeat::Action::Changed], Vec::new()))
     }
 
@@ -349,7 +362,7 @@ impl Switch {
             Overlay::Sleeve if self.proof.has_failed() => {
                 Some("packets of full size do not reach the peer by sleeve")
             }
-            Overlay::Sleeve if self.failing.1 => {
+            Overlay::Sleeve if self.peer_is_failing => {
                 Some("the peer's packets of full size do not arrive by sleeve")
             }
             Overlay::Sleeve => self.sleeve()?.problem().map(|_| "no heartbeats arrive by sleeve"),
@@ -426,7 +439,9 @@ impl Switch {
 
     /// Gives up the fast path of this connection.
     pub fn disable_fastdp(&mut self, now: Now, why: Fallback) -> Vec<Action> {
-        (self.fastdp, self.fastdp_unavailable, self.overlay) = (None, Some(why), None);
+        self.fastdp = None;
+        self.fastdp_unavailable = Some(why);
+        self.overlay = None;
         self.apply(now, vec![heartbeat::Action::Changed], Vec::new())
     }
 
@@ -567,7 +582,7 @@ impl Switch {
         }
         if let Some((_, forwarder)) = self.sleeve.as_mut().filter(|(at, _)| *at == index) {
             if tag == CONTROL_FAILING {
-                self.failing.1 = data == [1];
+                self.peer_is_failing = data == [1];
             }
             let own = self.stream.as_mut().and_then(|stream| match tag {
                 CONTROL_STREAM => stream.on_message(now, data).map(Action::Stream),
@@ -608,7 +623,8 @@ impl Switch {
         sleeve: Vec<forwarder::Action>,
     ) -> Vec<Action> {
         let mut actions = Vec::new();
-        let (mut changed, mut established) = (false, false);
+        let mut changed = false;
+        let mut established = false;
         let fastdp_index = self.fastdp.as_ref().map_or(0, |(at, _)| *at);
         let sleeve_index = self.sleeve.as_ref().map_or(0, |(at, _)| *at);
         let control = |index, tag, data| Action::Control { index, tag, data };
@@ -660,7 +676,7 @@ impl Switch {
         self.select_carrier(now, &mut actions);
         self.watch_esp(now, &mut actions);
         let is_failing = self.quick && self.proof.is_lasting();
-        if std::mem::replace(&mut self.failing.0, is_failing) != is_failing {
+        if std::mem::replace(&mut self.reported_failing, is_failing) != is_failing {
             actions.push(control(sleeve_index, CONTROL_FAILING, vec![is_failing.into()]));
         }
         self.adopt_path_mtu(&mut actions);

@@ -71,7 +71,8 @@ fn running(quick: bool) -> Switch {
 }
 
 fn reception_report(index: u8, receives: bool) -> Action {
-    let (tag, data) = (CONTROL_HEARTBEAT_STATUS, vec![receives.into()]);
+    let tag = CONTROL_HEARTBEAT_STATUS;
+    let data = vec![receives.into()];
     Action::Control { index, tag, data }
 }
 

@@ -34,7 +34,8 @@ impl Sources<'_> {
 
     /// Returns the snapshot of peers, routes and paths. `floods` are the spanning trees for broadcast, by origin.
     pub(crate) fn view(&self, floods: BTreeMap<PeerName, Tree>) -> View {
-        let (mesh, own) = (self.mesh, self.config.name);
+        let mesh = self.mesh;
+        let own = self.config.name;
         let others = mesh.peers().filter(|peer| peer.name != own);
         let numbered = others.filter_map(|peer| Some((peer.name, mesh.short_id_of(peer.name)?)));
         // The record of an orphan still lists a connection to this host that has ended. Most likely its daemon is dead,
@@ -54,19 +55,17 @@ impl Sources<'_> {
                 .collect(),
             fast_paths: self.by_name(|_, n| n.fast_path(self.mtu)),
             sleeve_paths: self.by_name(|_, n| {
-                let (mtu, usable) = (
-                    n.sleeve_limits(self.mtu)?.mtu.into(),
-                    n.switch.sleeve()?.usable() || n.switch.is_over_tcp(),
-                );
+                let mtu = n.sleeve_limits(self.mtu)?.mtu.into();
+                let usable = n.switch.sleeve()?.usable() || n.switch.is_over_tcp();
                 Some(SleevePath { mtu, usable })
             }),
             overlays: self.by_name(|_, n| n.switch.overlay()),
             floods,
             orphans: orphans.map(|peer| peer.name).collect(),
         };
-        self.distant
-            .iter()
-            .for_each(|distant| self.bypass_relays(distant, &mut view));
+        if let Some(distant) = self.distant {
+            self.bypass_relays(distant, &mut view);
+        }
         view
     }
 
@@ -78,7 +77,8 @@ impl Sources<'_> {
             let has_relay = view.overlays.contains_key(&std::mem::replace(via, *to));
             // A new connection may be there before its route.
             if !view.overlays.contains_key(to)
-                && let Some((_, mtu)) = distant.session(*to).filter(|_| has_relay)
+                && has_relay
+                && let Some((_, mtu)) = distant.session(*to)
                 && self
                     .mesh
                     .peer(*to)
@@ -96,13 +96,12 @@ impl Sources<'_> {
             reached.extend(view.overlays.get(to).map(|_| *to));
         }
         for (origin, tree) in &mut view.floods {
-            match *origin == self.config.name {
-                true => tree.to.append(&mut reached),
-                false => {
-                    *tree = Tree {
-                        from: Some(*origin),
-                        to: Vec::new(),
-                    }
+            if *origin == self.config.name {
+                tree.to.append(&mut reached)
+            } else {
+                *tree = Tree {
+                    from: Some(*origin),
+                    to: Vec::new(),
                 }
             }
         }
@@ -116,9 +115,12 @@ impl Sources<'_> {
             .map(|id| (self.config.name, id));
         let numbered = view.peers.iter().map(|(name, id)| (*name, *id)).chain(own);
         let ids: HashMap<PeerName, u16> = numbered.map(|(name, id)| (name, id.get())).collect();
-        let vxlan_mtu = |neighbour: &Neighbour| match self.config.sleeve_enforces_mtu {
-            true => neighbour.mtu(self.mtu),
-            false => neighbour.vxlan_limit(self.mtu).0,
+        let vxlan_mtu = |neighbour: &Neighbour| {
+            if self.config.sleeve_enforces_mtu {
+                neighbour.mtu(self.mtu)
+            } else {
+                neighbour.vxlan_limit(self.mtu).bytes
+            }
         };
         let mut hops = self.by_name(|conn, neighbour| {
             Some(match neighbour.switch.overlay()? {

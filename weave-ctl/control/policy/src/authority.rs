@@ -79,8 +79,10 @@ impl Records {
         self.credentials = Some(Arc::clone(&credentials));
         // An admin that answers its revocation must not be able to open the network by voiding the other's policies.
         let is_contested = |entry: &Entry| {
-            let signer = entry.signer.filter(|_| entry.document.is_some());
-            signer.is_some_and(|key| credentials.roster.is_contested(key))
+            entry.document.is_some()
+                && entry
+                    .signer
+                    .is_some_and(|key| credentials.roster.is_contested(key))
         };
         let is_void = |entry: &&Entry| !self.is_authorised(entry) && !is_contested(entry);
         let void = Vec::from_iter(self.entries.values().filter(is_void).map(Entry::key));
@@ -96,9 +98,9 @@ impl Records {
                 Entry::decode(&credentials.key.sign(Purpose::Policy, &record), u64::MAX).ok()
             });
             self.set(*key, None);
-            adopted
-                .into_iter()
-                .for_each(|entry| self.set(entry.key(), Some(entry)));
+            for entry in adopted {
+                self.set(entry.key(), Some(entry));
+            }
         }
         std::mem::take(&mut self.has_refused) || !void.is_empty()
     }

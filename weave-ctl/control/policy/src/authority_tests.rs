@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use weave_membership::roster::{Applicant, Credentials, Hex, Purpose, Roster, SecretKey, Statement};
+use weave_mesh::records::Provenance;
 use weave_mesh::records::Standing;
 use weave_types::name::PeerName;
 
@@ -40,7 +41,12 @@ fn roster(is_locked: bool) -> Roster {
             },
         )
     };
-    let founded = Roster::found(&secret(0), (secret(ADMIN).public(), host(ADMIN)), is_locked).unwrap();
+    let create = if is_locked {
+        Roster::found
+    } else {
+        Roster::found_unlocked
+    };
+    let founded = create(&secret(0), (secret(ADMIN).public(), host(ADMIN))).unwrap();
     founded
         .with([admit(MEMBER), admit(OBSERVER)].iter().map(String::as_str))
         .unwrap()
@@ -58,7 +64,7 @@ fn observe(sent: &Records) -> Records {
     let mut records = Records::restore(name(OBSERVER), 1, [].into_iter());
     records.set_credentials(Arc::new(Credentials::new(secret(OBSERVER), roster(true))));
     for entry in sent.entries.values() {
-        let _may_be_refused = records.merge(Entry::decode(&entry.line, 1).unwrap(), true);
+        let _may_be_refused = records.merge(Entry::decode(&entry.line, 1).unwrap(), Provenance::FirstHand);
     }
     records
 }
@@ -127,7 +133,7 @@ fn the_founder_keeps_its_earlier_policies() {
         name: name(ADMIN),
         nickname: String::new(),
     };
-    let alone = Roster::found(&secret(0), (secret(ADMIN).public(), host), true).unwrap();
+    let alone = Roster::found(&secret(0), (secret(ADMIN).public(), host)).unwrap();
     records.set_credentials(Arc::new(Credentials::new(secret(ADMIN), alone)));
     assert_eq!(observe(&records).documents().count(), 1);
 }
@@ -140,14 +146,18 @@ fn directory(records: &mut Records, now: u64, has_file: bool) -> Result<(), crat
 
 fn copy(from: &Records, to: &mut Records) {
     for entry in from.entries.values() {
-        to.merge(Entry::decode(&entry.line, u64::MAX).unwrap(), true)
-            .unwrap();
+        to.merge(
+            Entry::decode(&entry.line, u64::MAX).unwrap(),
+            Provenance::FirstHand,
+        )
+        .unwrap();
     }
 }
 
 #[test]
 fn a_file_that_has_moved_to_an_admin_leaves_no_policy_behind() {
-    let (mut member, mut admin) = (publisher(MEMBER, Some(MEMBER)), publisher(ADMIN, Some(ADMIN)));
+    let mut member = publisher(MEMBER, Some(MEMBER));
+    let mut admin = publisher(ADMIN, Some(ADMIN));
     directory(&mut member, 1, true).unwrap();
     let lock = secret(ADMIN).sign(
         Purpose::Roster,
@@ -172,13 +182,11 @@ fn an_answer_to_a_revocation_removes_no_policy() {
     apply(&mut sent);
     let mut observer = observe(&sent);
     let sign = |by, statement| secret(by).sign(Purpose::Roster, &statement);
-    let (key, host) = (
-        secret(MEMBER).public(),
-        Applicant {
-            name: name(MEMBER),
-            nickname: String::new(),
-        },
-    );
+    let key = secret(MEMBER).public();
+    let host = Applicant {
+        name: name(MEMBER),
+        nickname: String::new(),
+    };
     let lines = [
         sign(
             0,

@@ -99,17 +99,19 @@ impl Compiler {
             Some((remote.addresses, Some(AddressIdentity { identity, owner })))
         };
         // Without rules, no address has an entry.
-        changed
-            .filter(|_| !tables.addresses.is_empty())
-            .map(change)
-            .collect()
+        if tables.addresses.is_empty() {
+            return Some(AddressChanges::default());
+        }
+        changed.map(change).collect()
     }
 
     /// Translates a world. If the rules do not fit into the maps, the largest rule sets are closed.
     pub fn compile(&mut self, world: &World) -> Tables {
         self.identities.begin_round();
         self.rule_sets.begin_round();
-        let (mut tables, mut sets, mut by_labels) = (Tables::default(), BTreeMap::new(), HashMap::new());
+        let mut tables = Tables::default();
+        let mut sets = BTreeMap::new();
+        let mut by_labels = HashMap::new();
         for (ifindex, port) in &world.ports {
             let Some(workload) = port.workload.as_deref() else {
                 continue;
@@ -140,7 +142,8 @@ impl Compiler {
         self.criteria = Criteria::default();
         let fits = Vec::from_iter(sets.iter().map(|(_, set)| self.criteria.add(set, MAX_BLOCKS)));
         let mut identities = Identities::new(world, &self.criteria, &mut self.identities);
-        let (mut compiled, mut entries) = (BTreeMap::new(), 0);
+        let mut compiled = BTreeMap::new();
+        let mut entries = 0;
         for ((number, set), _) in sets.iter().zip(fits).filter(|(_, fits)| *fits) {
             if let Ok(verdicts) = tables.verdicts_of(*number, set, &mut identities) {
                 entries += verdicts.len();
@@ -187,9 +190,10 @@ impl Tables {
             first: Port::from_index(0),
             bits: 0,
         };
-        let verdict = match is_enforced {
-            true => Verdict::TOO_LARGE,
-            false => Verdict::OPEN,
+        let verdict = if is_enforced {
+            Verdict::TOO_LARGE
+        } else {
+            Verdict::OPEN
         };
         self.verdicts.insert(everything, verdict);
         let users = self
@@ -227,7 +231,7 @@ impl Tables {
         let outside = Remote::outside(Block::IPV6);
         // If a frame's addresses or ports cannot be read, every rule that denies is assumed to match it.
         let denying = positions_where(|placed| placed.rule.action == Action::Deny);
-        let unreadable = set.first_match(denying, &outside, false);
+        let unreadable = set.first_match(denying, &outside);
         add(AddressIdentity::UNREADABLE, ALL_PORTS, unreadable)?;
 
         let for_anyone: Vec<usize> = positions_where(|placed| placed.rule.peers.is_empty()).collect();
@@ -248,12 +252,11 @@ impl Tables {
             named.insert(identity, decisions);
         }
 
+        if set.direction != Direction::Egress {
+            return Ok(verdicts);
+        }
         // A flooded frame reaches every container, so it is denied where the rules single out any of them.
-        let receivers = identities
-            .known
-            .iter()
-            .filter(|_| set.direction == Direction::Egress);
-        for identity in receivers {
+        for identity in identities.known.iter() {
             let is_excepted = is_excepted(set, identities.representatives[identity].addresses);
             let is_explicit =
                 |position: usize| is_excepted || set.rules[position].rule.tier != Tier::Isolation;

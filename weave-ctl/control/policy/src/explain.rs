@@ -19,6 +19,16 @@ use crate::world::World;
 
 const OVERRULED: &str = "but the kernel decides otherwise, which counts: see 'weave doctor'";
 
+/// One check that a connection has to pass.
+struct Check {
+    direction: Direction,
+    source: IpAddr,
+    destination: IpAddr,
+    port: Port,
+    /// Whether the BPF programs at a local port make the check.
+    is_direct: bool,
+}
+
 /// Policy verdict for one end of a connection, with its reason.
 #[derive(Clone, Debug)]
 pub struct Ruling {
@@ -137,7 +147,7 @@ pub fn describe_applied(before: &World, document: &Document) -> String {
         .holders
         .values()
         .any(|holder| before.is_subject(document, &holder.workload));
-    let unused = document.policy.as_ref().filter(|_| !is_used);
+    let unused = if is_used { None } else { document.policy.as_ref() };
     let remark = unused.map(|policy| format!("; it selects {}, and there are none yet", policy.subject));
     format!("{} applied{mode}{}\n", document.id, remark.unwrap_or_default())
 }
@@ -161,11 +171,13 @@ pub fn list(world: &World, facts: impl Fn(&Document) -> Option<(String, u64)>) -
             .count();
         let mode = if document.is_audit { "audit" } else { "enforce" };
         let denied = format!("{denied}{}", if document.is_audit { " (passed)" } else { "" });
-        let [mode, selected, denied] = match document.is_policy() {
-            true => [mode.to_owned(), selected.to_string(), denied],
-            false => ["-"; 3].map(str::to_owned),
+        let [mode, selected, denied] = if document.is_policy() {
+            [mode.to_owned(), selected.to_string(), denied]
+        } else {
+            ["-"; 3].map(str::to_owned)
         };
-        let (kind, name) = (format!("{:?}", document.id.kind), document.id.path());
+        let kind = format!("{:?}", document.id.kind);
+        let name = document.id.path();
         rows.push([kind, name, mode, selected, denied, source]);
     }
     if rows.is_empty() {
@@ -243,9 +255,10 @@ fn rule_line(placed: &PlacedRule<'_>) -> String {
         [] => "anywhere".to_owned(),
         peers => join(peers, ", or "),
     };
-    let audit = match placed.document.is_audit {
-        true => ", audit only",
-        false => "",
+    let audit = if placed.document.is_audit {
+        ", audit only"
+    } else {
+        ""
     };
     let field = peers_field(placed.direction);
     format!("  {action:5} {ports} {field} {peers}  [{placed}{audit}]\n")
@@ -263,7 +276,8 @@ pub fn check<E: From<PolicyError>>(
     forwarded: &[Forwarded],
     mut kernel: impl FnMut(&Probe) -> Result<Verdict, E>,
 ) -> Result<Reply, E> {
-    let (sources, destinations) = (addresses(world, from)?, addresses(world, to)?);
+    let sources = addresses(world, from)?;
+    let destinations = addresses(world, to)?;
     let mut pairs = sources
         .iter()
         .flat_map(|source| destinations.iter().map(|destination| (*source, *destination)));
@@ -273,31 +287,56 @@ pub fn check<E: From<PolicyError>>(
     if port.protocol == ICMP && source.is_ipv6() {
         port.protocol = ICMPV6;
     }
-    let (direct, backends) = ([(destination, port)], world.services.get(&(destination, port)));
+    let direct = [(destination, port)];
+    let backends = world.services.get(&(destination, port));
     let in_order = [Direction::Egress, Direction::Ingress];
-    // Each check has a direction, the two ends, the port, and whether the BPF programs at a local port make it.
     let mut sides = Vec::new();
     for (target, port) in backends.map_or(&direct[..], Vec::as_slice) {
-        sides.extend(in_order.map(|direction| (direction, source, *target, *port, true)));
+        sides.extend(in_order.map(|direction| Check {
+            direction,
+            source,
+            destination: *target,
+            port: *port,
+            is_direct: true,
+        }));
     }
     let frontend = SocketAddr::new(destination, port.number);
     let is_frontend = |one: &&Forwarded| (one.frontend, one.protocol) == (frontend, port.protocol);
     for one in forwarded.iter().filter(is_frontend) {
-        sides.retain(|side| side.0 == Direction::Egress || side.2 != destination);
-        let (target, number) = (one.target.ip(), one.target.port());
+        sides.retain(|side| side.direction == Direction::Egress || side.destination != destination);
+        let target = one.target.ip();
+        let number = one.target.port();
         let port = Port { number, ..port };
         let is_host = source.is_loopback() || world.remote(source).is_host;
         let client = if is_host { one.source } else { source };
-        sides.extend(in_order.map(|direction| (direction, client, target, port, false)));
+        sides.extend(in_order.map(|direction| Check {
+            direction,
+            source: client,
+            destination: target,
+            port,
+            is_direct: false,
+        }));
         if client != one.source && world.workload(target).is_some() && world.port_of(target).is_none() {
-            sides.push((Direction::Ingress, one.source, target, port, false));
+            sides.push(Check {
+                direction: Direction::Ingress,
+                source: one.source,
+                destination: target,
+                port,
+                is_direct: false,
+            });
         }
     }
 
     let mut reasons = String::new();
     let mut verdicts = Vec::new();
-    for (direction, source, destination, port, is_direct) in sides.into_iter().filter(|side| side.1 != side.2)
-    {
+    for side in sides.into_iter().filter(|side| side.source != side.destination) {
+        let Check {
+            direction,
+            source,
+            destination,
+            port,
+            is_direct,
+        } = side;
         let (own, other) = match direction {
             Direction::Egress => (source, destination),
             Direction::Ingress => (destination, source),
@@ -318,11 +357,13 @@ pub fn check<E: From<PolicyError>>(
         };
         let is_remote = ifindex.is_none() && world.workload(own).is_some();
         let place = if is_remote { " (on another host)" } else { "" };
-        let behind = match is_direct && (backends.is_none() || direction == Direction::Ingress) {
-            true => String::new(),
-            false => format!(" {} {} {port}", peers_field(direction), name_of(world, other)),
+        let behind = if is_direct && (backends.is_none() || direction == Direction::Ingress) {
+            String::new()
+        } else {
+            format!(" {} {} {port}", peers_field(direction), name_of(world, other))
         };
-        let (side, name) = (direction.name(), name_of(world, own));
+        let side = direction.name();
+        let name = name_of(world, own);
         let _ = writeln!(reasons, "  {side} of {name}{place}{behind}: {reason}");
         if let Some(miss) = &near_miss {
             let _ = writeln!(reasons, "    near miss: {miss}");
@@ -366,7 +407,8 @@ pub fn check<E: From<PolicyError>>(
         );
     }
     let result = if denied { "denied" } else { "allowed" };
-    let (from, to) = (name_of(world, source), name_of(world, destination));
+    let from = name_of(world, source);
+    let to = name_of(world, destination);
     let text = format!("{result}: {from} -> {to} {port}\n{reasons}");
     Ok(Reply {
         denied,

@@ -27,11 +27,20 @@ pub(crate) struct Field<'a> {
 }
 
 impl<'a> Field<'a> {
-    pub(crate) fn root(value: &'a Value, is_strict: bool) -> Self {
+    /// Returns the root of a document that a user has written.
+    pub(crate) fn strict(value: &'a Value) -> Self {
         Self {
             value,
             path: String::new(),
-            is_strict,
+            is_strict: true,
+        }
+    }
+
+    /// Returns the root of a document from the Kubernetes API server.
+    pub(crate) fn lenient(value: &'a Value) -> Self {
+        Self {
+            is_strict: false,
+            ..Self::strict(value)
         }
     }
 

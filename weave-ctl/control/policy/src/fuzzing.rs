@@ -47,7 +47,8 @@ pub fn documents(data: &[u8]) {
     let Ok(workload) = Workload::of_container("web", [("app".into(), "web".into())].into()) else {
         return;
     };
-    let (workload, addresses) = (Arc::new(workload), vec![[10, 32, 0, 1].into()]);
+    let workload = Arc::new(workload);
+    let addresses = vec![[10, 32, 0, 1].into()];
     let mut world = World::default();
     world.documents.extend(documents.into_iter().map(Arc::new));
     world.set_holder(

@@ -7,10 +7,11 @@ use serde::{Deserialize, Serialize};
 use weave_mesh::channel::ChannelContext;
 use weave_mesh::reconcile::Stamp;
 use weave_mesh::record_set::{Keys, RecordSet};
-use weave_mesh::records::{Limits, Standing};
+use weave_mesh::records::{Limits, Provenance, Standing};
 use weave_mesh::serial;
 use weave_types::name::PeerName;
 
+use crate::PolicyError;
 use crate::records::{Entry, LIMITS, Records};
 
 /// Name of the mesh channel.
@@ -26,6 +27,7 @@ type Versions = BTreeMap<u64, u64>;
 pub struct Receipts(BTreeMap<PeerName, Versions>);
 
 impl Receipts {
+    /// Returns whether there is nothing to confirm.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -79,6 +81,7 @@ pub struct PolicyChannel {
 }
 
 impl PolicyChannel {
+    /// Creates the channel that gossips `records`.
     #[must_use]
     pub fn new(records: Records) -> Self {
         Self {
@@ -143,11 +146,14 @@ impl PolicyChannel {
     pub fn check<'a>(&mut self, deliveries: impl Iterator<Item = &'a mut Delivery>) {
         let mut is_needed = false;
         for delivery in deliveries {
-            delivery.missing.retain(|host| {
+            for host in &delivery.missing {
                 let confirmation = self.confirmed.get(host);
                 if confirmation.is_some_and(|confirmation| !confirmation.enforced) {
                     delivery.failed.insert(*host);
                 }
+            }
+            delivery.missing.retain(|host| {
+                let confirmation = self.confirmed.get(host);
                 let confirmed = |key| confirmation?.versions.get(key);
                 delivery.versions.iter().any(|(key, version)| {
                     confirmed(key).is_none_or(|has| serial::order(*has, *version, u64::MAX).is_lt())
@@ -163,9 +169,10 @@ impl PolicyChannel {
     /// Returns the records that were received since the last call. Without documents nobody waits for confirmations.
     pub fn take_receipts(&mut self) -> Receipts {
         let receipts = std::mem::take(&mut self.receipts);
-        match self.is_in_use() {
-            true => receipts,
-            false => Receipts::default(),
+        if self.is_in_use() {
+            receipts
+        } else {
+            Receipts::default()
         }
     }
 }
@@ -174,42 +181,62 @@ fn now_ms(out: &dyn ChannelContext) -> u64 {
     out.unix_now().unsigned_abs().saturating_mul(1000)
 }
 
+impl PolicyChannel {
+    /// Merges one received record. Adds its key to `valid` if it can be decoded, and to `new` if it is stored.
+    fn receive_line(
+        &mut self,
+        out: &dyn ChannelContext,
+        line: &str,
+        valid: &mut Keys,
+        new: &mut Keys,
+    ) -> Result<(), PolicyError> {
+        let entry = Entry::decode(line, now_ms(out))?;
+        let key = entry.key();
+        let origin = entry.record.origin;
+        let version = entry.stamp.version;
+        valid.insert(key);
+        let standing = if out.is_known(origin) {
+            Standing::Present
+        } else {
+            self.records.standing(origin).min(Standing::Absent)
+        };
+        let known = self.records.entries.get(&key).map(|known| known.record.origin);
+        if known.is_none() && entry.has_expired(now_ms(out), standing) {
+            return Ok(());
+        }
+        self.records.shares.set_standing(origin, standing);
+        let is_first_hand = out.neighbour().is_some_and(|neighbour| neighbour.name == origin);
+        let provenance = if is_first_hand {
+            Provenance::FirstHand
+        } else {
+            Provenance::Relayed
+        };
+        if self.records.merge(entry, provenance)? {
+            new.insert(key);
+            // Keys are hashes, so a record of another origin can be made to replace one of this host.
+            self.is_contradicted |= [Some(origin), known].contains(&Some(self.records.own));
+            if origin != self.records.own {
+                self.receipts.0.entry(origin).or_default().insert(key, version);
+            }
+        }
+        Ok(())
+    }
+}
+
 impl RecordSet for PolicyChannel {
     const LIMITS: Limits = LIMITS;
 
     fn receive(&mut self, out: &mut dyn ChannelContext, payload: &[u8]) -> (Keys, Keys) {
         self.has_received = true;
-        let (mut valid, mut new) = (Keys::new(), Keys::new());
+        let mut valid = Keys::new();
+        let mut new = Keys::new();
         for line in str::from_utf8(payload).unwrap_or("?").lines() {
-            let merged = Entry::decode(line, now_ms(out)).and_then(|entry| {
-                let (key, origin, version) = (entry.key(), entry.record.origin, entry.stamp.version);
-                valid.insert(key);
-                let standing = match out.is_known(origin) {
-                    true => Standing::Present,
-                    false => self.records.standing(origin).min(Standing::Absent),
-                };
-                let known = self.records.entries.get(&key).map(|known| known.record.origin);
-                if known.is_none() && entry.has_expired(now_ms(out), standing) {
-                    return Ok(());
-                }
-                self.records.shares.set_standing(origin, standing);
-                let is_first_hand = out.neighbour().is_some_and(|neighbour| neighbour.name == origin);
-                if self.records.merge(entry, is_first_hand)? {
-                    new.insert(key);
-                    // Keys are hashes, so a record of another origin can be made to replace one of this host.
-                    self.is_contradicted |= [Some(origin), known].contains(&Some(self.records.own));
-                    if origin != self.records.own {
-                        self.receipts.0.entry(origin).or_default().insert(key, version);
-                    }
-                }
-                Ok(())
-            });
-            if let Err(why) = merged {
+            if let Err(why) = self.receive_line(out, line, &mut valid, &mut new) {
                 self.refused += 1;
                 if self.refused.is_power_of_two() {
                     tracing::warn!(
-                        "skipping another host's record of network policy, {} so far: {why}",
-                        self.refused
+                        error = %why, count = self.refused,
+                        "skipping another host's record of network policy"
                     );
                 }
             }

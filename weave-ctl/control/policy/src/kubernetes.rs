@@ -33,6 +33,7 @@ pub enum Kind {
 }
 
 impl Kind {
+    /// All kinds of object.
     pub const ALL: [Self; 7] = [
         Self::NetworkPolicy,
         Self::ClusterNetworkPolicy,
@@ -68,6 +69,7 @@ pub struct Update {
 }
 
 impl Update {
+    /// Extracts what network policy needs from a change to objects of this kind.
     #[must_use]
     pub fn new(kind: Kind, change: &Change) -> Self {
         let key = |value: &Value| {
@@ -255,9 +257,13 @@ impl Cluster {
                 continue;
             };
             let is_this_host = addresses.iter().any(|address| world.host.contains(address));
-            let of_host = world.host.iter().filter(|_| is_this_host);
-            let all = addresses.iter().chain(bridge).chain(of_host);
-            world.nodes.extend(all.map(|address| (*address, labels.clone())));
+            let mut all = Vec::from_iter(addresses.iter().chain(bridge));
+            if is_this_host {
+                all.extend(world.host.iter());
+            }
+            world
+                .nodes
+                .extend(all.into_iter().map(|address| (*address, labels.clone())));
             world
                 .bridges
                 .extend(bridge.iter().map(|address| (*address, internal.clone())));

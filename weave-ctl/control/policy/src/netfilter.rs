@@ -14,7 +14,7 @@ use weave_common::policy::stamp::{DENIED, TRUSTED, Text};
 use crate::Direction;
 use crate::block::Block;
 use crate::document::{Action, Peer, join};
-use crate::rules::{ALL_PORTS, PlacedRule, RuleSet};
+use crate::rules::{ALL_PORTS, Audited, PlacedRule, RuleSet};
 use crate::selector::Match;
 use crate::workload::{Port, has_ports};
 use crate::world::{Remote, World};
@@ -25,11 +25,12 @@ const MAX_COMMENT: usize = 127;
 /// Returns the chains of an `inet` table; `None` if no enforced rule applies to any container.
 #[must_use]
 pub fn chains(world: &World, bridge: &str) -> Option<String> {
-    let (mut text, mut numbers) = (String::new(), BTreeMap::new());
+    let mut text = String::new();
+    let mut numbers = BTreeMap::new();
     let mut jumps: BTreeMap<(Direction, &str), Vec<String>> = BTreeMap::new();
     for (address, holder) in &world.holders {
         for direction in Direction::BOTH {
-            let set = RuleSet::of_documents(world, &holder.workload, direction, false);
+            let set = RuleSet::of_documents(world, &holder.workload, direction, Audited::Ignored);
             if set.rules.is_empty() {
                 continue;
             }
@@ -48,7 +49,8 @@ pub fn chains(world: &World, bridge: &str) -> Option<String> {
     if jumps.is_empty() {
         return None;
     }
-    let (denied, trusted) = (Text(DENIED), Text(TRUSTED));
+    let denied = Text(DENIED);
+    let trusted = Text(TRUSTED);
     // The BPF programs see the real ends of an untranslated packet to a container.
     let _ = writeln!(
         text,
@@ -80,7 +82,8 @@ pub fn chains(world: &World, bridge: &str) -> Option<String> {
 fn write_rule_set(text: &mut String, set: &RuleSet<'_>, number: usize) {
     let tiers = Vec::from_iter(set.rules.chunk_by(|a, b| a.rule.tier == b.rule.tier));
     for (count, reading) in set.readings.iter().enumerate() {
-        let (first, mut selections) = (count * tiers.len(), reading.iter().copied());
+        let first = count * tiers.len();
+        let mut selections = reading.iter().copied();
         let end = first + tiers.len();
         for (at, tier) in (first..).zip(&tiers) {
             let next = (at + 1 < end).then(|| format!("rules{number}_{}", at + 1));
@@ -139,7 +142,8 @@ fn conditions(
     placed: &PlacedRule<'_>,
     is_wanted: &dyn Fn(&Remote<'_>) -> bool,
 ) -> Vec<String> {
-    let (world, peers) = (set.world, &placed.rule.peers);
+    let world = set.world;
+    let peers = &placed.rule.peers;
     let other_end = |block| match set.direction {
         Direction::Ingress => format!("ct original {} saddr", family(block)),
         Direction::Egress => format!("ct reply {} saddr", family(block)),

@@ -54,7 +54,7 @@ impl Document {
     /// # Errors
     /// The first mistake.
     pub fn parse(value: &Value) -> Result<Self, Invalid> {
-        Self::read(&Field::root(value, true))
+        Self::read(&Field::strict(value))
     }
 
     pub(crate) fn read(root: &Field<'_>) -> Result<Self, Invalid> {
@@ -148,7 +148,8 @@ fn network_policy(spec: &Field<'_>, namespace: &str) -> Result<Policy, Invalid> 
     let rules = |direction, section: Field<'_>| {
         let mut rules = section.list(|item| {
             let [peers, ports] = item.fields([peers_field(direction), "ports"])?;
-            let (peers, ports) = (peers.list(|item| peer(item, &own))?, ports.list(port)?);
+            let peers = peers.list(|item| peer(item, &own))?;
+            let ports = ports.list(port)?;
             Ok(rule(Tier::NetworkPolicy, Action::Accept, peers, ports))
         })?;
         rules.push(rule(Tier::Isolation, Action::Deny, Vec::new(), Vec::new()));
@@ -229,9 +230,10 @@ fn range(protocol: u8, first: &Field<'_>, last: &Field<'_>) -> Result<Ports, Inv
 }
 
 fn check_port_name(text: &str) -> Result<(), PolicyError> {
-    match text.contains(|c: char| c.is_ascii_alphabetic()) {
-        true => check_name(text),
-        false => Err(PolicyError::PortName(text.to_owned())),
+    if text.contains(|c: char| c.is_ascii_alphabetic()) {
+        check_name(text)
+    } else {
+        Err(PolicyError::PortName(text.to_owned()))
     }
 }
 
@@ -302,7 +304,8 @@ fn cluster_rule(field: &Field<'_>, tier: Tier, direction: Direction) -> Result<R
     }
     // The API demands that a rule with an unknown type of peer fails closed.
     if rule.action != Action::Accept && rule.peers.contains(&Peer::Unsupported) {
-        (rule.action, rule.peers) = (Action::Deny, Vec::new());
+        rule.action = Action::Deny;
+        rule.peers = Vec::new();
     }
     Ok(rule)
 }

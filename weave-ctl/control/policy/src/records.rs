@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use weave_membership::roster::{Credentials, PublicKey, Purpose};
 use weave_mesh::reconcile::{Stamp, hash};
-use weave_mesh::records::{Limits, Shares, Standing, correction, highest_timestamp};
+use weave_mesh::records::{Limits, Provenance, Shares, Standing, correction, highest_timestamp};
 use weave_types::name::PeerName;
 
 use crate::PolicyError;
@@ -64,7 +64,8 @@ impl Endpoint {
     /// Describes a Kubernetes pod; addresses and time are filled in later.
     #[must_use]
     pub fn of_pod(namespace: &str, name: &str, uid: &str) -> Self {
-        let (namespace, name) = (namespace.to_owned(), name.to_owned());
+        let namespace = namespace.to_owned();
+        let name = name.to_owned();
         Self {
             pod: Some(uid.to_owned()),
             ..Self::of_container(Workload {
@@ -273,7 +274,7 @@ impl Records {
         for line in saved {
             match Entry::decode(line, now) {
                 Ok(entry) => records.set(entry.key(), Some(entry)),
-                Err(why) => tracing::warn!("skipping a saved record of network policy: {why}"),
+                Err(why) => tracing::warn!(error = %why, "skipping a saved record of network policy"),
             }
         }
         records.changes.clear();
@@ -287,9 +288,10 @@ impl Records {
             .collect()
     }
 
-    /// Adds a record unless a newer one is there; returns whether it was added. `is_first_hand`: its origin has sent it.
-    pub(crate) fn merge(&mut self, entry: Entry, is_first_hand: bool) -> Result<bool, PolicyError> {
-        let (origin, known) = (entry.record.origin, self.entries.get(&entry.key()));
+    /// Adds a record unless a newer one is there; returns whether it was added.
+    pub(crate) fn merge(&mut self, entry: Entry, provenance: Provenance) -> Result<bool, PolicyError> {
+        let origin = entry.record.origin;
+        let known = self.entries.get(&entry.key());
         if known.is_some_and(|known| !entry.is_newer_than(known)) {
             return Ok(false);
         }
@@ -306,20 +308,21 @@ impl Records {
         }
         // This host must see the version of a forged list of its containers in order to correct it. There are only few.
         if origin != self.own || entry.document_id().is_some() {
-            self.check_room(origin, std::slice::from_ref(&entry), is_first_hand)?;
+            self.check_room(origin, std::slice::from_ref(&entry), provenance)?;
         }
         self.set(entry.key(), Some(entry));
         Ok(true)
     }
 
-    fn check_room(&self, origin: PeerName, new: &[Entry], is_first_hand: bool) -> Result<(), PolicyError> {
+    fn check_room(&self, origin: PeerName, new: &[Entry], provenance: Provenance) -> Result<(), PolicyError> {
         let replaced = new.iter().filter_map(|entry| self.entries.get(&entry.key()));
         let replaced = replaced.filter(|entry| entry.record.origin == origin);
         let more = new.iter().map(Entry::size).sum::<usize>();
         let more = more.saturating_sub(replaced.map(Entry::size).sum());
-        match self.shares.admits(origin, more, is_first_hand) {
-            true => Ok(()),
-            false => Err(PolicyError::Full(LIMITS.per_origin >> 20, LIMITS.total >> 20)),
+        if self.shares.admits(origin, more, provenance) {
+            Ok(())
+        } else {
+            Err(PolicyError::Full(LIMITS.per_origin >> 20, LIMITS.total >> 20))
         }
     }
 
@@ -379,7 +382,7 @@ impl Records {
         // A withdrawal always succeeds, because it is the way out of a full store.
         let has_content = |entry: &Entry| entry.document.is_some() || !entry.endpoints().is_empty();
         if entries.iter().any(has_content) {
-            self.check_room(origin, &entries, true)?;
+            self.check_room(origin, &entries, Provenance::FirstHand)?;
         }
         for entry in entries {
             self.unsent.insert(entry.key());
@@ -402,6 +405,9 @@ impl Records {
     }
 
     /// Withdraws documents, wherever they were published.
+    ///
+    /// # Errors
+    /// Fails, without any change, if this host may not publish documents or a withdrawal is not a valid record.
     pub fn delete(&mut self, now: u64, ids: Vec<DocumentId>) -> Result<(), PolicyError> {
         let content = |id| Content::Document {
             id,
@@ -418,6 +424,9 @@ impl Records {
 
     /// Publishes the changes of this host's policy directory. `files` has the documents of each file, or `None` for a
     /// file with a mistake, whose earlier documents stay.
+    ///
+    /// # Errors
+    /// Fails, without any change, if the documents are too large or this host may not publish them.
     pub fn set_directory(
         &mut self,
         now: u64,
@@ -449,6 +458,9 @@ impl Records {
 
     /// Publishes the containers of this host. Each comes with a stable number, which selects its record. A record is
     /// published only if it has changed or is more than a day old.
+    ///
+    /// # Errors
+    /// Fails, without any change, if the records are too large or this host may not publish them.
     pub fn set_endpoints(
         &mut self,
         now: u64,
@@ -477,6 +489,9 @@ impl Records {
     }
 
     /// Withdraws the containers of a host that no longer keeps them up to date.
+    ///
+    /// # Errors
+    /// [`PolicyError::NotAdmin`] if this host may not withdraw that host's records.
     pub fn forget_host(&mut self, now: u64, host: PeerName) -> Result<(), PolicyError> {
         // The news may be forged. Another host corrects the withdrawal, but this one would not notice its own.
         if host == self.own {

@@ -12,6 +12,7 @@ pub struct File {
     pub text: String,
 }
 
+/// Request of a `weave policy` command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Request {
@@ -39,6 +40,7 @@ pub enum Request {
     },
 }
 
+/// Answer to a [`Request`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Reply {

@@ -16,6 +16,15 @@ use crate::world::{Remote, World};
 /// All ports of all protocols, as values of [`Port::index`].
 pub(crate) const ALL_PORTS: Range<u32> = 0..1 << 24;
 
+/// Treatment of documents in audit mode.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Audited {
+    /// They count like all others.
+    Included,
+    /// Only enforced documents count.
+    Ignored,
+}
+
 /// Rule with its place in a document.
 #[derive(Clone, Copy)]
 pub(crate) struct PlacedRule<'a> {
@@ -49,7 +58,8 @@ impl<'a> PlacedRule<'a> {
 
     /// Returns the name of the rule within its document.
     pub(crate) fn label(&self) -> String {
-        let (direction, number) = (self.direction.name(), self.index + 1);
+        let direction = self.direction.name();
+        let number = self.index + 1;
         match (self.rule.tier, self.rule.name.as_str()) {
             (Tier::Isolation, _) => format!("{direction} isolation"),
             (_, "") => format!("{direction} rule {number}"),
@@ -61,7 +71,11 @@ impl<'a> PlacedRule<'a> {
     pub(crate) fn ports(&self, subject: &Workload, remote: &Remote<'_>) -> Vec<Range<u32>> {
         let destination = self.destination(subject, remote);
         // An image opens no port by naming it.
-        let inherited = destination.filter(|_| self.rule.action != Action::Accept);
+        let inherited = if self.rule.action != Action::Accept {
+            destination
+        } else {
+            None
+        };
         let mut ranges = Vec::from_iter(self.rule.ports.is_empty().then_some(ALL_PORTS));
         for ports in &self.rule.ports {
             match ports {
@@ -156,21 +170,22 @@ pub struct RuleSet<'a> {
 }
 
 impl<'a> RuleSet<'a> {
+    /// Collects the rules that apply to `subject` in one direction, including those in audit mode.
     #[must_use]
     pub fn new(world: &'a World, subject: &'a Workload, direction: Direction) -> Self {
-        Self::of_documents(world, subject, direction, true)
+        Self::of_documents(world, subject, direction, Audited::Included)
     }
 
-    /// As [`Self::new`]; documents in audit mode are included only if `with_audited` is true.
+    /// As [`Self::new`]; `audited` decides whether documents in audit mode are included.
     pub(crate) fn of_documents(
         world: &'a World,
         subject: &'a Workload,
         direction: Direction,
-        with_audited: bool,
+        audited: Audited,
     ) -> Self {
-        let documents = world
-            .policies()
-            .filter(|document| (with_audited || !document.is_audit) && world.is_subject(document, subject));
+        let documents = world.policies().filter(|document| {
+            (audited == Audited::Included || !document.is_audit) && world.is_subject(document, subject)
+        });
         let mut rules: Vec<_> = documents
             .flat_map(|document| PlacedRule::all(document, direction))
             .collect();
@@ -178,9 +193,10 @@ impl<'a> RuleSet<'a> {
         let reading = |namespace: &String| {
             let policies = rules.iter().filter_map(|placed| placed.document.policy.as_ref());
             let each = policies.map(|policy| world.selects_in(&policy.subject, subject, namespace));
-            match subject.inherited.is_empty() || each.clone().all(|found| found == Match::Yes) {
-                true => Vec::new(),
-                false => each.collect(),
+            if subject.inherited.is_empty() || each.clone().all(|found| found == Match::Yes) {
+                Vec::new()
+            } else {
+                each.collect()
             }
         };
         Self {
@@ -227,7 +243,7 @@ impl<'a> RuleSet<'a> {
                 && (placed.ports(self.subject, remote).iter()).any(|range| range.contains(&port.index()))
         };
         let matching = (0..self.rules.len()).filter(|position| applies(&self.rules[*position]));
-        self.first_match(matching, remote, remote.is_host)
+        self.first_match(matching, remote)
     }
 
     /// Decides by the positions of the rules that may match a connection with `remote`, in ascending order. Only rules
@@ -237,11 +253,11 @@ impl<'a> RuleSet<'a> {
         &self,
         matching: impl Iterator<Item = usize> + Clone,
         remote: &Remote<'_>,
-        is_host: bool,
     ) -> Decision {
-        let decide_in = |reading: &[Match], with_audited: bool| {
+        let decide_in = |reading: &[Match], audited: Audited| {
             // Tier whose remaining rules are certainly skipped, and tier whose remaining rules may be.
-            let (mut passed, mut maybe_passed) = (None, None);
+            let mut passed = None;
+            let mut maybe_passed = None;
             // Subjects that have accepted the connection if they select the container. If they do not, they deny
             // nothing either.
             let mut accepted = Vec::new();
@@ -251,8 +267,8 @@ impl<'a> RuleSet<'a> {
                 let selects = reading.get(position).copied().unwrap_or(Match::Yes);
                 let subject = document.policy.as_ref().map(|policy| &policy.subject);
                 match rule.action {
-                    _ if is_host && rule.tier != Tier::Admin => return decision.max(Decision::Host),
-                    _ if document.is_audit && !with_audited || passed == Some(rule.tier) => {}
+                    _ if remote.is_host && rule.tier != Tier::Admin => return decision.max(Decision::Host),
+                    _ if document.is_audit && audited == Audited::Ignored || passed == Some(rule.tier) => {}
                     _ if selects == Match::No || accepted.contains(&subject) => {}
                     Action::Deny => return Decision::Denied(position),
                     Action::Pass if selects == Match::Yes && self.is_certain(placed, remote) => {
@@ -273,14 +289,11 @@ impl<'a> RuleSet<'a> {
             }
             decision
         };
-        let decide = |with_audited| {
-            let each = self
-                .readings
-                .iter()
-                .map(|reading| decide_in(reading, with_audited));
+        let decide = |audited| {
+            let each = self.readings.iter().map(|reading| decide_in(reading, audited));
             each.max().unwrap_or(Decision::Open)
         };
-        match (decide(false), decide(true)) {
+        match (decide(Audited::Ignored), decide(Audited::Included)) {
             (denied @ Decision::Denied(_), _) => denied,
             (_, Decision::Denied(position)) => Decision::Audited(position),
             (allowed, _) => allowed,

@@ -61,29 +61,42 @@ impl Selector {
 
     /// Evaluates each condition without and with the labels of the container's image.
     pub(crate) fn selects(&self, workload: &Workload) -> Match {
-        let (own, inherited) = (&workload.labels, &workload.inherited.labels);
-        let each = self.0.iter().map(|requirement| match requirement.matches(own) {
-            is_met
-                if inherited.contains_key(&requirement.key) && requirement.matches(inherited) != is_met =>
-            {
+        let own = &workload.labels;
+        let inherited = &workload.inherited.labels;
+        let each = self.0.iter().map(|requirement| {
+            let is_met = requirement.matches(own);
+            if inherited.contains_key(&requirement.key) && requirement.matches(inherited) != is_met {
                 Match::Maybe
+            } else if is_met {
+                Match::Yes
+            } else {
+                Match::No
             }
-            true => Match::Yes,
-            false => Match::No,
         });
         each.min().unwrap_or(Match::Yes)
     }
 }
 
+/// Operator of an item of `matchExpressions`.
+#[derive(Debug, Clone, Copy)]
+enum Operator {
+    In,
+    NotIn,
+    Exists,
+    DoesNotExist,
+}
+
 impl Requirement {
     fn parse(field: &Field<'_>) -> Result<Self, Invalid> {
         let [key, operator, values] = field.fields(["key", "operator", "values"])?;
-        let (has_values, is_negated) = operator.one_of(&[
-            ("In", (true, false)),
-            ("NotIn", (true, true)),
-            ("Exists", (false, false)),
-            ("DoesNotExist", (false, true)),
+        let operator = operator.one_of(&[
+            ("In", Operator::In),
+            ("NotIn", Operator::NotIn),
+            ("Exists", Operator::Exists),
+            ("DoesNotExist", Operator::DoesNotExist),
         ])?;
+        let has_values = matches!(operator, Operator::In | Operator::NotIn);
+        let is_negated = matches!(operator, Operator::NotIn | Operator::DoesNotExist);
         let given = values.list(|value| value.validated_text(check_value))?;
         if given.is_empty() == has_values {
             return Err(values.invalid("In and NotIn need values; Exists and DoesNotExist take none"));
@@ -102,16 +115,19 @@ impl Requirement {
 
     /// Returns `VALUE` if this condition is `key=VALUE`, and `None` for any other condition.
     pub(crate) fn required_value(&self, key: &str) -> Option<&String> {
-        self.values
-            .first()
-            .filter(|_| self.key == key && self.values.len() == 1 && !self.is_negated)
+        if self.key == key && self.values.len() == 1 && !self.is_negated {
+            self.values.first()
+        } else {
+            None
+        }
     }
 }
 
 /// Notation of `kubectl --selector`.
 impl fmt::Display for Requirement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (key, values) = (&self.key, crate::document::join(&self.values, ","));
+        let key = &self.key;
+        let values = crate::document::join(&self.values, ",");
         match (self.values.len(), self.is_negated) {
             (0, false) => write!(f, "{key}"),
             (0, true) => write!(f, "!{key}"),

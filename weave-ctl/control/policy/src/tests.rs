@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 use serde_json::{Value, json};
+use weave_mesh::records::Provenance;
 use weave_mesh::records::Standing;
 use weave_types::name::PeerName;
 
@@ -30,7 +31,8 @@ fn host(number: u64) -> Records {
 
 fn send(from: &Records, to: &mut Records) {
     for entry in from.entries.values() {
-        to.merge(Entry::decode(&entry.line, 0).unwrap(), true).unwrap();
+        to.merge(Entry::decode(&entry.line, 0).unwrap(), Provenance::FirstHand)
+            .unwrap();
     }
 }
 
@@ -104,7 +106,8 @@ proptest! {
 
     #[test]
     fn the_last_change_wins_whatever_the_clocks_say(changes in prop::collection::vec((any::<bool>(), 0..3_u8, 0..1_u64 << 50), 1..12)) {
-        let (mut one, mut other) = (host(1), host(2));
+        let mut one = host(1);
+        let mut other = host(2);
         for (port, (swap, operation, clock)) in (1..).zip(changes) {
             if swap {
                 std::mem::swap(&mut one, &mut other);
@@ -125,7 +128,8 @@ proptest! {
 
 #[test]
 fn a_deleted_file_withdraws_only_its_own_publication() {
-    let (mut one, mut two) = (host(1), host(2));
+    let mut one = host(1);
+    let mut two = host(2);
     for (now, records) in [(1, &mut one), (2, &mut two)] {
         records
             .set_directory(now, &[("f".to_owned(), Some(vec![policy("{}")]))].into())
@@ -140,7 +144,8 @@ fn a_deleted_file_withdraws_only_its_own_publication() {
 
 #[test]
 fn containers_that_come_and_go_leave_nothing() {
-    let (mut one, mut two) = (host(1), host(2));
+    let mut one = host(1);
+    let mut two = host(2);
     for number in 0..200 {
         one.set_endpoints(1, [(number, Endpoint::of_pod("n", "p", ""))].into_iter())
             .unwrap();
@@ -326,7 +331,8 @@ fn pods_like_known_ones_change_only_their_addresses() {
         (Kind::Pod, pod("one", "db", "10.0.0.1")),
         (Kind::Pod, pod("two", "db", "10.0.0.2")),
     ]);
-    let (mut compiler, earlier) = (Compiler::default(), on_node(&cluster));
+    let mut compiler = Compiler::default();
+    let earlier = on_node(&cluster);
     let mut tables = compiler.compile(&earlier);
     cluster.update(Update::new(
         Kind::Pod,

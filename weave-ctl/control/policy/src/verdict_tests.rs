@@ -109,7 +109,7 @@ fn a_cluster_policy_selects_pods_and_passes_them_to_the_next_tier() {
 fn an_unknown_peer_is_refused_from_a_user_and_fails_closed_from_kubernetes() {
     let source = cluster_policy(json!([{"action": "Pass", "from": [{"serviceAccounts": {}}]}]));
     assert!(Document::parse(&source).is_err());
-    let world = world([Document::read(&Field::root(&source, false)).unwrap()]);
+    let world = world([Document::read(&Field::lenient(&source)).unwrap()]);
     assert!(!world.allows(WEB, DB, SQL));
 }
 
@@ -117,7 +117,7 @@ fn an_unknown_peer_is_refused_from_a_user_and_fails_closed_from_kubernetes() {
 fn only_an_equality_requires_a_value() {
     for (operator, expected) in [("In", Some("web")), ("NotIn", None)] {
         let source = json!({"matchExpressions": [{"key": "app", "operator": operator, "values": ["web"]}]});
-        let selector = Selector::parse(&Field::root(&source, true)).unwrap();
+        let selector = Selector::parse(&Field::strict(&source)).unwrap();
         assert_eq!(selector.0[0].required_value("app").map(String::as_str), expected);
         assert_eq!(selector.0[0].required_value("tier"), None);
     }

@@ -90,7 +90,8 @@ impl Workload {
         let (of_image, labels): (Labels, Labels) =
             labels.into_iter().partition(|(key, _)| inherited.contains(key));
         let text = |text: &str| printable(text.as_bytes()).to_string();
-        let (chosen, project) = (labels.get(NAMESPACE_LABEL), labels.get(COMPOSE_LABEL));
+        let chosen = labels.get(NAMESPACE_LABEL);
+        let project = labels.get(COMPOSE_LABEL);
         chosen
             .map_or(Ok(()), |name| check_name(name))
             .map_err(|why| why.at(format!("label {NAMESPACE_LABEL}")))?;
@@ -260,9 +261,10 @@ pub(crate) fn check_value(text: &str) -> Result<(), PolicyError> {
 pub fn parse_label(text: &str) -> Result<(String, String), PolicyError> {
     let (key, value) = text.split_once('=').ok_or(PolicyError::LabelWithoutValue)?;
     check_key(key)?;
-    match key.starts_with(PORT_LABEL) {
-        true => drop(value.parse::<Port>()?),
-        false => check_value(value)?,
+    if key.starts_with(PORT_LABEL) {
+        value.parse::<Port>()?;
+    } else {
+        check_value(value)?
     }
     Ok((key.to_owned(), value.to_owned()))
 }

@@ -133,7 +133,8 @@ impl World {
         let is_same = self.has_same_documents(earlier)
             && (&self.ports, &self.host, &self.nodes) == (&earlier.ports, &earlier.host, &earlier.nodes)
             && self.bridges == earlier.bridges;
-        let (mut changed, mut old) = (Vec::new(), earlier.holders.iter().peekable());
+        let mut changed = Vec::new();
+        let mut old = earlier.holders.iter().peekable();
         for (address, holder) in is_same.then_some(&self.holders)? {
             changed.extend(std::iter::from_fn(|| {
                 Some(*old.next_if(|(gone, _)| *gone < address)?.0)
@@ -265,8 +266,15 @@ impl World {
         Remote {
             addresses: address.into(),
             workload,
-            node: self.nodes.get(&address).filter(|_| workload.is_none()),
-            aliases: (self.bridges.get(&address).filter(|_| workload.is_none())).map_or(&[], Vec::as_slice),
+            node: if workload.is_none() {
+                self.nodes.get(&address)
+            } else {
+                None
+            },
+            aliases: match self.bridges.get(&address) {
+                Some(aliases) if workload.is_none() => aliases.as_slice(),
+                _ => &[],
+            },
             // A container may have the same address as another network's interface on this host.
             is_host: workload.is_none() && self.host.contains(&address),
         }

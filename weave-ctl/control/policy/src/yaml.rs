@@ -33,18 +33,18 @@ pub fn parse(file: &str, text: &str) -> Result<Vec<Document>, PolicyError> {
             let line = error.location().map_or(1, |location| location.line());
             PolicyError::Yaml(error.to_string()).at(format!("{file}:{line}"))
         })?;
-    let (mut all, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut all = Vec::new();
+    let mut seen = BTreeSet::new();
     for root in roots {
         let first_line = root.referenced.line();
         let documents = documents(&root.value.to_json()).map_err(|invalid| {
             let line = root.value.line_of(&invalid.path).unwrap_or(first_line);
             PolicyError::from(invalid).at(format!("{file}:{line}"))
         })?;
-        if let Some(duplicate) = documents
-            .iter()
-            .find(|document| !seen.insert(document.id.clone()))
-        {
-            return Err(PolicyError::Duplicate(duplicate.id.clone()).at(format!("{file}:{first_line}")));
+        for document in &documents {
+            if !seen.insert(document.id.clone()) {
+                return Err(PolicyError::Duplicate(document.id.clone()).at(format!("{file}:{first_line}")));
+            }
         }
         all.extend(documents);
     }
@@ -52,7 +52,7 @@ pub fn parse(file: &str, text: &str) -> Result<Vec<Document>, PolicyError> {
 }
 
 fn documents(value: &Value) -> Result<Vec<Document>, Invalid> {
-    let root = Field::root(value, true);
+    let root = Field::strict(value);
     if !root.exists() || value["kind"].as_str().is_some_and(|kind| kind.ends_with("List")) {
         return root.get("items").list(Document::read);
     }

@@ -447,7 +447,7 @@ fn founder(number: u8) -> Credentials {
         name: features(1).name,
         nickname: String::new(),
     };
-    let roster = Roster::found(&Hex([!number; 32]).into(), (key.public(), host), true).unwrap();
+    let roster = Roster::found(&Hex([!number; 32]).into(), (key.public(), host)).unwrap();
     Credentials::new(key, roster)
 }
 

@@ -88,6 +88,9 @@ impl Cidr {
     }
 
     /// Parses a subnet of at least four addresses (control.md 1.2).
+    ///
+    /// # Errors
+    /// Fails if the text is not in CIDR notation, the prefix is longer than 30 bits, or host bits are set.
     pub fn parse_subnet(text: &str) -> Result<Self, CidrError> {
         let cidr: Self = text.parse()?;
         if cidr.prefix_len > 30 {

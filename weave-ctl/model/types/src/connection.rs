@@ -90,6 +90,7 @@ pub struct ConnectionError {
 }
 
 impl ConnectionError {
+    /// Creates an error. Decisions depend on `kind`; `message` is for people.
     pub fn new(kind: ErrorKind, message: impl fmt::Display) -> Self {
         Self {
             kind,

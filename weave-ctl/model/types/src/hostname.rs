@@ -39,6 +39,7 @@ impl FromStr for Hostname {
 }
 
 impl Hostname {
+    /// Returns the name as text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -55,10 +56,14 @@ impl fmt::Display for Hostname {
 /// Final dots and letter case do not matter.
 #[must_use]
 pub fn strip_domain<'a>(name: &'a str, domain: &str) -> Option<&'a str> {
-    let (name, domain) = (name.trim_end_matches('.'), domain.trim_matches('.'));
+    let name = name.trim_end_matches('.');
+    let domain = domain.trim_matches('.');
     let (head, tail) = name.split_at_checked(name.len().checked_sub(domain.len())?)?;
-    head.strip_suffix('.')
-        .filter(|_| tail.eq_ignore_ascii_case(domain))
+    if tail.eq_ignore_ascii_case(domain) {
+        head.strip_suffix('.')
+    } else {
+        None
+    }
 }
 
 #[cfg(test)]
@@ -67,7 +72,8 @@ mod tests {
 
     #[test]
     fn names_have_short_labels_of_plain_characters() {
-        let (longest, too_long) = ("a".repeat(63), "a".repeat(64));
+        let longest = "a".repeat(63);
+        let too_long = "a".repeat(64);
         for good in [
             "web_1",
             "-a-",

@@ -95,9 +95,10 @@ impl Ipv6Range {
         }
         let offset = cidr.addr - self.range.addr;
         let address = u128::from(self.prefix.ip()) + u128::from(offset);
-        let length = match cidr.prefix_len > self.range.prefix_len {
-            true => ipv6_length(cidr.prefix_len),
-            false => self.prefix.prefix(),
+        let length = if cidr.prefix_len > self.range.prefix_len {
+            ipv6_length(cidr.prefix_len)
+        } else {
+            self.prefix.prefix()
         };
         Ipv6Network::new(address.into(), length).ok()
     }

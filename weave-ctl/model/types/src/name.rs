@@ -105,7 +105,8 @@ fn parse(text: &str) -> Option<PeerName> {
     let bytes = match text.split_once("::") {
         None => groups(text)?,
         Some((head, tail)) => {
-            let (head, tail) = (groups(head)?, groups(tail)?);
+            let head = groups(head)?;
+            let tail = groups(tail)?;
             let given = head.len() + tail.len();
             if !(1..=4).contains(&given) {
                 return None;

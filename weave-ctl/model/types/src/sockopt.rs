@@ -9,7 +9,8 @@ use std::os::fd::AsRawFd;
 /// # Errors
 /// Returns the error of `setsockopt`.
 pub fn set(socket: &impl AsRawFd, level: i32, option: i32, value: i32) -> io::Result<()> {
-    let (fd, length) = (socket.as_raw_fd(), size_of::<i32>() as libc::socklen_t);
+    let fd = socket.as_raw_fd();
+    let length = size_of::<i32>() as libc::socklen_t;
     // SAFETY: the descriptor is open and `value` is readable for `length` bytes.
     match unsafe { libc::setsockopt(fd, level, option, (&raw const value).cast(), length) } {
         0 => Ok(()),
@@ -32,9 +33,10 @@ pub fn set_freebind(socket: &impl AsRawFd) -> io::Result<()> {
 /// # Errors
 /// Returns the error of `setsockopt`.
 pub fn set_df(socket: &impl AsRawFd, local: IpAddr, df: bool) -> io::Result<()> {
-    let (ipv4, ipv6) = match df {
-        true => (libc::IP_PMTUDISC_PROBE, libc::IPV6_PMTUDISC_PROBE),
-        false => (libc::IP_PMTUDISC_DONT, libc::IPV6_PMTUDISC_DONT),
+    let (ipv4, ipv6) = if df {
+        (libc::IP_PMTUDISC_PROBE, libc::IPV6_PMTUDISC_PROBE)
+    } else {
+        (libc::IP_PMTUDISC_DONT, libc::IPV6_PMTUDISC_DONT)
     };
     if local.is_ipv4() {
         return set(socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, ipv4);

@@ -136,7 +136,8 @@ impl Sources {
                 IpNetwork::V4(_) => IpAddr::V4(Ipv4Addr::from_bits(bits as u32)),
                 IpNetwork::V6(_) => IpAddr::V6(Ipv6Addr::from_bits(bits)),
             };
-            let (first, last) = (bits(network.network()), bits(network.broadcast()));
+            let first = bits(network.network());
+            let last = bits(network.broadcast());
             let mut add = |start: Option<u128>, end: Option<u128>| {
                 if let Some((start, end)) = start.zip(end).filter(|(start, end)| start <= end) {
                     let is_whole = (start, end) == (first, last);

@@ -14,7 +14,8 @@ pub fn bytes(n: u64) -> String {
     let mut unit = UNITS[0];
     for next in &UNITS[1..] {
         if size >= 1023.5 {
-            (size, unit) = (size / 1024.0, next);
+            size /= 1024.0;
+            unit = next;
         }
     }
     if size < 9.95 {

@@ -28,9 +28,10 @@ pub struct Unusable(String, String);
 pub type Checked = Result<(), Unusable>;
 
 fn refuse_if(is_wrong: bool, value: impl Display, why: impl Display) -> Checked {
-    match is_wrong {
-        true => Err(Unusable(value.to_string(), why.to_string())),
-        false => Ok(()),
+    if is_wrong {
+        Err(Unusable(value.to_string(), why.to_string()))
+    } else {
+        Ok(())
     }
 }
 

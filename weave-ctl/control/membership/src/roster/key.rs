@@ -32,6 +32,7 @@ impl<const N: usize> Hex<N> {
         Self(Sha256::digest(bytes).first_chunk().copied().unwrap_or([0; N]))
     }
 
+    /// Returns the hash of the bytes.
     #[must_use]
     pub fn fingerprint(&self) -> Fingerprint {
         Hex::hash_of(&self.0)
@@ -152,6 +153,7 @@ impl SecretKey {
         Hex(weave_mesh::secrets::fresh()).into()
     }
 
+    /// Returns the key that verifies this key's signatures.
     #[must_use]
     pub fn public(&self) -> PublicKey {
         self.public

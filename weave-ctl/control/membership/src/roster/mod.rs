@@ -61,14 +61,25 @@ pub enum Statement {
 }
 
 impl Statement {
-    /// Returns [`Self::Admit`].
+    /// Returns the admission of a member, without a token.
     #[must_use]
-    pub fn admit(key: PublicKey, host: Applicant, admin: bool, token: Option<Fingerprint>) -> Self {
+    pub fn admit_member(key: PublicKey, host: Applicant) -> Self {
         Self::Admit {
             key,
             host,
-            admin,
-            token,
+            admin: false,
+            token: None,
+        }
+    }
+
+    /// Returns the admission of an admin, without a token.
+    #[must_use]
+    pub fn admit_admin(key: PublicKey, host: Applicant) -> Self {
+        Self::Admit {
+            key,
+            host,
+            admin: true,
+            token: None,
         }
     }
 }
@@ -84,7 +95,8 @@ struct Record {
 
 impl Record {
     fn decode(line: &str) -> Option<Self> {
-        let (by, statement) = (Purpose::Roster.signer(line)?, serde_json::from_str(line).ok()?);
+        let by = Purpose::Roster.signer(line)?;
+        let statement = serde_json::from_str(line).ok()?;
         let is_unprintable = |text: &str| text.len() > MAX_NICKNAME || text.contains(char::is_control);
         if line.contains('\n')
             || matches!(&statement, Statement::Admit { host, .. } if is_unprintable(&host.nickname))
@@ -137,6 +149,7 @@ pub struct Host {
 }
 
 impl Host {
+    /// Returns whether the host belongs to the cluster, as a member or an admin.
     #[must_use]
     pub fn is_member(&self) -> bool {
         matches!(self.role, Role::Member | Role::Admin)
@@ -244,12 +257,26 @@ impl TryFrom<Vec<String>> for Roster {
 }
 
 impl Roster {
-    /// Founds a network, with one admin.
+    /// Creates the roster of a locked cluster, with one admin. Returns `None` if the admin's nickname is invalid.
     #[must_use]
-    pub fn found(recovery: &SecretKey, (key, host): (PublicKey, Applicant), is_locked: bool) -> Option<Self> {
-        let mut statements = vec![Statement::Found, Statement::admit(key, host, true, None)];
+    pub fn found(recovery: &SecretKey, admin: (PublicKey, Applicant)) -> Option<Self> {
         let keeps = BTreeSet::new();
-        statements.extend(is_locked.then_some(Statement::Lock { keeps }));
+        Self::found_with(recovery, admin, Some(Statement::Lock { keeps }))
+    }
+
+    /// Like [`Self::found`], for a running cluster whose other hosts have no keys yet.
+    #[must_use]
+    pub fn found_unlocked(recovery: &SecretKey, admin: (PublicKey, Applicant)) -> Option<Self> {
+        Self::found_with(recovery, admin, None)
+    }
+
+    fn found_with(
+        recovery: &SecretKey,
+        (key, host): (PublicKey, Applicant),
+        lock: Option<Statement>,
+    ) -> Option<Self> {
+        let mut statements = vec![Statement::Found, Statement::admit_admin(key, host)];
+        statements.extend(lock);
         let lines = Vec::from_iter(statements.iter().map(|one| recovery.sign(Purpose::Roster, one)));
         Self::try_from(lines).ok().filter(|roster| roster.is_admin(key))
     }
@@ -272,9 +299,12 @@ impl Roster {
         for record in records.iter().filter(counts) {
             by_signer.entry(record.by).or_default().push(record);
         }
-        let (mut found, mut next) = (by_signer.remove(&root).unwrap_or_default(), 0);
+        let mut found = by_signer.remove(&root).unwrap_or_default();
+        let mut next = 0;
         while let Some(admin) = found.get(next).map(|record| record.admits_admin()) {
-            found.extend(admin.and_then(|key| by_signer.remove(&key)).unwrap_or_default());
+            if let Some(key) = admin {
+                found.extend(by_signer.remove(&key).unwrap_or_default());
+            }
             next += 1;
         }
         found
@@ -303,12 +333,11 @@ impl Roster {
         // In doubt a key is out.
         let (sure, revocations) = Self::resolve(root, &sorted);
         let valid = Vec::from_iter(Self::counting(root, &sorted, &revocations).into_iter().cloned());
-        let (mut hosts, mut is_locked, mut kept_at_lock) = (BTreeMap::new(), false, BTreeSet::new());
-        let all = valid
-            .iter()
-            .map(|one| (one, true))
-            .chain(sorted.iter().map(|one| (one, false)));
-        for (record, counts) in all {
+        let mut hosts = BTreeMap::new();
+        let mut is_locked = false;
+        let mut kept_at_lock = BTreeSet::new();
+        for (position, record) in valid.iter().chain(sorted.iter()).enumerate() {
+            let counts = position < valid.len();
             match &record.statement {
                 Statement::Admit { key, host, admin, .. } => {
                     let role = match (counts, admin) {
@@ -324,7 +353,9 @@ impl Roster {
                 // Nothing opens a network again, not even the revocation of the admin who has locked it.
                 Statement::Lock { keeps } => {
                     is_locked = true;
-                    kept_at_lock.extend(keeps.iter().filter(|_| counts));
+                    if counts {
+                        kept_at_lock.extend(keeps.iter());
+                    }
                 }
                 Statement::Found | Statement::Revoke { .. } | Statement::Seen { .. } => {}
             }
@@ -359,9 +390,10 @@ impl Roster {
             let (sure, _) = Self::resolve(self.root, &all);
             let effective = Vec::from_iter(Self::counting(self.root, &all, &sure).into_iter().cloned());
             // A revocation that makes room by voiding a flood fits.
-            match size(&effective) > ROOM {
-                true => all.retain(|one| one.by == self.root || !is_new(one)),
-                false => all = effective,
+            if size(&effective) > ROOM {
+                all.retain(|one| one.by == self.root || !is_new(one))
+            } else {
+                all = effective;
             }
         }
         Some(Self::evaluate(self.root, &all))
@@ -440,16 +472,22 @@ impl Roster {
                 _ => None,
             }));
             let mut kept = BTreeSet::new();
-            signed.retain(|one| match &one.statement {
-                Statement::Admit { key, .. } | Statement::Revoke { key, .. } => {
-                    self.hosts.get(key).is_some_and(|host| {
-                        (by_others.contains(key) || is_met(host.name))
-                            && one.line.len() < MAX_VERDICTS
-                            && kept.insert((host.name, matches!(one.statement, Statement::Admit { .. })))
-                    })
+            for one in std::mem::take(&mut signed) {
+                let (Statement::Admit { key, .. } | Statement::Revoke { key, .. }) = &one.statement else {
+                    continue;
+                };
+                let Some(host) = self.hosts.get(key) else {
+                    continue;
+                };
+                let is_known = by_others.contains(key) || is_met(host.name);
+                if !is_known || one.line.len() >= MAX_VERDICTS {
+                    continue;
                 }
-                _ => false,
-            });
+                let is_admission = matches!(one.statement, Statement::Admit { .. });
+                if kept.insert((host.name, is_admission)) {
+                    signed.push(one);
+                }
+            }
         }
         keeps.extend(signed.iter().map(|one| one.digest));
         Statement::Revoke { key, keeps }
@@ -512,11 +550,13 @@ impl Roster {
         &self.hosts
     }
 
+    /// Returns the host with this key, if it is a member or an admin.
     #[must_use]
     pub fn member(&self, key: PublicKey) -> Option<&Host> {
         self.hosts.get(&key).filter(|host| host.is_member())
     }
 
+    /// Returns whether the key is that of an admin.
     #[must_use]
     pub fn is_admin(&self, key: PublicKey) -> bool {
         self.hosts.get(&key).is_some_and(|host| host.role == Role::Admin)
@@ -564,6 +604,7 @@ pub struct Credentials {
 }
 
 impl Credentials {
+    /// Creates credentials without invitations.
     #[must_use]
     pub fn new(key: SecretKey, roster: Roster) -> Self {
         Self {

@@ -51,7 +51,7 @@ fn plus(roster: &Roster, lines: &[&String]) -> Roster {
 
 /// Returns a network with the admins 1 and 2, and the members 3 and 4, which 1 and 2 have admitted.
 fn network() -> Roster {
-    let founded = Roster::found(&secret(ROOT), (key(1), host(1)), true).unwrap();
+    let founded = Roster::found(&secret(ROOT), (key(1), host(1))).unwrap();
     plus(
         &founded,
         &[&admit(1, 2, true), &admit(1, 3, false), &admit(2, 4, false)],
@@ -97,7 +97,7 @@ fn a_nickname_that_is_too_long_or_controls_a_terminal_is_refused() {
     ] {
         let founder = Applicant { nickname, ..host(1) };
         assert_eq!(
-            Roster::found(&secret(ROOT), (key(1), founder), true).is_some(),
+            Roster::found(&secret(ROOT), (key(1), founder)).is_some(),
             is_valid
         );
     }
@@ -350,14 +350,14 @@ fn ended_invitations_make_room_and_valid_ones_do_not() {
         expires,
         is_admin: false,
     };
-    let (mut all, roster) = (Vec::new(), network());
+    let mut all = Vec::new();
+    let roster = network();
     assert!((0..1000).all(|_| new(5).add_to(&mut all, 10, &roster)));
-    assert_eq!(
-        (0..1000)
-            .filter(|_| new(20).add_to(&mut all, 10, &roster))
-            .count(),
-        all.len()
-    );
+    let mut added = 0;
+    for _ in 0..1000 {
+        added += usize::from(new(20).add_to(&mut all, 10, &roster));
+    }
+    assert_eq!(added, all.len());
     assert_eq!(
         (new(5).check(5, &roster), new(5).check(4, &roster)),
         (Err(Refusal::ExpiredToken), Ok(1))

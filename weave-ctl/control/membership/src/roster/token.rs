@@ -55,6 +55,7 @@ impl Token {
             .collect()
     }
 
+    /// Returns the token as the text that `weave join` takes. It contains the secret.
     #[must_use]
     pub fn encode(&self) -> String {
         let mut body = [self.network.0, self.issuer.0, self.secret.0].concat();
@@ -119,6 +120,9 @@ pub struct Invitation {
 
 impl Invitation {
     /// Returns the number of hosts that may still join, and fails if there is none. `now` is in Unix seconds.
+    ///
+    /// # Errors
+    /// Fails if the token is used up, has expired, or has admitted a host that was revoked since.
     pub fn check(&self, now: i64, roster: &Roster) -> Result<usize, Refusal> {
         let roles = Vec::from_iter(roster.admitted_with(self.id).map(|(_, host)| host.role));
         match (self.uses as usize).saturating_sub(roles.len()) {

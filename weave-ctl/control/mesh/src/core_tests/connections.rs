@@ -68,7 +68,8 @@ fn the_connection_with_the_lower_uid_is_kept() {
         [(50, text)],
         "a restarted peer has no other connection"
     );
-    let (mut b, mut again) = (Fixture::new(), Fixture::handshake(60, 1, 1, 99));
+    let mut b = Fixture::new();
+    let mut again = Fixture::handshake(60, 1, 1, 99);
     b.accept(50, 1);
     again.features.extra.insert("Lost".to_owned(), "7 32".to_owned());
     assert_eq!(

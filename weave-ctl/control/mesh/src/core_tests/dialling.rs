@@ -93,7 +93,8 @@ fn an_isolated_peer_returns_soon_after_a_long_outage() {
     for (neighbours, connected, hurries) in [(0, false, true), (0, true, false), (1, false, false)] {
         let mut b = Fixture::with_neighbours(neighbours);
         assert_eq!(dialled(&b.connect(7)), [addr(7)]);
-        let (mut at, mut longest) = (Duration::ZERO, Duration::ZERO);
+        let mut at = Duration::ZERO;
+        let mut longest = Duration::ZERO;
         for _ in 0..12 {
             b.input(Input::DialFailed {
                 target: addr(7),
@@ -101,7 +102,8 @@ fn an_isolated_peer_returns_soon_after_a_long_outage() {
                 connected,
             });
             let next = b.mesh.targets.next_try().unwrap();
-            (longest, at) = (longest.max(next - at), next);
+            longest = longest.max(next - at);
+            at = next;
             b.wait_until(at.as_millis() as u64 + 1);
         }
         assert_eq!(

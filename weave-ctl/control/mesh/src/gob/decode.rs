@@ -49,6 +49,9 @@ impl<'a> Decoder<'a> {
 
     /// Returns the next value, or `None` at the end of the input. After an error the decoder must not be
     /// used.
+    ///
+    /// # Errors
+    /// Fails if the input is truncated or malformed, or exceeds the decoder's limits.
     pub fn next_value(&mut self) -> Result<Option<Value<'a>>, GobError> {
         while !self.input.0.is_empty() {
             let mut message = Input(self.input.length_prefixed()?);
@@ -74,6 +77,9 @@ impl<'a> Decoder<'a> {
     }
 
     /// Returns the next value; the end of the input causes [`GobError::Missing`] with `what`.
+    ///
+    /// # Errors
+    /// Fails at the end of the input, and like [`Self::next_value`].
     pub fn require(&mut self, what: &'static str) -> Result<Value<'a>, GobError> {
         self.next_value()?.ok_or(GobError::Missing(what))
     }
@@ -174,7 +180,8 @@ impl<'a> Body<'a, '_> {
         if depth == MAX_DEPTH {
             return Err(GobError::TooDeep);
         }
-        let (types, depth) = (self.types, depth + 1);
+        let types = self.types;
+        let depth = depth + 1;
         match types.get(&id).ok_or(GobError::UnknownType(id))? {
             Wire::Slice(element) => {
                 let items = (0..self.input.count()?).map(|_| self.value(*element, depth));

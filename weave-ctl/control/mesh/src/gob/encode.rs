@@ -91,18 +91,22 @@ pub struct Fields<'o> {
 }
 
 impl<'o> Fields<'o> {
+    /// Starts a struct at the end of `out`.
     pub fn new(out: &'o mut Vec<u8>) -> Self {
         Self { out, delta: 0 }
     }
 
+    /// Writes the next field, an unsigned number.
     pub fn uint(self, number: u64) -> Self {
         self.field(number != 0, |out| put_uint(out, number))
     }
 
+    /// Writes the next field, a signed number.
     pub fn int(self, number: i64) -> Self {
         self.uint(zigzag(number))
     }
 
+    /// Writes the next field, a boolean.
     pub fn bool(self, value: bool) -> Self {
         self.uint(value.into())
     }
@@ -127,7 +131,9 @@ impl<'o> Fields<'o> {
     ) -> Self {
         self.field(items.is_some(), |out| {
             put_uint(out, items.as_ref().map_or(0, I::len) as u64);
-            items.into_iter().flatten().for_each(|item| write(out, item));
+            for item in items.into_iter().flatten() {
+                write(out, item);
+            }
         })
     }
 
@@ -148,6 +154,7 @@ impl<'o> Fields<'o> {
         self
     }
 
+    /// Ends the struct.
     pub fn end(self) {
         self.out.push(0);
     }
@@ -171,6 +178,7 @@ fn descriptor(ty: &Type, id: i64, (kind, parts): (u8, Vec<(&str, i64)>)) -> Vec<
     out
 }
 
+/// Appends an unsigned number.
 pub fn put_uint(out: &mut Vec<u8>, number: u64) {
     if let Some(small) = u8::try_from(number).ok().filter(|b| *b < 0x80) {
         out.push(small);
@@ -192,6 +200,7 @@ fn zigzag(number: i64) -> u64 {
     if number < 0 { !doubled } else { doubled }
 }
 
+/// Appends the length of `bytes`, and then the bytes.
 pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     put_uint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);

@@ -106,6 +106,9 @@ static EMPTY: Value<'static> = Value::Struct(Vec::new());
 /// or a value that is not a struct, causes [`GobError::WrongType`] with the field's name.
 impl<'a> Value<'a> {
     /// Returns a field; `None` if missing (a nil map, an absent optional struct).
+    ///
+    /// # Errors
+    /// [`GobError::WrongType`] if the value is not a struct.
     pub fn get(&self, field: &'static str) -> Result<Option<&Value<'a>>, GobError> {
         match self {
             Value::Struct(fields) => Ok(fields.iter().find(|(name, _)| *name == field).map(|(_, v)| v)),
@@ -113,6 +116,10 @@ impl<'a> Value<'a> {
         }
     }
 
+    /// Returns a boolean field; a missing one is false.
+    ///
+    /// # Errors
+    /// [`GobError::WrongType`] if the value is not a struct, or the field has another type.
     pub fn bool(&self, field: &'static str) -> Result<bool, GobError> {
         match self.get(field)? {
             None => Ok(false),
@@ -121,6 +128,10 @@ impl<'a> Value<'a> {
         }
     }
 
+    /// Returns a signed field; a missing one is 0.
+    ///
+    /// # Errors
+    /// [`GobError::WrongType`] if the value is not a struct, or the field has another type.
     pub fn int(&self, field: &'static str) -> Result<i64, GobError> {
         match self.get(field)? {
             None => Ok(0),
@@ -129,10 +140,18 @@ impl<'a> Value<'a> {
         }
     }
 
+    /// Returns an unsigned field; a missing one is 0.
+    ///
+    /// # Errors
+    /// [`GobError::WrongType`] if the value is not a struct, or the field has another type.
     pub fn uint(&self, field: &'static str) -> Result<u64, GobError> {
         self.get(field)?.map_or(Ok(0), |v| v.as_uint(field))
     }
 
+    /// Returns a string field; a missing one is empty.
+    ///
+    /// # Errors
+    /// [`GobError::WrongType`] if the value is not a struct, or the field has another type.
     pub fn str(&self, field: &'static str) -> Result<&str, GobError> {
         self.get(field)?.map_or(Ok(""), |v| v.as_str(field))
     }
@@ -142,17 +161,26 @@ impl<'a> Value<'a> {
     }
 
     /// Returns a slice field; a missing one is empty.
+    ///
+    /// # Errors
+    /// [`GobError::WrongType`] if the value is not a struct, or the field has another type.
     pub fn slice(&self, field: &'static str) -> Result<&[Value<'a>], GobError> {
         self.get(field)?.map_or(Ok(&[]), |v| v.as_slice(field))
     }
 
     /// Returns a map field: `None` if missing (nil), which differs from an empty map.
+    ///
+    /// # Errors
+    /// [`GobError::WrongType`] if the value is not a struct, or the field has another type.
     #[allow(clippy::type_complexity)]
     pub fn map(&self, field: &'static str) -> Result<Option<&[(Value<'a>, Value<'a>)]>, GobError> {
         self.get(field)?.map(|v| v.as_map(field)).transpose()
     }
 
     /// Returns a struct field; a missing one has only zero fields. For an optional struct use [`Value::get`].
+    ///
+    /// # Errors
+    /// [`GobError::WrongType`] if the value is not a struct, or the field has another type.
     pub fn child(&self, field: &'static str) -> Result<&Value<'a>, GobError> {
         match self.get(field)? {
             None => Ok(&EMPTY),
@@ -162,6 +190,9 @@ impl<'a> Value<'a> {
     }
 
     /// Returns an unsigned number; `what` names the value in the error.
+    ///
+    /// # Errors
+    /// [`GobError::WrongType`] if the value is not an unsigned number.
     pub fn as_uint(&self, what: &'static str) -> Result<u64, GobError> {
         match self {
             Value::Uint(v) => Ok(*v),
@@ -170,6 +201,9 @@ impl<'a> Value<'a> {
     }
 
     /// Returns a string; `what` names the value in the error.
+    ///
+    /// # Errors
+    /// [`GobError::WrongType`] if the value is not a string.
     pub fn as_str(&self, what: &'static str) -> Result<&str, GobError> {
         match self {
             Value::String(v) => Ok(v),
@@ -186,6 +220,9 @@ impl<'a> Value<'a> {
     }
 
     /// Returns a slice; `what` names the value in the error.
+    ///
+    /// # Errors
+    /// [`GobError::WrongType`] if the value is not a slice.
     pub fn as_slice(&self, what: &'static str) -> Result<&[Value<'a>], GobError> {
         match self {
             Value::Slice(v) => Ok(v),
@@ -194,6 +231,9 @@ impl<'a> Value<'a> {
     }
 
     /// Returns the entries of a map; `what` names the value in the error.
+    ///
+    /// # Errors
+    /// [`GobError::WrongType`] if the value is not a map.
     pub fn as_map(&self, what: &'static str) -> Result<&[(Value<'a>, Value<'a>)], GobError> {
         match self {
             Value::Map(v) => Ok(v),

@@ -198,7 +198,8 @@ fn vectors_of_the_specification_decode() {
 
 #[test]
 fn an_empty_map_differs_from_a_missing_one() {
-    let (elector, observer) = (vector("ipam-empty-paxos"), vector("ipam-observer"));
+    let elector = vector("ipam-empty-paxos");
+    let observer = vector("ipam-observer");
     assert_eq!(one(&elector).map("Paxos"), Ok(Some(&[][..])));
     assert_eq!(one(&observer).map("Paxos"), Ok(None));
 }

@@ -329,13 +329,20 @@ impl Mesh {
         } else if buckets == 1 && buckets_for(stamps.len()) > 1 {
             self.queue_reconcile(conn, channel, |pending| pending.digest = Some(DigestSize::Long));
         } else {
-            self.queue_list(exchange, buckets, mask, false);
+            self.queue_list(
+                exchange,
+                Listing {
+                    buckets,
+                    mask,
+                    reply: false,
+                },
+            );
         }
     }
 
     /// Queues the list of the stamps in some buckets; see [`Listing`].
-    fn queue_list(&mut self, exchange: Exchange<'_>, buckets: usize, mask: u64, reply: bool) {
-        let list = Some(Listing { buckets, mask, reply });
+    fn queue_list(&mut self, exchange: Exchange<'_>, listing: Listing) {
+        let list = Some(listing);
         self.queue_reconcile(exchange.conn, exchange.channel, |pending| pending.list = list);
     }
 
@@ -344,7 +351,8 @@ impl Mesh {
         let Exchange { conn, channel, .. } = exchange;
         let rules = exchange.rules;
         let ours = self.stamps(call.channels, channel);
-        let (buckets, mut mask) = (list.buckets, list.mask);
+        let buckets = list.buckets;
+        let mut mask = list.mask;
         if rules.atomic {
             // All missing records must go in one message, also those changed since the digest.
             let Some(hashes) = &list.hashes else { return };
@@ -385,7 +393,14 @@ impl Mesh {
             notify_up_to_date(call, channel, exchange.neighbour);
         }
         if !list.reply && (has_newer || mask != list.mask) {
-            self.queue_list(exchange, buckets, mask, true);
+            self.queue_list(
+                exchange,
+                Listing {
+                    buckets,
+                    mask,
+                    reply: true,
+                },
+            );
         }
     }
 
@@ -437,7 +452,15 @@ impl Mesh {
         if rules.atomic {
             let buckets = buckets_for(self.stamps(call.channels, channel).len());
             let bits = wanted.keys().map(|key| 1 << super::bucket(*key, buckets));
-            self.queue_list(exchange, buckets, bits.fold(0, |mask, bit| mask | bit), false);
+            let mask = bits.fold(0, |mask, bit| mask | bit);
+            self.queue_list(
+                exchange,
+                Listing {
+                    buckets,
+                    mask,
+                    reply: false,
+                },
+            );
         } else {
             self.queue_reconcile(conn, channel, |pending| pending.request = wanted);
         }
@@ -549,7 +572,8 @@ impl Mesh {
                 return BTreeSet::new();
             }
         };
-        let (mut update, mut request) = (Vec::new(), Stamps::new());
+        let mut update = Vec::new();
+        let mut request = Stamps::new();
         for record in records {
             let name = record.peer.name;
             self.requests.table.remove(&(Arc::clone(channel), name.as_u64()));

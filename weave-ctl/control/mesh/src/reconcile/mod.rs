@@ -109,7 +109,9 @@ pub fn mix(mut x: u64) -> u64 {
 pub fn hash(bytes: &[u8]) -> u64 {
     let fold = |sum: u64, chunk: &[u8]| {
         let mut word = [0; 8];
-        word.iter_mut().zip(chunk).for_each(|(to, from)| *to = *from);
+        for (to, from) in word.iter_mut().zip(chunk) {
+            *to = *from;
+        }
         mix(sum ^ u64::from_be_bytes(word)).wrapping_add(0x9e37_79b9_7f4a_7c15)
     };
     bytes.chunks(8).fold(bytes.len() as u64, fold)

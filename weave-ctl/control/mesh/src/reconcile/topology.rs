@@ -76,10 +76,13 @@ pub(crate) fn records(peers: &Peers, wanted: &mut Stamps, limit: usize) -> Vec<u
         };
         let Some(ours) = stamp(peer) else { continue };
         let can_send_changes = has.tag == ours.tag && has.version != 0 && has.version < ours.version;
-        let changed = peers
-            .history(peer.name)
-            .filter(|_| can_send_changes)
-            .and_then(|h| h.since(peer.uid, has.version));
+        let changed = if can_send_changes {
+            peers
+                .history(peer.name)
+                .and_then(|h| h.since(peer.uid, has.version))
+        } else {
+            None
+        };
         match changed {
             None => put(&mut out, peer, peer.connections.iter(), None),
             Some(changed) => {
@@ -118,11 +121,15 @@ fn put<'a>(
         out.uint(changes.base);
         out.0.extend(changes.hash.to_be_bytes());
         out.uint(changes.gone.len() as u64);
-        changes.gone.iter().for_each(|name| out.0.extend(name.to_bytes()));
+        for name in &changes.gone {
+            out.0.extend(name.to_bytes());
+        }
     }
     let links: Vec<_> = links.collect();
     out.uint(links.len() as u64);
-    links.iter().for_each(|link| put_link(out, link));
+    for link in links.iter() {
+        put_link(out, link);
+    }
 }
 
 fn put_link(out: &mut Writer, link: &ConnectionSummary) {
@@ -168,7 +175,8 @@ pub(crate) fn decode(payload: &[u8]) -> Result<Vec<Record>, WireError> {
         let changes = if flags & CHANGES == 0 {
             None
         } else {
-            let (base, hash) = (input.uint()?, u64::from_be_bytes(input.array()?));
+            let base = input.uint()?;
+            let hash = u64::from_be_bytes(input.array()?);
             let gone =
                 (0..input.count(6)?).filter_map(|_| input.take(6).map(PeerName::from_bytes).transpose());
             let gone = gone.collect::<Result<_, _>>()?;
@@ -225,7 +233,9 @@ impl Record {
         let mut links: BTreeMap<PeerName, ConnectionSummary> =
             known.connections.iter().map(|l| (l.name, l.clone())).collect();
         links.extend(self.peer.connections.into_iter().map(|l| (l.name, l)));
-        changes.gone.iter().for_each(|name| drop(links.remove(name)));
+        for name in &changes.gone {
+            links.remove(name);
+        }
         let connections: Vec<ConnectionSummary> = links.into_values().collect();
         (hash_links(&connections) == changes.hash).then_some(PeerSummary {
             connections,
@@ -276,7 +286,8 @@ mod tests {
         let links = prop::collection::vec(link(), 0..6);
         let step = (links, 0..2_u64, 1..4_u64, any::<bool>());
         prop::collection::vec(step, 1..12).prop_map(|steps| {
-            let (mut uid, mut version) = (1, 0);
+            let mut uid = 1;
+            let mut version = 0;
             let state =
                 |(mut connections, restart, grows, short): (Vec<ConnectionSummary>, u64, u64, bool)| {
                     connections.sort_by_key(|l| l.name);
@@ -288,7 +299,7 @@ mod tests {
                         nickname: "one".to_owned(),
                         uid,
                         version,
-                        short_id: ShortId::new(5).filter(|_| short),
+                        short_id: if short { ShortId::new(5) } else { None },
                         connections,
                     }
                 };
@@ -312,7 +323,9 @@ mod tests {
         #[test]
         fn requested_records_arrive_unchanged(states in states(), seen in any::<[prop::sample::Index; 2]>()) {
             let mut sender = table();
-            states.iter().for_each(|s| drop(sender.apply(vec![s.clone()])));
+            for state in &states {
+                drop(sender.apply(vec![state.clone()]));
+            }
             let last = states.last().unwrap();
             prop_assert_eq!(sender.get(name(1)), Some(last));
             let mut seen = seen.map(|s| s.index(states.len()));
@@ -339,7 +352,9 @@ mod tests {
                      at in any::<prop::sample::Index>(), byte: u8) {
             let _ = decode(&bytes);
             let mut sender = table();
-            states.into_iter().for_each(|s| drop(sender.apply(vec![s])));
+            for state in states {
+                drop(sender.apply(vec![state]));
+            }
             bytes = records(&sender, &mut Stamps::from([(1, Stamp::default())]), 1000);
             let at = at.index(bytes.len());
             bytes[at] = byte;
@@ -370,7 +385,8 @@ mod tests {
         record.connections.remove(7);
         record.connections.push(link(100));
         peers.apply(vec![record.clone()]);
-        let (mut whole, mut changes) = (Stamps::from([(1, Stamp::default())]), Stamps::from([(1, before)]));
+        let mut whole = Stamps::from([(1, Stamp::default())]);
+        let mut changes = Stamps::from([(1, before)]);
         let sizes = [&mut whole, &mut changes].map(|wanted| records(&peers, wanted, 1 << 20).len());
         assert!(sizes[0] > 1000 && sizes[1] < 100, "{sizes:?}");
     }

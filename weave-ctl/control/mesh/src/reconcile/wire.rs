@@ -157,7 +157,8 @@ impl Packet {
                 Body::Digest { clock, hashes }
             }
             2 => {
-                let (buckets, flags) = (input.buckets()?, input.byte()?);
+                let buckets = input.buckets()?;
+                let flags = input.byte()?;
                 let hashes = (flags & HASHES != 0).then(|| input.hashes(buckets)).transpose()?;
                 Body::List(List {
                     buckets,
@@ -206,7 +207,9 @@ impl Writer {
     }
 
     fn hashes(&mut self, hashes: &[u64]) {
-        hashes.iter().for_each(|hash| self.0.extend(hash.to_be_bytes()));
+        for hash in hashes.iter() {
+            self.0.extend(hash.to_be_bytes());
+        }
     }
 
     fn stamps(&mut self, stamps: &Stamps) {
@@ -227,6 +230,9 @@ pub struct Reader<'a>(pub &'a [u8]);
 
 impl<'a> Reader<'a> {
     /// Reads `count` bytes.
+    ///
+    /// # Errors
+    /// [`WireError::Truncated`] if fewer bytes are left.
     pub fn take(&mut self, count: usize) -> Result<&'a [u8], WireError> {
         let (taken, rest) = self.0.split_at_checked(count).ok_or(WireError::Truncated)?;
         self.0 = rest;
@@ -234,6 +240,9 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a fixed number of bytes.
+    ///
+    /// # Errors
+    /// [`WireError::Truncated`] if fewer bytes are left.
     pub fn array<const N: usize>(&mut self) -> Result<[u8; N], WireError> {
         let (taken, rest) = self.0.split_first_chunk().ok_or(WireError::Truncated)?;
         self.0 = rest;
@@ -246,6 +255,9 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a number in LEB128.
+    ///
+    /// # Errors
+    /// Fails if the number is truncated or exceeds 64 bits.
     pub fn uint(&mut self) -> Result<u64, WireError> {
         let mut value = 0;
         for shift in (0..64).step_by(7) {
@@ -263,6 +275,9 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads an element count. Fails if the remaining bytes cannot hold that many elements of `min_size` bytes.
+    ///
+    /// # Errors
+    /// Fails if the count is malformed or too large.
     pub fn count(&mut self, min_size: usize) -> Result<usize, WireError> {
         let count = usize::try_from(self.uint()?).map_err(|_| WireError::Truncated)?;
         if count > self.0.len() / min_size {
@@ -272,12 +287,18 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a length and that many bytes.
+    ///
+    /// # Errors
+    /// Fails if the length is malformed or exceeds the remaining bytes.
     pub fn bytes(&mut self) -> Result<&'a [u8], WireError> {
         let length = self.count(1)?;
         self.take(length)
     }
 
     /// Returns an error if unread bytes are left.
+    ///
+    /// # Errors
+    /// [`WireError::Trailing`], with the number of unread bytes.
     pub fn end(&self) -> Result<(), WireError> {
         match self.0.len() {
             0 => Ok(()),
@@ -418,7 +439,8 @@ mod tests {
     /// wire.md B.7.
     #[test]
     fn vectors_of_the_specification() {
-        let (key, tag) = (0x0200_0000_0001, 0xe243_f502);
+        let key = 0x0200_0000_0001;
+        let tag = 0xe243_f502;
         let stamps = Stamps::from([(key, Stamp { version: 7, tag })]);
         let list = List {
             buckets: 1,

@@ -6,7 +6,7 @@ use weave_mesh::ConnId;
 use weave_mesh::outgoing::has_local_state;
 
 use super::{Node, Stage};
-use crate::addresses::Addresses;
+use crate::addresses::{Addresses, Timing};
 use crate::parts::Gossip;
 use crate::saving::{Held, Then};
 use crate::{ConnectionCommand, Output, RequestError, Save, SaveFailure, Time};
@@ -17,21 +17,27 @@ impl Node {
     pub(super) fn commit(&mut self, time: Time) {
         // Messages are encoded before the changes are taken, so that the save covers everything they contain.
         let mut messages = self.take_messages(time);
-        let (is_busy, mut addresses) = (self.saving.holds_output(), self.gossip.parts.addresses.as_mut());
+        let is_busy = self.saving.holds_output();
+        let mut addresses = self.gossip.parts.addresses.as_mut();
         let answers = addresses.as_deref_mut().map(Addresses::take_answers);
-        for ((id, result), is_early) in answers.unwrap_or_default() {
-            match is_early {
-                true => self.out.push(Output::Answer(id, result)),
-                false => self.held.answers.push((id, result)),
+        for ((id, result), timing) in answers.unwrap_or_default() {
+            if timing == Timing::BeforeSave {
+                self.out.push(Output::Answer(id, result))
+            } else {
+                self.held.answers.push((id, result))
             }
         }
         let is_paused = addresses.iter().any(|one| one.allocator().is_read_only());
-        let mut changes = addresses.filter(|_| !is_busy).and_then(Addresses::take_changes);
+        let mut changes = if is_busy {
+            None
+        } else {
+            addresses.and_then(Addresses::take_changes)
+        };
         if changes.is_some() {
             self.gossip.parts.policy.ring_changed();
         }
         // A paused allocator changes nothing by itself: these changes came from other peers.
-        if let Some(changes) = changes.take_if(|_| is_paused) {
+        if is_paused && let Some(changes) = changes.take() {
             self.saving.start(Save::LearntAddresses(changes), Then::Nothing);
         }
         if !is_busy && changes.is_none() {

@@ -55,7 +55,7 @@ impl Node {
         self.follow_roster(time);
         // The overlays are not encrypted if both ends trust the network between them (wire.md 2.7).
         let is_trusted = handshake.is_trusted && done.features.trusted;
-        let key = handshake.session.filter(|_| !is_trusted);
+        let key = if is_trusted { None } else { handshake.session };
         self.links.add(done.conn, handshake.local, done.remote, key);
         self.gossip
             .handle(time, mesh::Input::HandshakeDone(Box::new(done)));

@@ -21,6 +21,15 @@ const NOTICE_LIFETIME: Duration = Duration::from_secs(20);
 /// Minimum interval between notices that changes of the topology cause.
 const NOTICE_INTERVAL: Duration = Duration::from_millis(200);
 
+/// Reason to consider sending a notice.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Occasion {
+    /// The periodic timer.
+    Tick,
+    /// Any other input.
+    Event,
+}
+
 /// Message with both its ends, so that a signature holds for this pair only.
 #[derive(Serialize, Deserialize)]
 struct Letter {
@@ -73,11 +82,12 @@ impl Node {
     }
 
     /// Tells all peers if a neighbour is an older host, unless another peer has just done so or nothing is relayed.
-    pub(super) fn give_notice(&mut self, time: Time, is_tick: bool) {
-        let (mesh, pause) = (
-            &self.gossip.mesh,
-            if is_tick { TICK / 2 } else { NOTICE_INTERVAL },
-        );
+    pub(super) fn give_notice(&mut self, time: Time, occasion: Occasion) {
+        let mesh = &self.gossip.mesh;
+        let pause = match occasion {
+            Occasion::Tick => TICK / 2,
+            Occasion::Event => NOTICE_INTERVAL,
+        };
         let count = mesh.peers().count();
         if self.config.paths.is_encrypted
             && self.paths.has_older_neighbour()

@@ -83,17 +83,18 @@ impl Node {
         if matches!(self.stage, Stage::Renamed | Stage::Stopped) {
             return;
         } else if self.has_bound_name() {
-            tracing::error!("This host is a clone, and disconnects: {why}");
+            tracing::error!(error = %why, "This host is a clone, and disconnects");
             self.gossip.parts.trust.is_clone = true;
             return self.gossip.handle(time, weave_mesh::core::Input::Shutdown);
         }
         let Some(mut next) = self.identity.successor(why, time.unix_ms / 1000, &mut self.rng) else {
             return tracing::warn!(
-                "{why}. This host took its name less than an hour ago and keeps it for now; choose one with --name"
+                reason = %why,
+                "This host took its name less than an hour ago and keeps it for now; choose one with --name"
             );
         };
         next.had_ring |= self.gossip.allocator().is_some_and(Allocator::has_ring);
-        tracing::warn!("This host takes the peer name {}: {why}", next.name);
+        tracing::warn!(peer = %next.name, reason = %why, "This host takes a new peer name");
         self.saving.update([next.update()]);
         self.stage = Stage::Renamed;
         self.out.push(Output::Renamed);

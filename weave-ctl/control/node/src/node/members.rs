@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use weave_ipam::IfReachable;
 use weave_membership::roster::{Applicant, Hex, PublicKey, Refusal};
 use weave_mesh::ConnId;
 use weave_mesh::core as mesh;
@@ -83,7 +84,7 @@ impl Node {
         };
         let mut new = &expelled - &self.effects.expelled;
         for (conn, name, why) in self.gossip.parts.trust.unwelcome() {
-            tracing::info!("disconnecting {name}: {why}");
+            tracing::info!(peer = %name, error = %why, "disconnecting");
             self.close(time, conn, ConnectionError::other(why));
             new.insert(name);
         }
@@ -136,8 +137,10 @@ impl Node {
         waiting: Vec<Waiting>,
         failure: Option<String>,
     ) {
-        if let Some(why) = failure.as_ref().filter(|_| !self.effects.has_failed) {
-            tracing::error!("cannot save the key and the roster: {why}");
+        if !self.effects.has_failed
+            && let Some(why) = failure.as_ref()
+        {
+            tracing::error!(error = %why, "cannot save the key and the roster");
         }
         self.effects.has_failed = failure.is_some();
         if failure.is_none() && !std::mem::replace(&mut self.gossip.parts.trust.is_key_saved, true) {
@@ -151,7 +154,7 @@ impl Node {
                     Output::Answer(id, Err(RequestError::Internal(why)))
                 }
                 (Waiting::Applicant(conn), _) => {
-                    let ours = self.gossip.parts.trust.credentials().filter(|_| failure.is_none());
+                    let ours = if failure.is_none() { self.gossip.parts.trust.credentials() } else { None };
                     let roster = ours.map(|ours| ours.roster.clone().into()).ok_or(Refusal::NotSaved);
                     Output::Connection(ConnectionCommand::Joined(conn, roster))
                 }
@@ -165,13 +168,16 @@ impl Node {
         let owners = self.gossip.owners();
         let abandoned = &owners & &self.effects.expelled;
         let is_heir = !abandoned.is_empty() && self.is_heir(&owners);
-        self.effects.settled = match is_heir {
-            true => self.effects.settled.saturating_add(1),
-            false => 0,
+        self.effects.settled = if is_heir {
+            self.effects.settled.saturating_add(1)
+        } else {
+            0
         };
-        if let Some(peer) = abandoned.first().filter(|_| self.effects.settled > SETTLED_TICKS) {
+        if self.effects.settled > SETTLED_TICKS
+            && let Some(peer) = abandoned.first()
+        {
             self.gossip.with_allocator(time, |allocator, out| {
-                allocator.remove_peer(out, INTERNAL, &peer.to_string(), false)
+                allocator.remove_peer(out, INTERNAL, &peer.to_string(), IfReachable::Refuse)
             });
         }
     }

@@ -6,6 +6,7 @@ use weave_api_types::password::PasswordChange;
 use weave_ipam::allocator::Allocator;
 use weave_ipam::operations::{IpamError, MAX_PENDING};
 use weave_ipam::takeover_channel::TakeoverMessage;
+use weave_ipam::{IfReachable, OwnerKind};
 use weave_mesh::channel::ChannelContext;
 use weave_mesh::crypto::Password;
 use weave_mesh::summary::PeerSummary;
@@ -15,7 +16,7 @@ use weave_types::address::{Address, Cidr};
 use weave_types::connection::ConnectionError;
 
 use super::{Node, Stage};
-use crate::addresses::Addresses;
+use crate::addresses::{Addresses, Timing};
 use crate::passwords::REVOKED;
 use crate::report::Sources;
 use crate::saving::{TargetChange, Then};
@@ -70,16 +71,28 @@ impl Node {
                 preferred,
                 is_container,
                 early,
-            } => self.ask_allocator(time, (id, early), |allocator, out| {
-                let subnet = subnet.unwrap_or(allocator.default_subnet());
-                allocator.allocate_preferring(out, id, &owner, (subnet, preferred), is_container);
-            }),
+            } => {
+                let timing = if early {
+                    Timing::BeforeSave
+                } else {
+                    Timing::AfterSave
+                };
+                let kind = if is_container {
+                    OwnerKind::Container
+                } else {
+                    OwnerKind::Other
+                };
+                self.ask_allocator(time, id, timing, |allocator, out| {
+                    let subnet = subnet.unwrap_or(allocator.default_subnet());
+                    allocator.allocate_preferring(out, id, &owner, (subnet, preferred), kind);
+                })
+            }
             Request::Confirm { owner, cidr } => self.use_allocator(time, |allocator, _| {
                 let is_owned = allocator.has_address(&owner, cidr.addr);
                 is_owned.then_some(()).ok_or(IpamError::NotSaved)
             }),
             Request::Claim { owner, cidr, options } => {
-                self.ask_allocator(time, (id, false), |allocator, out| {
+                self.ask_allocator(time, id, Timing::AfterSave, |allocator, out| {
                     allocator.claim(out, id, &owner, cidr, options)
                 })
             }
@@ -107,10 +120,10 @@ impl Node {
                 })?;
                 Ok(When::Now(().into()))
             }
-            Request::Prime => {
-                self.ask_allocator(time, (id, false), |allocator, out| allocator.prime(out, id))
-            }
-            Request::Adopt(peer) => self.ask_allocator(time, (id, false), |allocator, out| {
+            Request::Prime => self.ask_allocator(time, id, Timing::AfterSave, |allocator, out| {
+                allocator.prime(out, id)
+            }),
+            Request::Adopt(peer) => self.ask_allocator(time, id, Timing::AfterSave, |allocator, out| {
                 allocator.adopt(out, id, peer.as_deref())
             }),
             Request::Depart => self.depart(time),
@@ -133,9 +146,9 @@ impl Node {
             Request::ChangePassword(new) => self.change_password(time, id, new),
             Request::FinishPassword { force } => {
                 let (text, revoked) = self.keyring.finish(force)?;
-                revoked
-                    .into_iter()
-                    .for_each(|conn| self.close(time, conn, ConnectionError::other(REVOKED)));
+                for conn in revoked {
+                    self.close(time, conn, ConnectionError::other(REVOKED));
+                }
                 Ok(self.save_passwords(id, text.to_owned()))
             }
             Request::AddName {
@@ -147,10 +160,11 @@ impl Node {
             } => {
                 self.saving.check()?;
                 let scope = scope.or_else(|| {
+                    if owner.starts_with("weave:") {
+                        return None;
+                    }
                     let workload = self.gossip.parts.policy.ports().workload_at(addr);
-                    workload
-                        .filter(|_| !owner.starts_with("weave:"))
-                        .map(|workload| Scope::of(&workload.namespace))
+                    workload.map(|workload| Scope::of(&workload.namespace))
                 });
                 let scope = scope.unwrap_or_default();
                 let added = self.gossip.names(time, |names, out| {
@@ -217,14 +231,15 @@ impl Node {
             .ok_or_else(|| RequestError::bad("IP address allocation is disabled"))
     }
 
-    /// Starts a request that the allocator answers. `early`: see [`Request::Allocate`].
+    /// Starts a request that the allocator answers.
     fn ask_allocator(
         &mut self,
         time: Time,
-        (id, early): (RequestId, bool),
+        id: RequestId,
+        timing: Timing,
         ask: impl FnOnce(&mut Allocator, &mut dyn ChannelContext),
     ) -> Result<When, RequestError> {
-        self.with_addresses(time, |addresses, out| ask(addresses.ask(id, early), out))?;
+        self.with_addresses(time, |addresses, out| ask(addresses.ask(id, timing), out))?;
         Ok(When::Later)
     }
 
@@ -277,9 +292,10 @@ impl Node {
         if self.allocator().is_none() {
             return Ok(When::Now(().into()));
         }
-        self.use_allocator(time, |allocator, out| match allocator.is_read_only() {
-            true => Err(IpamError::NotSaved),
-            false => {
+        self.use_allocator(time, |allocator, out| {
+            if allocator.is_read_only() {
+                Err(IpamError::NotSaved)
+            } else {
                 allocator.depart(out);
                 Ok(())
             }
@@ -301,8 +317,13 @@ impl Node {
         if self.allocator().is_none() {
             return Ok(When::Now(Reply::Removed(None)));
         }
-        self.ask_allocator(time, (id, false), |allocator, out| {
-            allocator.remove_peer(out, id, peer, force)
+        self.ask_allocator(time, id, Timing::AfterSave, |allocator, out| {
+            let if_reachable = if force {
+                IfReachable::Force
+            } else {
+                IfReachable::Refuse
+            };
+            allocator.remove_peer(out, id, peer, if_reachable)
         })
     }
 

@@ -63,7 +63,8 @@ impl Members {
 
     /// Returns a function that gives the standing of a host. Owners of address space are members too.
     fn standing<'a>(&'a self, context: &Context<'a>) -> impl Fn(PeerName) -> Standing + use<'a> {
-        let (mesh, owners) = (context.mesh, context.owners());
+        let mesh = context.mesh;
+        let owners = context.owners();
         move |host| match mesh.peer(host) {
             Some(_) => Standing::Present,
             None if self.hosts.contains(&host) || owners.contains(&host) => Standing::Absent,
@@ -105,24 +106,32 @@ impl Members {
         records: &Records,
         is_in_use: bool,
     ) -> Vec<PeerName> {
-        let (mesh, now, mut hosts) = (context.mesh, context.time.now, records.hosts());
+        let mesh = context.mesh;
+        let now = context.time.now;
+        let hosts = records.hosts();
         let owners = context.owners();
         self.owners.retain(|host| hosts.contains_key(host));
         self.owners
             .extend(owners.iter().filter(|host| hosts.contains_key(host)));
         let mut silent_before = std::mem::take(&mut self.silent_since);
-        hosts.retain(|host, run| match mesh.peer(*host) {
-            None => mesh.has_left(*host) || self.owners.contains(host) && !owners.contains(host),
-            Some(_) if mesh.is_weave_net(*host) => true,
-            // Only a neighbour says what it runs.
-            Some(peer) if is_in_use && ![0, peer.uid].contains(run) => {
-                let since = silent_before.remove(host).unwrap_or(now);
-                self.silent_since.insert(*host, since);
-                now >= since + REPUBLISHED_WITHIN
+        let mut departed = Vec::new();
+        for (host, run) in &hosts {
+            let has_departed = match mesh.peer(*host) {
+                None => mesh.has_left(*host) || self.owners.contains(host) && !owners.contains(host),
+                Some(_) if mesh.is_weave_net(*host) => true,
+                // Only a neighbour says what it runs.
+                Some(peer) if is_in_use && ![0, peer.uid].contains(run) => {
+                    let since = silent_before.remove(host).unwrap_or(now);
+                    self.silent_since.insert(*host, since);
+                    now >= since + REPUBLISHED_WITHIN
+                }
+                Some(_) => false,
+            };
+            if has_departed {
+                departed.push(*host);
             }
-            Some(_) => false,
-        });
-        hosts.into_keys().collect()
+        }
+        departed
     }
 
     /// Returns the containers of other hosts. Of two with one address, the one that has it comes later.

@@ -76,8 +76,9 @@ pub(crate) struct Ports {
     /// Labels from the disk whose ports have not been seen yet, by name.
     restored: BTreeMap<String, Saved>,
     changes: BTreeMap<String, Option<Value>>,
-    /// Whether the ports have been scanned, and whether [`Self::take_first_scan`] has told so.
-    scanned: (bool, bool),
+    is_scanned: bool,
+    /// Whether [`Self::take_first_scan`] has reported the scan.
+    is_scan_reported: bool,
 }
 
 impl Ports {
@@ -98,26 +99,30 @@ impl Ports {
             PortChange::Seen(info) => self.seen(info),
             PortChange::Deleted(ifindex) => self.remove(ifindex),
             PortChange::Scanned(ports, alive) => {
-                ports.into_iter().for_each(|info| self.seen(info));
+                for info in ports {
+                    self.seen(info);
+                }
                 let alive = BTreeSet::from_iter(alive);
                 let known = BTreeSet::from_iter(self.by_index.keys().copied());
-                known.difference(&alive).for_each(|ifindex| self.remove(*ifindex));
+                for ifindex in known.difference(&alive) {
+                    self.remove(*ifindex);
+                }
                 let stale = self
                     .restored
                     .extract_if(.., |_, (index, ..)| !alive.contains(index));
                 self.changes.extend(stale.map(|(name, _)| (name, None)));
-                self.scanned.0 = true;
+                self.is_scanned = true;
             }
         }
     }
 
     pub(super) fn is_scanned(&self) -> bool {
-        self.scanned.0
+        self.is_scanned
     }
 
     /// Returns `true` once, after all ports have become known.
     pub(super) fn take_first_scan(&mut self) -> bool {
-        self.scanned.0 && !std::mem::replace(&mut self.scanned.1, true)
+        self.is_scanned && !std::mem::replace(&mut self.is_scan_reported, true)
     }
 
     fn seen(&mut self, info: PortInfo) {
@@ -155,7 +160,8 @@ impl Ports {
         let since = port.endpoint.as_ref().map_or(since, |known| known.since);
         match labelling {
             Labelling::Known(new) => {
-                (port.endpoint, port.unresolved) = (Some(Endpoint { since, ..new }), None)
+                port.endpoint = Some(Endpoint { since, ..new });
+                port.unresolved = None;
             }
             unresolved => port.unresolved = port.endpoint.is_none().then_some(unresolved),
         }
@@ -170,7 +176,9 @@ impl Ports {
         // A port with the same name may have been admitted before this notification was read.
         let has_name = |_: &u32, port: &mut Port| port.info.name == info.name;
         let successor = self.by_index.extract_if(.., has_name).next();
-        successor.into_iter().for_each(|(_, port)| self.set(port));
+        if let Some((_, port)) = successor {
+            self.set(port);
+        }
     }
 
     /// Returns the names of the ports that have changed, each with the value to save.

@@ -97,7 +97,8 @@ impl Policy {
             format!("{} on {host}", published.file.unwrap_or("applied"))
         };
         let note = |file: Published<'_>| {
-            let (id, source) = (&file.document.id, source(&file));
+            let id = &file.document.id;
+            let source = source(&file);
             format!(
                 "Note: a command has overridden {id} in {source}; change or apply that file to put it back in force.\n"
             )

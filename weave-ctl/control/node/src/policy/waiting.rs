@@ -36,9 +36,10 @@ impl Policy {
         port: Option<u32>,
     ) {
         self.collect_changes(context.time);
-        let delivery = match port.is_none() || self.has_policies() {
-            true => self.channel.delivery(|host| context.mesh.peer(host).is_some()),
-            false => Delivery::default(),
+        let delivery = if port.is_none() || self.has_policies() {
+            self.channel.delivery(|host| context.mesh.peer(host).is_some())
+        } else {
+            Delivery::default()
         };
         self.waiters.push(Waiter {
             request,
@@ -74,12 +75,16 @@ impl Policy {
 
     /// Returns the warnings for a request; `None` while it has to wait.
     fn result(&self, context: &Context<'_>, waiter: &Waiter) -> Result<Option<Vec<String>>, RequestError> {
-        let (waited, result) = (context.time.now.saturating_sub(waiter.since), &self.last.result);
-        let unreported = |what: &str| match waited > KUBERNETES_TIMEOUT {
-            true => Err(RequestError::Internal(format!(
-                "network policy needs {what}, which the API server has not reported: see 'weave status'"
-            ))),
-            false => Ok(None),
+        let waited = context.time.now.saturating_sub(waiter.since);
+        let result = &self.last.result;
+        let unreported = |what: &str| {
+            if waited > KUBERNETES_TIMEOUT {
+                Err(RequestError::Internal(format!(
+                    "network policy needs {what}, which the API server has not reported: see 'weave status'"
+                )))
+            } else {
+                Ok(None)
+            }
         };
         if self.is_kubernetes && !self.cluster.is_known() {
             return unreported("the cluster's policies");
@@ -89,7 +94,8 @@ impl Policy {
         }
         let mut warnings = Vec::new();
         if let Some(ifindex) = waiter.port {
-            let (world, port) = (&self.last.world, self.ports.get(ifindex));
+            let world = &self.last.world;
+            let port = self.ports.get(ifindex);
             let enforced = world.ports.get(&ifindex);
             let workload = enforced.and_then(|port| port.workload.as_deref());
             let failure = result.failure.as_ref().or(result.failed_ports.get(&ifindex));

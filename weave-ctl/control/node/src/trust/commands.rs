@@ -89,9 +89,10 @@ fn check_admin(ours: &Credentials) -> Result<(), String> {
         return Ok(());
     }
     let admins = Vec::from_iter(ours.roster.admins().map(|host| host.nickname.as_str())).join(" or ");
-    Err(match admins.is_empty() {
-        true => "only an admin can do this, and none is left: run 'weave recover'".to_owned(),
-        false => format!("only an admin can do this: run it on {admins}"),
+    Err(if admins.is_empty() {
+        "only an admin can do this, and none is left: run 'weave recover'".to_owned()
+    } else {
+        format!("only an admin can do this: run it on {admins}")
     })
 }
 
@@ -173,7 +174,7 @@ impl Trust {
             TrustRequest::Lock { force } => self.lock(around, &ours, force),
             TrustRequest::Recover(recovery) => {
                 check_recovery(&ours.roster, &recovery)?;
-                let admission = Statement::admit(ours.key.public(), self.own.clone(), true, None);
+                let admission = Statement::admit_admin(ours.key.public(), self.own.clone());
                 self.add(&[recovery.sign(Purpose::Roster, &admission)]);
                 let name = &self.own.nickname;
                 Ok(format!(
@@ -196,7 +197,7 @@ impl Trust {
             }
         };
         let roster =
-            Roster::found(recovery, (key, self.own.clone()), false).ok_or("the nickname is not valid")?;
+            Roster::found_unlocked(recovery, (key, self.own.clone())).ok_or("the nickname is not valid")?;
         self.unsent = self.replace(roster);
         Ok(String::new())
     }
@@ -230,7 +231,8 @@ impl Trust {
         }
         let mut text = format!("{} is revoked, with its key {key:.16}.\n", host.nickname);
         for one in &ours.invitations {
-            let (id, is_valid) = (one.id, one.check(around.now, roster).is_ok());
+            let id = one.id;
+            let is_valid = one.check(around.now, roster).is_ok();
             if is_valid && roster.admitted_with(id).any(|(admitted, _)| *admitted == key) {
                 text += &format!("The token {id:.8}, with which it has joined, admits no more hosts.\n");
             }
@@ -269,7 +271,9 @@ impl Trust {
         for host in ours.roster.hosts().values() {
             peers.remove(&host.name);
         }
-        peers.extend(self.mismatched.iter().filter(|_| !ours.is_locked()));
+        if !ours.is_locked() {
+            peers.extend(self.mismatched.iter());
+        }
         peers
     }
 }

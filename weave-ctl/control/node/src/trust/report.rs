@@ -21,10 +21,11 @@ impl Trust {
     }
 
     pub(crate) fn report(&self, around: &Surroundings<'_>, detail: Detail) -> Option<Network> {
-        let (ours, mesh) = (self.credentials()?, around.mesh);
+        let ours = self.credentials()?;
+        let mesh = around.mesh;
         let roster = &ours.roster;
         let row = |nick_name, name: PeerName, key, role: &str, is_in: bool| {
-            let known = mesh.remembered(name).filter(|_| is_in);
+            let known = if is_in { mesh.remembered(name) } else { None };
             let addresses = known.iter().flat_map(|peer| &peer.addresses);
             Host {
                 nick_name,
@@ -32,9 +33,10 @@ impl Trust {
                 key,
                 role: role.to_owned(),
                 addresses: addresses.map(ToString::to_string).collect(),
-                last_seen_seconds: match mesh.peer(name).filter(|_| is_in) {
-                    Some(_) => Some(0),
-                    None => known.map(|peer| around.now.abs_diff(peer.seen).max(1)),
+                last_seen_seconds: if is_in && mesh.peer(name).is_some() {
+                    Some(0)
+                } else {
+                    known.map(|peer| around.now.abs_diff(peer.seen).max(1))
                 },
             }
         };

@@ -1,4 +1,13 @@
 //! Search for a direct path to one distant peer, and its upkeep (wire.md 14.4). Pure state machine.
+//!
+//! # States
+//! The search is *idle* until there is traffic, *calling* until the peer sends its candidates, and then
+//! *probing* for `ROUNDS` rounds. It ends with a *validated* path, or is *paused*, for longer after each
+//! failure. A path is dropped after `MAX_UNANSWERED` missed probes, or after `IDLE` without traffic.
+//!
+//! # Invariants
+//! - An address is used only after a reply with the secret token that was sent to it.
+//! - A path that is not suspect is replaced only by a better candidate.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -65,8 +74,21 @@ struct Candidate {
 #[derive(Debug)]
 struct Path {
     to: Candidate,
-    /// Numbers of short and of full probes since the last reply to one.
-    unanswered: [u8; 2],
+    unanswered: Unanswered,
+}
+
+/// Number of probes of each size since the last reply to one of that size.
+#[derive(Debug)]
+struct Unanswered {
+    short: u8,
+    full: u8,
+}
+
+/// Path on which the peer has answered a probe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ValidatedPath {
+    pub(crate) address: SocketAddr,
+    pub(crate) carries_full_size: bool,
 }
 
 /// State of the search.
@@ -104,14 +126,17 @@ impl Direct {
     }
 
     /// Returns the proved address, and whether packets of full size reach it.
-    pub(crate) fn path(&self) -> Option<(SocketAddr, bool)> {
+    pub(crate) fn path(&self) -> Option<ValidatedPath> {
         let path = self.path.as_ref()?;
-        Some((path.to.address, path.unanswered[1] < MAX_UNANSWERED))
+        Some(ValidatedPath {
+            address: path.to.address,
+            carries_full_size: path.unanswered.full < MAX_UNANSWERED,
+        })
     }
 
     /// Returns what the peer has said about its place, if the latest search has failed.
     pub(crate) fn failure(&self) -> Option<Nat> {
-        self.theirs.filter(|_| self.failures > 0)
+        if self.failures > 0 { self.theirs } else { None }
     }
 
     pub(crate) fn is_active(&self, now: Now) -> bool {
@@ -128,7 +153,8 @@ impl Direct {
 
     /// Allows a new search at once, because this host has another address.
     pub(crate) fn resume(&mut self, now: Now) -> Vec<Action> {
-        (self.paused_until, self.failures) = (now, 0);
+        self.paused_until = now;
+        self.failures = 0;
         self.wake(now);
         Vec::new()
     }
@@ -165,7 +191,8 @@ impl Direct {
                 token: random() & !1,
             }));
         }
-        (self.theirs, self.active_at) = (Some(theirs.nat), Some(now));
+        self.theirs = Some(theirs.nat);
+        self.active_at = Some(now);
         if turn == Turn::Call {
             return self
                 .probes(Purpose::Open)
@@ -174,10 +201,14 @@ impl Direct {
         }
         let is_searching = std::mem::replace(&mut self.rounds, ROUNDS) > 0;
         self.wake(now + QUICK);
-        let first = self.probes(Purpose::Search).filter(|_| !is_searching);
-        first
-            .chain((turn == Turn::Ready).then_some(Action::Tell(Turn::Go)))
-            .collect()
+        let mut actions = Vec::new();
+        if !is_searching {
+            actions.extend(self.probes(Purpose::Search));
+        }
+        if turn == Turn::Ready {
+            actions.push(Action::Tell(Turn::Go));
+        }
+        actions
     }
 
     /// Returns probes to the candidates that are better than the path in use.
@@ -193,7 +224,7 @@ impl Direct {
     fn sound_path(&self) -> Option<SocketAddr> {
         self.path
             .as_ref()
-            .filter(|path| path.unanswered[0] < 2)
+            .filter(|path| path.unanswered.short < 2)
             .map(|path| path.to.address)
     }
 
@@ -218,7 +249,11 @@ impl Direct {
     pub(crate) fn on_reply(&mut self, now: Now, token: u64) -> Option<(SocketAddr, Vec<Action>)> {
         let before = self.path();
         if let Some(path) = self.path.as_mut().filter(|path| path.to.token == token & !1) {
-            path.unanswered[usize::from(token & 1 == 1)] = 0;
+            if token & 1 == 1 {
+                path.unanswered.full = 0;
+            } else {
+                path.unanswered.short = 0;
+            }
             let address = path.to.address;
             return Some((
                 address,
@@ -230,13 +265,14 @@ impl Direct {
             .iter()
             .take_while(|one| self.sound_path() != Some(one.address));
         let to = *better.find(|one| one.token == token)?;
-        (self.path, self.failures) = (
-            Some(Path {
-                to,
-                unanswered: [0, MAX_UNANSWERED],
-            }),
-            0,
-        );
+        self.path = Some(Path {
+            to,
+            unanswered: Unanswered {
+                short: 0,
+                full: MAX_UNANSWERED,
+            },
+        });
+        self.failures = 0;
         self.wake(now + QUICK);
         Some((
             to.address,
@@ -252,7 +288,8 @@ impl Direct {
         if self.due.take_if(|due| *due <= now).is_none() {
             return Vec::new();
         }
-        let (before, is_active) = (self.path(), self.is_active(now));
+        let before = self.path();
+        let is_active = self.is_active(now);
         let mut actions = Vec::new();
         if self.rounds == 1 && self.path.is_none() {
             self.paused_until = now + (PAUSES[0] * (1 << self.failures.min(8))).min(PAUSES[1]);
@@ -264,12 +301,13 @@ impl Direct {
             self.wake(now + QUICK);
         }
         self.path
-            .take_if(|path| !is_active || path.unanswered[0] >= MAX_UNANSWERED);
+            .take_if(|path| !is_active || path.unanswered.short >= MAX_UNANSWERED);
         if let Some(Path { to, unanswered }) = &mut self.path {
             actions.push(Action::Probe(to.address, to.token, Purpose::Keep));
             actions.push(Action::Probe(to.address, to.token | 1, Purpose::Measure));
-            let next = if unanswered[0] > 0 { QUICK } else { KEEPALIVE };
-            *unanswered = unanswered.map(|count| count.saturating_add(1));
+            let next = if unanswered.short > 0 { QUICK } else { KEEPALIVE };
+            unanswered.short = unanswered.short.saturating_add(1);
+            unanswered.full = unanswered.full.saturating_add(1);
             self.wake(now + next);
         }
         actions.extend((self.path().is_none() || self.path() != before).then_some(Action::Changed));

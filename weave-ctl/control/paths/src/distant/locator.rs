@@ -1,6 +1,5 @@
 //! Place of this host in the network: its own addresses, and those at which its neighbours see it (wire.md 14.4).
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use weave_types::socket_address::is_link_local;
@@ -88,11 +87,16 @@ impl Locator {
 
 /// Returns the first `limit` different addresses that another host could reach.
 fn distinct(addresses: impl Iterator<Item = SocketAddr>, limit: usize) -> Vec<SocketAddr> {
-    let mut known = BTreeSet::new();
-    addresses
-        .filter(|one| is_reachable(one) && known.insert(*one))
-        .take(limit)
-        .collect()
+    let mut found = Vec::new();
+    for address in addresses.filter(is_reachable) {
+        if found.len() == limit {
+            break;
+        }
+        if !found.contains(&address) {
+            found.push(address);
+        }
+    }
+    found
 }
 
 /// Returns whether an address can be that of one other host.

@@ -1,5 +1,13 @@
 //! Paths to *distant peers*: those that the mesh reaches only through others (wire.md 14). Each has a *session*, whose key no
 //! relay knows. Its sleeve packets travel in pieces through the relays until a direct path has been proved. No I/O.
+//!
+//! # States
+//! A session is *offered* by one end and *answered* by the other. It becomes *current* when the answer or its
+//! confirmation arrives. The session that it replaces is *previous* until `LINGER` has passed.
+//!
+//! # Invariants
+//! - Frames are sent only in the current session, but accepted in an answered or previous one too.
+//! - Of two offers that cross, that of the lower peer name counts.
 
 mod direct;
 pub(crate) mod locator;
@@ -23,7 +31,7 @@ use weave_types::name::PeerName;
 use self::direct::{Action, Direct, Purpose};
 use self::locator::{Locator, Sighting};
 use self::message::{Message, Nat, Public, Terms};
-use self::session::Session;
+use self::session::{Role, Session};
 use crate::sleeve::{PathEvent, Probe};
 use crate::{PathCommand, PathOutput, SleeveCommand};
 
@@ -137,16 +145,16 @@ impl Distant {
 
     pub(crate) fn status(&self, now: Now, name: PeerName) -> DistantStatus {
         let mtu = self.session(name).map(|(_, mtu)| mtu);
-        let direct = match self
-            .peers
-            .get(&name)
-            .filter(|_| mtu.is_some())
-            .map(|peer| &peer.direct)
-        {
+        let peer = if mtu.is_some() {
+            self.peers.get(&name)
+        } else {
+            None
+        };
+        let direct = match peer.map(|peer| &peer.direct) {
             None => Err("the peer has not agreed on a key yet, and nothing is sent"),
             Some(direct) => direct
                 .path()
-                .map(|(address, _)| address)
+                .map(|path| path.address)
                 .ok_or(match direct.failure() {
                     Some(theirs) => self.locator.nat().explain(theirs),
                     None if self.locator.is_hidden => Nat::Hidden.explain(Nat::None),
@@ -196,9 +204,9 @@ impl Distant {
     pub(crate) fn forget(&mut self, name: PeerName) {
         if let Some(peer) = self.peers.remove(&name) {
             self.timers.retain(|(_, listed)| *listed != name);
-            [peer.current, peer.previous, peer.answered]
-                .into_iter()
-                .for_each(|session| self.close(session));
+            for session in [peer.current, peer.previous, peer.answered] {
+                self.close(session);
+            }
         }
     }
 
@@ -252,7 +260,9 @@ impl Distant {
                             peer.answered.take(),
                             peer.current.take_if(|_| count >= MAX_DOUBLINGS),
                         ];
-                        ended.into_iter().for_each(|session| self.close(session));
+                        for session in ended {
+                            self.close(session);
+                        }
                         self.offer(now, name, count + 1);
                     }
                 }
@@ -296,7 +306,7 @@ impl Distant {
             Message::Offer(theirs) => {
                 let pair = KeyPair::generate(&mut self.secrets);
                 let Some((session, peer)) = self
-                    .open(name, &pair, theirs, false)
+                    .open(name, &pair, theirs, Role::Answerer)
                     .zip(self.peers.get_mut(&name))
                 else {
                     return self.schedule(name);
@@ -310,7 +320,7 @@ impl Distant {
             }
             Message::Answer(ours, theirs) => {
                 if let Some(pair) = peer.offer.take_if(|pair| pair.public() == ours.0) {
-                    let session = self.open(name, &pair, theirs, true);
+                    let session = self.open(name, &pair, theirs, Role::Offerer);
                     self.adopt(now, name, session);
                 }
                 if self
@@ -338,7 +348,7 @@ impl Distant {
     }
 
     /// Derives a session, from which sleeve then accepts packets. Returns `None` if the peer's terms are of no use.
-    fn open(&mut self, name: PeerName, pair: &KeyPair, theirs: Terms, has_offered: bool) -> Option<Session> {
+    fn open(&mut self, name: PeerName, pair: &KeyPair, theirs: Terms, role: Role) -> Option<Session> {
         let key = Hex(pair.public());
         self.last_session += 1;
         let session = Session {
@@ -346,7 +356,7 @@ impl Distant {
             ours: Terms { key, ..self.terms },
             theirs,
         };
-        let connection = session.connection(name, pair, has_offered)?;
+        let connection = session.connection(name, pair, role)?;
         self.sleeve(SleeveCommand::Add(connection, session.state(None)));
         self.sessions.insert(session.conn, name);
         Some(session)
@@ -380,7 +390,10 @@ impl Distant {
 
     /// Handles an event of sleeve in a session.
     pub(crate) fn on_sleeve(&mut self, now: Now, conn: ConnId, event: PathEvent) {
-        let Some(&name) = self.sessions.get(&conn).filter(|_| !self.locator.is_hidden) else {
+        if self.locator.is_hidden {
+            return;
+        }
+        let Some(&name) = self.sessions.get(&conn) else {
             return;
         };
         match event {
@@ -417,7 +430,8 @@ impl Distant {
         let Some(peer) = self.peers.get_mut(&name) else {
             return;
         };
-        let (actions, path) = (event(&mut peer.direct), peer.direct.path());
+        let actions = event(&mut peer.direct);
+        let path = peer.direct.path();
         let session = peer
             .current
             .as_ref()

@@ -7,6 +7,7 @@ use weave_mesh::ConnId;
 use weave_mesh::crypto::{KeyPair, Password, SessionKey};
 use weave_types::name::PeerName;
 
+use super::direct::ValidatedPath;
 use super::message::{Public, Terms};
 use crate::mtu::MIN_MTU;
 use crate::sleeve::headers::Headers;
@@ -14,6 +15,15 @@ use crate::sleeve::{self, Carrier, Limits, PathState, SleeveConnection};
 
 /// UDP payload that fits every path that carries IPv6, in bytes.
 const NARROW_PAYLOAD: u16 = 1232;
+
+/// This host's part in the key exchange.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Role {
+    /// It has sent the offer.
+    Offerer,
+    /// It has answered the peer's offer.
+    Answerer,
+}
 
 pub(super) struct Session {
     pub(super) conn: ConnId,
@@ -35,17 +45,20 @@ impl Session {
         &self,
         remote: PeerName,
         pair: &KeyPair,
-        has_offered: bool,
+        role: Role,
     ) -> Option<SleeveConnection> {
         let Self { conn, ours, theirs } = *self;
+        if u32::from(theirs.mtu) < MIN_MTU {
+            return None;
+        }
         // Whoever can send gossip knows the password, so it would add nothing.
-        let key = SessionKey::derive(pair, theirs.key.0, &Password::default()).ok();
+        let key = SessionKey::derive(pair, theirs.key.0, &Password::default()).ok()?;
         Some(SleeveConnection {
             conn,
             remote,
             session: Some(sleeve::Session {
-                key: key.filter(|_| u32::from(theirs.mtu) >= MIN_MTU)?,
-                outbound: has_offered,
+                key,
+                outbound: role == Role::Offerer,
                 aes_gcm: ours.aes && theirs.aes,
             }),
             labels: Some((label(ours.key, theirs.key)?, label(theirs.key, ours.key)?)),
@@ -60,17 +73,17 @@ impl Session {
     }
 
     /// Returns what sleeve's threads need. Containers have the same MTU on every carrier.
-    pub(super) fn state(&self, path: Option<(SocketAddr, bool)>) -> PathState {
+    pub(super) fn state(&self, path: Option<ValidatedPath>) -> PathState {
         let headers = Headers {
-            ipv6: path.is_some_and(|(to, _)| to.is_ipv6()),
+            ipv6: path.is_some_and(|path| path.address.is_ipv6()),
             sealed: true,
         };
         let full = self
             .mtu()
             .saturating_add(headers.mtu_overhead() - headers.ip_udp());
         let (carrier, max_payload) = match path {
-            Some((_, true)) => (Carrier::Udp, full),
-            Some((_, false)) => (Carrier::Narrow, full.min(NARROW_PAYLOAD)),
+            Some(path) if path.carries_full_size => (Carrier::Udp, full),
+            Some(_) => (Carrier::Narrow, full.min(NARROW_PAYLOAD)),
             None => (Carrier::Relay, full),
         };
         PathState {
@@ -79,7 +92,7 @@ impl Session {
             } else {
                 Ipv4Addr::UNSPECIFIED.into()
             },
-            remote: path.map(|(to, _)| to),
+            remote: path.map(|path| path.address),
             limits: Limits {
                 mtu: self.mtu(),
                 max_payload,

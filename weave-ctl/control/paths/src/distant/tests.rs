@@ -64,11 +64,11 @@ impl Pair {
                     PathOutput::Mail(_, message) => self.mail.push((1 - at, message)),
                     PathOutput::Command(PathCommand::Sleeve(SleeveCommand::Probe(_, to, probe, _))) => {
                         let other = &mut self.hosts[1 - at];
-                        match other.session(name(at)).filter(|_| to == address(1 - at)) {
-                            Some((conn, _)) => {
+                        match other.session(name(at)) {
+                            Some((conn, _)) if to == address(1 - at) => {
                                 other.on_sleeve(self.now, conn, PathEvent::Probe(probe, address(at)))
                             }
-                            None => self.strays.push(to),
+                            _ => self.strays.push(to),
                         }
                     }
                     _ => {}
@@ -83,9 +83,9 @@ impl Pair {
 
     fn run(&mut self, seconds: u32) {
         for _ in 0..seconds * 10 {
-            std::mem::take(&mut self.mail)
-                .into_iter()
-                .for_each(|one| self.deliver(one));
+            for one in std::mem::take(&mut self.mail) {
+                self.deliver(one);
+            }
             self.step(Duration::from_millis(100));
         }
     }

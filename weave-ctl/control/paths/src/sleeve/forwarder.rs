@@ -3,6 +3,15 @@
 //!
 //! Unlike in Weave Net 2, the path never fails for good: silence makes the path unhealthy, and the next heartbeat makes
 //! it healthy again. With Weave Net's heartbeat intervals, the remote receives the same packets as from Weave Net 2.
+//!
+//! # States
+//! The path is *unacknowledged* until the remote acknowledges a heartbeat, and then *established*, and either
+//! healthy or unhealthy.
+//!
+//! # Invariants
+//! - The path is usable only if the remote's address is known, and heartbeats are acknowledged and arrive at
+//!   both ends.
+//! - Fragmentation is tested only on an established path.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -280,7 +289,8 @@ impl Forwarder {
     fn reply(&mut self, now: Now, tag: u8, data: Vec<u8>, actions: &mut Vec<Action>) {
         let (since, count) = &mut self.replies;
         if now.saturating_sub(*since) >= Duration::from_secs(1) {
-            (*since, *count) = (now, 0);
+            *since = now;
+            *count = 0;
         }
         *count += 1;
         if *count <= MAX_REPLIES {
@@ -291,7 +301,9 @@ impl Forwarder {
     /// Runs `event`, and adds an action for each property of the path that has changed. Nothing is sent while
     /// the remote's address is not known.
     fn track_changes(&mut self, event: impl FnOnce(&mut Self, &mut Vec<Action>)) -> Vec<Action> {
-        let (usable, limits, mut actions) = (self.usable(), self.limits(), Vec::new());
+        let usable = self.usable();
+        let limits = self.limits();
+        let mut actions = Vec::new();
         event(self, &mut actions);
         if self.search.mtu() < limits.mtu && limits.mtu != u16::MAX {
             // The path's MTU has decreased. The kernel's fragments may no longer arrive.
@@ -536,9 +548,12 @@ mod tests {
             forwarder.on_event(at(1.0), tested),
             reply(CONTROL_MTU, &[0xea, 0x52])
         );
-        let flood = (0..10_000)
-            .filter(|_| !forwarder.on_event(at(1.5), tested).is_empty())
-            .count();
+        let mut flood = 0;
+        for _ in 0..10_000 {
+            if !forwarder.on_event(at(1.5), tested).is_empty() {
+                flood += 1;
+            }
+        }
         assert!(flood < 100);
         assert_eq!(
             forwarder.on_event(at(2.5), tested),

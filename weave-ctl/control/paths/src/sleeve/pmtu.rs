@@ -8,6 +8,14 @@
 //! confirmed MTU stays in use while a larger one is searched for. It is tested every ten seconds, and
 //! replaced by a smaller one only if the route has it, or if smaller packets arrive while packets of
 //! this size do not. An ICMP error only suggests which size to test.
+//!
+//! # States
+//! The search is *idle*, or runs a test: *down* or *up* to find the MTU, to *verify* the one in use, or for a
+//! *smaller* size after that has failed.
+//!
+//! # Invariants
+//! - At most one size is under test.
+//! - During a search upwards, the MTU in use is the largest that is known to work.
 
 use std::time::Duration;
 
@@ -135,7 +143,8 @@ impl Search {
     /// other handlers, returns the overlay MTU to test now, if any.
     pub(crate) fn on_too_big(&mut self, now: Now, path_mtu: u16) -> Option<u16> {
         let mtu = path_mtu.saturating_sub(self.headers.mtu_overhead()).max(MIN_MTU);
-        (self.ceiling, self.upper) = (mtu, self.upper.min(mtu + 1));
+        self.ceiling = mtu;
+        self.upper = self.upper.min(mtu + 1);
         let known = match self.test {
             Some(Test {
                 purpose: Purpose::Down | Purpose::Up,
@@ -268,7 +277,8 @@ impl Search {
         if self.mtu >= self.ceiling {
             return self.finish(now);
         }
-        (self.lower, self.upper) = (self.mtu, self.ceiling.saturating_add(1));
+        self.lower = self.mtu;
+        self.upper = self.ceiling.saturating_add(1);
         self.start(now, Purpose::Up, self.mtu + 1)
     }
 
@@ -333,7 +343,8 @@ mod tests {
     }
 
     fn confirmed(limit: u16, kernel_mtu: u16) -> (Search, Now, Vec<u16>) {
-        let (mut search, mut now) = (Search::new(HEADERS), Now::ZERO);
+        let mut search = Search::new(HEADERS);
+        let mut now = Now::ZERO;
         let first = search.on_too_big(now, kernel_mtu);
         let tested = simulate(&mut search, &mut now, first, limit, kernel_mtu);
         (search, now, tested)
@@ -524,7 +535,8 @@ mod tests {
         fn the_search_finds_the_mtu_of_any_path(
             limits in prop::collection::vec((614u16..9100, 0u16..3000), 1..6),
         ) {
-            let (mut search, mut now) = (Search::new(HEADERS), Now::ZERO);
+            let mut search = Search::new(HEADERS);
+            let mut now = Now::ZERO;
             for (limit, hidden) in limits {
                 // After the kernel's report, the MTU is verified twice: the first test notices a change, the
                 // second confirms the result.
@@ -540,7 +552,9 @@ mod tests {
 
         #[test]
         fn the_mtu_stays_within_bounds_for_any_events(events in prop::collection::vec((0u8..4, any::<u16>()), 0..200)) {
-            let (mut search, mut now, mut under_test) = (Search::new(HEADERS), Now::ZERO, u16::MAX);
+            let mut search = Search::new(HEADERS);
+            let mut now = Now::ZERO;
+            let mut under_test = u16::MAX;
             for (event, value) in events {
                 now += Duration::from_millis(u64::from(value));
                 match event {

@@ -1,5 +1,13 @@
 //! Proof that sleeve delivers, for as long as it carries frames. The tests are those of the path MTU, which every peer
 //! acknowledges over TCP (wire.md 6.7). Pure state machine.
+//!
+//! # States
+//! The path is *idle* without traffic, and *tested* with it. It is *suspect* after a missed test, and has
+//! *failed* after `MAX_UNANSWERED` in a row, or when it replaces a broken fast path.
+//!
+//! # Invariants
+//! - Only the acknowledgement of a full-size test clears the count while sleeve is in use.
+//! - A failed path is tested for as long as it is in use, even without traffic.
 
 use std::time::Duration;
 
@@ -46,7 +54,8 @@ impl Proof {
 
     /// Takes the path for failed until a test has arrived: what has broken the fast path may have broken it too.
     pub(crate) fn doubt(&mut self, now: Now) {
-        (self.unanswered, self.due) = (MAX_UNANSWERED, Some(now));
+        self.unanswered = MAX_UNANSWERED;
+        self.due = Some(now);
     }
 
     /// Handles the acknowledgement of a test of `mtu` bytes.
@@ -93,10 +102,15 @@ mod tests {
         };
         assert_eq!(run(&mut proof), None);
         proof.on_traffic(Now::ZERO);
-        let last = std::iter::repeat_with(|| run(&mut proof).filter(|_| proof.has_failed()))
-            .take(10)
-            .flatten()
-            .next();
+        let mut last = None;
+        for _ in 0..10 {
+            if let Some(now) = run(&mut proof)
+                && proof.has_failed()
+            {
+                last = Some(now);
+                break;
+            }
+        }
         assert_eq!(last, Some(Duration::from_millis(1800)));
         proof.on_acknowledged(1399);
         assert!(proof.has_failed() && run(&mut proof).is_some());

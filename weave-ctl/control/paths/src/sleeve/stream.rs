@@ -1,5 +1,12 @@
 //! Frames over TCP, for a neighbour that UDP does not reach (wire.md 14.1). The *stream* is a second TCP connection, dialled
 //! by the end that has dialled the first. Pure state machine.
+//!
+//! # States
+//! The stream is *not needed*, *needed* (attempts begin after `DELAY` and repeat every `RETRY`), or *open*.
+//!
+//! # Invariants
+//! - Only the outbound end dials, and only the inbound end offers tickets.
+//! - No ticket is offered while the stream is open, or within half of `RETRY` after the previous one.
 
 use std::time::Duration;
 
@@ -52,7 +59,11 @@ impl Stream {
             self.due = None;
             return is_new.then_some(Step::Ask);
         }
-        (*self.due.get_or_insert(now + DELAY) <= now).then(|| self.due = Some(now + RETRY))?;
+        let due = *self.due.get_or_insert(now + DELAY);
+        if now < due {
+            return None;
+        }
+        self.due = Some(now + RETRY);
         if self.is_outbound {
             Some(Step::Ask)
         } else {
@@ -63,15 +74,20 @@ impl Stream {
     /// Handles the neighbour's message: a ticket, or nothing.
     pub(crate) fn on_message(&mut self, now: Now, data: &[u8]) -> Option<Step> {
         self.heard_at = Some(now);
-        match self.is_outbound {
-            true => Some(Step::Dial(u64::from_be_bytes(*data.first_chunk()?))),
-            false => self.offer(now),
+        if self.is_outbound {
+            Some(Step::Dial(u64::from_be_bytes(*data.first_chunk()?)))
+        } else {
+            self.offer(now)
         }
     }
 
     /// Both ends may want the stream at the same moment, and a second ticket would replace the one that is being presented.
     fn offer(&mut self, now: Now) -> Option<Step> {
         let is_due = !self.is_open && self.offered_at.is_none_or(|at| at + RETRY / 2 <= now);
-        is_due.then(|| self.offered_at = Some(now)).map(|()| Step::Offer)
+        if !is_due {
+            return None;
+        }
+        self.offered_at = Some(now);
+        Some(Step::Offer)
     }
 }

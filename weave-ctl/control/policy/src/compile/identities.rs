@@ -41,7 +41,8 @@ pub(super) struct Criteria {
 impl Criteria {
     /// Adds the criteria of a rule set. Returns false, without a change, if there would be more than `limit` blocks.
     pub(super) fn add(&mut self, set: &RuleSet<'_>, limit: usize) -> bool {
-        let (mut blocks, mut keys) = (BTreeSet::from([Block::IPV4, Block::IPV6]), Vec::new());
+        let mut blocks = BTreeSet::from([Block::IPV4, Block::IPV6]);
+        let mut keys = Vec::new();
         for peer in set.rules.iter().flat_map(|placed| &placed.rule.peers) {
             match peer {
                 Peer::Addresses { block, except } => blocks.extend(except.iter().chain([block])),
@@ -117,7 +118,8 @@ impl<'a> Identities<'a> {
         criteria: &Criteria,
         numbering: &mut Numbering<IdentityProperties>,
     ) -> Self {
-        let (mut addresses, mut representatives) = (BTreeMap::new(), BTreeMap::new());
+        let mut addresses = BTreeMap::new();
+        let mut representatives = BTreeMap::new();
         let mut add = |remote: Remote<'a>, owner| {
             let identity = numbering.number(criteria.properties(&remote));
             addresses.insert(remote.addresses, AddressIdentity { identity, owner });

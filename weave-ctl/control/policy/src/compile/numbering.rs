@@ -39,11 +39,16 @@ impl<K: Hash + Eq> Numbering<K> {
     }
 
     pub(super) fn number(&mut self, key: K) -> u32 {
-        *self.current.entry(key).or_insert_with_key(|key| {
-            self.previous.remove(key).unwrap_or_else(|| {
-                self.last += 1;
-                self.last
-            })
-        })
+        if let Some(number) = self.get(&key) {
+            return number;
+        }
+        let number = if let Some(number) = self.previous.remove(&key) {
+            number
+        } else {
+            self.last += 1;
+            self.last
+        };
+        self.current.insert(key, number);
+        number
     }
 }

@@ -32,7 +32,8 @@ impl Decisions {
                 borders.entry(border).or_default().push((position, serial));
             }
         }
-        let (mut inside, mut decisions) = (BTreeSet::new(), BTreeMap::new());
+        let mut inside = BTreeSet::new();
+        let mut decisions = BTreeMap::new();
         for (port, crossed) in borders.range(ALL_PORTS) {
             for range in crossed {
                 if !inside.remove(range) {

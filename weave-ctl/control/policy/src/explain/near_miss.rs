@@ -41,7 +41,8 @@ pub(super) fn closest(
     });
     let (differences, _, placed) =
         misses.min_by_key(|(differences, is_foreign, _)| (differences.len(), *is_foreign))?;
-    let (name, differences) = (&placed.document.id.name, differences.join(" and "));
+    let name = &placed.document.id.name;
+    let differences = differences.join(" and ");
     Some(format!("`{name}` would allow this if {differences} ({placed})"))
 }
 
@@ -95,7 +96,8 @@ fn port_difference(
         return None;
     }
     let ranges = ranges.iter().map(|range| {
-        let (first, last) = (Port::from_index(range.start), Port::from_index(range.end - 1));
+        let first = Port::from_index(range.start);
+        let last = Port::from_index(range.end - 1);
         (first.protocol, first.number..=last.number)
     });
     let mut ranges: Vec<_> = ranges.collect();
@@ -108,12 +110,12 @@ fn port_difference(
         return Some(format!("the destination had a port named {names}"));
     }
     ranges.sort_by_key(|(protocol, range)| (*protocol != port.protocol, range.start().abs_diff(port.number)));
-    let texts = ranges
-        .into_iter()
-        .take(MAX_PORTS)
-        .map(|(protocol, range)| match protocol == port.protocol {
-            true => range_text(&range),
-            false => Ports::Range(protocol, range).to_string(),
-        });
+    let texts = ranges.into_iter().take(MAX_PORTS).map(|(protocol, range)| {
+        if protocol == port.protocol {
+            range_text(&range)
+        } else {
+            Ports::Range(protocol, range).to_string()
+        }
+    });
     Some(format!("the port were {}", join(texts, " or ")))
 }

@@ -71,7 +71,7 @@ impl Object {
     /// Returns `None` for pods that have ended or use the host's network.
     pub(super) fn read(kind: Kind, value: &Value) -> Result<Option<Self>, Invalid> {
         let document = |kind| {
-            Document::read_as(kind, &Field::root(value, false))
+            Document::read_as(kind, &Field::lenient(value))
                 .map(Arc::new)
                 .map(Self::Document)
         };
@@ -100,7 +100,9 @@ fn node(value: &Value) -> Object {
 }
 
 fn pod(value: &Value) -> Option<Pod> {
-    let (metadata, spec, status) = (&value["metadata"], &value["spec"], &value["status"]);
+    let metadata = &value["metadata"];
+    let spec = &value["spec"];
+    let status = &value["status"];
     if spec["hostNetwork"] == true || matches!(status["phase"].as_str(), Some("Succeeded" | "Failed")) {
         return None;
     }
@@ -148,7 +150,11 @@ fn service(value: &Value) -> Service {
     Service {
         addresses: addresses(items(&spec["clusterIPs"]).chain([&spec["clusterIP"]])),
         external: addresses(items(&spec["externalIPs"]).chain(balancers.map(|item| &item["ip"]))),
-        ports: ports.filter(|_| is_proxied).collect(),
+        ports: if is_proxied {
+            ports.collect()
+        } else {
+            Default::default()
+        },
     }
 }
 
@@ -201,7 +207,7 @@ fn save<S: Serializer>(document: &Arc<Document>, serializer: S) -> Result<S::Ok,
 
 fn load<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<Document>, D::Error> {
     let source = Value::deserialize(deserializer)?;
-    Document::read(&Field::root(&source, false))
+    Document::read(&Field::lenient(&source))
         .map(Arc::new)
         .map_err(serde::de::Error::custom)
 }
