@@ -1,13 +1,11 @@
 //! `weave attach` and `weave detach` (cli.md 4.8, 4.9).
 
-use weave_endpoints::command::{Attach, Changed, Detach};
-use weave_endpoints::{Error, Options, Wanted};
-use weave_linux::bandwidth::Limits;
-use weave_linux::hosts_file::StaticHost;
-use weave_linux::{NetError, Netlink};
+use weave_operations::address::{self, Requested};
+use weave_operations::attach::{self, Settings};
 use weave_types::sources::Sources;
 
-use super::{Env, Failure, Outcome, address, container, need_root, note, out, owner};
+use crate::need_root;
+use crate::{Env, Failure, Outcome, out};
 
 /// Attach a running container, and print its addresses
 #[derive(Debug, clap::Args)]
@@ -40,8 +38,8 @@ pub(crate) struct AttachArgs {
     #[arg(long)]
     rewrite_hosts: bool,
     /// With --rewrite-hosts: add this line to the hosts file; may be repeated
-    #[arg(long, value_name = "NAME:ADDR")]
-    add_host: Vec<StaticHost>,
+    #[arg(long, value_name = "NAME:ADDR", value_parser = attach::static_host)]
+    add_host: Vec<String>,
     #[command(flatten)]
     labels: super::policy::LabelArgs,
     /// Limit the bandwidth in each direction, e.g. 100mbit; 'none' removes the limit [default: the Docker label
@@ -57,7 +55,7 @@ pub(crate) struct AttachArgs {
     #[arg(long, value_name = "CIDR,...|any|none")]
     allow_source: Option<Sources>,
     /// Give up if no address is available after this time; 0 waits for ever
-    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = super::launch::duration)]
+    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = weave_config::duration)]
     timeout: std::time::Duration,
 }
 
@@ -71,89 +69,43 @@ pub(crate) struct DetachArgs {
 }
 
 /// Returns the addresses that are given, and the container.
-fn split(args: &[String]) -> Result<(Vec<Wanted>, &str), Failure> {
+fn split(args: &[String]) -> Result<(Requested, &str), Failure> {
     match address::leading(args)? {
         (_, [container]) if args.len() == 1 => Ok((Vec::new(), container)),
         (addresses, [container]) => Ok((addresses, container)),
-        (_, []) => Err(Failure::usage("no container was given\n\n")),
-        (_, rest) => Err(address::unexpected_arguments(rest, "more than one container")),
+        (_, []) => Err(crate::usage::error("no container was given\n\n")),
+        (_, rest) => Err(crate::usage::error(&address::unexpected_arguments(
+            rest,
+            "more than one container",
+        ))),
     }
 }
 
 pub(super) async fn attach(args: AttachArgs, env: &Env) -> Outcome {
     need_root()?;
-    let (wanted, text) = split(&args.args)?;
-    // The namespace stays open until the daemon has answered.
-    let (running, nl) = (container::find(text, env).await??, Netlink::current().await?);
-    if running.opened.ns.id() == nl.ns().id() {
-        return Err(NetError::HostNamespace.into());
-    }
-    let mut record = running.record().await?;
-    let limits = args.rate.map(|rate| Limits::parse(&rate, args.burst.as_deref()));
-    let line = |host: &StaticHost| format!("{}:{}", host.name, host.address);
-    record.options = Options {
+    let (wanted, container) = split(&args.args)?;
+    let settings = Settings {
         multicast_route: !args.no_multicast_route,
         dns: !args.without_dns,
         nameserver: args.with_dns,
         rewrite_hosts: args.rewrite_hosts,
-        add_hosts: args.add_host.iter().map(line).collect(),
-        bandwidth: limits.transpose().map_err(Failure::error)?,
-    };
-    if let Some(docker) = &running.docker {
-        if record.options.bandwidth.is_none() {
-            record.container.limits = docker.bandwidth().map_err(Error::from)?;
-        }
-        record.container.sources = docker.sources().map_err(Error::from)?;
-    }
-    record.chosen.sources = args.allow_source;
-    record.interface.mtu = mtu(env)?;
-    if !args.rewrite_hosts && !args.add_host.is_empty() {
-        note("WARNING: --add-host has no effect without --rewrite-hosts");
-    }
-    owner::warn_of_overlaps(&wanted, &nl, &env.bridge).await;
-    let client = env.client();
-    let request = Attach {
-        record,
-        wanted,
+        add_hosts: args.add_host,
         labels: args.labels.given(),
+        rate: args.rate,
+        burst: args.burst,
+        allow_source: args.allow_source,
+        timeout: args.timeout,
     };
-    let attached = container::request(&client, "attach", &request);
-    let limit = Some(args.timeout).filter(|limit| !limit.is_zero());
-    print(&client.waiting_for_addresses(limit, attached).await?);
+    let addresses = attach::attach(container, wanted, settings, env).await?;
+    out(&address::line(&addresses));
     Ok(())
-}
-
-fn print(changed: &Changed) {
-    for text in &changed.notes {
-        note(&format!("WARNING: {text}"));
-    }
-    out(&address::line(&changed.addresses));
-}
-
-/// MTU from `WEAVE_MTU`; 0 stands for the bridge's MTU.
-fn mtu(env: &Env) -> Result<u32, Failure> {
-    match env.mtu() {
-        None | Some("auto") => Ok(0),
-        Some(text) => text
-            .parse()
-            .map_err(|_| failure!("invalid value \"{text}\" for WEAVE_MTU")),
-    }
 }
 
 pub(super) async fn detach(args: DetachArgs, env: &Env) -> Outcome {
     need_root()?;
-    let (wanted, text) = split(&args.args)?;
-    let found = container::find(text, env).await?;
-    let target = container::target(&found, text).await?;
-    let changed: Changed = container::request(&env.client(), "detach", &Detach { target, wanted }).await?;
-    match found.err().filter(|_| changed.addresses.is_empty()) {
-        Some(NetError::NoNamespace { .. } | NetError::NoProcess(_)) => {
-            note(&format!("container {text} does not exist, and owns no addresses"))
-        }
-        Some(error) => return Err(error.into()),
-        None => {}
-    }
-    print(&changed);
+    let (wanted, container) = split(&args.args)?;
+    let addresses = attach::detach(container, wanted, env).await?;
+    out(&address::line(&addresses));
     Ok(())
 }
 

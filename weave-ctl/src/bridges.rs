@@ -4,11 +4,10 @@
 
 use std::io::IsTerminal as _;
 
-use weave_linux::{NetError, Netlink, bridge, interconnect};
+use weave_client::advice::how_to_start;
+use weave_operations::bridges;
 
-use super::advice::how_to_start;
-use super::terminal::wording;
-use super::{Env, Failure, Ignored, Outcome, need_root, note, out};
+use crate::{Env, Failure, Ignored, Outcome, note, out};
 
 /// Do nothing: 'weave launch' needs no preparation
 #[derive(Debug, clap::Args)]
@@ -75,36 +74,17 @@ pub(super) fn setup() -> Outcome {
 
 /// Prints the first address of a bridge, by default of the weave bridge.
 pub(super) async fn bridge_ip(name: Option<&str>, env: &Env) -> Outcome {
-    let name = name.unwrap_or(&env.bridge);
-    let nl = Netlink::current().await?;
-    let link = nl.link(name).await?;
-    let addresses = nl.addresses(link.index).await?;
-    let Some(first) = addresses.first() else {
-        if name == env.bridge {
-            bail!("bridge \"{name}\" has no IP address: run 'weave expose' to give it one");
-        }
-        bail!("bridge \"{name}\" has no IP address");
-    };
-    out(&std::net::Ipv4Addr::from(first.addr).to_string());
+    let address = bridges::address(name.unwrap_or(&env.bridge), env).await?;
+    out(&address.to_string());
     Ok(())
 }
 
 pub(super) async fn bridge_type(env: &Env) -> Outcome {
-    let nl = Netlink::current().await?;
-    let kind = bridge::kind(&nl, &env.bridge).await?;
-    out(&format!("{}\n", kind.ok_or_else(|| Failure::silent(1))?));
+    let kind = bridges::kind(env).await?.ok_or_else(|| Failure::silent(1))?;
+    out(&format!("{kind}\n"));
     Ok(())
 }
 
 pub(super) async fn attach_bridge(args: AttachBridgeArgs, env: &Env) -> Outcome {
-    need_root()?;
-    let other = args.bridge.as_ref().unwrap_or(&env.docker_bridge);
-    let nl = Netlink::current().await?;
-    match interconnect::connect(&nl, &env.bridge, other).await {
-        Err(NetError::NoBridge(_)) => {
-            let advice = wording("Please run 'weave launch' and try again", how_to_start());
-            bail!("Weave bridge not found. {advice}")
-        }
-        joined => Ok(joined?),
-    }
+    bridges::connect(args.bridge.as_ref().unwrap_or(&env.docker_bridge), env).await
 }

@@ -1,17 +1,10 @@
 //! `weave dns-add` and `weave dns-remove` (cli.md 4.11).
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use weave_endpoints::command::Name;
-use weave_linux::NetError;
-use weave_linux::container::netns_id_text;
+use weave_operations::dns_add::{self, NameArgs};
 
-use super::names::{self, Names};
-use super::{Env, Failure, Outcome, container, need_root};
-
-/// Owner of names that belong to no container.
-const EXTERN: &str = "weave:extern";
+use crate::{Env, Failure, Outcome};
 
 /// Add a name for a container, or for any address, to WeaveDNS
 #[derive(Debug, clap::Args)]
@@ -53,25 +46,17 @@ struct RawArgs {
     help: Option<bool>,
 }
 
-/// Parsed arguments: addresses, container and name.
-#[derive(Debug, PartialEq, Eq)]
-struct NameArgs<'a> {
-    addresses: Vec<IpAddr>,
-    container: Option<&'a str>,
-    name: Option<&'a str>,
-}
-
 impl RawArgs {
     fn parse(&self) -> Result<NameArgs<'_>, Failure> {
         let count = self.args.iter().take_while(|a| is_address(a)).count();
         let (addresses, rest) = self.args.split_at(count);
         let container = match rest {
             [] if self.name.is_none() => {
-                return Err(Failure::usage("give a container, or a name with -h\n\n"));
+                return Err(crate::usage::error("give a container, or a name with -h\n\n"));
             }
             [] => None,
             [container] => Some(container.as_str()),
-            _ => return Err(Failure::usage("more than one container\n\n")),
+            _ => return Err(crate::usage::error("more than one container\n\n")),
         };
         let parse = |text: &String| text.parse().map_err(|_| failure!("invalid IP Address: {text}"));
         Ok(NameArgs {
@@ -88,105 +73,12 @@ fn is_address(text: &str) -> bool {
     text.split('.').count() == 4 && text.split('.').all(group) || text.parse::<IpAddr>().is_ok()
 }
 
-/// Error about a container that cannot be used, with the texts of cli.md 1.2.
-fn container_error(text: &str, error: NetError) -> Failure {
-    match error {
-        NetError::Inspect { .. } => Failure::error(super::terminal::wording(
-            format!("{text} container is not present. Have you launched it?"),
-            format!("Docker has no container {text} on this host."),
-        )),
-        NetError::NotRunning(_) | NetError::Died(_) => {
-            Failure::new(2, format!("{text} container is not running."))
-        }
-        other => other.into(),
-    }
-}
-
 pub(super) async fn dns_add(args: DnsAddArgs, env: &Env) -> Outcome {
-    let args = args.raw.parse()?;
-    // No name is added unless all can be.
-    for address in &args.addresses {
-        weave_types::usable::destination(*address).map_err(Failure::error)?;
-    }
-    need_root()?;
-    let (client, text) = (env.client(), args.container.unwrap_or_default());
-    let running = match args.container {
-        Some(text) => Some(container::find(text, env).await?).transpose(),
-        None => Ok(None),
-    };
-    let running = running.map_err(|error| container_error(text, error))?;
-    let docker = running.as_ref().and_then(|one| one.docker.as_ref());
-    let Some(name) = args.name.map(str::to_owned).or_else(|| docker?.fqdn()) else {
-        bail!("{text} has no host name with a domain: give a name with -h");
-    };
-    let Some(name) = names::qualify(&name, env).await? else {
-        return Ok(());
-    };
-    if let Some(running) = &running {
-        let target = running.target().await?;
-        let records = container::records_of(&client, &target).await?;
-        if records.iter().any(|record| !record.port.is_empty()) {
-            let request = Name {
-                target,
-                addresses: args.addresses,
-                name: Some(name),
-                is_removal: false,
-            };
-            let _is_known: bool = container::request(&client, "name", &request).await?;
-            return Ok(());
-        } else if args.addresses.is_empty() {
-            bail!("{text} is not attached: run 'weave attach {text}' first, or give addresses");
-        }
-    }
-    let owner = running.as_ref().map_or(EXTERN, |one| &one.opened.id);
-    let names = Names::new(env, owner, docker.is_some());
-    for address in &args.addresses {
-        names.add(*address, &name).await?;
-    }
-    Ok(())
+    dns_add::add(args.raw.parse()?, env).await
 }
 
 pub(super) async fn dns_remove(args: DnsRemoveArgs, env: &Env) -> Outcome {
-    let args = args.raw.parse()?;
-    need_root()?;
-    // A name that cannot be registered may have been imported from Weave Net.
-    let mut name = args.name.map(str::to_owned);
-    if let Some(given) = args.name
-        && let Ok(Some(full)) = names::qualify(given, env).await
-    {
-        name = Some(full);
-    }
-    let mut owners = BTreeSet::from_iter(args.container.is_none().then(|| EXTERN.to_owned()));
-    if let Some(text) = args.container {
-        let found = container::find(text, env).await?;
-        let (client, target) = (env.client(), container::target(&found, text).await?);
-        let records = container::records_of(&client, &target).await?;
-        let request = Name {
-            target,
-            addresses: args.addresses.clone(),
-            name: name.clone(),
-            is_removal: true,
-        };
-        let is_known: bool = container::request(&client, "name", &request).await?;
-        let recorded = records.into_iter().map(|record| record.owner);
-        owners.extend(recorded.filter(|owner| !owner.is_empty()));
-        match found {
-            Ok(running) => owners.extend([running.opened.id]),
-            Err(_) if text.starts_with("netns:") => {
-                owners.extend(text.strip_prefix("netns:").map(netns_id_text))
-            }
-            Err(error) if !is_known => return Err(container_error(text, error)),
-            Err(_) => {}
-        }
-    }
-    let addresses = args.addresses.iter().copied().map(Some);
-    let addresses = addresses.chain(args.addresses.is_empty().then_some(None));
-    for names in owners.iter().map(|owner| Names::for_owner(env, owner)) {
-        for address in addresses.clone() {
-            names.remove(address, name.as_deref()).await?;
-        }
-    }
-    Ok(())
+    dns_add::remove(args.raw.parse()?, env).await
 }
 
 #[cfg(test)]

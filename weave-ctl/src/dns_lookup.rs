@@ -1,17 +1,12 @@
 //! `weave dns-lookup` and `weave dns-args` (cli.md 4.6, 4.11).
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-
 use weave_api_types::Report;
-use weave_dns_server::client;
-use weave_linux::{Netlink, bridge};
-use weave_types::hostname::{Hostname, strip_domain};
+use weave_operations::dns_lookup::{lookup, reachable};
+use weave_types::hostname::strip_domain;
 
-use super::client::DISABLED;
-use super::{Env, Failure, Ignored, Outcome, note, out, shell};
-
-/// Port of WeaveDNS if only an address is given.
-const PORT: u16 = 53;
+use crate::client::DISABLED;
+use crate::shell;
+use crate::{Env, Failure, Ignored, Outcome, note, out};
 
 /// Print the addresses of a name in WeaveDNS
 #[derive(Debug, clap::Args)]
@@ -36,20 +31,7 @@ pub(crate) struct DnsArgsArgs {
 }
 
 pub(super) async fn dns_lookup(args: DnsLookupArgs, env: &Env) -> Outcome {
-    let server = match &env.dns_address {
-        Some(given) => given.clone(),
-        None => env.client().call("GET", "/dns-address-port", &[]).await?,
-    };
-    let mut server =
-        endpoint(server.trim()).ok_or_else(|| failure!("\"{server}\" is not the address of a DNS server"))?;
-    if server.ip().is_unspecified() {
-        // The bridge's address is preferred, because another DNS server may listen at the loopback address.
-        let exposed = reachable("0.0.0.0", env).await.and_then(|ip| ip.parse().ok());
-        server.set_ip(exposed.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)));
-    }
-    let name: Hostname = args.name.parse().map_err(Failure::error)?;
-    let addresses = client::lookup(server, &name).await;
-    let addresses = addresses.map_err(|e| failure!("no answer from WeaveDNS at {server}: {e}"))?;
+    let addresses = lookup(&args.name, env).await?;
     out(&addresses.iter().map(|a| format!("{a}\n")).collect::<String>());
     if addresses.is_empty()
         && let Ok(Report { dns: Some(dns), .. }) = env.client().report().await
@@ -63,12 +45,6 @@ pub(super) async fn dns_lookup(args: DnsLookupArgs, env: &Env) -> Outcome {
         }
     }
     Ok(())
-}
-
-/// Parses an address with an optional port.
-fn endpoint(text: &str) -> Option<SocketAddr> {
-    let address = || text.parse::<IpAddr>().ok().map(|ip| SocketAddr::new(ip, PORT));
-    text.parse().ok().or_else(address)
 }
 
 pub(super) async fn dns_args(env: &Env) -> Outcome {
@@ -99,32 +75,5 @@ pub(super) async fn dns_args(env: &Env) -> Outcome {
         Err(Failure { code: DISABLED, .. }) => Ok(()),
         // The output becomes part of another command line, so nothing but options may be printed.
         Err(failure) => Err(Failure::silent(failure.code)),
-    }
-}
-
-/// Address of WeaveDNS for containers. If WeaveDNS listens at all addresses, this is the first address of the bridge,
-/// or `None` if the bridge has none.
-async fn reachable(address: &str, env: &Env) -> Option<String> {
-    if !address.parse().is_ok_and(|a: IpAddr| a.is_unspecified()) {
-        return Some(address.to_owned());
-    }
-    let nl = Netlink::current().await.ok()?;
-    let (_, exposed) = bridge::exposed(&nl, &env.bridge).await.ok()?;
-    exposed.first().map(|cidr| Ipv4Addr::from(cidr.addr).to_string())
-}
-
-#[cfg(test)]
-#[allow(clippy::unwrap_used)]
-mod tests {
-    #[test]
-    fn parsing_of_server_addresses() {
-        for (text, endpoint) in [
-            ("172.17.0.1", Some("172.17.0.1:53")),
-            ("172.17.0.1:5353", Some("172.17.0.1:5353")),
-            ("fd00::1", Some("[fd00::1]:53")),
-            ("dns", None),
-        ] {
-            assert_eq!(super::endpoint(text), endpoint.map(|e| e.parse().unwrap()));
-        }
     }
 }

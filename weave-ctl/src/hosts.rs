@@ -1,26 +1,17 @@
 //! `weave invite`, `hosts`, `revoke`, `lock` and `recover`: the hosts of a network with host keys (cli.md 4.18).
 
-use std::io::{self, IsTerminal as _};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use weave_api_types::hosts::{Host, Network};
-use weave_linux::link::container_bridges;
-use weave_linux::{Netlink, underlay};
-use weave_membership::roster::token::{MAX_ADDRESSES, TOKEN_PREFIX, Token, is_address};
-use weave_membership::roster::{Hex, PublicKey, SecretKey};
-use weave_node::TrustRequest;
-use weave_node_handle::peer_names::ParsedPeers;
-use weave_types::socket_address::is_link_local;
+use weave_client::output::wording;
+use weave_config::duration;
+use weave_launcher::trust::{self, Invitation, Issued, Unenrolled};
 use weave_types::{table, units};
 
 use crate::client::Client;
-use crate::launch::{duration, read_password, saved};
-use crate::terminal::wording;
-use crate::{Env, Failure, Outcome, note, out};
 
-/// Beginning of a recovery key.
-const RECOVERY_PREFIX: &str = "WEAVE-RECOVERY-";
+use crate::{Env, Failure, Outcome, note, out};
 
 /// Print a line with which another host joins
 #[derive(Debug, clap::Args)]
@@ -100,15 +91,6 @@ pub(crate) struct RecoverArgs {
     recovery_key_file: Option<PathBuf>,
 }
 
-pub(crate) async fn send(client: &Client, request: &TrustRequest) -> Result<String, Failure> {
-    client.outcome(client.for_secrets().request_json("/hosts", request).await)
-}
-
-/// Sends a request, and prints the daemon's answer.
-async fn execute(request: TrustRequest, env: &Env) -> Outcome {
-    send(&env.client(), &request).await.map(|text| out(&text))
-}
-
 async fn network(client: &Client) -> Result<(Network, u16), Failure> {
     let report = client.report().await?;
     let Some(mut network) = report.network else {
@@ -127,95 +109,27 @@ async fn network(client: &Client) -> Result<(Network, u16), Failure> {
     Ok((network, report.router.port))
 }
 
-/// Returns the text in which a user keeps a recovery key.
-pub(crate) fn recovery_text(key: &SecretKey) -> String {
-    format!("{RECOVERY_PREFIX}{}", Hex::from(key.clone()))
-}
-
-/// Reads a text from a file; for `-` or none, from standard input, at a terminal without showing it.
-pub(crate) fn read_secret(file: Option<&Path>, what: &str) -> Result<zeroize::Zeroizing<String>, Failure> {
-    let secret = match file.filter(|file| *file != Path::new("-")) {
-        None if io::stdin().is_terminal() => {
-            crate::password::ask(&format!("Paste the {what}: ")).map_err(Failure::error)?
-        }
-        file => read_password(file.unwrap_or(Path::new("/dev/stdin")), what)?,
-    };
-    Ok(String::from_utf8_lossy(secret.as_bytes()).into_owned().into())
-}
-
-fn read_recovery_key(file: Option<&Path>) -> Result<SecretKey, Failure> {
-    let text = read_secret(file, "recovery key")?;
-    let mut words = text.split_whitespace();
-    match words.find_map(|word| word.strip_prefix(RECOVERY_PREFIX)?.parse::<Hex<32>>().ok()) {
-        Some(seed) => Ok(seed.into()),
-        None => bail!("This is not a complete recovery key: one is {RECOVERY_PREFIX} and 64 digits."),
-    }
-}
-
-/// Returns the addresses at which other machines may reach this one, IPv4 first.
-async fn own_addresses(env: &Env, only: Option<std::net::IpAddr>, port: u16) -> Result<Vec<String>, Failure> {
-    let nl = Netlink::current().await?;
-    let links = nl.links().await?;
-    let weave = links.iter().find(|link| link.name == env.bridge);
-    let bridges = container_bridges(&links, &env.docker_bridge).chain(weave);
-    let internal = Vec::from_iter(bridges.map(|bridge| bridge.index));
-    let mut all = Vec::from_iter(underlay::addresses(&nl).await?);
-    all.retain(|(index, ip)| match only.filter(|only| !only.is_unspecified()) {
-        Some(only) => only == *ip,
-        None => !internal.contains(index) && !ip.is_loopback() && !is_link_local(*ip),
-    });
-    all.sort_by_key(|(_, ip)| ip.is_ipv6());
-    let text = |(_, ip): (u32, std::net::IpAddr)| std::net::SocketAddr::new(ip, port).to_string();
-    Ok(all.into_iter().take(MAX_ADDRESSES).map(text).collect())
-}
-
 pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
     let client = env.client();
     if let Some(text) = args.withdraw {
-        let mut words = text.split_whitespace();
-        let id = match words.find(|word| word.starts_with(TOKEN_PREFIX)) {
-            Some(token) => {
-                let token: Token = token.parse().map_err(Failure::error)?;
-                token.id().to_string()
-            }
-            None => text,
-        };
-        return execute(TrustRequest::Withdraw(id), env).await;
+        out(&trust::withdraw(text, env).await?);
+        return Ok(());
     } else if args.list {
-        return execute(TrustRequest::Invitations, env).await;
+        out(&trust::invitations(env).await?);
+        return Ok(());
     }
     let (network, port) = network(&client).await?;
-    let options = saved::read(&env.paths)?.unwrap_or_default();
-    let addresses = match args.address.is_empty() {
-        true => own_addresses(env, options.config()?.host, port).await?,
-        false => args.address,
-    };
-    let are_valid =
-        addresses.iter().all(|one| is_address(one)) && ParsedPeers::new(&addresses, port).errors.is_empty();
-    if !(1..=MAX_ADDRESSES).contains(&addresses.len()) || !are_valid {
-        bail!("Give 1 to {MAX_ADDRESSES} addresses of this host with --address, each as HOST or HOST:PORT.");
-    }
-    let Ok(seconds @ 1..) = u32::try_from(args.expires.as_secs()) else {
-        bail!("--expires must be between 1s and a hundred years.");
-    };
-    let issuer = network.key.parse::<PublicKey>().map_err(Failure::error);
-    let token = Token {
-        network: network.fingerprint.parse().map_err(Failure::error)?,
-        issuer: issuer?.fingerprint(),
-        secret: Hex(weave_mesh::secrets::fresh()),
-        addresses,
-        settings: options.shared(),
-    };
-    let (id, uses, is_admin) = (token.id(), args.uses, args.admin);
-    let request = TrustRequest::Invite {
-        id,
+    let uses = args.uses;
+    let is_admin = args.admin;
+    let invitation = Invitation {
         uses,
-        seconds,
         is_admin,
+        lifetime: args.expires,
+        addresses: args.address,
     };
-    send(&client, &request).await?;
+    let Issued { id, token } = trust::invite(invitation, &network, port, env).await?;
     let command = if args.token_only { "" } else { "weave join " };
-    out(&format!("{command}{}\n", token.encode()));
+    out(&format!("{command}{token}\n"));
     let hosts = match uses {
         1 => "one host".to_owned(),
         _ => format!("{uses} hosts"),
@@ -223,7 +137,7 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
     let role = if is_admin { ", as admin" } else { "" };
     let valid = format!(
         "Valid for {hosts}{role}, for {}. Keep it secret; 'weave invite --withdraw {id:.8}' ends it.",
-        units::duration(seconds.into())
+        units::duration(args.expires.as_secs())
     );
     wording(None, Some(valid.as_str())).map(note);
     Ok(())
@@ -260,16 +174,21 @@ pub(super) async fn hosts(args: HostsArgs, env: &Env) -> Outcome {
 }
 
 pub(super) async fn revoke(args: RevokeArgs, env: &Env) -> Outcome {
-    let recovery = args.recovery_key_file.map(|file| read_recovery_key(Some(&file)));
-    let (host, recovery) = (args.host, recovery.transpose()?);
-    execute(TrustRequest::Revoke { host, recovery }, env).await
+    out(&trust::revoke(args.host, args.recovery_key_file.as_deref(), env).await?);
+    Ok(())
 }
 
 pub(super) async fn lock(LockArgs { force }: LockArgs, env: &Env) -> Outcome {
-    execute(TrustRequest::Lock { force }, env).await
+    let unenrolled = if force {
+        Unenrolled::Disconnect
+    } else {
+        Unenrolled::Refuse
+    };
+    out(&trust::lock(unenrolled, env).await?);
+    Ok(())
 }
 
 pub(super) async fn recover(args: RecoverArgs, env: &Env) -> Outcome {
-    let key = read_recovery_key(args.recovery_key_file.as_deref())?;
-    execute(TrustRequest::Recover(key), env).await
+    out(&trust::recover(args.recovery_key_file.as_deref(), env).await?);
+    Ok(())
 }

@@ -2,34 +2,23 @@
 //! This file parses the command line and dispatches it; each group of commands has its own module.
 
 #[macro_use]
-mod failure;
+extern crate weave_client;
 
-mod address;
-mod advice;
 mod allocator;
 mod attach;
 mod bridges;
-pub mod client;
 mod cni;
-mod container;
 mod dns_add;
 mod dns_lookup;
 mod doctor;
-mod env;
 mod expose;
-mod for_weave_net;
 mod generated;
 mod hosts;
 mod inspect;
-mod kube;
-pub mod launch;
+mod launch;
 mod logs;
-mod losses;
-mod names;
 mod options;
-mod owner;
 mod password;
-mod plugin_v2;
 mod policy;
 mod proxy_env;
 mod ps;
@@ -37,7 +26,6 @@ mod query;
 mod relocate;
 mod remote_docker;
 mod reset;
-mod restart;
 mod run;
 mod service;
 mod shell;
@@ -48,14 +36,13 @@ mod terminal;
 mod tests;
 mod usage;
 
-use std::io::Write as _;
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, FromArgMatches as _};
-pub use env::Env;
-pub use failure::{Failure, Outcome};
-use weave_daemon::standby;
-pub(crate) use weave_types::paths::Paths;
+use weave_client::output::{self, note};
+use weave_client::{Env, Failure, Outcome, advice, block_on, client, need_root, presence, suggestion};
+use weave_launcher::launch::{LaunchArgs, check_invitations, flag_error, normalised};
+use weave_operations::container;
 
 /// Commands that Weave Net 2.0 removed.
 const REMOVED: [&str; 7] = [
@@ -105,8 +92,8 @@ enum Command {
     Init(launch::InitArgs),
     Invite(hosts::InviteArgs),
     Join(launch::JoinArgs),
-    Kube(kube::KubeArgs),
-    Launch(Box<launch::LaunchArgs>),
+    Kube(launch::KubeArgs),
+    Launch(Box<LaunchArgs>),
     Lock(hosts::LockArgs),
     Logs(logs::LogsArgs),
     Ls(inspect::LsArgs),
@@ -122,7 +109,7 @@ enum Command {
     Recover(hosts::RecoverArgs),
     Report(query::ReportArgs),
     Reset(reset::ResetArgs),
-    Restart(restart::RestartArgs),
+    Restart(launch::RestartArgs),
     Revoke(hosts::RevokeArgs),
     Rmpeer(targets::RmpeerArgs),
     Run(run::RunArgs),
@@ -163,6 +150,7 @@ pub(crate) struct Ignored {
 fn main() -> ExitCode {
     #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
     use_built_in_name_services();
+    output::detect_terminal();
     let args = std::env::args_os().skip(1);
     let args: Vec<String> = args.map(|arg| arg.to_string_lossy().into_owned()).collect();
     match run(&args, Env::from_process()) {
@@ -200,22 +188,21 @@ fn run(args: &[String], mut env: Env) -> Outcome {
     env.local = args.first().is_some_and(|first| first == "--local");
     let args = if env.local { &args[1..] } else { args };
     let name = args.first().map(String::as_str);
-    let is_running = || weave_daemon::lock::Lock::holder(&env.paths.run_dir).is_some();
+    let is_running = || presence::is_running(&env.paths.run_dir);
     if name != Some("launch") && (!matches!(name, Some("init" | "join")) || is_running()) {
         env.follow_daemon();
     }
+    if let Some(outcome) = weave_launcher::run_helper(args, &env) {
+        return outcome;
+    }
     match name {
-        None => return Err(Failure::usage("")),
+        None => return Err(usage::error("")),
         Some("help") if args.len() > 1 => {
             return parse(&[&args[1..], &["--help".to_owned()]].concat()).map(drop);
         }
         Some("help" | "--help" | "-h") => return Err(Failure::new(0, usage::text())),
         Some("--version") => return query::version(&query::VersionArgs::default(), &env),
-        Some(standby::COMMAND) => {
-            return standby::run(env.paths, &env.plugin_dir).map_err(|error| failure!("{error:#}"));
-        }
-        Some(restart::supervisor::COMMAND) => return restart::supervisor::run(args, &env.paths),
-        Some(plugin_v2::COMMAND) => return plugin_v2::launch(),
+
         Some(name) if REMOVED.contains(&name) => return Err(removed(name)),
         Some(_) => {}
     }
@@ -244,24 +231,24 @@ fn removed(name: &str) -> Failure {
         advice::how_to_start()
     };
     let for_people = format!("There is no 'weave {name}'. {instead}");
-    Failure::error(terminal::wording(text, for_people))
+    Failure::error(output::wording(text, for_people))
 }
 
 fn parse(args: &[String]) -> Result<Command, Failure> {
     let name = args.first().map_or("", String::as_str);
     if name == "join" {
-        launch::check_invitations(args)?;
+        check_invitations(args)?;
     }
     let takes_options = matches!(name, "launch" | "init" | "join");
     let args = if takes_options {
-        launch::normalised(args)
+        normalised(args)
     } else {
         args.to_vec()
     };
     let mut command = Command::command();
     if command.find_subcommand(name).is_none() {
         let hint = suggestion(command.try_get_matches_from_mut(["weave", name]).err().as_ref());
-        return Err(Failure::usage(&format!("Unknown weave command '{name}'\n{hint}")));
+        return Err(usage::error(&format!("Unknown weave command '{name}'\n{hint}")));
     }
     let parsed = command
         .try_get_matches_from_mut(std::iter::once("weave".to_owned()).chain(args))
@@ -271,44 +258,21 @@ fn parse(args: &[String]) -> Result<Command, Failure> {
             let _ = e.print();
             Failure::silent(0)
         }
-        _ if takes_options => launch::flag_error(&e, name),
+        _ if takes_options => flag_error(&e, name),
         _ => {
-            // The parser's own usage text is cut off; `Failure::usage` appends this program's.
+            // The parser's own usage text is cut off; `usage::error` appends this program's.
             let rendered = e.render().to_string();
             let lines = rendered.lines().take_while(|line| !line.is_empty());
             let reason = Vec::from_iter(lines.map(str::trim)).join(" ");
             let (reason, hint) = (reason.trim_start_matches("error: "), suggestion(Some(&e)));
-            Failure::usage(&format!("{reason}\n{hint}\n"))
+            usage::error(&format!("{reason}\n{hint}\n"))
         }
     })
 }
 
-/// Line that suggests the most similar name, or nothing if none is similar.
-fn suggestion(error: Option<&clap::Error>) -> String {
-    use clap::error::{ContextKind, ContextValue};
-    let kinds = [
-        ContextKind::SuggestedSubcommand,
-        ContextKind::SuggestedArg,
-        ContextKind::SuggestedValue,
-    ];
-    let similar = kinds.into_iter().find_map(|kind| match error?.get(kind)? {
-        ContextValue::String(text) => Some(text.clone()),
-        ContextValue::Strings(texts) => texts.last().cloned(),
-        _ => None,
-    });
-    similar.map_or(String::new(), |similar| format!("Did you mean '{similar}'?\n"))
-}
-
 fn dispatch(command: Command, env: &Env, args: &[String]) -> Outcome {
     match command {
-        Command::Launch(options) => {
-            let is_daemon = options.is_daemon(env);
-            let launched = launch::launch(*options, env, args, None);
-            if launched.is_err() && !is_daemon {
-                restart::after_failed_launch(&env.paths);
-            }
-            launched
-        }
+        Command::Launch(options) => weave_launcher::launch::launch(*options, env, args),
         Command::Init(args) => launch::init(args, env),
         Command::Join(args) => launch::join(args, env),
         Command::Invite(args) => block_on(hosts::invite(args, env)),
@@ -318,12 +282,12 @@ fn dispatch(command: Command, env: &Env, args: &[String]) -> Outcome {
         Command::Recover(args) => block_on(hosts::recover(args, env)),
         Command::Version(args) => query::version(&args, env),
         Command::Cni(args) => cni::cni(&args),
-        Command::Kube(args) => kube::kube(args, env),
+        Command::Kube(args) => launch::kube(args, env),
         Command::Completion(args) => generated::completion(&args),
         Command::Man(args) => generated::man(&args),
         Command::Logs(args) => logs::logs(&args, env),
         Command::Options(args) => options::options(args, env),
-        Command::Restart(args) => restart::restart(&args, env),
+        Command::Restart(args) => launch::restart(&args, env),
         Command::Stop(args) => block_on(stop::stop(&args, env)),
         Command::Reset(options) => block_on(reset::reset(&options, env)),
         Command::Status(options) => block_on(query::status(&options, env)),
@@ -362,15 +326,6 @@ fn dispatch(command: Command, env: &Env, args: &[String]) -> Outcome {
     }
 }
 
-/// Runs an asynchronous command to completion.
-pub(crate) fn block_on<T>(future: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|e| failure!("cannot start the runtime: {e}"))?
-        .block_on(future)
-}
-
 /// Prints on standard output. A closed pipe is ignored.
 pub(crate) fn out(text: &str) {
     let _ = try_out(text);
@@ -380,22 +335,5 @@ pub(crate) fn out(text: &str) {
 fn try_out(text: &str) -> std::io::Result<()> {
     #[cfg(test)]
     tests::PRINTED.with_borrow_mut(|printed| printed.push_str(text));
-    let mut stdout = std::io::stdout().lock();
-    stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush())
-}
-
-/// Prints a line on standard error.
-pub(crate) fn note(line: &str) {
-    let _ = writeln!(std::io::stderr(), "{line}");
-}
-
-/// Fails unless the user is root.
-pub(crate) fn need_root() -> Outcome {
-    if nix::unistd::geteuid().is_root() {
-        return Ok(());
-    }
-    Err(Failure::error(terminal::wording(
-        "weave must be run as 'root' when run locally",
-        "This command needs root: run it with sudo.",
-    )))
+    output::try_out(text)
 }

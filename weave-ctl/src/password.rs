@@ -1,14 +1,9 @@
 //! `weave password`: changes the password of a running network, host by host, without closing connections.
 
-use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 use weave_api_types::password::PasswordChange;
-use weave_mesh::crypto::Password;
-use zeroize::Zeroizing;
 
-use super::launch::{check_password, read_password};
 use super::{Env, Failure, Outcome, note, out};
 
 /// Change the password of a running network
@@ -49,13 +44,7 @@ pub(super) async fn password(args: PasswordArgs, env: &Env) -> Outcome {
     let client = env.client();
     match args.step {
         Step::Change { password_file } => {
-            let new = match password_file {
-                Some(file) => read_password(&file, "password")?,
-                None if io::stdin().is_terminal() => ask_twice()?,
-                None => read_password(Path::new("/dev/stdin"), "password")?,
-            };
-            check_password(&new)?.map(note);
-            out(&client.for_secrets().post("/password", new.as_bytes()).await?);
+            out(&weave_launcher::password::change(password_file.as_deref(), env).await?);
             note(
                 "This host has saved the new password. Put it into your password file or WEAVE_PASSWORD as well.",
             );
@@ -74,35 +63,4 @@ pub(super) async fn password(args: PasswordArgs, env: &Env) -> Outcome {
         }
     }
     Ok(())
-}
-
-/// Asks for the new password twice, because typing errors are invisible.
-fn ask_twice() -> Result<Password, Failure> {
-    let failed = |error: io::Error| failure!("cannot read the password: {error}");
-    let new = ask("New password: ").map_err(failed)?;
-    if ask("Retype new password: ").map_err(failed)? != new {
-        bail!("the two passwords differ: nothing was changed");
-    }
-    Ok(new)
-}
-
-/// Reads a line from the terminal without showing it.
-pub(crate) fn ask(prompt: &str) -> io::Result<Password> {
-    let mut stdin = io::stdin().lock();
-    let shown = tcgetattr(&stdin)?;
-    let mut hidden = shown.clone();
-    hidden.local_flags.remove(LocalFlags::ECHO);
-    let mut stderr = io::stderr();
-    // Echo is off before the prompt appears, so that no typed character is shown.
-    tcsetattr(&stdin, SetArg::TCSAFLUSH, &hidden)?;
-    write!(stderr, "{prompt}")?;
-    let mut line = Zeroizing::new(Vec::with_capacity(8192));
-    let read = stdin.read_until(b'\n', &mut line);
-    tcsetattr(&stdin, SetArg::TCSANOW, &shown)?;
-    writeln!(stderr)?;
-    read?;
-    if line.last() == Some(&b'\n') {
-        line.pop();
-    }
-    Ok(Password::new(std::mem::take(&mut line)))
 }

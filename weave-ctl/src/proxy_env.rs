@@ -1,6 +1,7 @@
 //! `weave env` and `weave config`: settings that make Docker's client use the proxy (cli.md 4.5).
 
-use super::env::DockerEnv;
+use weave_client::env::proxy_addresses;
+
 use super::{Env, Failure, Outcome, note, out, shell};
 
 /// Attach new Docker containers automatically: eval "$(weave env)"
@@ -77,20 +78,8 @@ fn exports(address: &str, current: &str) -> String {
 
 /// First address of the proxy; `None` if the proxy is not running.
 async fn address(env: &Env) -> Result<Option<String>, Failure> {
-    let all = addresses(env).await?;
+    let all = proxy_addresses(env).await?;
     Ok(all.and_then(|all| all.into_iter().next()))
-}
-
-/// All addresses of the proxy as clients can use them; `None` if the proxy is not running.
-pub(super) async fn addresses(env: &Env) -> Result<Option<Vec<String>>, Failure> {
-    let docker = &env.docker;
-    let text = env.client().call_optional("GET", "/proxyaddrs").await?;
-    Ok(text.map(|text| text.lines().map(|line| reachable(line, docker)).collect()))
-}
-
-/// Replaces the wildcard address by `PROXY_HOST`, or else by the host at which clients reach Docker.
-fn reachable(address: &str, docker: &DockerEnv) -> String {
-    address.replace("0.0.0.0", &docker.proxy_host())
 }
 
 #[cfg(test)]
@@ -132,28 +121,5 @@ mod tests {
             assert!(shell::word(value).is_err(), "{value}");
         }
         Ok(())
-    }
-
-    #[test]
-    fn wildcard_addresses_become_reachable_ones() {
-        for (client, given, expected) in [
-            (None, None, "tcp://127.0.0.1:12375"),
-            (Some("unix:///x"), None, "tcp://127.0.0.1:12375"),
-            (Some("tcp://192.0.2.1:2375"), None, "tcp://192.0.2.1:12375"),
-            (Some("192.0.2.1:2375"), None, "tcp://192.0.2.1:12375"),
-            (Some("tcp://192.0.2.1:2375"), Some("host"), "tcp://host:12375"),
-        ] {
-            let docker = DockerEnv {
-                client: client.map(str::to_owned),
-                given_proxy_host: given.map(str::to_owned),
-                ..DockerEnv::default()
-            };
-            assert_eq!(
-                reachable("tcp://0.0.0.0:12375", &docker),
-                expected,
-                "{client:?} {given:?}"
-            );
-            assert_eq!(reachable("unix:///x", &docker), "unix:///x");
-        }
     }
 }

@@ -94,7 +94,7 @@ async fn page(args: &StatusArgs, client: &Client, terminal: Terminal) -> Result<
         let page = args.page.join(" ");
         let hint = similar_page(&page);
         let unknown = format!("Invalid 'weave status' sub-command: {page}\n{hint}");
-        return Err(Failure::usage(&unknown));
+        return Err(crate::usage::error(&unknown));
     }
     let text = client.outcome(response).map_err(|failure| failure.with_code(1))?;
     Ok(match args.output {
@@ -142,24 +142,10 @@ pub(super) fn version(args: &VersionArgs, env: &Env) -> Outcome {
         _ => format!("weave {ours}\n"),
     });
     if args.verbose {
-        out(&build_facts());
+        out(&weave_facts::build::describe());
     }
-    if let Err(missing) = weave_embedded::BPF_OBJECT.bytes() {
+    if let Some(missing) = weave_facts::build::missing_bpf() {
         super::note(&format!("WARNING: {missing}"));
     }
     Ok(())
-}
-
-/// Returns the lines of `version --verbose`.
-fn build_facts() -> String {
-    let either = |condition, yes, no| if condition { yes } else { no };
-    let compiler = weave_embedded::BPF_COMPILER.bytes();
-    let is_static = cfg!(target_feature = "crt-static");
-    format!(
-        "Build:        {}, {}, {}\nBPF compiler: {}\n",
-        either(cfg!(debug_assertions), "development", "release"),
-        std::env::consts::ARCH,
-        either(is_static, "static", "dynamically linked"),
-        String::from_utf8_lossy(compiler.as_deref().unwrap_or(b"none")),
-    )
 }

@@ -9,9 +9,9 @@ use std::net::{ToSocketAddrs as _, UdpSocket};
 use std::path::Path;
 
 use serde_json::Value;
+use weave_client::env::DockerEnv;
 use weave_types::file::read_json;
 
-use super::env::DockerEnv;
 use super::{Env, Outcome};
 
 /// Refuses a command that is meant for another machine. `--local` selects this one.

@@ -7,8 +7,10 @@ use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
-use super::proxy_env::addresses;
-use super::{Env, Failure, address, block_on};
+use weave_client::env::proxy_addresses;
+use weave_operations::address;
+
+use super::{Env, Failure, block_on};
 
 /// Exit status of `docker run` if no container could be run.
 const DOCKER_FAILED: u8 = 125;
@@ -72,7 +74,7 @@ fn docker_run(args: &[String], mut without_dns: bool) -> Result<Vec<String>, Fai
         let (_, after) = address::leading(rest)?;
         addresses.extend_from_slice(rest.get(..rest.len() - after.len()).unwrap_or_default());
         let Some((option, others)) = after.split_first() else {
-            return Err(Failure::usage("no image was given\n\n"));
+            return Err(crate::usage::error("no image was given\n\n"));
         };
         rest = after;
         match option.as_str() {
@@ -99,7 +101,7 @@ fn docker_run(args: &[String], mut without_dns: bool) -> Result<Vec<String>, Fai
 
 /// Address of the daemon's proxy, preferably a Unix socket.
 async fn proxy(env: &Env) -> Result<String, Failure> {
-    let addresses = addresses(env).await?.unwrap_or_default();
+    let addresses = proxy_addresses(env).await?.unwrap_or_default();
     let socket = addresses.iter().find(|address| address.starts_with("unix://"));
     let found = socket.or(addresses.first());
     found.cloned().ok_or_else(|| {

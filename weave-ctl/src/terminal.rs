@@ -58,15 +58,6 @@ impl Terminal {
     }
 }
 
-/// Chooses between two wordings of a message on standard error: that of Weave Net, which scripts may look for, and one
-/// for a person at a terminal.
-pub fn wording<T>(for_scripts: T, for_people: T) -> T {
-    match !cfg!(test) && io::stderr().is_terminal() {
-        true => for_people,
-        false => for_scripts,
-    }
-}
-
 /// Waits for a request. If that takes long, prints `message` for a person at a terminal.
 pub async fn with_progress<T>(message: Option<&str>, request: impl Future<Output = T>) -> T {
     let mut request = std::pin::pin!(request);

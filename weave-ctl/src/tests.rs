@@ -458,3 +458,13 @@ async fn status_pages_as_json() {
     let text = "Invalid 'weave status' sub-command: connection\nDid you mean 'connections'?\n";
     assert!(near.code == 1 && near.text.starts_with(text), "{near:?}");
 }
+
+#[test]
+fn only_a_terminal_gets_the_short_usage_text() {
+    let failure = usage::error("no such thing\n\n");
+    assert_eq!(failure.shown(false), failure.text);
+    let short = failure.shown(true);
+    assert!(short.starts_with("no such thing\n\n'weave help'"), "{short}");
+    assert_eq!(usage::error("").shown(true), usage::text());
+    assert_eq!(Failure::new(1, "why").shown(true), "why");
+}

@@ -2,7 +2,7 @@
 
 use clap::CommandFactory as _;
 
-use crate::Command;
+use crate::{Command, Failure};
 
 /// Headings, and the commands that get a line below each. All other commands are only named.
 const GROUPS: [(&str, &[&str]); 4] = [
@@ -47,6 +47,16 @@ pub fn text() -> String {
         line += &format!(" {name}");
     }
     format!("{text}\n{line}\n")
+}
+
+/// Returns an error about wrong arguments: the reason, if any, with its newline, followed by the whole usage text.
+pub(crate) fn error(reason: &str) -> Failure {
+    let failure = failure!("{reason}{}", text());
+    if reason.is_empty() {
+        return failure;
+    }
+    let hint = "'weave help' lists the commands, 'weave <command> --help' explains one.";
+    failure.with_brief(format!("{}\n\n{hint}", reason.trim_end()))
 }
 
 #[cfg(test)]

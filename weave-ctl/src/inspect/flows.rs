@@ -11,7 +11,7 @@ use weave_types::{table, units};
 
 use super::picture::{INTERVAL, Watcher};
 use super::{WIDTH, print_json, survey, warn, wrapped};
-use crate::{Env, Failure, Outcome, launch, note, out, try_out};
+use crate::{Env, Failure, Outcome, note, out, try_out};
 
 /// Show who talks to whom on all hosts, and what is denied
 #[derive(Debug, clap::Args)]
@@ -37,7 +37,9 @@ pub(crate) struct FlowsArgs {
 }
 
 fn since(text: &str) -> Result<Duration, &'static str> {
-    let time = launch::duration(text).ok().filter(|time| time.as_secs() <= KEPT);
+    let time = weave_config::duration(text)
+        .ok()
+        .filter(|time| time.as_secs() <= KEPT);
     time.ok_or("give a time such as 30s or 10m, up to 1h")
 }
 

@@ -37,7 +37,7 @@ pub(crate) struct MapArgs {
 
 /// Returns the page. `snapshot` is its data in JSON, or `null` if it asks the server.
 fn page(snapshot: &str) -> String {
-    let nonce = format!("{:032x}", u128::from_ne_bytes(weave_mesh::secrets::fresh()));
+    let nonce = format!("{:032x}", rand::random::<u128>());
     let page = include_str!("map/page.html")
         .replace("NONCE", &nonce)
         .replace("/* STYLE */", include_str!("map/style.css"))
@@ -64,7 +64,7 @@ pub(crate) async fn map(args: MapArgs, env: &Env) -> Outcome {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
     let listener = listener.map_err(cannot_listen)?;
     let port = listener.local_addr().map_err(cannot_listen)?.port();
-    let token = format!("{:032x}", u128::from_ne_bytes(weave_mesh::secrets::fresh()));
+    let token = format!("{:032x}", rand::random::<u128>());
     let host = first.survey.hosts.first().map_or("HOST", |host| &host.name);
     out(&format!(
         "The map is at http://127.0.0.1:{port}/{token}/\n\

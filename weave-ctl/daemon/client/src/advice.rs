@@ -1,0 +1,32 @@
+//! Advice on how to start weave. It never leads to a network that everyone can join.
+
+use std::io::ErrorKind;
+
+use weave_types::paths::Paths;
+
+use crate::presence;
+
+/// Advice for a host that belongs to no network.
+pub const FIRST_STEP: &str =
+    "Create a network with 'weave init', or join one with 'weave join' and a token from 'weave invite'.";
+
+/// Returns whether anything is left of a network on this host: data, options, a password or a key.
+pub fn is_set_up(paths: &Paths) -> bool {
+    let has_saved_file = |directory| match std::fs::read_dir(directory) {
+        Ok(entries) => entries
+            .flatten()
+            .any(|entry| presence::is_saved_file(&entry.path())),
+        // Only root can look into the data directory that a daemon has made.
+        Err(error) => error.kind() == ErrorKind::PermissionDenied,
+    };
+    presence::has_data(paths) || has_saved_file(&paths.data_dir) || has_saved_file(&paths.run_dir)
+}
+
+/// Returns a sentence for a host on which no daemon runs.
+pub fn how_to_start() -> &'static str {
+    if is_set_up(&crate::Env::from_process().paths) {
+        "Start it as last time with 'weave launch --resume'."
+    } else {
+        FIRST_STEP
+    }
+}

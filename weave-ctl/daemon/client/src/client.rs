@@ -1,0 +1,464 @@
+//! HTTP client for the daemon's control interface, over TCP or a Unix socket (cli.md 1.2).
+//!
+//! Any user can listen on a free TCP port. The client therefore prefers the daemon's Unix socket, sends secrets nowhere
+//! else, and sends nothing to a server on this host before the kernel has confirmed that root runs it.
+
+use std::io;
+use std::io::ErrorKind::{ConnectionRefused, NotFound};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use http_body_util::Full;
+use hyper::Request;
+use hyper::body::Bytes;
+use hyper::client::conn::http1;
+use hyper::header::{CONTENT_TYPE, HOST, HeaderValue, RETRY_AFTER};
+use serde::de::DeserializeOwned;
+use tokio::net::{TcpStream, UnixStream};
+use weave_daemon::lock::Lock;
+use weave_docker::http;
+use weave_types::stream::Stream;
+
+use super::advice::how_to_start;
+use super::failure::Failure;
+use super::output::wording;
+use super::presence;
+use weave_api::http::{CONTROL_SOCKET, Caller};
+use weave_api::launched::Launched;
+
+/// Time limit for connecting. There is none for the response.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval between checks whether a local server has accepted the connection.
+const ACCEPT_POLL: Duration = Duration::from_millis(5);
+/// Maximum wait for a running daemon that does not listen yet.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum wait for a crashed daemon that is about to be restarted.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval between attempts to connect.
+const START_POLL: Duration = Duration::from_millis(50);
+/// Maximum length of a response, in bytes.
+const BODY_LIMIT: usize = 64 * 1024 * 1024;
+/// Content types.
+const JSON: &str = "application/json";
+const FORM: &str = "application/x-www-form-urlencoded";
+/// Message for people if there is no daemon.
+pub const NOT_RUNNING: &str = "weave is not running on this host. 'weave status' says how to start it.";
+/// Time after which a command says what it waits for: at a terminal, and in a script.
+const MESSAGE_AFTER: Duration = Duration::from_secs(1);
+const SCRIPT_MESSAGE_AFTER: Duration = Duration::from_secs(10);
+/// Exit status if the requested component of the daemon is disabled (HTTP status 404).
+pub const DISABLED: u8 = 4;
+
+/// Client of the daemon's control interface.
+#[derive(Debug, Clone)]
+pub struct Client {
+    address: String,
+    run_dir: PathBuf,
+    waits_for_start: bool,
+    has_secrets: bool,
+    /// Whether the client follows a starting daemon that listens at another address.
+    pub(super) follows_daemon: bool,
+}
+
+/// Body of a request, with its content type.
+type Body = (Bytes, &'static str);
+/// Value of the header `Accept`.
+type Accept = Option<&'static str>;
+/// Outcome of a request.
+type Response = Result<Reply, RequestError>;
+
+/// HTTP response of any status.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Reply {
+    pub status: u16,
+    /// Whether the response has the header `Retry-After`.
+    pub asks_for_retry: bool,
+    pub body: String,
+}
+
+/// Failure to get a response from the daemon.
+#[derive(Debug, thiserror::Error)]
+pub enum RequestError {
+    /// The connection failed.
+    #[error("cannot connect to {address}: {source}")]
+    Connect { address: String, source: io::Error },
+    /// An unprivileged user's program listens in the daemon's place. Nothing was sent to it.
+    #[error(
+        "{address} is occupied by a process of user {uid}, not by weave. Find it with 'ss -lp', and stop it"
+    )]
+    Impostor { address: String, uid: u32 },
+    /// The connection broke, or the response was not valid HTTP.
+    #[error("no answer from {address}: {reason}")]
+    Answer { address: String, reason: String },
+}
+
+impl RequestError {
+    /// Exit status that `curl` gives for this error, as Weave Net's shell script did.
+    #[must_use]
+    pub fn code(&self) -> u8 {
+        match self {
+            Self::Connect { source, .. } if source.kind() == io::ErrorKind::TimedOut => 28,
+            Self::Connect { .. } | Self::Impostor { .. } => 7,
+            Self::Answer { .. } => 1,
+        }
+    }
+}
+
+impl Client {
+    /// Creates a client. `address` is `host:port` or the path of a Unix socket, or a comma-separated list of which
+    /// the first is used; `run_dir` is where the lock shows whether a daemon runs.
+    #[must_use]
+    pub fn new(address: &str, run_dir: &Path) -> Self {
+        let mut given = address.split(',').map(str::trim);
+        let address = given.find(|address| !address.is_empty()).unwrap_or(address);
+        let address = match address.strip_prefix(':') {
+            Some(port) => format!("127.0.0.1:{port}"),
+            None => address.to_owned(),
+        };
+        Self {
+            address,
+            run_dir: run_dir.to_owned(),
+            waits_for_start: true,
+            has_secrets: false,
+            follows_daemon: false,
+        }
+    }
+
+    /// Makes requests fail immediately instead of waiting for a daemon that is still starting.
+    #[must_use]
+    pub fn without_waiting(mut self) -> Self {
+        self.waits_for_start = false;
+        self
+    }
+
+    /// Returns a client for requests that contain keys, tokens or passwords. It never uses TCP.
+    #[must_use]
+    pub fn for_secrets(&self) -> Self {
+        Self {
+            has_secrets: true,
+            ..self.clone()
+        }
+    }
+
+    /// Sends a request; `form` becomes the body.
+    pub async fn request(&self, method: &str, path: &str, form: &[(&str, &str)]) -> Response {
+        self.request_accepting(method, path, form, None).await
+    }
+
+    /// Sends a request with an `Accept` header. Waits for a daemon that starts, or that restarts because another host
+    /// has its name, so that systemd units and scripts can attach containers at boot without checking first.
+    pub async fn request_accepting(
+        &self,
+        method: &str,
+        path: &str,
+        form: &[(&str, &str)],
+        accept: Accept,
+    ) -> Response {
+        let body = (!form.is_empty()).then(|| (Bytes::from(form_body(form)), FORM));
+        self.request_with_retry(method, path, body, accept).await
+    }
+
+    /// Sends a POST request with a JSON body, and waits for a starting daemon like [`Self::request_accepting`].
+    pub async fn request_json(&self, path: &str, body: &impl serde::Serialize) -> Response {
+        let body = (serde_json::to_vec(body).unwrap_or_default().into(), JSON);
+        self.request_with_retry("POST", path, Some(body), None).await
+    }
+
+    async fn request_with_retry(
+        &self,
+        method: &str,
+        path: &str,
+        body: Option<Body>,
+        accept: Accept,
+    ) -> Response {
+        let started = Instant::now();
+        let mut message = wording(None, Some("Waiting for the weave daemon to start..."));
+        loop {
+            let answer = self.request_once(method, path, body.clone(), accept).await;
+            if !self.waits_for_start || !is_starting(&answer) || started.elapsed() > START_TIMEOUT {
+                return answer;
+            }
+            match self.other_address() {
+                Some(other) if self.follows_daemon && !other.is_empty() => {
+                    let other = Self {
+                        has_secrets: self.has_secrets,
+                        ..Self::new(&other, &self.run_dir)
+                    };
+                    return Box::pin(other.request_with_retry(method, path, body, accept)).await;
+                }
+                Some(_) => return answer,
+                None => {}
+            }
+            let is_slow = started.elapsed() > MESSAGE_AFTER;
+            message.take_if(|_| is_slow).map(super::note);
+            tokio::time::sleep(START_POLL).await;
+            let restart_pending =
+                || started.elapsed() < RESTART_TIMEOUT && presence::is_restart_pending(&self.run_dir);
+            if Lock::holder(&self.run_dir).is_none() && !restart_pending() {
+                return answer;
+            }
+        }
+    }
+
+    /// Address at which the running daemon listens, if it differs from this client's; empty if the daemon has no
+    /// control interface.
+    fn other_address(&self) -> Option<String> {
+        Lock::holder(&self.run_dir)?;
+        let listens = Launched::read(&self.run_dir)?.http_addr?;
+        // Only ports are compared: the daemon may be bound to all addresses, and may be restarting.
+        let port = |address: &str| address.trim().rsplit(':').next().map(str::to_owned);
+        let mut ports = listens.split(',').map(port);
+        let is_socket = !listens.is_empty() && Path::new(&self.address) == self.run_dir.join(CONTROL_SOCKET);
+        let is_same = is_socket || ports.any(|listens| listens == port(&self.address));
+        (!is_same).then_some(listens)
+    }
+
+    /// Sends a POST request with a binary body, and maps the response like [`Self::call`]. Does not wait for a starting
+    /// daemon.
+    pub async fn post(&self, path: &str, body: &[u8]) -> Result<String, Failure> {
+        let body = (Bytes::copy_from_slice(body), "application/octet-stream");
+        self.outcome(self.request_once("POST", path, Some(body), None).await)
+    }
+
+    async fn request_once(&self, method: &str, path: &str, body: Option<Body>, accept: Accept) -> Response {
+        let fail = |reason: String| RequestError::Answer {
+            address: self.address.clone(),
+            reason,
+        };
+        let stream = self.connect().await?;
+        let (body, kind) = body.unzip();
+        let mut request = Request::new(Full::new(body.unwrap_or_default()));
+        *request.method_mut() = method.parse().map_err(|_| fail("bad method".to_owned()))?;
+        *request.uri_mut() = path.parse().map_err(|e| fail(format!("bad path: {e}")))?;
+        let headers = request.headers_mut();
+        headers.insert(HOST, HeaderValue::from_static("weave"));
+        if let Some(kind) = kind {
+            headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+        }
+        if let Some(accept) = accept {
+            headers.insert(hyper::header::ACCEPT, HeaderValue::from_static(accept));
+        }
+        let exchange = async {
+            let (mut sender, _connection) = http::handshake(&http1::Builder::new(), stream).await?;
+            let response = http::exchange(&mut sender, request).await?;
+            let status = response.status().as_u16();
+            let asks_for_retry = response.headers().contains_key(RETRY_AFTER);
+            let body = http::read_body(response.into_body(), BODY_LIMIT).await?;
+            let body = String::from_utf8_lossy(&body).into_owned();
+            Ok(Reply {
+                status,
+                asks_for_retry,
+                body,
+            })
+        };
+        let reply: Result<_, http::TransportError> = exchange.await;
+        reply.map_err(|e| fail(e.to_string()))
+    }
+
+    /// Connects to the daemon, and verifies who answers.
+    async fn connect(&self) -> Result<Box<dyn Stream>, RequestError> {
+        if self.address.starts_with('/') {
+            return verify(&self.address, connect_unix(&self.address).await);
+        }
+        let is_own = self.is_for_own_daemon();
+        if is_own {
+            let socket = self.run_dir.join(CONTROL_SOCKET).display().to_string();
+            let connected = connect_unix(&socket).await;
+            if connected.is_ok() || self.has_secrets {
+                return verify(&socket, connected);
+            }
+        }
+        let connected = if self.has_secrets {
+            Err(io::Error::other(
+                "this command sends a secret, and needs the daemon's Unix socket: unset WEAVE_HTTP_ADDR, or set it to that socket",
+            ))
+        } else if is_own
+            && Lock::holder(&self.run_dir).is_none()
+            && weave_daemon::standby::is_running(&self.run_dir)
+        {
+            // The standby process keeps the port open for the next daemon.
+            Err(io::Error::from_raw_os_error(libc::ECONNREFUSED))
+        } else {
+            connect_tcp(&self.address).await
+        };
+        verify(&self.address, connected)
+    }
+
+    /// Returns whether the address means the daemon of the run directory, as opposed to one that the user has named.
+    fn is_for_own_daemon(&self) -> bool {
+        let listens = Launched::read(&self.run_dir).and_then(|launched| launched.http_addr);
+        self.follows_daemon
+            || listens.is_some_and(|listens| Self::new(&listens, &self.run_dir).address == self.address)
+    }
+
+    /// Sends a request and returns the body of a 2xx response; anything else becomes a [`Failure`] (cli.md 1.2).
+    pub async fn call(&self, method: &str, path: &str, form: &[(&str, &str)]) -> Result<String, Failure> {
+        self.outcome(self.request(method, path, form).await)
+    }
+
+    /// Like [`Self::call`], but returns `None` if the requested component of the daemon is disabled.
+    pub async fn call_optional(&self, method: &str, path: &str) -> Result<Option<String>, Failure> {
+        match self.call(method, path, &[]).await {
+            Err(failure) if failure.code == DISABLED => Ok(None),
+            body => body.map(Some),
+        }
+    }
+
+    /// Runs a request that may have to wait for addresses. Says why it waits, and ends with that reason after `limit`.
+    pub async fn waiting_for_addresses<T>(
+        &self,
+        limit: Option<Duration>,
+        request: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        let (started, mut said) = (Instant::now(), String::new());
+        let explain = async {
+            loop {
+                tokio::time::sleep(MESSAGE_AFTER).await;
+                let is_late = limit.is_some_and(|limit| started.elapsed() >= limit);
+                if !is_late && started.elapsed() < wording(SCRIPT_MESSAGE_AFTER, MESSAGE_AFTER) {
+                    continue;
+                }
+                let reason = match tokio::time::timeout(CONNECT_TIMEOUT, self.report()).await {
+                    Ok(Ok(report)) => report.address_wait().reason,
+                    _ => "the daemon does not answer; see 'weave logs'".to_owned(),
+                };
+                if is_late {
+                    return failure!("No address after {} s: {reason}", started.elapsed().as_secs());
+                }
+                if reason != said {
+                    super::note(&format!("Waiting for an address: {reason}"));
+                    said = reason;
+                }
+            }
+        };
+        tokio::select! {
+            result = request => result,
+            failure = explain => Err(failure),
+        }
+    }
+
+    /// Requests the daemon's report as JSON.
+    pub async fn request_report(&self) -> Response {
+        self.request_accepting("GET", "/report", &[], Some(JSON)).await
+    }
+
+    /// Returns the daemon's report.
+    pub async fn report(&self) -> Result<weave_api_types::Report, Failure> {
+        let text = self.outcome(self.request_report().await)?;
+        serde_json::from_str(&text).map_err(|e| failure!("cannot read the daemon's report: {e}"))
+    }
+
+    /// Maps a response to the result of the command by the table of cli.md 1.2.
+    pub fn outcome(&self, response: Response) -> Result<String, Failure> {
+        match response {
+            Ok(reply) if reply.status / 100 == 2 => Ok(reply.body),
+            Ok(Reply { status: 404, .. }) => Err(Failure::silent(DISABLED)),
+            Ok(Reply { body, .. }) => Err(Failure::error(body)),
+            Err(error) => Err(Failure::new(error.code(), self.explain(&error))),
+        }
+    }
+
+    /// Parses a response in JSON.
+    pub fn parse_reply<T: DeserializeOwned>(&self, response: Response) -> Result<T, Failure> {
+        let body = match self.outcome(response) {
+            Err(failure) if failure.code == DISABLED => {
+                let text = "The daemon does not know this request. 'weave version' shows whether it is Weave Net, or needs 'weave restart'.";
+                return Err(Failure::new(DISABLED, text));
+            }
+            body => body?,
+        };
+        serde_json::from_str(&body).map_err(|error| failure!("invalid reply from the daemon: {error}"))
+    }
+
+    /// Returns the message about a request that has got no response.
+    fn explain(&self, e: &RequestError) -> String {
+        match Lock::holder(&self.run_dir) {
+            _ if matches!(e, RequestError::Impostor { .. }) => e.to_string(),
+            None if presence::is_restart_pending(&self.run_dir) => wording(
+                format!("weave container is restarting.\n({e}; 'weave doctor' shows the reason)"),
+                "weave has crashed and is about to start again. 'weave logs' shows why.".to_owned(),
+            ),
+            None => wording(
+                format!(
+                    "weave container is not present. Have you launched it?\n({e})\n{}",
+                    how_to_start()
+                ),
+                format!("weave is not running on this host. {}", how_to_start()),
+            ),
+            Some(_) => match self.other_address().as_deref() {
+                None => e.to_string(),
+                Some("") => format!(
+                    "{e}\nThe weave daemon accepts no commands, because it was launched with an empty --http-addr."
+                ),
+                Some(at) => format!("{e}\nThe weave daemon listens at {at}: set WEAVE_HTTP_ADDR={at}"),
+            },
+        }
+    }
+}
+
+/// A connection, and the owner of its other end.
+type Connected = io::Result<(Box<dyn Stream>, Caller)>;
+
+fn verify(address: &str, connected: Connected) -> Result<Box<dyn Stream>, RequestError> {
+    let address = address.to_owned();
+    match connected {
+        Ok((stream, Caller::Root | Caller::Remote(_))) => Ok(stream),
+        Ok((_, Caller::User(uid))) => Err(RequestError::Impostor { address, uid }),
+        Err(source) => Err(RequestError::Connect { address, source }),
+    }
+}
+
+async fn connect_unix(path: &str) -> Connected {
+    let stream = UnixStream::connect(path).await?;
+    let server = Caller::over_unix(&stream);
+    Ok((Box::new(stream), server))
+}
+
+async fn connect_tcp(address: &str) -> Connected {
+    let timed_out = |text| io::Error::new(io::ErrorKind::TimedOut, text);
+    let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
+    let stream = connected.map_err(|_| timed_out("no connection within 3 seconds"))??;
+    let remote = stream.peer_addr()?;
+    // Only an address of this host can be bound.
+    let is_local = std::net::UdpSocket::bind((remote.ip().to_canonical(), 0)).is_ok()
+        || remote.ip() == stream.local_addr()?.ip();
+    let deadline = Instant::now() + START_TIMEOUT;
+    loop {
+        let server = Caller::over_tcp(&stream, remote);
+        if !is_local || !matches!(server, Caller::Remote(_)) {
+            return Ok((Box::new(stream), server));
+        }
+        if Instant::now() > deadline {
+            return Err(timed_out("the connection is not accepted"));
+        }
+        // The daemon never speaks first, so this means that the connection was closed.
+        if tokio::time::timeout(ACCEPT_POLL, stream.peek(&mut [0]))
+            .await
+            .is_ok()
+        {
+            return Err(ConnectionRefused.into());
+        }
+    }
+}
+
+/// Returns whether the answer could come from a daemon that does not listen yet or is restarting.
+fn is_starting(answer: &Response) -> bool {
+    match answer {
+        Err(RequestError::Connect { source, .. }) => matches!(source.kind(), ConnectionRefused | NotFound),
+        Ok(reply) => reply.status == 503 && reply.asks_for_retry,
+        // The daemon may be about to open its Unix socket.
+        Err(RequestError::Impostor { .. }) => nix::unistd::geteuid().is_root(),
+        Err(RequestError::Answer { .. }) => false,
+    }
+}
+
+/// Percent-encodes text for use as one segment of a URL path, or as a query or form value.
+#[must_use]
+pub fn segment(text: &str) -> String {
+    http::percent_encode(text, b"-_.~:")
+}
+
+fn form_body(form: &[(&str, &str)]) -> String {
+    let pair = |(name, value): &(&str, &str)| format!("{}={}", segment(name), segment(value));
+    Vec::from_iter(form.iter().map(pair)).join("&")
+}

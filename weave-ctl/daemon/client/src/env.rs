@@ -1,0 +1,279 @@
+//! Settings from environment variables (cli.md 2).
+
+use std::collections::BTreeMap;
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::{Path, PathBuf};
+
+use weave_config::{Layer, VARIABLES};
+use weave_docker::tls;
+use weave_mesh::crypto::Password;
+use weave_types::paths::{Paths, absolute};
+
+use super::Failure;
+use super::client::Client;
+use weave_api::launched::Launched;
+
+/// Default address of the control interface.
+const HTTP_ADDR: &str = "127.0.0.1:6784";
+/// Default name of the bridge.
+const BRIDGE: &str = "weave";
+/// Environment variable with the network's password.
+pub const PASSWORD: &str = "WEAVE_PASSWORD";
+
+/// Environment variables of Weave Net that no longer have any effect, and the reason that is printed.
+const WITHOUT_EFFECT: [(&str, &str); 2] = [
+    (
+        "WEAVE_DOCKER_ARGS",
+        "weave does not run in a Docker container. Set limits and variables in its systemd unit: systemctl edit weave",
+    ),
+    ("AWSVPC", "there is no AWSVPC mode"),
+];
+
+/// Settings that every command needs: those from environment variables, with their defaults applied, and `--local`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Env {
+    /// `WEAVE_HTTP_ADDR`: control API.
+    pub http_addr: String,
+    /// Whether `WEAVE_HTTP_ADDR` differs from the default address.
+    http_addr_is_custom: bool,
+    /// `WEAVE_CONFIG`: path of the configuration file.
+    pub config_file: PathBuf,
+    /// Values of the environment variables in [`VARIABLES`] that are set.
+    variables: BTreeMap<&'static str, String>,
+    /// `WEAVE_PASSWORD`; empty for no password.
+    pub password: Password,
+    /// Whether `WEAVE_NO_FASTDP` is set.
+    pub no_fastdp: bool,
+    /// `DOCKER_HOST`.
+    pub docker_host: Option<String>,
+    pub docker: DockerEnv,
+    /// `DNS_ADDRESS`: address of WeaveDNS, instead of the one that the daemon reports.
+    pub dns_address: Option<String>,
+    /// `DNS_DOMAIN`: domain of WeaveDNS, instead of the one that the daemon reports.
+    pub dns_domain: Option<String>,
+    /// `DOCKER_BRIDGE`: Docker's bridge.
+    pub docker_bridge: String,
+    /// `WEAVE_FOREGROUND` is set: `launch` runs the daemon in the foreground, as in the container image.
+    pub foreground: bool,
+    /// `WEAVE_PLUGIN_DIR`: directory in which Docker looks for plugins.
+    pub plugin_dir: PathBuf,
+    /// `WEAVE_BRIDGE`: name of the weave bridge.
+    pub bridge: String,
+    /// Directories for data, sockets and BPF pins.
+    pub paths: Paths,
+    /// Warnings about variables that have no effect.
+    pub notes: Vec<String>,
+    /// Whether `--local` was given: the command runs even if Docker's client is set up for another machine, and
+    /// `version` omits its first line.
+    pub local: bool,
+}
+
+/// Settings of the Docker client.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DockerEnv {
+    /// `-H` in `DOCKER_CLIENT_ARGS`.
+    pub host_from_args: Option<String>,
+    /// `--context` in `DOCKER_CLIENT_ARGS`.
+    pub context_from_args: Option<String>,
+    /// `DOCKER_CONTEXT`.
+    pub context: Option<String>,
+    /// `DOCKER_CONFIG`, or `~/.docker`.
+    pub config_dir: PathBuf,
+    /// Address at which Docker's client reaches the engine: `-H` in `DOCKER_CLIENT_ARGS`, `DOCKER_CLIENT_HOST` or
+    /// `DOCKER_HOST`.
+    pub client: Option<String>,
+    /// `PROXY_HOST`: host in the printed addresses of the proxy.
+    pub given_proxy_host: Option<String>,
+    /// `ORIG_DOCKER_HOST`: value of `DOCKER_HOST` before `weave env`; may be empty.
+    pub original: Option<String>,
+    /// `DOCKER_CERT_PATH`, or `~/.docker`.
+    pub cert_dir: PathBuf,
+}
+
+impl DockerEnv {
+    fn from_lookup(lookup: &impl Fn(&str) -> Option<String>) -> Self {
+        let set = |name: &str| lookup(name).filter(|v| !v.is_empty());
+        let words = set("DOCKER_CLIENT_ARGS").unwrap_or_default();
+        let host_from_args = option(&words, "-H", "--host");
+        let from_variables = || set("DOCKER_CLIENT_HOST").or_else(|| set("DOCKER_HOST"));
+        let client = host_from_args.clone().or_else(from_variables);
+        let home = || PathBuf::from(set("HOME").unwrap_or_else(|| "/".to_owned())).join(".docker");
+        Self {
+            host_from_args,
+            context_from_args: option(&words, "-c", "--context"),
+            context: set("DOCKER_CONTEXT"),
+            config_dir: set("DOCKER_CONFIG").map_or_else(home, PathBuf::from),
+            client,
+            given_proxy_host: set("PROXY_HOST"),
+            original: lookup("ORIG_DOCKER_HOST"),
+            cert_dir: tls::client_directory(lookup),
+        }
+    }
+
+    /// Returns whether the client reaches Docker over a Unix socket.
+    #[must_use]
+    pub fn client_is_local(&self) -> bool {
+        let client = self.client.as_deref().unwrap_or_default();
+        client.is_empty() || client.starts_with("unix://") || client.starts_with('/')
+    }
+
+    /// Host at which clients reach a proxy that listens at all addresses.
+    #[must_use]
+    pub fn proxy_host(&self) -> String {
+        let docker_host = || {
+            let client = self.client.as_deref().filter(|_| !self.client_is_local())?;
+            let address = client.split_once("://").map_or(client, |(_, address)| address);
+            let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+            Some(host.to_owned()).filter(|host| !host.is_empty())
+        };
+        let host = self.given_proxy_host.clone().or_else(docker_host);
+        host.unwrap_or_else(|| "127.0.0.1".to_owned())
+    }
+}
+
+/// Value of an environment variable of this process; an empty one counts as not set.
+pub fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+/// Value of an option in the arguments for a Docker client: `-H X`, `-H=X`, `-HX`, `--host X` or `--host=X`.
+fn option(words: &str, short: &str, long: &str) -> Option<String> {
+    let mut words = words.split_whitespace();
+    while let Some(word) = words.next() {
+        if word == short || word == long {
+            return words.next().map(str::to_owned);
+        }
+        let after_long = word.strip_prefix(long).and_then(|rest| rest.strip_prefix('='));
+        if let Some(value) = after_long.or_else(|| word.strip_prefix(short)) {
+            return Some(value.strip_prefix('=').unwrap_or(value).to_owned());
+        }
+    }
+    None
+}
+
+impl Env {
+    /// Reads the environment of this process.
+    #[must_use]
+    pub fn from_process() -> Self {
+        // The password may be any bytes, not only text.
+        let password = std::env::var_os(PASSWORD).unwrap_or_default().into_vec();
+        Self {
+            password: Password::new(password),
+            ..Self::from_lookup(|name| std::env::var(name).ok())
+        }
+    }
+
+    /// Reads variables through `lookup`. An empty variable counts as not set, except for `WEAVE_STATUS_ADDR` and
+    /// `ORIG_DOCKER_HOST`.
+    #[must_use]
+    pub fn from_lookup(lookup: impl Fn(&str) -> Option<String>) -> Self {
+        let set = |name: &str| lookup(name).filter(|v| !v.is_empty());
+        let or = |name: &str, default: &str| set(name).unwrap_or_else(|| default.to_owned());
+        let path = |name: &str, default: &str| absolute(Path::new(&or(name, default)));
+        let http_addr = or("WEAVE_HTTP_ADDR", HTTP_ADDR);
+        Self {
+            http_addr_is_custom: http_addr != HTTP_ADDR,
+            http_addr,
+            config_file: path("WEAVE_CONFIG", weave_config::file::DEFAULT_PATH),
+            variables: VARIABLES
+                .into_iter()
+                .filter_map(|(name, _)| Some((name, lookup(name)?)))
+                .collect(),
+            password: Password::new(or(PASSWORD, "").into_bytes()),
+            no_fastdp: set("WEAVE_NO_FASTDP").is_some(),
+            docker_host: set("DOCKER_HOST"),
+            docker: DockerEnv::from_lookup(&lookup),
+            dns_address: set("DNS_ADDRESS"),
+            dns_domain: set("DNS_DOMAIN"),
+            docker_bridge: or("DOCKER_BRIDGE", "docker0"),
+            foreground: set("WEAVE_FOREGROUND").is_some(),
+            plugin_dir: path("WEAVE_PLUGIN_DIR", "/run/docker/plugins"),
+            bridge: or("WEAVE_BRIDGE", BRIDGE),
+            paths: Paths {
+                data_dir: path("WEAVE_DATA_DIR", "/var/lib/weave"),
+                run_dir: path("WEAVE_RUN_DIR", "/run/weave"),
+                bpf_dir: path("WEAVE_BPF_DIR", "/sys/fs/bpf/weave"),
+            },
+            notes: WITHOUT_EFFECT
+                .iter()
+                .filter(|(name, _)| set(name).is_some())
+                .map(|(name, why)| format!("WARNING: {name} has no effect: {why}."))
+                .collect(),
+            local: false,
+        }
+    }
+
+    /// Adopts the control address and the bridge of the running daemon, unless variables name others.
+    pub fn follow_daemon(&mut self) {
+        let Some(launched) = Launched::read(&self.paths.run_dir) else {
+            return;
+        };
+        if self.bridge == BRIDGE {
+            self.bridge = launched.bridge;
+        }
+        let http_addr = launched.http_addr.filter(|address| !address.is_empty());
+        if let Some(http_addr) = http_addr.filter(|_| !self.http_addr_is_custom) {
+            self.http_addr = http_addr;
+        }
+    }
+
+    /// Returns the options that variables set.
+    pub fn layer(&self) -> Result<Layer, weave_config::Error> {
+        Layer::from_variables(|name| self.variables.get(name).cloned())
+    }
+
+    /// Returns the value of `WEAVE_MTU`.
+    pub fn mtu(&self) -> Option<&str> {
+        self.variables
+            .get("WEAVE_MTU")
+            .map(String::as_str)
+            .filter(|text| !text.is_empty())
+    }
+
+    /// Creates a client for the daemon.
+    pub fn client(&self) -> Client {
+        let mut client = Client::new(&self.http_addr, &self.paths.run_dir);
+        client.follows_daemon = !self.http_addr_is_custom;
+        client
+    }
+}
+
+/// All addresses of the proxy as clients can use them; `None` if the proxy is not running.
+pub async fn proxy_addresses(env: &Env) -> Result<Option<Vec<String>>, Failure> {
+    let docker = &env.docker;
+    let text = env.client().call_optional("GET", "/proxyaddrs").await?;
+    Ok(text.map(|text| text.lines().map(|line| reachable(line, docker)).collect()))
+}
+
+/// Replaces the wildcard address by `PROXY_HOST`, or else by the host at which clients reach Docker.
+fn reachable(address: &str, docker: &DockerEnv) -> String {
+    address.replace("0.0.0.0", &docker.proxy_host())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wildcard_addresses_become_reachable_ones() {
+        for (client, given, expected) in [
+            (None, None, "tcp://127.0.0.1:12375"),
+            (Some("unix:///x"), None, "tcp://127.0.0.1:12375"),
+            (Some("tcp://192.0.2.1:2375"), None, "tcp://192.0.2.1:12375"),
+            (Some("192.0.2.1:2375"), None, "tcp://192.0.2.1:12375"),
+            (Some("tcp://192.0.2.1:2375"), Some("host"), "tcp://host:12375"),
+        ] {
+            let docker = DockerEnv {
+                client: client.map(str::to_owned),
+                given_proxy_host: given.map(str::to_owned),
+                ..DockerEnv::default()
+            };
+            assert_eq!(
+                reachable("tcp://0.0.0.0:12375", &docker),
+                expected,
+                "{client:?} {given:?}"
+            );
+            assert_eq!(reachable("unix:///x", &docker), "unix:///x");
+        }
+    }
+}

@@ -1,0 +1,38 @@
+//! What every command needs to reach the daemon: the environment, the HTTP client, and errors with exit statuses.
+//!
+//! This crate only reads the state of the host. It never starts or stops the daemon.
+
+#[macro_use]
+mod failure;
+
+pub mod advice;
+pub mod client;
+pub mod env;
+pub mod output;
+pub mod peers;
+pub mod presence;
+pub mod systemctl;
+
+pub use env::Env;
+pub use failure::{Failure, Outcome, suggestion};
+use output::note;
+
+/// Runs an asynchronous command to completion.
+pub fn block_on<T>(future: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|e| failure!("cannot start the runtime: {e}"))?
+        .block_on(future)
+}
+
+/// Fails unless the user is root.
+pub fn need_root() -> Outcome {
+    if nix::unistd::geteuid().is_root() {
+        return Ok(());
+    }
+    Err(Failure::error(output::wording(
+        "weave must be run as 'root' when run locally",
+        "This command needs root: run it with sudo.",
+    )))
+}

@@ -1,0 +1,51 @@
+//! Signs of weave on a host whose daemon doesn't answer: its files, and a pending restart.
+
+use std::path::Path;
+
+use weave_daemon::helper_process::HelperProcess;
+use weave_daemon::{host_key, saved_password, standby};
+use weave_types::paths::Paths;
+
+use crate::systemctl;
+
+/// Name of the file with the configuration of the last launch.
+pub const OPTIONS_FILE: &str = "weave-options.json";
+/// Process that restarts the daemon on hosts without systemd.
+pub const SUPERVISOR: HelperProcess = HelperProcess {
+    process: c"weave-supervise",
+    pid_file: "weave-supervise.pid",
+};
+
+/// Returns whether a daemon that has ended is about to be restarted.
+pub fn is_restart_pending(run_dir: &Path) -> bool {
+    SUPERVISOR.pid(run_dir).is_some() || systemctl::is_restarting()
+}
+
+/// Returns whether a daemon has left saved state, in which case this host may still own addresses.
+pub fn has_data(paths: &Paths) -> bool {
+    our_files(&paths.data_dir)
+        .iter()
+        .any(|file| !standby::owns_file(file))
+}
+
+/// Files of weave in a directory: data, log, lock and sockets all have names that begin with `weave`. The saved options and
+/// password are left out, because a Kubernetes node that discards its data must keep them.
+pub fn our_files(dir: &Path) -> Vec<std::path::PathBuf> {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let ours = entries.filter(|entry| entry.file_name().as_encoded_bytes().starts_with(b"weave"));
+    let paths = ours.map(|entry| entry.path());
+    Vec::from_iter(paths.filter(|path| !path.is_dir() && !is_saved_file(path)))
+}
+
+/// Returns whether a file holds the options, the password or the key.
+pub fn is_saved_file(path: &Path) -> bool {
+    let mut names = saved_password::FILES
+        .iter()
+        .chain([&OPTIONS_FILE, &host_key::FILE]);
+    names.any(|name| path.ends_with(name))
+}
+
+/// Returns whether a daemon holds the lock, although it may not answer yet.
+pub fn is_running(run_dir: &Path) -> bool {
+    weave_daemon::lock::Lock::holder(run_dir).is_some()
+}

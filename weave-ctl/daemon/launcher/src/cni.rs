@@ -1,0 +1,103 @@
+//! Installs and removes the CNI plugin (control.md 5.1).
+
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+use serde_json::json;
+use weave_cni::directories::{CONFIG, PORTMAP};
+
+use super::reset::remove;
+use super::{note, out};
+
+/// Names under which runtimes run the program.
+const PLUGINS: [&str; 2] = ["weave-net", "weave-ipam"];
+/// Network configuration of Weave Net before 2.5.
+const OLD_CONFIG: &str = "10-weave.conf";
+
+/// Writes the plugin, and its network configuration unless there is one.
+///
+/// # Errors
+/// If this build lacks the plugin, or a file can't be written.
+pub fn install(conf_dir: &Path, bin_dir: &Path) -> io::Result<()> {
+    let program = weave_embedded::RUNTIME_PLUGIN.bytes().map_err(io::Error::other)?;
+    for name in PLUGINS {
+        replace(&bin_dir.join(name), &program, 0o755)?;
+    }
+    remove(&conf_dir.join(OLD_CONFIG))?;
+    let config = conf_dir.join(CONFIG);
+    if config.exists() {
+        let config = config.display();
+        note(&format!("{config} already exists and was left unchanged"));
+    } else {
+        // The configuration comes last: as soon as it exists, runtimes run the plugin.
+        let hairpin = std::env::var("HAIRPIN_MODE").map_or(true, |mode| mode != "false");
+        replace(&config, default_config(hairpin).as_bytes(), 0o644)?;
+    }
+    if !bin_dir.join(PORTMAP).exists() {
+        note(&format!(
+            "{} has no plugin \"{PORTMAP}\", which the configuration needs: install the standard CNI plugins there \
+             (Debian: apt-get install containernetworking-plugins, in /usr/lib/cni)",
+            bin_dir.display()
+        ));
+    }
+    Ok(())
+}
+
+/// Removes the plugin and its network configuration.
+///
+/// # Errors
+/// If a file can't be removed.
+pub fn uninstall(conf_dir: &Path, bin_dir: &Path) -> io::Result<()> {
+    // The configuration goes first: without it, runtimes do not look for the plugin.
+    let config = conf_dir.join(CONFIG);
+    let is_ours = |text: String| text.contains(PLUGINS[0]);
+    if fs::read_to_string(&config).is_ok_and(is_ours) {
+        remove(&config)?;
+    }
+    for name in PLUGINS {
+        remove(&bin_dir.join(name))?;
+    }
+    // Binaries of Weave Net 2, to which the names above were links.
+    let entries = fs::read_dir(bin_dir).into_iter().flatten().flatten();
+    let old = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("weave-plugin-"));
+    old.map(|entry| entry.path()).try_for_each(|file| remove(&file))
+}
+
+fn default_config(hairpin: bool) -> String {
+    let config = json!({
+        "cniVersion": "1.0.0",
+        "name": "weave",
+        "plugins": [
+            {
+                "type": PLUGINS[0],
+                "hairpinMode": hairpin,
+                "capabilities": {"ips": true, "mac": true, "bandwidth": true, "io.kubernetes.cri.pod-annotations": true},
+            },
+            {"type": PORTMAP, "capabilities": {"portMappings": true}, "snat": true},
+        ],
+    });
+    format!("{config:#}\n")
+}
+
+/// Writes a file atomically and prints its path.
+fn replace(file: &Path, content: &[u8], mode: u32) -> io::Result<()> {
+    let directory = file.parent().unwrap_or(Path::new("/"));
+    fs::create_dir_all(directory).map_err(|error| failed("create", directory, &error))?;
+    // Runtimes ignore files with unknown extensions, so they never read the temporary file.
+    let name = file.file_name().unwrap_or_default().to_string_lossy();
+    let new = directory.join(format!(".{name}.new"));
+    let written = fs::write(&new, content)
+        .and_then(|()| fs::set_permissions(&new, Permissions::from_mode(mode)))
+        .and_then(|()| fs::File::open(&new)?.sync_all())
+        .and_then(|()| fs::rename(&new, file));
+    written.map_err(|error| failed("write", file, &error))?;
+    out(&format!("{}\n", file.display()));
+    Ok(())
+}
+
+fn failed(action: &str, file: &Path, error: &io::Error) -> io::Error {
+    let text = format!("cannot {action} {}: {error}", file.display());
+    io::Error::new(error.kind(), text)
+}

@@ -1,0 +1,164 @@
+//! `weave kube`: entry point of the DaemonSet's container (control.md 5.6). Prepares the node, determines the options
+//! from the environment and the API server.
+
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use weave_client::presence;
+use weave_daemon::lock::Lock;
+use weave_daemon::saved_password::{self, SavedPassword};
+use weave_kube::api::Api;
+use weave_kube::secret::Shared;
+use weave_kube::settings::Settings;
+use weave_kube::startup::{self, LocalState, Source, Start};
+use weave_linux::Netlink;
+use weave_linux::bridge::is_port;
+use weave_types::paths::absolute;
+
+use super::launch::DEFAULT_RANGE;
+use super::launch::range::{Standing, check_routes};
+use super::{Env, Failure, Outcome, block_on, need_root, note, reset};
+
+/// Kernel settings that kube-proxy's Services need, below `/proc/sys/net`. Each is set to 1 if it exists.
+const SYSCTLS: [&str; 4] = [
+    "ipv4/ip_forward",
+    "bridge/bridge-nf-call-iptables",
+    "bridge/bridge-nf-call-ip6tables",
+    // Otherwise a segment outside the window reaches the pod untranslated, and the pod resets the connection.
+    "netfilter/nf_conntrack_tcp_be_liberal",
+];
+
+/// File in the data directory that exists if the password of the last run only authenticated the nodes.
+const UNENCRYPTED: &str = "pods-unencrypted";
+const OPEN: &str = "WARNING: this network has no password, so everyone who reaches TCP 6783 can join. Once no node runs Weave \
+    Net, run: kubectl -n kube-system patch secret weave-net -p \"stringData: {password: '$(openssl rand -hex 32)'}\"";
+
+/// Prepares the node. Returns the command line of its daemon, which includes `options`, and the environment for it.
+///
+/// # Errors
+/// If the settings are invalid, or the node can't forward the traffic of pods.
+pub fn prepare_launch(options: Vec<String>, env: &Env) -> Result<(Vec<String>, Env), Failure> {
+    need_root()?;
+    let settings = Settings::from_env().map_err(failed)?;
+    let (bridge, mut env) = (&env.bridge, Env::from_process());
+    let mut words = vec!["launch".to_owned()];
+    if let Some(dir) = &settings.data_dir {
+        env.paths.data_dir = absolute(Path::new(dir));
+        words.push(format!("--data-dir={dir}"));
+    }
+    let names_password = |word: &String| {
+        let name = word.trim_start_matches('-');
+        name.starts_with("password") || name.starts_with("no-password")
+    };
+    let source = match env.password.clone() {
+        _ if settings.flags.iter().chain(&options).any(names_password) => Source::Options,
+        none if none.is_empty() => Source::Secret {
+            saved: last_secret(&env),
+        },
+        given => Source::Given(given),
+    };
+    let start = block_on(prepare(&settings, &env, bridge, &source))?;
+    let protection = protect(&settings, &source, start.shared, &mut env);
+    words.extend([settings.flags, start.flags, protection, options, start.peers].concat());
+    Ok((words, env))
+}
+
+/// Returns the content of the Secret with which this node has last run.
+fn last_secret(env: &Env) -> Option<Shared> {
+    let directories = vec![env.paths.data_dir.clone()];
+    Some(Shared {
+        password: SavedPassword { directories }.load()?.current,
+        encrypts: !env.paths.data_dir.join(UNENCRYPTED).exists(),
+    })
+}
+
+/// Sets the password, and returns the options that say what it protects.
+fn protect(settings: &Settings, source: &Source, shared: Option<Shared>, env: &mut Env) -> Vec<String> {
+    let mut options = vec!["--follow-secret".to_owned()];
+    let marker = env.paths.data_dir.join(UNENCRYPTED);
+    let has_saved = env.paths.data_dir.join(saved_password::CURRENT).exists();
+    let encrypts = match (source, &shared) {
+        (Source::Options, _) => return Vec::new(),
+        (Source::Given(_), _) => true,
+        (Source::Secret { .. }, Some(shared)) => settings.encrypts.unwrap_or(shared.encrypts),
+        (Source::Secret { .. }, None) => settings.encrypts.unwrap_or(has_saved && !marker.exists()),
+    };
+    match shared {
+        Some(shared) => env.password = shared.password,
+        None if has_saved || !env.password.is_empty() => {}
+        None => note(OPEN),
+    }
+    // If this fails, a start without the API server encrypts.
+    let _ = match encrypts {
+        true => std::fs::remove_file(marker),
+        false => weave_types::file::replace_private(&marker, b""),
+    };
+    options.extend((!encrypts).then(|| "--trusted-subnets=0.0.0.0/0,::/0".to_owned()));
+    options
+}
+
+async fn prepare(settings: &Settings, env: &Env, bridge: &str, source: &Source) -> Result<Start, Failure> {
+    let api = Api::new().await.map_err(failed)?;
+    let range = weave_client::env::variable("IPALLOC_RANGE");
+    check_routes(
+        range.as_deref().unwrap_or(DEFAULT_RANGE),
+        Standing::of(&env.paths),
+    )
+    .await?;
+    prepare_kernel()?;
+    let links = Netlink::current().await?.links().await?;
+    let local = LocalState {
+        has_data: presence::has_data(&env.paths),
+        has_pods: links.iter().any(|link| is_port(&link.name)),
+    };
+    let start = startup::prepare(&api, settings, local, source, note).await;
+    if start.discard {
+        let _no_daemon = Lock::acquire(&env.paths.run_dir).map_err(failed)?;
+        note("Peer not in list; removing persisted data");
+        reset::remove_all(&env.paths, bridge).await;
+    }
+    Ok(start)
+}
+
+/// Makes the node forward packets, and pass bridged packets through kube-proxy's rules.
+fn prepare_kernel() -> Outcome {
+    let net = Path::new("/proc/sys/net");
+    if !net.join("bridge").exists() {
+        // The image has no modules, so the node's own modprobe is run.
+        let mut modprobe = Command::new("modprobe");
+        // SAFETY: between fork and exec only the chroot system call is made.
+        unsafe { modprobe.pre_exec(|| Ok(nix::unistd::chroot(c"/proc/1/root")?)) };
+        let _checked_below = modprobe.arg("br_netfilter").status();
+    }
+    if !net.join("bridge").exists() {
+        bail!("Services need the kernel module br_netfilter: run 'modprobe br_netfilter' on this node");
+    }
+    let mut settings = Vec::from(SYSCTLS.map(|name| (net.join(name), "1")));
+    if std::env::var("IPALLOC_RANGE6").is_ok_and(|range| !["", "none"].contains(&range.trim())) {
+        // A router ignores advertisements unless it is told otherwise, so the node would lose its default route.
+        let is = |file: PathBuf, value| std::fs::read_to_string(file).is_ok_and(|text| text.trim() == value);
+        let interfaces = std::fs::read_dir(net.join("ipv6/conf"));
+        for entry in interfaces.into_iter().flatten().flatten() {
+            let (name, dir) = (entry.file_name(), entry.path());
+            let is_other = name != "all" && name != "default" && !name.to_str().is_some_and(is_port);
+            if is_other && is(dir.join("accept_ra"), "1") && is(dir.join("forwarding"), "0") {
+                settings.push((dir.join("accept_ra"), "2"));
+            }
+        }
+        settings.push((net.join("ipv6/conf/all/forwarding"), "1"));
+    }
+    for (file, wanted) in settings {
+        if std::fs::read_to_string(&file).is_ok_and(|value| value.trim() != wanted)
+            && let Err(error) = std::fs::write(&file, wanted)
+        {
+            let file = file.display();
+            bail!("cannot set {file}: {error}; the container must be privileged");
+        }
+    }
+    Ok(())
+}
+
+fn failed(error: impl std::fmt::Display) -> Failure {
+    failure!("{error:#}")
+}

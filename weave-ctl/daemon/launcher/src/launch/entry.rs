@@ -1,0 +1,303 @@
+//! `weave init` and `weave join` (cli.md 4.18): a launch that first gives this host a key.
+
+use futures_util::future::{TryFutureExt as _, select_ok};
+use weave_client::output::wording;
+use weave_config::{Layer, Origin};
+use weave_daemon::host_key;
+use weave_daemon::lock::Lock;
+use weave_daemon::options::LaunchOptions;
+use weave_membership::roster::token::{DamagedToken, TOKEN_PREFIX, Token};
+use weave_membership::roster::{Applicant, Credentials, Role, Roster, SecretKey};
+use weave_node::TrustRequest;
+use weave_node_handle::peer_names;
+use weave_transport::{self as transport, Issuer};
+
+use super::layers::Layers;
+use super::{Flags, LaunchArgs, RUNNING, range, saved};
+use crate::trust::{read_secret, recovery_text, send};
+use crate::{Env, Failure, Outcome, block_on, need_root, note, out};
+
+/// Options of the launch that `init` and `join` end with.
+#[derive(Debug, clap::Args)]
+pub struct StartArgs {
+    #[arg(long)]
+    foreground: Option<bool>,
+    #[command(flatten)]
+    flags: Flags,
+}
+
+/// Way in which a host gets its key.
+pub(crate) enum Entry {
+    Create,
+    Join(Token),
+}
+
+impl StartArgs {
+    /// Returns the configuration that this command asks for.
+    fn layers(&self, env: &Env) -> Result<Layers, Failure> {
+        let flags = &self.flags.layer;
+        let mut layers = Layers::current(env)?;
+        if flags.describe().contains(TOKEN_PREFIX) {
+            bail!("The option before the token needs a value.");
+        }
+        if flags.value("password-file").is_some() || flags.value("host-key").is_some() {
+            bail!(
+                "--password-file and --host-key are for 'weave launch'. To move a network with a password to host keys, run 'weave init' while it runs."
+            );
+        }
+        if let Some(entry) = layers
+            .file
+            .entries
+            .get("host-key")
+            .filter(|entry| entry.value == false)
+        {
+            bail!(
+                "{}: this command gives the host a key: remove host-key from the file.",
+                entry.origin
+            );
+        }
+        layers.given.entries.extend(flags.entries.clone());
+        Ok(layers)
+    }
+
+    fn launch(self, env: &Env, entry: &Entry) -> Outcome {
+        super::start::run(
+            LaunchArgs::new(self.flags, self.foreground),
+            env,
+            &[],
+            Some(entry),
+        )
+    }
+}
+
+/// Fails unless the daemon runs with the configuration that is `wanted`.
+fn check_unchanged(wanted: &Layers, env: &Env) -> Outcome {
+    let running = saved::read(&env.paths)?.unwrap_or_default();
+    let mut changes = wanted.changes_since(&running);
+    // While a daemon runs, WEAVE_HTTP_ADDR only says how to reach it.
+    changes
+        .entries
+        .retain(|key, entry| key != "http-addr" || !matches!(entry.origin, Origin::Variable { .. }));
+    let changes = changes.describe();
+    if changes.is_empty() {
+        return Ok(());
+    }
+    wanted.check_change(&running)?;
+    let text = format!(
+        "weave is already running, but not with {changes}. Nothing was changed. 'weave restart' applies the configuration file, and 'weave options set' applies flags."
+    );
+    Err(Failure::new(RUNNING, text))
+}
+
+/// Returns the cluster of the running daemon; `None` if that has no host keys.
+fn running_cluster(env: &Env) -> Result<Option<weave_api_types::hosts::Network>, Failure> {
+    let cluster = block_on(env.client().report())?.network;
+    match cluster.as_ref().and_then(|cluster| cluster.shut_out.as_ref()) {
+        Some(why) => Err(failure!("ERROR: {why}")),
+        None => Ok(cluster),
+    }
+}
+
+/// Creates a cluster, or moves a running one from its password to host keys.
+///
+/// # Errors
+/// If the options are invalid or differ from the running daemon's, the host belongs to another cluster, or the start fails.
+pub fn init(start: StartArgs, env: &Env) -> Outcome {
+    need_root()?;
+    let layers = start.layers(env)?;
+    if Lock::holder(&env.paths.run_dir).is_none() {
+        return start.launch(env, &Entry::Create);
+    }
+    check_unchanged(&layers, env)?;
+    if let Some(cluster) = running_cluster(env)?
+        && cluster
+            .hosts
+            .iter()
+            .any(|host| host.key == cluster.key && host.role == "admin")
+    {
+        out("This host is already an admin of a cluster. Nothing was changed.\n");
+        return Ok(());
+    }
+    let recovery = SecretKey::generate();
+    let request = TrustRequest::Found(recovery.clone());
+    block_on(send(&env.client(), &request))?;
+    print_recovery_key(&recovery);
+    out(
+        "The network moves to host keys, with this host as its admin. The other hosts enrol by themselves.\n\
+         Next: 'weave hosts' shows who is left; then 'weave lock' ends the use of the password.\n",
+    );
+    Ok(())
+}
+
+/// Joins a cluster. `words` are the arguments that are not options.
+///
+/// # Errors
+/// As [`init`], or if the token is missing, damaged or refused.
+pub fn join(start: StartArgs, words: &[String], env: &Env) -> Outcome {
+    need_root()?;
+    let layers = start.layers(env)?;
+    let words = Vec::from_iter(words.iter().filter(|word| *word != "-"));
+    if !words.iter().all(|word| word.contains(TOKEN_PREFIX)) {
+        // The word is not quoted, because it may be part of a token.
+        bail!(
+            "An argument is neither an option nor a token, which begins with {TOKEN_PREFIX}. Hosts find each other through the token."
+        );
+    }
+    let token = match words[..] {
+        [] => {
+            let file = layers.config()?.token_file.filter(|file| !file.ends_with("-"));
+            parse_invitation(&read_secret(file.as_deref(), "token")?)?
+        }
+        [word] => parse_invitation(word)?,
+        _ => bail!("Give only one token."),
+    };
+    if Lock::holder(&env.paths.run_dir).is_none() {
+        return start.launch(env, &Entry::Join(token));
+    }
+    if running_cluster(env)?.is_none_or(|cluster| cluster.fingerprint != token.network.to_string()) {
+        let text = "weave is already running, in another cluster. 'weave status' shows it; to leave it, run 'weave reset', or 'weave stop' if it has no host keys.";
+        return Err(Failure::new(RUNNING, text));
+    }
+    check_unchanged(&layers, env)?;
+    out("This host is already a member of that cluster. Nothing was changed.\n");
+    Ok(())
+}
+
+/// Checks each argument that contains a token. The parser would take an invitation that begins with `--` for a flag.
+pub fn check_invitations(args: &[String]) -> Outcome {
+    for word in args.iter().filter(|word| word.contains(TOKEN_PREFIX)) {
+        parse_invitation(word)?;
+    }
+    Ok(())
+}
+
+/// Parses a token, or the whole line that `invite` prints.
+fn parse_invitation(text: &str) -> Result<Token, Failure> {
+    let words = text.split_whitespace();
+    let mut words = words.skip_while(|word| ["sudo", "weave", "join"].contains(word));
+    match (words.next(), words.next()) {
+        (Some(token), None) => token.parse().map_err(Failure::error),
+        (None, _) => Err(Failure::error(DamagedToken)),
+        (Some(_), Some(_)) => bail!(
+            "An invitation is one word, which begins with {TOKEN_PREFIX}, but this one has more. Ask for a new one, and give \
+             your own options as arguments of 'weave join'."
+        ),
+    }
+}
+
+fn print_recovery_key(key: &SecretKey) {
+    out(&format!(
+        "Recovery key. It is shown only now; keep it secret, and away from the hosts:\n\n  {}\n\n\
+         With it, 'weave recover' makes a new admin if all are lost.\n",
+        recovery_text(key)
+    ));
+}
+
+impl Entry {
+    /// Returns the settings that the cluster has so far, and tells the user.
+    pub(super) fn settings(&self) -> Result<Layer, Failure> {
+        let mut layer = Layer::default();
+        let Self::Join(token) = self else { return Ok(layer) };
+        for setting in &token.settings {
+            layer.set(setting.name(), &[setting.value()], Origin::Cluster)?;
+        }
+        if !layer.entries.is_empty() {
+            note(&format!("NOTE: this network uses {}", layer.describe()));
+        }
+        Ok(layer)
+    }
+
+    /// Gives this host a key and saves it. Returns the peers to dial. After an error nothing has changed.
+    pub(super) fn enter(&self, options: &LaunchOptions) -> Result<Vec<String>, Failure> {
+        let failed = |error: anyhow::Error| failure!("ERROR: {error:#}");
+        let directories = &options.saved_password.directories;
+        let saved = host_key::load(directories).map_err(failed)?;
+        let roster = saved.as_ref().map(|saved| &saved.roster);
+        let own = saved.as_ref().and_then(|saved| saved.own());
+        match (self, own.zip(roster)) {
+            // An earlier attempt has got this far.
+            (Self::Join(token), Some((own, roster)))
+                if own.is_member() && roster.root().fingerprint() == token.network =>
+            {
+                note("NOTE: this host is a member already, so the token is not used.");
+                return Ok(token.addresses.clone());
+            }
+            (Self::Create, Some((own, _))) if own.role == Role::Admin => {
+                note(
+                    "NOTE: this host has founded its network already, so the recovery key that was printed then stays valid.",
+                );
+                return Ok(Vec::new());
+            }
+            (_, Some((own, _))) => {
+                let state = match own.is_member() {
+                    true => "is a member of a network already: 'weave launch --resume' starts it",
+                    false => "was revoked",
+                };
+                bail!(
+                    "This host {state}. To begin anew, run 'weave reset --force', and then this command again."
+                );
+            }
+            (Self::Create, None) if options.password.is_some() => {
+                bail!(
+                    "This host has a password. To move its network to host keys, run 'weave launch --resume' and then 'weave init'. To found a new one, \
+                     unset WEAVE_PASSWORD and run 'weave reset --force' first."
+                );
+            }
+            _ => {}
+        }
+        weave_daemon::check_options(options).map_err(failed)?;
+        let key = SecretKey::generate();
+        let host = Applicant {
+            name: host_key::name_for_new_key(options).map_err(failed)?,
+            nickname: options.nickname.clone(),
+        };
+        let save = |roster| {
+            host_key::save(directories, &Credentials::new(key.clone(), roster))
+                .map_err(|error| failed(error.context("cannot save this host's key")))
+        };
+        let Self::Join(token) = self else {
+            let recovery = SecretKey::generate();
+            let roster = Roster::found(&recovery, (key.public(), host), true);
+            save(roster.ok_or_else(|| Failure::error("The nickname is not valid."))?)?;
+            print_recovery_key(&recovery);
+            out(
+                "Encryption costs speed: in userspace, a third of the unencrypted throughput is left. --trusted-subnets keeps all of it, but whoever is on those subnets can read and forge the traffic.\n\n",
+            );
+            return Ok(Vec::new());
+        };
+        wording(None, Some("Asking the host that has issued the token...")).map(note);
+        let (roster, address) = block_on(redeem(token, &key, host, options))?;
+        save(roster)?;
+        Ok(vec![address])
+    }
+}
+
+/// Finds the issuer at any of its addresses, and uses the token there. Returns the roster, and that address.
+async fn redeem(
+    token: &Token,
+    key: &SecretKey,
+    host: Applicant,
+    options: &LaunchOptions,
+) -> Result<(Roster, String), Failure> {
+    let errors = std::cell::RefCell::new(Vec::new());
+    let meet = async |address: &String| -> anyhow::Result<_> {
+        let peer = peer_names::resolve(address, options.config.port, options.config.host).await?;
+        range::check_host(options, peer.addr.ip())?;
+        let stream = transport::dial(peer.addr, options.config.host).await?;
+        range::check_host(options, stream.local_addr()?.ip())?;
+        Ok((Issuer::meet(stream, token, key).await?, address.clone()))
+    };
+    let failed = |error| errors.borrow_mut().push(format!("  {error}\n"));
+    let addresses = token.addresses.iter();
+    let attempts = addresses.map(|address| Box::pin(meet(address).map_err(failed)));
+    let Ok(((issuer, address), _)) = select_ok(attempts).await else {
+        bail!(
+            "Cannot reach the host that has issued the token, which stays valid:\n{}Check that weave runs there and that its firewall allows that TCP port. \
+             If it has another address from here, run 'weave invite --address ADDRESS' there.",
+            errors.borrow().concat()
+        );
+    };
+    let joined = issuer.join(token, key, host).await;
+    let roster = joined.map_err(|error| failure!("Cannot join: {error}"))?;
+    Ok((roster, address))
+}

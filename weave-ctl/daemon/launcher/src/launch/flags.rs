@@ -1,0 +1,197 @@
+//! Command line of `weave launch`. Values have the syntax of Weave Net's flags (cli.md 5).
+
+use std::error::Error as _;
+
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use serde::{Deserialize, Serialize};
+use weave_config::{Config, Layer, NotBoolean, Origin, accept_boolean_value};
+use weave_membership::roster::token::TOKEN_PREFIX;
+use weave_mesh::crypto::Password;
+
+use super::other_flags;
+use crate::Failure;
+
+/// Start again (--resume), or start a network without host keys
+#[derive(Debug, Clone, clap::Args)]
+#[command(
+    mut_args = accept_boolean_value,
+    after_help = "On a new host, use 'weave init' or 'weave join': without a key or a password, everyone can join.\n\n\
+    Options override /etc/weave/config.toml, and come before peers.\n\
+    The command waits until the daemon is ready. At a terminal it then says\nwhether the host has joined; for scripts it prints the process ID.\n\n\
+    Examples:\n  weave launch --resume\n  weave launch --password-file /etc/weave/password host2 host3:6783\n  \
+    weave launch --password-file /etc/weave/password --trusted-subnets 10.0.1.0/24 host2"
+)]
+pub struct LaunchArgs {
+    /// Password that encrypts traffic between hosts; the same on all hosts (WEAVE_PASSWORD). It is briefly visible to
+    /// all users of this host: the variable and --password-file are safer
+    #[arg(long, allow_hyphen_values = true)]
+    pub(super) password: Option<Password>,
+    #[command(flatten)]
+    pub(super) mode: Mode,
+    /// Replace the running daemon once all checks have passed; set by 'weave restart'
+    #[arg(long, hide = true)]
+    pub(super) replace: bool,
+    /// Resume unless peers or a password are given; set by the systemd unit
+    #[arg(long, hide = true)]
+    pub(super) service: bool,
+    /// Configuration and launch mode as JSON; set by 'weave launch' for its daemon
+    #[arg(long, hide = true)]
+    pub(super) plan: Option<String>,
+    /// Run the daemon in the foreground
+    #[arg(long)]
+    pub(super) foreground: Option<bool>,
+    #[command(flatten)]
+    pub(crate) flags: Flags,
+}
+
+/// Arguments that concern one launch only.
+#[derive(Debug, Clone, Default, clap::Args, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Mode {
+    /// Run without a password although this host has had one; everyone who reaches its port can then join
+    #[arg(long)]
+    pub(super) no_password: bool,
+    /// Use the peers and the options of the last launch; options given here replace those
+    #[arg(long)]
+    pub(super) resume: bool,
+    /// Follow the Kubernetes cluster; set by 'weave kube'
+    #[arg(long, hide = true)]
+    pub(super) kubernetes: bool,
+    /// Follow the password in the cluster's Secret; set by 'weave kube'
+    #[arg(long, hide = true)]
+    pub(super) follow_secret: bool,
+    /// Address or name of a peer, with :PORT if it is not 6783
+    #[arg(id = "PEERS", trailing_var_arg = true)]
+    pub(super) peers: Vec<String>,
+}
+
+/// The options on a command line: a flag for each field of [`Config`], and Weave Net's other flags.
+#[derive(Debug, Clone, Default)]
+pub struct Flags {
+    pub(crate) layer: Layer,
+    pub(crate) other: other_flags::Found,
+}
+
+impl clap::Args for Flags {
+    fn augment_args(command: clap::Command) -> clap::Command {
+        other_flags::with_other_flags(Config::augment_args(command))
+    }
+
+    fn augment_args_for_update(command: clap::Command) -> clap::Command {
+        Self::augment_args(command)
+    }
+}
+
+impl clap::FromArgMatches for Flags {
+    fn from_arg_matches(matches: &clap::ArgMatches) -> Result<Self, clap::Error> {
+        let mut layer = Layer::from_flags(matches);
+        let other = other_flags::find(matches, &mut layer);
+        Ok(Self { layer, other })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &clap::ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+impl LaunchArgs {
+    /// Returns the arguments of a launch with only these options.
+    pub(super) fn new(flags: Flags, foreground: Option<bool>) -> Self {
+        Self {
+            password: None,
+            mode: Mode::default(),
+            replace: false,
+            service: false,
+            plan: None,
+            foreground,
+            flags,
+        }
+    }
+
+    /// Returns the value of `--password-file`.
+    pub(super) fn password_file(&self) -> Option<&std::path::Path> {
+        self.flags
+            .layer
+            .value("password-file")?
+            .as_str()
+            .map(AsRef::as_ref)
+    }
+
+    /// Returns whether a password is given, or `--no-password`.
+    pub(super) fn decides_on_password(&self, env: &crate::Env) -> bool {
+        self.password.is_some()
+            || self.password_file().is_some()
+            || self.mode.no_password
+            || !env.password.is_empty()
+    }
+
+    /// Returns who keeps the settings of this daemon, if that is Kubernetes or Docker.
+    pub(super) fn manager(&self) -> Option<Origin> {
+        if self.mode.kubernetes {
+            return Some(Origin::Kubernetes);
+        }
+        self.flags.layer.value("plugin-v2").map(|_| Origin::DockerPlugin)
+    }
+
+    /// Returns whether a token stands in the place of a peer, where it would be logged and looked up in DNS.
+    pub(crate) fn has_token(&self) -> bool {
+        self.mode.peers.iter().any(|peer| peer.contains(TOKEN_PREFIX))
+    }
+
+    /// Returns whether this process becomes the daemon instead of starting one.
+    #[must_use]
+    pub fn is_daemon(&self, env: &crate::Env) -> bool {
+        self.foreground.unwrap_or(env.foreground)
+    }
+}
+
+/// Converts arguments to the form that the parser accepts: old options with one dash get two, and values after `=` lose
+/// their quotes. Arguments after `--` stay as they are.
+pub fn normalised(args: &[String]) -> Vec<String> {
+    let mut options = true;
+    let unquoted = |text: &str| {
+        let inside = |quote: char| text.strip_prefix(quote)?.strip_suffix(quote);
+        inside('"').or_else(|| inside('\'')).unwrap_or(text).to_owned()
+    };
+    let normalise = |arg: &String| {
+        options &= arg != "--";
+        let (name, value) = arg.split_once('=').unzip();
+        let name = name.unwrap_or(arg);
+        let is_old = ["-password", "-port", "-iprange", "-no-detect-tls"].contains(&name);
+        let dash = if options && is_old { "-" } else { "" };
+        match value.filter(|_| options && name.starts_with('-')) {
+            Some(value) => format!("{dash}{name}={}", unquoted(value)),
+            None => format!("{dash}{arg}"),
+        }
+    };
+    args.iter().map(normalise).collect()
+}
+
+/// Error about a wrong flag, with the text of Weave Net's daemon and the exit status of its `weave` script.
+pub fn flag_error(error: &clap::Error, command: &str) -> Failure {
+    let context = |kind| match error.get(kind) {
+        Some(ContextValue::String(text)) => text.clone(),
+        _ => String::new(),
+    };
+    // `--port <PORT>` or `--no-discovery[=<NO_DISCOVERY>]`
+    let shown = context(ContextKind::InvalidArg);
+    let flag = shown.split([' ', '[', '=']).next().unwrap_or_default();
+    let value = context(ContextKind::InvalidValue);
+    let source = error.source();
+    let reason = source.map_or_else(|| "invalid syntax".to_owned(), ToString::to_string);
+    let text = match error.kind() {
+        ErrorKind::UnknownArgument => format!("flag provided but not defined: {flag}"),
+        ErrorKind::InvalidValue if value.is_empty() => format!("flag needs an argument: {flag}"),
+        _ if source.is_some_and(|s| s.is::<NotBoolean>()) => {
+            format!("invalid boolean value \"{value}\" for  {flag}: {reason}")
+        }
+        ErrorKind::InvalidValue | ErrorKind::ValueValidation => {
+            format!("invalid value \"{value}\" for flag {flag}: {reason}")
+        }
+        _ => error.to_string().lines().next().unwrap_or_default().to_owned(),
+    };
+    let hint = weave_client::suggestion(Some(error));
+    let help = weave_client::output::wording("weave --help".to_owned(), format!("weave {command} --help"));
+    failure!("{text}\n{hint}See '{help}'.")
+}

@@ -1,0 +1,119 @@
+//! The sources of this host's configuration, in the order of their precedence (docs/configuration.md).
+
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use weave_config::{Config, FIXED, Layer, Origin, file};
+use weave_membership::roster::setting::Setting;
+
+use super::{password, saved};
+use crate::{Env, Failure, Outcome, Paths};
+
+/// Everything that configures a host. Each layer overrides those before it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Layers {
+    /// Settings of the cluster, from the token with which this host has joined.
+    pub(crate) cluster: Layer,
+    /// The configuration file.
+    pub(crate) file: Layer,
+    /// Variables and flags of this and of earlier launches, and `weave options set`.
+    pub(crate) given: Layer,
+    /// Settings that Kubernetes, Docker or systemd passes at each start. One that is removed there must not come back.
+    pub(crate) managed: Layer,
+    /// Whether the host has a key, so that its options alone never start an open network.
+    pub(crate) has_key: bool,
+    /// Content of the file with which an unattended start has failed. Only a command tries it again.
+    pub(crate) failed_file: Option<Layer>,
+}
+
+impl Layers {
+    /// Returns the configuration that `weave launch --resume` would use now.
+    pub fn current(env: &Env) -> Result<Self, Failure> {
+        let mut layers = saved::read(&env.paths).ok().flatten().unwrap_or_default();
+        layers.file = file::load(&env.config_file)?;
+        layers.given.entries.extend(env.layer()?.entries);
+        Ok(layers)
+    }
+
+    fn in_order(&self) -> [&Layer; 4] {
+        [&self.cluster, &self.file, &self.given, &self.managed]
+    }
+
+    pub fn config(&self) -> Result<Config, Failure> {
+        weave_config::resolve(&self.in_order()).map_err(Failure::error)
+    }
+
+    /// Returns the value of every option, with its origin.
+    pub fn effective(&self) -> Layer {
+        Layer::effective(&self.in_order())
+    }
+
+    /// Returns the [`saved::directories`] of a host with this configuration.
+    pub(super) fn directories(&self, paths: &Paths) -> Vec<PathBuf> {
+        let data_dir = self
+            .in_order()
+            .into_iter()
+            .rev()
+            .find_map(|layer| layer.value("data-dir")?.as_str());
+        saved::directories(paths, data_dir.map(Path::new))
+    }
+
+    /// Returns the options that have another value than in `running`, and concern the daemon.
+    pub(crate) fn changes_since(&self, running: &Self) -> Layer {
+        let before = running.effective();
+        let mut changes = self.effective();
+        changes
+            .entries
+            .retain(|key, entry| key != "token-file" && before.value(key) != Some(&entry.value));
+        changes
+    }
+
+    /// Fails if a host that has run with `running` would lose its addresses, its containers or its key, or would silently keep
+    /// its old password.
+    pub(crate) fn check_change(&self, running: &Self) -> Outcome {
+        for (key, entry) in self.changes_since(running).entries {
+            if key == "password-file"
+                && let Some(path) = entry.value.as_str()
+                && !password::is_lasting(path.as_ref())
+            {
+                bail!(
+                    "{}: {path} is missing, is empty, or does not belong to root",
+                    entry.origin
+                );
+            }
+            let is_implied = key == "host-key" && running.has_key && entry.value != false;
+            if FIXED.contains(&key.as_str()) && !is_implied {
+                let origin = match (&entry.origin, running.file.entries.get(&key)) {
+                    (Origin::Default | Origin::Cluster, Some(removed)) => &removed.origin,
+                    (origin, _) => origin,
+                };
+                bail!(
+                    "{origin}: {key} cannot be changed here: this host would lose its addresses, containers or key. Undo the change, or run 'weave reset' and set the host up again"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a note for each line of the file that has no effect, because another value was given.
+    pub(crate) fn overridden(&self) -> Vec<String> {
+        let mut notes = Vec::new();
+        for (key, entry) in &self.file.entries {
+            if let Some(winner) = self.given.entries.get(key)
+                && winner.value != entry.value
+            {
+                notes.push(format!("NOTE: {} has no effect, because {key}={} was given ({}). 'weave options unset {key}' removes that.", entry.origin, winner.text(), winner.origin));
+            }
+        }
+        notes
+    }
+
+    /// Returns the settings that an invitation passes on.
+    pub(crate) fn shared(&self) -> Vec<Setting> {
+        let entries = self.effective().entries.into_iter();
+        let chosen = entries.filter(|(_, entry)| entry.origin != Origin::Default);
+        chosen
+            .filter_map(|(key, entry)| Setting::parse(&key, &entry.text()))
+            .collect()
+    }
+}

@@ -1,0 +1,265 @@
+//! Validation of the configuration, in the order of cli.md 6.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use weave_config::{Config, NO_PREFIX, Origin};
+use weave_daemon::options::{IpamOptions, LaunchOptions, PolicyOptions};
+use weave_daemon::saved_password::SavedPassword;
+use weave_ipam::mode::InitMode;
+use weave_ipam::reclaim::MIN_RECLAIM_AFTER;
+use weave_kube::settings::Settings;
+use weave_membership::roster::token::TOKEN_PREFIX;
+use weave_node_handle::peer_names::ParsedPeers;
+use weave_overlay::backend::Choice;
+use weave_overlay::fastdp::esp::KeyLifetime;
+use weave_types::address::Cidr;
+use weave_types::ipv6_range::Ipv6Range;
+
+use super::flags::LaunchArgs;
+use super::layers::Layers;
+use super::proxy::{docker_address, docker_daemons};
+use super::{dns, password, plugin, proxy, saved};
+use crate::{Env, Failure};
+
+/// Longest value of `reclaim-after`: ten years.
+const MAX_RECLAIM_AFTER: Duration = Duration::from_hours(10 * 365 * 24);
+
+/// Returns a failure. Scripts get the prefix that Weave Net's log gives to fatal errors.
+pub(super) fn fatal(text: impl std::fmt::Display) -> Failure {
+    failure!("{}{text}", weave_client::output::wording("FATA: ", "ERROR: "))
+}
+
+/// Returns the options of one launch: the configuration, with its password and its peers.
+pub(super) fn for_launch(args: &LaunchArgs, layers: &Layers, env: &Env) -> Result<LaunchOptions, Failure> {
+    let mode = &args.mode;
+    if mode.resume && !mode.peers.is_empty() {
+        return Err(fatal(
+            "You must not specify an initial peer list in conjunction with --resume",
+        ));
+    }
+    if let Some(why) = &args.flags.other.refused {
+        return Err(fatal(why));
+    }
+    let mut options = checked(layers, env)?;
+    options.password = password::choose(args, &options, env)?;
+    options.resume = mode.resume;
+    options.peers.extend(mode.peers.iter().cloned());
+    options.follows_secret = mode.follow_secret;
+    if mode.kubernetes {
+        let settings = Settings::from_env().map_err(fatal)?;
+        options.policy.kubernetes = settings.policies;
+        options.kubernetes = Some(settings);
+    }
+    Ok(options)
+}
+
+/// Validates a configuration, without touching the host. An error names the line of the file that causes it.
+pub(crate) fn checked(layers: &Layers, env: &Env) -> Result<LaunchOptions, Failure> {
+    derive(layers, env).map_err(|failure| {
+        // The line at fault is the one without which the outcome is better, or at least different.
+        let mut suspect = None;
+        for (key, entry) in &layers.file.entries {
+            let mut others = layers.clone();
+            others.file.entries.remove(key);
+            match derive(&others, env) {
+                Ok(_) => {
+                    suspect = Some(&entry.origin);
+                    break;
+                }
+                Err(other) if other != failure => suspect = suspect.or(Some(&entry.origin)),
+                Err(_) => {}
+            }
+        }
+        match suspect {
+            Some(origin) => failure!("{origin}: {}", failure.text),
+            None => failure,
+        }
+    })
+}
+
+fn derive(layers: &Layers, env: &Env) -> Result<LaunchOptions, Failure> {
+    let config = layers.config()?;
+    let name = config
+        .name
+        .as_deref()
+        .map(str::parse)
+        .transpose()
+        .map_err(fatal)?;
+    let log_level = level(&config.log_level)?;
+    let docker_api = config.docker_api.clone().or_else(|| docker_address(&config, env));
+    let docker_api = docker_api.unwrap_or_else(|| weave_docker::DEFAULT_HOST.to_owned());
+    let proxy = proxy::checked(
+        &config,
+        &docker_api,
+        &env.docker,
+        &env.paths.run_dir,
+        docker_daemons,
+    )?;
+    let trusted_subnets = config.trusted_subnets.parse();
+    let trusted_subnets = trusted_subnets.map_err(|e| {
+        fatal(format!(
+            "Unable to parse trusted subnets: {e}. Give --trusted-subnets as 10.0.1.0/24,10.0.2.0/24."
+        ))
+    })?;
+    let peers_behind = config.peers_behind.parse();
+    let peers_behind = peers_behind.map_err(|e| {
+        fatal(format!(
+            "Unable to parse the addresses of peers behind this host: {e}. Give --peers-behind as \
+             172.17.0.2/32,192.168.122.0/24."
+        ))
+    })?;
+    let mut paths = env.paths.clone();
+    weave_overlay::policy::pins::flow_capacity().map_err(Failure::error)?;
+    if let Some(dir) = &config.data_dir {
+        paths.data_dir.clone_from(dir);
+    }
+    if config.peers.iter().any(|peer| peer.contains(TOKEN_PREFIX)) {
+        return Err(fatal(
+            "a token is not a peer: put it into a file, and set token-file.",
+        ));
+    }
+    if let Some(error) = ParsedPeers::new(&config.peers, config.port).errors.first() {
+        return Err(fatal(error));
+    }
+    check_names(&config)?;
+    let datapath = Choice::from_name(&config.datapath);
+    let datapath = datapath.ok_or_else(|| fatal("datapath must be auto, bpf or ovs"))?;
+    let range = layers.effective().entries.remove("ipalloc-range");
+    let range_is_default = range.is_none_or(|entry| entry.origin == Origin::Default);
+    let options = LaunchOptions {
+        name,
+        nickname: config.nickname.clone().unwrap_or_else(host_name),
+        peers: config.peers.clone(),
+        resume: false,
+        managed: false,
+        launch: None,
+        standby: !env.foreground,
+        datapath,
+        xdp: config.xdp.parse().map_err(fatal)?,
+        key_lifetime: KeyLifetime {
+            age: config.rekey_after.0,
+            packets: config.rekey_packets,
+        },
+        follows_secret: false,
+        policy: PolicyOptions {
+            dir: config.policy_dir.clone(),
+            allow_multicast: config.allow_mcast,
+            kubernetes: false,
+        },
+        password: None,
+        host_key: config.host_key,
+        saved_password: SavedPassword {
+            directories: saved::directories(&env.paths, config.data_dir.as_deref()),
+        },
+        trusted_subnets,
+        peers_behind,
+        ipam: ipam(&config, range_is_default)?,
+        dns: dns::checked(&config)?,
+        plugin: plugin::checked(&config, &docker_api, env),
+        kubernetes: None,
+        docker_api,
+        proxy,
+        log_level,
+        paths,
+        file_error: None,
+        config: Arc::new(config),
+    };
+    match weave_daemon::unusable_values(&options).first() {
+        Some(why) => Err(fatal(why)),
+        None => Ok(options),
+    }
+}
+
+/// Checks the syntax of the values that only the daemon uses.
+fn check_names(config: &Config) -> Result<(), Failure> {
+    for (key, list) in [
+        ("http-addr", &config.http_addr),
+        ("status-addr", &config.status_addr),
+        ("metrics-addr", &config.metrics_addr),
+    ] {
+        for address in list.split(',').map(str::trim) {
+            let has_port = address
+                .rsplit_once(':')
+                .is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+            if !(address.is_empty() || address.starts_with('/') || has_port) {
+                return Err(fatal(format!(
+                    "--{key}: {address:?} is not a listen address: write ADDRESS:PORT, :PORT or /PATH"
+                )));
+            }
+        }
+    }
+    let bridge = &config.weave_bridge;
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    if !(1..libc::IFNAMSIZ).contains(&bridge.len()) || !bridge.chars().all(is_allowed) {
+        return Err(fatal(format!(
+            "--weave-bridge: {bridge:?} is not an interface name: use up to 15 letters, digits, '-', '_' and '.'"
+        )));
+    }
+    Ok(())
+}
+
+fn host_name() -> String {
+    nix::unistd::gethostname().map_or_else(|_| "weave".to_owned(), |name| name.to_string_lossy().into_owned())
+}
+
+fn level(text: &str) -> Result<tracing::level_filters::LevelFilter, Failure> {
+    use tracing::level_filters::LevelFilter;
+    Ok(match text.to_lowercase().as_str() {
+        "trace" => LevelFilter::TRACE,
+        "debug" => LevelFilter::DEBUG,
+        "info" => LevelFilter::INFO,
+        "warn" | "warning" => LevelFilter::WARN,
+        "error" | "fatal" | "panic" => LevelFilter::ERROR,
+        _ => {
+            return Err(fatal(format!(
+                "not a valid logrus Level: \"{text}\". Use debug, info, warning or error."
+            )));
+        }
+    })
+}
+
+fn ipam(config: &Config, range_is_default: bool) -> Result<Option<IpamOptions>, Failure> {
+    let set = |value: &Option<String>| value.as_ref().is_some_and(|v| !v.is_empty());
+    let range = config.ipalloc_range.as_str();
+    if range.is_empty() {
+        if set(&config.ipalloc_init) {
+            return Err(fatal("--ipalloc-init specified without --ipalloc-range."));
+        }
+        if set(&config.ipalloc_default_subnet) {
+            return Err(fatal(
+                "--ipalloc-default-subnet specified without --ipalloc-range.",
+            ));
+        }
+        return Ok(None);
+    }
+    let init = InitMode::parse(config.ipalloc_init.as_deref().unwrap_or_default())
+        .map_err(|e| fatal(format!("Unable to parse --ipalloc-init: {e}")))?;
+    let range = Cidr::parse_subnet(range).map_err(fatal)?;
+    let default_subnet = match config.ipalloc_default_subnet.as_deref() {
+        Some(subnet) if !subnet.is_empty() => Cidr::parse_subnet(subnet).map_err(fatal)?,
+        _ => range,
+    };
+    if !default_subnet.range().overlaps(range.range()) {
+        return Err(fatal(format!(
+            "IP address allocation default subnet {default_subnet} does not overlap with allocation range {range}"
+        )));
+    }
+    let reclaim_after = config.reclaim_after.map(|after| after.0);
+    if reclaim_after.is_some_and(|after| !(MIN_RECLAIM_AFTER..=MAX_RECLAIM_AFTER).contains(&after)) {
+        return Err(fatal(
+            "--reclaim-after: expected a duration of at least a minute, like 1h or 30m",
+        ));
+    }
+    Ok(Some(IpamOptions {
+        range,
+        range_is_default,
+        ipv6: match config.ipalloc_range6.as_deref() {
+            None | Some(NO_PREFIX | "") => None,
+            Some(prefix) => Some(Ipv6Range::new(range, prefix).map_err(fatal)?),
+        },
+        default_subnet,
+        init,
+        reclaim_after,
+    }))
+}

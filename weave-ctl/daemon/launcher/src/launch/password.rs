@@ -1,0 +1,299 @@
+//! Password of `weave launch`: reads and validates it, and passes it to the daemon so that other users cannot see it
+//! (cli.md 4.3).
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, PipeReader, Read as _, Write as _};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::Path;
+
+use weave_client::env::PASSWORD;
+use weave_daemon::options::LaunchOptions;
+
+use weave_linux::Netlink;
+use weave_linux::marks::Mark;
+use weave_mesh::crypto::Password;
+use zeroize::Zeroizing;
+
+use super::flags::LaunchArgs;
+use super::options::fatal;
+use crate::{Env, Failure, block_on, note};
+
+/// File from which the daemon reads its password.
+pub(super) const STDIN: &str = "/dev/stdin";
+/// Maximum length of a password in bytes. With a newline it fits into every pipe before anything is read.
+const MAX_LENGTH: usize = 4095;
+
+/// Password from the flags, the variable or the configured file, in this order; `None` if it is empty.
+pub(super) fn choose(
+    args: &LaunchArgs,
+    options: &LaunchOptions,
+    env: &Env,
+) -> Result<Option<Password>, Failure> {
+    // An option after a peer would be taken for a peer, looked up as a host name, and printed as unknown.
+    if args.mode.peers.iter().any(|peer| is_password_option(peer)) {
+        return Err(fatal(
+            "--password and --password-file must come before the peers.",
+        ));
+    }
+    let password = match (&args.password, args.password_file()) {
+        (Some(_), Some(_)) => {
+            return Err(fatal(
+                "--password and --password-file were both given: leave one of them out.",
+            ));
+        }
+        (Some(password), None) => password.clone(),
+        (None, Some(file)) => read(file, "password")?,
+        (None, None) if args.decides_on_password(env) => env.password.clone(),
+        (None, None) => return configured(options),
+    };
+    // Arguments that are not UTF-8 contain this replacement character.
+    if args.password.is_some() && password.as_bytes().windows(3).any(|c| c == "\u{fffd}".as_bytes()) {
+        return Err(fatal(
+            "--password must be UTF-8 text: put other passwords into a file for --password-file.",
+        ));
+    }
+    check(&password)?;
+    if args.mode.no_password && !password.is_empty() {
+        return Err(fatal(
+            "--no-password was given together with a password or WEAVE_PASSWORD: leave one of them out.",
+        ));
+    }
+    Ok(Some(password).filter(|password| !password.is_empty()))
+}
+
+/// Reads the configured password file. The saved copy of the password replaces a file that is lost.
+fn configured(options: &LaunchOptions) -> Result<Option<Password>, Failure> {
+    let Some(file) = &options.config.password_file else {
+        return Ok(None);
+    };
+    if !is_lasting(file) && options.saved_password.evidence().is_some() {
+        note(&format!(
+            "WARNING: {} is missing, is empty, or does not belong to root, so the saved password is used.",
+            file.display()
+        ));
+        return Ok(None);
+    }
+    let password = read(file, "password")?;
+    if !is_lasting(file) {
+        return Err(fatal(format!(
+            "{} must be a regular file that belongs to root.",
+            file.display()
+        )));
+    }
+    check(&password)?;
+    Ok(Some(password))
+}
+
+/// Returns whether a later launch may read its password from this file. Another user's file could have been put in the
+/// place of a deleted one.
+pub(super) fn is_lasting(path: &Path) -> bool {
+    let is_descriptor = [STDIN, "/dev/fd", "/proc"]
+        .iter()
+        .any(|start| path.starts_with(start));
+    let is_filled = path
+        .metadata()
+        .is_ok_and(|file| file.is_file() && file.len() > 0 && file.uid() == 0);
+    !is_descriptor && is_filled && path.symlink_metadata().is_ok_and(|link| link.uid() == 0)
+}
+
+/// Uses the saved password if none was given, or one that `password change` has replaced. Returns a message about this.
+///
+/// # Errors
+/// Fails if the host has had a password, and the current one is lost.
+pub(super) fn keep(options: &mut LaunchOptions) -> Result<Option<&'static str>, Failure> {
+    let saved = &options.saved_password;
+    let message = match &options.password {
+        Some(given) if !saved.was_replaced(given) => return Ok(None),
+        Some(_) => Some(
+            "WARNING: 'weave password change' has replaced the given password, so this host uses the new one: update \
+             the password file or WEAVE_PASSWORD.",
+        ),
+        None if options.resume => None,
+        None => Some("NOTE: this host keeps the password of its last launch; --no-password removes it."),
+    };
+    if let Some(passwords) = saved.load() {
+        options.password = Some(passwords.current);
+        return Ok(message);
+    }
+    let evidence = match saved.evidence() {
+        Some(file) => Some(format!("{} exists", file.display())),
+        None => block_on(async {
+            let links = Netlink::current().await?.links().await?;
+            let bridge = links.iter().find(|link| link.marks.contains(&Mark::Encrypted));
+            Ok(bridge.map(|bridge| format!("the bridge {} is marked", bridge.name)))
+        })?,
+    };
+    let lost = |evidence| format!("has had a password ({evidence}), but the saved copy is lost");
+    evidence.map_or(Ok(None), |evidence| Err(refusal(&lost(evidence))))
+}
+
+/// Like [`keep`], for a host that has a key or is about to get one. It needs no password, unless it gives the key up.
+pub(super) fn keep_beside_key(
+    options: &mut LaunchOptions,
+    is_locked: bool,
+) -> Result<Option<&'static str>, Failure> {
+    let is_given = options.password.is_some();
+    let kept = keep(options);
+    match options.host_key {
+        Some(false) if options.password.is_none() => Err(refusal("gives up its key, and has no password")),
+        Some(false) => kept,
+        _ if is_locked => Ok((is_given && !options.managed)
+            .then_some("NOTE: this network uses host keys; the password has no effect.")),
+        _ => Ok(kept.unwrap_or_default()),
+    }
+}
+
+fn refusal(why: &str) -> Failure {
+    fatal(format!(
+        "this host {why}. Give the current password with --password-file or WEAVE_PASSWORD. If its network \
+         has host keys, run 'weave join' with a new token. --no-password would let everyone join."
+    ))
+}
+
+/// Fails if the password is too long. Returns a warning if it is weak.
+pub(crate) fn check(password: &Password) -> Result<Option<&'static str>, Failure> {
+    if password.as_bytes().len() > MAX_LENGTH {
+        return Err(fatal(format!(
+            "the password is longer than {MAX_LENGTH} bytes: choose a shorter one."
+        )));
+    }
+    Ok(weakness(password))
+}
+
+/// Reads a password or another secret from a file, without its final newline.
+pub(crate) fn read(path: &Path, what: &str) -> Result<Password, Failure> {
+    let shown = path.display();
+    let failed = |e: io::Error| fatal(format!("cannot read the {what} from {shown}: {e}"));
+    let file = File::open(path).map_err(failed)?;
+    let metadata = file.metadata().map_err(failed)?;
+    let is_input = path == Path::new("/dev/stdin");
+    if !is_input && metadata.is_file() && metadata.permissions().mode() & 0o006 != 0 {
+        note(&format!(
+            "WARNING: all users of this host can access {shown}: run 'chmod 600 {shown}'."
+        ));
+    }
+    // The buffer never has to grow, which would leave a copy of the password in memory.
+    let mut bytes = Zeroizing::new(Vec::with_capacity(2 * MAX_LENGTH));
+    // One byte for the newline, and one more to detect a password that is too long.
+    let limit = MAX_LENGTH as u64 + 2;
+    file.take(limit).read_to_end(&mut bytes).map_err(failed)?;
+    if bytes.last() == Some(&b'\n') {
+        bytes.pop();
+    }
+    if bytes.is_empty() {
+        return Err(fatal(match is_input {
+            true => format!("standard input is empty, but must have the {what}."),
+            false => format!("the {what} file {shown} is empty: write the {what} into it."),
+        }));
+    }
+    Ok(Password::new(std::mem::take(&mut bytes)))
+}
+
+/// Minimum length, and minimum number of different bytes, of a password that cannot be guessed.
+const MIN_STRONG_LENGTH: usize = 16;
+const MIN_DISTINCT_BYTES: usize = 8;
+
+/// Warning about a password that can be guessed. An attacker between two hosts can try any number of passwords
+/// without being noticed (wire.md 12.7).
+pub(super) fn weakness(password: &Password) -> Option<&'static str> {
+    let bytes = password.as_bytes();
+    let different: BTreeSet<&u8> = bytes.iter().collect();
+    (bytes.len() < MIN_STRONG_LENGTH || different.len() < MIN_DISTINCT_BYTES).then_some(
+        "WARNING: the password is weak: an attacker who intercepts a connection between hosts may guess it. Create a better one with 'openssl rand -base64 24', and use it on all hosts.",
+    )
+}
+
+/// Creates a pipe with the password in it, to be the daemon's [`STDIN`].
+pub(super) fn pipe(password: &Password) -> io::Result<PipeReader> {
+    let (reader, mut writer) = io::pipe()?;
+    writer.write_all(password.as_bytes())?;
+    writer.write_all(b"\n")?;
+    Ok(reader)
+}
+
+/// Returns whether a password is in this process's environment or in its arguments `words`, both of which `/proc`
+/// shows.
+pub(super) fn exposed(words: &[String]) -> bool {
+    let variable = std::env::var_os(PASSWORD).is_some_and(|password| !password.is_empty());
+    variable || words.iter().any(|word| name(word) == Some("password"))
+}
+
+/// Arguments without the password options and their values.
+pub(super) fn without(words: &[String]) -> Vec<&String> {
+    let mut kept = Vec::new();
+    let mut words = words.iter();
+    while let Some(word) = words.next() {
+        if !is_password_option(word) {
+            kept.push(word);
+        } else if !word.contains('=') {
+            words.next();
+        }
+    }
+    kept
+}
+
+fn is_password_option(word: &str) -> bool {
+    matches!(name(word), Some("password" | "password-file"))
+}
+
+/// Name of an option, with one dash or two.
+fn name(word: &str) -> Option<&str> {
+    let option = word.strip_prefix("--").or_else(|| word.strip_prefix('-'))?;
+    option.split('=').next()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::super::tests::words;
+    use super::*;
+
+    #[test]
+    fn the_daemon_gets_no_password_in_its_arguments() {
+        let without = |text: &str| {
+            let words = words(text);
+            without(&words).into_iter().cloned().collect::<Vec<_>>().join(" ")
+        };
+        for (given, kept) in [
+            ("--port 1 --password geheim a b", "--port 1 a b"),
+            ("-password geheim --port 1 a", "--port 1 a"),
+            ("--password=geheim -password=geheim a", "a"),
+            ("--password --geheim a", "a"),
+            ("--password-file /f --resume", "--resume"),
+            ("--password-file=/f a", "a"),
+            ("--password", ""),
+            ("--name ::1 a", "--name ::1 a"),
+        ] {
+            assert_eq!(without(given), kept, "{given}");
+        }
+        assert!(exposed(&words("launch --password geheim")));
+        assert!(exposed(&words("launch -password=geheim")));
+        assert!(!exposed(&words("launch --password-file f")));
+    }
+
+    #[test]
+    fn weak_passwords() {
+        for (text, weak) in [
+            ("wombat", true),
+            ("Tr0ub4dor&3", true),
+            ("aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa", true),
+            ("abababab12121212", true),
+            ("correct horse battery staple", false),
+            ("Jx0bVb0fRGDhT7q1y9Z5nG0c8mWkqvuE", false),
+        ] {
+            assert_eq!(weakness(&text.parse().unwrap()).is_some(), weak, "{text}");
+        }
+    }
+
+    #[test]
+    fn the_pipe_takes_the_longest_password() {
+        for bytes in [b"x\n".to_vec(), vec![0xff, 0], vec![b'y'; MAX_LENGTH]] {
+            let password = Password::new(bytes);
+            let mut reader = pipe(&password).unwrap();
+            let mut read = Vec::new();
+            reader.read_to_end(&mut read).unwrap();
+            assert_eq!(read.strip_suffix(b"\n").unwrap(), password.as_bytes());
+        }
+    }
+}

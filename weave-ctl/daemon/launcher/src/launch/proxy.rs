@@ -1,0 +1,439 @@
+//! Options of the Docker API proxy, and how it attaches containers (cli.md 4.3, step 9; cli.md 5).
+
+use std::path::{Path, PathBuf};
+
+use regex::Regex;
+use weave_client::env::DockerEnv;
+use weave_config::{Config, ProxyTls, boolean};
+use weave_daemon::options::{ProxyOptions, Run};
+use weave_docker::engine::Engine;
+use weave_docker::proxy::ListenAddress;
+use weave_docker::tls::{self, TlsOptions};
+use weave_types::paths::absolute;
+
+use super::options::fatal;
+use crate::{Env, Failure};
+
+/// Name of the proxy's socket in the run directory.
+const SOCKET: &str = "weave.sock";
+const DEFAULT_TCP_ADDRESS: &str = "tcp://0.0.0.0:12375";
+/// Default configuration file of a Docker daemon.
+const CONFIGURATION: &str = "/etc/docker/daemon.json";
+
+/// Checks the flags. `docker_api` is empty without Docker; `daemons` returns the command lines of the local Docker
+/// daemons.
+pub(super) fn checked(
+    args: &Config,
+    docker_api: &str,
+    env: &DockerEnv,
+    run_dir: &Path,
+    daemons: impl FnOnce() -> Vec<Vec<String>>,
+) -> Result<ProxyOptions, Failure> {
+    let run = match (args.proxy, docker_api) {
+        (Some(false), _) | (None, "") => Run::Off,
+        (Some(true), "") => {
+            return Err(fatal(
+                "Could not start proxy: there is no Docker, as --docker-api is empty",
+            ));
+        }
+        (Some(true), _) => Run::Asked,
+        (None, _) if args.proxy_listen.is_empty() => Run::IfPossible,
+        (None, _) => Run::Asked,
+    };
+    let mut texts = args.proxy_listen.clone();
+    if texts.is_empty() {
+        let unix = || format!("unix://{}", run_dir.join(SOCKET).display());
+        texts.push(match &*env.proxy_host() {
+            _ if env.client_is_local() => unix(),
+            // If Docker is reachable only from this host, the proxy must not open it to the network.
+            "127.0.0.1" | "localhost" | "[::1]" => DEFAULT_TCP_ADDRESS.replace("0.0.0.0", "127.0.0.1"),
+            _ => DEFAULT_TCP_ADDRESS.to_owned(),
+        });
+    }
+    let place = |text: String| match text.parse() {
+        Ok(place) => Ok((text, place)),
+        Err(error @ weave_docker::proxy::InvalidListenAddress::Relative) => Err(Failure::error(error)),
+        Err(error) => Err(fatal(error)),
+    };
+    let places: Vec<(String, ListenAddress)> = texts.into_iter().map(place).collect::<Result<_, _>>()?;
+    let hostname_match = args.hostname_match.clone();
+    if let Err(error) = Regex::new(&hostname_match) {
+        return Err(fatal(format!(
+            "Could not start proxy: Incorrect hostname match '{hostname_match}': {error}"
+        )));
+    }
+    // A socket from a service manager may be a TCP socket.
+    let is_tcp = |(_, place): &(String, ListenAddress)| {
+        matches!(place, ListenAddress::Tcp(_) | ListenAddress::Inherited(_))
+    };
+    let (tls, notes) = if run != Run::Off && places.iter().any(is_tcp) {
+        tls(&args.proxy_tls, env, daemons)
+    } else {
+        (tls_from_flags(&args.proxy_tls, env), Vec::new())
+    };
+
+    Ok(ProxyOptions {
+        run,
+        places,
+        tls,
+        hostname_label: args.hostname_from_label.clone(),
+        hostname_match,
+        hostname_replacement: args.hostname_replacement.clone(),
+        rewrite_inspect: args.rewrite_inspect,
+        default_ipalloc: !args.no_default_ipalloc,
+        rewrite_hosts: !args.no_rewrite_hosts,
+        multicast_route: !args.no_multicast_route,
+        dns: !args.without_dns,
+        notes,
+    })
+}
+
+/// Checks the certificates for the proxy's clients and for Docker before anything is changed.
+pub(crate) fn check_tls(options: &ProxyOptions, docker_api: &str) -> Result<(), Failure> {
+    if let Some(tls) = options.tls.as_ref().filter(|_| options.run != Run::Off) {
+        tls::acceptor(tls).map_err(|error| {
+            fatal(format!(
+                "{error}\nGive the proxy's certificate with --tlscert, its key with --tlskey and, for --tlsverify, \
+                 the clients' CA certificate with --tlscacert; or give --tls=false."
+            ))
+        })?;
+    }
+    let Some(Engine::Tcp(address)) = Engine::parse(docker_api).filter(|_| !docker_api.is_empty()) else {
+        return Ok(());
+    };
+    tls::check_client(&address).map_err(|error| {
+        fatal(format!(
+            "Unable to start docker client: {error}\nSet DOCKER_CERT_PATH to the directory with ca.pem, cert.pem and \
+             key.pem for {address}, or unset DOCKER_TLS_VERIFY."
+        ))
+    })
+}
+
+/// Address of Docker from `DOCKER_HOST`; `None` for the default address. After `eval "$(weave env)"` the variable
+/// points at the proxy, and its previous value is used.
+pub(super) fn docker_address(args: &Config, env: &Env) -> Option<String> {
+    let host = env.docker_host.clone()?;
+    match is_proxy_address(args, &host, &env.paths.run_dir) {
+        true => env.docker.original.clone().filter(|before| !before.is_empty()),
+        false => Some(host),
+    }
+}
+
+/// Returns whether an address belongs to the proxy.
+fn is_proxy_address(args: &Config, host: &str, run_dir: &Path) -> bool {
+    let port = |address: &str| address.rsplit_once(':').map(|(_, port)| port.to_owned());
+    let given = args.proxy_listen.iter().filter_map(|text| text.parse().ok());
+    let given: Vec<ListenAddress> = given.collect();
+    match host.parse() {
+        Ok(ListenAddress::Unix(path)) => {
+            let real = |directory: &Path| directory.canonicalize().unwrap_or_else(|_| directory.to_owned());
+            let socket = path.file_name().is_some_and(|name| name == SOCKET);
+            let in_run_dir = path
+                .parent()
+                .is_some_and(|directory| real(directory) == real(run_dir));
+            socket && in_run_dir || given.contains(&ListenAddress::Unix(path))
+        }
+        Ok(ListenAddress::Tcp(address)) if given.is_empty() => port(&address) == port(DEFAULT_TCP_ADDRESS),
+        Ok(ListenAddress::Tcp(address)) => given
+            .iter()
+            .any(|place| matches!(place, ListenAddress::Tcp(ours) if port(ours) == port(&address))),
+        _ => false,
+    }
+}
+
+/// TLS settings from the flags.
+fn tls_from_flags(args: &ProxyTls, env: &DockerEnv) -> Option<TlsOptions> {
+    let verify = args.tlsverify.unwrap_or(false);
+    let file = |given: &Option<PathBuf>, name| match given {
+        Some(path) => absolute(path),
+        None => absolute(&env.cert_dir.join(name)),
+    };
+    (verify || args.tls.unwrap_or(false)).then(|| TlsOptions {
+        verify,
+        ca: file(&args.tlscacert, tls::CA),
+        cert: file(&args.tlscert, tls::CERT),
+        key: file(&args.tlskey, tls::KEY),
+    })
+}
+
+/// Returns the TLS settings from the flags, and any warnings. Without TLS flags, the settings of the local Docker
+/// daemon are copied, so that the proxy does not give unprotected access to a protected Docker.
+fn tls(
+    args: &ProxyTls,
+    env: &DockerEnv,
+    daemons: impl FnOnce() -> Vec<Vec<String>>,
+) -> (Option<TlsOptions>, Vec<String>) {
+    let files = [&args.tlscacert, &args.tlscert, &args.tlskey];
+    let files = files.iter().any(|file| file.is_some());
+    let has_tls_flag = args.tls.is_some() || args.tlsverify.is_some();
+    if has_tls_flag || files || args.no_detect_tls {
+        let note = "WARNING: certificates were given, but neither --tls nor --tlsverify: the proxy does not use TLS, and every client that reaches it has root access to this host.";
+        let notes = (files && !has_tls_flag).then(|| note.to_owned());
+        return (tls_from_flags(args, env), notes.into_iter().collect());
+    }
+    match daemons().into_iter().next() {
+        Some(words) => (tls_from_flags(&docker_tls_flags(&words), env), Vec::new()),
+        None => {
+            let note = "Warning: unable to detect proxy TLS configuration. To enable TLS, launch the proxy with \
+                        'weave launch' and supply TLS options. To suppress this warning, supply the '--no-detect-tls' \
+                        option.";
+            (None, vec![note.to_owned()])
+        }
+    }
+}
+
+/// TLS flags of a Docker daemon.
+fn docker_tls_flags(words: &[String]) -> ProxyTls {
+    let mut args = ProxyTls::default();
+    let mut words = words.iter().map(String::as_str);
+    while let Some(word) = words.next() {
+        let (name, value) = word.split_once('=').unzip();
+        let flag = Some(value.is_none_or(|value| boolean(value).unwrap_or(false)));
+        let mut file = || value.or_else(|| words.next()).map(PathBuf::from);
+        match name.unwrap_or(word).trim_start_matches('-') {
+            "tls" => args.tls = flag,
+            "tlsverify" => args.tlsverify = flag,
+            "tlscacert" => args.tlscacert = file(),
+            "tlscert" => args.tlscert = file(),
+            "tlskey" => args.tlskey = file(),
+            _ => {}
+        }
+    }
+    args
+}
+
+/// Command lines of all local Docker daemons, with the TLS options of their configuration files.
+pub(super) fn docker_daemons() -> Vec<Vec<String>> {
+    let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    let words = |process: std::fs::DirEntry| {
+        let line = std::fs::read(process.path().join("cmdline")).ok()?;
+        let mut words = Vec::from_iter(String::from_utf8_lossy(&line).split('\0').map(str::to_owned));
+        let program = Path::new(words.first()?).file_name()?.to_str()?;
+        let old = || words.iter().any(|word| word == "daemon" || word == "-d");
+        let is_daemon = program == "dockerd" || program == "docker" && old();
+        is_daemon.then(|| {
+            words.extend(tls_options_from_config(&words, &process.path().join("root")));
+            words
+        })
+    };
+    processes.filter_map(words).collect()
+}
+
+/// TLS options in the configuration file of a Docker daemon, as command-line options. `root` is the root of the
+/// daemon's file system. Docker refuses an option that is both in the file and on the command line, so the two cannot
+/// conflict.
+fn tls_options_from_config(words: &[String], root: &Path) -> Vec<String> {
+    let mut after = words.iter().skip_while(|word| *word != "--config-file").skip(1);
+    let given = words.iter().find_map(|word| word.strip_prefix("--config-file="));
+    let path = given.or(after.next().map(String::as_str));
+    let path = root.join(path.unwrap_or(CONFIGURATION).trim_start_matches('/'));
+    let file: serde_json::Value = weave_types::file::read_json(&path).unwrap_or_default();
+    let option = |name: &str| match file.get(name)? {
+        serde_json::Value::String(value) => Some(format!("--{name}={value}")),
+        serde_json::Value::Bool(value) => Some(format!("--{name}={value}")),
+        _ => None,
+    };
+    let names = ["tls", "tlsverify", "tlscacert", "tlscert", "tlskey"];
+    names.into_iter().filter_map(option).collect()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+
+    #[derive(clap::Parser)]
+    struct Line {
+        #[command(flatten)]
+        args: Config,
+    }
+
+    fn env(client: Option<&str>) -> DockerEnv {
+        DockerEnv {
+            client: client.map(str::to_owned),
+            cert_dir: "/certs".into(),
+            ..DockerEnv::default()
+        }
+    }
+
+    fn options(
+        line: &str,
+        api: &str,
+        client: Option<&str>,
+        daemon: Option<&str>,
+    ) -> Result<ProxyOptions, Failure> {
+        let words = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
+        let line = Line::try_parse_from(words(&format!("weave {line}"))).unwrap_or_else(|e| panic!("{e}"));
+        checked(&line.args, api, &env(client), Path::new("/run/weave"), || {
+            daemon.map(words).into_iter().collect()
+        })
+    }
+
+    #[test]
+    fn the_proxy_runs_if_wanted_or_possible() {
+        for (line, api, run) in [
+            ("", "unix:///x", Run::IfPossible),
+            ("", "", Run::Off),
+            ("--proxy=false -H /x", "unix:///x", Run::Off),
+            ("--proxy", "unix:///x", Run::Asked),
+            ("--proxy=true", "unix:///x", Run::Asked),
+            ("-H /x", "unix:///x", Run::Asked),
+            ("-H=/x", "", Run::Off),
+        ] {
+            assert_eq!(options(line, api, None, None).unwrap().run, run, "{line} {api}");
+        }
+        let error = options("--proxy", "", None, None).unwrap_err();
+        assert!(
+            error.text.starts_with("FATA: Could not start proxy: "),
+            "{error:?}"
+        );
+    }
+
+    #[test]
+    fn docker_host_of_weave_env_is_replaced() {
+        let docker = |flags: &str, host: &str, before: Option<&str>| {
+            let words = format!("weave {flags}");
+            let line = Line::try_parse_from(words.split_whitespace()).unwrap_or_else(|e| panic!("{e}"));
+            let env = Env::from_lookup(|name| match name {
+                "DOCKER_HOST" => Some(host.to_owned()),
+                "ORIG_DOCKER_HOST" => before.map(str::to_owned),
+                "WEAVE_RUN_DIR" => Some("/none/run".to_owned()),
+                _ => None,
+            });
+            docker_address(&line.args, &env)
+        };
+        for (flags, host, before, expected) in [
+            (
+                "",
+                "unix:///none/run/weave.sock",
+                Some("tcp://a:2375"),
+                Some("tcp://a:2375"),
+            ),
+            ("", "unix:///none/run/weave.sock", Some(""), None),
+            ("", "unix:///none/run/weave.sock", None, None),
+            ("-H /l.sock", "unix:///l.sock", None, None),
+            (
+                "",
+                "unix:///none/docker.sock",
+                Some("x"),
+                Some("unix:///none/docker.sock"),
+            ),
+            ("", "tcp://a:12375", Some("tcp://a:2375"), Some("tcp://a:2375")),
+            ("", "tcp://a:2375", Some("x"), Some("tcp://a:2375")),
+            ("-H :99", "tcp://a:99", Some("unix:///d"), Some("unix:///d")),
+            ("-H :99", "tcp://a:12375", None, Some("tcp://a:12375")),
+            ("", "", None, None),
+        ] {
+            let found = docker(flags, host, before);
+            assert_eq!(found.as_deref(), expected, "{flags} {host} {before:?}");
+        }
+    }
+
+    #[test]
+    fn default_addresses_of_the_proxy() {
+        let texts = |line: &str, client| {
+            let options = options(line, "x", client, None).unwrap();
+            options
+                .places
+                .into_iter()
+                .map(|(text, _)| text)
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(texts("", None), ["unix:///run/weave/weave.sock"]);
+        assert_eq!(texts("", Some("unix:///y")), ["unix:///run/weave/weave.sock"]);
+        assert_eq!(texts("", Some("tcp://1.2.3.4:2375")), [DEFAULT_TCP_ADDRESS]);
+        for local in ["tcp://127.0.0.1:2375", "localhost:2375", "tcp://[::1]:2375"] {
+            assert_eq!(texts("", Some(local)), ["tcp://127.0.0.1:12375"]);
+        }
+        assert_eq!(
+            texts("-H tcp://:1 -H /x", Some("tcp://1.2.3.4:2375")),
+            ["tcp://:1", "/x"]
+        );
+        for (line, text) in [
+            ("-H foo://bar", "FATA: Invalid protocol format: \"foo://bar\""),
+            (
+                "-H unix://x",
+                "When launching the proxy, unix sockets must be specified as an absolute path.",
+            ),
+        ] {
+            assert_eq!(options(line, "x", None, None).unwrap_err(), Failure::error(text));
+        }
+        let error = options("--hostname-match (", "x", None, None).unwrap_err().text;
+        assert!(
+            error.starts_with("FATA: Could not start proxy: Incorrect hostname match '(': "),
+            "{error}"
+        );
+    }
+
+    #[test]
+    fn tls_options_in_dockers_configuration_file() {
+        let root = tempfile::tempdir().unwrap();
+        let write = |path: &str, text: &str| {
+            let path = root.path().join(path);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, text).unwrap();
+        };
+        let found = |line: &str| tls_options_from_config(&crate::launch::tests::words(line), root.path());
+        assert_eq!(found("dockerd"), [""; 0]);
+        write(
+            "etc/docker/daemon.json",
+            r#"{"tlsverify": true, "tlscert": "/c", "debug": true, "hosts": ["tcp://:2376"]}"#,
+        );
+        write("other.json", r#"{"tls": false}"#);
+        assert_eq!(found("dockerd -D"), ["--tlsverify=true", "--tlscert=/c"]);
+        for line in [
+            "dockerd --config-file=/other.json",
+            "dockerd --config-file /other.json",
+        ] {
+            assert_eq!(found(line), ["--tls=false"]);
+        }
+    }
+
+    #[test]
+    fn tls_options_of_the_flags_or_of_docker() {
+        let tls = |verify, names: [&str; 3]| {
+            let [ca, cert, key] = names.map(PathBuf::from);
+            Some(TlsOptions {
+                verify,
+                ca,
+                cert,
+                key,
+            })
+        };
+        let usual = ["/certs/ca.pem", "/certs/cert.pem", "/certs/key.pem"];
+        for (line, daemon, expected, notes) in [
+            ("-H :1 --tls", None, tls(false, usual), 0),
+            (
+                "-H :1 --tlsverify --tlskey /k",
+                None,
+                tls(true, [usual[0], usual[1], "/k"]),
+                0,
+            ),
+            ("-H :1 --tls=false", Some("dockerd --tls"), None, 0),
+            ("-H :1 --tlscert /c --tlskey /k", Some("dockerd --tls"), None, 1),
+            (
+                "-H :1",
+                Some("dockerd --tlsverify --tlscacert=/a --tlscert /b --tlskey=/c -H x"),
+                tls(true, ["/a", "/b", "/c"]),
+                0,
+            ),
+            ("-H :1", Some("dockerd --tls=true"), tls(false, usual), 0),
+            ("-H :1", Some("dockerd -H unix:///x"), None, 0),
+            ("-H :1 --no-detect-tls", Some("dockerd --tls"), None, 0),
+            ("-H :1 --no-detect-tls", None, None, 0),
+            ("-H :1", None, None, 1),
+            // Traffic over a Unix socket cannot be intercepted.
+            ("-H /x", None, None, 0),
+            ("", None, None, 0),
+        ] {
+            let options = options(line, "x", None, daemon).unwrap();
+            assert_eq!(
+                (options.tls, options.notes.len()),
+                (expected, notes),
+                "{line} {daemon:?}"
+            );
+        }
+    }
+}

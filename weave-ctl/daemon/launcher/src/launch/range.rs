@@ -1,0 +1,137 @@
+//! Checks of the allocation range against the networks around a host (control.md 7.5). They stop only a newcomer: a member
+//! cannot choose another range, and its containers need the daemon.
+
+use std::net::IpAddr;
+
+use weave_client::presence;
+use weave_daemon::options::LaunchOptions;
+use weave_linux::{NetError, Netlink, overlap, underlay};
+use weave_node_handle::peer_names::ParsedPeers;
+use weave_types::address::{Cidr, IpNetwork};
+
+use super::entry::Entry;
+use crate::{Failure, Outcome, Paths, note};
+
+/// Whether a host can still choose its range.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Standing {
+    Newcomer,
+    Member,
+}
+
+impl Standing {
+    /// Judges by the saved data, which may be those of Weave Net.
+    pub(crate) fn of(paths: &Paths) -> Self {
+        if presence::has_data(paths) {
+            Self::Member
+        } else {
+            Self::Newcomer
+        }
+    }
+}
+
+/// Checks the range of a Kubernetes node or of Docker's managed plugin against the routes of the host.
+pub(crate) async fn check_routes(range: &str, standing: Standing) -> Outcome {
+    let range = Cidr::parse_subnet(range).map_err(Failure::error)?;
+    let nl = Netlink::current().await?;
+    match overlap::check_network(&nl, range.into(), &["weave"]).await {
+        Err(error) if standing == Standing::Member => note(&format!("WARNING: {error}.")),
+        checked => checked?,
+    }
+    Ok(())
+}
+
+/// Checks the ranges of a launch against routes, this host's addresses, and those of the given peers (cli.md 4.3).
+pub(super) async fn check(options: &LaunchOptions, standing: Standing, entry: Option<&Entry>) -> Outcome {
+    let Conflict { cause, advice } = match find_conflict(options, entry).await {
+        Ok(Some(conflict)) => conflict,
+        Err(failure) if standing == Standing::Newcomer => return Err(failure),
+        Ok(None) | Err(_) => return Ok(()),
+    };
+    if standing == Standing::Newcomer {
+        bail!("{cause}\nERROR: {advice}");
+    }
+    note(&format!(
+        "WARNING: {cause}. Containers cannot reach the machines that have such addresses."
+    ));
+    Ok(())
+}
+
+/// Reason to refuse a newcomer's range.
+struct Conflict {
+    cause: String,
+    advice: String,
+}
+
+async fn find_conflict(options: &LaunchOptions, entry: Option<&Entry>) -> Result<Option<Conflict>, Failure> {
+    const PICK_ANOTHER: &str = "You must pick another range and set it on all hosts.";
+    let Some(ipam) = &options.ipam else {
+        return Ok(None);
+    };
+    let nl = Netlink::current().await?;
+    if let Some(range) = ipam.ipv6
+        && let Err(overlap @ NetError::NetworkOverlap { .. }) =
+            overlap::check_network(&nl, range.prefix().into(), &[&options.config.weave_bridge]).await
+    {
+        note(&format!("WARNING: {overlap}."));
+        note("Unless this is deliberate, you must pick another --ipalloc-range6 and set it on all hosts.");
+    }
+    let range = ipam.range;
+    match overlap::check_network(&nl, range.into(), &[&options.config.weave_bridge]).await {
+        Err(overlap @ NetError::NetworkOverlap { .. }) if ipam.range_is_default => {
+            let advice = format!(
+                "Default --ipalloc-range {range} overlaps with existing route on host.\n{PICK_ANOTHER}"
+            );
+            return Ok(Some(Conflict {
+                cause: overlap.to_string(),
+                advice,
+            }));
+        }
+        Err(NetError::NetworkOverlap { .. }) => {
+            note(&format!(
+                "WARNING: Specified --ipalloc-range {range} overlaps with existing route on host."
+            ));
+            note("Unless this is deliberate, you must pick another range and set it on all hosts.");
+        }
+        checked => checked?,
+    }
+
+    // Routes show neither a peer behind a router, nor the /32 address of a cloud machine.
+    let bridge = nl
+        .find_link(&options.config.weave_bridge)
+        .await?
+        .map(|link| link.index);
+    let own = underlay::addresses(&nl).await?.into_iter();
+    let own = own.filter(|(index, _)| Some(*index) != bridge).map(|(_, ip)| ip);
+    let peers = ParsedPeers::new(&options.peers, options.config.port).known;
+    let mut hosts = own.chain(peers.iter().map(|peer| peer.addr.ip()));
+    if let Err(clash) = hosts.try_for_each(|ip| check_host(options, ip)) {
+        // As in Weave Net, `launch` takes a given range to be deliberate. `join` checks the addresses that it really uses.
+        if matches!(entry, Some(Entry::Create)) || (ipam.range_is_default && clash.host.is_ipv4()) {
+            return Ok(Some(Conflict {
+                cause: clash.to_string(),
+                advice: PICK_ANOTHER.to_owned(),
+            }));
+        }
+        note(&format!("WARNING: {clash}."));
+    }
+    Ok(None)
+}
+
+/// The address of a host is one that containers may get.
+#[derive(Debug, thiserror::Error)]
+#[error("The containers' range {range} includes {host}, the address of a host")]
+pub(super) struct Clash {
+    range: IpNetwork,
+    host: IpAddr,
+}
+
+/// Fails if the address of a host is in the IPv4 or IPv6 range of containers.
+pub(super) fn check_host(options: &LaunchOptions, host: IpAddr) -> Result<(), Clash> {
+    let ipv4 = options.ipam.as_ref().map(|ipam| IpNetwork::from(ipam.range));
+    let ipv6 = options.ipv6().map(|range| IpNetwork::V6(range.prefix()));
+    match ipv4.into_iter().chain(ipv6).find(|range| range.contains(host)) {
+        Some(range) => Err(Clash { range, host }),
+        None => Ok(()),
+    }
+}

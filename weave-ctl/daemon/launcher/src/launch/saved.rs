@@ -1,0 +1,77 @@
+//! The configuration of the last launch, which outlives `weave stop` (control.md 8.3).
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use weave_client::presence::OPTIONS_FILE;
+use weave_daemon::host_key;
+use weave_daemon::saved_password::SavedPassword;
+use weave_types::file::replace_private;
+use weave_types::paths::absolute;
+
+use super::layers::Layers;
+use crate::{Failure, Paths};
+
+/// Returns the directories that hold a copy of the options and the password. The run directory is first, because it can be
+/// written when the disk cannot. The data directory of the environment is where a launch without options looks.
+pub(crate) fn directories(paths: &Paths, data_dir: Option<&Path>) -> Vec<PathBuf> {
+    let mut directories = vec![paths.run_dir.clone()];
+    directories.extend(data_dir.map(absolute));
+    directories.push(paths.data_dir.clone());
+    directories.dedup();
+    directories
+}
+
+/// Returns the first copy that can be read; `None` if there is no copy.
+pub(super) fn load(directories: &[PathBuf]) -> Result<Option<Layers>, Failure> {
+    let mut result = Ok(None);
+    let paths = directories.iter().map(|directory| directory.join(OPTIONS_FILE));
+    for path in paths.filter(|path| path.exists()) {
+        let damaged = |_| {
+            io::Error::other(
+                "the file is damaged, or was written by a development build, whose data need 'weave reset'",
+            )
+        };
+        match fs::read(&path).and_then(|text| serde_json::from_slice(&text).map_err(damaged)) {
+            Ok(layers) => return Ok(Some(layers)),
+            Err(error) => {
+                result = Err(failure!(
+                    "cannot read the options of the last launch from {}: {error}",
+                    path.display()
+                ))
+            }
+        }
+    }
+    result
+}
+
+/// Returns the saved configuration; `None` if there is none.
+pub(crate) fn read(paths: &Paths) -> Result<Option<Layers>, Failure> {
+    load(&directories(paths, None))
+}
+
+/// Replaces all copies that can be written. Fails if one cannot.
+pub(crate) fn write(paths: &Paths, layers: &Layers) -> Result<(), Failure> {
+    let text = serde_json::to_vec(layers).map_err(Failure::error)?;
+    let mut result = Ok(());
+    for directory in layers.directories(paths) {
+        if let Err(error) = replace_private(&directory.join(OPTIONS_FILE), &text) {
+            result = Err(failure!(
+                "cannot save the options in {}: {error}",
+                directory.display()
+            ));
+        }
+    }
+    result
+}
+
+/// Removes the saved options, the password and the key. The configuration file stays.
+pub(crate) fn forget(paths: &Paths) -> io::Result<()> {
+    let directories = read(paths).ok().flatten().unwrap_or_default().directories(paths);
+    for directory in &directories {
+        for name in [OPTIONS_FILE, host_key::FILE] {
+            crate::reset::remove(&directory.join(name))?;
+        }
+    }
+    SavedPassword { directories }.forget()
+}

@@ -1,0 +1,394 @@
+//! Start of the daemon: checks, launch in the background or in the foreground, and the wait until the daemon is
+//! ready.
+
+use std::io::{self, IsTerminal as _};
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use weave_api_types::fastdp::UNCHECKED;
+use weave_client::client::Client;
+use weave_client::output::wording;
+use weave_client::peers::warn_unresolved;
+use weave_client::presence;
+use weave_daemon::lock::{Lock, LockError};
+use weave_daemon::options::LaunchOptions;
+use weave_daemon::{absent_addresses, absent_resolv_conf, host_key, legacy, store};
+use weave_linux::Netlink;
+use weave_linux::firewall::blocking_chains;
+
+use super::entry::Entry;
+use super::flags::LaunchArgs;
+use super::options::{fatal, for_launch};
+use super::password;
+use super::plan::{self, Configured, Plan};
+use super::proxy;
+use super::range::{self, Standing};
+use super::service;
+use super::spawn::{self, Starting};
+use super::summary;
+use crate::restart::{self, DETACHED, ONCE};
+use crate::{Env, Failure, Outcome, block_on, need_root, note, out, stop};
+use weave_api::launched::Launched;
+
+/// Exit status if a daemon is already running.
+pub(crate) const RUNNING: u8 = 3;
+/// Interval between checks whether the daemon is ready.
+const POLL: Duration = Duration::from_millis(50);
+/// Timeout for a killed daemon to exit.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit for a response at the control address, where another program may listen.
+const TIMEOUT: Duration = Duration::from_secs(3);
+/// Delay before a progress message is printed to the terminal.
+const MESSAGE_AFTER: Duration = Duration::from_secs(1);
+
+/// Runs `weave launch`. `given_words` are the arguments, beginning with `launch`.
+///
+/// # Errors
+/// If the options are invalid, a daemon already runs, or the new one doesn't start.
+pub fn launch(args: LaunchArgs, env: &Env, given_words: &[String]) -> Outcome {
+    let is_daemon = args.is_daemon(env);
+    let launched = run(args, env, given_words, None);
+    if launched.is_err() && !is_daemon {
+        restart::after_failed_launch(&env.paths);
+    }
+    launched
+}
+
+/// Checks the options, and starts the daemon. With `entry` the host gets a key, after all checks have passed.
+pub(super) fn run(mut args: LaunchArgs, env: &Env, given_words: &[String], entry: Option<&Entry>) -> Outcome {
+    if args.has_token() {
+        return Err(fatal("a token is not a peer: run 'weave join' with it."));
+    }
+    // `DETACHED` is set in the daemon that `launch` spawns. That process always stays in the foreground, so that no
+    // combination of flags makes it spawn another daemon.
+    let detached_value = std::env::var(DETACHED).ok();
+    let detached = detached_value.is_some();
+    let mut configured = plan::configure(&mut args, env, entry)?;
+    let replaces = args.replace;
+    let foreground = args.is_daemon(env) || detached;
+    let mut options = for_launch(&args, &configured.layers, env)?;
+    options.file_error.clone_from(&configured.file_error);
+    options.launch = detached_value.filter(|value| value != ONCE);
+    options.managed = foreground && (!detached || options.launch.is_some());
+    need_root()?;
+    // The daemon inherits the limit, so a restart must fail here, before the old daemon ends.
+    weave_daemon::raise_file_limit().map_err(fatal)?;
+    if !options.managed
+        && let Err(failure) = proxy::check_tls(&options.proxy, &options.docker_api)
+    {
+        if !options.resume {
+            return Err(failure);
+        }
+        configured
+            .notes
+            .push(format!("{}\nThe network starts nevertheless.", failure.text));
+    }
+    // Other users can see a password in the arguments or the environment, so the process replaces itself by one that
+    // reads it from a pipe.
+    if foreground && !detached && entry.is_none() && password::exposed(given_words) {
+        let error = spawn::daemon_command(&options)?
+            .args(password::without(given_words).iter().skip(1))
+            .exec();
+        bail!("cannot start the daemon: {error}");
+    }
+    let credentials = match host_key::load(&options.saved_password.directories) {
+        Err(error) if options.host_key != Some(false) => return Err(fatal(format!("{error:#}"))),
+        loaded => loaded.unwrap_or_default(),
+    };
+    let standing = if replaces || credentials.is_some() {
+        Standing::Member
+    } else {
+        Standing::of(&options.paths)
+    };
+    let has_key = entry.is_some()
+        || credentials.is_some()
+        || configured.layers.has_key
+        || options.host_key == Some(true);
+    if has_key {
+        options.host_key.get_or_insert(true);
+    }
+    configured.layers.has_key = options.host_key == Some(true);
+    if !args.mode.no_password {
+        let message = if has_key {
+            password::keep_beside_key(&mut options, credentials.is_none_or(|ours| ours.is_locked()))?
+        } else {
+            password::keep(&mut options)?
+        };
+        if let Some(message) = message {
+            note(message);
+        }
+    }
+    if !detached {
+        if configured.previous.is_none() {
+            check_first_launch(&args, &options, &mut configured, env)?;
+        }
+        for line in [
+            &args.flags.other.notes,
+            &env.notes,
+            &configured.notes,
+            &options.proxy.notes,
+        ]
+        .into_iter()
+        .flatten()
+        {
+            note(line);
+        }
+        if let Some(warning) = options.password.as_ref().and_then(password::weakness) {
+            note(warning);
+        }
+    }
+    wait_for_previous_daemon(&options.paths.run_dir);
+    if !foreground {
+        return run_in_background(args, options, &configured, env, standing, entry);
+    }
+    if let Some(entry) = entry {
+        block_on(range::check(&options, standing, Some(entry)))?;
+        let peers = entry.enter(&options)?;
+        options.peers.extend(peers);
+    }
+    run_in_foreground(options, &configured, env)
+}
+
+/// Checks a launch that has found no saved configuration, which may have been lost.
+fn check_first_launch(
+    args: &LaunchArgs,
+    options: &LaunchOptions,
+    configured: &mut Configured,
+    env: &Env,
+) -> Outcome {
+    let data_dir = &options.paths.data_dir;
+    weave_daemon::check_options(options).map_err(fatal)?;
+    let is_protected = options.host_key == Some(true) || options.password.is_some();
+    if options.config.token_file.is_some() && !is_protected && !args.mode.no_password {
+        return Err(Failure::new(
+            service::NOT_CONFIGURED,
+            "token-file is set, but this host has not joined yet: run 'weave join'.",
+        ));
+    }
+    if !options.resume {
+        return Ok(());
+    }
+    // A user may resume the open network of Weave Net, which saved no options.
+    let may_be_open = args.mode.no_password
+        || args.manager().is_some()
+        || (!args.service && legacy::has_data(data_dir) && !data_dir.join(store::FILE_NAME).exists());
+    if !is_protected && !may_be_open {
+        return Err(service::not_configured());
+    }
+    if !args.is_daemon(env) && data_dir.join(store::FILE_NAME).exists() {
+        configured.notes.push(configured.check_unrecorded_resume()?);
+    }
+    Ok(())
+}
+
+/// Starts the daemon as another process, and waits until it is ready.
+fn run_in_background(
+    args: LaunchArgs,
+    mut options: LaunchOptions,
+    configured: &Configured,
+    env: &Env,
+    standing: Standing,
+    entry: Option<&Entry>,
+) -> Outcome {
+    let replaces = args.replace;
+    let once = options.config.no_restart;
+    let client = Client::new(&options.config.http_addr, &options.paths.run_dir).without_waiting();
+    block_on(async {
+        if !replaces {
+            check_no_daemon(&options, &client).await?;
+        }
+        check_bridge(&options).await?;
+        range::check(&options, standing, entry).await
+    })?;
+    let absent = absent_addresses(&options)
+        .into_iter()
+        .map(|absent| absent.to_string());
+    let absent = absent.chain(absent_resolv_conf(&options));
+    absent.for_each(|line| note(&format!("WARNING: {line}")));
+    let mut plan = Plan {
+        layers: configured.layers.clone(),
+        mode: args.mode,
+    };
+    if let Some(entry) = entry {
+        plan.mode.peers = entry.enter(&options)?;
+        options.peers.extend(plan.mode.peers.iter().cloned());
+        // The token is used up, so the cluster's settings must outlast a start that fails.
+        configured.save(env);
+    }
+    let plan = format!("--plan={}", serde_json::to_string(&plan).map_err(Failure::error)?);
+    let restarts_service = replaces && !once && restart::systemd::has_options();
+    if replaces {
+        block_on(stop::before_restart(env, restarts_service))?;
+    }
+    let start = || spawn::start(&options, &plan, &env.paths, once, restarts_service);
+    let mut starting = start()?;
+    let ready = block_on(wait_until_ready(&mut starting, &options, &client));
+    match ready.as_ref().map_err(|failure| failure.code) {
+        Ok(()) | Err(RUNNING) => {}
+        Err(_) if !replaces => starting.give_up(&env.paths),
+        // The host was in a network, so the start is repeated as after a crash. systemd does that by itself, and the
+        // supervisor does as soon as nobody waits for it.
+        Err(_) if once || restarts_service => {}
+        Err(_) => drop(start()),
+    }
+    if ready.is_err() && entry.is_some() {
+        note("This host has got its key. Fix the cause below, and run the same command again.");
+    }
+    ready?;
+    configured.save(env);
+    let daemon = Lock::holder(&options.paths.run_dir);
+    drop(starting);
+    block_on(async {
+        warn_no_fast_path(&options, &client).await;
+        warn_blocking_chains(&options).await;
+        if !options.config.http_addr.is_empty() {
+            if io::stdout().is_terminal() || entry.is_some() {
+                let has_joined = summary::print(&client, options.resume || !options.peers.is_empty()).await?;
+                return match entry {
+                    Some(Entry::Join(_)) if !has_joined => Err(Failure::silent(1)),
+                    _ => Ok(()),
+                };
+            }
+            warn_unresolved(&client, &options.peers).await;
+        }
+        out(&format!("{}\n", daemon.unwrap_or_default()));
+        Ok(())
+    })
+}
+
+/// Fails if a daemon runs, or is about to.
+async fn check_no_daemon(options: &LaunchOptions, client: &Client) -> Outcome {
+    if Lock::holder(&options.paths.run_dir).is_some() {
+        return Err(already_running());
+    }
+    if presence::is_restart_pending(&options.paths.run_dir) {
+        let text = wording(
+            "weave is created, paused, or restarting; you can stop it with 'weave stop'.",
+            "weave has crashed and is about to start again. 'weave logs' shows why; 'weave stop' ends the attempts.",
+        );
+        return Err(Failure::error(text));
+    }
+    if !options.config.http_addr.is_empty() && daemon_responds(client).await {
+        bail!("Weave Net is already running");
+    }
+    Ok(())
+}
+
+/// Waits until a daemon that has just been killed has exited.
+fn wait_for_previous_daemon(run_dir: &Path) {
+    let until = Instant::now() + KILL_TIMEOUT;
+    while Instant::now() < until && Lock::exiting_holder(run_dir).is_some() {
+        std::thread::sleep(POLL);
+    }
+}
+
+/// Returns whether a daemon responds at the control address. The wait is limited, because another program may listen
+/// there and never respond.
+pub(crate) async fn daemon_responds(client: &Client) -> bool {
+    let response = tokio::time::timeout(TIMEOUT, client.request("GET", "/status", &[])).await;
+    response.is_ok_and(|answer| answer.is_ok_and(|reply| reply.status / 100 == 2))
+}
+
+fn already_running() -> Failure {
+    let text = wording(
+        "weave is already running; you can stop it with 'weave stop'.",
+        "weave is already running. 'weave connect' adds peers, and 'weave options set' changes options.",
+    );
+    Failure::new(RUNNING, text)
+}
+
+/// Runs the daemon in this process.
+fn run_in_foreground(options: LaunchOptions, configured: &Configured, env: &Env) -> Outcome {
+    let lock = Lock::acquire(&options.paths.run_dir).map_err(|e| match e {
+        LockError::Held(_) => already_running(),
+        LockError::File { .. } => Failure::error(e),
+    })?;
+    if !configured.is_saved_elsewhere {
+        // A refused range must not be saved: the next launch would keep it.
+        weave_daemon::check_options(&options).map_err(fatal)?;
+        configured.save(env);
+    }
+    if std::env::var_os(DETACHED).is_some() {
+        // All paths are absolute by now, and the daemon must not keep a file system busy.
+        let _ = std::env::set_current_dir("/");
+    }
+    let result = weave_daemon::run(options);
+    // The lock must last until the process ends, because a thread may still have the database or a port open.
+    std::mem::forget(lock);
+    if result.is_err() {
+        configured.record_failure(env);
+    }
+    result.map_err(|e| failure!("FATA: {e:#}"))
+}
+
+/// Refuses a different bridge name while the bridge of the last launch still exists.
+async fn check_bridge(options: &LaunchOptions) -> Outcome {
+    let before = Launched::read(&options.paths.run_dir).map(|launched| launched.bridge);
+    let Some(before) = before.filter(|before| *before != options.config.weave_bridge) else {
+        return Ok(());
+    };
+    if Netlink::current().await?.find_link(&before).await?.is_none() {
+        return Ok(());
+    }
+    Err(failure!(
+        "The containers of this host are attached to the bridge {before}, which the last launch used. Launch with --weave-bridge {before}, or run 'weave reset' first."
+    ))
+}
+
+async fn wait_until_ready(starting: &mut Starting, options: &LaunchOptions, client: &Client) -> Outcome {
+    let started = Instant::now();
+    let mut printed = !io::stderr().is_terminal();
+    loop {
+        if let Some(result) = starting.try_result(options) {
+            return result;
+        }
+        if is_ready(starting, options, client).await {
+            return Ok(());
+        }
+        if !printed && started.elapsed() > MESSAGE_AFTER {
+            printed = true;
+            note("Waiting for the weave daemon to become ready...");
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// Prints a note if this host cannot use BPF, since traffic is then slower or less protected than expected.
+async fn warn_no_fast_path(options: &LaunchOptions, client: &Client) {
+    if options.config.no_fastdp || options.config.http_addr.is_empty() {
+        return;
+    }
+    let report = client.report().await;
+    if let Some(fastdp) = report.ok().and_then(|report| report.fast_datapath)
+        && !fastdp.program.loaded
+    {
+        let why = fastdp.program.version;
+        note(&match fastdp.open_vswitch {
+            Some(_) => format!("WARNING: the fast path uses Open vSwitch; {UNCHECKED} ({why})."),
+            None => format!(
+                "NOTE: no fast path on this host ({why}): traffic uses the slower userspace overlay, sleeve."
+            ),
+        });
+    }
+}
+
+/// Warns about firewall tables of other programs that block containers. Weave does not change them.
+async fn warn_blocking_chains(options: &LaunchOptions) {
+    let Ok(nl) = Netlink::current().await else { return };
+    let links = nl.links().await.unwrap_or_default();
+    let mut traffic = options.traffic();
+    traffic.set_dns_bridges(&links, &options.config.docker_bridge);
+    for chain in blocking_chains::find(&nl, &traffic).await {
+        note(&format!("WARNING: {chain}"));
+    }
+}
+
+async fn is_ready(starting: &Starting, options: &LaunchOptions, client: &Client) -> bool {
+    // Without a control API that can be reached, the lock is the only sign.
+    let has_no_api = || {
+        let mut absent = absent_addresses(options).into_iter();
+        options.config.http_addr.is_empty() || absent.any(|absent| absent.flag == "--http-addr")
+    };
+    starting.daemon(&options.paths.run_dir).is_some() && (has_no_api() || daemon_responds(client).await)
+}

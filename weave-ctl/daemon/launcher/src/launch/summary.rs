@@ -1,0 +1,42 @@
+//! Output of `weave launch` at a terminal: waits for the first connections, and says what came of them.
+
+use std::time::{Duration, Instant};
+
+use weave_client::client::Client;
+use weave_client::peers::resolve;
+use weave_doctor::HostFacts;
+use weave_doctor::joining::describe;
+
+use crate::{Failure, note, out};
+
+/// Time limit for the connections to settle.
+const LIMIT: Duration = Duration::from_secs(8);
+/// Time for which a result must stand: peers report further hosts only after a second.
+const STEADY: Duration = Duration::from_millis(1500);
+const POLL: Duration = Duration::from_millis(100);
+
+/// Returns whether the host has joined a network.
+pub(super) async fn print(client: &Client, has_peers: bool) -> Result<bool, Failure> {
+    if has_peers {
+        note("Connecting to the other hosts...");
+    }
+    let started = Instant::now();
+    let (mut last, mut since) = (None, started);
+    loop {
+        let report = client.report().await?;
+        let facts = HostFacts {
+            resolved: resolve(Some(&report)).await,
+            ..HostFacts::default()
+        };
+        let joining = describe(&report, &facts);
+        let state = Some((joining.is_settled, report.router.peers.len()));
+        if last != state {
+            (last, since) = (state, Instant::now());
+        }
+        if joining.is_settled && (!has_peers || since.elapsed() >= STEADY) || started.elapsed() >= LIMIT {
+            out(&joining.text);
+            return Ok(joining.has_joined);
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}

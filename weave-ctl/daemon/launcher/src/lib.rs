@@ -1,0 +1,40 @@
+//! The life of the daemon on this host: its configuration and keys, its start, supervision and stop, and the removal of
+//! all that it has created.
+//!
+//! This code runs in the process of a command, because it must work when no daemon does.
+
+#[macro_use]
+extern crate weave_client;
+
+pub mod cni;
+mod for_weave_net;
+pub mod kube;
+pub mod launch;
+pub mod logs;
+mod losses;
+pub mod options;
+pub mod password;
+mod plugin_v2;
+pub mod reset;
+pub mod restart;
+pub mod stop;
+pub mod trust;
+
+use weave_client::output::{note, out};
+use weave_client::{Env, Failure, Outcome, block_on, need_root};
+use weave_daemon::standby;
+use weave_types::paths::Paths;
+
+/// Runs the helper process that the first argument names: the standby process, the supervisor, or the entry point of
+/// Docker's managed plugin. Returns `None` for any other command.
+#[must_use]
+pub fn run_helper(args: &[String], env: &Env) -> Option<Outcome> {
+    Some(match args.first()?.as_str() {
+        standby::COMMAND => {
+            standby::run(env.paths.clone(), &env.plugin_dir).map_err(|error| failure!("{error:#}"))
+        }
+        restart::supervisor::COMMAND => restart::supervisor::run(args, &env.paths),
+        plugin_v2::COMMAND => plugin_v2::launch(),
+        _ => return None,
+    })
+}

@@ -1,0 +1,249 @@
+//! Checks and changes this host's configuration (cli.md 4.15).
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use weave_api_types::Report;
+use weave_config::{Layer, file};
+use weave_daemon::options::LaunchOptions;
+use weave_docker::options::Run;
+
+use super::launch::layers::Layers;
+use super::launch::{Flags, saved};
+use super::restart::{self, Running};
+use super::{Env, Failure, Outcome, block_on, launch, need_root, note};
+
+/// Time within which everything must work again after a change, and the interval between two checks.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+const RECOVERY_POLL: Duration = Duration::from_millis(200);
+/// Time limit for one report of the daemon.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Returns the configuration of the last start, or of the first one to come.
+///
+/// # Errors
+/// If the user is not root, or the configuration can't be read.
+pub fn effective(env: &Env) -> Result<Layer, Failure> {
+    need_root()?;
+    let layers = match saved::read(&env.paths)? {
+        Some(layers) => layers,
+        None => Layers::current(env)?,
+    };
+    Ok(layers.effective())
+}
+
+/// Tells the user which parts of the configuration are not in effect.
+///
+/// # Errors
+/// If the daemon couldn't restart with the file as it is now.
+pub fn report_unapplied(env: &Env) -> Outcome {
+    match saved::read(&env.paths)? {
+        Some(running) => report_pending(&launch::with_current_file(&running, env)?, &running),
+        None => note(&format!(
+            "No options are saved on this host. {}",
+            weave_client::advice::how_to_start()
+        )),
+    }
+    Ok(())
+}
+
+/// Overrides options, and restarts the daemon. Returns the values that have changed.
+///
+/// # Errors
+/// If the change is invalid. If it breaks anything, the daemon gets its previous options back.
+pub fn set(flags: Flags, env: &Env) -> Result<Layer, Failure> {
+    change(env, |layers| add_overrides(layers, flags))
+}
+
+/// Removes overrides, and restarts the daemon. Returns the values that have changed.
+///
+/// # Errors
+/// If the change is invalid. If it breaks anything, the daemon gets its previous options back.
+pub fn unset(names: &[String], env: &Env) -> Result<Layer, Failure> {
+    change(env, |layers| {
+        for name in names {
+            remove_override(layers, name)?;
+        }
+        Ok(())
+    })
+}
+
+/// Tells what of the file is not in effect.
+fn report_pending(wanted: &Layers, running: &Layers) {
+    for line in wanted.overridden() {
+        note(&line);
+    }
+    let changes = wanted.changes_since(running).describe();
+    if !changes.is_empty() {
+        note(&format!(
+            "NOTE: the file differs from what weave was started with. 'weave restart' applies {changes}"
+        ));
+    }
+}
+
+/// Validates a configuration file, by default this host's.
+///
+/// # Errors
+/// The first problem, with its line.
+pub fn check(path: Option<&Path>, env: &Env) -> Outcome {
+    if path.is_none() {
+        file::load(&env.config_file)?;
+    }
+    let path = path.unwrap_or(&env.config_file);
+    // Only root can compare the file with what this host has.
+    let running = saved::read(&env.paths).ok().flatten();
+    let wanted = Layers {
+        file: file::read(path)?,
+        ..running.clone().unwrap_or_default()
+    };
+    launch::checked(&wanted, env)?;
+    // A line that is overridden now counts again after `options unset`.
+    let mut unshadowed = wanted.clone();
+    unshadowed
+        .managed
+        .entries
+        .retain(|key, _| wanted.file.value(key).is_none());
+    unshadowed
+        .given
+        .entries
+        .retain(|key, _| wanted.file.value(key).is_none());
+    launch::checked(&unshadowed, env)?;
+    if let Some(running) = &running {
+        wanted.check_change(running)?;
+        report_pending(&wanted, running);
+    }
+
+    Ok(())
+}
+
+/// Edits the configuration, and restarts the daemon with it. Goes back if that breaks anything.
+fn change(env: &Env, edit: impl FnOnce(&mut Layers) -> Outcome) -> Result<Layer, Failure> {
+    let paths = &env.paths;
+    let lock = restart::lock(env)?;
+    let old = saved::read(paths)?.ok_or_else(|| {
+        failure!(
+            "no options are saved on this host. {}",
+            weave_client::advice::how_to_start()
+        )
+    })?;
+    let mut new = launch::with_current_file(&old, env)?;
+    let pending = new.changes_since(&old).describe();
+    if !pending.is_empty() {
+        // Going back would not undo them.
+        bail!(
+            "{} has changes that are not applied yet ({pending}): run 'weave restart' first",
+            env.config_file.display()
+        );
+    }
+    edit(&mut new)?;
+    new.check_change(&old)?;
+    let checked = launch::checked(&new, env)?;
+    launch::check_tls(&checked.proxy, &checked.docker_api)?;
+    let running = Running::find(env)?;
+    if matches!(running, Running::Service) && !launch::service::uses_saved_options(&paths.run_dir) {
+        bail!("the options of this host are in /etc/default/weave: edit that file, and run 'weave restart'");
+    }
+    let apply = |layers| {
+        saved::write(paths, layers)?;
+        running.replace(env, &lock)
+    };
+    let needed = working(env, &checked).unwrap_or_default();
+    if let Err(failure) = apply(&new).and_then(|()| wait_until_working(&needed, env, &checked)) {
+        failure.print();
+        note("Going back to the previous options...");
+        apply(&old)?;
+        bail!("weave runs with its previous options.");
+    }
+    Ok(new.changes_since(&old))
+}
+
+/// Returns what a change must not break: the hosts that this one reaches, and Docker's proxy and plugin unless `options` turn
+/// them off. `None` if the daemon does not answer.
+fn working(env: &Env, options: &LaunchOptions) -> Option<BTreeSet<String>> {
+    // The change may have moved the control address.
+    let mut env = env.clone();
+    env.follow_daemon();
+    let client = env.client().without_waiting();
+    let report: Report = block_on(async {
+        let report = tokio::time::timeout(REPORT_TIMEOUT, client.report()).await;
+        report.map_err(Failure::error)?
+    })
+    .ok()?;
+    // A host has a route only while the connections to it carry traffic.
+    let routes = report.router.unicast_routes.iter();
+    let others = routes.filter(|route| route.dest != report.router.name);
+    let mut working = BTreeSet::from_iter(others.map(|route| format!("the peer {}", route.dest)));
+    if report.proxy.is_some() && options.proxy.run != Run::Off {
+        working.insert("the Docker API proxy".to_owned());
+    }
+    if report.plugin.is_some() && options.plugin.is_some() {
+        working.insert("the Docker plugin".to_owned());
+    }
+    Some(working)
+}
+
+/// Waits until all that is `needed` is [`working`] again.
+fn wait_until_working(needed: &BTreeSet<String>, env: &Env, options: &LaunchOptions) -> Outcome {
+    let deadline = Instant::now() + RECOVERY_TIMEOUT;
+    while let Some(working) = working(env, options) {
+        let lost = Vec::from_iter(needed.difference(&working).map(String::as_str));
+        if lost.is_empty() {
+            break;
+        }
+        if Instant::now() > deadline {
+            bail!(
+                "With these options, this host loses {}. If you intend that, run 'weave stop', and \
+                 'weave launch --resume' with the options.",
+                lost.join(", ")
+            );
+        }
+        std::thread::sleep(RECOVERY_POLL);
+    }
+    Ok(())
+}
+
+fn add_overrides(layers: &mut Layers, flags: Flags) -> Outcome {
+    for line in &flags.other.notes {
+        note(line);
+    }
+    if let Some(why) = flags.other.refused {
+        bail!("{why}");
+    }
+    for (key, entry) in flags.layer.entries {
+        check_changeable(&key)?;
+        layers.given.entries.insert(key, entry);
+    }
+    Ok(())
+}
+
+fn remove_override(layers: &mut Layers, name: &str) -> Outcome {
+    let key = match weave_config::key_of(name).map_err(Failure::error)? {
+        "ipv6" => "ipalloc-range6",
+        key => key,
+    };
+    check_changeable(key)?;
+    if layers.given.entries.remove(key).is_some() {
+        return Ok(());
+    }
+    if let Some(entry) = layers.file.entries.get(key) {
+        bail!(
+            "{name} is set in {}: remove it there, and run 'weave restart'",
+            entry.origin
+        );
+    }
+    if layers.cluster.entries.remove(key).is_none() {
+        bail!("{name} is not set; 'weave options' lists the options that are");
+    }
+    Ok(())
+}
+
+fn check_changeable(key: &str) -> Outcome {
+    let advice = match key {
+        "password-file" => "use 'weave password change', or 'weave stop' and 'weave launch --resume'",
+        "host-key" => "use 'weave stop' and 'weave launch --resume'",
+        "token-file" => "give it to 'weave join'",
+        _ => return Ok(()),
+    };
+    Err(failure!("--{key} cannot be changed here: {advice}"))
+}

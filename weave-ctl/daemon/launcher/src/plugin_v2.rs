@@ -1,0 +1,182 @@
+//! `weave plugin-v2-launch`: entrypoint of the managed Docker plugin (control.md 4.10). Determines the daemon's
+//! options and then becomes the daemon.
+
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use serde::Deserialize;
+use weave_docker::service::RESTART_SENTINEL;
+use weave_membership::roster::token::is_address;
+
+use super::launch::DEFAULT_RANGE;
+use super::launch::range::{Standing, check_routes};
+use super::{Env, Outcome, block_on, need_root, note};
+
+/// Name of the command. Only the plugin's entry point uses it, so the help does not mention it.
+pub(super) const COMMAND: &str = "plugin-v2-launch";
+/// File that marks a restart: the daemon has already run with the swarm's hosts as its peers. It then uses the saved
+/// peers, because Docker does not answer while it restarts.
+const SENTINEL: &str = "/restart.sentinel";
+/// Data directory, below the root of the host.
+const DATA_DIR: &str = "var/lib/weave";
+/// Time limit for Docker's information about the swarm.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Part of the response to Docker's `GET /info`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Info {
+    name: String,
+    swarm: Swarm,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Swarm {
+    node_addr: String,
+    remote_managers: Option<Vec<Manager>>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Manager {
+    addr: String,
+}
+
+impl Info {
+    /// Addresses of the swarm's managers on other hosts.
+    fn peers(&self) -> Vec<String> {
+        let managers = self.swarm.remote_managers.iter().flatten();
+        let hosts = managers.filter_map(|manager| manager.addr.rsplit_once(':').map(|(host, _)| host));
+        let hosts = hosts.map(|host| host.trim_matches(['[', ']']));
+        let others = hosts.filter(|host| *host != self.swarm.node_addr && is_address(host));
+        others.map(str::to_owned).collect()
+    }
+}
+
+pub(crate) fn launch() -> Outcome {
+    need_root()?;
+    let lookup = weave_client::env::variable;
+    let root = PathBuf::from(lookup("HOST_ROOT").unwrap_or_else(|| "/host".to_owned()));
+    let range = lookup("IPALLOC_RANGE").unwrap_or_else(|| DEFAULT_RANGE.to_owned());
+    mount_proc_sys(&root);
+    let is_restart = Path::new(SENTINEL).exists();
+    let mut paths = Env::from_process().paths;
+    paths.data_dir = root.join(DATA_DIR);
+    let info = block_on(async {
+        check_routes(&range, Standing::of(&paths)).await?;
+        match is_restart {
+            true => Ok(Some(Info::default())),
+            false => Ok(info().await),
+        }
+    })?;
+    let has_info = info.is_some();
+    let args = arguments(&root, &range, is_restart, &info.unwrap_or_default(), lookup);
+    let failed = |error: std::io::Error| failure!("cannot start the daemon: {error}");
+    let program = std::env::current_exe().map_err(failed)?;
+    let mut daemon = Command::new(program);
+    if has_info {
+        daemon.env(RESTART_SENTINEL, SENTINEL);
+    }
+    Err(failed(daemon.args(args).exec()))
+}
+
+/// Mounts the host's `/proc/sys`, because Docker mounts it read-only into plugins.
+fn mount_proc_sys(root: &Path) {
+    let (from, none) = (root.join("proc/sys"), None::<&str>);
+    let mounted = nix::mount::mount(Some(&from), "/proc/sys", none, nix::mount::MsFlags::MS_BIND, none);
+    if let Err(error) = mounted {
+        let from = from.display();
+        note(&format!("WARNING: cannot mount {from} over /proc/sys: {error}"));
+    }
+}
+
+async fn info() -> Option<Info> {
+    let response = tokio::time::timeout(TIMEOUT, weave_docker::get_from_default_host("/info")).await;
+    let why = match response {
+        Ok(Ok(info)) => return Some(info),
+        Ok(Err(why)) => why.to_string(),
+        Err(_) => "no answer".to_owned(),
+    };
+    note(&format!(
+        "WARNING: cannot get the swarm's hosts from Docker, so this host connects to no peers: {why}"
+    ));
+    None
+}
+
+fn arguments(
+    root: &Path,
+    range: &str,
+    is_restart: bool,
+    info: &Info,
+    lookup: impl Fn(&str) -> Option<String>,
+) -> Vec<String> {
+    let or = |name: &str, default: &str| lookup(name).unwrap_or_else(|| default.to_owned());
+    let nickname = std::fs::read_to_string(root.join("etc/hostname")).unwrap_or_default();
+    let nickname = [info.name.as_str(), nickname.trim()]
+        .into_iter()
+        .find(|name| !name.is_empty());
+    let mut args = vec!["launch".to_owned(), "--foreground".to_owned()];
+    let mut set = |name: &str, value: &str| args.push(format!("--{name}={value}"));
+    set("port", "6783");
+    set("http-addr", &or("WEAVE_HTTP_ADDR", "127.0.0.1:6784"));
+    set("status-addr", &or("WEAVE_STATUS_ADDR", "0.0.0.0:6782"));
+    set("log-level", &or("LOG_LEVEL", "info"));
+    set("ipalloc-range", range);
+    set("data-dir", &root.join(DATA_DIR).display().to_string());
+    set("docker-api", "");
+    set("plugin-v2", "true");
+    set("plugin-mesh-socket", "");
+    if let Some(nickname) = nickname {
+        set("nickname", nickname);
+    }
+    if lookup("WEAVE_MULTICAST").is_some() {
+        set("plugin-v2-multicast", "true");
+    }
+    args.push("--no-dns".to_owned());
+    // The peers of the last run are saved with the addresses.
+    if is_restart {
+        args.push("--resume".to_owned());
+    }
+    args.extend(or("EXTRA_ARGS", "").split_whitespace().map(str::to_owned));
+    args.extend(info.peers());
+    args
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn arguments_for_the_daemon() {
+        // Response of Docker 20.10 on a worker.
+        let info: Info = serde_json::from_value(json!({"Name": "h2", "Swarm": {"NodeAddr": "172.30.0.2",
+            "RemoteManagers": [{"NodeID": "x", "Addr": "172.30.0.1:2377"}, {"NodeID": "y", "Addr": "172.30.0.2:2377"}]}}))
+        .unwrap();
+        let vars = |name: &str| match name {
+            "WEAVE_MULTICAST" => Some("1".to_owned()),
+            "EXTRA_ARGS" => Some("--conn-limit 3  --no-discovery".to_owned()),
+            _ => None,
+        };
+        let root = Path::new("/nowhere");
+        let args = arguments(root, "10.40.0.0/16", false, &info, vars);
+        let line = args.join(" ");
+        for part in [
+            "launch --foreground --port=6783 ",
+            " --data-dir=/nowhere/var/lib/weave ",
+            " --ipalloc-range=10.40.0.0/16 ",
+            " --nickname=h2 --plugin-v2-multicast=true --no-dns --conn-limit 3 --no-discovery 172.30.0.1",
+        ] {
+            assert!(line.contains(part), "{line}");
+        }
+        let restarted = arguments(root, "10.40.0.0/16", true, &Info::default(), |_| None).join(" ");
+        assert!(restarted.ends_with(" --no-dns --resume"), "{restarted}");
+        let none: Info = serde_json::from_value(json!({"Swarm": {"RemoteManagers": null}})).unwrap();
+        assert!(none.peers().is_empty());
+    }
+}

@@ -1,0 +1,241 @@
+//! Leaves the cluster, and removes everything that weave created on this host (cli.md 4.16).
+
+use std::io;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use weave_client::client::Client;
+use weave_client::presence::{has_data, our_files};
+use weave_daemon::lock::Lock;
+use weave_daemon::standby;
+use weave_docker::plugin::network::KeepFor;
+use weave_docker::plugin::record::{PluginRecord, is_in_use};
+use weave_docker::wait_directories::WaitDirectories;
+use weave_linux::xfrm::Xfrm;
+use weave_linux::{NetError, Netlink, bridge, firewall, gateway, interconnect};
+use weave_overlay::fastdp::attach;
+use weave_overlay::fastdp::datapath::vxlan_name;
+
+use super::launch::saved;
+use super::{Env, Failure, Outcome, Paths, losses, need_root, note, stop};
+
+/// Maximum wait until another host confirms that it has the addresses, and the interval between two checks.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+const HANDOVER_POLL: Duration = Duration::from_millis(20);
+/// Timeout for the daemon's graceful shutdown.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Precautions of a reset.
+pub struct Settings {
+    /// Whether to go on without a daemon, although nobody then takes over this host's addresses.
+    pub force: bool,
+    /// Whether the user must confirm what will be lost.
+    pub asks_first: bool,
+}
+
+/// Resets this host. Whatever can't be removed causes only a warning.
+///
+/// # Errors
+/// If a precaution stops the reset, or the daemon can't be stopped.
+pub async fn reset(settings: &Settings, env: &Env) -> Outcome {
+    need_root()?;
+    let paths = &env.paths;
+    let running = Lock::holder(&paths.run_dir).is_some();
+    if !running && !settings.force && has_data(paths) {
+        let text = "ERROR: weave is not running; unable to remove from cluster.\n\
+                    Re-launch weave before reset or use --force to override.";
+        let for_people = "weave is not running, so it cannot hand this host's addresses to another one.\n\
+            Run 'weave launch --resume' first; or 'weave reset --force', and then 'weave rmpeer' on another host.";
+        return Err(Failure::error(weave_client::output::wording(text, for_people)));
+    }
+    if settings.asks_first {
+        losses::confirm(env).await?;
+    } else {
+        losses::report(env);
+    }
+    let client = env.client().without_waiting();
+    let limit = if running { STOP_TIMEOUT } else { Duration::ZERO };
+    let report = tokio::time::timeout(limit, client.report()).await;
+    let network = report.ok().and_then(|report| report.ok()?.network);
+    // The addresses of a clone belong to its original.
+    let is_shut_out = network.as_ref().is_some_and(|network| network.shut_out.is_some());
+    if let Some(network) = network.filter(|network| !is_shut_out && network.hosts.len() > 1) {
+        note(&format!(
+            "NOTE: this host's key stays a member until an admin runs 'weave revoke {:.16}'.",
+            network.key
+        ));
+    }
+    if running
+        && !is_shut_out
+        && let Some(why) = hand_over(&env.client()).await
+    {
+        note(&format!(
+            "WARNING: this host's addresses cannot be handed over ({why}): run 'weave rmpeer' for this host on another one"
+        ));
+    }
+    let mut network_lock = None;
+    // Docker removes the network only if its plugin answers.
+    if running || standby::is_running(&paths.run_dir) {
+        network_lock = stop::remove_network(env, KeepFor::RunningContainers).await;
+    }
+    stop::stop_daemon(paths, STOP_TIMEOUT).await?;
+    drop(network_lock);
+    // In a container, no process outlives this command.
+    if standby::is_needed_by_docker(paths) && !env.foreground {
+        note(
+            "NOTE: Docker still has a weave network, so the process weave-standby keeps answering it. \
+             Remove the network with 'docker network rm', and run 'weave reset' again.",
+        );
+    } else {
+        super::restart::end_standby(&paths.run_dir);
+    }
+    let recorded = PluginRecord::read(&paths.run_dir).map_or_else(Vec::new, |record| record.sockets);
+    for socket in recorded.into_iter().chain(stop::plugin_sockets(env)) {
+        // Sockets on which systemd or the standby process listens are theirs.
+        if !is_in_use(&socket) {
+            warn_on_error(remove(&socket));
+        }
+    }
+    // The lock prevents a launch during the removal.
+    let lock = Lock::acquire(&paths.run_dir).map_err(Failure::error)?;
+    remove_all(paths, &env.bridge).await;
+    warn_on_error(saved::forget(paths));
+    drop(lock);
+    Ok(())
+}
+
+/// Gives the addresses of this host to another one, and waits for its confirmation. Returns the reason of a failure.
+async fn hand_over(client: &Client) -> Option<String> {
+    let reply = client.request("DELETE", "/peer", &[]).await.ok()?;
+    if reply.status == 503 {
+        return Some(reply.body.trim_end().to_owned());
+    }
+    let until = Instant::now() + HANDOVER_TIMEOUT;
+    loop {
+        let heir = client.report().await.ok()?.ipam?.unconfirmed_heir?;
+        if Instant::now() > until {
+            return Some(format!("{heir} does not confirm it"));
+        }
+        tokio::time::sleep(HANDOVER_POLL).await;
+    }
+}
+
+/// Removes everything that a daemon leaves behind. A failed step does not prevent the next ones, so that an
+/// incomplete state can be cleared.
+pub(super) async fn remove_all(paths: &Paths, bridge: &str) {
+    let network = async {
+        let nl = Netlink::current().await?;
+        let withdrawn = withdraw(&nl, bridge).await;
+        bridge::delete_all(&nl, bridge).await?;
+        withdrawn
+    };
+    warn_on_error(network.await);
+    remove_files(paths);
+}
+
+/// Removes unpinned BPF programs from all interfaces, the VXLAN devices, and weave's rules from IPsec and the packet
+/// filter.
+pub(super) async fn withdraw(nl: &Netlink, bridge: &str) -> Result<(), NetError> {
+    // The VXLAN devices go first: without IPsec policies and firewall rules they would send unencrypted packets.
+    weave_linux::openvswitch::devices::remove(nl).await?;
+    if let Some(bridge) = nl.find_link(bridge).await? {
+        bridge::delete_vxlans(nl, &bridge).await?;
+    }
+    if let Ok(xfrm) = Xfrm::open(nl.ns()).await {
+        // A VXLAN device that is no longer attached to the bridge was not deleted above, but the BPF programs still
+        // send through it.
+        for (policy, _) in xfrm.policies().unwrap_or_default() {
+            let device = nl.find_link(&vxlan_name(policy.remote.port())).await?;
+            if let Some(device) = device.filter(|device| device.master.is_none()) {
+                nl.delete(&device).await?;
+            }
+        }
+        warn_on_error(xfrm.clear());
+    }
+    for link in nl.links().await? {
+        attach::remove_filter(&link.name);
+        weave_overlay::policy::remove_filters(&link.name);
+    }
+    warn_on_error(weave_linux::barrier::remove(nl, bridge).await);
+    let rules = gateway::clear(nl.ns()).await;
+    let others = firewall::clear(nl.ns(), bridge).await;
+    let joined = interconnect::clear(nl.ns()).await;
+    let services = weave_linux::service::clear(nl).await;
+    rules.and(others).and(joined).and(services)
+}
+
+/// Removes weave's files. Removing the BPF pins also makes the kernel detach the programs.
+fn remove_files(paths: &Paths) {
+    warn_on_error(remove(&paths.bpf_dir));
+    warn_on_error(remove(&WaitDirectories::root(&paths.data_dir)));
+    warn_on_error(remove(&paths.saved_requests()));
+    let has_standby = standby::is_running(&paths.run_dir);
+    for dir in [&paths.data_dir, &paths.run_dir] {
+        for file in our_files(dir) {
+            if has_standby && standby::owns_file(&file) {
+                continue;
+            }
+            warn_on_error(remove(&file));
+        }
+    }
+}
+
+/// Warns if something could not be removed; the reset continues.
+pub(super) fn warn_on_error(removed: Result<(), impl std::fmt::Display>) {
+    if let Err(e) = removed {
+        note(&format!("WARNING: {e}"));
+    }
+}
+
+/// Removes a file, or a directory with its content.
+///
+/// # Errors
+/// If it exists and can't be removed.
+pub fn remove(path: &Path) -> io::Result<()> {
+    let removed = match std::fs::symlink_metadata(path) {
+        Ok(found) if found.is_dir() => std::fs::remove_dir_all(path),
+        Ok(_) => std::fs::remove_file(path),
+        Err(e) => Err(e),
+    };
+    match removed {
+        Err(e) if e.kind() != io::ErrorKind::NotFound => {
+            Err(io::Error::other(format!("cannot remove {}: {e}", path.display())))
+        }
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_files_of_weave_are_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let [data_dir, run_dir, bpf_dir] = ["data", "run", "bpf"].map(|d| dir.path().join(d));
+        let paths = Paths {
+            data_dir: data_dir.clone(),
+            run_dir: run_dir.clone(),
+            bpf_dir: bpf_dir.clone(),
+        };
+        assert!(!has_data(&paths));
+        for path in [
+            "data/weave.redb",
+            "data/weavedata.db",
+            "data/other",
+            "data/wait/w/w",
+            "run/weave.log",
+            "bpf/maps/peers",
+        ] {
+            let path = dir.path().join(path);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, "x").unwrap();
+        }
+        assert!(has_data(&paths));
+        remove_files(&paths);
+        assert!(!has_data(&paths) && !bpf_dir.exists());
+        assert_eq!(std::fs::read_dir(&run_dir).unwrap().count(), 0);
+        assert!(data_dir.join("other").exists() && !data_dir.join("wait").exists());
+    }
+}

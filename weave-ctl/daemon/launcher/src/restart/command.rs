@@ -1,0 +1,149 @@
+//! `weave restart` (cli.md 4.15): replaces the daemon by one of this program, while the fast path goes on.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::process::{Command, Stdio};
+use std::{fs, io};
+
+use weave_client::client::NOT_RUNNING;
+use weave_client::output::wording;
+
+use super::{DETACHED, systemd};
+use crate::launch::{in_own_session, saved, with_current_file};
+use crate::{Env, Failure, Outcome, block_on, need_root, note, stop};
+
+/// Variables through which systemd or the supervisor talks to one process.
+const OF_PARENT: [&str; 8] = [
+    weave_daemon::watchdog::SUPERVISOR_VARIABLE,
+    "WATCHDOG_PID",
+    "WATCHDOG_USEC",
+    "NOTIFY_SOCKET",
+    "LISTEN_PID",
+    "LISTEN_FDS",
+    "LISTEN_FDNAMES",
+    "JOURNAL_STREAM",
+];
+/// Number of log lines that are shown if the service does not start.
+const LOG_LINES: usize = 8;
+/// File in the run directory whose lock lets one restart or change of options happen at a time.
+const LOCK: &str = "weave-restart.lock";
+
+/// Replaces the daemon by one with the current configuration.
+///
+/// # Errors
+/// If no daemon runs, the configuration is invalid, or the new daemon doesn't start.
+pub fn restart(env: &Env) -> Outcome {
+    let lock = lock(env)?;
+    let running = Running::find(env)?;
+    if let Some(layers) = saved::read(&env.paths)? {
+        with_current_file(&layers, env)
+            .map_err(|failure| failure!("{}\nThe daemon keeps running unchanged.", failure.text))?;
+    }
+    running.replace(env, &lock)
+}
+
+/// Waits until no other command restarts the daemon. Others wait until the returned file is closed.
+pub(crate) fn lock(env: &Env) -> Result<fs::File, Failure> {
+    need_root()?;
+    let path = env.paths.run_dir.join(LOCK);
+    let mut options = fs::File::options();
+    let file = options.create(true).append(true).mode(0o600).open(&path);
+    let locked = file.and_then(|file| {
+        if file.try_lock().is_err() {
+            note("Waiting for another restart to end...");
+            file.lock()?;
+        }
+        Ok(file)
+    });
+    locked.map_err(|error| match error.kind() {
+        io::ErrorKind::NotFound => Failure::error(NOT_RUNNING),
+        _ => failure!("cannot lock {}: {error}", path.display()),
+    })
+}
+
+/// Running daemon, by the way in which it was started.
+pub(crate) enum Running {
+    /// Daemon that `weave launch` has started, with its environment variables.
+    Launched(Vec<(OsString, OsString)>),
+    /// Daemon that systemd has started with the options in `/etc/default/weave`.
+    Service,
+}
+
+impl Running {
+    /// Finds the daemon.
+    ///
+    /// # Errors
+    /// If there is none, if only its parent can start it again, or if a new one could open too few files.
+    pub(crate) fn find(env: &Env) -> Result<Self, Failure> {
+        let pid = stop::own_daemon(&env.paths.run_dir)?.ok_or_else(|| Failure::error(NOT_RUNNING))?;
+        let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+        let variable = |text: &[u8]| {
+            let mut parts = text.splitn(2, |byte| *byte == b'=').map(OsStr::from_bytes);
+            Some((parts.next()?.to_owned(), parts.next()?.to_owned()))
+        };
+        let environment = Vec::from_iter(environment.split(|byte| *byte == 0).filter_map(variable));
+        if environment.iter().any(|(name, _)| name == DETACHED) {
+            // The new daemon inherits the limit of this process.
+            weave_daemon::raise_file_limit()
+                .map_err(|error| failure!("{error}\nThe daemon keeps running unchanged."))?;
+            return match saved::read(&env.paths)? {
+                Some(_) => Ok(Self::Launched(environment)),
+                None => Err(Failure::error(
+                    "the options of the daemon were not saved: run 'weave stop --keep-traffic', then 'weave launch' with its options",
+                )),
+            };
+        }
+        match systemd::runs(pid) {
+            true => Ok(Self::Service),
+            false => Err(Failure::error(
+                "the daemon runs in the foreground of another program: restart it there",
+            )),
+        }
+    }
+
+    /// Ends the daemon, if it still runs, and starts a new one with the saved options. `lock` comes from [`lock`].
+    pub(crate) fn replace(&self, env: &Env, lock: &fs::File) -> Outcome {
+        wording(None, Some("Restarting the daemon...")).map(note);
+        match self {
+            Self::Launched(environment) => resume(environment, lock),
+            Self::Service => {
+                block_on(stop::before_restart(env, systemd::restart_keeps_traffic()))?;
+                systemd::restart().map_err(|_| {
+                    let (_, log) = systemd::failure(LOG_LINES);
+                    failure!(
+                        "{log}The daemon does not start; systemd keeps trying. Check /etc/default/weave."
+                    )
+                })
+            }
+        }
+    }
+}
+
+/// Runs `weave launch --resume` in the environment of the old daemon, which may differ from that of this shell.
+fn resume(environment: &[(OsString, OsString)], lock: &fs::File) -> Outcome {
+    // These variables are among the saved options, which may have been changed since.
+    let is_option = |name: &OsString| {
+        weave_config::VARIABLES
+            .iter()
+            .any(|(variable, _)| name == variable)
+    };
+    let is_kept = |name: &OsString| {
+        name != DETACHED && !is_option(name) && !OF_PARENT.iter().any(|other| name == other)
+    };
+    let status = std::env::current_exe().and_then(|program| {
+        let mut launch = Command::new(program);
+        launch.args(["--local", "launch", "--resume", "--replace"]);
+        launch.env_clear();
+        launch.envs(environment.iter().filter(|(name, _)| is_kept(name)).cloned());
+        // An interruption between the end of the old daemon and the start of the new one would leave none.
+        in_own_session(&mut launch);
+        // The launch outlives an interruption and saves the options at its end, so it has to hold the lock too.
+        launch.stdin(lock.try_clone()?).stdout(Stdio::null()).status()
+    });
+    match status {
+        Ok(status) if status.success() => Ok(()),
+        Ok(_) => bail!("The restart has failed."),
+        Err(error) => bail!("cannot start the daemon: {error}"),
+    }
+}

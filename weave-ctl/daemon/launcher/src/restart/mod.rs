@@ -1,0 +1,47 @@
+//! Restart of the daemon on request, and after a crash or a reboot: by systemd if the host has it, else by a supervisor
+//! process.
+
+mod command;
+pub(super) mod supervisor;
+pub(super) mod systemd;
+
+use std::path::Path;
+
+pub use command::restart;
+pub(super) use command::{Running, lock};
+use weave_daemon::standby;
+
+use super::Paths;
+
+/// Environment variable that tells the daemon how it was started: [`ONCE`], or a random launch ID if it will be
+/// restarted.
+pub(super) const DETACHED: &str = "WEAVE_DETACHED";
+pub(super) const ONCE: &str = "1";
+
+/// Prevents a restart of the stopped daemon. With `disable` the daemon does not start at boot either. Returns whether a
+/// restart was pending.
+pub(super) fn cancel(paths: &Paths, disable: bool) -> bool {
+    let supervised = supervisor::is_running(&paths.run_dir);
+    supervisor::end(&paths.run_dir);
+    let was_restarting = systemd::stop(disable);
+    if standby::is_needed_by_docker(paths) {
+        systemd::keep_standby();
+        standby::expect_no_daemon(paths);
+    } else if weave_daemon::lock::Lock::holder(&paths.run_dir).is_none() {
+        end_standby(&paths.run_dir);
+    }
+    was_restarting || supervised
+}
+
+/// Ends the standby process, and keeps it from starting at boot.
+pub(super) fn end_standby(run_dir: &Path) {
+    systemd::stop_standby();
+    standby::end(run_dir);
+}
+
+/// Makes sure that Docker gets answers although no daemon has started, as at a boot without systemd.
+pub(super) fn after_failed_launch(paths: &Paths) {
+    if crate::need_root().is_ok() && !standby::is_running(&paths.run_dir) {
+        standby::expect_no_daemon(paths);
+    }
+}

@@ -1,0 +1,347 @@
+//! Ends the daemon. The bridge, the addresses and the fast path stay (cli.md 4.15).
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use tokio::time::Instant;
+use weave_client::env::proxy_addresses;
+use weave_client::output::wording;
+use weave_client::presence;
+use weave_daemon::exiting::is_exiting;
+use weave_daemon::lock::Lock;
+use weave_daemon::standby;
+use weave_docker::options::{MESH_SOCKET, SOCKET};
+use weave_docker::plugin::network::{self, KeepFor, NAME, NetworkLock, Removed};
+use weave_docker::plugin::options::{FILE_NAME, Networks};
+use weave_docker::plugin::record::PluginRecord;
+use weave_docker::{DEFAULT_HOST, DockerError};
+use weave_doctor::{HostFacts, joining};
+
+use super::for_weave_net::{self, Destination};
+
+use super::restart::{self, supervisor};
+use super::{Env, Failure, Outcome, Paths, need_root, note, out};
+
+/// Signal that ends the daemon for good. After SIGTERM it would be restarted.
+const STOP: Signal = Signal::SIGINT;
+/// Signal that ends the daemon but keeps traffic flowing.
+const KEEP_TRAFFIC: Signal = Signal::SIGUSR1;
+/// Driver of Docker's network `weave`.
+const MESH_DRIVER: &str = "weavemesh";
+/// Timeout for the daemon's graceful shutdown.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit for the list of connections: a daemon that hangs must not delay its stop.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Age in seconds at which the connections of a new daemon have settled: at the earliest, and at the latest.
+const SETTLING: std::ops::Range<u64> = 2..10;
+/// Timeout for a killed daemon to exit.
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval between checks whether the daemon has exited.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// What follows a stop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose<'a> {
+    /// Nothing: the daemon stays down, also after a reboot.
+    Shutdown,
+    /// Another launch, until which the fast path keeps forwarding.
+    Relaunch,
+    /// A launch of Weave Net 2, with this `--db-prefix` unless its script launches it.
+    WeaveNet { db_prefix: Option<&'a str> },
+    /// The removal of the package.
+    Uninstall,
+}
+
+/// Stops the daemon, if one runs.
+///
+/// # Errors
+/// If the user is not root, the daemon doesn't end, or Weave Net can't be given the state.
+pub async fn stop(purpose: Purpose<'_>, env: &Env) -> Outcome {
+    need_root()?;
+    let destination = match purpose {
+        Purpose::WeaveNet { db_prefix } => Some(Destination::find(env, db_prefix).await?),
+        _ => None,
+    };
+    let mut network_lock = None;
+    let is_running = Lock::holder(&env.paths.run_dir).is_some();
+    // Docker removes the network only if its plugin answers.
+    if purpose == Purpose::Uninstall && (is_running || standby::is_running(&env.paths.run_dir)) {
+        network_lock = remove_all_networks(env).await;
+    } else if purpose != Purpose::Relaunch && is_running {
+        network_lock = remove_network(env, KeepFor::AnyContainer).await;
+        warn_of_proxy(env).await;
+    }
+    let ended = match purpose {
+        // A new launch follows shortly, so the service keeps its options.
+        Purpose::Relaunch => {
+            warn_of_sleeve(env).await;
+            end_daemon(&env.paths.run_dir, KEEP_TRAFFIC, STOP_TIMEOUT).await?
+        }
+        _ => {
+            let ended = stop_daemon(&env.paths, STOP_TIMEOUT).await?;
+            // Without a run directory, no daemon has run since the boot.
+            if presence::has_data(&env.paths) {
+                let _ = std::fs::write(env.paths.run_dir.join(weave_daemon::STOP_FILE), "");
+            }
+            ended
+        }
+    };
+    drop(network_lock);
+    if purpose == Purpose::Uninstall {
+        restart::end_standby(&env.paths.run_dir);
+    }
+    if !ended {
+        note(wording(
+            "Weave is not running (ignore on Kubernetes).",
+            "weave is not running.",
+        ));
+    }
+    match destination {
+        Some(destination) => for_weave_net::prepare(env, &destination).await,
+        None => Ok(()),
+    }
+}
+
+/// Prepares a launch that follows at once. Ends the daemon like `stop --keep-traffic`, unless systemd will.
+pub(super) async fn before_restart(env: &Env, is_ended_by_systemd: bool) -> Outcome {
+    warn_of_sleeve(env).await;
+    if !is_ended_by_systemd {
+        end_daemon(&env.paths.run_dir, KEEP_TRAFFIC, STOP_TIMEOUT).await?;
+    }
+    Ok(())
+}
+
+/// Warns about the connections whose traffic needs the daemon. A daemon that has just started is first given time to
+/// return to the fast path, as all its connections begin on sleeve.
+async fn warn_of_sleeve(env: &Env) {
+    let client = env.client().without_waiting();
+    while let Ok(Ok(report)) = tokio::time::timeout(REPORT_TIMEOUT, client.report()).await {
+        let process = report.process.as_ref();
+        let uptime = process.map_or(u64::MAX, |process| process.uptime_seconds);
+        let is_settled = || joining::describe(&report, &HostFacts::default()).is_settled;
+        if uptime < SETTLING.start || SETTLING.contains(&uptime) && !is_settled() {
+            tokio::time::sleep(5 * POLL_INTERVAL).await;
+            continue;
+        }
+        let remotes = report.router.remotes().map(|(_, remote)| remote);
+
+        let neighbours = remotes.filter(|remote| remote.needs_daemon);
+        let mut hosts = Vec::from_iter(neighbours.map(|one| one.nick_name.as_str()));
+        let distant = report.router.distant_peers.iter();
+        hosts.extend(distant.filter(|one| one.is_end_to_end).map(|one| &*one.nick_name));
+        let relayed = report.sleeve.as_ref().and_then(|one| one.counters.get("relayed"));
+        hosts.extend((relayed > Some(&0)).then_some("and between those for which this host relays"));
+        if !hosts.is_empty() {
+            note(&format!(
+                "WARNING: traffic to these hosts needs the daemon, and stops until it runs again: {}",
+                hosts.join(", ")
+            ));
+        }
+        return;
+    }
+}
+
+/// Sockets at which Docker finds the network plugins.
+pub(super) fn plugin_sockets(env: &Env) -> [PathBuf; 2] {
+    [SOCKET, MESH_SOCKET].map(|name| env.plugin_dir.join(name))
+}
+
+/// Warns if `DOCKER_HOST` of this shell, set by `eval "$(weave env)"`, points at the proxy that is about to end.
+async fn warn_of_proxy(env: &Env) {
+    if let Ok(Some(addresses)) = proxy_addresses(env).await
+        && let Some(client) = &env.docker.client
+        && addresses.contains(client)
+    {
+        out(
+            "WARNING: It appears that your environment is configured to use the Weave Docker API proxy. Stopping it \
+             will break this and subsequent docker invocations. To restore your environment, run 'eval $(weave env \
+             --restore)'.\n",
+        );
+    }
+}
+
+/// Returns Docker's address and the driver of the last daemon, or the defaults.
+pub(super) fn plugin_record(env: &Env) -> PluginRecord {
+    PluginRecord::read(&env.paths.run_dir).unwrap_or_else(|| PluginRecord {
+        docker: env.docker_host.as_deref().unwrap_or(DEFAULT_HOST).to_owned(),
+        driver: MESH_DRIVER.to_owned(),
+        sockets: Vec::new(),
+    })
+}
+
+/// Removes Docker's network `weave` unless containers need it. The daemon does not create it again while the returned lock
+/// is held.
+pub(super) async fn remove_network(env: &Env, keep_for: KeepFor) -> Option<NetworkLock> {
+    let record = plugin_record(env);
+    if record.docker.is_empty() || record.driver.is_empty() {
+        return None;
+    }
+    let mut lock = None;
+    let removing = async {
+        lock = lock_network(&env.paths.run_dir).await;
+        network::remove(&record.docker, &record.driver, keep_for).await
+    };
+    let removed = tokio::time::timeout(STOP_TIMEOUT, removing).await;
+    match removed.unwrap_or_else(|_| Err(DockerError::Refused("no answer".to_owned()))) {
+        Ok(attached) if attached.is_empty() => {}
+        Ok(attached) => warn_of_attached(&attached),
+        Err(why) => note(&format!(
+            "WARNING: cannot remove Docker's network \"{NAME}\": {why}"
+        )),
+    }
+    lock
+}
+
+/// Removes all networks of weave's drivers. Without the plugin, Docker would wait for them at each start, and delay all
+/// other containers. Returns the lock like [`remove_network`].
+async fn remove_all_networks(env: &Env) -> Option<NetworkLock> {
+    let record = plugin_record(env);
+    if record.docker.is_empty() || !standby::is_needed_by_docker(&env.paths) {
+        return None;
+    }
+    let lock = tokio::time::timeout(STOP_TIMEOUT, lock_network(&env.paths.run_dir)).await;
+    let networks = Networks::load(env.paths.data_dir.join(FILE_NAME));
+    for id in networks.ids() {
+        // Packages discard standard error.
+        match network::remove_by_force(&record.docker, &id).await {
+            Ok(Some(Removed { name, disconnected })) => {
+                for container in disconnected {
+                    out(&format!(
+                        "Disconnected the container {container} from the network {name}.\n"
+                    ));
+                }
+                out(&format!("Removed Docker's network {name}.\n"));
+            }
+            Ok(None) => {}
+            Err(error) => out(&format!(
+                "WARNING: Docker will start slowly until you run 'docker network rm {id:.12}': {error}\n"
+            )),
+        }
+    }
+    lock.ok().flatten()
+}
+
+/// Waits until the daemon does not work on Docker's network. Returns `None` if the lock's file cannot be opened.
+async fn lock_network(run_dir: &Path) -> Option<NetworkLock> {
+    loop {
+        if let Some(lock) = NetworkLock::try_acquire(run_dir).ok()? {
+            return Some(lock);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn warn_of_attached(attached: &[String]) {
+    note(&format!(
+        "WARNING: the following containers are still attached to network \"{NAME}\":"
+    ));
+    for id in attached {
+        note(&format!("  {}", id.chars().take(12).collect::<String>()));
+    }
+    note("Docker operations involving those containers may pause or fail");
+    note("while Weave is not running");
+}
+
+/// Stops the daemon and prevents its restart, also at boot. Returns whether one was running.
+pub(super) async fn stop_daemon(paths: &Paths, timeout: Duration) -> Result<bool, Failure> {
+    let ended = end_daemon(&paths.run_dir, STOP, timeout).await?;
+    Ok(restart::cancel(paths, true) || ended)
+}
+
+/// Ends the daemon and its supervisor, which would start it again. A daemon that still runs after `timeout` is killed.
+/// Returns whether either was running.
+async fn end_daemon(run_dir: &Path, first_signal: Signal, timeout: Duration) -> Result<bool, Failure> {
+    let mut ended = supervisor::is_running(run_dir);
+    supervisor::prevent_restart(run_dir);
+    let until = Instant::now() + timeout;
+    loop {
+        ended |= end_process(run_dir, first_signal, timeout).await?;
+        // A daemon that was just being started has no lock yet.
+        if !supervisor::is_running(run_dir) || Instant::now() > until {
+            return Ok(ended);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the process ID of the daemon.
+///
+/// # Errors
+/// If the daemon runs in another PID namespace: the number in its lock file then means another process here.
+pub(super) fn own_daemon(run_dir: &Path) -> Result<Option<i32>, Failure> {
+    let is_foreign =
+        |pid: i32| !Lock::is_open_in(run_dir, pid) && !is_exiting(pid) && Lock::holder(run_dir) == Some(pid);
+    match Lock::holder(run_dir) {
+        Some(pid) if is_foreign(pid) => Err(Failure::error(
+            "the daemon runs in another PID namespace, such as a container: run this command there, or stop that container",
+        )),
+        pid => Ok(pid),
+    }
+}
+
+async fn end_process(run_dir: &Path, first_signal: Signal, timeout: Duration) -> Result<bool, Failure> {
+    let Some(pid) = own_daemon(run_dir)? else {
+        return Ok(false);
+    };
+    for (signal, limit) in [(first_signal, timeout), (Signal::SIGKILL, KILL_TIMEOUT)] {
+        match kill(Pid::from_raw(pid), signal) {
+            Ok(()) | Err(nix::errno::Errno::ESRCH) => {}
+            Err(e) => {
+                bail!("cannot stop the daemon (process {pid}): {e}");
+            }
+        }
+        let until = Instant::now() + limit;
+        while Instant::now() < until {
+            if Lock::holder(run_dir) != Some(pid) && !is_exiting(pid) {
+                return Ok(true);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+    Err(failure!(
+        "the daemon (process {pid}) is still running after SIGKILL"
+    ))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::os::fd::AsFd as _;
+    use std::process::{Child, Command, Stdio};
+
+    use super::*;
+
+    /// Process that holds the lock as a daemon would.
+    fn daemon(run_dir: &Path, script: &str) -> Child {
+        let lock = Lock::acquire(run_dir).unwrap();
+        let child = Command::new("sh")
+            .args(["-c", script])
+            .stdin(lock.as_fd().try_clone_to_owned().unwrap())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        std::fs::write(run_dir.join("weave.lock"), format!("{}\n", child.id())).unwrap();
+        child
+    }
+
+    #[tokio::test]
+    async fn a_process_that_ignores_sigterm_is_killed() {
+        for script in ["echo; exec sleep 600", "trap '' TERM; echo; exec sleep 600"] {
+            let dir = tempfile::tempdir().unwrap();
+            let mut child = daemon(dir.path(), script);
+            // The line of output shows that the trap is set.
+            let mut line = [0];
+            std::io::Read::read_exact(child.stdout.as_mut().unwrap(), &mut line).unwrap();
+            let stopped = end_daemon(dir.path(), Signal::SIGTERM, Duration::from_millis(200)).await;
+            let _ = child.kill();
+            child.wait().unwrap();
+            assert_eq!(stopped, Ok(true), "{script}");
+            assert_eq!(
+                end_daemon(dir.path(), Signal::SIGTERM, STOP_TIMEOUT).await,
+                Ok(false)
+            );
+        }
+    }
+}

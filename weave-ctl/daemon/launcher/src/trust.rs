@@ -1,0 +1,195 @@
+//! Tokens, recovery keys, and the requests that change who belongs to a cluster (cli.md 4.18).
+
+use std::io::{self, IsTerminal as _};
+use std::path::Path;
+use std::time::Duration;
+
+use weave_api_types::hosts::Network;
+use weave_client::client::Client;
+use weave_linux::link::container_bridges;
+use weave_linux::{Netlink, underlay};
+use weave_membership::roster::token::{MAX_ADDRESSES, TOKEN_PREFIX, Token, is_address};
+use weave_membership::roster::{Hex, PublicKey, SecretKey};
+use weave_node::TrustRequest;
+use weave_node_handle::peer_names::ParsedPeers;
+use weave_types::socket_address::is_link_local;
+
+use crate::launch::{read_password, saved};
+use crate::{Env, Failure};
+
+/// Beginning of a recovery key.
+const RECOVERY_PREFIX: &str = "WEAVE-RECOVERY-";
+
+pub(crate) async fn send(client: &Client, request: &TrustRequest) -> Result<String, Failure> {
+    client.outcome(client.for_secrets().request_json("/hosts", request).await)
+}
+
+/// Returns the text in which a user keeps a recovery key.
+pub(crate) fn recovery_text(key: &SecretKey) -> String {
+    format!("{RECOVERY_PREFIX}{}", Hex::from(key.clone()))
+}
+
+/// Reads a text from a file; for `-` or none, from standard input, at a terminal without showing it.
+pub(crate) fn read_secret(file: Option<&Path>, what: &str) -> Result<zeroize::Zeroizing<String>, Failure> {
+    let secret = match file.filter(|file| *file != Path::new("-")) {
+        None if io::stdin().is_terminal() => {
+            crate::password::ask(&format!("Paste the {what}: ")).map_err(Failure::error)?
+        }
+        file => read_password(file.unwrap_or(Path::new("/dev/stdin")), what)?,
+    };
+    Ok(String::from_utf8_lossy(secret.as_bytes()).into_owned().into())
+}
+
+fn read_recovery_key(file: Option<&Path>) -> Result<SecretKey, Failure> {
+    let text = read_secret(file, "recovery key")?;
+    let mut words = text.split_whitespace();
+    match words.find_map(|word| word.strip_prefix(RECOVERY_PREFIX)?.parse::<Hex<32>>().ok()) {
+        Some(seed) => Ok(seed.into()),
+        None => bail!("This is not a complete recovery key: one is {RECOVERY_PREFIX} and 64 digits."),
+    }
+}
+
+/// Returns the addresses at which other machines may reach this one, IPv4 first.
+async fn own_addresses(env: &Env, only: Option<std::net::IpAddr>, port: u16) -> Result<Vec<String>, Failure> {
+    let nl = Netlink::current().await?;
+    let links = nl.links().await?;
+    let weave = links.iter().find(|link| link.name == env.bridge);
+    let bridges = container_bridges(&links, &env.docker_bridge).chain(weave);
+    let internal = Vec::from_iter(bridges.map(|bridge| bridge.index));
+    let mut all = Vec::from_iter(underlay::addresses(&nl).await?);
+    all.retain(|(index, ip)| match only.filter(|only| !only.is_unspecified()) {
+        Some(only) => only == *ip,
+        None => !internal.contains(index) && !ip.is_loopback() && !is_link_local(*ip),
+    });
+    all.sort_by_key(|(_, ip)| ip.is_ipv6());
+    let text = |(_, ip): (u32, std::net::IpAddr)| std::net::SocketAddr::new(ip, port).to_string();
+    Ok(all.into_iter().take(MAX_ADDRESSES).map(text).collect())
+}
+
+/// What a token allows.
+pub struct Invitation {
+    /// Number of hosts that can join.
+    pub uses: u32,
+    /// Whether they become admins.
+    pub is_admin: bool,
+    /// Time for which the token is valid.
+    pub lifetime: Duration,
+    /// Where they reach this host, as `HOST[:PORT]`; empty for the addresses of its interfaces.
+    pub addresses: Vec<String>,
+}
+
+/// A token that the daemon accepts.
+pub struct Issued {
+    /// Public identifier, in hexadecimal.
+    pub id: String,
+    /// The secret text.
+    pub token: String,
+}
+
+/// Issues a token for the cluster of this host, which listens on `port`.
+///
+/// # Errors
+/// If the addresses or the lifetime are invalid, or this host is not an admin.
+pub async fn invite(
+    invitation: Invitation,
+    network: &Network,
+    port: u16,
+    env: &Env,
+) -> Result<Issued, Failure> {
+    let options = saved::read(&env.paths)?.unwrap_or_default();
+    let addresses = if invitation.addresses.is_empty() {
+        own_addresses(env, options.config()?.host, port).await?
+    } else {
+        invitation.addresses
+    };
+    let are_valid =
+        addresses.iter().all(|one| is_address(one)) && ParsedPeers::new(&addresses, port).errors.is_empty();
+    if !(1..=MAX_ADDRESSES).contains(&addresses.len()) || !are_valid {
+        bail!("Give 1 to {MAX_ADDRESSES} addresses of this host with --address, each as HOST or HOST:PORT.");
+    }
+    let Ok(seconds @ 1..) = u32::try_from(invitation.lifetime.as_secs()) else {
+        bail!("--expires must be between 1s and a hundred years.");
+    };
+    let issuer = network.key.parse::<PublicKey>().map_err(Failure::error);
+    let token = Token {
+        network: network.fingerprint.parse().map_err(Failure::error)?,
+        issuer: issuer?.fingerprint(),
+        secret: Hex(weave_mesh::secrets::fresh()),
+        addresses,
+        settings: options.shared(),
+    };
+    let request = TrustRequest::Invite {
+        id: token.id(),
+        uses: invitation.uses,
+        seconds,
+        is_admin: invitation.is_admin,
+    };
+    send(&env.client(), &request).await?;
+    Ok(Issued {
+        id: token.id().to_string(),
+        token: token.encode().to_string(),
+    })
+}
+
+/// Withdraws a token, given by its ID or in full. Returns the daemon's message.
+///
+/// # Errors
+/// If the token is damaged or unknown.
+pub async fn withdraw(text: String, env: &Env) -> Result<String, Failure> {
+    let mut words = text.split_whitespace();
+    let id = match words.find(|word| word.starts_with(TOKEN_PREFIX)) {
+        Some(token) => {
+            let token: Token = token.parse().map_err(Failure::error)?;
+            token.id().to_string()
+        }
+        None => text,
+    };
+    send(&env.client(), &TrustRequest::Withdraw(id)).await
+}
+
+/// Returns the table of valid tokens.
+///
+/// # Errors
+/// If the daemon doesn't answer, or refuses.
+pub async fn invitations(env: &Env) -> Result<String, Failure> {
+    send(&env.client(), &TrustRequest::Invitations).await
+}
+
+/// Revokes a host, with the recovery key if its file is given. Returns the daemon's message.
+///
+/// # Errors
+/// If the key can't be read, or the daemon refuses.
+pub async fn revoke(host: String, key_file: Option<&Path>, env: &Env) -> Result<String, Failure> {
+    let recovery = match key_file {
+        Some(file) => Some(read_recovery_key(Some(file))?),
+        None => None,
+    };
+    send(&env.client(), &TrustRequest::Revoke { host, recovery }).await
+}
+
+/// What [`lock`] does if some hosts have no key yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Unenrolled {
+    /// Change nothing.
+    Refuse,
+    /// Lock them out.
+    Disconnect,
+}
+
+/// Ends the use of the password. Returns the daemon's message.
+///
+/// # Errors
+/// If the daemon doesn't answer, or refuses.
+pub async fn lock(unenrolled: Unenrolled, env: &Env) -> Result<String, Failure> {
+    let force = unenrolled == Unenrolled::Disconnect;
+    send(&env.client(), &TrustRequest::Lock { force }).await
+}
+
+/// Makes this host an admin, with the recovery key from a file or standard input. Returns the daemon's message.
+///
+/// # Errors
+/// If the key can't be read, or is not the cluster's.
+pub async fn recover(key_file: Option<&Path>, env: &Env) -> Result<String, Failure> {
+    let key = read_recovery_key(key_file)?;
+    send(&env.client(), &TrustRequest::Recover(key)).await
+}

@@ -1,0 +1,170 @@
+//! Address arguments of `weave attach`, `weave detach` and `weave expose` (cli.md 3.1).
+
+use std::net::{IpAddr, Ipv6Addr};
+
+use weave_endpoints::Wanted;
+use weave_types::address::{self, Cidr, IpNetwork};
+
+use super::Failure;
+
+/// Addresses that a command asks for, in the order of its arguments.
+pub type Requested = Vec<Wanted>;
+
+/// Splits the arguments into the leading addresses and the rest. If there is no address, the result is one
+/// request for a free address in the default subnet.
+pub fn leading(args: &[String]) -> Result<(Requested, &[String]), Failure> {
+    let count = args.iter().take_while(|a| is_address(a)).count();
+    let (addresses, rest) = args.split_at(count);
+    if addresses.is_empty() {
+        return Ok((vec![Wanted::Any(None)], rest));
+    }
+    let addresses: Result<Vec<Wanted>, Failure> = addresses.iter().map(|a| parse(a)).collect();
+    Ok((addresses?, rest))
+}
+
+fn parse(text: &str) -> Result<Wanted, Failure> {
+    let bad = Failure::error;
+    match text.strip_prefix("net:") {
+        Some("default") => Ok(Wanted::Any(None)),
+        Some(subnet) => Ok(Wanted::Any(Some(Cidr::parse_subnet(subnet).map_err(bad)?))),
+        None => {
+            let given = address::parse(text.strip_prefix("ip:").unwrap_or(text));
+            Ok(Wanted::Exact(given.map_err(bad)?))
+        }
+    }
+}
+
+/// Returns whether the text has the form of an address argument: four groups of one to three digits, `/`, one or two
+/// digits, or an IPv6 address, `/` and up to three digits, optionally after `ip:` or `net:`; or `net:default`.
+fn is_address(text: &str) -> bool {
+    let digits =
+        |t: &str, max_len: usize| (1..=max_len).contains(&t.len()) && t.bytes().all(|b| b.is_ascii_digit());
+    let cidr = without_kind(text);
+    text == "net:default"
+        || cidr.split_once('/').is_some_and(|(addr, len)| {
+            let ipv4 = addr.split('.').count() == 4 && addr.split('.').all(|group| digits(group, 3));
+            digits(len, 2) && ipv4 || digits(len, 3) && addr.parse::<Ipv6Addr>().is_ok()
+        })
+}
+
+/// Returns an address argument without `ip:` or `net:`.
+fn without_kind(text: &str) -> &str {
+    let rest = text.strip_prefix("ip:").or_else(|| text.strip_prefix("net:"));
+    rest.unwrap_or(text)
+}
+
+/// Returns the reason to refuse superfluous arguments. It names an address that lacks its prefix length.
+pub fn unexpected_arguments(rest: &[String], default_reason: &str) -> String {
+    let with_prefix_length = |text: &String| {
+        let length = match without_kind(text).parse().ok()? {
+            IpAddr::V4(_) => 12,
+            IpAddr::V6(_) => 64,
+        };
+        Some(format!("{text}/{length}"))
+    };
+    let bare = |text| Some((text, with_prefix_length(text)?));
+    match rest.iter().find_map(bare) {
+        Some((text, example)) => format!("'{text}' has no prefix length: write {example}, for example\n\n"),
+        None => format!("{default_reason}\n\n"),
+    }
+}
+
+/// Line with the addresses as commands print them, without prefix lengths.
+pub fn line<T: Copy + Into<IpNetwork>>(addresses: &[T]) -> String {
+    let ip = |address: &T| (*address).into().ip().to_string();
+    let texts: Vec<String> = addresses.iter().map(ip).collect();
+    format!("{}\n", texts.join(" "))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leading_arguments() {
+        let plain = |t: &str| Wanted::Exact(t.parse().unwrap());
+        let net = |t: &str| Wanted::Any(Some(t.parse().unwrap()));
+        for (args, addresses, left) in [
+            ("c", vec![Wanted::Any(None)], "c"),
+            ("net:default c", vec![Wanted::Any(None)], "c"),
+            (
+                "10.0.0.1/8 ip:10.0.0.2/8 c",
+                vec![plain("10.0.0.1/8"), plain("10.0.0.2/8")],
+                "c",
+            ),
+            (
+                "net:10.2.0.0/16 10.0.0.1/24 c d",
+                vec![net("10.2.0.0/16"), plain("10.0.0.1/24")],
+                "c d",
+            ),
+            (
+                "fd00:1::5/64 ip:::1/128 c",
+                vec![plain("fd00:1::5/64"), plain("::1/128")],
+                "c",
+            ),
+            ("c 10.0.0.1/8", vec![Wanted::Any(None)], "c 10.0.0.1/8"),
+            ("10.0.0.1 c", vec![Wanted::Any(None)], "10.0.0.1 c"),
+            ("ip:default c", vec![Wanted::Any(None)], "ip:default c"),
+            ("netns:x", vec![Wanted::Any(None)], "netns:x"),
+        ] {
+            let args: Vec<String> = args.split(' ').map(str::to_owned).collect();
+            let (found, rest) = leading(&args).unwrap();
+            assert_eq!((found, rest.join(" ")), (addresses, left.to_owned()));
+        }
+    }
+
+    #[test]
+    fn invalid_addresses_are_refused() {
+        for (text, error) in [
+            ("10.0.0.300/8", "invalid CIDR address: 10.0.0.300/8"),
+            ("10.0.0.3/64", "invalid CIDR address: 10.0.0.3/64"),
+            ("fd00::1/129", "invalid CIDR address: fd00::1/129"),
+            (
+                "net:fd00::/64",
+                "invalid Non-IPv4 address not supported: fd00::/64",
+            ),
+            (
+                "net:10.2.3.2/30",
+                "invalid subnet - bits after network prefix are not all zero: 10.2.3.2/30",
+            ),
+            (
+                "net:10.2.3.2/31",
+                "invalid subnet - smaller than minimum size 4: 10.2.3.2/31",
+            ),
+        ] {
+            assert_eq!(leading(&[text.to_owned()]).unwrap_err(), Failure::error(error));
+        }
+    }
+
+    #[test]
+    fn errors_about_superfluous_arguments() {
+        for (rest, reason) in [
+            (
+                "10.0.0.1 c",
+                "'10.0.0.1' has no prefix length: write 10.0.0.1/12, for example\n\n",
+            ),
+            (
+                "c net:10.0.0.0",
+                "'net:10.0.0.0' has no prefix length: write net:10.0.0.0/12, for example\n\n",
+            ),
+            (
+                "fd00::1 c",
+                "'fd00::1' has no prefix length: write fd00::1/64, for example\n\n",
+            ),
+            ("c d", "other\n\n"),
+        ] {
+            let rest: Vec<String> = rest.split(' ').map(str::to_owned).collect();
+            assert_eq!(unexpected_arguments(&rest, "other"), reason);
+        }
+    }
+
+    #[test]
+    fn output_format() {
+        assert_eq!(
+            line(&["10.0.0.1/8", "fd00:1::7/64"].map(|t| t.parse::<IpNetwork>().unwrap())),
+            "10.0.0.1 fd00:1::7\n"
+        );
+        assert_eq!(line::<Cidr>(&[]), "\n");
+    }
+}

@@ -1,0 +1,135 @@
+//! Attaches and detaches running containers (cli.md 4.8, 4.9).
+
+use std::str::FromStr;
+use std::time::Duration;
+
+use weave_endpoints::command::{Attach, Changed, Detach};
+use weave_endpoints::{Error, Options, Wanted};
+use weave_linux::bandwidth::Limits;
+use weave_linux::hosts_file::StaticHost;
+use weave_linux::{NetError, Netlink};
+use weave_policy::workload::Labels;
+use weave_types::address::IpNetwork;
+use weave_types::sources::Sources;
+
+use super::{Env, Failure, container, note, owner};
+
+/// How a container is attached.
+pub struct Settings {
+    /// Whether multicast is routed through the interface.
+    pub multicast_route: bool,
+    /// Whether the container's name is added to WeaveDNS.
+    pub dns: bool,
+    /// Whether WeaveDNS becomes the container's first nameserver.
+    pub nameserver: bool,
+    /// Whether the container's hosts file gets its addresses, and `add_hosts`.
+    pub rewrite_hosts: bool,
+    /// Entries in the form `NAME:ADDRESS`.
+    pub add_hosts: Vec<String>,
+    /// Labels for network policies; `None` keeps the current ones.
+    pub labels: Option<Labels>,
+    /// Bandwidth limit, such as `100mbit`.
+    pub rate: Option<String>,
+    /// Burst size of the limit, such as `1mb`.
+    pub burst: Option<String>,
+    /// Further addresses that the container may send from.
+    pub allow_source: Option<Sources>,
+    /// Maximum wait for an address; zero waits forever.
+    pub timeout: Duration,
+}
+
+/// Returns an entry for a hosts file in its canonical form.
+///
+/// # Errors
+/// If the text is not `NAME:ADDRESS`.
+pub fn static_host(text: &str) -> Result<String, <StaticHost as FromStr>::Err> {
+    let host: StaticHost = text.parse()?;
+    Ok(format!("{}:{}", host.name, host.address))
+}
+
+/// Attaches the container that `text` names, and returns its addresses.
+///
+/// # Errors
+/// If the container doesn't run, a setting is invalid, or the daemon refuses or has no address in time.
+pub async fn attach(
+    text: &str,
+    wanted: Vec<Wanted>,
+    settings: Settings,
+    env: &Env,
+) -> Result<Vec<IpNetwork>, Failure> {
+    // The namespace stays open until the daemon has answered.
+    let (running, nl) = (container::find(text, env).await??, Netlink::current().await?);
+    if running.opened.ns.id() == nl.ns().id() {
+        return Err(NetError::HostNamespace.into());
+    }
+    let mut record = running.record().await?;
+    let limits = settings
+        .rate
+        .map(|rate| Limits::parse(&rate, settings.burst.as_deref()));
+
+    record.options = Options {
+        multicast_route: settings.multicast_route,
+        dns: settings.dns,
+        nameserver: settings.nameserver,
+        rewrite_hosts: settings.rewrite_hosts,
+        add_hosts: settings.add_hosts.clone(),
+        bandwidth: limits.transpose().map_err(Failure::error)?,
+    };
+    if let Some(docker) = &running.docker {
+        if record.options.bandwidth.is_none() {
+            record.container.limits = docker.bandwidth().map_err(Error::from)?;
+        }
+        record.container.sources = docker.sources().map_err(Error::from)?;
+    }
+    record.chosen.sources = settings.allow_source;
+    record.interface.mtu = mtu(env)?;
+    if !settings.rewrite_hosts && !settings.add_hosts.is_empty() {
+        note("WARNING: --add-host has no effect without --rewrite-hosts");
+    }
+    owner::warn_of_overlaps(&wanted, &nl, &env.bridge).await;
+    let client = env.client();
+    let request = Attach {
+        record,
+        wanted,
+        labels: settings.labels,
+    };
+    let attached = container::request(&client, "attach", &request);
+    let limit = Some(settings.timeout).filter(|limit| !limit.is_zero());
+    client.waiting_for_addresses(limit, attached).await.map(report)
+}
+
+/// Prints the warnings of a change, and returns its addresses.
+fn report(changed: Changed) -> Vec<IpNetwork> {
+    for text in &changed.notes {
+        note(&format!("WARNING: {text}"));
+    }
+    changed.addresses
+}
+
+/// MTU from `WEAVE_MTU`; 0 stands for the bridge's MTU.
+fn mtu(env: &Env) -> Result<u32, Failure> {
+    match env.mtu() {
+        None | Some("auto") => Ok(0),
+        Some(text) => text
+            .parse()
+            .map_err(|_| failure!("invalid value \"{text}\" for WEAVE_MTU")),
+    }
+}
+
+/// Removes addresses from the container that `text` names, and returns them.
+///
+/// # Errors
+/// If neither a runtime nor the daemon knows the container, or the daemon refuses.
+pub async fn detach(text: &str, wanted: Vec<Wanted>, env: &Env) -> Result<Vec<IpNetwork>, Failure> {
+    let found = container::find(text, env).await?;
+    let target = container::target(&found, text).await?;
+    let changed: Changed = container::request(&env.client(), "detach", &Detach { target, wanted }).await?;
+    match found.err().filter(|_| changed.addresses.is_empty()) {
+        Some(NetError::NoNamespace { .. } | NetError::NoProcess(_)) => {
+            note(&format!("container {text} does not exist, and owns no addresses"))
+        }
+        Some(error) => return Err(error.into()),
+        None => {}
+    }
+    Ok(report(changed))
+}

@@ -1,0 +1,134 @@
+//! Finds the container that a user names: by `netns:` or `pid:`, through Docker, in the daemon's records, which know
+//! the names of Compose and Kubernetes, or through podman (cli.md 4.8).
+
+use serde::de::DeserializeOwned;
+use weave_client::client::Client;
+use weave_docker::DockerContainer;
+use weave_endpoints::command::Target;
+use weave_endpoints::{Error, Record};
+use weave_linux::NetError;
+use weave_linux::container::{self, Container};
+
+use super::relocate::podman;
+use super::{Env, Failure};
+
+/// Running container.
+pub(super) struct Running {
+    /// Its network namespace.
+    pub opened: Container,
+    /// Description by Docker, if Docker runs it.
+    pub docker: Option<DockerContainer>,
+}
+
+impl Running {
+    /// Returns the record for the container's first interface.
+    pub async fn record(&self) -> Result<Record, Error> {
+        match &self.docker {
+            Some(docker) => docker.record(&self.opened).await,
+            None => Ok(Record::of_namespace(&self.opened).await?),
+        }
+    }
+
+    /// Returns the container as the daemon's requests name it. Its labels do not matter, and so need not be valid.
+    pub async fn target(&self) -> Result<Target, NetError> {
+        let record = Record::of_namespace(&self.opened).await?;
+        Ok(Target::Running(Box::new(record)))
+    }
+}
+
+/// Sends a request about containers to the daemon, and returns its answer.
+pub(super) async fn request<T: DeserializeOwned>(
+    client: &Client,
+    verb: &str,
+    body: &impl serde::Serialize,
+) -> Result<T, Failure> {
+    let response = client.request_json(&format!("/endpoints/{verb}"), body).await;
+    client.parse_reply(response)
+}
+
+/// Returns the records of a container's interfaces.
+pub(super) async fn records_of(client: &Client, target: &Target) -> Result<Vec<Record>, Failure> {
+    request(client, "find", target).await
+}
+
+/// Returns the records of all interfaces; none if the daemon does not answer in time.
+pub async fn all_records(client: &Client, limit: std::time::Duration) -> Vec<Record> {
+    let all = tokio::time::timeout(limit, records_of(client, &Target::All)).await;
+    all.ok().and_then(Result::ok).unwrap_or_default()
+}
+
+/// Returns a container that does not run as the daemon's requests name it.
+fn named(text: &str) -> Target {
+    let namespace = text.strip_prefix("netns:").map(container::netns_id_text);
+    Target::Named(namespace.unwrap_or_else(|| text.to_owned()))
+}
+
+/// Returns the result of [`find`] as the daemon's requests name it.
+pub(super) async fn target(found: &Result<Running, NetError>, text: &str) -> Result<Target, NetError> {
+    match found {
+        Ok(running) => running.target().await,
+        Err(_) => Ok(named(text)),
+    }
+}
+
+/// Finds a running container. The inner error is the reason why there is none.
+///
+/// # Errors
+/// If the name stands for several containers.
+pub(super) async fn find(text: &str, env: &Env) -> Result<Result<Running, NetError>, Failure> {
+    if let Some(opened) = container::resolve(text) {
+        return Ok(opened.map(|opened| Running { opened, docker: None }));
+    }
+    let of_docker = |found: DockerContainer| {
+        Ok(Running {
+            opened: found.open(text)?,
+            docker: Some(found),
+        })
+    };
+    let guess = match weave_docker::container::resolve(text).await {
+        Ok(found) if found.has_name_or_id(text) => return Ok(of_docker(found)),
+        // Docker accepts any beginning of an ID, so a name like `db` may match another container by chance.
+        guess => guess,
+    };
+    let by_path = |path: String| {
+        let opened = Container {
+            display: text.to_owned(),
+            ..container::resolve(&path)?.ok()?
+        };
+        Some(Running { opened, docker: None })
+    };
+    let client = env.client();
+    let records = match client.request_json("/endpoints/find", &named(text)).await {
+        Ok(reply) if reply.status == 400 => return Err(Failure::error(reply.body)),
+        Ok(reply) => serde_json::from_str::<Vec<Record>>(&reply.body).unwrap_or_default(),
+        Err(_) => Vec::new(),
+    };
+    for known in records.into_iter().map(|record| record.container) {
+        if let Ok(found) = weave_docker::container::resolve(&known.id).await
+            && found.id == known.id
+        {
+            return Ok(of_docker(found));
+        }
+        if let Some(namespace) = known.namespace
+            && namespace.open().await.is_some()
+            && let Some(running) = by_path(format!("netns:{}", namespace.path))
+        {
+            return Ok(Ok(running));
+        }
+    }
+    let process = podman::process_of(text).await;
+    let of_podman = process.and_then(|pid| by_path(format!("pid:{pid}")));
+    Ok(of_podman.map_or_else(|| guess.and_then(of_docker), Ok))
+}
+
+/// Returns the records of a running container; none if it does not run, or without a daemon.
+pub async fn records(text: &str, env: &Env) -> Result<Vec<Record>, Failure> {
+    let is_meant = |docker: &DockerContainer| docker.has_name_or_id(text) || docker.is_service(text);
+    match find(text, env).await? {
+        Ok(running) if running.docker.as_ref().is_none_or(is_meant) => {
+            let records = records_of(&env.client(), &running.target().await?).await;
+            Ok(records.unwrap_or_default())
+        }
+        _ => Ok(Vec::new()),
+    }
+}

@@ -1,0 +1,132 @@
+//! Adds and removes the DNS names of containers and of other addresses (cli.md 4.11).
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use weave_endpoints::command::Name;
+use weave_linux::NetError;
+use weave_linux::container::netns_id_text;
+
+use super::names::{self, Names};
+use super::{Env, Failure, Outcome, container, need_root};
+
+/// Owner of names that belong to no container.
+const EXTERN: &str = "weave:extern";
+
+/// Parsed arguments: addresses, container and name.
+#[derive(Debug, PartialEq, Eq)]
+pub struct NameArgs<'a> {
+    /// Empty for all addresses of the container.
+    pub addresses: Vec<IpAddr>,
+    /// `None` for a name that belongs to no container.
+    pub container: Option<&'a str>,
+    /// `None` adds the container's host name, or removes all its names.
+    pub name: Option<&'a str>,
+}
+
+/// Error about a container that cannot be used, with the texts of cli.md 1.2.
+fn container_error(text: &str, error: NetError) -> Failure {
+    match error {
+        NetError::Inspect { .. } => Failure::error(weave_client::output::wording(
+            format!("{text} container is not present. Have you launched it?"),
+            format!("Docker has no container {text} on this host."),
+        )),
+        NetError::NotRunning(_) | NetError::Died(_) => {
+            Failure::new(2, format!("{text} container is not running."))
+        }
+        other => other.into(),
+    }
+}
+
+/// Adds a name. Does nothing if WeaveDNS is off.
+///
+/// # Errors
+/// If the name or an address is unusable, the container doesn't run, or the daemon refuses.
+pub async fn add(args: NameArgs<'_>, env: &Env) -> Outcome {
+    // No name is added unless all can be.
+    for address in &args.addresses {
+        weave_types::usable::destination(*address).map_err(Failure::error)?;
+    }
+    need_root()?;
+    let (client, text) = (env.client(), args.container.unwrap_or_default());
+    let running = match args.container {
+        Some(text) => Some(container::find(text, env).await?).transpose(),
+        None => Ok(None),
+    };
+    let running = running.map_err(|error| container_error(text, error))?;
+    let docker = running.as_ref().and_then(|one| one.docker.as_ref());
+    let Some(name) = args.name.map(str::to_owned).or_else(|| docker?.fqdn()) else {
+        bail!("{text} has no host name with a domain: give a name with -h");
+    };
+    let Some(name) = names::qualify(&name, env).await? else {
+        return Ok(());
+    };
+    if let Some(running) = &running {
+        let target = running.target().await?;
+        let records = container::records_of(&client, &target).await?;
+        if records.iter().any(|record| !record.port.is_empty()) {
+            let request = Name {
+                target,
+                addresses: args.addresses,
+                name: Some(name),
+                is_removal: false,
+            };
+            let _is_known: bool = container::request(&client, "name", &request).await?;
+            return Ok(());
+        } else if args.addresses.is_empty() {
+            bail!("{text} is not attached: run 'weave attach {text}' first, or give addresses");
+        }
+    }
+    let owner = running.as_ref().map_or(EXTERN, |one| &one.opened.id);
+    let names = Names::new(env, owner, docker.is_some());
+    for address in &args.addresses {
+        names.add(*address, &name).await?;
+    }
+    Ok(())
+}
+
+/// Removes the names that match.
+///
+/// # Errors
+/// If the container is unknown, or the daemon refuses.
+pub async fn remove(args: NameArgs<'_>, env: &Env) -> Outcome {
+    need_root()?;
+    // A name that cannot be registered may have been imported from Weave Net.
+    let mut name = args.name.map(str::to_owned);
+    if let Some(given) = args.name
+        && let Ok(Some(full)) = names::qualify(given, env).await
+    {
+        name = Some(full);
+    }
+    let mut owners = BTreeSet::from_iter(args.container.is_none().then(|| EXTERN.to_owned()));
+    if let Some(text) = args.container {
+        let found = container::find(text, env).await?;
+        let (client, target) = (env.client(), container::target(&found, text).await?);
+        let records = container::records_of(&client, &target).await?;
+        let request = Name {
+            target,
+            addresses: args.addresses.clone(),
+            name: name.clone(),
+            is_removal: true,
+        };
+        let is_known: bool = container::request(&client, "name", &request).await?;
+        let recorded = records.into_iter().map(|record| record.owner);
+        owners.extend(recorded.filter(|owner| !owner.is_empty()));
+        match found {
+            Ok(running) => owners.extend([running.opened.id]),
+            Err(_) if text.starts_with("netns:") => {
+                owners.extend(text.strip_prefix("netns:").map(netns_id_text))
+            }
+            Err(error) if !is_known => return Err(container_error(text, error)),
+            Err(_) => {}
+        }
+    }
+    let addresses = args.addresses.iter().copied().map(Some);
+    let addresses = addresses.chain(args.addresses.is_empty().then_some(None));
+    for names in owners.iter().map(|owner| Names::for_owner(env, owner)) {
+        for address in addresses.clone() {
+            names.remove(address, name.as_deref()).await?;
+        }
+    }
+    Ok(())
+}

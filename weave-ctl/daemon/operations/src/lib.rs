@@ -1,0 +1,23 @@
+//! Operations on the containers, addresses, names and services of this host that take more than one request.
+//!
+//! They run in the process of a command, because a name such as `pid:7` or `netns:blue` has its meaning in the caller's
+//! namespaces, and because some must work without a daemon.
+
+#[macro_use]
+extern crate weave_client;
+
+pub mod address;
+pub mod attach;
+pub mod bridges;
+pub mod container;
+pub mod dns_add;
+pub mod dns_lookup;
+pub mod expose;
+mod names;
+mod owner;
+pub mod ps;
+pub mod relocate;
+pub mod service;
+
+use weave_client::output::{note, out};
+use weave_client::{Env, Failure, Outcome, need_root};

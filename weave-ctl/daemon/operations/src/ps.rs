@@ -1,0 +1,133 @@
+//! Lists the interfaces on the weave bridge. It needs no daemon (cli.md 4.14).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use weave_client::client::NOT_RUNNING;
+use weave_client::output::wording;
+use weave_endpoints::{Record, Runtime};
+use weave_linux::bandwidth::Limits;
+use weave_linux::expose::OWNER as EXPOSE;
+use weave_linux::identity::Identity;
+use weave_linux::link::Link;
+use weave_linux::{Mac, NetError, Netlink, expose, mac_text, ps as attached};
+use weave_types::address::IpNetwork;
+
+use super::container::Running;
+use super::{Env, Failure, container, need_root};
+
+/// Argument that stands for all containers.
+const ALL: &str = "weave:allids";
+/// Time limit for the names of containers.
+const NAMES_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Lists the interfaces of the `wanted` containers; by default those of this host and of all containers.
+///
+/// # Errors
+/// If the user is not root, there is no bridge, or a name is ambiguous.
+pub async fn list(mut wanted: Vec<String>, env: &Env) -> Result<Vec<Entry>, Failure> {
+    need_root()?;
+    let nl = Netlink::current().await?;
+    let name = &env.bridge;
+    let no_bridge = || Failure::error(wording(NetError::NotAttached.to_string(), NOT_RUNNING.to_owned()));
+    let bridge = nl.find_link(name).await?.ok_or_else(no_bridge)?;
+    let exposed = expose::addresses(&nl, &bridge).await?;
+    let links = nl.links().await?;
+    let records = records(env).await;
+    let row = |id: &str, mac: Mac, addresses| {
+        let known = records.get(&mac).map(|record| &record.container);
+        let named = known.filter(|known| !known.id.starts_with(&known.name));
+        Entry::Attached(Row {
+            id: id.to_owned(),
+            name: named.map(|known| known.name.clone()),
+            mac: mac_text(mac),
+            addresses,
+            limits: limits(&links, mac).map(|limits| limits.to_string()),
+        })
+    };
+    let mut rows = Vec::new();
+    if wanted.is_empty() {
+        wanted = [EXPOSE, ALL].map(str::to_owned).to_vec();
+    }
+
+    for text in &wanted {
+        if text == EXPOSE {
+            rows.push(row(EXPOSE, bridge.mac.unwrap_or_default(), exposed.clone()));
+            continue;
+        }
+        if text == ALL {
+            let all = attached::list_attached(&nl, name).await?;
+            for found in all {
+                // A runtime's namespace has a name that means nothing to its user.
+                let is_named = |record: &&Record| {
+                    record.runtime == Runtime::Cni && !record.container.id.starts_with(&record.container.name)
+                };
+                let record = records.get(&found.mac).filter(|_| found.display.contains(':'));
+                let name = record.filter(is_named).map(|record| &record.container.name);
+                rows.push(row(name.unwrap_or(&found.display), found.mac, found.addresses()));
+            }
+            continue;
+        }
+        let mut own = Vec::new();
+        if let Ok(Running { opened, .. }) = container::find(text, env).await? {
+            let interfaces = attached::attached(&nl, name, &opened.ns).await?;
+            own.extend(
+                interfaces
+                    .iter()
+                    .map(|one| row(&opened.display, one.mac, one.addresses())),
+            );
+        }
+        if own.is_empty() {
+            rows.push(Entry::NotAttached(text.clone()));
+        }
+        rows.extend(own);
+    }
+    Ok(rows)
+}
+
+/// Interface of a container or of the host.
+pub struct Row {
+    /// The container as scripts know it, such as its short ID.
+    pub id: String,
+    /// Name of the container, if the daemon knows one.
+    pub name: Option<String>,
+    /// Ethernet address, with colons.
+    pub mac: String,
+    /// IPv4 and IPv6 addresses.
+    pub addresses: Vec<IpNetwork>,
+    /// Bandwidth limits, with their units.
+    pub limits: Option<String>,
+}
+
+impl Row {
+    /// Returns whether the interface is the bridge itself.
+    #[must_use]
+    pub fn is_host(&self) -> bool {
+        self.id == EXPOSE
+    }
+}
+
+/// One result of [`list`].
+pub enum Entry {
+    /// An interface on the bridge.
+    Attached(Row),
+    /// A container that was asked for by this name, and has no interface.
+    NotAttached(String),
+}
+
+/// Returns the records of the interfaces by their MAC addresses; nothing if the daemon does not answer at once.
+async fn records(env: &Env) -> BTreeMap<Mac, Record> {
+    let client = env.client().without_waiting();
+    let all = container::all_records(&client, NAMES_TIMEOUT).await;
+    let by_mac = |record: Record| Some((record.interface.mac?, record));
+    all.into_iter().filter_map(by_mac).collect()
+}
+
+/// Returns the bandwidth limits of the container interface with this Ethernet address, if it has any.
+fn limits(links: &[Link], mac: Mac) -> Option<Limits> {
+    let mut limited = links.iter().filter(|port| port.bandwidth.is_set());
+    limited.find_map(|port| {
+        let identity = Identity::from_alias(port.alias.as_deref()?)?;
+        (identity.mac == mac).then_some(port.bandwidth)
+    })
+}

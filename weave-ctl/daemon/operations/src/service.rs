@@ -1,0 +1,190 @@
+//! Changes the services of this host, and the addresses that it needs for them (docs/services.md).
+
+use std::net::Ipv4Addr;
+
+use weave_api_types::Report;
+use weave_client::client::segment;
+use weave_endpoints::{Record, Wanted};
+use weave_linux::expose::OWNER;
+use weave_linux::gateway::Use;
+use weave_linux::service::{Kind, Listen, Target};
+use weave_linux::{Netlink, bridge};
+use weave_types::address::{Cidr, IpNetwork, ipv4};
+
+use super::names::Names;
+use super::{Env, Failure, Outcome, expose, need_root, note};
+
+/// A service to add.
+pub struct Definition {
+    /// `[INTERFACE: or ADDRESS:]PORT[/tcp or /udp]`.
+    pub port: String,
+    /// Servers, each as `HOST:PORT`.
+    pub targets: Vec<String>,
+    /// Whether targets are used without health checks.
+    pub no_check: bool,
+    /// Whether targets always see this host's address as the source.
+    pub masquerade: bool,
+}
+
+/// Publishes a port of containers at an address of this host.
+///
+/// # Errors
+/// If the port or a target is invalid, or the daemon refuses.
+pub async fn export(new: &Definition, env: &Env) -> Outcome {
+    add(Kind::Export, new, env).await.map(drop)
+}
+
+/// Makes an external service available to containers, and returns its `NAME:PORT`.
+///
+/// # Errors
+/// If the port or a target is invalid, or the daemon refuses.
+pub async fn import(new: &Definition, env: &Env) -> Result<String, Failure> {
+    let report = add(Kind::Import, new, env).await?;
+    let Listen { port, .. } = parse(&new.port)?;
+    let name = register_host_name(&report, env).await?;
+    Ok(format!("{name}:{port}"))
+}
+
+/// Publishes a service that another host has imported.
+///
+/// # Errors
+/// If the port or a target is invalid, or the daemon refuses.
+pub async fn route(new: &Definition, env: &Env) -> Outcome {
+    add(Kind::Route, new, env).await.map(drop)
+}
+
+/// Replaces the targets of a service.
+///
+/// # Errors
+/// If the port or a target is invalid, or the daemon refuses.
+pub async fn bind(port: &str, targets: &[String], env: &Env) -> Outcome {
+    change("POST", port, targets, Vec::new(), env).await.map(drop)
+}
+
+/// Removes a service.
+///
+/// # Errors
+/// If there is no such service, or the daemon refuses.
+pub async fn remove(port: &str, env: &Env) -> Outcome {
+    env.client().call("DELETE", &path(&parse(port)?), &[]).await?;
+    release_addresses(None, env).await
+}
+
+/// Gives up the addresses that this host has for services: all if no service is left, and otherwise those that it did
+/// not have for them in the report `before`.
+async fn release_addresses(before: Option<&Report>, env: &Env) -> Outcome {
+    let for_services = |report: &Report| {
+        let addresses = report.host_addresses.iter();
+        let addresses = addresses.filter(|one| one.has_use(Use::Service.name()));
+        Vec::from_iter(addresses.filter_map(|one| one.address.parse::<IpNetwork>().ok()))
+    };
+    let now = env.client().report().await?;
+    let mut unused = for_services(&now);
+    if !now.services.is_empty() {
+        let needed = for_services(before.unwrap_or(&now));
+        unused.retain(|address| !needed.contains(address));
+    }
+    expose::remove(&unused, Some(Use::Service), env).await?;
+    Ok(())
+}
+
+fn parse<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -> Result<T, Failure> {
+    text.parse().map_err(Failure::error)
+}
+
+fn path(listen: &Listen) -> String {
+    format!("/service/{}", segment(&listen.to_string()))
+}
+
+async fn add(kind: Kind, new: &Definition, env: &Env) -> Result<Report, Failure> {
+    let mut form = vec![("kind", kind.name())];
+    form.extend(new.no_check.then_some(("no-check", "true")));
+    form.extend(new.masquerade.then_some(("masquerade", "true")));
+    change("PUT", &new.port, &new.targets, form, env).await
+}
+
+/// Sends a service to the daemon, and prints its problems. Before that, gives this host the addresses that it needs to
+/// reach the targets. Returns the daemon's report after the change.
+async fn change<'a>(
+    method: &str,
+    port: &str,
+    servers: &'a [String],
+    mut form: Vec<(&str, &'a str)>,
+    env: &Env,
+) -> Result<Report, Failure> {
+    let listen: Listen = parse(port)?;
+    let targets = servers.iter().map(|text| parse(text));
+    let targets: Vec<Target> = targets.collect::<Result<_, _>>()?;
+    need_root()?;
+    let client = env.client();
+    // This fails with the usual message if the daemon is not running.
+    let before = client.report().await?;
+    let options = [("use", Use::Service.name())];
+    let sent = async {
+        // The addresses that the host has for other reasons must outlast these reasons.
+        for one in &before.host_addresses {
+            let path = format!("/expose/{}", one.address);
+            client.call("POST", &path, &options).await?;
+        }
+        let missing = missing_subnets(&targets, env).await?;
+        let added = expose::add(&missing, &options, None, env).await?;
+        form.extend(servers.iter().map(|target| ("target", target.as_str())));
+        client.call(method, &path(&listen), &form).await.map(|_| added)
+    };
+    let sent: Result<_, Failure> = sent.await;
+    if sent.is_err() {
+        // The first error is reported.
+        let _ = release_addresses(Some(&before), env).await;
+    }
+    for address in sent? {
+        note(&format!(
+            "This host now has the address {address} on the weave network, for its services only."
+        ));
+    }
+    let report = client.report().await?;
+    for service in &report.services {
+        if parse(&service.listen).is_ok_and(|other| listen.shares_port(&other)) {
+            service
+                .problems()
+                .for_each(|problem| note(&format!("WARNING: {problem}")));
+        }
+    }
+    Ok(report)
+}
+
+/// Returns the subnets in which this host still needs an address: one for each local target with which it shares no
+/// subnet, or the default subnet if the host would otherwise have no address.
+async fn missing_subnets(targets: &[Target], env: &Env) -> Result<Vec<Wanted>, Failure> {
+    let (nl, name) = (Netlink::current().await?, &env.bridge);
+    let (_, exposed) = bridge::exposed(&nl, name).await?;
+    let mut present: Vec<Cidr> = exposed.iter().map(|cidr| cidr.network()).collect();
+    let mut missing = Vec::new();
+    for target in targets {
+        let records = crate::container::records(&target.host, env).await?;
+        let addresses = Vec::from_iter(records.iter().flat_map(Record::networks));
+        let subnets = Vec::from_iter(ipv4(&addresses).map(Cidr::network));
+        let is_reached = subnets.iter().any(|subnet| present.contains(subnet));
+        if let Some(first) = subnets.first().filter(|_| !is_reached) {
+            present.push(*first);
+            missing.push(Wanted::Any(Some(*first)));
+        }
+    }
+    missing.extend(present.is_empty().then_some(Wanted::Any(None)));
+    Ok(missing)
+}
+
+/// Registers this host's nickname in WeaveDNS and returns the full name; without WeaveDNS, the host's address.
+async fn register_host_name(report: &Report, env: &Env) -> Result<String, Failure> {
+    let (_, exposed) = bridge::exposed(&Netlink::current().await?, &env.bridge).await?;
+    let mut addresses = exposed.iter().map(|cidr| Ipv4Addr::from(cidr.addr));
+    let Some(dns) = &report.dns else {
+        return Ok(addresses.next().map_or_else(String::new, |ip| ip.to_string()));
+    };
+    let label = report.router.nick_name.split('.').next().unwrap_or_default();
+    let label = label.replace(|c: char| !c.is_ascii_alphanumeric() && c != '_', "-");
+    let name = format!("{label}.{}", dns.domain.trim_end_matches('.'));
+    for address in addresses {
+        crate::names::warn(Names::for_owner(env, OWNER).add(address.into(), &name).await);
+    }
+    Ok(name)
+}

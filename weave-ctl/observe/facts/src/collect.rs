@@ -1,0 +1,370 @@
+//! Collects the input of the checks: the daemon's report and the state of the host.
+//!
+//! Facts that cannot be determined are left out. Nothing on the host is changed.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use weave_api_types::{Connection, Report};
+use weave_client::client::{Client, RequestError};
+use weave_client::peers::resolve;
+use weave_client::presence;
+use weave_daemon::lock::Lock;
+use weave_daemon::store::{self, Store, StoreError};
+use weave_dns_server::server::PORT;
+use weave_doctor::HostFacts;
+use weave_doctor::facts::{Answer, Bridge, CutOff, Data, Disk, PortRules, PortUser};
+use weave_launcher::launch::layers::Layers;
+use weave_linux::bridge::{HOST_END, TAP};
+use weave_linux::firewall::{Traffic, blocking_chains, mesh_ports};
+use weave_linux::link::Link;
+use weave_linux::{Netlink, overlap, routes, time_limit, underlay};
+use weave_operations::container;
+use weave_overlay::fastdp::attach::{self, Hook};
+use weave_types::sources::Sources;
+
+use super::listeners::{self, LISTEN, UNCONNECTED};
+use crate::{Env, Paths};
+
+/// Time limit for the daemon's report, and for the firewall's rules.
+const TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_LINE_LENGTH: usize = 200;
+
+/// Input of the checks.
+pub struct Observations {
+    /// Report of the daemon, if it responded.
+    pub report: Option<Report>,
+    /// State of the host.
+    pub facts: HostFacts,
+}
+
+pub(super) async fn collect(env: &Env) -> Observations {
+    let (report, answer) = fetch_report(&env.client()).await;
+    let lock_holder = Lock::holder(&env.paths.run_dir);
+    let root = nix::unistd::geteuid().is_root();
+    let no_daemon = lock_holder.is_none() && report.is_none();
+    let mut facts = HostFacts {
+        version: weave_types::VERSION.to_owned(),
+        root,
+        address: env.http_addr.clone(),
+        answer,
+        lock_holder,
+        open_files: lock_holder.and_then(open_files),
+        restarting: no_daemon && presence::is_restart_pending(&env.paths.run_dir),
+        last_error: last_error(&env.paths.log()),
+        is_set_up: weave_client::advice::is_set_up(&env.paths),
+        kernel: kernel(),
+        no_bpffs: (!in_bpffs(&env.paths.bpf_dir)).then(|| env.paths.bpf_dir.display().to_string()),
+        no_tun: !Path::new("/dev/net/tun").exists(),
+        no_portmap: weave_cni::directories::missing_portmap(),
+        no_object: crate::build::missing_bpf(),
+        bridge_name: env.bridge.clone(),
+        disk: disk(report.as_ref(), &env.paths),
+        resolved: resolve(report.as_ref()).await,
+        ..HostFacts::default()
+    };
+    if let Some(dns) = report.as_ref().and_then(|report| report.dns.as_ref()) {
+        facts.dns_conflicts = super::dns_conflicts::find(dns).await;
+    }
+    if no_daemon && root {
+        facts.data = data(&env.paths.data_dir);
+    }
+    if let Ok(nl) = Netlink::current().await
+        && let Ok(links) = nl.links().await
+    {
+        interfaces(&mut facts, report.as_ref(), &links);
+        if let Some(bridge) = &mut facts.bridge {
+            // New containers have the program as a filter, which the daemon replaces at a rate of one a second.
+            for link in &links {
+                if bridge.without_program.contains(&link.name)
+                    && let Ok(true) = nl.has_filter(link.index, false, attach::PRIORITY).await
+                {
+                    bridge.without_program.retain(|name| *name != link.name);
+                }
+            }
+        }
+        if report.is_some() && root {
+            facts.cut_off = cut_off(&env.client()).await;
+        }
+        // A report without `process` comes from Weave Net, which does not create these firewall rules.
+        if root && report.as_ref().is_some_and(|report| report.process.is_some()) {
+            let checked = firewall(&mut facts, env, &nl, &links, report.as_ref());
+            if let Err(late) = time_limit::within(TIMEOUT, "nft", checked).await {
+                facts.port_rules = PortRules::Unchecked(late.to_string());
+            }
+        }
+        if no_daemon {
+            let exists = |index| links.iter().any(|link| link.index == index);
+            let stale = attach::stale_pins(&env.paths.bpf_dir, exists);
+            facts.stale_pins = stale.map(|pin| pin.display().to_string()).collect();
+            facts.port_users = port_users(env);
+        }
+        if let Some(ipam) = report.as_ref().and_then(|report| report.ipam.as_ref()) {
+            let overlap_of = async |range: Option<&str>| {
+                let checked = overlap::check_network(&nl, range?.parse().ok()?, &[&env.bridge]).await;
+                checked.err().map(|error| error.to_string())
+            };
+            facts.overlap = overlap_of(Some(&ipam.range)).await;
+            facts.ipv6_overlap = overlap_of(ipam.ipv6_prefix.as_deref()).await;
+        }
+    }
+    Observations { report, facts }
+}
+
+async fn firewall(facts: &mut HostFacts, env: &Env, nl: &Netlink, links: &[Link], report: Option<&Report>) {
+    facts.port_rules = match mesh_ports::list(nl.ns(), true).await {
+        Some(shown) => PortRules::Dropped(mesh_ports::dropped_packets(&shown)),
+        None => PortRules::Absent,
+    };
+    let dns = report.and_then(|report| report.dns.as_ref());
+    let mut traffic = Traffic {
+        bridge: env.bridge.clone(),
+        dns: dns.map(|dns| port_of(&dns.address).unwrap_or(PORT)),
+        ..Traffic::default()
+    };
+    traffic.set_dns_bridges(links, &env.docker_bridge);
+    facts.blocking_chains = blocking_chains::find(nl, &traffic).await;
+    let is_direct = |report: &&Report| report.router.connections.iter().any(Connection::is_direct);
+    let Some(report) = report.filter(is_direct) else {
+        return;
+    };
+    let chains = blocking_chains::watching(nl, report.router.port.wrapping_add(1)).await;
+    for chain in chains {
+        facts.skipped.push(format!("the firewall's chain '{chain}'"));
+    }
+    for underlay in report.fast_datapath.iter().flat_map(|fast| &fast.underlay) {
+        let Some(link) = links.iter().find(|link| link.name == underlay.name) else {
+            continue;
+        };
+        // A TCX link runs before all filters.
+        let filters = nl.filter_priorities(link.index, false).await.unwrap_or_default();
+        let own = filters.iter().copied().find(|at| *at == attach::PRIORITY);
+        if filters.iter().any(|at| Some(*at) > own) {
+            let name = &link.name;
+            facts.skipped.push(format!("the ingress filters of tc on {name}"));
+        }
+    }
+}
+
+/// Returns the port of an address `HOST:PORT`.
+fn port_of(address: &str) -> Option<u16> {
+    address.rsplit_once(':')?.1.parse().ok()
+}
+
+async fn fetch_report(client: &Client) -> (Option<Report>, Answer) {
+    let client = client.clone().without_waiting();
+    let answer = match tokio::time::timeout(TIMEOUT, client.request_report()).await {
+        Err(_) => Answer::Timeout,
+        Ok(Err(RequestError::Connect { source, .. })) if source.kind() == std::io::ErrorKind::TimedOut => {
+            Answer::Timeout
+        }
+        Ok(Err(error @ RequestError::Connect { .. })) => Answer::NoConnection(error.to_string()),
+        Ok(Err(error @ RequestError::Impostor { .. })) => Answer::Other(error.to_string()),
+        Ok(Err(RequestError::Answer { reason, .. })) => Answer::Other(reason),
+        Ok(Ok(reply)) if reply.status / 100 != 2 => {
+            Answer::Other(format!("the response has HTTP status {}", reply.status))
+        }
+        Ok(Ok(reply)) => match serde_json::from_str(&reply.body) {
+            Ok(report) => return (Some(report), Answer::Report),
+            Err(error) => Answer::Other(format!("the response is not a report: {error}")),
+        },
+    };
+    (None, answer)
+}
+
+/// Number of files that a process has open, and its soft limit. The report cannot tell, as it needs a free descriptor.
+fn open_files(pid: i32) -> Option<(u64, u64)> {
+    let limits = fs::read_to_string(format!("/proc/{pid}/limits")).ok()?;
+    let limit = limits.split_once("Max open files")?.1.split_whitespace().next()?;
+    Some((
+        fs::read_dir(format!("/proc/{pid}/fd")).ok()?.count() as u64,
+        limit.parse().ok()?,
+    ))
+}
+
+/// Latest error in the log.
+fn last_error(log: &Path) -> Option<String> {
+    let text = weave_launcher::logs::tail(log).ok()?;
+    let error = |line: &str| match serde_json::from_str::<serde_json::Value>(line) {
+        Ok(event) => (event["level"] == "ERROR").then(|| event["message"].to_string()),
+        Err(_) => {
+            let is_error =
+                line.starts_with("FATA") || line.starts_with("ERRO") || line.contains("panicked at");
+            is_error.then(|| line.to_owned())
+        }
+    };
+    let line = text.lines().rev().find_map(error)?;
+    Some(line.chars().take(MAX_LINE_LENGTH).collect())
+}
+
+fn kernel() -> Option<(u32, u32)> {
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").ok()?;
+    let mut numbers = release.split(|c: char| !c.is_ascii_digit());
+    Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
+}
+
+/// The directory, or its nearest parent that exists.
+fn nearest_existing(path: &Path) -> &Path {
+    path.ancestors().find(|path| path.exists()).unwrap_or(path)
+}
+
+fn in_bpffs(dir: &Path) -> bool {
+    let bpf = nix::sys::statfs::FsType(libc::BPF_FS_MAGIC as _);
+    nix::sys::statfs::statfs(nearest_existing(dir)).is_ok_and(|fs| fs.filesystem_type() == bpf)
+}
+
+fn disk(report: Option<&Report>, paths: &Paths) -> Option<Disk> {
+    let process = report.and_then(|report| report.process.as_ref());
+    let dir = process.map_or(paths.data_dir.as_path(), |process| Path::new(&process.data_dir));
+    let fs = nix::sys::statvfs::statvfs(nearest_existing(dir)).ok()?;
+    let unit = fs.fragment_size();
+    Some(Disk {
+        path: dir.display().to_string(),
+        free: fs.blocks_available().saturating_mul(unit),
+        total: fs.blocks().saturating_mul(unit),
+    })
+}
+
+/// Checks the data file by opening it as a daemon would. Only possible while no daemon runs.
+fn data(dir: &Path) -> Data {
+    let path = dir.join(store::FILE_NAME);
+    if !path.exists() {
+        return Data::Absent;
+    }
+    match Store::open(&path).and_then(|store| store.load()) {
+        Ok(_) => Data::Good,
+        Err(StoreError::Locked(_)) => Data::Unknown,
+        Err(error) => Data::Bad(error.to_string()),
+    }
+}
+
+fn interfaces(facts: &mut HostFacts, report: Option<&Report>, links: &[Link]) {
+    let bridge = links.iter().find(|link| link.name == facts.bridge_name);
+    let host_ends = links.iter().filter(|link| link.name.starts_with(HOST_END));
+    let loose = host_ends.filter(|link| link.master.is_none());
+    facts.off_bridge = loose.map(|link| link.name.clone()).collect();
+    let Some(bridge) = bridge else { return };
+    let ports = links.iter().filter(|link| link.master == Some(bridge.index));
+    let ports: Vec<String> = ports.map(|link| link.name.clone()).collect();
+    let fast = report.and_then(|report| report.fast_datapath.as_ref());
+    let without_program = fast
+        // With clsact the filters of single interfaces are not checked.
+        .filter(|fast| facts.root && fast.program.loaded && fast.attach == "tcx")
+        .map(|fast| {
+            let underlays = fast.underlay.iter().map(|underlay| underlay.name.clone());
+            let underlays = underlays.filter(|_| fast.open_vswitch.is_none());
+            let all = ports.iter().cloned().chain(underlays);
+            all.filter(|name| lacks_program(name, fast.underlay.iter().any(|u| u.name == *name)))
+                .collect()
+        });
+    facts.bridge = Some(Bridge {
+        up: bridge.up,
+        without_program: without_program.unwrap_or_default(),
+        ports,
+    });
+}
+
+/// Finds the running containers without their address or their route in one of their subnets. The kernel removes that route together with
+/// the interface or the address, and when the interface goes down. It stays if a container moves its address to a
+/// bridge of its own, which is no fault.
+async fn cut_off(client: &Client) -> Vec<CutOff> {
+    let mut found = Vec::new();
+    for record in container::all_records(client, TIMEOUT).await {
+        if let Some(namespace) = &record.container.namespace
+            && let Some(ns) = namespace.open().await
+            && let Ok(routes) = routes::list(&ns, None).await
+            && let Ok(nl) = Netlink::open(&ns).await
+            && let Ok(present) = underlay::addresses(&nl).await
+            && let addresses = record.networks()
+            && let Some(lost) = addresses.iter().find(|own| {
+                // A container that may send from other addresses may also give up its own.
+                *record.sources() == Sources::None && present.iter().all(|(_, ip)| *ip != own.ip())
+                    || routes
+                        .iter()
+                        .all(|route| route.destination != (own.network(), own.prefix()))
+            })
+        {
+            found.push(CutOff {
+                subnet: format!("{}/{}", lost.network(), lost.prefix()),
+                port: record.port,
+                container: record.container.name,
+            });
+        }
+    }
+    found
+}
+
+/// Returns whether an interface lacks a BPF program that it should have.
+fn lacks_program(name: &str, underlay: bool) -> bool {
+    let hooks: &[Hook] = match name {
+        _ if underlay => &[Hook::Underlay],
+        TAP => &[Hook::SleeveIn, Hook::SleeveOut],
+        _ if name.starts_with("vxlan-") => &[Hook::VxlanIn, Hook::VxlanOut],
+        _ if name.starts_with(HOST_END) => &[Hook::Port],
+        _ => &[],
+    };
+    // A program whose state is unknown does not count as missing.
+    let is_missing = |hook: &Hook| attach::is_attached(*hook, name) == Some(false);
+    hooks.iter().any(is_missing)
+}
+
+/// Processes that use ports which the daemon needs.
+fn port_users(env: &Env) -> Vec<PortUser> {
+    let standby = weave_daemon::standby::pid(&env.paths.run_dir);
+    let Ok(config) = Layers::current(env).and_then(|layers| layers.config()) else {
+        return Vec::new();
+    };
+    let mesh = config.port;
+    let tcp = [
+        Some(mesh),
+        port_of(&config.http_addr),
+        port_of(&config.status_addr),
+    ];
+    let mut users = listeners::users("TCP", LISTEN, tcp.into_iter().flatten(), standby);
+    users.extend(listeners::users("UDP", UNCONNECTED, [mesh], standby));
+    users
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn latest_error_in_the_log() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("weave.log");
+        assert_eq!(last_error(&log), None);
+        fs::write(&log, "ERRO: one\nINFO: fine\nFATA: two\nINFO: bye\n").unwrap();
+        assert_eq!(last_error(&log).unwrap(), "FATA: two");
+        fs::write(&log, "INFO: fine\n").unwrap();
+        assert_eq!(last_error(&log), None);
+    }
+
+    #[test]
+    fn damaged_and_missing_data_files() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(data(dir.path()), Data::Absent);
+        assert!(
+            !dir.path().join(store::FILE_NAME).exists(),
+            "the check must not create the file"
+        );
+        drop(Store::open(dir.path().join(store::FILE_NAME)).unwrap());
+        assert_eq!(data(dir.path()), Data::Good);
+        fs::write(dir.path().join(store::FILE_NAME), "this is not a database").unwrap();
+        assert!(matches!(data(dir.path()), Data::Bad(why) if why.contains("damaged")));
+    }
+
+    #[test]
+    fn pins_of_removed_interfaces() {
+        let dir = tempfile::tempdir().unwrap();
+        let links_dir = weave_overlay::fastdp::loader::links_dir(dir.path());
+        fs::create_dir_all(&links_dir).unwrap();
+        for name in ["port-7", "underlay-8", "other"] {
+            fs::write(links_dir.join(name), "").unwrap();
+        }
+        let stale = Vec::from_iter(attach::stale_pins(dir.path(), |index| index == 8));
+        assert_eq!(stale, [links_dir.join("port-7")]);
+    }
+}

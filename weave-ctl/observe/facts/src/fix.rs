@@ -1,0 +1,61 @@
+//! Repairs of `weave doctor --fix`, each with its result in one line.
+
+use std::path::Path;
+
+use weave_doctor::Fix;
+use weave_linux::bridge::HOST_END;
+use weave_linux::{NetError, Netlink, bridge};
+
+use crate::{Env, Failure};
+
+/// Applies a repair. Returns what was done, or why it failed.
+pub async fn apply(fix: &Fix, env: &Env) -> String {
+    let (what, done) = match fix {
+        Fix::Adopt { peer } => (
+            format!("take over the address ring of {peer}"),
+            post(env, "/ipam/adopt", peer).await,
+        ),
+        Fix::Forget { target } => (
+            format!("forget the target {target}"),
+            post(env, "/forget", target).await,
+        ),
+        Fix::Reconnect { target } => (
+            format!("retry the target {target}"),
+            post(env, "/connect", target).await,
+        ),
+        Fix::Replug { port } => (
+            format!("put {port} into the bridge again"),
+            replug(port, &env.bridge).await.map_err(Failure::from),
+        ),
+        Fix::Remove { path } => (
+            format!("remove {path}"),
+            weave_launcher::reset::remove(Path::new(path))
+                .map(|()| String::new())
+                .map_err(Failure::error),
+        ),
+    };
+    match done {
+        Ok(result) if result.is_empty() => format!("done: {what}"),
+        Ok(result) => format!("done: {what}: {result}"),
+        Err(failure) => format!("failed: {what}: {}", failure.text.trim()),
+    }
+}
+
+async fn post(env: &Env, path: &str, peer: &str) -> Result<String, Failure> {
+    let client = env.client();
+    match client.request("POST", path, &[("peer", peer)]).await {
+        Ok(reply) if matches!(reply.status, 404 | 405) => bail!("this daemon does not support the repair"),
+        response => Ok(client.outcome(response)?.trim().replace('\n', "; ")),
+    }
+}
+
+/// Removes an interface from the bridge and adds it again, which makes the daemon attach its BPF program.
+async fn replug(port: &str, bridge: &str) -> Result<String, NetError> {
+    let nl = Netlink::current().await?;
+    let (link, bridge) = (nl.link(port).await?, nl.link(bridge).await?);
+    // The hairpin mode is kept. An interface outside any bridge has no mode to keep, and gets hairpin mode if it leads
+    // to a container.
+    let hairpin = link.port.map_or(port.starts_with(HOST_END), |port| port.hairpin);
+    bridge::reset_container_port(&nl, &link, &bridge, hairpin).await?;
+    Ok(String::new())
+}

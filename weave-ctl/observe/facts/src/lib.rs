@@ -1,0 +1,54 @@
+//! The I/O of `weave doctor`: collects the facts about this host that `weave-doctor` judges, and applies its repairs.
+
+#[macro_use]
+extern crate weave_client;
+
+pub mod build;
+mod collect;
+mod dns_conflicts;
+pub mod fix;
+mod listeners;
+
+use std::time::Duration;
+
+pub use collect::Observations;
+use weave_client::{Env, Failure};
+use weave_doctor::Finding;
+use weave_types::paths::Paths;
+
+/// Delay before findings that may be temporary are checked again.
+const RECHECK_DELAY: Duration = Duration::from_secs(3);
+/// Interval and maximum number of checks whether repairs have taken effect.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const MAX_CHECKS: usize = 10;
+
+async fn check(env: &Env) -> (Observations, Vec<Finding>) {
+    let observations = collect::collect(env).await;
+    let findings = weave_doctor::findings(observations.report.as_ref(), &observations.facts);
+    (observations, findings)
+}
+
+/// Runs the checks. Findings that may be temporary are reported only if a second run finds them again.
+pub async fn checked_twice(env: &Env) -> (Observations, Vec<Finding>) {
+    let (observations, findings) = check(env).await;
+    if findings.iter().all(|finding| !finding.temporary) {
+        return (observations, findings);
+    }
+    tokio::time::sleep(RECHECK_DELAY).await;
+    let (observations, mut again) = check(env).await;
+    again.retain(|finding| !finding.temporary || findings.iter().any(|first| finding.confirms(first)));
+    weave_doctor::link_causes(&mut again);
+    (observations, again)
+}
+
+/// Runs the checks until repairs have taken effect.
+pub async fn after_repairs(env: &Env) -> (Observations, Vec<Finding>) {
+    for _ in 0..MAX_CHECKS {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let (_, findings) = check(env).await;
+        if findings.iter().all(|finding| finding.safe_fix.is_empty()) {
+            break;
+        }
+    }
+    checked_twice(env).await
+}

@@ -1,0 +1,100 @@
+//! Commands that start the daemon: `weave init`, `join`, `kube` and `restart` (cli.md 4.15, 4.18).
+
+use clap::Arg;
+use weave_config::accept_boolean_value;
+use weave_launcher::launch::{self, StartArgs};
+
+use crate::terminal::Terminal;
+use crate::{Env, Outcome, out};
+
+/// Create a cluster, which other hosts join by invitation
+#[derive(Debug, clap::Args)]
+#[command(
+    mut_args = only_common(&["nickname", "ipalloc-range", "ipv6", "trusted-subnets"]),
+    after_help = "Starts weave with this host as admin, and prints a recovery key. Repeating it\n\
+    changes nothing. If weave runs with a password, it switches to host keys.\n\
+    More options, for /etc/weave/config.toml or as flags: weave options template\n\n\
+    Examples:\n  weave init\n  weave init --ipalloc-range 10.2.0.0/16"
+)]
+pub(crate) struct InitArgs {
+    #[command(flatten)]
+    start: StartArgs,
+}
+
+/// Join a cluster, with a token from 'weave invite'
+#[derive(Debug, clap::Args)]
+#[command(
+    mut_args = only_common(&["nickname", "token-file"]),
+    override_usage = "weave join [OPTIONS] [TOKEN]",
+    after_help = "Other users of this host can see a TOKEN argument. Without one, it is read\n\
+    from the file or from standard input. The exit status is 0 if the host has\n\
+    joined. Repeating the command changes nothing.\n\
+    More options, for /etc/weave/config.toml or as flags: weave options template\n\n\
+    Examples:\n  weave join WEAVE1-…\n  weave join --nickname edge --token-file /run/token\n  ssh host1 weave invite | weave join"
+)]
+pub(crate) struct JoinArgs {
+    #[command(flatten)]
+    start: StartArgs,
+    // All other arguments end up here, because the parser's errors would print parts of a token.
+    words: Vec<String>,
+}
+
+/// Returns a function that hides all but these flags from the help.
+fn only_common(common: &'static [&str]) -> impl Fn(Arg) -> Arg {
+    |arg| {
+        let is_common = arg.get_long().is_some_and(|name| common.contains(&name));
+        accept_boolean_value(arg).hide(!is_common).help_heading(None)
+    }
+}
+
+/// Run the daemon of a Kubernetes node, with the other nodes as its peers
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "The DaemonSet runs this command on each node. Its settings are environment variables: HOSTNAME (name of \
+    the node), IPALLOC_RANGE, WEAVE_PASSWORD, WEAVE_MTU and the others in docs/kubernetes.md.\n\n\
+    Examples:\n  kubectl apply -f contrib/kubernetes/weave.yaml\n  weave kube --log-level=debug"
+)]
+pub(crate) struct KubeArgs {
+    /// Additional options for 'weave launch'
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    options: Vec<String>,
+}
+
+/// Restart the daemon; traffic on the fast path goes on meanwhile
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "The new daemon reads /etc/weave/config.toml again, and keeps flags, password and peers. Traffic on\n\
+    sleeve pauses meanwhile, and DNS queries wait. Packages run this command when they are upgraded.\n\n\
+    Example:\n  weave restart"
+)]
+pub(crate) struct RestartArgs {
+    #[arg(hide = true)]
+    container: Option<String>,
+}
+
+pub(crate) fn init(args: InitArgs, env: &Env) -> Outcome {
+    launch::init(args.start, env)
+}
+
+pub(crate) fn join(args: JoinArgs, env: &Env) -> Outcome {
+    launch::join(args.start, &args.words, env)
+}
+
+pub(crate) fn kube(args: KubeArgs, env: &Env) -> Outcome {
+    let (words, env) = weave_launcher::kube::prepare_launch(args.options, env)?;
+    crate::run(&words, env)
+}
+
+pub(crate) fn restart(args: &RestartArgs, env: &Env) -> Outcome {
+    if let Some(name) = &args.container {
+        // Weave Net 1 restarted containers with this command.
+        bail!(
+            "'weave restart' restarts the daemon, and takes no arguments. For a container: docker restart {name}"
+        );
+    }
+    weave_launcher::restart::restart(env)?;
+    if Terminal::from_process().is_terminal {
+        out(&format!("weave {} has restarted.\n", weave_types::VERSION));
+    }
+    Ok(())
+}
