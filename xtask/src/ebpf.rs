@@ -1,4 +1,21 @@
 //! Builds the files that `weave-ctl` contains (weave-ctl/dataplane/embedded): the BPF objects and the two helper programs.
+//!
+//! # Toolchain
+//!
+//! No prebuilt `core` library exists for the target, so compiler and library source must have the same version. A
+//! release uses rustc 1.95.0 (`PINNED_RUSTC` in `xtask/src/toolchain.rs`), because verifiers judge the generated
+//! code. Other builds use `$EBPF_RUSTC`, else that version, else any compiler that has the library source (`rustup
+//! component add rust-src`, or Debian's `rustc-web` with `rust-web-src`). bpf-linker must use the compiler's LLVM
+//! version: it is built into `target/tools` against the library that the compiler uses. `$BPF_LINKER` selects another
+//! one.
+//!
+//! `weave-ctl` contains the objects and both static programs (`weave-ctl/dataplane/embedded`). A plain `cargo build`
+//! takes them from `target/bpf`. If they are missing, a development build still compiles, with a warning that names
+//! the command.
+//!
+//! The programs are built twice. `weave-debug.bpf.o` has the feature `log` of `weave-ebpf`, with which the programs
+//! log single packets through aya-log. The daemon loads this version if its log level is debug. The normal version
+//! contains no logging code.
 
 use std::env;
 use std::fs;

@@ -3,6 +3,23 @@
 //! [`World`] is the simulated network, with a [`Process`] on each host. A [`Daemon`] drives the control plane of the real
 //! daemon; a [`BareMesh`] serves tests of the mesh or of one channel. [`run`] runs a scenario. Time is simulated, and
 //! runs with the same seed are identical.
+//!
+//! # What is simulated
+//!
+//! **The simulator** runs the `Node` of every peer in one process, and plays the daemon around it
+//! (`tests/sim/src/daemon.rs`). It has virtual time, connections with latency that fail and partition, heartbeats of
+//! both overlays that can be blocked in each direction, an exchange of ESP keys, clocks that are wrong by an hour, a
+//! kernel that enforces policy late or not at all, and disks that are slow, fail or hang. A daemon may crash between
+//! any two outputs, after which only finished saves remain. TCP neither loses nor reorders messages, but the
+//! simulator also loses, duplicates and reorders gossip inside connections. Some peers behave like Weave Net. Clients
+//! ask for addresses, names, policies and the admission of containers. Each answer is checked at once: an address has
+//! one owner, a change is on the disk, a container's rules are in the kernel. After each failure all peers must agree
+//! on topology, forwarding tables, ring, names and enforced policy, every request must be answered, and no table may
+//! keep growing. A blocked fast path must give way to sleeve within 2 s, also while a disk is broken. A failure
+//! prints the command that repeats the run from its seed. `cargo xtask test` runs two small clusters; `cargo xtask
+//! sim --peers 100 --conn-limit 30` runs a large one and prints its costs (`--compare`: against complete-state
+//! gossip); `cargo xtask soak` runs one seed after another. Tests of the mesh or of one channel use the same network
+//! with a bare mesh (`tests/sim/src/bare.rs`).
 // The simulator may panic on its own errors.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 

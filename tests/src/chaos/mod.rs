@@ -1,5 +1,19 @@
 //! Chaos test: daemons are killed, hosts leave and join, links fail, and the underlay is partitioned, while pings and
 //! allocations continue. Afterwards, the cluster must recover completely.
+//!
+//! # What is checked
+//!
+//! **The chaos test** (`cargo xtask soak --only chaos`, and a short version among the tests) derives random failures
+//! from a seed: daemons are killed, stopped, frozen and restarted; hosts join, leave and disappear; links and the
+//! fast path are blocked; containers and addresses are added and removed. Pings run all the time. In the end all
+//! rings must be equal, no address may have two owners, all hosts must reach each other directly, nothing may have
+//! leaked, and each lost ping must have a known cause. A failure prints its seed, the events, and the command to
+//! repeat the run.
+//!
+//! It also runs on README's set-up (`--only packaged`): the .deb, systemd, Docker, `init` and `join`. The daemon is
+//! restarted, upgraded, killed, frozen, stopped, and kept from starting. nginx with `resolver`, an open connection to
+//! Redis and a kept UDP socket must recover each time. Only `stop` may cause a wrong DNS answer, and a container on
+//! Docker's bridge must answer every request.
 
 pub mod check;
 mod clients;

@@ -7,6 +7,14 @@
 //!
 //! [`Lab::site`] puts hosts behind a router, with NAT, a VPN, two uplinks or a narrow path. [`Lab::internet`] puts them behind
 //! NAT routers of different kinds.
+//!
+//! # Isolation
+//!
+//! **The lab** creates a network namespace for each host, connected by a veth pair to a bridge in another namespace.
+//! Each host has its own directories for `WEAVE_RUN_DIR`, `WEAVE_DATA_DIR` and `WEAVE_BPF_DIR`. All names contain the
+//! ID of the process that created them, so that labs can run side by side and the remains of a killed test are found
+//! and removed. `Lab::site` puts hosts behind a router, with any combination of NAT, a TUN or TAP link, a bridge over
+//! the card, two uplinks and a narrow path, and changes these while daemons run (`tests/src/lab/site.rs`).
 
 mod cable;
 mod container;

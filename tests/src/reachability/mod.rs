@@ -4,6 +4,19 @@
 //! `config` and `rules` describe a configuration, and `model` says who may reach what in it. `changes` draws the next
 //! one, and `site` builds it. `probes` lists what is tried, and `wire` sends it. `names` has the model
 //! and the probes of WeaveDNS. `cluster` applies the same policies to Services and sidecars in Kubernetes.
+//!
+//! # What is checked
+//!
+//! **The reachability test** looks for features that undo each other's protection. A seed draws the launch options of
+//! two hosts, and then changes: containers (by command, CNI, proxy or plugin), `expose`, services, published ports,
+//! policies, bandwidth limits, `--allow-source`, names in projects, forwarding, firewalls and restarts; with host
+//! keys, a revocation comes last. One lab goes through ten configurations, each one to three changes after the last.
+//! In each, machines on the LAN, containers on Docker's bridge, users of the hosts and attached containers probe all
+//! addresses, over IPv4 and IPv6, by TCP, UDP, fragments, broadcasts and forged frames. A reference model, which uses
+//! no code of weave, says what must arrive and what must not; `policy check` must agree for a sample. Allowed probes
+//! are repeated until they arrive. Forbidden ones count as blocked when allowed ones that were sent after them have
+//! arrived. A difference prints the seed and all commands. `cargo xtask soak --only reachability` runs 200
+//! configurations (`--configurations`, `--seed`). CONTRIBUTING.md says how a feature adds itself.
 
 mod changes;
 pub mod cluster;

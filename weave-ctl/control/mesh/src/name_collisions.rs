@@ -1,4 +1,33 @@
 //! Name collisions: other live peers with the local peer's name (wire.md 2.7, 12.24).
+//!
+//! # Which peer keeps the name
+//!
+//! A peer's name has 48 bits. It is the one given with `--name`, or else the previous one, or else the MAC address of
+//! an existing bridge, or else a hash of machine ID and product UUID. `weave.redb` stores the name, the time of its
+//! choice, and a random number called the instance.
+//!
+//! Cloned machines have the same name. Two live peers with one name notice this when they connect to each other, or a
+//! common neighbour notices it and notifies both (message tag 16, only for peers with an instance). All peers apply
+//! the same rule (`mesh::name_claim`) to decide which one keeps the name. The first difference counts:
+//!
+//! 1. a name given with `--name` is kept;
+//! 2. the host that has belonged to a cluster for longer keeps its name;
+//! 3. of two hosts without a cluster, the one that was configured to join another changes its name;
+//! 4. the host that would lose less changes its name (nothing, address space, or attached containers);
+//! 5. then the one with the later name, the higher instance, the higher UID.
+//!
+//! A Weave Net peer cannot change its name, so the weave peer does. It first verifies that the conflicting peer is
+//! not a dead process of its own host: that peer must have shown activity, or still exist after 10 s. Clones without
+//! a common neighbour notice that their topology records replace each other.
+//!
+//! The peer that yields saves a random name with the reason, and restarts within the same process. Containers keep
+//! their interfaces, and also their addresses unless other containers use them. The peer keeps its list of peers. If
+//! it had an address ring, it waits for the ring of the others instead of creating one. Pending commands are repeated
+//! automatically. The new name is then kept for at least an hour, so that no attacker can force one change after
+//! another.
+//!
+//! The handshake carries this information in the features `Name`, `NameSince`, `Instance`, `Standing` (time since
+//! which the peer has belonged to a cluster) and `Stake` (what it would lose).
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

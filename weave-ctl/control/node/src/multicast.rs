@@ -1,5 +1,23 @@
 //! Gossip channel `weave-multicast` (wire.md 6.12): the groups to which each host listens, and from them the groups that
 //! each neighbour needs. Whatever is unknown or has no room counts as listening to everything.
+//!
+//! # Design
+//!
+//! ```text
+//! IGMP, MLD at the bridge ──▶ read that interface's groups ──┬─▶ filter at each port
+//!                                                            └─▶ gossip ──▶ filter for each next hop of a flood
+//! ```
+//!
+//! A message of IGMP or MLD only tells the daemon which interface to look at
+//! (`weave-ctl/dataplane/reconciler/src/multicast.rs`). Its groups are read from the kernel, in the container's
+//! network namespace (`weave-ctl/dataplane/linux/src/listeners.rs`). A starting daemon therefore knows all listeners
+//! without asking, and there are no queries, timers or suppressed reports that could lose one. The bridge's own
+//! snooping stays off: it would depend on a querier that any container can replace.
+//!
+//! Each host gossips one record with all its groups (`weave-ctl/control/node/src/multicast.rs`). A neighbour needs
+//! the groups of all peers whose route leads through it. Floods keep their spanning trees; sleeve and the BPF
+//! programs (`weave-ebpf/src/multicast.rs`) only leave out copies. Whatever is unknown, or has no room, gets every
+//! group. The map counts only for 1.5 s after the daemon has last confirmed it. docs/traffic.md lists the cases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

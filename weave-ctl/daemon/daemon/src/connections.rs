@@ -331,7 +331,15 @@ impl Shared {
         let ours = self.greeting_for(remote);
         let passwords = both(ours.passwords.as_ref());
         let credentials = ours.credentials.as_deref();
-        match weave_transport::greet(stream, &ours.features, passwords, credentials, weave_transport::Direction::Inbound).await {
+        match weave_transport::greet(
+            stream,
+            &ours.features,
+            passwords,
+            credentials,
+            weave_transport::Direction::Inbound,
+        )
+        .await
+        {
             Ok(done) => Event::Connected(Box::new(done), None, ours.features.conn_id),
             Err(error) => MeshInput::AcceptFailed {
                 remote: weave_transport::canonical(remote),

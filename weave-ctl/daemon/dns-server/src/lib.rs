@@ -1,4 +1,33 @@
 //! WeaveDNS server: answers from the zone that `weave-names` computes, and forwards other queries (control.md 2).
+//!
+//! # Design
+//!
+//! The table of live names (`zone.rs`) is in wire format; the daemon writes it, the DNS server reads it. A separate
+//! thread reads up to 32 queries with one system call. It answers those for local names, addresses, missing names and
+//! cached records (`answer.rs`). Tokio tasks handle the queries that need other servers.
+//!
+//! - **Order of answers.** Addresses of unreachable hosts are left out, unless there are no others. Queries over the
+//!   weave bridge first receive the addresses in the client's own subnet. Then follow the addresses on this host.
+//!   Each group is in random order.
+//! - **Restarts.** Names of a vanished peer are still answered for a minute
+//!   (`weave-ctl/control/names/src/names/retained.rs`). A starting daemon knows from its store which names to expect
+//!   (`weave-ctl/control/node/src/names/remote.rs`), and holds back the queries that depend on them.
+//! - **Projects.** Each entry carries its project in the container ID, so a name never arrives without it. The
+//!   asker's project comes from a table of this host's containers (`containers.rs`), which also has the names on
+//!   Docker's other networks: Docker's own server would answer from whichever network sorts first.
+//! - **Clients.** The server recognises containers and this host by the source address. The number of queries that
+//!   wait for other servers is limited, and each client can have only a part of them, so that none can block the
+//!   others.
+//! - **Listening addresses.** The server listens at the address of Docker's bridge as soon as that exists, at all
+//!   addresses of the weave bridge (which containers reach after `weave expose`), and without Docker at 127.0.0.1. If
+//!   another program uses port 53 of an address, the daemon leaves out this address and logs the reason. A host with
+//!   a key binds port 6753 instead, to which stateless rules bring the queries
+//!   (`weave-ctl/dataplane/linux/src/firewall/dns_redirect.rs`).
+//! - **Upstream servers.** The server that answered last is asked first, and the next one if there is no answer
+//!   within 150 ms. If no server is known to work, and every 30 s, the first two are asked at the same time.
+//!   Identical queries share one answer. Each query is forwarded unchanged with a new ID, from a port that is used
+//!   for at most a second. The answer must match server, ID and question. Answers are cached for their TTL (4 MB in
+//!   total). The cache key is the whole query without ID and letter case, so that options and sizes always match.
 
 pub mod answer;
 #[cfg(test)]

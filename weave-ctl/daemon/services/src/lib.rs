@@ -3,6 +3,13 @@
 //! One task owns the list of services. Each service has a `targets` task that looks its targets up and `probe`s them.
 //! From their findings `plan` decides where connections go, and `installed` puts that into the kernel and into the
 //! `relay`s. Without services no task wakes up.
+//!
+//! # Design
+//!
+//! One task owns the services (docs/services.md) of a host (`weave-ctl/daemon/services/src/lib.rs`). Other tasks look
+//! up and probe their targets. A pure function decides for each address and protocol whether the kernel's NAT or a
+//! relay in the daemon forwards it. After each change the nftables table is replaced, and UDP flows to former targets
+//! are deleted from connection tracking.
 
 mod installed;
 mod plan;

@@ -4,6 +4,19 @@
 //! command ── POST /inspect ──▶ Inspector ── mesh ──▶ Inspector of each host ── history, report, probe
 //!    └─ merge, suggest
 //! ```
+//!
+//! # Design
+//!
+//! ```text
+//! BPF: EDGES ──▶ recorder: names, an hour ──▶ inspector ◀── mesh ──▶ inspector ──▶ command: merge, print, draw
+//! ```
+//!
+//! The programs count at each container's port, beside network policy (`weave-ebpf/src/edges.rs`). An array of recent
+//! flows keeps most packets from the hash map. A new connection wakes the recorder
+//! (`weave-ctl/observe/inspect/src/recorder.rs`), which names both ends while they exist. The node only carries
+//! questions and answers; a command gets the answers of all hosts, and joins the two ends of each edge
+//! (`weave-ctl/observe/inspect/src/merge.rs`). `weave map` is served by the command, so the daemon has no port for
+//! browsers.
 
 pub mod causes;
 mod describe;

@@ -10,6 +10,19 @@
 //! a grace period, and its record is removed, or stays without a port as *stopped* if Docker may start the container
 //! again. Only the holder of a record's [`Slot`] changes it, and [`Endpoints::lock`] waits until the interfaces that
 //! existed at the start have been adopted.
+//!
+//! # Life cycle
+//!
+//! | step | file in `weave-ctl/runtimes/endpoints/src` | what it does |
+//! |---|---|---|
+//! | attach | `attach.rs` | validates, gets addresses, plugs in, registers names; undoes all after a failure. The same sequence changes an interface, and restores a deleted one |
+//! | detach | `detach.rs` | removes addresses, and returns when the port no longer accepts them; only then releases them |
+//! | adopt | `adopt.rs` | at the start, makes records for interfaces that have none: those of Weave Net, or after a loss of data |
+//! | collect | `collect.rs` | restores an interface whose namespace still exists; otherwise releases its addresses and names after 30 s |
+//! | remember | `past.rs` | keeps the address of an ended container for its successor, and the user's choices for its next run |
+//!
+//! Requests for one interface wait for each other; all others run at the same time. `ControlPlane` holds the handles
+//! of the node and the host.
 
 mod adopt;
 mod attach;

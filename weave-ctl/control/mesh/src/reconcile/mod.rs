@@ -4,7 +4,7 @@
 //! The state of a channel is a set of *records*, each with a key and a [`Stamp`]. Neighbours regularly send a
 //! digest of all stamps. If the digests differ, both peers narrow the difference down to buckets, exchange
 //! the stamps in these buckets, and send exactly the records that the other one lacks. A change is announced
-//! by its stamp, and the neighbour requests the record if it is newer. See docs/architecture.md, "Gossip".
+//! by its stamp, and the neighbour requests the record if it is newer. The crate's documentation has an overview.
 
 pub(super) mod exchange;
 pub(crate) mod history;

@@ -8,6 +8,13 @@
 //! The kernel queues only frames that leave a device, so frames from the container are redirected through an IFB
 //! (intermediate functional block) device. The limits are stored in an alternative name of the port (Linux 5.5), which
 //! lasts exactly as long as the port, and whose changes the kernel reports to the daemon.
+//!
+//! # Limits and the fast path
+//!
+//! Bandwidth limits are token buckets of the kernel (`weave-ctl/dataplane/linux/src/bandwidth/mod.rs`). The BPF
+//! programs check the frames of a limited port as usual, but leave them to the bridge, because a redirection would
+//! bypass the queues. The mark for this is in the entry of the MAC address, so other containers need no additional
+//! lookup.
 
 mod limits;
 pub(crate) mod tc;

@@ -8,6 +8,35 @@
 //!
 //! The module has pure logic (`packet`, `seal`, `icmp`, `fragment`, `macs`) and the worker threads (`engine` and its
 //! parts). The forwarder, and the types exchanged with it, are in [`weave_paths::sleeve`].
+//!
+//! # Design
+//!
+//! ```text
+//! container ── tc: peer on sleeve? ──▶ TAP ──▶ outgoing thread ──▶ UDP 6783 ══▶ incoming thread ──▶ TAP ──▶ tc ── container
+//!              (or the bridge)               segment, checksum,               decrypt, check for
+//!                                            encrypt, GSO                     replays, combine (GRO)
+//! ```
+//!
+//! The TAP device `vethwe-sleeve` is attached to the bridge. It exists as long as the daemon runs.
+//!
+//! - **With BPF** the programs choose the overlay. They redirect a packet for a peer on sleeve to the TAP, with a
+//!   prefix that contains source and destination peer (`weave_common::SleevePrefix`). Flooded packets are copied to
+//!   the TAP once if any next hop uses sleeve. In the other direction, the short ID of the source peer is stored in a
+//!   VLAN tag, which a BPF program removes before it learns the MAC address and delivers the packet, as for VXLAN.
+//! - **Without BPF** (missing permissions, an old kernel, `--no-fastdp`) the TAP is an ordinary port of the bridge,
+//!   and sleeve's threads learn MAC addresses and flood packets themselves.
+//!
+//! One read from the TAP returns up to 64 KB of one TCP connection. The outgoing thread splits these data into
+//! packets that fit the path, in Weave Net's format, and passes up to 64 of them to the kernel at once (UDP_SEGMENT).
+//! The other host receives them at once (UDP_GRO) and combines them again. Threads look up routes in a snapshot that
+//! the main loop publishes, without a lock.
+//!
+//! Pure state machines make all decisions that do not concern single packets:
+//! `weave-ctl/control/paths/src/sleeve/forwarder.rs` (heartbeats, addresses of peers) and
+//! `weave-ctl/control/paths/src/sleeve/pmtu.rs` (path MTU).
+//!
+//! Packets are also relayed between the overlays: from VXLAN to sleeve by the BPF programs and the TAP, from sleeve
+//! to VXLAN by sleeve's threads, which write the VXLAN header.
 
 mod checksum;
 pub(crate) mod cipher;

@@ -2,6 +2,27 @@
 //!
 //! `serve` accepts connections, `forward` passes requests to Docker, and `intercept` selects those to be changed. The
 //! changes are pure functions in `create`, `start`, `exec`, `inspect`, `hostname` and `rules`.
+//!
+//! # Design
+//!
+//! ```text
+//! client ── hyper ── forward ── hyper ── Docker        (one connection to Docker for each request)
+//!                       │
+//!                   intercept: create, start, restart, exec; inspect on the way back
+//! ```
+//!
+//! The proxy forwards request and response bodies piece by piece, without storing them. Only the few that it changes
+//! are read completely, as objects of raw JSON values (`proxy/object.rs`), so that everything else remains identical
+//! byte by byte.
+//!
+//! - **Streams.** If Docker answers with a stream (status 101, or the older raw stream without an upgrade), the proxy
+//!   takes the connection over from hyper, with the data that hyper has already read, and copies both directions
+//!   until both have ended.
+//! - **Disconnected clients.** During a response the proxy reads ahead to notice when the client closes the
+//!   connection (`proxy/shared.rs`). It then closes its connection to Docker, after the whole request was written, so
+//!   that Docker cancels the operation.
+//! - **Starting containers.** The proxy announces a container to the watcher of Docker's events before it asks Docker
+//!   to start it, and answers the client after the container is attached.
 
 mod body;
 mod create;
