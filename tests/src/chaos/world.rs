@@ -204,7 +204,7 @@ impl<'a> World<'a> {
             Action::Block { a, b, one_way } => {
                 self.known_faults.start_fast_path_block(Scope::Pair(*a, *b));
                 let (first, second) = (self.host(*a)?, self.host(*b)?);
-                let block = if one_way {
+                let block = if *one_way {
                     self.lab.block_one_way(first, second, VXLAN_PORT)?
                 } else {
                     self.lab.block_vxlan(first, second)?

@@ -98,7 +98,7 @@ impl Records {
                 Entry::decode(&credentials.key.sign(Purpose::Policy, &record), u64::MAX).ok()
             });
             self.set(*key, None);
-            for entry in adopted {
+            if let Some(entry) = adopted {
                 self.set(entry.key(), Some(entry));
             }
         }

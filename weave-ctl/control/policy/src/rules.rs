@@ -254,6 +254,8 @@ impl<'a> RuleSet<'a> {
         matching: impl Iterator<Item = usize> + Clone,
         remote: &Remote<'_>,
     ) -> Decision {
+        // For ingress, the BPF programs recognise the host's packets by their origin, not by their address.
+        let is_to_host = remote.is_host && self.direction == Direction::Egress;
         let decide_in = |reading: &[Match], audited: Audited| {
             // Tier whose remaining rules are certainly skipped, and tier whose remaining rules may be.
             let mut passed = None;
@@ -267,7 +269,7 @@ impl<'a> RuleSet<'a> {
                 let selects = reading.get(position).copied().unwrap_or(Match::Yes);
                 let subject = document.policy.as_ref().map(|policy| &policy.subject);
                 match rule.action {
-                    _ if remote.is_host && rule.tier != Tier::Admin => return decision.max(Decision::Host),
+                    _ if is_to_host && rule.tier != Tier::Admin => return decision.max(Decision::Host),
                     _ if document.is_audit && audited == Audited::Ignored || passed == Some(rule.tier) => {}
                     _ if selects == Match::No || accepted.contains(&subject) => {}
                     Action::Deny => return Decision::Denied(position),

@@ -1,6 +1,6 @@
 //! Session with a distant peer: a key that no relay knows, and the connection of sleeve that uses it (wire.md 14.2).
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 use weave_membership::roster::Hex;
 use weave_mesh::ConnId;

@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use crate::Direction;
 use crate::rules::{ALL_PORTS, Decision, RuleSet};
 use crate::workload::Port;
 use crate::world::Remote;
@@ -19,9 +18,6 @@ impl Decisions {
 
     /// Evaluates the rules at the positions `matching`, whose peers include `remote`.
     pub(super) fn new(set: &RuleSet<'_>, remote: &Remote<'_>, matching: impl Iterator<Item = usize>) -> Self {
-        // For ingress, the BPF programs recognise packets of the host by their origin, so the host's address matters
-        // only for egress.
-        let is_host = remote.is_host && set.direction == Direction::Egress;
         let ranges = matching.flat_map(|position| {
             let ranges = set.rules[position].ports(set.subject, remote);
             ranges.into_iter().map(move |range| (position, range))
@@ -40,7 +36,7 @@ impl Decisions {
                     inside.insert(*range);
                 }
             }
-            let decision = set.first_match(inside.iter().map(|(position, _)| *position), remote, is_host);
+            let decision = set.first_match(inside.iter().map(|(position, _)| *position), remote);
             if decisions.values().next_back() != Some(&decision) {
                 decisions.insert(*port, decision);
             }

@@ -130,7 +130,7 @@ impl Hook {
             ))
     }
 
-    fn direction(self) -> TcAttachType {
+    fn attach_type(self) -> TcAttachType {
         if self.direction() == TcDirection::Egress {
             TcAttachType::Egress
         } else {
@@ -246,7 +246,7 @@ fn attach_tcx(program: &mut SchedClassifier, pin: &Path, hook: Hook, interface: 
     } else {
         LinkOrder::first()
     };
-    let id = program.attach_with_options(interface, hook.direction(), TcAttachOptions::TcxOrder(order))?;
+    let id = program.attach_with_options(interface, hook.attach_type(), TcAttachOptions::TcxOrder(order))?;
     let link: FdLink = program.take_link(id)?.try_into()?;
     if let Some(dir) = pin.parent() {
         // Another process may have removed the directory since the start.
@@ -271,13 +271,13 @@ fn attach_clsact(program: &mut SchedClassifier, hook: Hook, interface: &str) -> 
             ..NlOptions::default()
         })
     };
-    let id = match program.attach_with_options(interface, hook.direction(), options()) {
+    let id = match program.attach_with_options(interface, hook.attach_type(), options()) {
         Ok(id) => id,
         Err(ProgramError::TcError(TcError::NetlinkError(error)))
             if error.raw_os_error() == Some(libc::EEXIST) =>
         {
             let old =
-                SchedClassifierLink::attached(interface, hook.direction(), hook.priority(), HANDLE, None)?;
+                SchedClassifierLink::attached(interface, hook.attach_type(), hook.priority(), HANDLE, None)?;
             program.attach_to_link(old)?
         }
         Err(error) => return Err(error.into()),
@@ -304,7 +304,7 @@ pub(crate) fn remove_filter_of(hook: Hook, interface: &str) {
     // Dropping the link deletes the filter.
     drop(SchedClassifierLink::attached(
         interface,
-        hook.direction(),
+        hook.attach_type(),
         hook.priority(),
         HANDLE,
         None,
@@ -320,7 +320,7 @@ pub fn is_attached(hook: Hook, interface: &str) -> Option<bool> {
     if hook == Hook::Netkit {
         return netkit::has_program(nix::net::if_::if_nametoindex(interface).ok()?);
     }
-    let (_, programs) = SchedClassifier::query_tcx(interface, hook.direction()).ok()?;
+    let (_, programs) = SchedClassifier::query_tcx(interface, hook.attach_type()).ok()?;
     let wanted = hook.program().as_bytes();
     let wanted = wanted.get(..NAME_LENGTH).unwrap_or(wanted);
     Some(programs.iter().any(|program| program.name() == wanted))

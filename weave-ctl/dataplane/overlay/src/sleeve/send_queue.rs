@@ -207,7 +207,7 @@ impl SendQueue {
             };
             *header = piece.header();
             space.copy_from_slice(now);
-            piece.offset = piece.offset + now.len() as u16;
+            piece.offset += now.len() as u16;
             data = later;
         }
     }
