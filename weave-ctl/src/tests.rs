@@ -462,9 +462,9 @@ async fn status_pages_as_json() {
 #[test]
 fn only_a_terminal_gets_the_short_usage_text() {
     let failure = usage::error("no such thing\n\n");
-    assert_eq!(failure.shown(false), failure.text);
-    let short = failure.shown(true);
+    assert!(failure.text.ends_with(&usage::text()));
+    let short = failure.brief();
     assert!(short.starts_with("no such thing\n\n'weave help'"), "{short}");
-    assert_eq!(usage::error("").shown(true), usage::text());
-    assert_eq!(Failure::new(1, "why").shown(true), "why");
+    assert_eq!(usage::error("").brief(), usage::text());
+    assert_eq!(Failure::new(1, "why").brief(), "why");
 }

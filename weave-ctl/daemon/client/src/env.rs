@@ -121,7 +121,10 @@ impl DockerEnv {
     #[must_use]
     pub fn proxy_host(&self) -> String {
         let docker_host = || {
-            let client = self.client.as_deref().filter(|_| !self.client_is_local())?;
+            if self.client_is_local() {
+                return None;
+            }
+            let client = self.client.as_deref()?;
             let address = client.split_once("://").map_or(client, |(_, address)| address);
             let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
             Some(host.to_owned()).filter(|host| !host.is_empty())
@@ -212,12 +215,17 @@ impl Env {
             self.bridge = launched.bridge;
         }
         let http_addr = launched.http_addr.filter(|address| !address.is_empty());
-        if let Some(http_addr) = http_addr.filter(|_| !self.http_addr_is_custom) {
+        if !self.http_addr_is_custom
+            && let Some(http_addr) = http_addr
+        {
             self.http_addr = http_addr;
         }
     }
 
     /// Returns the options that variables set.
+    ///
+    /// # Errors
+    /// If a value is invalid.
     pub fn layer(&self) -> Result<Layer, weave_config::Error> {
         Layer::from_variables(|name| self.variables.get(name).cloned())
     }
@@ -239,6 +247,9 @@ impl Env {
 }
 
 /// All addresses of the proxy as clients can use them; `None` if the proxy is not running.
+///
+/// # Errors
+/// If the daemon doesn't answer.
 pub async fn proxy_addresses(env: &Env) -> Result<Option<Vec<String>>, Failure> {
     let docker = &env.docker;
     let text = env.client().call_optional("GET", "/proxyaddrs").await?;

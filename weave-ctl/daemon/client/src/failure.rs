@@ -35,6 +35,7 @@ pub struct Failure {
 pub type Outcome = Result<(), Failure>;
 
 impl Failure {
+    /// Failure with this exit status and message.
     pub fn new(code: u8, text: impl Into<String>) -> Self {
         Self {
             code,
@@ -71,18 +72,16 @@ impl Failure {
 
     /// Prints the message on standard error.
     pub fn print(&self) {
-        let text = self.shown(std::io::stderr().is_terminal());
+        let text = wording(self.text.as_str(), self.brief());
         if !text.is_empty() {
             super::note(text.trim_end_matches('\n'));
         }
     }
 
-    /// Text as printed. At a terminal the usage text is left out, because it would scroll the reason out of sight.
-    pub fn shown(&self, terminal: bool) -> String {
-        match &self.brief {
-            Some(brief) if terminal => brief.clone(),
-            _ => self.text.clone(),
-        }
+    /// Returns the message for a terminal. It lacks the usage text, which would scroll the reason out of sight.
+    #[must_use]
+    pub fn brief(&self) -> &str {
+        self.brief.as_deref().unwrap_or(&self.text)
     }
 }
 

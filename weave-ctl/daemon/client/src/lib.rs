@@ -18,6 +18,9 @@ pub use failure::{Failure, Outcome, suggestion};
 use output::note;
 
 /// Runs an asynchronous command to completion.
+///
+/// # Errors
+/// The command's own, or if the runtime can't be started.
 pub fn block_on<T>(future: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -27,6 +30,9 @@ pub fn block_on<T>(future: impl Future<Output = Result<T, Failure>>) -> Result<T
 }
 
 /// Fails unless the user is root.
+///
+/// # Errors
+/// If the effective user is another.
 pub fn need_root() -> Outcome {
     if nix::unistd::geteuid().is_root() {
         return Ok(());

@@ -73,7 +73,8 @@ pub async fn wait_until_peer_is_down(client: &Client, peer: &str) {
                 return;
             }
         }
-        if !std::mem::replace(&mut printed, true) {
+        if !printed {
+            printed = true;
             note(&format!(
                 "{peer} does not answer: waiting until the cluster detects that it is down..."
             ));

@@ -26,6 +26,9 @@ fn shares_namespace(kind: &str) -> bool {
 }
 
 /// Runs `systemctl` with these arguments.
+///
+/// # Errors
+/// If the program can't be started.
 pub fn systemctl(args: &[&str]) -> io::Result<Output> {
     systemctl_command(args).output()
 }

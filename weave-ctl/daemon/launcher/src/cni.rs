@@ -32,8 +32,8 @@ pub fn install(conf_dir: &Path, bin_dir: &Path) -> io::Result<()> {
         note(&format!("{config} already exists and was left unchanged"));
     } else {
         // The configuration comes last: as soon as it exists, runtimes run the plugin.
-        let hairpin = std::env::var("HAIRPIN_MODE").map_or(true, |mode| mode != "false");
-        replace(&config, default_config(hairpin).as_bytes(), 0o644)?;
+
+        replace(&config, default_config().as_bytes(), 0o644)?;
     }
     if !bin_dir.join(PORTMAP).exists() {
         note(&format!(
@@ -62,10 +62,14 @@ pub fn uninstall(conf_dir: &Path, bin_dir: &Path) -> io::Result<()> {
     // Binaries of Weave Net 2, to which the names above were links.
     let entries = fs::read_dir(bin_dir).into_iter().flatten().flatten();
     let old = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("weave-plugin-"));
-    old.map(|entry| entry.path()).try_for_each(|file| remove(&file))
+    for entry in old {
+        remove(&entry.path())?;
+    }
+    Ok(())
 }
 
-fn default_config(hairpin: bool) -> String {
+fn default_config() -> String {
+    let hairpin = std::env::var("HAIRPIN_MODE").map_or(true, |mode| mode != "false");
     let config = json!({
         "cniVersion": "1.0.0",
         "name": "weave",

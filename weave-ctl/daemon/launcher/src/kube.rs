@@ -41,7 +41,8 @@ const OPEN: &str = "WARNING: this network has no password, so everyone who reach
 pub fn prepare_launch(options: Vec<String>, env: &Env) -> Result<(Vec<String>, Env), Failure> {
     need_root()?;
     let settings = Settings::from_env().map_err(failed)?;
-    let (bridge, mut env) = (&env.bridge, Env::from_process());
+    let bridge = &env.bridge;
+    let mut env = Env::from_process();
     let mut words = vec!["launch".to_owned()];
     if let Some(dir) = &settings.data_dir {
         env.paths.data_dir = absolute(Path::new(dir));
@@ -90,9 +91,10 @@ fn protect(settings: &Settings, source: &Source, shared: Option<Shared>, env: &m
         None => note(OPEN),
     }
     // If this fails, a start without the API server encrypts.
-    let _ = match encrypts {
-        true => std::fs::remove_file(marker),
-        false => weave_types::file::replace_private(&marker, b""),
+    let _ = if encrypts {
+        std::fs::remove_file(marker)
+    } else {
+        weave_types::file::replace_private(&marker, b"")
     };
     options.extend((!encrypts).then(|| "--trusted-subnets=0.0.0.0/0,::/0".to_owned()));
     options
@@ -140,7 +142,8 @@ fn prepare_kernel() -> Outcome {
         let is = |file: PathBuf, value| std::fs::read_to_string(file).is_ok_and(|text| text.trim() == value);
         let interfaces = std::fs::read_dir(net.join("ipv6/conf"));
         for entry in interfaces.into_iter().flatten().flatten() {
-            let (name, dir) = (entry.file_name(), entry.path());
+            let name = entry.file_name();
+            let dir = entry.path();
             let is_other = name != "all" && name != "default" && !name.to_str().is_some_and(is_port);
             if is_other && is(dir.join("accept_ra"), "1") && is(dir.join("forwarding"), "0") {
                 settings.push((dir.join("accept_ra"), "2"));

@@ -25,7 +25,8 @@ pub struct Selection {
 /// # Errors
 /// If there is no log that this user can read.
 pub fn reader(selection: &Selection, env: &Env) -> Result<Command, Failure> {
-    let (paths, file) = (&env.paths, env.paths.log());
+    let paths = &env.paths;
+    let file = env.paths.log();
     if !file.exists() {
         // Other users can neither see the service nor read its journal.
         super::need_root()?;
@@ -54,9 +55,13 @@ pub fn reader(selection: &Selection, env: &Env) -> Result<Command, Failure> {
 }
 
 /// Returns the last 64 KiB of a log.
+///
+/// # Errors
+/// If the file can't be read.
 pub fn tail(log: &Path) -> io::Result<String> {
     const LENGTH: u64 = 64 << 10;
-    let (mut file, mut bytes) = (File::open(log)?, Vec::new());
+    let mut file = File::open(log)?;
+    let mut bytes = Vec::new();
     file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(LENGTH)))?;
     file.take(LENGTH).read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())

@@ -24,6 +24,13 @@ const DATA_DIR: &str = "var/lib/weave";
 /// Time limit for Docker's information about the swarm.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Whether the plugin has run on this host before.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Start {
+    First,
+    Again,
+}
+
 /// Part of the response to Docker's `GET /info`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -62,18 +69,23 @@ pub(crate) fn launch() -> Outcome {
     let root = PathBuf::from(lookup("HOST_ROOT").unwrap_or_else(|| "/host".to_owned()));
     let range = lookup("IPALLOC_RANGE").unwrap_or_else(|| DEFAULT_RANGE.to_owned());
     mount_proc_sys(&root);
-    let is_restart = Path::new(SENTINEL).exists();
+    let start = if Path::new(SENTINEL).exists() {
+        Start::Again
+    } else {
+        Start::First
+    };
     let mut paths = Env::from_process().paths;
     paths.data_dir = root.join(DATA_DIR);
     let info = block_on(async {
         check_routes(&range, Standing::of(&paths)).await?;
-        match is_restart {
-            true => Ok(Some(Info::default())),
-            false => Ok(info().await),
+        if start == Start::Again {
+            Ok(Some(Info::default()))
+        } else {
+            Ok(info().await)
         }
     })?;
     let has_info = info.is_some();
-    let args = arguments(&root, &range, is_restart, &info.unwrap_or_default(), lookup);
+    let args = arguments(&root, &range, start, &info.unwrap_or_default(), lookup);
     let failed = |error: std::io::Error| failure!("cannot start the daemon: {error}");
     let program = std::env::current_exe().map_err(failed)?;
     let mut daemon = Command::new(program);
@@ -85,7 +97,8 @@ pub(crate) fn launch() -> Outcome {
 
 /// Mounts the host's `/proc/sys`, because Docker mounts it read-only into plugins.
 fn mount_proc_sys(root: &Path) {
-    let (from, none) = (root.join("proc/sys"), None::<&str>);
+    let from = root.join("proc/sys");
+    let none = None::<&str>;
     let mounted = nix::mount::mount(Some(&from), "/proc/sys", none, nix::mount::MsFlags::MS_BIND, none);
     if let Err(error) = mounted {
         let from = from.display();
@@ -109,7 +122,7 @@ async fn info() -> Option<Info> {
 fn arguments(
     root: &Path,
     range: &str,
-    is_restart: bool,
+    start: Start,
     info: &Info,
     lookup: impl Fn(&str) -> Option<String>,
 ) -> Vec<String> {
@@ -137,7 +150,7 @@ fn arguments(
     }
     args.push("--no-dns".to_owned());
     // The peers of the last run are saved with the addresses.
-    if is_restart {
+    if start == Start::Again {
         args.push("--resume".to_owned());
     }
     args.extend(or("EXTRA_ARGS", "").split_whitespace().map(str::to_owned));
@@ -164,7 +177,7 @@ mod tests {
             _ => None,
         };
         let root = Path::new("/nowhere");
-        let args = arguments(root, "10.40.0.0/16", false, &info, vars);
+        let args = arguments(root, "10.40.0.0/16", Start::First, &info, vars);
         let line = args.join(" ");
         for part in [
             "launch --foreground --port=6783 ",
@@ -174,7 +187,7 @@ mod tests {
         ] {
             assert!(line.contains(part), "{line}");
         }
-        let restarted = arguments(root, "10.40.0.0/16", true, &Info::default(), |_| None).join(" ");
+        let restarted = arguments(root, "10.40.0.0/16", Start::Again, &Info::default(), |_| None).join(" ");
         assert!(restarted.ends_with(" --no-dns --resume"), "{restarted}");
         let none: Info = serde_json::from_value(json!({"Swarm": {"RemoteManagers": null}})).unwrap();
         assert!(none.peers().is_empty());

@@ -104,10 +104,17 @@ pub async fn stop(purpose: Purpose<'_>, env: &Env) -> Outcome {
     }
 }
 
+/// What ends the old daemon in a restart.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum EndedBy {
+    Signal,
+    Systemd,
+}
+
 /// Prepares a launch that follows at once. Ends the daemon like `stop --keep-traffic`, unless systemd will.
-pub(super) async fn before_restart(env: &Env, is_ended_by_systemd: bool) -> Outcome {
+pub(super) async fn before_restart(env: &Env, ended_by: EndedBy) -> Outcome {
     warn_of_sleeve(env).await;
-    if !is_ended_by_systemd {
+    if ended_by == EndedBy::Signal {
         end_daemon(&env.paths.run_dir, KEEP_TRAFFIC, STOP_TIMEOUT).await?;
     }
     Ok(())
@@ -247,7 +254,7 @@ fn warn_of_attached(attached: &[String]) {
 /// Stops the daemon and prevents its restart, also at boot. Returns whether one was running.
 pub(super) async fn stop_daemon(paths: &Paths, timeout: Duration) -> Result<bool, Failure> {
     let ended = end_daemon(&paths.run_dir, STOP, timeout).await?;
-    Ok(restart::cancel(paths, true) || ended)
+    Ok(restart::cancel(paths, restart::AtBoot::Disable) || ended)
 }
 
 /// Ends the daemon and its supervisor, which would start it again. A daemon that still runs after `timeout` is killed.

@@ -12,6 +12,9 @@ pub type Requested = Vec<Wanted>;
 
 /// Splits the arguments into the leading addresses and the rest. If there is no address, the result is one
 /// request for a free address in the default subnet.
+///
+/// # Errors
+/// If an argument has the form of an address, but is not a valid one.
 pub fn leading(args: &[String]) -> Result<(Requested, &[String]), Failure> {
     let count = args.iter().take_while(|a| is_address(a)).count();
     let (addresses, rest) = args.split_at(count);

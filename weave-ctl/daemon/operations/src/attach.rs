@@ -58,7 +58,8 @@ pub async fn attach(
     env: &Env,
 ) -> Result<Vec<IpNetwork>, Failure> {
     // The namespace stays open until the daemon has answered.
-    let (running, nl) = (container::find(text, env).await??, Netlink::current().await?);
+    let running = container::find(text, env).await??;
+    let nl = Netlink::current().await?;
     if running.opened.ns.id() == nl.ns().id() {
         return Err(NetError::HostNamespace.into());
     }
@@ -124,7 +125,8 @@ pub async fn detach(text: &str, wanted: Vec<Wanted>, env: &Env) -> Result<Vec<Ip
     let found = container::find(text, env).await?;
     let target = container::target(&found, text).await?;
     let changed: Changed = container::request(&env.client(), "detach", &Detach { target, wanted }).await?;
-    match found.err().filter(|_| changed.addresses.is_empty()) {
+    match found.err() {
+        _ if !changed.addresses.is_empty() => {}
         Some(NetError::NoNamespace { .. } | NetError::NoProcess(_)) => {
             note(&format!("container {text} does not exist, and owns no addresses"))
         }

@@ -122,6 +122,9 @@ pub(super) async fn find(text: &str, env: &Env) -> Result<Result<Running, NetErr
 }
 
 /// Returns the records of a running container; none if it does not run, or without a daemon.
+///
+/// # Errors
+/// If the name is ambiguous, or the container's namespace can't be read.
 pub async fn records(text: &str, env: &Env) -> Result<Vec<Record>, Failure> {
     let is_meant = |docker: &DockerContainer| docker.has_name_or_id(text) || docker.is_service(text);
     match find(text, env).await? {

@@ -48,7 +48,8 @@ pub async fn add(args: NameArgs<'_>, env: &Env) -> Outcome {
         weave_types::usable::destination(*address).map_err(Failure::error)?;
     }
     need_root()?;
-    let (client, text) = (env.client(), args.container.unwrap_or_default());
+    let client = env.client();
+    let text = args.container.unwrap_or_default();
     let running = match args.container {
         Some(text) => Some(container::find(text, env).await?).transpose(),
         None => Ok(None),
@@ -78,7 +79,11 @@ pub async fn add(args: NameArgs<'_>, env: &Env) -> Outcome {
         }
     }
     let owner = running.as_ref().map_or(EXTERN, |one| &one.opened.id);
-    let names = Names::new(env, owner, docker.is_some());
+    let names = if docker.is_some() {
+        Names::for_docker(env, owner)
+    } else {
+        Names::for_owner(env, owner)
+    };
     for address in &args.addresses {
         names.add(*address, &name).await?;
     }
@@ -101,7 +106,8 @@ pub async fn remove(args: NameArgs<'_>, env: &Env) -> Outcome {
     let mut owners = BTreeSet::from_iter(args.container.is_none().then(|| EXTERN.to_owned()));
     if let Some(text) = args.container {
         let found = container::find(text, env).await?;
-        let (client, target) = (env.client(), container::target(&found, text).await?);
+        let client = env.client();
+        let target = container::target(&found, text).await?;
         let records = container::records_of(&client, &target).await?;
         let request = Name {
             target,

@@ -58,7 +58,8 @@ pub(super) async fn add(
     for one in wanted {
         one.check().map_err(Failure::error)?;
     }
-    let (client, names) = (env.client(), Names::for_owner(env, OWNER));
+    let client = env.client();
+    let names = Names::for_owner(env, OWNER);
     if let Some(name) = name {
         super::names::qualify(name, env).await?;
     }
@@ -74,8 +75,10 @@ pub(super) async fn add(
         // An address that was exposed before may have had the name.
         let is_new = |cidr: &&IpNetwork| exposed.iter().all(|one| one.address != cidr.to_string());
         let new = addrs.iter().filter(is_new);
-        for cidr in new.filter(|_| done.is_err() && name.is_some()) {
-            super::names::warn(names.remove(Some(cidr.ip()), name).await);
+        if done.is_err() && name.is_some() {
+            for cidr in new {
+                super::names::warn(names.remove(Some(cidr.ip()), name).await);
+            }
         }
         done.map(|_| addrs)
     };
@@ -149,7 +152,8 @@ pub(super) async fn remove(
     let bridge = nl.find_link(&env.bridge).await?;
     let bridge = bridge.ok_or(NetError::NotAttached)?;
     let mut exposed = exposed_addresses::addresses(&nl, &bridge).await?;
-    let (client, names) = (env.client(), Names::for_owner(env, OWNER));
+    let client = env.client();
+    let names = Names::for_owner(env, OWNER);
     let query = purpose.map_or_else(String::new, |purpose| format!("&use={}", purpose.name()));
     // An address is removed with its prefix length on the bridge, whatever the argument says.
     exposed.retain(|found| addrs.iter().any(|cidr| cidr.ip() == found.ip()));
@@ -159,7 +163,8 @@ pub(super) async fn remove(
     if !exposed.is_empty() {
         client.call("DELETE", &(path(&exposed) + &query), &[]).await?;
     }
-    let (left, mut kept) = (exposed_addresses::addresses(&nl, &bridge).await?, Vec::new());
+    let left = exposed_addresses::addresses(&nl, &bridge).await?;
+    let mut kept = Vec::new();
     for cidr in addrs {
         if left.iter().any(|found| found.ip() == cidr.ip()) {
             kept.push(*cidr);
@@ -167,7 +172,10 @@ pub(super) async fn remove(
         }
         super::names::warn(names.remove(Some(cidr.ip()), None).await);
         // Containers go on sending to their gateway, so no other container may get its address.
-        for cidr in ipv4(&[*cidr]).filter(|_| !is_gateway(cidr)) {
+        if is_gateway(cidr) {
+            continue;
+        }
+        for cidr in ipv4(&[*cidr]) {
             owner(env).free(cidr).await?;
         }
     }

@@ -20,15 +20,18 @@ pub(super) struct Names {
 impl Names {
     /// Names of the owner with this ID. The daemon does not ask Docker whether that owner is alive.
     pub fn for_owner(env: &Env, id: &str) -> Self {
-        Self::new(env, id, false)
-    }
-
-    /// Names of the owner with this ID. With `in_docker`, the daemon refuses new names once Docker says that it has ended.
-    pub fn new(env: &Env, id: &str, in_docker: bool) -> Self {
         Self {
             client: env.client(),
             path: format!("/name/{}", segment(id)),
-            in_docker,
+            in_docker: false,
+        }
+    }
+
+    /// Names of a Docker container. The daemon refuses new names once Docker says that it has ended.
+    pub fn for_docker(env: &Env, id: &str) -> Self {
+        Self {
+            in_docker: true,
+            ..Self::for_owner(env, id)
         }
     }
 
@@ -65,13 +68,14 @@ pub(super) async fn qualify(name: &str, env: &Env) -> Result<Option<String>, Fai
     let Some(domain) = env.client().call_optional("GET", "/domain").await? else {
         return Ok(None);
     };
-    let (name, domain) = (name.trim_end_matches('.'), domain.trim().trim_matches('.'));
-    let full = match strip_domain(name, domain).is_some() || name.eq_ignore_ascii_case(domain) {
-        true => format!("{name}."),
-        false if !name.contains('.') => format!("{name}.{domain}."),
-        false => {
-            bail!("{name} is outside the domain of WeaveDNS: give a name like {name}.{domain}");
-        }
+    let name = name.trim_end_matches('.');
+    let domain = domain.trim().trim_matches('.');
+    let full = if strip_domain(name, domain).is_some() || name.eq_ignore_ascii_case(domain) {
+        format!("{name}.")
+    } else if name.contains('.') {
+        bail!("{name} is outside the domain of WeaveDNS: give a name like {name}.{domain}");
+    } else {
+        format!("{name}.{domain}.")
     };
     full.parse::<Hostname>().map_err(invalid)?;
     Ok(Some(full))

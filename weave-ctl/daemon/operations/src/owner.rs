@@ -65,7 +65,8 @@ impl Owner {
         bridge: &str,
         then: impl AsyncFnOnce(Vec<IpNetwork>) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let (nl, before) = (Netlink::current().await?, self.all().await?);
+        let nl = Netlink::current().await?;
+        let before = self.all().await?;
         warn_of_overlaps(wanted, &nl, bridge).await;
         let range = ipv6::range(&nl, bridge).await;
         let take = async {

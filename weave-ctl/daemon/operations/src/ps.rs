@@ -60,9 +60,11 @@ pub async fn list(mut wanted: Vec<String>, env: &Env) -> Result<Vec<Entry>, Fail
             for found in all {
                 // A runtime's namespace has a name that means nothing to its user.
                 let is_named = |record: &&Record| {
-                    record.runtime == Runtime::Cni && !record.container.id.starts_with(&record.container.name)
+                    found.display.contains(':')
+                        && record.runtime == Runtime::Cni
+                        && !record.container.id.starts_with(&record.container.name)
                 };
-                let record = records.get(&found.mac).filter(|_| found.display.contains(':'));
+                let record = records.get(&found.mac);
                 let name = record.filter(is_named).map(|record| &record.container.name);
                 rows.push(row(name.unwrap_or(&found.display), found.mac, found.addresses()));
             }

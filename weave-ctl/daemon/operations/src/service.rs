@@ -144,9 +144,9 @@ async fn change<'a>(
     let report = client.report().await?;
     for service in &report.services {
         if parse(&service.listen).is_ok_and(|other| listen.shares_port(&other)) {
-            service
-                .problems()
-                .for_each(|problem| note(&format!("WARNING: {problem}")));
+            for problem in service.problems() {
+                note(&format!("WARNING: {problem}"));
+            }
         }
     }
     Ok(report)
@@ -155,7 +155,8 @@ async fn change<'a>(
 /// Returns the subnets in which this host still needs an address: one for each local target with which it shares no
 /// subnet, or the default subnet if the host would otherwise have no address.
 async fn missing_subnets(targets: &[Target], env: &Env) -> Result<Vec<Wanted>, Failure> {
-    let (nl, name) = (Netlink::current().await?, &env.bridge);
+    let nl = Netlink::current().await?;
+    let name = &env.bridge;
     let (_, exposed) = bridge::exposed(&nl, name).await?;
     let mut present: Vec<Cidr> = exposed.iter().map(|cidr| cidr.network()).collect();
     let mut missing = Vec::new();
@@ -164,7 +165,7 @@ async fn missing_subnets(targets: &[Target], env: &Env) -> Result<Vec<Wanted>, F
         let addresses = Vec::from_iter(records.iter().flat_map(Record::networks));
         let subnets = Vec::from_iter(ipv4(&addresses).map(Cidr::network));
         let is_reached = subnets.iter().any(|subnet| present.contains(subnet));
-        if let Some(first) = subnets.first().filter(|_| !is_reached) {
+        if !is_reached && let Some(first) = subnets.first() {
             present.push(*first);
             missing.push(Wanted::Any(Some(*first)));
         }

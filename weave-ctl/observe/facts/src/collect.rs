@@ -257,11 +257,15 @@ fn interfaces(facts: &mut HostFacts, report: Option<&Report>, links: &[Link]) {
         // With clsact the filters of single interfaces are not checked.
         .filter(|fast| facts.root && fast.program.loaded && fast.attach == "tcx")
         .map(|fast| {
-            let underlays = fast.underlay.iter().map(|underlay| underlay.name.clone());
-            let underlays = underlays.filter(|_| fast.open_vswitch.is_none());
-            let all = ports.iter().cloned().chain(underlays);
-            all.filter(|name| lacks_program(name, fast.underlay.iter().any(|u| u.name == *name)))
-                .collect()
+            let lacking = ports
+                .iter()
+                .filter(|name| lacks_program(name, hooks_of_port(name)));
+            let mut lacking = Vec::from_iter(lacking.cloned());
+            if fast.open_vswitch.is_none() {
+                let underlays = fast.underlay.iter().map(|underlay| underlay.name.clone());
+                lacking.extend(underlays.filter(|name| lacks_program(name, &[Hook::Underlay])));
+            }
+            lacking
         });
     facts.bridge = Some(Bridge {
         up: bridge.up,
@@ -300,15 +304,18 @@ async fn cut_off(client: &Client) -> Vec<CutOff> {
     found
 }
 
-/// Returns whether an interface lacks a BPF program that it should have.
-fn lacks_program(name: &str, underlay: bool) -> bool {
-    let hooks: &[Hook] = match name {
-        _ if underlay => &[Hook::Underlay],
+/// Returns the BPF programs that a port of the bridge should have.
+fn hooks_of_port(name: &str) -> &'static [Hook] {
+    match name {
         TAP => &[Hook::SleeveIn, Hook::SleeveOut],
         _ if name.starts_with("vxlan-") => &[Hook::VxlanIn, Hook::VxlanOut],
         _ if name.starts_with(HOST_END) => &[Hook::Port],
         _ => &[],
-    };
+    }
+}
+
+/// Returns whether an interface lacks one of these BPF programs.
+fn lacks_program(name: &str, hooks: &[Hook]) -> bool {
     // A program whose state is unknown does not count as missing.
     let is_missing = |hook: &Hook| attach::is_attached(*hook, name) == Some(false);
     hooks.iter().any(is_missing)

@@ -52,7 +52,8 @@ async fn post(env: &Env, path: &str, peer: &str) -> Result<String, Failure> {
 /// Removes an interface from the bridge and adds it again, which makes the daemon attach its BPF program.
 async fn replug(port: &str, bridge: &str) -> Result<String, NetError> {
     let nl = Netlink::current().await?;
-    let (link, bridge) = (nl.link(port).await?, nl.link(bridge).await?);
+    let link = nl.link(port).await?;
+    let bridge = nl.link(bridge).await?;
     // The hairpin mode is kept. An interface outside any bridge has no mode to keep, and gets hairpin mode if it leads
     // to a container.
     let hairpin = link.port.map_or(port.starts_with(HOST_END), |port| port.hairpin);

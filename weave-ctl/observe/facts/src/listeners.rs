@@ -69,10 +69,8 @@ mod tests {
     fn a_listener_is_found_with_its_process() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-        let (tcp_port, udp_port) = (
-            listener.local_addr().unwrap().port(),
-            socket.local_addr().unwrap().port(),
-        );
+        let tcp_port = listener.local_addr().unwrap().port();
+        let udp_port = socket.local_addr().unwrap().port();
         let us = format!("process {} (", std::process::id());
         for (protocol, state, port) in [("TCP", LISTEN, tcp_port), ("UDP", UNCONNECTED, udp_port)] {
             let found = users(protocol, state, [port], None).remove(0);

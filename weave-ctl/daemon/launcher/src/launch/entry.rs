@@ -1,6 +1,7 @@
 //! `weave init` and `weave join` (cli.md 4.18): a launch that first gives this host a key.
 
 use futures_util::future::{TryFutureExt as _, select_ok};
+use weave_client::output::progress;
 use weave_client::output::wording;
 use weave_config::{Layer, Origin};
 use weave_daemon::host_key;
@@ -164,6 +165,9 @@ pub fn join(start: StartArgs, words: &[String], env: &Env) -> Outcome {
 }
 
 /// Checks each argument that contains a token. The parser would take an invitation that begins with `--` for a flag.
+///
+/// # Errors
+/// If a token is damaged, or comes with other words.
 pub fn check_invitations(args: &[String]) -> Outcome {
     for word in args.iter().filter(|word| word.contains(TOKEN_PREFIX)) {
         parse_invitation(word)?;
@@ -229,9 +233,10 @@ impl Entry {
                 return Ok(Vec::new());
             }
             (_, Some((own, _))) => {
-                let state = match own.is_member() {
-                    true => "is a member of a network already: 'weave launch --resume' starts it",
-                    false => "was revoked",
+                let state = if own.is_member() {
+                    "is a member of a network already: 'weave launch --resume' starts it"
+                } else {
+                    "was revoked"
                 };
                 bail!(
                     "This host {state}. To begin anew, run 'weave reset --force', and then this command again."
@@ -265,7 +270,7 @@ impl Entry {
             );
             return Ok(Vec::new());
         };
-        wording(None, Some("Asking the host that has issued the token...")).map(note);
+        progress("Asking the host that has issued the token...");
         let (roster, address) = block_on(redeem(token, &key, host, options))?;
         save(roster)?;
         Ok(vec![address])

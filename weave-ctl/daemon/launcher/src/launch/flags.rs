@@ -149,23 +149,27 @@ impl LaunchArgs {
 /// Converts arguments to the form that the parser accepts: old options with one dash get two, and values after `=` lose
 /// their quotes. Arguments after `--` stay as they are.
 pub fn normalised(args: &[String]) -> Vec<String> {
-    let mut options = true;
+    let end_of_options = args.iter().position(|arg| arg == "--").unwrap_or(args.len());
+    let (options, rest) = args.split_at(end_of_options);
     let unquoted = |text: &str| {
         let inside = |quote: char| text.strip_prefix(quote)?.strip_suffix(quote);
         inside('"').or_else(|| inside('\'')).unwrap_or(text).to_owned()
     };
     let normalise = |arg: &String| {
-        options &= arg != "--";
         let (name, value) = arg.split_once('=').unzip();
         let name = name.unwrap_or(arg);
         let is_old = ["-password", "-port", "-iprange", "-no-detect-tls"].contains(&name);
-        let dash = if options && is_old { "-" } else { "" };
-        match value.filter(|_| options && name.starts_with('-')) {
-            Some(value) => format!("{dash}{name}={}", unquoted(value)),
-            None => format!("{dash}{arg}"),
+        let dash = if is_old { "-" } else { "" };
+        match value {
+            Some(value) if name.starts_with('-') => format!("{dash}{name}={}", unquoted(value)),
+            _ => format!("{dash}{arg}"),
         }
     };
-    args.iter().map(normalise).collect()
+    options
+        .iter()
+        .map(normalise)
+        .chain(rest.iter().cloned())
+        .collect()
 }
 
 /// Error about a wrong flag, with the text of Weave Net's daemon and the exit status of its `weave` script.

@@ -28,6 +28,9 @@ pub struct Layers {
 
 impl Layers {
     /// Returns the configuration that `weave launch --resume` would use now.
+    ///
+    /// # Errors
+    /// If the file or a variable is invalid.
     pub fn current(env: &Env) -> Result<Self, Failure> {
         let mut layers = saved::read(&env.paths).ok().flatten().unwrap_or_default();
         layers.file = file::load(&env.config_file)?;
@@ -39,6 +42,10 @@ impl Layers {
         [&self.cluster, &self.file, &self.given, &self.managed]
     }
 
+    /// Returns the merged configuration.
+    ///
+    /// # Errors
+    /// If the saved options are damaged.
     pub fn config(&self) -> Result<Config, Failure> {
         weave_config::resolve(&self.in_order()).map_err(Failure::error)
     }

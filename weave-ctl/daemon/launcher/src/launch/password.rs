@@ -9,6 +9,7 @@ use std::path::Path;
 
 use weave_client::env::PASSWORD;
 use weave_daemon::options::LaunchOptions;
+use weave_membership::roster::Credentials;
 
 use weave_linux::Netlink;
 use weave_linux::marks::Mark;
@@ -131,8 +132,9 @@ pub(super) fn keep(options: &mut LaunchOptions) -> Result<Option<&'static str>, 
 /// Like [`keep`], for a host that has a key or is about to get one. It needs no password, unless it gives the key up.
 pub(super) fn keep_beside_key(
     options: &mut LaunchOptions,
-    is_locked: bool,
+    credentials: Option<&Credentials>,
 ) -> Result<Option<&'static str>, Failure> {
+    let is_locked = credentials.is_none_or(Credentials::is_locked);
     let is_given = options.password.is_some();
     let kept = keep(options);
     match options.host_key {
@@ -182,9 +184,10 @@ pub(crate) fn read(path: &Path, what: &str) -> Result<Password, Failure> {
         bytes.pop();
     }
     if bytes.is_empty() {
-        return Err(fatal(match is_input {
-            true => format!("standard input is empty, but must have the {what}."),
-            false => format!("the {what} file {shown} is empty: write the {what} into it."),
+        return Err(fatal(if is_input {
+            format!("standard input is empty, but must have the {what}.")
+        } else {
+            format!("the {what} file {shown} is empty: write the {what} into it.")
         }));
     }
     Ok(Password::new(std::mem::take(&mut bytes)))

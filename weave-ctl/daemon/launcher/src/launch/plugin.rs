@@ -20,7 +20,11 @@ pub(super) fn checked(config: &Config, docker_api: &str, env: &Env) -> Option<Pl
     let options = PluginOptions {
         asked: v2 || config.plugin == Some(true),
         socket: path(&config.plugin_socket, SOCKET),
-        mesh_socket: path(&config.plugin_mesh_socket, MESH_SOCKET).filter(|_| !v2),
+        mesh_socket: if v2 {
+            None
+        } else {
+            path(&config.plugin_mesh_socket, MESH_SOCKET)
+        },
         v2_multicast: v2.then_some(config.plugin_v2_multicast),
     };
     (options.socket.is_some() || options.mesh_socket.is_some()).then_some(options)

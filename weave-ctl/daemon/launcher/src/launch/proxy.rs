@@ -90,7 +90,9 @@ pub(super) fn checked(
 
 /// Checks the certificates for the proxy's clients and for Docker before anything is changed.
 pub(crate) fn check_tls(options: &ProxyOptions, docker_api: &str) -> Result<(), Failure> {
-    if let Some(tls) = options.tls.as_ref().filter(|_| options.run != Run::Off) {
+    if options.run != Run::Off
+        && let Some(tls) = &options.tls
+    {
         tls::acceptor(tls).map_err(|error| {
             fatal(format!(
                 "{error}\nGive the proxy's certificate with --tlscert, its key with --tlskey and, for --tlsverify, \
@@ -98,7 +100,10 @@ pub(crate) fn check_tls(options: &ProxyOptions, docker_api: &str) -> Result<(), 
             ))
         })?;
     }
-    let Some(Engine::Tcp(address)) = Engine::parse(docker_api).filter(|_| !docker_api.is_empty()) else {
+    if docker_api.is_empty() {
+        return Ok(());
+    }
+    let Some(Engine::Tcp(address)) = Engine::parse(docker_api) else {
         return Ok(());
     };
     tls::check_client(&address).map_err(|error| {
@@ -113,9 +118,10 @@ pub(crate) fn check_tls(options: &ProxyOptions, docker_api: &str) -> Result<(), 
 /// points at the proxy, and its previous value is used.
 pub(super) fn docker_address(args: &Config, env: &Env) -> Option<String> {
     let host = env.docker_host.clone()?;
-    match is_proxy_address(args, &host, &env.paths.run_dir) {
-        true => env.docker.original.clone().filter(|before| !before.is_empty()),
-        false => Some(host),
+    if is_proxy_address(args, &host, &env.paths.run_dir) {
+        env.docker.original.clone().filter(|before| !before.is_empty())
+    } else {
+        Some(host)
     }
 }
 
@@ -211,10 +217,11 @@ pub(super) fn docker_daemons() -> Vec<Vec<String>> {
         let program = Path::new(words.first()?).file_name()?.to_str()?;
         let old = || words.iter().any(|word| word == "daemon" || word == "-d");
         let is_daemon = program == "dockerd" || program == "docker" && old();
-        is_daemon.then(|| {
-            words.extend(tls_options_from_config(&words, &process.path().join("root")));
-            words
-        })
+        if !is_daemon {
+            return None;
+        }
+        words.extend(tls_options_from_config(&words, &process.path().join("root")));
+        Some(words)
     };
     processes.filter_map(words).collect()
 }

@@ -16,7 +16,7 @@ use weave_types::paths::absolute;
 
 use super::password;
 use super::start::RUNNING;
-use crate::restart::{self, DETACHED, ONCE, supervisor, systemd};
+use crate::restart::{self, AtBoot, DETACHED, ONCE, supervisor, systemd};
 use crate::{Failure, Paths, note};
 
 const TAIL_LINES: usize = 20;
@@ -37,19 +37,17 @@ enum Parent {
     Systemd { was_enabled: bool },
 }
 
-/// Starts the daemon, with a supervisor or systemd to restart it unless `once`. `plan` is its argument `--plan`;
+/// Starts the daemon, with a supervisor or systemd to restart it unless `no-restart` is set. `plan` is its argument `--plan`;
 /// `paths` come from the environment and not from `options`, because other commands look for the saved password there.
-/// `restarts_service`: systemd ends the old daemon, and whether the service starts at boot stays as it is.
 pub(super) fn start(
     options: &LaunchOptions,
     plan: &str,
     paths: &Paths,
-    once: bool,
-    restarts_service: bool,
+    verb: systemd::Verb,
 ) -> Result<Starting, Failure> {
-    if once {
+    if options.config.no_restart {
         if systemd::has_options() {
-            restart::cancel(paths, true);
+            restart::cancel(paths, AtBoot::Disable);
         }
         let mut command = daemon_command(options)?;
         command.arg(plan);
@@ -64,9 +62,11 @@ pub(super) fn start(
         let was_enabled = systemd::is_enabled();
         let parent = Parent::Systemd { was_enabled };
         let words = restartable_args(options, plan, &paths.data_dir)?;
-        match systemd::start(&words, &launch, &options.paths, restarts_service) {
+        match systemd::start(&words, &launch, &options.paths, verb) {
             Ok(process) => return Ok(Starting { process, parent }),
-            Err(error) if restarts_service => return Err(failed("restart the service", &error)),
+            Err(error) if verb == systemd::Verb::Restart => {
+                return Err(failed("restart the service", &error));
+            }
             Err(error) => note(&format!(
                 "WARNING: weave will not start after a reboot, because systemd cannot start it: {error}"
             )),
@@ -104,7 +104,12 @@ impl Starting {
     /// Prevents further attempts after a failed start. A supervisor has ended together with the daemon.
     pub(super) fn give_up(&self, paths: &Paths) {
         if let Parent::Systemd { was_enabled } = self.parent {
-            restart::cancel(paths, !was_enabled);
+            let at_boot = if was_enabled {
+                AtBoot::Keep
+            } else {
+                AtBoot::Disable
+            };
+            restart::cancel(paths, at_boot);
         } else {
             weave_daemon::standby::expect_no_daemon(paths);
         }

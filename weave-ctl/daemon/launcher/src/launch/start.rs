@@ -27,7 +27,9 @@ use super::range::{self, Standing};
 use super::service;
 use super::spawn::{self, Starting};
 use super::summary;
+use crate::restart::systemd::Verb;
 use crate::restart::{self, DETACHED, ONCE};
+use crate::stop::EndedBy;
 use crate::{Env, Failure, Outcome, block_on, need_root, note, out, stop};
 use weave_api::launched::Launched;
 
@@ -111,7 +113,7 @@ pub(super) fn run(mut args: LaunchArgs, env: &Env, given_words: &[String], entry
     configured.layers.has_key = options.host_key == Some(true);
     if !args.mode.no_password {
         let message = if has_key {
-            password::keep_beside_key(&mut options, credentials.is_none_or(|ours| ours.is_locked()))?
+            password::keep_beside_key(&mut options, credentials.as_ref())?
         } else {
             password::keep(&mut options)?
         };
@@ -205,7 +207,9 @@ fn run_in_background(
         .into_iter()
         .map(|absent| absent.to_string());
     let absent = absent.chain(absent_resolv_conf(&options));
-    absent.for_each(|line| note(&format!("WARNING: {line}")));
+    for line in absent {
+        note(&format!("WARNING: {line}"));
+    }
     let mut plan = Plan {
         layers: configured.layers.clone(),
         mode: args.mode,
@@ -218,10 +222,20 @@ fn run_in_background(
     }
     let plan = format!("--plan={}", serde_json::to_string(&plan).map_err(Failure::error)?);
     let restarts_service = replaces && !once && restart::systemd::has_options();
+    let verb = if restarts_service {
+        Verb::Restart
+    } else {
+        Verb::Start
+    };
     if replaces {
-        block_on(stop::before_restart(env, restarts_service))?;
+        let ended_by = if restarts_service {
+            EndedBy::Systemd
+        } else {
+            EndedBy::Signal
+        };
+        block_on(stop::before_restart(env, ended_by))?;
     }
-    let start = || spawn::start(&options, &plan, &env.paths, once, restarts_service);
+    let start = || spawn::start(&options, &plan, &env.paths, verb);
     let mut starting = start()?;
     let ready = block_on(wait_until_ready(&mut starting, &options, &client));
     match ready.as_ref().map_err(|failure| failure.code) {
@@ -244,7 +258,7 @@ fn run_in_background(
         warn_blocking_chains(&options).await;
         if !options.config.http_addr.is_empty() {
             if io::stdout().is_terminal() || entry.is_some() {
-                let has_joined = summary::print(&client, options.resume || !options.peers.is_empty()).await?;
+                let has_joined = summary::print(&client, &options).await?;
                 return match entry {
                     Some(Entry::Join(_)) if !has_joined => Err(Failure::silent(1)),
                     _ => Ok(()),

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use weave_client::client::Client;
 use weave_client::peers::resolve;
+use weave_daemon::options::LaunchOptions;
 use weave_doctor::HostFacts;
 use weave_doctor::joining::describe;
 
@@ -16,12 +17,14 @@ const STEADY: Duration = Duration::from_millis(1500);
 const POLL: Duration = Duration::from_millis(100);
 
 /// Returns whether the host has joined a network.
-pub(super) async fn print(client: &Client, has_peers: bool) -> Result<bool, Failure> {
+pub(super) async fn print(client: &Client, options: &LaunchOptions) -> Result<bool, Failure> {
+    let has_peers = options.resume || !options.peers.is_empty();
     if has_peers {
         note("Connecting to the other hosts...");
     }
     let started = Instant::now();
-    let (mut last, mut since) = (None, started);
+    let mut last = None;
+    let mut since = started;
     loop {
         let report = client.report().await?;
         let facts = HostFacts {
@@ -31,7 +34,8 @@ pub(super) async fn print(client: &Client, has_peers: bool) -> Result<bool, Fail
         let joining = describe(&report, &facts);
         let state = Some((joining.is_settled, report.router.peers.len()));
         if last != state {
-            (last, since) = (state, Instant::now());
+            last = state;
+            since = Instant::now();
         }
         if joining.is_settled && (!has_peers || since.elapsed() >= STEADY) || started.elapsed() >= LIMIT {
             out(&joining.text);

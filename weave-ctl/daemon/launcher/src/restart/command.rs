@@ -7,10 +7,12 @@ use std::process::{Command, Stdio};
 use std::{fs, io};
 
 use weave_client::client::NOT_RUNNING;
+use weave_client::output::progress;
 use weave_client::output::wording;
 
 use super::{DETACHED, systemd};
 use crate::launch::{in_own_session, saved, with_current_file};
+use crate::stop::EndedBy;
 use crate::{Env, Failure, Outcome, block_on, need_root, note, stop};
 
 /// Variables through which systemd or the supervisor talks to one process.
@@ -49,17 +51,16 @@ pub(crate) fn lock(env: &Env) -> Result<fs::File, Failure> {
     let path = env.paths.run_dir.join(LOCK);
     let mut options = fs::File::options();
     let file = options.create(true).append(true).mode(0o600).open(&path);
-    let locked = file.and_then(|file| {
-        if file.try_lock().is_err() {
-            note("Waiting for another restart to end...");
-            file.lock()?;
-        }
-        Ok(file)
-    });
-    locked.map_err(|error| match error.kind() {
+    let failed = |error: io::Error| match error.kind() {
         io::ErrorKind::NotFound => Failure::error(NOT_RUNNING),
         _ => failure!("cannot lock {}: {error}", path.display()),
-    })
+    };
+    let file = file.map_err(failed)?;
+    if file.try_lock().is_err() {
+        note("Waiting for another restart to end...");
+        file.lock().map_err(failed)?;
+    }
+    Ok(file)
 }
 
 /// Running daemon, by the way in which it was started.
@@ -94,21 +95,27 @@ impl Running {
                 )),
             };
         }
-        match systemd::runs(pid) {
-            true => Ok(Self::Service),
-            false => Err(Failure::error(
+        if systemd::runs(pid) {
+            Ok(Self::Service)
+        } else {
+            Err(Failure::error(
                 "the daemon runs in the foreground of another program: restart it there",
-            )),
+            ))
         }
     }
 
     /// Ends the daemon, if it still runs, and starts a new one with the saved options. `lock` comes from [`lock`].
     pub(crate) fn replace(&self, env: &Env, lock: &fs::File) -> Outcome {
-        wording(None, Some("Restarting the daemon...")).map(note);
+        progress("Restarting the daemon...");
         match self {
             Self::Launched(environment) => resume(environment, lock),
             Self::Service => {
-                block_on(stop::before_restart(env, systemd::restart_keeps_traffic()))?;
+                let ended_by = if systemd::restart_keeps_traffic() {
+                    EndedBy::Systemd
+                } else {
+                    EndedBy::Signal
+                };
+                block_on(stop::before_restart(env, ended_by))?;
                 systemd::restart().map_err(|_| {
                     let (_, log) = systemd::failure(LOG_LINES);
                     failure!(
@@ -131,19 +138,20 @@ fn resume(environment: &[(OsString, OsString)], lock: &fs::File) -> Outcome {
     let is_kept = |name: &OsString| {
         name != DETACHED && !is_option(name) && !OF_PARENT.iter().any(|other| name == other)
     };
-    let status = std::env::current_exe().and_then(|program| {
-        let mut launch = Command::new(program);
-        launch.args(["--local", "launch", "--resume", "--replace"]);
-        launch.env_clear();
-        launch.envs(environment.iter().filter(|(name, _)| is_kept(name)).cloned());
-        // An interruption between the end of the old daemon and the start of the new one would leave none.
-        in_own_session(&mut launch);
-        // The launch outlives an interruption and saves the options at its end, so it has to hold the lock too.
-        launch.stdin(lock.try_clone()?).stdout(Stdio::null()).status()
-    });
-    match status {
-        Ok(status) if status.success() => Ok(()),
-        Ok(_) => bail!("The restart has failed."),
-        Err(error) => bail!("cannot start the daemon: {error}"),
+    let failed = |error: io::Error| failure!("cannot start the daemon: {error}");
+    let program = std::env::current_exe().map_err(failed)?;
+    let mut launch = Command::new(program);
+    launch.args(["--local", "launch", "--resume", "--replace"]);
+    launch.env_clear();
+    launch.envs(environment.iter().filter(|(name, _)| is_kept(name)).cloned());
+    // An interruption between the end of the old daemon and the start of the new one would leave none.
+    in_own_session(&mut launch);
+    // The launch outlives an interruption and saves the options at its end, so it has to hold the lock too.
+    launch
+        .stdin(lock.try_clone().map_err(failed)?)
+        .stdout(Stdio::null());
+    if !launch.status().map_err(failed)?.success() {
+        bail!("The restart has failed.");
     }
+    Ok(())
 }

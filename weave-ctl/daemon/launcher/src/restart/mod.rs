@@ -18,12 +18,18 @@ use super::Paths;
 pub(super) const DETACHED: &str = "WEAVE_DETACHED";
 pub(super) const ONCE: &str = "1";
 
-/// Prevents a restart of the stopped daemon. With `disable` the daemon does not start at boot either. Returns whether a
-/// restart was pending.
-pub(super) fn cancel(paths: &Paths, disable: bool) -> bool {
+/// What a stop does to the setting that starts the daemon at boot.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum AtBoot {
+    Keep,
+    Disable,
+}
+
+/// Prevents a restart of the stopped daemon. Returns whether one was pending.
+pub(super) fn cancel(paths: &Paths, at_boot: AtBoot) -> bool {
     let supervised = supervisor::is_running(&paths.run_dir);
     supervisor::end(&paths.run_dir);
-    let was_restarting = systemd::stop(disable);
+    let was_restarting = systemd::stop(at_boot);
     if standby::is_needed_by_docker(paths) {
         systemd::keep_standby();
         standby::expect_no_daemon(paths);

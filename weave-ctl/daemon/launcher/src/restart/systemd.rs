@@ -14,7 +14,7 @@ use weave_docker::tls::CERT_PATH_VARIABLE;
 use weave_types::file::replace_private;
 use weave_types::paths::absolute;
 
-use super::DETACHED;
+use super::{AtBoot, DETACHED};
 use crate::{Paths, note};
 
 /// Service of the standby process, which outlives the daemon's.
@@ -100,9 +100,18 @@ pub(crate) fn journal() -> Command {
     command
 }
 
-/// Starts the service with these arguments and enables it at boot, or only restarts it if `restarts`. The returned
-/// process ends when the daemon is ready or has failed.
-pub(crate) fn start(words: &[String], launch: &str, paths: &Paths, restarts: bool) -> io::Result<Child> {
+/// How systemd brings up the daemon.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Verb {
+    /// Also enables the service at boot.
+    Start,
+    /// Ends the old daemon first. Whether the service starts at boot stays as it is.
+    Restart,
+}
+
+/// Starts the service with these arguments. The returned process ends when the daemon is ready or has failed.
+pub(crate) fn start(words: &[String], launch: &str, paths: &Paths, verb: Verb) -> io::Result<Child> {
+    let restarts = verb == Verb::Restart;
     let program = std::env::current_exe()?;
     let words = std::iter::once(program.display().to_string()).chain(words.iter().cloned());
     let directory = std::env::current_dir().unwrap_or_else(|_| "/".into());
@@ -153,10 +162,7 @@ fn standby_options(program: &Path, paths: &Paths) -> String {
         ("WEAVE_DATA_DIR", &paths.data_dir),
         ("WEAVE_RUN_DIR", &paths.run_dir),
     ] {
-        text += &format!(
-            "Environment={}\n",
-            quoted(&format!("{name}={}", path.display()), false)
-        );
+        text += &format!("Environment={}\n", quoted(&format!("{name}={}", path.display())));
     }
     let words = [
         program.display().to_string(),
@@ -192,7 +198,7 @@ fn options(
             CERT_PATH_VARIABLE if !value.is_empty() => absolute(Path::new(&value)).display().to_string(),
             _ => value,
         };
-        text += &format!("Environment={}\n", quoted(&format!("{name}={value}"), false));
+        text += &format!("Environment={}\n", quoted(&format!("{name}={value}")));
     }
     let directory = directory.display().to_string().replace('%', "%%");
     // This setting cannot be quoted, and another user may have named the directory.
@@ -204,23 +210,28 @@ fn options(
 /// Lines of a drop-in that replace the command of a service. They also give it access to /home and /tmp, because the
 /// program or the files that options name may be there.
 fn command_lines(words: impl Iterator<Item = String>, paths: &Paths) -> String {
-    let words: Vec<String> = words.map(|word| quoted(&word, true)).collect();
+    let words: Vec<String> = words.map(|word| quoted_argument(&word)).collect();
     let mut text = "ProtectHome=no\nPrivateTmp=no\n".to_owned();
     for path in [&paths.data_dir, &paths.run_dir] {
-        let optional = quoted(&format!("-{}", path.display()), false);
+        let optional = quoted(&format!("-{}", path.display()));
         text += &format!("ReadWritePaths={optional}\n");
     }
     text + &format!("ExecStart=\nExecStart={}\n", words.join(" "))
 }
 
-/// Quotes a word for systemd, which would otherwise expand `%x`, and `$X` in commands.
-fn quoted(word: &str, in_command: bool) -> String {
+/// Quotes a word of a command, in which systemd would also expand `$X`.
+fn quoted_argument(word: &str) -> String {
+    quoted(word).replace('$', "$$")
+}
+
+/// Quotes a word for systemd, which would otherwise expand `%x`.
+fn quoted(word: &str) -> String {
     let mut quoted = String::from('"');
     for c in word.chars() {
         match c {
             '"' | '\\' => quoted.extend(['\\', c]),
             '%' => quoted.push_str("%%"),
-            '$' if in_command => quoted.push_str("$$"),
+
             '\n' => quoted.push_str("\\n"),
             '\r' => quoted.push_str("\\r"),
             c => quoted.push(c),
@@ -288,22 +299,24 @@ fn stop_unit(unit: &str) -> io::Result<()> {
     result.and_then(|()| Err(io::Error::other("systemd keeps starting it")))
 }
 
-/// Stops the service, also while it waits for a restart, and removes the options of `launch`. With `disable` it does
-/// not start at boot either. Returns whether a restart was pending.
-pub(super) fn stop(disable: bool) -> bool {
+/// Stops the service, also while it waits for a restart, and removes the options of `launch`.
+/// Returns whether a restart was pending.
+pub(super) fn stop(at_boot: AtBoot) -> bool {
     if !is_available() || property("LoadState") != "loaded" {
         return false;
     }
-    let (restarting, enabled, ours) = (is_restarting(), is_enabled(), has_options());
-    let ended = stop_unit(SERVICE).and_then(|()| match enabled && disable {
-        true => systemctl_or_fail(&["disable", SERVICE]),
-        false => Ok(()),
-    });
+    let restarting = is_restarting();
+    let disables = at_boot == AtBoot::Disable && is_enabled();
+    let ours = has_options();
+    let mut ended = stop_unit(SERVICE);
+    if ended.is_ok() && disables {
+        ended = systemctl_or_fail(&["disable", SERVICE]);
+    }
     if let Err(error) = ended {
         note(&format!("WARNING: weave may be started again: {error}"));
     }
     remove_files(&[SERVICE]);
-    if enabled && disable && !ours && io::stderr().is_terminal() {
+    if disables && !ours && io::stderr().is_terminal() {
         note("NOTE: weave no longer starts at boot. To undo this, run 'systemctl enable --now weave'.");
     }
     restarting
@@ -316,7 +329,9 @@ fn remove_files(units: &[&str]) {
         let drop_in = drop_in(unit);
         has_changed |= fs::remove_file(&drop_in).is_ok();
         // The directory is removed only if it is empty.
-        let _ = drop_in.parent().map(fs::remove_dir);
+        if let Some(directory) = drop_in.parent() {
+            let _ = fs::remove_dir(directory);
+        }
         if is_generated(unit) {
             has_changed |= fs::remove_file(Path::new(UNIT_DIR).join(unit)).is_ok();
         }
@@ -339,7 +354,8 @@ mod tests {
             ("X=$HOME\n", false, r#""X=$HOME\n""#),
             ("", true, r#""""#),
         ] {
-            assert_eq!(quoted(word, in_command), expected, "{word}");
+            let quote = if in_command { quoted_argument } else { quoted };
+            assert_eq!(quote(word), expected, "{word}");
         }
     }
 

@@ -15,9 +15,14 @@ use crate::owner::Owner;
 use crate::{Env, Failure, Outcome, container, note, out};
 
 /// Reads a container from standard input.
+///
+/// # Errors
+/// If this host can't run the container, or the transfer or the restore fails.
 pub async fn receive(env: &Env) -> Outcome {
     let receive_error = |error: io::Error| failure!("cannot receive the container: {error}");
-    let (mut input, mut line, mut length) = (io::stdin(), String::new(), [0; 8]);
+    let mut input = io::stdin();
+    let mut line = String::new();
+    let mut length = [0; 8];
     input.read_line(&mut line).map_err(receive_error)?;
     let manifest: Manifest = serde_json::from_str(&line).map_err(|e| receive_error(e.into()))?;
     check(&manifest, env).await?;
@@ -29,9 +34,10 @@ pub async fn receive(env: &Env) -> Outcome {
     let copy = async {
         let copied =
             File::create(&archive.0).and_then(|mut file| io::copy(&mut input.take(length), &mut file));
-        match copied.map_err(receive_error)? == length {
-            true => Ok(()),
-            false => Err(receive_error(io::ErrorKind::UnexpectedEof.into())),
+        if copied.map_err(receive_error)? == length {
+            Ok(())
+        } else {
+            Err(receive_error(io::ErrorKind::UnexpectedEof.into()))
         }
     };
     let restored = restore(&manifest, &["--import", &archive.0], copy, env).await;
@@ -104,7 +110,8 @@ pub(super) async fn restore(
 
 /// Gives a restored container its bandwidth limits and its names.
 async fn complete(manifest: &Manifest, running: &container::Running, env: &Env) -> Outcome {
-    let (client, mut record) = (env.client(), running.record().await?);
+    let client = env.client();
+    let mut record = running.record().await?;
     record.options.bandwidth = Some(manifest.bandwidth);
     let request = Attach {
         record,

@@ -195,11 +195,13 @@ async fn transfer(mut session: Child, archive: &Archive) -> io::Result<()> {
         input.write_u64(file.metadata().await?.len()).await?;
         tokio::io::copy(&mut file, &mut input).await
     };
-    let (sent, status) = (sent.await, session.wait().await?);
+    let sent = sent.await;
+    let status = session.wait().await?;
     sent?;
-    match status.success() {
-        true => Ok(()),
-        false => Err(io::Error::other(format!("the restore failed ({status})"))),
+    if status.success() {
+        Ok(())
+    } else {
+        Err(io::Error::other(format!("the restore failed ({status})")))
     }
 }
 

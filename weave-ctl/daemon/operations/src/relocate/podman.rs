@@ -61,7 +61,9 @@ pub(super) async fn inspect(name: &str, env: &Env) -> Result<(PodmanContainer, R
 
 /// Returns the first process of the running container with this name or ID, if podman is in use and has one.
 pub(crate) async fn process_of(name: &str) -> Option<u32> {
-    Path::new(RUN_DIR).exists().then_some(())?;
+    if !Path::new(RUN_DIR).exists() {
+        return None;
+    }
     let described = tokio::time::timeout(TIME_LIMIT, describe(name)).await;
     let found = described.ok()?.ok()?;
     (found.name == name || name.len() >= SHORT_ID).then_some(found.state.pid)
