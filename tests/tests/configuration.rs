@@ -29,6 +29,8 @@ fn hosts_are_set_up_from_files_twice_with_the_same_result() {
             "nickname = 'one'\nipalloc-range = '10.40.0.0/16'\ndns-domain = 'lab.'",
         )?;
         fs::write(second.config_file(), "nickname = 'two'\ntoken-file = 'token'")?;
+        let refusal = first.weave(&["launch", "--host-key=true"])?.fails_with(78)?;
+        ensure!(refusal.contains("no key yet"), "{refusal}");
         first.sh("weave-ctl init")?;
         fs::write(
             second.config_file().with_file_name("token"),
@@ -53,6 +55,13 @@ fn hosts_are_set_up_from_files_twice_with_the_same_result() {
             host.sh(&format!("weave-ctl stop; weave-ctl {command}"))?;
             ensure!(state()? == before.1);
         }
+        // A member needs no valid token: this one is used up, and split into words by the shell.
+        let token = second.config_file().with_file_name("token");
+        second.sh(&format!("weave-ctl join $(cat {})", token.display()))?;
+        fs::remove_file(token)?;
+        ensure!(second.sh("weave-ctl join")?.contains("Nothing was changed"));
+        second.sh("weave-ctl stop; weave-ctl join")?;
+
         let (client, _) = first.attached("client")?;
         let (_server, address) = second.attached("server")?;
         client.wait_ping(address)
@@ -111,7 +120,21 @@ fn a_mistake_in_the_file_leaves_the_daemon_alone_and_does_not_prevent_recovery()
 
         host.sh("echo 'dns-ttl = 6' >$WEAVE_CONFIG; chmod o+w $WEAVE_CONFIG")?;
         ensure!(host.weave(&["restart"])?.fails_with(1)?.contains("chmod go-w"));
-        host.sh("chmod go-w $WEAVE_CONFIG; weave-ctl restart")?;
+        host.sh("chmod go-w $WEAVE_CONFIG")?;
+        let in_directory = |script: &str| host.sh(&format!("cd $(dirname $WEAVE_CONFIG); {script}"));
+        in_directory("mkdir -p outer/inner; mv config.toml outer/inner; ln -s outer/inner/config.toml")?;
+        for (change, culprit) in [
+            ("chmod 777 outer/inner", "/inner,"),
+            ("chmod 755 outer/inner; chmod 777 outer", "/outer,"),
+            ("chmod 1777 outer; chown 1234 outer", "/outer,"),
+        ] {
+            in_directory(change)?;
+            let refusal = host.weave(&["restart"])?.fails_with(1)?;
+            ensure!(refusal.contains(culprit), "{change}: {refusal}");
+        }
+        in_directory("chown root outer")?;
+        let output = host.sh("WEAVE_MTU=1300 weave-ctl restart 2>&1")?;
+        ensure!(output.contains("weave options set --mtu=1300"), "{output}");
         ensure!(ttl(host)? == 6);
 
         host.sh("weave-ctl stop; echo 'data-dir = \"elsewhere\"' >$WEAVE_CONFIG")?;

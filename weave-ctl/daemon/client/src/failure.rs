@@ -1,7 +1,5 @@
 //! Errors of commands: exit status and text (cli.md 1.2, 1.3).
 
-use std::io::IsTerminal as _;
-
 use super::output::wording;
 
 /// Formats a [`Failure`] with the usual exit status, like `anyhow!`.

@@ -8,9 +8,9 @@ use weave_types::usable::{self, Checked};
 
 use crate::options::LaunchOptions;
 
-/// Returns the options whose values cannot work, each with a message.
+/// Returns the flags whose values cannot work, each with the reason.
 #[must_use]
-pub fn unusable_values(options: &LaunchOptions) -> Vec<String> {
+pub fn unusable_values(options: &LaunchOptions) -> Vec<(&'static str, String)> {
     let listeners = |list: &str| list.split(',').try_for_each(usable::listener);
     let hosts = |subnets: &weave_types::trusted::TrustedSubnets| {
         let mut subnets = subnets.texts().filter_map(|text| network(&text));
@@ -37,7 +37,7 @@ pub fn unusable_values(options: &LaunchOptions) -> Vec<String> {
         ("--peers-behind", Some(hosts(&options.peers_behind))),
         ("--rekey-after", Some(usable::interval(options.key_lifetime.age))),
     ];
-    let message = |(flag, checked): (_, Option<Checked>)| Some(format!("{flag}: {}", checked?.err()?));
+    let message = |(flag, checked): (_, Option<Checked>)| Some((flag, checked?.err()?.to_string()));
     all.into_iter().filter_map(message).collect()
 }
 

@@ -30,7 +30,7 @@ pub fn effective(env: &Env) -> Result<Layer, Failure> {
         Some(layers) => layers,
         None => Layers::current(env)?,
     };
-    Ok(layers.effective())
+    layers.effective()
 }
 
 /// Tells the user which parts of the configuration are not in effect.
@@ -39,7 +39,7 @@ pub fn effective(env: &Env) -> Result<Layer, Failure> {
 /// If the daemon couldn't restart with the file as it is now.
 pub fn report_unapplied(env: &Env) -> Outcome {
     match saved::read(&env.paths)? {
-        Some(running) => report_pending(&launch::with_current_file(&running, env)?, &running),
+        Some(running) => report_pending(&launch::with_current_file(&running, env)?, &running)?,
         None => note(&format!(
             "No options are saved on this host. {}",
             weave_client::advice::how_to_start()
@@ -70,16 +70,17 @@ pub fn unset(names: &[String], env: &Env) -> Result<Layer, Failure> {
 }
 
 /// Tells what of the file is not in effect.
-fn report_pending(wanted: &Layers, running: &Layers) {
+fn report_pending(wanted: &Layers, running: &Layers) -> Outcome {
     for line in wanted.overridden() {
         note(&line);
     }
-    let changes = wanted.changes_since(running).describe();
+    let changes = wanted.changes_since(running)?.describe();
     if !changes.is_empty() {
         note(&format!(
             "NOTE: the file differs from what weave was started with. 'weave restart' applies {changes}"
         ));
     }
+    Ok(())
 }
 
 /// Validates a configuration file, by default this host's.
@@ -111,7 +112,7 @@ pub fn check(path: Option<&Path>, env: &Env) -> Outcome {
     launch::checked(&unshadowed, env)?;
     if let Some(running) = &running {
         wanted.check_change(running)?;
-        report_pending(&wanted, running);
+        report_pending(&wanted, running)?;
     }
 
     Ok(())
@@ -128,7 +129,7 @@ fn change(env: &Env, edit: impl FnOnce(&mut Layers) -> Outcome) -> Result<Layer,
         )
     })?;
     let mut new = launch::with_current_file(&old, env)?;
-    let pending = new.changes_since(&old).describe();
+    let pending = new.changes_since(&old)?.describe();
     if !pending.is_empty() {
         // Going back would not undo them.
         bail!(
@@ -148,6 +149,7 @@ fn change(env: &Env, edit: impl FnOnce(&mut Layers) -> Outcome) -> Result<Layer,
         saved::write(paths, layers)?;
         running.replace(env, &lock)
     };
+    new.warn_of_ignored_variables(env)?;
     let needed = working(env, &checked).unwrap_or_default();
     if let Err(failure) = apply(&new).and_then(|()| wait_until_working(&needed, env, &checked)) {
         failure.print();
@@ -155,7 +157,7 @@ fn change(env: &Env, edit: impl FnOnce(&mut Layers) -> Outcome) -> Result<Layer,
         apply(&old)?;
         bail!("weave runs with its previous options.");
     }
-    Ok(new.changes_since(&old))
+    new.changes_since(&old)
 }
 
 /// Returns what a change must not break: the hosts that this one reaches, and Docker's proxy and plugin unless `options` turn

@@ -116,7 +116,7 @@ pub async fn invite(
         issuer: issuer?.fingerprint(),
         secret: Hex(weave_mesh::secrets::fresh()),
         addresses,
-        settings: options.shared(),
+        settings: options.shared()?,
     };
     let request = TrustRequest::Invite {
         id: token.id(),

@@ -1,12 +1,14 @@
 //! The configuration file: TOML without sections, whose keys are the names of the flags.
 
 use std::fmt::Write as _;
-use std::io::ErrorKind;
+use std::fs::Metadata;
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 use toml::de::{DeTable, DeValue};
+use weave_types::paths::absolute;
 
 use crate::{Error, Layer, Origin, Problem, schema};
 
@@ -38,19 +40,48 @@ fn error_at(path: &Path, line: usize, problem: Problem) -> Error {
 /// Reads the file of this host. A missing file sets nothing.
 ///
 /// # Errors
-/// As [`read`], or if another user than root can change the file.
+/// As [`read`], or if another user than root can change the file or a directory above it.
 pub fn load(path: &Path) -> Result<Layer, Error> {
     match path.metadata() {
-        Err(error) if error.kind() == ErrorKind::NotFound && !path.is_symlink() => Ok(Layer::default()),
-        Ok(file)
-            if file.uid() != 0
-                || file.mode() & 0o002 != 0
-                || (file.gid() != 0 && file.mode() & 0o020 != 0) =>
-        {
-            Err(error_at(path, 0, Problem::Untrusted))
+        Err(error) if error.kind() == ErrorKind::NotFound && !path.is_symlink() => {
+            return Ok(Layer::default());
         }
-        _ => read(path),
+        // This includes a loop of symbolic links.
+        Err(error) => return Err(error_at(path, 0, Problem::Unreadable(error.to_string()))),
+        Ok(_) => {}
     }
+    match find_untrusted(&absolute(path)) {
+        Ok(None) => read(path),
+        Ok(Some(part)) => Err(error_at(path, 0, Problem::Untrusted(part))),
+        Err(error) => Err(error_at(path, 0, Problem::Unreadable(error.to_string()))),
+    }
+}
+
+/// Returns a file, directory or symbolic link through which another user than root can change what `path` leads to.
+fn find_untrusted(path: &Path) -> io::Result<Option<PathBuf>> {
+    // From the root down, so that nobody can replace a part after its check.
+    for part in Vec::from_iter(path.ancestors()).into_iter().rev() {
+        let metadata = part.symlink_metadata()?;
+        if !is_protected(&metadata) {
+            return Ok(Some(part.to_owned()));
+        }
+        if metadata.is_symlink() {
+            // Without a trailing slash, with which the kernel would follow a further link unseen.
+            let target = part.with_file_name(part.read_link()?);
+            if let Some(untrusted) = find_untrusted(target.components().as_path())? {
+                return Ok(Some(untrusted));
+            }
+        }
+    }
+    Ok(None)
+}
+
+fn is_protected(metadata: &Metadata) -> bool {
+    let mode = metadata.mode();
+    let others_can_write = mode & 0o002 != 0 || (metadata.gid() != 0 && mode & 0o020 != 0);
+    // In a sticky directory such as /tmp, only the owner of an entry can replace it. The mode of a link has no meaning.
+    let is_sticky = metadata.is_dir() && mode & 0o1000 != 0;
+    metadata.uid() == 0 && (!others_can_write || is_sticky || metadata.is_symlink())
 }
 
 /// Reads any file.

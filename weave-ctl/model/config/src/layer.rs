@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
+use config::Source as _;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use weave_types::ipv6_range::DEFAULT_PREFIX;
@@ -75,9 +76,9 @@ pub enum Problem {
     #[error("cannot read the file: {0}")]
     Unreadable(String),
     #[error(
-        "another user than root can change this file, and would gain root access: run 'chown root' and 'chmod go-w' on it"
+        "another user than root can change {0}, and would gain root access: run 'chown root' and 'chmod go-w' on it"
     )]
-    Untrusted,
+    Untrusted(PathBuf),
     /// Saved values do not fit their options.
     #[error("the saved options are invalid: {0}")]
     Damaged(String),
@@ -221,38 +222,50 @@ impl Layer {
         Vec::from_iter(flags).join(" ")
     }
 
-    /// Returns the entry that counts for each option: that of the last layer which has one, or else the default.
-    #[must_use]
-    pub fn effective(layers: &[&Self]) -> Self {
-        let mut all = Self::defaults();
-        for layer in layers {
-            all.entries.extend(layer.entries.clone());
-        }
-        all
-    }
-
-    fn source(&self) -> Result<config::Config, config::ConfigError> {
+    /// Converts the layer for the library, which keeps `name` as the origin of each value.
+    fn source(&self, name: String) -> Result<config::Config, config::ConfigError> {
         let mut builder = config::Config::builder();
         for (key, entry) in &self.entries {
             let value = config::Value::deserialize(&entry.value)
                 .map_err(|error| config::ConfigError::Foreign(error.into()))?;
-            builder = builder.set_override(key, value)?;
+            builder = builder.set_override(key, config::Value::new(Some(&name), value.kind))?;
         }
         builder.build()
     }
+}
+
+/// Result of [`resolve`].
+#[derive(Debug, Clone)]
+pub struct Resolved {
+    /// The values, with their types.
+    pub config: Config,
+    /// The same values by key, each with its origin.
+    pub effective: Layer,
 }
 
 /// Merges layers over the defaults. Later layers win.
 ///
 /// # Errors
 /// If a layer was read from a damaged file.
-pub fn resolve(layers: &[&Layer]) -> Result<Config, Problem> {
-    let merge = || {
-        let mut builder = config::Config::builder().add_source(Layer::defaults().source()?);
-        for layer in layers {
-            builder = builder.add_source(layer.source()?);
-        }
-        builder.build()?.try_deserialize()
+pub fn resolve(layers: &[&Layer]) -> Result<Resolved, Problem> {
+    let defaults = Layer::defaults();
+    merge(&[&[&defaults], layers].concat()).map_err(|error| Problem::Damaged(error.to_string()))
+}
+
+fn merge(layers: &[&Layer]) -> Result<Resolved, config::ConfigError> {
+    let mut builder = config::Config::builder();
+    for (index, layer) in layers.iter().enumerate() {
+        builder = builder.add_source(layer.source(index.to_string())?);
+    }
+    let merged = builder.build()?;
+    let entry_of = |(key, value): (String, config::Value)| {
+        let index: usize = value.origin()?.parse().ok()?;
+        let entry = layers.get(index)?.entries.get(&key)?;
+        Some((key, entry.clone()))
     };
-    merge().map_err(|error| Problem::Damaged(error.to_string()))
+    let entries = merged.collect()?.into_iter().filter_map(entry_of).collect();
+    Ok(Resolved {
+        config: merged.try_deserialize()?,
+        effective: Layer { entries },
+    })
 }

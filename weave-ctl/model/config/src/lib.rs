@@ -16,7 +16,7 @@ mod tests;
 mod values;
 
 pub use duration::{Interval, InvalidDuration, duration};
-pub use layer::{Entry, Error, Layer, Origin, Problem, resolve};
+pub use layer::{Entry, Error, Layer, Origin, Problem, Resolved, resolve};
 pub use options::{Config, DEFAULT_RANGE, FIXED, NO_PREFIX, POLICY_DIR, ProxyTls, STICKY, VARIABLES};
 pub use schema::{NotBoolean, accept_boolean_value, boolean, key_of};
 pub use values::{InvalidMtu, LogFormat, Mtu};

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::{Error, FIXED, Interval, Layer, Mtu, STICKY, VARIABLES, file, resolve, schema};
+use crate::{Error, FIXED, Interval, Layer, Mtu, Resolved, STICKY, VARIABLES, file, resolve, schema};
 
 fn parse(text: &str) -> Result<Layer, Error> {
     file::parse(text, Path::new("/etc/w/c.toml"))
@@ -13,7 +13,7 @@ fn parse(text: &str) -> Result<Layer, Error> {
 fn a_file_takes_the_types_of_toml() {
     let text = "port = 7_000\nmtu = 1400\nno-dns = true\ntls = true\nreclaim-after = '7d'\npassword-file = 'secret'\n\
                 peers = ['a', 'b:1']\ntrusted-subnets = ['10.0.0.0/8', 'fd00::/8']";
-    let config = resolve(&[&parse(text).unwrap()]).unwrap();
+    let config = resolve(&[&parse(text).unwrap()]).unwrap().config;
     assert_eq!((config.port, config.mtu), (7000, Mtu::Bytes(1400)));
     assert!(config.no_dns && config.allow_mcast && config.proxy_tls.tls == Some(true));
     assert_eq!(config.reclaim_after, Some(Interval(Duration::from_hours(7 * 24))));
@@ -53,11 +53,11 @@ fn a_later_layer_replaces_whole_values() {
     let second = parse("peers = ['c']\nipv6 = false").unwrap();
     let variables = Layer::from_variables(|name| (name == "WEAVE_PORT").then(|| "3".to_owned())).unwrap();
     let layers = [&first, &second, &variables];
-    let config = resolve(&layers).unwrap();
+    let Resolved { config, effective } = resolve(&layers).unwrap();
     assert_eq!((config.port, config.dns_ttl), (3, 2));
     assert_eq!(config.peers, ["c"]);
     assert_eq!(config.ipalloc_range6.unwrap(), "none");
-    let effective = Layer::effective(&layers);
+    assert!(effective.entries.keys().eq(Layer::defaults().entries.keys()));
     let origins = ["port", "dns-ttl", "mtu"].map(|key| effective.entries[key].origin.to_string());
     assert_eq!(origins, ["WEAVE_PORT", "/etc/w/c.toml:2", "default"]);
 }

@@ -9,35 +9,39 @@ use weave_daemon::options::DnsOptions;
 use weave_dns_server::answer::LocalDomain;
 use weave_types::hostname::Hostname;
 
-use super::options::fatal;
-use crate::Failure;
+use super::options::{Invalid, invalid};
 
 /// Values that replace unusable ones.
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(5);
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 
 /// Checks the options; `None` if WeaveDNS is disabled.
-pub(super) fn checked(config: &Config) -> Result<Option<DnsOptions>, Failure> {
+pub(super) fn checked(config: &Config) -> Result<Option<DnsOptions>, Invalid> {
     if config.no_dns {
         return Ok(None);
     }
-    let failed = |why: String| fatal(format!("Unable to start dns server: {why}"));
+    let failed = |key, why: String| invalid(&[key], format!("Unable to start dns server: {why}"));
     let mut domain = config.dns_domain.clone();
     if !domain.ends_with('.') {
         domain.push('.');
     }
-    LocalDomain::new(&domain, config.dns_ttl).map_err(|e| failed(e.to_string()))?;
+    LocalDomain::new(&domain, config.dns_ttl).map_err(|e| failed("dns-domain", e.to_string()))?;
     // The domain is passed on in tokens, and by `dns-args` to the command line of Docker.
-    domain.parse::<Hostname>().map_err(|e| failed(e.to_string()))?;
+    domain
+        .parse::<Hostname>()
+        .map_err(|e| failed("dns-domain", e.to_string()))?;
     let listen = config
         .dns_listen_address
         .as_deref()
         .filter(|text| !text.is_empty());
     let listen = listen.map(|text| address(text).ok_or(text)).transpose();
     let listen = listen.map_err(|text| {
-        failed(format!(
-            "invalid DNS listen address \"{text}\": give an IPv4 address and a port, like 172.17.0.1:53"
-        ))
+        failed(
+            "dns-listen-address",
+            format!(
+                "invalid DNS listen address \"{text}\": give an IPv4 address and a port, like 172.17.0.1:53"
+            ),
+        )
     })?;
     let timeout = config.dns_fallback_timeout.0;
     let path = PathBuf::from(&config.resolv_conf);

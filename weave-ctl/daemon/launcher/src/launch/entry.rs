@@ -1,8 +1,10 @@
 //! `weave init` and `weave join` (cli.md 4.18): a launch that first gives this host a key.
 
+use std::io::ErrorKind;
+use std::path::Path;
+
 use futures_util::future::{TryFutureExt as _, select_ok};
 use weave_client::output::progress;
-use weave_client::output::wording;
 use weave_config::{Layer, Origin};
 use weave_daemon::host_key;
 use weave_daemon::lock::Lock;
@@ -18,6 +20,9 @@ use super::{Flags, LaunchArgs, RUNNING, range, saved};
 use crate::trust::{read_secret, recovery_text, send};
 use crate::{Env, Failure, Outcome, block_on, need_root, note, out};
 
+/// Words that may precede the token in an invitation.
+const COMMAND_WORDS: [&str; 3] = ["sudo", "weave", "join"];
+
 /// Options of the launch that `init` and `join` end with.
 #[derive(Debug, clap::Args)]
 pub struct StartArgs {
@@ -31,6 +36,8 @@ pub struct StartArgs {
 pub(crate) enum Entry {
     Create,
     Join(Token),
+    /// The host has joined before, and no longer has the token.
+    Rejoin,
 }
 
 impl StartArgs {
@@ -62,19 +69,17 @@ impl StartArgs {
     }
 
     fn launch(self, env: &Env, entry: &Entry) -> Outcome {
-        super::start::run(
-            LaunchArgs::new(self.flags, self.foreground),
-            env,
-            &[],
-            Some(entry),
-        )
+        let mut args = LaunchArgs::new(self.flags, self.foreground);
+        // Without the token, only the saved peers lead to the cluster.
+        args.mode.resume = matches!(entry, Entry::Rejoin);
+        super::start::run(args, env, &[], Some(entry))
     }
 }
 
 /// Fails unless the daemon runs with the configuration that is `wanted`.
 fn check_unchanged(wanted: &Layers, env: &Env) -> Outcome {
     let running = saved::read(&env.paths)?.unwrap_or_default();
-    let mut changes = wanted.changes_since(&running);
+    let mut changes = wanted.changes_since(&running)?;
     // While a daemon runs, WEAVE_HTTP_ADDR only says how to reach it.
     changes
         .entries
@@ -137,31 +142,67 @@ pub fn init(start: StartArgs, env: &Env) -> Outcome {
 pub fn join(start: StartArgs, words: &[String], env: &Env) -> Outcome {
     need_root()?;
     let layers = start.layers(env)?;
-    let words = Vec::from_iter(words.iter().filter(|word| *word != "-"));
-    if !words.iter().all(|word| word.contains(TOKEN_PREFIX)) {
-        // The word is not quoted, because it may be part of a token.
-        bail!(
-            "An argument is neither an option nor a token, which begins with {TOKEN_PREFIX}. Hosts find each other through the token."
-        );
-    }
-    let token = match words[..] {
-        [] => {
-            let file = layers.config()?.token_file.filter(|file| !file.ends_with("-"));
-            parse_invitation(&read_secret(file.as_deref(), "token")?)?
-        }
-        [word] => parse_invitation(word)?,
-        _ => bail!("Give only one token."),
+    let entry = match token_argument(words)? {
+        Some(token) => Entry::Join(token),
+        None => read_token(&layers, env)?,
     };
     if Lock::holder(&env.paths.run_dir).is_none() {
-        return start.launch(env, &Entry::Join(token));
+        return start.launch(env, &entry);
     }
-    if running_cluster(env)?.is_none_or(|cluster| cluster.fingerprint != token.network.to_string()) {
+    let cluster = running_cluster(env)?;
+    if let Entry::Join(token) = &entry
+        && cluster.is_none_or(|cluster| cluster.fingerprint != token.network.to_string())
+    {
         let text = "weave is already running, in another cluster. 'weave status' shows it; to leave it, run 'weave reset', or 'weave stop' if it has no host keys.";
         return Err(Failure::new(RUNNING, text));
     }
     check_unchanged(&layers, env)?;
     out("This host is already a member of that cluster. Nothing was changed.\n");
     Ok(())
+}
+
+/// Returns the token among the arguments, which may be all words of the line that `invite` prints.
+fn token_argument(words: &[String]) -> Result<Option<Token>, Failure> {
+    let words = words
+        .iter()
+        .skip_while(|word| COMMAND_WORDS.contains(&word.as_str()));
+    let words = Vec::from_iter(words.filter(|word| *word != "-"));
+    if !words.iter().all(|word| word.contains(TOKEN_PREFIX)) {
+        // The word is not quoted, because it may be part of a token.
+        bail!(
+            "An argument is neither an option nor a token, which begins with {TOKEN_PREFIX}. Hosts find each other through the token."
+        );
+    }
+    match words[..] {
+        [] => Ok(None),
+        [word] => parse_invitation(word).map(Some),
+        _ => bail!("Give only one token."),
+    }
+}
+
+/// Reads the token from its file, or from standard input. A member may have deleted or emptied the file.
+fn read_token(layers: &Layers, env: &Env) -> Result<Entry, Failure> {
+    let file = layers.config()?.token_file.filter(|file| !file.ends_with("-"));
+    if let Some(file) = &file
+        && is_missing_or_empty(file)
+        && let Ok(Some(credentials)) = host_key::load(&layers.directories(&env.paths))
+        && credentials.own().is_some_and(|own| own.is_member())
+    {
+        note(&format!(
+            "NOTE: there is no token in {}, so this host stays in its cluster.",
+            file.display()
+        ));
+        return Ok(Entry::Rejoin);
+    }
+    let text = read_secret(file.as_deref(), "token")?;
+    parse_invitation(&text).map(Entry::Join)
+}
+
+fn is_missing_or_empty(path: &Path) -> bool {
+    match path.metadata() {
+        Ok(file) => file.is_file() && file.len() == 0,
+        Err(error) => error.kind() == ErrorKind::NotFound,
+    }
 }
 
 /// Checks each argument that contains a token. The parser would take an invitation that begins with `--` for a flag.
@@ -178,7 +219,7 @@ pub fn check_invitations(args: &[String]) -> Outcome {
 /// Parses a token, or the whole line that `invite` prints.
 fn parse_invitation(text: &str) -> Result<Token, Failure> {
     let words = text.split_whitespace();
-    let mut words = words.skip_while(|word| ["sudo", "weave", "join"].contains(word));
+    let mut words = words.skip_while(|word| COMMAND_WORDS.contains(word));
     match (words.next(), words.next()) {
         (Some(token), None) => token.parse().map_err(Failure::error),
         (None, _) => Err(Failure::error(DamagedToken)),
@@ -226,6 +267,7 @@ impl Entry {
                 note("NOTE: this host is a member already, so the token is not used.");
                 return Ok(token.addresses.clone());
             }
+            (Self::Rejoin, _) => return Ok(Vec::new()),
             (Self::Create, Some((own, _))) if own.role == Role::Admin => {
                 note(
                     "NOTE: this host has founded its network already, so the recovery key that was printed then stays valid.",

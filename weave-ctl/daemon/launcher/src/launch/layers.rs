@@ -3,11 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use weave_config::{Config, FIXED, Layer, Origin, file};
+use weave_config::{Config, FIXED, Layer, Origin, Resolved, file};
+use weave_daemon::saved_password::SavedPassword;
 use weave_membership::roster::setting::Setting;
 
 use super::{password, saved};
-use crate::{Env, Failure, Outcome, Paths};
+use crate::{Env, Failure, Outcome, Paths, note};
 
 /// Everything that configures a host. Each layer overrides those before it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,17 +43,21 @@ impl Layers {
         [&self.cluster, &self.file, &self.given, &self.managed]
     }
 
+    pub(super) fn resolve(&self) -> Result<Resolved, Failure> {
+        weave_config::resolve(&self.in_order()).map_err(Failure::error)
+    }
+
     /// Returns the merged configuration.
     ///
     /// # Errors
     /// If the saved options are damaged.
     pub fn config(&self) -> Result<Config, Failure> {
-        weave_config::resolve(&self.in_order()).map_err(Failure::error)
+        Ok(self.resolve()?.config)
     }
 
     /// Returns the value of every option, with its origin.
-    pub fn effective(&self) -> Layer {
-        Layer::effective(&self.in_order())
+    pub(crate) fn effective(&self) -> Result<Layer, Failure> {
+        Ok(self.resolve()?.effective)
     }
 
     /// Returns the [`saved::directories`] of a host with this configuration.
@@ -66,19 +71,19 @@ impl Layers {
     }
 
     /// Returns the options that have another value than in `running`, and concern the daemon.
-    pub(crate) fn changes_since(&self, running: &Self) -> Layer {
-        let before = running.effective();
-        let mut changes = self.effective();
+    pub(crate) fn changes_since(&self, running: &Self) -> Result<Layer, Failure> {
+        let before = running.effective()?;
+        let mut changes = self.effective()?;
         changes
             .entries
             .retain(|key, entry| key != "token-file" && before.value(key) != Some(&entry.value));
-        changes
+        Ok(changes)
     }
 
     /// Fails if a host that has run with `running` would lose its addresses, its containers or its key, or would silently keep
     /// its old password.
     pub(crate) fn check_change(&self, running: &Self) -> Outcome {
-        for (key, entry) in self.changes_since(running).entries {
+        for (key, entry) in self.changes_since(running)?.entries {
             if key == "password-file"
                 && let Some(path) = entry.value.as_str()
                 && !password::is_lasting(path.as_ref())
@@ -115,12 +120,33 @@ impl Layers {
         notes
     }
 
+    /// Warns about the variables of this command that ask for other values. A restart never applies them, because a package
+    /// upgrade would then take its options from the shell that it happens to run in.
+    pub(crate) fn warn_of_ignored_variables(&self, env: &Env) -> Outcome {
+        let effective = self.effective()?;
+        for (key, entry) in env.layer()?.entries {
+            // WEAVE_HTTP_ADDR says how to reach the running daemon.
+            if key != "http-addr" && effective.value(&key) != Some(&entry.value) {
+                note(&format!(
+                    "WARNING: a restart ignores {}. To apply it: weave options set --{key}={}",
+                    entry.origin,
+                    entry.text()
+                ));
+            }
+        }
+        let directories = self.directories(&env.paths);
+        let passwords = SavedPassword { directories }.load();
+        if !env.password.is_empty() && passwords.is_none_or(|saved| saved.current != env.password) {
+            note("WARNING: a restart ignores WEAVE_PASSWORD. See 'weave password --help'.");
+        }
+        Ok(())
+    }
+
     /// Returns the settings that an invitation passes on.
-    pub(crate) fn shared(&self) -> Vec<Setting> {
-        let entries = self.effective().entries.into_iter();
+    pub(crate) fn shared(&self) -> Result<Vec<Setting>, Failure> {
+        let entries = self.effective()?.entries.into_iter();
         let chosen = entries.filter(|(_, entry)| entry.origin != Origin::Default);
-        chosen
-            .filter_map(|(key, entry)| Setting::parse(&key, &entry.text()))
-            .collect()
+        let settings = chosen.filter_map(|(key, entry)| Setting::parse(&key, &entry.text()));
+        Ok(settings.collect())
     }
 }

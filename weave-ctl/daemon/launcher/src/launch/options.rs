@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use weave_config::{Config, NO_PREFIX, Origin};
+use weave_config::{Config, Layer, NO_PREFIX, Origin, Resolved};
 use weave_daemon::options::{IpamOptions, LaunchOptions, PolicyOptions};
 use weave_daemon::saved_password::SavedPassword;
 use weave_ipam::mode::InitMode;
@@ -54,38 +54,58 @@ pub(super) fn for_launch(args: &LaunchArgs, layers: &Layers, env: &Env) -> Resul
     Ok(options)
 }
 
-/// Validates a configuration, without touching the host. An error names the line of the file that causes it.
-pub(crate) fn checked(layers: &Layers, env: &Env) -> Result<LaunchOptions, Failure> {
-    derive(layers, env).map_err(|failure| {
-        // The line at fault is the one without which the outcome is better, or at least different.
-        let mut suspect = None;
-        for (key, entry) in &layers.file.entries {
-            let mut others = layers.clone();
-            others.file.entries.remove(key);
-            match derive(&others, env) {
-                Ok(_) => {
-                    suspect = Some(&entry.origin);
-                    break;
-                }
-                Err(other) if other != failure => suspect = suspect.or(Some(&entry.origin)),
-                Err(_) => {}
-            }
-        }
-        match suspect {
-            Some(origin) => failure!("{origin}: {}", failure.text),
-            None => failure,
-        }
-    })
+/// Reason why a configuration can't work.
+#[derive(Debug)]
+pub(super) struct Invalid {
+    /// Options that cause it, the likeliest culprit first.
+    keys: Vec<&'static str>,
+    reason: String,
+    /// Whether Weave Net's script reports this rather than its daemon, and so without the prefix of [`fatal`].
+    is_from_script: bool,
 }
 
-fn derive(layers: &Layers, env: &Env) -> Result<LaunchOptions, Failure> {
-    let config = layers.config()?;
+pub(super) fn invalid(keys: &[&'static str], reason: impl std::fmt::Display) -> Invalid {
+    Invalid {
+        keys: keys.to_vec(),
+        reason: reason.to_string(),
+        is_from_script: false,
+    }
+}
+
+impl Invalid {
+    pub(super) fn without_prefix(self) -> Self {
+        Self {
+            is_from_script: true,
+            ..self
+        }
+    }
+
+    /// Returns the message, which begins with the line at fault if a file has set one of the options.
+    pub(super) fn explain(self, effective: &Layer) -> Failure {
+        let mut entries = self.keys.iter().filter_map(|key| effective.entries.get(*key));
+        match entries.find(|entry| matches!(entry.origin, Origin::File { .. })) {
+            Some(entry) => failure!("{}: {}", entry.origin, self.reason),
+            None if self.is_from_script => Failure::error(self.reason),
+            None => fatal(self.reason),
+        }
+    }
+}
+
+/// Validates a configuration, without touching the host. An error names the line of the file that causes it.
+pub(crate) fn checked(layers: &Layers, env: &Env) -> Result<LaunchOptions, Failure> {
+    let Resolved { config, effective } = layers.resolve()?;
+    let options = derive(config, &effective, env).map_err(|invalid| invalid.explain(&effective))?;
+    weave_overlay::policy::pins::flow_capacity().map_err(Failure::error)?;
+    Ok(options)
+}
+
+fn derive(config: Config, effective: &Layer, env: &Env) -> Result<LaunchOptions, Invalid> {
     let name = config
         .name
         .as_deref()
         .map(str::parse)
         .transpose()
-        .map_err(fatal)?;
+        .map_err(|error| invalid(&["name"], error))?;
     let log_level = level(&config.log_level)?;
     let docker_api = config.docker_api.clone().or_else(|| docker_address(&config, env));
     let docker_api = docker_api.unwrap_or_else(|| weave_docker::DEFAULT_HOST.to_owned());
@@ -98,35 +118,40 @@ fn derive(layers: &Layers, env: &Env) -> Result<LaunchOptions, Failure> {
     )?;
     let trusted_subnets = config.trusted_subnets.parse();
     let trusted_subnets = trusted_subnets.map_err(|e| {
-        fatal(format!(
-            "Unable to parse trusted subnets: {e}. Give --trusted-subnets as 10.0.1.0/24,10.0.2.0/24."
-        ))
+        invalid(
+            &["trusted-subnets"],
+            format!(
+                "Unable to parse trusted subnets: {e}. Give --trusted-subnets as 10.0.1.0/24,10.0.2.0/24."
+            ),
+        )
     })?;
     let peers_behind = config.peers_behind.parse();
     let peers_behind = peers_behind.map_err(|e| {
-        fatal(format!(
-            "Unable to parse the addresses of peers behind this host: {e}. Give --peers-behind as \
+        invalid(
+            &["peers-behind"],
+            format!(
+                "Unable to parse the addresses of peers behind this host: {e}. Give --peers-behind as \
              172.17.0.2/32,192.168.122.0/24."
-        ))
+            ),
+        )
     })?;
     let mut paths = env.paths.clone();
-    weave_overlay::policy::pins::flow_capacity().map_err(Failure::error)?;
     if let Some(dir) = &config.data_dir {
         paths.data_dir.clone_from(dir);
     }
     if config.peers.iter().any(|peer| peer.contains(TOKEN_PREFIX)) {
-        return Err(fatal(
+        return Err(invalid(
+            &["peers"],
             "a token is not a peer: put it into a file, and set token-file.",
         ));
     }
     if let Some(error) = ParsedPeers::new(&config.peers, config.port).errors.first() {
-        return Err(fatal(error));
+        return Err(invalid(&["peers"], error));
     }
     check_names(&config)?;
     let datapath = Choice::from_name(&config.datapath);
-    let datapath = datapath.ok_or_else(|| fatal("datapath must be auto, bpf or ovs"))?;
-    let range = layers.effective().entries.remove("ipalloc-range");
-    let range_is_default = range.is_none_or(|entry| entry.origin == Origin::Default);
+    let datapath = datapath.ok_or_else(|| invalid(&["datapath"], "datapath must be auto, bpf or ovs"))?;
+
     let options = LaunchOptions {
         name,
         nickname: config.nickname.clone().unwrap_or_else(host_name),
@@ -136,7 +161,7 @@ fn derive(layers: &Layers, env: &Env) -> Result<LaunchOptions, Failure> {
         launch: None,
         standby: !env.foreground,
         datapath,
-        xdp: config.xdp.parse().map_err(fatal)?,
+        xdp: config.xdp.parse().map_err(|error| invalid(&["xdp"], error))?,
         key_lifetime: KeyLifetime {
             age: config.rekey_after.0,
             packets: config.rekey_packets,
@@ -154,7 +179,7 @@ fn derive(layers: &Layers, env: &Env) -> Result<LaunchOptions, Failure> {
         },
         trusted_subnets,
         peers_behind,
-        ipam: ipam(&config, range_is_default)?,
+        ipam: ipam(&config, effective)?,
         dns: dns::checked(&config)?,
         plugin: plugin::checked(&config, &docker_api, env),
         kubernetes: None,
@@ -166,13 +191,19 @@ fn derive(layers: &Layers, env: &Env) -> Result<LaunchOptions, Failure> {
         config: Arc::new(config),
     };
     match weave_daemon::unusable_values(&options).first() {
-        Some(why) => Err(fatal(why)),
+        Some((flag, why)) => {
+            let key = match *flag {
+                "-H" => "proxy-listen",
+                long => long.trim_start_matches('-'),
+            };
+            Err(invalid(&[key], format!("{flag}: {why}")))
+        }
         None => Ok(options),
     }
 }
 
 /// Checks the syntax of the values that only the daemon uses.
-fn check_names(config: &Config) -> Result<(), Failure> {
+fn check_names(config: &Config) -> Result<(), Invalid> {
     for (key, list) in [
         ("http-addr", &config.http_addr),
         ("status-addr", &config.status_addr),
@@ -183,18 +214,24 @@ fn check_names(config: &Config) -> Result<(), Failure> {
                 .rsplit_once(':')
                 .is_some_and(|(_, port)| port.parse::<u16>().is_ok());
             if !(address.is_empty() || address.starts_with('/') || has_port) {
-                return Err(fatal(format!(
-                    "--{key}: {address:?} is not a listen address: write ADDRESS:PORT, :PORT or /PATH"
-                )));
+                return Err(invalid(
+                    &[key],
+                    format!(
+                        "--{key}: {address:?} is not a listen address: write ADDRESS:PORT, :PORT or /PATH"
+                    ),
+                ));
             }
         }
     }
     let bridge = &config.weave_bridge;
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     if !(1..libc::IFNAMSIZ).contains(&bridge.len()) || !bridge.chars().all(is_allowed) {
-        return Err(fatal(format!(
-            "--weave-bridge: {bridge:?} is not an interface name: use up to 15 letters, digits, '-', '_' and '.'"
-        )));
+        return Err(invalid(
+            &["weave-bridge"],
+            format!(
+                "--weave-bridge: {bridge:?} is not an interface name: use up to 15 letters, digits, '-', '_' and '.'"
+            ),
+        ));
     }
     Ok(())
 }
@@ -203,7 +240,7 @@ fn host_name() -> String {
     nix::unistd::gethostname().map_or_else(|_| "weave".to_owned(), |name| name.to_string_lossy().into_owned())
 }
 
-fn level(text: &str) -> Result<tracing::level_filters::LevelFilter, Failure> {
+fn level(text: &str) -> Result<tracing::level_filters::LevelFilter, Invalid> {
     use tracing::level_filters::LevelFilter;
     Ok(match text.to_lowercase().as_str() {
         "trace" => LevelFilter::TRACE,
@@ -212,51 +249,68 @@ fn level(text: &str) -> Result<tracing::level_filters::LevelFilter, Failure> {
         "warn" | "warning" => LevelFilter::WARN,
         "error" | "fatal" | "panic" => LevelFilter::ERROR,
         _ => {
-            return Err(fatal(format!(
-                "not a valid logrus Level: \"{text}\". Use debug, info, warning or error."
-            )));
+            return Err(invalid(
+                &["log-level"],
+                format!("not a valid logrus Level: \"{text}\". Use debug, info, warning or error."),
+            ));
         }
     })
 }
 
-fn ipam(config: &Config, range_is_default: bool) -> Result<Option<IpamOptions>, Failure> {
+fn ipam(config: &Config, effective: &Layer) -> Result<Option<IpamOptions>, Invalid> {
     let set = |value: &Option<String>| value.as_ref().is_some_and(|v| !v.is_empty());
     let range = config.ipalloc_range.as_str();
     if range.is_empty() {
         if set(&config.ipalloc_init) {
-            return Err(fatal("--ipalloc-init specified without --ipalloc-range."));
+            return Err(invalid(
+                &["ipalloc-init", "ipalloc-range"],
+                "--ipalloc-init specified without --ipalloc-range.",
+            ));
         }
         if set(&config.ipalloc_default_subnet) {
-            return Err(fatal(
+            return Err(invalid(
+                &["ipalloc-default-subnet", "ipalloc-range"],
                 "--ipalloc-default-subnet specified without --ipalloc-range.",
             ));
         }
         return Ok(None);
     }
     let init = InitMode::parse(config.ipalloc_init.as_deref().unwrap_or_default())
-        .map_err(|e| fatal(format!("Unable to parse --ipalloc-init: {e}")))?;
-    let range = Cidr::parse_subnet(range).map_err(fatal)?;
+        .map_err(|e| invalid(&["ipalloc-init"], format!("Unable to parse --ipalloc-init: {e}")))?;
+    let range = Cidr::parse_subnet(range).map_err(|error| invalid(&["ipalloc-range"], error))?;
     let default_subnet = match config.ipalloc_default_subnet.as_deref() {
-        Some(subnet) if !subnet.is_empty() => Cidr::parse_subnet(subnet).map_err(fatal)?,
+        Some(subnet) if !subnet.is_empty() => {
+            Cidr::parse_subnet(subnet).map_err(|error| invalid(&["ipalloc-default-subnet"], error))?
+        }
         _ => range,
     };
     if !default_subnet.range().overlaps(range.range()) {
-        return Err(fatal(format!(
-            "IP address allocation default subnet {default_subnet} does not overlap with allocation range {range}"
-        )));
+        return Err(invalid(
+            &["ipalloc-default-subnet", "ipalloc-range"],
+            format!(
+                "IP address allocation default subnet {default_subnet} does not overlap with allocation range {range}"
+            ),
+        ));
     }
     let reclaim_after = config.reclaim_after.map(|after| after.0);
     if reclaim_after.is_some_and(|after| !(MIN_RECLAIM_AFTER..=MAX_RECLAIM_AFTER).contains(&after)) {
-        return Err(fatal(
+        return Err(invalid(
+            &["reclaim-after"],
             "--reclaim-after: expected a duration of at least a minute, like 1h or 30m",
         ));
     }
     Ok(Some(IpamOptions {
         range,
-        range_is_default,
+        range_is_default: effective
+            .entries
+            .get("ipalloc-range")
+            .is_none_or(|entry| entry.origin == Origin::Default),
         ipv6: match config.ipalloc_range6.as_deref() {
             None | Some(NO_PREFIX | "") => None,
-            Some(prefix) => Some(Ipv6Range::new(range, prefix).map_err(fatal)?),
+            Some(prefix) => Some(
+                Ipv6Range::new(range, prefix)
+                    .map_err(|error| invalid(&["ipalloc-range6", "ipalloc-range"], error))?,
+            ),
         },
         default_subnet,
         init,

@@ -11,7 +11,7 @@ use weave_docker::proxy::ListenAddress;
 use weave_docker::tls::{self, TlsOptions};
 use weave_types::paths::absolute;
 
-use super::options::fatal;
+use super::options::{Invalid, fatal, invalid};
 use crate::{Env, Failure};
 
 /// Name of the proxy's socket in the run directory.
@@ -28,11 +28,12 @@ pub(super) fn checked(
     env: &DockerEnv,
     run_dir: &Path,
     daemons: impl FnOnce() -> Vec<Vec<String>>,
-) -> Result<ProxyOptions, Failure> {
+) -> Result<ProxyOptions, Invalid> {
     let run = match (args.proxy, docker_api) {
         (Some(false), _) | (None, "") => Run::Off,
         (Some(true), "") => {
-            return Err(fatal(
+            return Err(invalid(
+                &["proxy", "docker-api"],
                 "Could not start proxy: there is no Docker, as --docker-api is empty",
             ));
         }
@@ -52,15 +53,18 @@ pub(super) fn checked(
     }
     let place = |text: String| match text.parse() {
         Ok(place) => Ok((text, place)),
-        Err(error @ weave_docker::proxy::InvalidListenAddress::Relative) => Err(Failure::error(error)),
-        Err(error) => Err(fatal(error)),
+        Err(error @ weave_docker::proxy::InvalidListenAddress::Relative) => {
+            Err(invalid(&["proxy-listen"], error).without_prefix())
+        }
+        Err(error) => Err(invalid(&["proxy-listen"], error)),
     };
     let places: Vec<(String, ListenAddress)> = texts.into_iter().map(place).collect::<Result<_, _>>()?;
     let hostname_match = args.hostname_match.clone();
     if let Err(error) = Regex::new(&hostname_match) {
-        return Err(fatal(format!(
-            "Could not start proxy: Incorrect hostname match '{hostname_match}': {error}"
-        )));
+        return Err(invalid(
+            &["hostname-match"],
+            format!("Could not start proxy: Incorrect hostname match '{hostname_match}': {error}"),
+        ));
     }
     // A socket from a service manager may be a TCP socket.
     let is_tcp = |(_, place): &(String, ListenAddress)| {
@@ -276,6 +280,7 @@ mod tests {
         checked(&line.args, api, &env(client), Path::new("/run/weave"), || {
             daemon.map(words).into_iter().collect()
         })
+        .map_err(|invalid| invalid.explain(&weave_config::Layer::default()))
     }
 
     #[test]

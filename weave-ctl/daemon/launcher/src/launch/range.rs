@@ -43,18 +43,26 @@ pub(crate) async fn check_routes(range: &str, standing: Standing) -> Outcome {
 
 /// Checks the ranges of a launch against routes, this host's addresses, and those of the given peers (cli.md 4.3).
 pub(super) async fn check(options: &LaunchOptions, standing: Standing, entry: Option<&Entry>) -> Outcome {
-    let Conflict { cause, advice } = match find_conflict(options, entry).await {
-        Ok(Some(conflict)) => conflict,
-        Err(failure) if standing == Standing::Newcomer => return Err(failure),
-        Ok(None) | Err(_) => return Ok(()),
-    };
-    if standing == Standing::Newcomer {
-        bail!("{cause}\nERROR: {advice}");
+    if let Some(warning) = judge(find_conflict(options, entry).await, standing)? {
+        note(&format!("WARNING: {warning}"));
     }
-    note(&format!(
-        "WARNING: {cause}. Containers cannot reach the machines that have such addresses."
-    ));
     Ok(())
+}
+
+/// Fails for a newcomer whose range has a conflict or can't be checked. A member gets a warning instead.
+fn judge(found: Result<Option<Conflict>, Failure>, standing: Standing) -> Result<Option<String>, Failure> {
+    match (found, standing) {
+        (Ok(None), _) => Ok(None),
+        (Ok(Some(Conflict { cause, advice })), Standing::Newcomer) => bail!("{cause}\nERROR: {advice}"),
+        (Ok(Some(Conflict { cause, .. })), Standing::Member) => Ok(Some(format!(
+            "{cause}. Containers cannot reach the machines that have such addresses."
+        ))),
+        (Err(failure), Standing::Newcomer) => Err(failure),
+        (Err(failure), Standing::Member) => Ok(Some(format!(
+            "cannot check the range against this host's routes: {}",
+            failure.text
+        ))),
+    }
 }
 
 /// Reason to refuse a newcomer's range.
@@ -133,5 +141,17 @@ pub(super) fn check_host(options: &LaunchOptions, host: IpAddr) -> Result<(), Cl
     match ipv4.into_iter().chain(ipv6).find(|range| range.contains(host)) {
         Some(range) => Err(Clash { range, host }),
         None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_check_stops_a_newcomer_and_warns_a_member() {
+        let judged = |standing| judge(Err(failure!("no netlink")), standing);
+        assert!(judged(Standing::Newcomer).is_err());
+        assert!(matches!(judged(Standing::Member), Ok(Some(warning)) if warning.contains("no netlink")));
     }
 }

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use weave_api_types::fastdp::UNCHECKED;
+use weave_client::advice::FIRST_STEP;
 use weave_client::client::Client;
 use weave_client::output::wording;
 use weave_client::peers::warn_unresolved;
@@ -103,10 +104,14 @@ pub(super) fn run(mut args: LaunchArgs, env: &Env, given_words: &[String], entry
     } else {
         Standing::of(&options.paths)
     };
-    let has_key = entry.is_some()
-        || credentials.is_some()
-        || configured.layers.has_key
-        || options.host_key == Some(true);
+    let is_keyed = entry.is_some() || credentials.is_some() || configured.layers.has_key;
+    // If the saved options are lost but the data are not, the key may have been lost with the options.
+    let history_is_known = configured.previous.is_some() || standing == Standing::Newcomer;
+    if options.host_key == Some(true) && !is_keyed && history_is_known {
+        let text = format!("host-key is set, but this host has no key yet. {FIRST_STEP}");
+        return Err(Failure::new(service::NOT_CONFIGURED, text));
+    }
+    let has_key = is_keyed || options.host_key == Some(true);
     if has_key {
         options.host_key.get_or_insert(true);
     }
@@ -260,7 +265,7 @@ fn run_in_background(
             if io::stdout().is_terminal() || entry.is_some() {
                 let has_joined = summary::print(&client, &options).await?;
                 return match entry {
-                    Some(Entry::Join(_)) if !has_joined => Err(Failure::silent(1)),
+                    Some(Entry::Join(_) | Entry::Rejoin) if !has_joined => Err(Failure::silent(1)),
                     _ => Ok(()),
                 };
             }

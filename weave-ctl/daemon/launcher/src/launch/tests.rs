@@ -494,3 +494,34 @@ fn environment() {
         Some(1)
     );
 }
+
+#[test]
+#[allow(clippy::unwrap_used)]
+fn an_invalid_value_in_the_file_is_reported_with_its_line() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("config.toml");
+    for mistake in [
+        "name = 'zz'",
+        "peers-behind = 'lan'",
+        "peers = ['a:x']",
+        "proxy-listen = ['what://x']",
+        "hostname-match = '('",
+        "dns-domain = 'a..b'",
+        "dns-listen-address = '1'",
+        "ipalloc-init = 'what'",
+        "ipalloc-default-subnet = '10.32.0.0/24'",
+        "reclaim-after = '1s'",
+        "rekey-after = '0'",
+    ] {
+        std::fs::write(&path, format!("ipalloc-range = '10.2.0.0/16'\n{mistake}")).unwrap();
+        let layers = layers::Layers {
+            file: weave_config::file::read(&path).unwrap(),
+            ..Default::default()
+        };
+        let text = checked(&layers, &env(&[])).unwrap_err().text;
+        assert!(
+            text.contains("config.toml:2: ") && !text.contains("FATA"),
+            "{text}"
+        );
+    }
+}

@@ -8,7 +8,6 @@ use std::{fs, io};
 
 use weave_client::client::NOT_RUNNING;
 use weave_client::output::progress;
-use weave_client::output::wording;
 
 use super::{DETACHED, systemd};
 use crate::launch::{in_own_session, saved, with_current_file};
@@ -39,8 +38,9 @@ pub fn restart(env: &Env) -> Outcome {
     let lock = lock(env)?;
     let running = Running::find(env)?;
     if let Some(layers) = saved::read(&env.paths)? {
-        with_current_file(&layers, env)
+        let wanted = with_current_file(&layers, env)
             .map_err(|failure| failure!("{}\nThe daemon keeps running unchanged.", failure.text))?;
+        wanted.warn_of_ignored_variables(env)?;
     }
     running.replace(env, &lock)
 }
