@@ -100,7 +100,7 @@ fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
         ensure!(!doctor.contains("vethwl"), "{doctor}");
 
         // `stop` does not affect attached containers. It keeps the network as long as containers use it, and prints
-        // their names.
+        // their IDs for scripts and their names for people.
         let stopped = one.weave(&["stop"])?;
         let short = id.get(..12).context("docker run printed no ID")?;
         let output = format!("{}{}", stopped.stdout, stopped.stderr);
@@ -121,6 +121,11 @@ fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
             address(&one, "third", "weave")? != first,
             "the address was allocated twice"
         );
+
+        let shown = two.host().at_terminal("weave-ctl stop")?.stdout;
+        ensure!(shown.contains("  second"), "{shown}");
+        two.launch(&[&one.host().address().to_string()])?;
+        wait_resolved(lab.host(2)?, "first", &[first])?;
 
         // DNS names and addresses are released when containers are removed.
         for name in ["first", "third"] {

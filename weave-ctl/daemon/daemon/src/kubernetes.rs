@@ -1,12 +1,13 @@
 //! Tasks of the daemon on a Kubernetes node: sets up the bridge, and watches nodes and network policies
 //! (control.md 5.6).
 
+mod bridge;
 mod health;
 mod password;
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use futures_util::StreamExt as _;
 use futures_util::future::OptionFuture;
 use nix::sys::signal::{Signal, raise};
@@ -17,7 +18,6 @@ use weave_kube::api::Api;
 use weave_kube::settings::Settings;
 use weave_linux::firewall::weave_net_rules;
 use weave_linux::gateway::Use;
-use weave_linux::time_limit;
 use weave_mesh::crypto::Password;
 use weave_node::policy::{PolicyInput, PolicyRequest};
 use weave_node::{Input, Request, RequestError};
@@ -27,9 +27,6 @@ use weave_reconciler::HostHandle;
 
 /// Delay before a failed step is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-
-/// Time limit of `weave expose`, which waits for an address and for the firewall.
-const EXPOSE_LIMIT: Duration = Duration::from_secs(120);
 
 /// What the tasks need of the daemon.
 pub(super) struct Parts {
@@ -61,7 +58,10 @@ pub(super) async fn run(parts: Parts) {
         readiness.send_modify(|state| {
             *state = Err("the node has no address in the pod network yet: see 'weave doctor'".to_owned())
         });
-        retry("give the bridge an address", || expose(&settings, &node)).await;
+        retry("give the bridge an address", || {
+            bridge::expose(&settings.expose, &node, &host)
+        })
+        .await;
         let addresses = Vec::from_iter(host.addresses(Use::Expose).iter().map(|one| one.ip().to_string()));
         let _ = set_ready.send(addresses.join(","));
         health::wait_joined(&api, &settings.node, &status, &readiness).await;
@@ -82,7 +82,7 @@ pub(super) async fn run(parts: Parts) {
     };
     let membership = async {
         let addresses = async { ready.await.unwrap_or_default() };
-        let port = host.config().port;
+        let port = host.config().options.port;
         let RingIsLost = agent::run(api.clone(), &settings, node.clone(), port, addresses).await;
         tracing::warn!(
             "no node with the address ring is left: exiting, to create a new ring after the restart"
@@ -123,19 +123,6 @@ async fn policy_enforced(node: &NodeHandle) -> Result<(), RequestError> {
     while !(node.policy(PolicyRequest::HasSynced).await? && warnings().await?.is_empty()) {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    Ok(())
-}
-
-/// Gives the bridge its addresses. `WEAVE_EXPOSE_IP` contains arguments of `weave expose`, so that command is run.
-async fn expose(settings: &Settings, node: &NodeHandle) -> Result<()> {
-    node.insist::<()>(|| Request::Prime).await?;
-    let mut command = tokio::process::Command::new(std::env::current_exe()?);
-    command.args(["--local", "expose"]).args(&settings.expose);
-    let output =
-        time_limit::within(EXPOSE_LIMIT, "weave expose", command.kill_on_drop(true).output()).await??;
-    let errors = String::from_utf8_lossy(&output.stderr);
-    let first = errors.lines().next().unwrap_or_default();
-    ensure!(output.status.success(), "{first}");
     Ok(())
 }
 

@@ -13,7 +13,7 @@ use weave_daemon::exiting::is_exiting;
 use weave_daemon::lock::Lock;
 use weave_daemon::standby;
 use weave_docker::options::{MESH_SOCKET, SOCKET};
-use weave_docker::plugin::network::{self, KeepFor, NAME, NetworkLock, Removed};
+use weave_docker::plugin::network::{self, Attached, KeepFor, NAME, NetworkLock, Removed};
 use weave_docker::plugin::options::{FILE_NAME, Networks};
 use weave_docker::plugin::record::PluginRecord;
 use weave_docker::{DEFAULT_HOST, DockerError};
@@ -240,12 +240,12 @@ async fn lock_network(run_dir: &Path) -> Option<NetworkLock> {
     }
 }
 
-fn warn_of_attached(attached: &[String]) {
+fn warn_of_attached(attached: &[Attached]) {
     note(&format!(
         "WARNING: the following containers are still attached to network \"{NAME}\":"
     ));
-    for id in attached {
-        note(&format!("  {}", id.chars().take(12).collect::<String>()));
+    for Attached { id, name } in attached {
+        note(&wording(format!("  {id:.12}"), format!("  {name}")));
     }
     note("Docker operations involving those containers may pause or fail");
     note("while Weave is not running");

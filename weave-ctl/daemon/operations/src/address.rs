@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv6Addr};
 
 use weave_endpoints::Wanted;
-use weave_types::address::{self, Cidr, IpNetwork};
+use weave_types::address::IpNetwork;
 
 use super::Failure;
 
@@ -21,20 +21,11 @@ pub fn leading(args: &[String]) -> Result<(Requested, &[String]), Failure> {
     if addresses.is_empty() {
         return Ok((vec![Wanted::Any(None)], rest));
     }
-    let addresses: Result<Vec<Wanted>, Failure> = addresses.iter().map(|a| parse(a)).collect();
+    let addresses: Result<Vec<Wanted>, Failure> = addresses
+        .iter()
+        .map(|text| text.parse().map_err(Failure::error))
+        .collect();
     Ok((addresses?, rest))
-}
-
-fn parse(text: &str) -> Result<Wanted, Failure> {
-    let bad = Failure::error;
-    match text.strip_prefix("net:") {
-        Some("default") => Ok(Wanted::Any(None)),
-        Some(subnet) => Ok(Wanted::Any(Some(Cidr::parse_subnet(subnet).map_err(bad)?))),
-        None => {
-            let given = address::parse(text.strip_prefix("ip:").unwrap_or(text));
-            Ok(Wanted::Exact(given.map_err(bad)?))
-        }
-    }
 }
 
 /// Returns whether the text has the form of an address argument: four groups of one to three digits, `/`, one or two
@@ -168,6 +159,6 @@ mod tests {
             line(&["10.0.0.1/8", "fd00:1::7/64"].map(|t| t.parse::<IpNetwork>().unwrap())),
             "10.0.0.1 fd00:1::7\n"
         );
-        assert_eq!(line::<Cidr>(&[]), "\n");
+        assert_eq!(line::<IpNetwork>(&[]), "\n");
     }
 }

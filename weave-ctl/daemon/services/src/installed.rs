@@ -63,7 +63,7 @@ impl Installed {
             nl: host.netlink().clone(),
             traffic_rules: host.traffic_rules().clone(),
             policy: host.policy().enforced().clone(),
-            bridge: host.config().bridge.clone(),
+            bridge: host.config().options.weave_bridge.clone(),
             ranges: ipv6::complete(host.config().ipv6, &range),
             links: Vec::new(),
             relays: BTreeMap::new(),

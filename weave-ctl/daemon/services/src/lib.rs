@@ -157,7 +157,7 @@ impl Worker {
     async fn change(&mut self, change: ServiceChange) -> Result<(), RequestError> {
         let host = self.installed.read_host().await.map_err(RequestError::internal)?;
         let mut list = Vec::from_iter(self.services.iter().map(|watched| watched.service.clone()));
-        requests::apply(&mut list, change, &host, self.host.config().port)?;
+        requests::apply(&mut list, change, &host, self.host.config().options.port)?;
         let new: Vec<Arc<WatchedService>> = list.iter().map(|service| self.watch(service.clone())).collect();
         // The old targets serve the clients until the new ones are known.
         let looked_up = futures_util::future::join_all(new.iter().map(|watched| watched.first_findings()));

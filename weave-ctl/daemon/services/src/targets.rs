@@ -205,7 +205,12 @@ impl Resolver {
         let Some(found) = container::resolve(name).transpose()? else {
             return Ok(self.endpoints.addresses_of(name));
         };
-        let interfaces = ps::attached(self.host.netlink(), &self.host.config().bridge, &found.ns).await?;
+        let interfaces = ps::attached(
+            self.host.netlink(),
+            &self.host.config().options.weave_bridge,
+            &found.ns,
+        )
+        .await?;
         let addresses = interfaces.iter().flat_map(ps::AttachedInterface::addresses);
         Ok(addresses.map(|address| address.ip()).collect())
     }

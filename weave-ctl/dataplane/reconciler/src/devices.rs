@@ -18,7 +18,7 @@ const SETTINGS_INTERVAL: Duration = Duration::from_secs(60);
 /// Returns how the bridge has to be, with this MTU in bytes.
 pub(crate) fn bridge_config(config: &Config, mtu: u32) -> BridgeConfig {
     BridgeConfig {
-        name: config.bridge.clone(),
+        name: config.options.weave_bridge.clone(),
         mac: config.name.to_bytes(),
         mtu,
         ipv6: config.ipv6,
@@ -64,7 +64,7 @@ impl Devices {
     /// Returns whether an interface is the bridge or an overlay's port.
     pub(crate) fn is_ours(&self, host: &Shared, overlays: &Overlays, index: u32, name: &str) -> bool {
         self.bridge == Some(index)
-            || name == host.config.bridge
+            || name == host.config.options.weave_bridge
             || name == DATAPATH
             || overlays.has_device(index)
     }

@@ -16,18 +16,18 @@ use crate::handle::Shared;
 /// Tells the server where containers can reach it: at the address of Docker's bridge, and at addresses of the weave
 /// bridge (`weave expose`).
 pub(crate) async fn update_addresses(server: &Handle, config: &Config, nl: &Netlink) -> Result<(), NetError> {
-    let docker = match nl.find_link(&config.docker_bridge).await? {
+    let docker = match nl.find_link(&config.options.docker_bridge).await? {
         Some(link) if config.uses_docker => nl.addresses(link.index).await?,
         _ => Vec::new(),
     };
     let docker = docker.first().map(|cidr| cidr.addr.into());
-    let exposed = match bridge::exposed(nl, &config.bridge).await {
+    let exposed = match bridge::exposed(nl, &config.options.weave_bridge).await {
         // The bridge was deleted; its addresses return with it.
         Err(NetError::NotAttached) => Vec::new(),
         exposed => exposed?.1,
     };
     let mut containers = Vec::new();
-    for bridge in container_bridges(&nl.links().await?, &config.docker_bridge) {
+    for bridge in container_bridges(&nl.links().await?, &config.options.docker_bridge) {
         containers.extend(nl.addresses(bridge.index).await?);
     }
     containers.extend(config.range);
@@ -57,7 +57,7 @@ pub(crate) async fn watch_ipv6_addresses(host: Arc<Shared>) {
     const FURTHER_PAUSE: Duration = Duration::from_secs(4);
     let mut zone = host.node.zone_changes();
     loop {
-        if let Ok(present) = ps::ipv6_addresses(&host.nl, &host.config.bridge).await {
+        if let Ok(present) = ps::ipv6_addresses(&host.nl, &host.config.options.weave_bridge).await {
             host.node.tell(Input::ContainerIpv6(present)).await;
         }
         tokio::time::sleep(SHORTEST_PAUSE).await;

@@ -106,7 +106,7 @@ impl Esp {
             conn,
             key,
             local,
-            udp: path.outer.map(|outer| (host.config.port, outer)),
+            udp: path.outer.map(|outer| (host.config.options.port, outer)),
             own_name: host.config.name,
             remote_name: path.peer,
             is_weave_net: path.is_weave_net,

@@ -76,8 +76,8 @@ impl Exposure {
         let exposure = Self {
             nl: nl.clone(),
             bridges: Bridges {
-                weave: config.bridge.clone(),
-                docker: config.docker_bridge.clone(),
+                weave: config.options.weave_bridge.clone(),
+                docker: config.options.docker_bridge.clone(),
                 is_kubernetes: config.is_kubernetes,
                 ranges: ipv6::complete(config.ipv6, config.range.map(IpNetwork::from).as_slice()),
             },

@@ -160,7 +160,13 @@ impl HostHandle {
         }
         let peers = self.0.node.report(Detail::All).await?.report.peer_addresses();
         for address in ipv6::complete(self.config().ipv6, &new) {
-            let found = overlap::cut_off_peer(self.netlink(), &self.config().bridge, address, &peers).await;
+            let found = overlap::cut_off_peer(
+                self.netlink(),
+                &self.config().options.weave_bridge,
+                address,
+                &peers,
+            )
+            .await;
             if let Some(peer) = found.map_err(RequestError::internal)? {
                 return Err(RequestError::BadRequest(format!(
                     "the address {address} would cut this host off from its peer at {peer}: choose a subnet that \

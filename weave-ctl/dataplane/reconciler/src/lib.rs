@@ -31,8 +31,6 @@ mod streams;
 mod tunnels;
 mod worker;
 
-use std::net::IpAddr;
-
 pub use driver::PathDriver;
 pub use firewall::traffic_rules::TrafficRules;
 pub use handle::{HostHandle, PortHold};
@@ -55,14 +53,6 @@ pub struct Config {
     pub options: std::sync::Arc<weave_config::Config>,
     /// Peer name, which is also the MAC address of the bridge.
     pub name: PeerName,
-    /// Listen address of the mesh; `None` for all addresses.
-    pub host: Option<IpAddr>,
-    /// TCP port of the mesh. The overlays use the same and the next UDP port.
-    pub port: u16,
-    /// Name of the weave bridge.
-    pub bridge: String,
-    /// Name of Docker's bridge.
-    pub docker_bridge: String,
     /// Whether weave works with Docker on this host.
     pub uses_docker: bool,
     /// Whether this host is a Kubernetes node.
@@ -101,6 +91,6 @@ impl Config {
     /// Returns the UDP port on which this host receives VXLAN. Only the device for that port floods frames of unknown
     /// destination; otherwise they would be sent twice.
     fn vxlan_port(&self) -> u16 {
-        self.port.wrapping_add(1)
+        self.options.port.wrapping_add(1)
     }
 }

@@ -59,7 +59,7 @@ pub(crate) async fn follow(host: Arc<Shared>) {
 
 /// Runs until the bridge is gone.
 async fn follow_bridge(host: &Shared) -> Result<Infallible, NetError> {
-    let bridge = host.nl.link(&host.config.bridge).await?;
+    let bridge = host.nl.link(&host.config.options.weave_bridge).await?;
     let reports = Reports::open(host.nl.ns(), bridge.index).await?;
     let mut ports = BTreeMap::new();
     let mut due = Instant::now() + REREAD;

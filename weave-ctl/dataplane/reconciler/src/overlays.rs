@@ -248,7 +248,7 @@ impl Overlays {
         if let Ok(backend) = &mut self.fastdp
             && !backend.vxlans().contains_key(&port)
         {
-            let bridge = host.nl.link(&host.config.bridge).await?;
+            let bridge = host.nl.link(&host.config.options.weave_bridge).await?;
             receive_vxlan(backend.as_mut(), &host.nl, &bridge, &host.config, port).await?;
         }
         Ok(())
@@ -415,7 +415,7 @@ async fn start_sleeve(
     // Sleeve also works over TCP, so a user who occupies its port costs only speed. The report names the conflict.
     let (host, port) = match config.udp_port_user {
         Some(_) => (Some(std::net::Ipv4Addr::LOCALHOST.into()), 0),
-        None => (config.host, config.port),
+        None => (config.options.host, config.options.port),
     };
     let engine = Engine::start(
         engine::Config {

@@ -133,7 +133,7 @@ impl Kernel {
     pub(crate) fn new(config: &Config) -> Self {
         let state = State {
             bpf_dir: config.paths.bpf_dir.clone(),
-            bridge: config.bridge.clone(),
+            bridge: config.options.weave_bridge.clone(),
             allow_multicast: config.policy.allow_multicast,
             after_nat: config.policy.kubernetes,
             ..State::default()

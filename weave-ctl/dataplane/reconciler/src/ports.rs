@@ -114,8 +114,8 @@ async fn tell(host: &Shared, change: PortChange) {
 /// Looks for attached containers, whose addresses may be missing from the saved state, and tells the node.
 pub(crate) async fn find_attached(host: Arc<Shared>) {
     let found = async {
-        let (_, exposed) = bridge::exposed(&host.nl, &host.config.bridge).await?;
-        let containers = ps::list_attached(&host.nl, &host.config.bridge).await?;
+        let (_, exposed) = bridge::exposed(&host.nl, &host.config.options.weave_bridge).await?;
+        let containers = ps::list_attached(&host.nl, &host.config.options.weave_bridge).await?;
         let containers = containers.into_iter().map(|c| (c.id, c.cidrs));
         Ok::<_, NetError>(containers.chain([(expose::OWNER.to_owned(), exposed)]).collect())
     };

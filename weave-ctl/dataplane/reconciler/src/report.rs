@@ -46,7 +46,7 @@ pub(crate) fn complete(
     }
     report.router.interface = match overlays.fastdp {
         Ok(_) if overlays.open_vswitch().is_some() => format!("{DATAPATH} (via ODP)"),
-        Ok(_) => format!("{} (via BPF)", config.bridge),
+        Ok(_) => format!("{} (via BPF)", config.options.weave_bridge),
         Err(_) => format!("{TAP} (via TAP)"),
     };
     if node.detail == Detail::All {

@@ -80,7 +80,7 @@ impl Guarded {
         if !has_prepared {
             return;
         }
-        if let Err(error) = bridge::delete_all(&self.nl, &self.config.bridge).await {
+        if let Err(error) = bridge::delete_all(&self.nl, &self.config.options.weave_bridge).await {
             tracing::warn!(%error, "devices remain after the failed start");
         }
         if let Err(error) = gateway::clear(self.nl.ns()).await {
@@ -126,7 +126,7 @@ impl Guarded {
         let overlays = Overlays::start(&config, nl, node, short_id, mtu.bytes()).await?;
         // The mark tells a launch that finds none of weave's files whether this host has a password.
         let marked = async {
-            let bridge = nl.link(&config.bridge).await?;
+            let bridge = nl.link(&config.options.weave_bridge).await?;
             Mark::Encrypted.set(nl, &bridge, config.is_encrypted).await
         };
         if let Err(error) = marked.await {
@@ -134,7 +134,7 @@ impl Guarded {
         }
         if self.bridge.as_ref().is_some_and(|link| link.mtu != mtu.bytes()) {
             // The operator has asked for another MTU, or the containers' own is of no use.
-            set_guest_mtu(nl, &config.bridge, mtu.bytes());
+            set_guest_mtu(nl, &config.options.weave_bridge, mtu.bytes());
         }
         let esp = Esp::adopt(nl).await;
         let inherited = overlays.backend().map(|backend| backend.inherited_next_hops());
@@ -149,7 +149,7 @@ impl Guarded {
         self.port_rules.demand_encryption(esp.remotes()).await;
         let paths = weave_paths::Config {
             name: config.name,
-            port: config.port,
+            port: config.options.port,
             is_encrypted: config.is_encrypted,
             no_fastdp: overlays.fastdp.is_err().then_some(if config.options.no_fastdp {
                 Fallback::Disabled
@@ -208,7 +208,7 @@ impl Guarded {
         // Names are registered for the addresses that containers have, so those of the old range must be gone by then.
         let new = config.ipv6;
         let change = RangeChange { old, new };
-        if let Err(error) = change.apply(&self.nl, &config.bridge).await {
+        if let Err(error) = change.apply(&self.nl, &config.options.weave_bridge).await {
             tracing::warn!(%error, "cannot change the IPv6 addresses of all containers");
         }
         Ok(exposed)
@@ -223,9 +223,10 @@ async fn first_mtu(nl: &Netlink, config: &Config) -> Result<Mtu, NetError> {
         let own = addresses.iter().filter(|(index, _)| *index == link.index);
         Vec::from_iter(own.map(|(_, ip)| *ip))
     };
-    let external = mesh_ports::external_devices(nl, &links, &config.bridge).await;
+    let external = mesh_ports::external_devices(nl, &links, &config.options.weave_bridge).await;
     let underlays = links.iter().filter(|link| {
-        let is_ours = link.name == config.bridge || link.master.is_some() || link.vxlan.is_some();
+        let is_ours =
+            link.name == config.options.weave_bridge || link.master.is_some() || link.vxlan.is_some();
         let leads_to_containers = link.kind.as_deref() == Some("bridge") && !external.contains(&link.name);
         link.up
             && link.mac.is_some()

@@ -344,13 +344,13 @@ impl Worker {
             Err(error) => return tracing::warn!(%error, "cannot list the addresses of this host"),
         };
         let links = nl.links().await.unwrap_or_default();
-        let bridges = container_bridges(&links, &config.docker_bridge).map(|bridge| bridge.index);
+        let bridges = container_bridges(&links, &config.options.docker_bridge).map(|bridge| bridge.index);
         let internal: BTreeSet<u32> = bridges.chain(self.devices.bridge()).collect();
         let external = all
             .iter()
             .filter(|(index, ip)| !internal.contains(index) && !ip.is_loopback());
         // `--host ::` stands for all addresses, including IPv4.
-        let sources: Vec<IpAddr> = match config.host.filter(|host| *host != Ipv6Addr::UNSPECIFIED) {
+        let sources: Vec<IpAddr> = match config.options.host.filter(|host| *host != Ipv6Addr::UNSPECIFIED) {
             Some(host) => vec![host],
             None => external.map(|(_, ip)| *ip).collect(),
         };

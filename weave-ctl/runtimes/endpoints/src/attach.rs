@@ -15,7 +15,7 @@ use weave_linux::marks::Mark;
 use weave_linux::routes::Route;
 use weave_linux::{NetError, Netns, bandwidth, plugin_pair, underlay};
 use weave_policy::records::Endpoint;
-use weave_types::address::{Address, Cidr, IpNetwork, ipv4};
+use weave_types::address::{self, Address, Cidr, CidrError, IpNetwork, ipv4};
 use weave_types::name::local_unicast;
 use weave_types::sources::Sources;
 use weave_types::usable;
@@ -40,6 +40,19 @@ pub enum Wanted {
     Exact(IpNetwork),
     /// Any address of this subnet, or of the default subnet.
     Any(Option<Cidr>),
+}
+
+impl std::str::FromStr for Wanted {
+    type Err = CidrError;
+
+    /// Parses `[ip:]CIDR`, `net:CIDR` or `net:default` (cli.md 3.1).
+    fn from_str(text: &str) -> Result<Self, CidrError> {
+        Ok(match text.strip_prefix("net:") {
+            Some("default") => Self::Any(None),
+            Some(subnet) => Self::Any(Some(Cidr::parse_subnet(subnet)?)),
+            None => Self::Exact(address::parse(text.strip_prefix("ip:").unwrap_or(text))?),
+        })
+    }
 }
 
 impl Wanted {

@@ -18,10 +18,6 @@ pub(super) fn host(options: &LaunchOptions, name: PeerName, is_encrypted: bool) 
     weave_reconciler::Config {
         name,
         options: Arc::clone(&options.config),
-        host: options.config.host,
-        port: options.config.port,
-        bridge: options.config.weave_bridge.clone(),
-        docker_bridge: options.config.docker_bridge.clone(),
         uses_docker: !options.docker_api.is_empty(),
         is_kubernetes: options.kubernetes.is_some(),
         mtu: match options.config.mtu {

@@ -39,8 +39,8 @@ impl PortRules {
         let rules = Self {
             nl: nl.clone(),
             ports: Arc::new(Mutex::new(Ports {
-                mesh: config.port,
-                bridge: config.bridge.clone(),
+                mesh: config.options.port,
+                bridge: config.options.weave_bridge.clone(),
                 given: Vec::new(),
                 has_tenants: config.is_kubernetes,
                 behind: config.peers_behind.clone(),

@@ -46,7 +46,7 @@ impl TrafficRules {
         };
         let rules = Self {
             nl: nl.clone(),
-            docker: config.docker_bridge.as_str().into(),
+            docker: config.options.docker_bridge.as_str().into(),
             state: Arc::new(Mutex::new(state)),
         };
         match nl.links().await {

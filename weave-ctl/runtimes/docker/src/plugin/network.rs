@@ -48,9 +48,22 @@ struct Network {
     containers: Option<BTreeMap<String, Value>>,
 }
 
+/// Running container on a network.
+#[derive(Debug)]
+pub struct Attached {
+    /// Full ID.
+    pub id: String,
+    /// Name, without a leading slash.
+    pub name: String,
+}
+
 impl Network {
-    fn running(&self) -> Vec<String> {
-        self.containers.iter().flat_map(BTreeMap::keys).cloned().collect()
+    fn running(&self) -> Vec<Attached> {
+        let attached = |(id, endpoint): (&String, &Value)| Attached {
+            id: id.clone(),
+            name: endpoint["Name"].as_str().unwrap_or(id).to_owned(),
+        };
+        self.containers.iter().flatten().map(attached).collect()
     }
 }
 
@@ -309,12 +322,12 @@ pub enum KeepFor {
     RunningContainers,
 }
 
-/// Removes the network `weave` if it belongs to `driver`. Returns the full IDs of the running containers that prevent the
+/// Removes the network `weave` if it belongs to `driver`. Returns the running containers that prevent the
 /// removal. Does nothing if the engine does not answer.
 ///
 /// # Errors
 /// The engine's message.
-pub async fn remove(host: &str, driver: &str, keep_for: KeepFor) -> Result<Vec<String>, DockerError> {
+pub async fn remove(host: &str, driver: &str, keep_for: KeepFor) -> Result<Vec<Attached>, DockerError> {
     let network = match find(host).await {
         Ok(Some(found)) if found.driver == driver => found,
         Ok(_) | Err(DockerError::Unreachable(_)) => return Ok(Vec::new()),
@@ -347,8 +360,7 @@ pub async fn remove_by_force(host: &str, id: &str) -> Result<Option<Removed>, Do
         found => found?,
     };
     let mut disconnected = Vec::new();
-    for (container, endpoint) in network.containers.iter().flatten() {
-        let name = endpoint["Name"].as_str().unwrap_or(container);
+    for Attached { name, .. } in network.running() {
         let request = json!({"Container": name, "Force": true});
         client::send(
             host,
@@ -357,7 +369,7 @@ pub async fn remove_by_force(host: &str, id: &str) -> Result<Option<Removed>, Do
             Some(&request),
         )
         .await?;
-        disconnected.push(name.to_owned());
+        disconnected.push(name);
     }
     delete(host, &network).await?;
     Ok(Some(Removed {
