@@ -119,7 +119,7 @@ spec:
               valueFrom:
                 fieldRef: {apiVersion: v1, fieldPath: spec.nodeName}
           readinessProbe:
-            httpGet: {host: 127.0.0.1, port: 6784, path: /ready}
+            httpGet: {host: 127.0.0.1, port: 6784, path: /v1/ready}
             periodSeconds: 3
             timeoutSeconds: 3
           livenessProbe:

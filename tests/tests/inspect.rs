@@ -302,7 +302,7 @@ fn flows_and_probes_need_a_password_or_consent_and_root() {
             "--clear-groups",
             "curl",
             "-sd{}",
-            "127.0.0.1:6784/inspect",
+            "127.0.0.1:6784/v1/inspect/query",
         ])?;
         ensure!(user.stdout.contains("only root"), "{user}");
         Ok(())

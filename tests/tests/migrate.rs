@@ -111,7 +111,7 @@ fn check_takeover(underlay: Underlay) {
         create_weave_net_interfaces(first, old.netns())?;
         add_outdated_entries(first, &old, &far, &there.to_string())?;
         let source =
-            Path::new(env!("CARGO_MANIFEST_DIR")).join("../weave-ctl/daemon/daemon/src/legacy/testdata/weavedata.db");
+            Path::new(env!("CARGO_MANIFEST_DIR")).join("../weave-ctl/compat/src/data/testdata/weavedata.db");
         let file = first.data_dir().join("weavedata.db");
         fs::copy(&source, &file)?;
         fs::copy(REPORT, first.data_dir().join("weave-report.json"))?;
@@ -219,7 +219,7 @@ fn launch_refuses_an_unusable_state_file_of_weave_net() {
             let host = lab.host(1)?;
             let file = host.data_dir().join("weavedata.db");
             let source = Path::new(env!("CARGO_MANIFEST_DIR"))
-                .join("../weave-ctl/daemon/daemon/src/legacy/testdata/weavedata.db");
+                .join("../weave-ctl/compat/src/data/testdata/weavedata.db");
             fs::copy(&source, &file)?;
 
             // A state file of another peer is refused, and the error names that peer.

@@ -15,9 +15,9 @@ fn page(host: &Host, page: &str) -> Result<String> {
     host.weave(&["status", page])?.ok()
 }
 
-/// Sends `POST /ipam/adopt` to the daemon through bash, because the host may have no HTTP client.
+/// Sends `POST /v1/ipam/adopt` to the daemon through bash, because the host may have no HTTP client.
 fn adopt(host: &Host) -> Result<String> {
-    let request = "POST /ipam/adopt HTTP/1.0\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n";
+    let request = "POST /v1/ipam/adopt HTTP/1.0\r\nHost: localhost\r\nContent-Length: 2\r\n\r\n{}";
     let script = format!("exec 3<>/dev/tcp/127.0.0.1/6784; printf '{request}' >&3; cat <&3");
     let answer = host.exec(&["bash", "-c", &script])?.ok()?;
     ensure!(answer.starts_with("HTTP/1.0 200"), "{answer}");
@@ -75,10 +75,7 @@ fn hosts_with_different_rings_stay_connected_and_merge() {
             answer.contains(&format!("{other}/12")) && answer.contains("kept"),
             "{answer}"
         );
-        ensure!(
-            !answer.contains("lost") && !answer.contains("waiting"),
-            "{answer}"
-        );
+        ensure!(answer.contains(r#""lost":[],"waiting":[]"#), "{answer}");
         for host in [first, second] {
             wait_for("a common address ring", LIMIT, || {
                 let text = page(host, "ipam")?;

@@ -148,6 +148,18 @@ fn members_of_the_group_weave_can_make_changes() {
             let targets = host.weave(&["status", "targets"])?.ok()?;
             ensure!(targets.contains("192.0.2.1") == may_change, "group {group}: {targets}");
         }
+        for (request, expected) in [
+            ("127.0.0.1:6784/v1/services", r#"{"services":"#),
+            ("127.0.0.1:6784/v1/policies", r#"{"code":"forbidden""#),
+            ("-d{} 127.0.0.1:6784/v1/policies/denials", r#"{"code":"forbidden""#),
+            ("127.0.0.1:6782/v1/policies", r#"{"code":"not_found""#),
+            ("--unix-socket control.sock weave/v1/policies", r#"{"documents":"#),
+            ("--unix-socket control.sock -d{} weave/v1/cni", r#"{"code":"forbidden""#),
+        ] {
+            let member = "setpriv --reuid=65534 --regid=65534 --groups=4242";
+            let answer = host.sh(&format!("cd $WEAVE_RUN_DIR; {member} curl --silent {request}"))?;
+            ensure!(answer.starts_with(expected), "{request}: {answer}");
+        }
         Ok(())
     });
 }

@@ -4,9 +4,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use weave_api_types::hosts::{Host, Network};
+use weave_api_types::v1::cluster::{ListInvitations, LockCluster};
 use weave_client::output::wording;
 use weave_config::duration;
-use weave_launcher::trust::{self, Invitation, Issued, Unenrolled};
+use weave_launcher::trust::{self, Invitation, Issued};
 use weave_types::{table, units};
 
 use crate::client::Client;
@@ -112,10 +113,11 @@ async fn network(client: &Client) -> Result<(Network, u16), Failure> {
 pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
     let client = env.client();
     if let Some(text) = args.withdraw {
-        out(&trust::withdraw(text, env).await?);
+        trust::withdraw(text, env).await?;
+        out("The token is withdrawn.\n");
         return Ok(());
     } else if args.list {
-        out(&trust::invitations(env).await?);
+        out(&client.send(&ListInvitations).await?.to_string());
         return Ok(());
     }
     let (network, port) = network(&client).await?;
@@ -174,21 +176,18 @@ pub(super) async fn hosts(args: HostsArgs, env: &Env) -> Outcome {
 }
 
 pub(super) async fn revoke(args: RevokeArgs, env: &Env) -> Outcome {
-    out(&trust::revoke(args.host, args.recovery_key_file.as_deref(), env).await?);
+    let revoked = trust::revoke(args.host, args.recovery_key_file.as_deref(), env).await?;
+    out(&revoked.to_string());
     Ok(())
 }
 
 pub(super) async fn lock(LockArgs { force }: LockArgs, env: &Env) -> Outcome {
-    let unenrolled = if force {
-        Unenrolled::Disconnect
-    } else {
-        Unenrolled::Refuse
-    };
-    out(&trust::lock(unenrolled, env).await?);
+    out(&env.client().send(&LockCluster { force }).await?.to_string());
     Ok(())
 }
 
 pub(super) async fn recover(args: RecoverArgs, env: &Env) -> Outcome {
-    out(&trust::recover(args.recovery_key_file.as_deref(), env).await?);
+    let recovered = trust::recover(args.recovery_key_file.as_deref(), env).await?;
+    out(&recovered.to_string());
     Ok(())
 }

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use weave_api_types::password::PasswordChange;
+use weave_api_types::v1::cluster::FinishPassword;
 
 use super::{Env, Failure, Outcome, note, out};
 
@@ -44,7 +45,8 @@ pub(super) async fn password(args: PasswordArgs, env: &Env) -> Outcome {
     let client = env.client();
     match args.step {
         Step::Change { password_file } => {
-            out(&weave_launcher::password::change(password_file.as_deref(), env).await?);
+            let progress = weave_launcher::password::change(password_file.as_deref(), env).await?;
+            out(&PasswordChange::text(progress.change.as_ref()));
             note(
                 "This host has saved the new password. Put it into your password file or WEAVE_PASSWORD as well.",
             );
@@ -58,8 +60,7 @@ pub(super) async fn password(args: PasswordArgs, env: &Env) -> Outcome {
             }
         }
         Step::Finish { force } => {
-            let query = if force { "?force=true" } else { "" };
-            out(&client.call("DELETE", &format!("/password{query}"), &[]).await?);
+            out(&client.send(&FinishPassword { force }).await?.to_string());
         }
     }
     Ok(())

@@ -4,7 +4,10 @@ use std::fs;
 use std::io::{self, Read};
 use std::time::Duration;
 
-use weave_policy::request::{File, Reply, Request};
+use weave_api_types::v1::Operation;
+use weave_api_types::v1::policy::{
+    ApplyPolicies, CheckConnection, DeletePolicies, ListDenials, ListPolicies, PolicyFile, ShowRules,
+};
 use weave_policy::workload::{self, Labels, NAMESPACE_LABEL, Port};
 use weave_policy::yaml::MAX_FILE;
 
@@ -100,42 +103,53 @@ fn destination(text: &str) -> Result<(String, Port), Box<dyn std::error::Error +
 
 pub(super) async fn policy(args: PolicyArgs, env: &Env) -> Outcome {
     let client = env.client();
-    let request = match args.action {
-        Action::Apply { files, audit } => Request::Apply {
-            files: read(files)?,
-            audit,
-        },
+    match args.action {
+        Action::Apply { files, audit } => {
+            let files = read(files)?;
+            let change = ask(&client, &ApplyPolicies { files, audit }).await?;
+            warn(&change.warnings);
+            out(&change.to_string());
+        }
         Action::Delete {
             names,
             namespace,
             files,
         } => {
             let prefix = namespace.map(|namespace| namespace + "/").unwrap_or_default();
-            Request::Delete {
+            let request = DeletePolicies {
                 files: read(files)?,
                 names: names.iter().map(|name| format!("{prefix}{name}")).collect(),
+            };
+            let change = ask(&client, &request).await?;
+            warn(&change.warnings);
+            out(&change.to_string());
+        }
+        Action::List => {
+            let list = ask(&client, &ListPolicies).await?;
+            warn(&list.warnings);
+            out(&list.to_string());
+        }
+        Action::Show { container } => {
+            let container = known_name(container, env).await;
+            out(&ask(&client, &ShowRules { container }).await?.to_string());
+        }
+        Action::Check { from, to: (to, port) } => {
+            let request = CheckConnection {
+                from: known_name(from, env).await,
+                to: known_name(to, env).await,
+                port: port.into(),
+            };
+            let verdict = ask(&client, &request).await?;
+            warn(&verdict.warnings);
+            out(&verdict.to_string());
+            if verdict.denied {
+                return Err(Failure::silent(DENIED));
             }
         }
-        Action::List => Request::List,
-        Action::Show { container } => Request::Show {
-            container: known_name(container, env).await,
-        },
-        Action::Check { from, to: (to, port) } => Request::Check {
-            from: known_name(from, env).await,
-            to: known_name(to, env).await,
-            port,
-        },
-        Action::Suggest(args) => return inspect::suggest(args, env).await,
-        Action::Watch => return watch(&client).await,
-    };
-    let message = Some("Waiting until the hosts enforce the policy ...");
-    let reply = with_progress(message, ask(&client, &request)).await?;
-    out(&reply.text);
-    if reply.denied {
-        Err(Failure::silent(DENIED))
-    } else {
-        Ok(())
+        Action::Suggest(args) => inspect::suggest(args, env).await?,
+        Action::Watch => watch(&client).await?,
     }
+    Ok(())
 }
 
 /// Replaces an ID, `pid:N`, the path of a namespace or a Compose service by the name under which policy knows the
@@ -150,7 +164,7 @@ async fn known_name(text: String, env: &Env) -> String {
     labels.map_or(text, |labels| labels.workload.to_string())
 }
 
-fn read(names: Vec<String>) -> Result<Vec<File>, Failure> {
+fn read(names: Vec<String>) -> Result<Vec<PolicyFile>, Failure> {
     let text = |from: &mut dyn Read| io::read_to_string(from.take(MAX_FILE as u64 + 1));
     let file = |name: String| {
         let (text, name) = match name.as_str() {
@@ -158,7 +172,7 @@ fn read(names: Vec<String>) -> Result<Vec<File>, Failure> {
             path => (fs::File::open(path).and_then(|mut file| text(&mut file)), name),
         };
         match text {
-            Ok(text) if text.len() <= MAX_FILE => Ok(File { name, text }),
+            Ok(text) if text.len() <= MAX_FILE => Ok(PolicyFile { name, text }),
             Ok(_) => Err(failure!(
                 "{name} is larger than {} MiB: divide it",
                 MAX_FILE >> 20
@@ -173,27 +187,30 @@ fn read(names: Vec<String>) -> Result<Vec<File>, Failure> {
 }
 
 async fn watch(client: &Client) -> Outcome {
-    let mut cursor = ask(client, &Request::Watch { cursor: None }).await?.cursor;
+    let mut cursor = client.send(&ListDenials { cursor: None }).await?.cursor;
     note(
         "Watching the denials on this host (ingress is denied on the receiver's host); press Ctrl-C to stop.",
     );
     loop {
         tokio::time::sleep(WATCH_INTERVAL).await;
-        let reply = ask(client, &Request::Watch { cursor: Some(cursor) }).await?;
+        let reply = client.send(&ListDenials { cursor: Some(cursor) }).await?;
         cursor = reply.cursor;
-        if try_out(&reply.text).is_err() {
+        if try_out(&reply.to_string()).is_err() {
             return Ok(());
         }
     }
 }
 
-/// Sends a request, and prints the warnings of its reply.
-pub(super) async fn ask(client: &Client, request: &Request) -> Result<Reply, Failure> {
-    let reply: Reply = client.parse_reply(client.request_json("/policy", request).await)?;
-    for warning in &reply.warnings {
+async fn ask<O: Operation>(client: &Client, request: &O) -> Result<O::Response, Failure> {
+    let message = Some("Waiting until the hosts enforce the policy ...");
+    with_progress(message, client.send(request)).await
+}
+
+/// Prints the warnings of a response.
+pub(super) fn warn(warnings: &[String]) {
+    for warning in warnings {
         note(&format!("WARNING: {warning}"));
     }
-    Ok(reply)
 }
 
 /// Options of `weave attach` for containers that Docker does not know.

@@ -2,11 +2,15 @@
 
 use std::time::Duration;
 
-use weave_api::status::Page;
+use weave_api_types::v1::services::ListServices;
+use weave_compat::status::Page;
 
 use super::client::{Client, Reply, segment};
 use super::terminal::{self, Terminal};
 use super::{Env, Failure, Outcome, out};
+
+/// The only status page that Weave Net does not have.
+const SERVICES: &str = "services";
 
 /// Show the state of this host's daemon
 #[derive(Debug, clap::Args)]
@@ -82,6 +86,16 @@ impl StatusArgs {
 
 /// Requests a status page and formats it for output.
 async fn page(args: &StatusArgs, client: &Client, terminal: Terminal) -> Result<String, Failure> {
+    if args.page == [SERVICES] {
+        let list = client
+            .send(&ListServices)
+            .await
+            .map_err(|failure| failure.with_code(1))?;
+        return Ok(match args.output {
+            Format::Json => format!("{:#}\n", serde_json::json!(list.services)),
+            Format::Text => terminal.painted(list.to_string()),
+        });
+    }
     let mut path = args.page.iter().fold("/status".to_owned(), |path, page| {
         format!("{path}/{}", segment(page))
     });
@@ -106,7 +120,9 @@ async fn page(args: &StatusArgs, client: &Client, terminal: Terminal) -> Result<
 /// Names of the status pages other than the summary.
 pub(super) fn status_pages() -> impl Iterator<Item = &'static str> {
     let paths = Page::ALL.iter();
-    paths.filter_map(|(path, _)| path.strip_prefix("/status/"))
+    paths
+        .filter_map(|(path, _)| path.strip_prefix("/status/"))
+        .chain([SERVICES])
 }
 
 /// Line that suggests the most similar page name.
@@ -124,7 +140,7 @@ pub(super) async fn report(args: &ReportArgs, env: &Env) -> Outcome {
 async fn rendered_report(format: Option<&str>, client: &Client) -> Result<String, Failure> {
     let json = client.outcome(client.request_report().await)?;
     let Some(format) = format else { return Ok(json) };
-    weave_api::template::render(format, &json).map_err(Failure::error)
+    weave_compat::template::render(format, &json).map_err(Failure::error)
 }
 
 pub(super) fn version(args: &VersionArgs, env: &Env) -> Outcome {

@@ -1,5 +1,6 @@
 //! `weave service`: forwards ports into, out of and through the weave network (docs/services.md).
 
+use weave_api_types::v1::services::ListServices;
 use weave_operations::service::{self, Definition};
 
 use crate::{Env, Outcome, out};
@@ -76,8 +77,8 @@ pub(super) async fn service(args: ServiceArgs, env: &Env) -> Outcome {
         Action::Route(new) => service::route(&new.into(), env).await,
         Action::Bind(mapping) => service::bind(&mapping.port, &mapping.targets, env).await,
         Action::List => {
-            let page = client.call("GET", "/status/services", &[]).await;
-            page.map(|page| out(&page))
+            out(&client.send(&ListServices).await?.to_string());
+            Ok(())
         }
         Action::Remove { port } => service::remove(&port, env).await,
     }

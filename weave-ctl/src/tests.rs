@@ -6,8 +6,9 @@ use std::collections::{BTreeSet, HashMap};
 
 use tokio::sync::oneshot;
 use weave_api::for_tests::{self, bare_config, config, router, router_with, start};
-use weave_api::http::{Listener, control_router, serve};
-use weave_api::status::Page;
+use weave_api::http::control_router;
+use weave_compat::status::Page;
+use weave_http::{Listener, serve};
 use weave_testkit::golden;
 
 use super::*;
@@ -388,9 +389,12 @@ async fn disabled_components() {
 
 #[tokio::test]
 async fn a_failed_summary_is_two_empty_lines() {
-    let status = for_tests::recorded(golden::report("04-three-dns.h1"));
-    status.is_ready.store(false, std::sync::atomic::Ordering::SeqCst);
-    let control = control(control_router(start(bare_config()), status, axum::Router::new())).await;
+    let health = for_tests::recorded(golden::report("04-three-dns.h1"));
+    health
+        .status
+        .is_ready
+        .store(false, std::sync::atomic::Ordering::SeqCst);
+    let control = control(control_router(start(bare_config()), health)).await;
     let early = run_in(&control, "status").await.unwrap_err();
     assert_eq!(early.code, 1);
     assert!(early.text.contains("Service: router"));

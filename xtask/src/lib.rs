@@ -10,6 +10,7 @@ mod cross;
 pub mod dist;
 pub mod ebpf;
 pub mod fuzz;
+mod schemathesis;
 pub mod setup;
 pub mod setup_kubernetes;
 pub mod shell;

@@ -41,7 +41,7 @@ pub const DOCKER: [(&str, &str); 4] = [
     ("busybox", "busybox-static"),
 ];
 /// Programs that single tests need.
-const TESTS: [(&str, &str); 12] = [
+const TESTS: [(&str, &str); 13] = [
     ("chromium", "chromium"),
     ("firewalld", "firewalld"),
     ("/lib/systemd/systemd", "systemd"),
@@ -55,6 +55,7 @@ const TESTS: [(&str, &str); 12] = [
         "/usr/lib/python3/dist-packages/docker/__init__.py",
         "python3-docker",
     ),
+    ("/usr/share/python-wheels", "python3-venv"),
     ("go", "golang-go"),
     (
         "/usr/share/gocode/src/github.com/weaveworks/mesh/router.go",
@@ -183,8 +184,10 @@ fn rust_component(component: &str, subcommand: &str) -> Result<()> {
 pub fn for_tests() -> Result<()> {
     run(Detail::Changes)?;
     install_test_packages();
-    if let Err(error) = crate::cnitool::build() {
-        println!("  left out: {error:#}");
+    for install in [crate::cnitool::build, crate::schemathesis::install] {
+        if let Err(error) = install() {
+            println!("  left out: {error:#}");
+        }
     }
     mount_bpf_file_system()
 }

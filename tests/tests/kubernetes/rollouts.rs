@@ -98,7 +98,7 @@ fn passwords_change_at_once_and_bad_rollouts_stop() {
                 cluster,
                 "EXTRA_ARGS=--password=the-wrong-password-of-this-node",
                 || {
-                    let mut answers = cluster.lab().hosts().iter().map(|host| host.page("/ready"));
+                    let mut answers = cluster.lab().hosts().iter().map(|host| host.page("/v1/ready"));
                     ensure!(
                         answers.any(|answer| format!("{answer:?}").contains("reaches no other, although"))
                     );

@@ -13,10 +13,10 @@ pub(super) use doctor::doctor_all;
 pub(super) use flows::{FlowsArgs, SuggestArgs, flows, suggest};
 pub(super) use map::{MapArgs, map};
 pub(super) use ping::{PingArgs, ping};
-use serde::de::DeserializeOwned;
 use serde_json::json;
 pub(super) use top::{TopArgs, top};
-use weave_inspect::messages::{Container, Request, Survey, Wanted};
+use weave_api_types::v1::{ErrorCode, Operation};
+use weave_inspect::messages::{Container, Survey, Wanted};
 use weave_types::table;
 
 use super::client::Client;
@@ -68,19 +68,19 @@ pub(super) async fn ls(args: LsArgs, env: &Env) -> Outcome {
     }
 }
 
-async fn call<T: DeserializeOwned>(client: &Client, request: &Request) -> Result<T, Failure> {
-    let reply = tokio::time::timeout(TIMEOUT, client.request_json("/inspect", request)).await;
+async fn call<O: Operation>(client: &Client, request: &O) -> Result<O::Response, Failure> {
+    let reply = tokio::time::timeout(TIMEOUT, client.try_send(request)).await;
     let reply =
         reply.map_err(|_| Failure::error("The daemon on this host does not answer: run 'weave doctor'."))?;
-    if reply.as_ref().is_ok_and(|reply| reply.status == 403) {
-        bail!("This command needs root, or membership of the group 'weave'.");
-    }
-    client.parse_reply(reply)
+    reply?.map_err(|error| match error.code {
+        ErrorCode::Forbidden => failure!("This command needs root, or membership of the group 'weave'."),
+        _ => Failure::error(error),
+    })
 }
 
 async fn survey(client: &Client, wanted: Wanted) -> Result<Survey, Failure> {
     let message = (!wanted.watch).then_some("Waiting for the other hosts ...");
-    super::terminal::with_progress(message, call(client, &Request::Survey(wanted))).await
+    super::terminal::with_progress(message, call(client, &wanted)).await
 }
 
 fn print_json(value: &serde_json::Value) -> Outcome {

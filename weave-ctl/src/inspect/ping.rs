@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use serde::Serialize;
 use serde_json::json;
+use weave_api_types::v1::policy::{CheckConnection, ConnectionVerdict};
 use weave_doctor::Code;
 use weave_inspect::messages::{
-    Container, End, Host, Outcome as Probed, Probe, Request, Silence, Survey, Test, Wanted,
+    Container, End, Host, Outcome as Probed, Probe, RunProbe, Silence, Survey, Test, Wanted,
 };
-use weave_policy::request as policy;
 use weave_policy::workload::{Port, has_ports};
 use weave_types::units;
 
@@ -154,7 +154,7 @@ impl<'a> Ping<'a> {
         }
 
         let name = server.map_or_else(|| target.to_string(), |one| one.end.to_string());
-        let sent = self.probe(first, source, Test::Send(target, port)).await?;
+        let sent = self.probe(first, source, Test::Send { to: target, port }).await?;
         if let Some(down) = down.filter(|_| !matches!(sent, Probed::Answered { .. } | Probed::Refused)) {
             return Err(down);
         }
@@ -168,7 +168,17 @@ impl<'a> Ping<'a> {
             |one: &SocketAddr| one.port() == port.number && (one.ip().is_unspecified() || one.ip() == target);
         let listens = listeners.as_ref().map(|all| all.iter().any(serves));
         let may_echo = matches!(self.check(source, target, ECHO).await, Ok(reply) if !reply.denied);
-        let echo = async || self.probe(first, source, Test::Send(target, ECHO)).await;
+        let echo = async || {
+            self.probe(
+                first,
+                source,
+                Test::Send {
+                    to: target,
+                    port: ECHO,
+                },
+            )
+            .await
+        };
         let lost = async |what| Err(self.silence(what, [Some(first), last]).await);
         let summary = match sent {
             Probed::Answered { micros, .. } => format!("{name} answers on {port} in {}", latency(micros)),
@@ -277,7 +287,10 @@ impl<'a> Ping<'a> {
     }
 
     async fn probe(&self, host: &Host, address: IpAddr, test: Test) -> Result<Probed, Fault> {
-        let request = Request::Probe(host.peer.clone(), Probe { address, test });
+        let request = RunProbe {
+            peer: host.peer.clone(),
+            probe: Probe { address, test },
+        };
         match call(&self.client, &request).await? {
             Probed::Failed(why) => Err(Fault::new(
                 "not-tried",
@@ -311,7 +324,10 @@ impl<'a> Ping<'a> {
             }
         }
         if let Some((own, target, gateway)) = routed {
-            let echo = Test::Send(target, ECHO);
+            let echo = Test::Send {
+                to: target,
+                port: ECHO,
+            };
             if server.is_none() || matches!(self.probe(host, own, echo).await, Ok(Probed::Answered { .. })) {
                 self.step("route", format!("through the gateway {gateway}"));
                 return Ok((own, target));
@@ -331,9 +347,12 @@ impl<'a> Ping<'a> {
         })
     }
 
-    async fn check(&self, source: IpAddr, target: IpAddr, port: Port) -> Result<policy::Reply, Failure> {
+    async fn check(&self, source: IpAddr, target: IpAddr, port: Port) -> Result<ConnectionVerdict, Failure> {
         let (from, to) = (source.to_string(), target.to_string());
-        crate::policy::ask(&self.client, &policy::Request::Check { from, to, port }).await
+        let port = port.into();
+        let verdict = self.client.send(&CheckConnection { from, to, port }).await?;
+        crate::policy::warn(&verdict.warnings);
+        Ok(verdict)
     }
 
     async fn policy(
@@ -344,7 +363,7 @@ impl<'a> Ping<'a> {
         is_container: bool,
     ) -> Result<(), Fault> {
         for side in self.check(source, target, port).await?.sides {
-            let near_miss = side.near_miss.map(|miss| format!("near miss: {miss}"));
+            let near_miss = side.near_miss.as_ref().map(|miss| format!("near miss: {miss}"));
             if side.denied {
                 let cause = if side.is_egress {
                     "egress-denied"
@@ -354,12 +373,12 @@ impl<'a> Ping<'a> {
                 let advice = "add a rule; 'weave policy show CONTAINER' lists those in force";
                 return Err(Fault::new(
                     cause,
-                    side.summary,
+                    side.summary(),
                     near_miss.as_deref().into_iter().chain([advice]),
                 ));
             }
             if is_container || side.is_container {
-                self.step("policy", side.summary);
+                self.step("policy", side.summary());
             }
             if let Some(near_miss) = near_miss {
                 self.step("policy", near_miss);

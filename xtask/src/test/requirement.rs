@@ -26,10 +26,11 @@ pub enum Requirement {
     LegacyIptables,
     MeshLibrary,
     Podman4,
+    Schemathesis,
 }
 
 impl Requirement {
-    const ALL: [Self; 12] = [
+    const ALL: [Self; 13] = [
         Self::Root,
         Self::Esp,
         Self::Netkit,
@@ -42,6 +43,7 @@ impl Requirement {
         Self::LegacyIptables,
         Self::MeshLibrary,
         Self::Podman4,
+        Self::Schemathesis,
     ];
 
     /// Parses the text of an `ignore` attribute.
@@ -72,6 +74,7 @@ impl Requirement {
             Self::LegacyIptables => "iptables-legacy",
             Self::MeshLibrary => "Weave Net's mesh library",
             Self::Podman4 => "podman 4",
+            Self::Schemathesis => "schemathesis",
         }
     }
 
@@ -95,6 +98,7 @@ impl Requirement {
             Self::Kubernetes => &built("kubernetes"),
             Self::Helm => &built("kubernetes/helm"),
             Self::Cnitool => &built("tools/cnitool"),
+            Self::Schemathesis => &built("tools/schemathesis/bin/schemathesis"),
             Self::Criu => "criu check",
             Self::Dpkg => "test -e /var/lib/dpkg/status",
             Self::LegacyIptables => "iptables-legacy -t nat -S && ip6tables-legacy -t nat -S",
@@ -110,6 +114,7 @@ impl Requirement {
             Self::Esp | Self::Netkit | Self::OpenVswitch => "cargo xtask test --kernel 6.12 datapaths",
             Self::Kubernetes => "cargo xtask test --kubernetes",
             Self::Helm => "cargo xtask setup --kubernetes=conda-forge",
+            Self::Schemathesis => "cargo xtask test, with access to PyPI",
             Self::Criu => "install a version that supports this kernel",
             Self::LegacyIptables => "use a kernel with CONFIG_IP_NF_IPTABLES_LEGACY",
             Self::Cnitool | Self::Dpkg | Self::MeshLibrary | Self::Podman4 => "run the tests on Debian 12",

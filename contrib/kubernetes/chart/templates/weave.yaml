@@ -149,7 +149,7 @@ spec:
             {{- template "weave.env" .Values.env }}
           {{- $port := .Values.env.WEAVE_HTTP_ADDR | default ":6784" | splitList ":" | last }}
           readinessProbe:
-            httpGet: {host: 127.0.0.1, port: {{ $port }}, path: /ready}
+            httpGet: {host: 127.0.0.1, port: {{ $port }}, path: /v1/ready}
             periodSeconds: 3
             timeoutSeconds: 3
           livenessProbe:

@@ -12,6 +12,7 @@
 use std::collections::BTreeMap;
 
 use weave_api_types::password::{PasswordChange, PasswordMatch};
+use weave_api_types::v1::cluster::PasswordFinished;
 use weave_membership::passwords::{Passwords, Proofs};
 use weave_membership::roster::{PublicKey, SecretKey};
 use weave_mesh::ConnId;
@@ -135,12 +136,11 @@ impl Keyring {
         Ok(self.remotes.keys().copied().collect())
     }
 
-    /// Ends a change. Returns the text for the user, and the connections to close: with `force`, those of neighbours
+    /// Ends a change. Returns the outcome, and the connections to close: with `force`, those of neighbours
     /// that still have another password.
-    pub(crate) fn finish(&mut self, force: bool) -> Result<(&'static str, Vec<ConnId>), RequestError> {
+    pub(crate) fn finish(&mut self, force: bool) -> Result<(PasswordFinished, Vec<ConnId>), RequestError> {
         let Some(change) = self.progress().filter(|change| change.begun) else {
-            let text = "No change of the password is under way on this host.\n";
-            return Ok((text, Vec::new()));
+            return Ok((PasswordFinished { changed: false }, Vec::new()));
         };
         if !force && !change.is_complete() {
             let text = PasswordChange::text(Some(&change));
@@ -152,8 +152,7 @@ impl Keyring {
         let others = self.remotes.keys().copied().filter(differs).collect();
         self.passwords = self.passwords.as_ref().map(Passwords::finish_change);
         tracing::info!("the previous password is no longer accepted");
-        let text = "The previous password is no longer accepted on this host.\n";
-        Ok((text, others))
+        Ok((PasswordFinished { changed: true }, others))
     }
 
     /// Returns the progress of a change; `None` if none is in progress here or at a neighbour.

@@ -4,6 +4,10 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use serde_json::Value;
+use weave_api_types::v1::cluster::{
+    InvitationList, Locked, PasswordFinished, PasswordProgress, Recovered, Revoked,
+};
+use weave_api_types::v1::{self, ErrorCode};
 use weave_ipam::adopt::Adopted;
 pub use weave_ipam::operations::RequestId;
 use weave_ipam::operations::{ClaimOptions, IpamError};
@@ -79,13 +83,13 @@ pub enum Request {
     Connect(Targets),
     /// Stops dialling peers, given as the user wrote them.
     Forget(Vec<String>),
-    /// Starts a change of the password: [`Reply::Text`] about the hosts that still have to be changed.
+    /// Starts a change of the password: [`Reply::PasswordProgress`].
     ChangePassword(Password),
-    /// Stops accepting the previous password: [`Reply::Text`]. `force`: also if neighbours still use it.
+    /// Stops accepting the previous password: [`Reply::PasswordFinished`]. `force`: also if neighbours still use it.
     FinishPassword {
         force: bool,
     },
-    /// Command about host keys: [`Reply::Text`].
+    /// Command about host keys.
     Trust(TrustRequest),
     /// Registers a DNS name. With `unless_removed`, a name that the user has removed is skipped.
     AddName {
@@ -175,6 +179,18 @@ impl RequestError {
     }
 }
 
+impl From<RequestError> for v1::Error {
+    fn from(error: RequestError) -> Self {
+        let code = match error {
+            RequestError::BadRequest(_) | RequestError::Cancelled => ErrorCode::Rejected,
+            RequestError::Internal(_) => ErrorCode::Internal,
+            RequestError::NotSaved(_) => ErrorCode::NotSaved,
+            RequestError::Stopping => ErrorCode::Stopping,
+        };
+        code.error(error)
+    }
+}
+
 impl From<IpamError> for RequestError {
     fn from(error: IpamError) -> Self {
         match error {
@@ -224,9 +240,12 @@ replies! {
     Owners(Vec<(String, Vec<Cidr>)>),
     Adopted(Adopted),
     /// Number of addresses that were taken over; `None` without address allocation.
-    Removed(Option<u32>),
-    /// Text for the user.
-    Text(String),
+    Removed(Option<u32>),    PasswordProgress(PasswordProgress),
+PasswordFinished(PasswordFinished),
+Invitations(InvitationList),
+Revoked(Revoked),
+Locked(Locked),
+Recovered(Recovered),
     Names(Vec<(Id, State)>),
     /// Warnings for the user.
     Warnings(Vec<String>),

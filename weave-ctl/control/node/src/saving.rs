@@ -24,7 +24,7 @@ use weave_types::name::PeerName;
 
 use crate::node::Waiting;
 use crate::request::Answer;
-use crate::{PeerIdentity, RequestError, RequestId, Targets};
+use crate::{PeerIdentity, Reply, RequestError, RequestId, Targets};
 
 /// Key of the addresses of other peers.
 pub const KNOWN_PEERS_KEY: &str = "remembered-peers";
@@ -124,8 +124,8 @@ pub(crate) enum Then {
     Retried(Vec<RequestId>),
     /// Makes a change, and answers its request.
     Retarget(RequestId, TargetChange),
-    /// Answers a request about the password with this text.
-    Tell(RequestId, String),
+    /// Answers a request about the password.
+    Tell(RequestId, Reply),
     /// Answers those who wait for a change of the credentials.
     Credentials(Vec<Waiting>),
     /// Notes whether [`Save::Membership`] has to be repeated.

@@ -1,23 +1,43 @@
-//! Output of `weave policy list`, `show` and `check`.
+//! Answers to `weave policy list`, `show` and `check`.
 
 mod near_miss;
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 
+use weave_api_types::v1::policy::{
+    AppliedDocument, ConnectionVerdict, ContainerRules, DocumentName, ListedDocument, PolicyEffect,
+    ProtocolPort, Rule, RuleAction, Side,
+};
 use weave_common::policy::{ICMP, ICMPV6, Verdict};
 
 use crate::Direction;
 use crate::PolicyError;
-use crate::document::{Action, Document, DocumentId, Tier, join};
-use crate::parse::peers_field;
-use crate::request::{Reply, Side};
+use crate::document::{Action, Document, DocumentId, Tier};
 use crate::rules::{Decision, PlacedRule, RuleSet};
-use crate::workload::{Labels, NAMESPACE_LABEL, Port, Workload};
+use crate::workload::{Port, Workload};
 use crate::world::World;
 
-const OVERRULED: &str = "but the kernel decides otherwise, which counts: see 'weave doctor'";
+impl From<&DocumentId> for DocumentName {
+    fn from(id: &DocumentId) -> Self {
+        Self {
+            kind: format!("{:?}", id.kind),
+            name: id.path(),
+        }
+    }
+}
+
+impl From<ProtocolPort> for Port {
+    fn from(ProtocolPort { protocol, number }: ProtocolPort) -> Self {
+        Self { protocol, number }
+    }
+}
+
+impl From<Port> for ProtocolPort {
+    fn from(Port { protocol, number }: Port) -> Self {
+        Self { protocol, number }
+    }
+}
 
 /// One check that a connection has to pass.
 struct Check {
@@ -131,30 +151,29 @@ pub fn find_document<'a>(
     }
 }
 
-/// Returns the line of `policy apply` about a document, with a remark if it may protect less than its author thinks.
+/// Describes a document that is applied, with the signs that it may protect less than its author thinks.
 #[must_use]
-pub fn describe_applied(before: &World, document: &Document) -> String {
+pub fn describe_applied(before: &World, document: &Document) -> AppliedDocument {
     let earlier = before
         .documents
         .binary_search_by(|known| known.id.cmp(&document.id));
     let was_enforced = earlier.is_ok_and(|at| !before.documents[at].is_audit);
-    let mode = match (document.is_audit, was_enforced) {
-        (true, true) => " (audit only: NO LONGER ENFORCED)",
-        (true, false) => " (audit only)",
-        (false, _) => "",
-    };
     let is_used = before
         .holders
         .values()
         .any(|holder| before.is_subject(document, &holder.workload));
-    let unused = if is_used { None } else { document.policy.as_ref() };
-    let remark = unused.map(|policy| format!("; it selects {}, and there are none yet", policy.subject));
-    format!("{} applied{mode}{}\n", document.id, remark.unwrap_or_default())
+    let unmatched = if is_used { None } else { document.policy.as_ref() };
+    AppliedDocument {
+        document: (&document.id).into(),
+        is_audit: document.is_audit,
+        was_enforced,
+        unmatched_selector: unmatched.map(|policy| policy.subject.to_string()),
+    }
 }
 
-/// Returns the table of all documents. `facts` returns where a document comes from and how many packets it has denied,
+/// Lists all documents. `facts` returns where a document comes from and how many packets it has denied,
 /// or `None` to hide the document.
-pub fn list(world: &World, facts: impl Fn(&Document) -> Option<(String, u64)>) -> String {
+pub fn list(world: &World, facts: impl Fn(&Document) -> Option<(String, u64)>) -> Vec<ListedDocument> {
     let containers: BTreeMap<_, _> = world
         .holders
         .values()
@@ -169,29 +188,25 @@ pub fn list(world: &World, facts: impl Fn(&Document) -> Option<(String, u64)>) -
             .values()
             .filter(|workload| world.is_subject(document, workload))
             .count();
-        let mode = if document.is_audit { "audit" } else { "enforce" };
-        let denied = format!("{denied}{}", if document.is_audit { " (passed)" } else { "" });
-        let [mode, selected, denied] = if document.is_policy() {
-            [mode.to_owned(), selected.to_string(), denied]
-        } else {
-            ["-"; 3].map(str::to_owned)
+        let effect = PolicyEffect {
+            is_audit: document.is_audit,
+            containers: selected,
+            denied_packets: denied,
         };
-        let kind = format!("{:?}", document.id.kind);
-        let name = document.id.path();
-        rows.push([kind, name, mode, selected, denied, source]);
+        rows.push(ListedDocument {
+            document: (&document.id).into(),
+            source,
+            effect: document.is_policy().then_some(effect),
+        });
     }
-    if rows.is_empty() {
-        return "No policies: all connections are allowed.\n".to_owned();
-    }
-    let header = ["KIND", "NAME", "MODE", "CONTAINERS", "DENIED HERE", "SOURCE"];
-    weave_types::table::render(header, rows)
+    rows
 }
 
 /// Describes a container and its rules.
 ///
 /// # Errors
 /// Fails if there is no such container.
-pub fn show(world: &World, container: &str) -> Result<String, PolicyError> {
+pub fn show(world: &World, container: &str) -> Result<ContainerRules, PolicyError> {
     let address = addresses(world, container)?[0];
     let holder = world.holders.get(&address);
     let holder = holder.ok_or(PolicyError::NoHolder(address))?;
@@ -200,68 +215,36 @@ pub fn show(world: &World, container: &str) -> Result<String, PolicyError> {
         .holders
         .iter()
         .filter(|(_, other)| other.instance == holder.instance && other.workload == *workload);
-    let mut text = format!(
-        "Container: {}\nNamespace: {}\n",
-        workload.name, workload.namespace
-    );
-    let _ = writeln!(text, "Addresses: {}", join(all.map(|(address, _)| address), " "));
-    let pairs = |labels: &Labels| join(labels.iter().map(|(key, value)| format!("{key}={value}")), " ");
-    let _ = writeln!(text, "   Labels: {}", pairs(&workload.labels));
-    if !workload.ports.is_empty() {
-        let ports = workload.ports.iter().map(|(name, port)| format!("{name}={port}"));
-        let _ = writeln!(text, "    Ports: {}", join(ports, " "));
-    }
-    if !workload.inherited.labels.is_empty() {
-        let _ = writeln!(
-            text,
-            "  Ignored: {}\n\n\
-             The ignored labels may come from the image. They grant nothing, but policies that isolate or deny by them apply.\n\
-             To make them count, create the container with '--label weave.trust-image=true'.",
-            pairs(&workload.inherited.labels)
-        );
-    }
-    for other in &workload.inherited.namespaces {
-        let _ = writeln!(
-            text,
-            "The policies of namespace {other} restrict it, too. To end that, create it with '--label {NAMESPACE_LABEL}={}'.",
-            workload.namespace
-        );
-    }
-    for (direction, title) in Direction::BOTH.into_iter().zip(["Ingress", "Egress"]) {
-        let rules = RuleSet::new(world, workload, direction).rules;
-        let summary = if rules.is_empty() {
-            "open, no policy selects the container"
-        } else {
-            "the first rule that matches decides"
-        };
-        let _ = writeln!(text, "\n{title}: {summary}");
-        text.extend(rules.iter().map(rule_line));
-    }
-    Ok(text)
+    let rules = |direction| {
+        let set = RuleSet::new(world, workload, direction);
+        set.rules.iter().map(describe_rule).collect()
+    };
+    let ports = workload.ports.iter().map(|(name, port)| format!("{name}={port}"));
+    Ok(ContainerRules {
+        name: workload.name.clone(),
+        namespace: workload.namespace.clone(),
+        addresses: all.map(|(address, _)| *address).collect(),
+        labels: workload.labels.clone(),
+        ports: ports.collect(),
+        ignored_labels: workload.inherited.labels.clone(),
+        other_namespaces: workload.inherited.namespaces.iter().cloned().collect(),
+        ingress: rules(Direction::Ingress),
+        egress: rules(Direction::Egress),
+    })
 }
 
-fn rule_line(placed: &PlacedRule<'_>) -> String {
-    let rule = placed.rule;
-    let action = match rule.action {
-        Action::Accept => "allow",
-        Action::Deny => "deny",
-        Action::Pass => "pass",
-    };
-    let ports = match &rule.ports[..] {
-        [] => "everything".to_owned(),
-        ports => join(ports, ", "),
-    };
-    let peers = match &rule.peers[..] {
-        [] => "anywhere".to_owned(),
-        peers => join(peers, ", or "),
-    };
-    let audit = if placed.document.is_audit {
-        ", audit only"
-    } else {
-        ""
-    };
-    let field = peers_field(placed.direction);
-    format!("  {action:5} {ports} {field} {peers}  [{placed}{audit}]\n")
+fn describe_rule(placed: &PlacedRule<'_>) -> Rule {
+    Rule {
+        action: match placed.rule.action {
+            Action::Accept => RuleAction::Allow,
+            Action::Deny => RuleAction::Deny,
+            Action::Pass => RuleAction::Pass,
+        },
+        ports: placed.rule.ports.iter().map(ToString::to_string).collect(),
+        peers: placed.rule.peers.iter().map(ToString::to_string).collect(),
+        origin: placed.to_string(),
+        is_audit: placed.document.is_audit,
+    }
 }
 
 /// Says whether a connection is allowed, and why. For a container on this host, `kernel` asks the loaded BPF programs,
@@ -275,7 +258,7 @@ pub fn check<E: From<PolicyError>>(
     (from, to, mut port): (&str, &str, Port),
     forwarded: &[Forwarded],
     mut kernel: impl FnMut(&Probe) -> Result<Verdict, E>,
-) -> Result<Reply, E> {
+) -> Result<ConnectionVerdict, E> {
     let sources = addresses(world, from)?;
     let destinations = addresses(world, to)?;
     let mut pairs = sources
@@ -327,7 +310,6 @@ pub fn check<E: From<PolicyError>>(
         }
     }
 
-    let mut reasons = String::new();
     let mut verdicts = Vec::new();
     for side in sides.into_iter().filter(|side| side.source != side.destination) {
         let Check {
@@ -343,7 +325,7 @@ pub fn check<E: From<PolicyError>>(
         };
         let ifindex = world.port_of(own);
         let Ruling {
-            mut action,
+            action,
             reason,
             near_miss,
         } = match world.workload(own) {
@@ -356,22 +338,11 @@ pub fn check<E: From<PolicyError>>(
             },
         };
         let is_remote = ifindex.is_none() && world.workload(own).is_some();
-        let place = if is_remote { " (on another host)" } else { "" };
-        let behind = if is_direct && (backends.is_none() || direction == Direction::Ingress) {
-            String::new()
-        } else {
-            format!(" {} {} {port}", peers_field(direction), name_of(world, other))
-        };
-        let side = direction.name();
-        let name = name_of(world, own);
-        let _ = writeln!(reasons, "  {side} of {name}{place}{behind}: {reason}");
-        if let Some(miss) = &near_miss {
-            let _ = writeln!(reasons, "    near miss: {miss}");
-        }
-        let mut summary = format!("{side} of {name}{behind}: {reason}");
+        let is_translated = !is_direct || (backends.is_some() && direction == Direction::Egress);
+        let mut enforced = action;
         if is_direct && let Some(ifindex) = ifindex {
             let is_from_host = world.remote(source).is_host;
-            let enforced = kernel(&Probe {
+            enforced = kernel(&Probe {
                 ifindex,
                 direction,
                 source,
@@ -380,40 +351,28 @@ pub fn check<E: From<PolicyError>>(
                 is_from_host,
             })?
             .action;
-            if action != enforced {
-                action = enforced;
-                let _ = writeln!(reasons, "    {OVERRULED}");
-                let _ = write!(summary, "; {OVERRULED}");
-            }
         }
         verdicts.push(Side {
+            name: name_of(world, own),
             is_egress: direction == Direction::Egress,
             is_container: world.workload(own).is_some(),
-            denied: action == Verdict::DENY,
-            summary,
+            is_remote,
+            translated_peer: is_translated.then(|| format!("{} {port}", name_of(world, other))),
+            denied: enforced == Verdict::DENY,
+            is_overruled: enforced != action,
+            reason,
             near_miss,
         });
     }
-    let denied = verdicts.iter().any(|side| side.denied);
-    if denied && backends.is_some_and(|all| all.len() > 1) {
-        reasons.push_str(
-            "  Each connection to a Service is judged by the backend that it gets, so the others may work.\n",
-        );
-    }
-    if world.nodes.contains_key(&destination) && world.workload(source).is_some() {
-        reasons.push_str(
-            "  If this is a NodePort or a hostPort, the result may differ: kube-proxy or portmap masquerades the client, so the\n  \
-             backend must allow that node. A client on another node must be allowed to reach that node.\n",
-        );
-    }
-    let result = if denied { "denied" } else { "allowed" };
-    let from = name_of(world, source);
-    let to = name_of(world, destination);
-    let text = format!("{result}: {from} -> {to} {port}\n{reasons}");
-    Ok(Reply {
-        denied,
+    Ok(ConnectionVerdict {
+        denied: verdicts.iter().any(|side| side.denied),
+        from: name_of(world, source),
+        to: name_of(world, destination),
+        port: port.to_string(),
         sides: verdicts,
-        ..text.into()
+        has_several_backends: backends.is_some_and(|all| all.len() > 1),
+        may_be_node_port: world.nodes.contains_key(&destination) && world.workload(source).is_some(),
+        warnings: Vec::new(),
     })
 }
 

@@ -58,7 +58,6 @@ pub mod kubernetes;
 pub mod netfilter;
 mod parse;
 pub mod records;
-pub mod request;
 pub mod rules;
 mod selector;
 pub mod standing;

@@ -11,13 +11,14 @@ use std::time::{Duration, Instant};
 use axum::Router;
 use futures_util::FutureExt as _;
 use weave_api_types::Report;
+use weave_compat::http::{Control, ReportSource, Status};
 use weave_ipam::mode::InitMode;
 use weave_node::{AddressConfig, Config, Input, Node, Output, PeerIdentity, Saved, Time};
 use weave_node_handle::Inbox;
 use weave_paths::mtu::Mtu;
 use weave_types::name::PeerName;
 
-use crate::http::{Control, Status, control_router};
+use crate::http::{Health, control_router};
 
 /// ID of a container that Docker reports as ended.
 pub const ENDED: &str = "ended";
@@ -25,7 +26,8 @@ pub const ENDED: &str = "ended";
 /// Returns the settings of a single host that owns 10.32.0.0/12.
 #[must_use]
 pub fn config() -> Config {
-    let (name, range) = (PeerName::from_u64(1).unwrap(), "10.32.0.0/12".parse().unwrap());
+    let name = PeerName::from_u64(1).unwrap();
+    let range = "10.32.0.0/12".parse().unwrap();
     Config {
         nickname: "host1".to_owned(),
         is_name_given: true,
@@ -127,10 +129,14 @@ async fn run(config: Config, mut inbox: Inbox) {
 
 /// Returns a source of status that always has this report.
 #[must_use]
-pub fn recorded(report: Report) -> Status {
-    Status {
-        report: Arc::new(move |_| std::future::ready(Ok(report.clone())).boxed()),
-        is_ready: Arc::new(AtomicBool::new(true)),
+pub fn recorded(report: Report) -> Health {
+    healthy(Arc::new(move |_| std::future::ready(Ok(report.clone())).boxed()))
+}
+
+fn healthy(report: ReportSource) -> Health {
+    let is_ready = Arc::new(AtomicBool::new(true));
+    Health {
+        status: Status { report, is_ready },
         joined: tokio::sync::watch::channel(Ok(())).1,
     }
 }
@@ -142,18 +148,10 @@ pub fn router(control: &Control) -> Router {
         let node = node.clone();
         async move { Ok(node.report(detail).await?.report) }.boxed()
     };
-    control_router(
-        control.clone(),
-        Status {
-            report: Arc::new(report),
-            is_ready: Arc::new(AtomicBool::new(true)),
-            joined: tokio::sync::watch::channel(Ok(())).1,
-        },
-        Router::new(),
-    )
+    control_router(control.clone(), healthy(Arc::new(report)))
 }
 
 /// Returns the control routes of a new node, with a recorded report.
 pub fn router_with(report: Report) -> Router {
-    control_router(start(config()), recorded(report), Router::new())
+    control_router(start(config()), recorded(report))
 }

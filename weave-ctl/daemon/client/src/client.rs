@@ -13,8 +13,8 @@ use hyper::Request;
 use hyper::body::Bytes;
 use hyper::client::conn::http1;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderValue, RETRY_AFTER};
-use serde::de::DeserializeOwned;
 use tokio::net::{TcpStream, UnixStream};
+use weave_api_types::v1::{self, Method, Operation, Route};
 use weave_daemon::lock::Lock;
 use weave_docker::http;
 use weave_types::stream::Stream;
@@ -23,8 +23,8 @@ use super::advice::how_to_start;
 use super::failure::Failure;
 use super::output::wording;
 use super::presence;
-use weave_api::http::{CONTROL_SOCKET, Caller};
 use weave_api::launched::Launched;
+use weave_http::{CONTROL_SOCKET, Caller};
 
 /// Time limit for connecting. There is none for the response.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -43,6 +43,7 @@ const JSON: &str = "application/json";
 const FORM: &str = "application/x-www-form-urlencoded";
 /// Message for people if there is no daemon.
 pub const NOT_RUNNING: &str = "weave is not running on this host. 'weave status' says how to start it.";
+const UNKNOWN_ROUTE: &str = "The daemon does not know this request. 'weave version' shows whether it is Weave Net, or needs 'weave restart'.";
 /// Time after which a command says what it waits for: at a terminal, and in a script.
 const MESSAGE_AFTER: Duration = Duration::from_secs(1);
 const SCRIPT_MESSAGE_AFTER: Duration = Duration::from_secs(10);
@@ -55,6 +56,7 @@ pub struct Client {
     address: String,
     run_dir: PathBuf,
     waits_for_start: bool,
+    /// Whether the request contains keys, tokens or passwords, and so must never use TCP.
     has_secrets: bool,
     /// Whether the client follows a starting daemon that listens at another address.
     pub(super) follows_daemon: bool,
@@ -131,22 +133,58 @@ impl Client {
         self
     }
 
-    /// Returns a client for requests that contain keys, tokens or passwords. It never uses TCP.
-    #[must_use]
-    pub fn for_secrets(&self) -> Self {
-        Self {
-            has_secrets: true,
+    /// Sends a request to `/v1`, and returns its response.
+    ///
+    /// # Errors
+    /// If the daemon does not answer, or answers with an error.
+    pub async fn send<O: Operation>(&self, operation: &O) -> Result<O::Response, Failure> {
+        self.try_send(operation).await?.map_err(Failure::error)
+    }
+
+    /// Like [`Self::send`], but returns the daemon's error, so that the caller can act on its code.
+    ///
+    /// # Errors
+    /// If the daemon does not answer, or its response is invalid.
+    pub async fn try_send<O: Operation>(
+        &self,
+        operation: &O,
+    ) -> Result<Result<O::Response, v1::Error>, Failure> {
+        let body = serde_json::to_vec(operation).map_err(Failure::error)?;
+        let reply = self.request_route(O::ROUTE, body).await?;
+        let parsed = match reply.status {
+            200 => serde_json::from_str(&reply.body).map(Ok),
+            _ => serde_json::from_str(&reply.body).map(Err),
+        };
+        parsed.map_err(|error| failure!("invalid reply from the daemon: {error}"))
+    }
+
+    async fn request_route(&self, route: Route, body: Vec<u8>) -> Result<Reply, Failure> {
+        let client = Self {
+            has_secrets: route.is_secret,
             ..self.clone()
+        };
+        let body = (route.method == Method::Post).then(|| (body.into(), JSON));
+        let response = client.request_with_retry(route.method.as_str(), route.path, body, None);
+        match response.await {
+            Ok(Reply { status: 404, .. }) => Err(Failure::new(DISABLED, UNKNOWN_ROUTE)),
+            Ok(reply) => Ok(reply),
+            Err(error) => Err(Failure::new(error.code(), self.explain(&error))),
         }
     }
 
-    /// Sends a request; `form` becomes the body.
+    /// Sends a request to a route of Weave Net; `form` becomes the body.
+    ///
+    /// # Errors
+    /// If no response arrives, or a process other than the daemon listens.
     pub async fn request(&self, method: &str, path: &str, form: &[(&str, &str)]) -> Response {
         self.request_accepting(method, path, form, None).await
     }
 
     /// Sends a request with an `Accept` header. Waits for a daemon that starts, or that restarts because another host
     /// has its name, so that systemd units and scripts can attach containers at boot without checking first.
+    ///
+    /// # Errors
+    /// If no response arrives, or a process other than the daemon listens.
     pub async fn request_accepting(
         &self,
         method: &str,
@@ -156,12 +194,6 @@ impl Client {
     ) -> Response {
         let body = (!form.is_empty()).then(|| (Bytes::from(form_body(form)), FORM));
         self.request_with_retry(method, path, body, accept).await
-    }
-
-    /// Sends a POST request with a JSON body, and waits for a starting daemon like [`Self::request_accepting`].
-    pub async fn request_json(&self, path: &str, body: &impl serde::Serialize) -> Response {
-        let body = (serde_json::to_vec(body).unwrap_or_default().into(), JSON);
-        self.request_with_retry("POST", path, Some(body), None).await
     }
 
     async fn request_with_retry(
@@ -189,8 +221,11 @@ impl Client {
                 Some(_) => return answer,
                 None => {}
             }
-            let is_slow = started.elapsed() > MESSAGE_AFTER;
-            message.take_if(|_| is_slow).map(super::note);
+            if started.elapsed() > MESSAGE_AFTER
+                && let Some(message) = message.take()
+            {
+                super::note(message);
+            }
             tokio::time::sleep(START_POLL).await;
             let restart_pending =
                 || started.elapsed() < RESTART_TIMEOUT && presence::is_restart_pending(&self.run_dir);
@@ -211,13 +246,6 @@ impl Client {
         let is_socket = !listens.is_empty() && Path::new(&self.address) == self.run_dir.join(CONTROL_SOCKET);
         let is_same = is_socket || ports.any(|listens| listens == port(&self.address));
         (!is_same).then_some(listens)
-    }
-
-    /// Sends a POST request with a binary body, and maps the response like [`Self::call`]. Does not wait for a starting
-    /// daemon.
-    pub async fn post(&self, path: &str, body: &[u8]) -> Result<String, Failure> {
-        let body = (Bytes::copy_from_slice(body), "application/octet-stream");
-        self.outcome(self.request_once("POST", path, Some(body), None).await)
     }
 
     async fn request_once(&self, method: &str, path: &str, body: Option<Body>, accept: Accept) -> Response {
@@ -292,11 +320,17 @@ impl Client {
     }
 
     /// Sends a request and returns the body of a 2xx response; anything else becomes a [`Failure`] (cli.md 1.2).
+    ///
+    /// # Errors
+    /// If no response arrives, or its status is not 2xx.
     pub async fn call(&self, method: &str, path: &str, form: &[(&str, &str)]) -> Result<String, Failure> {
         self.outcome(self.request(method, path, form).await)
     }
 
     /// Like [`Self::call`], but returns `None` if the requested component of the daemon is disabled.
+    ///
+    /// # Errors
+    /// If no response arrives, or its status is neither 2xx nor 404.
     pub async fn call_optional(&self, method: &str, path: &str) -> Result<Option<String>, Failure> {
         match self.call(method, path, &[]).await {
             Err(failure) if failure.code == DISABLED => Ok(None),
@@ -305,12 +339,16 @@ impl Client {
     }
 
     /// Runs a request that may have to wait for addresses. Says why it waits, and ends with that reason after `limit`.
+    ///
+    /// # Errors
+    /// If the request fails, or `limit` passes.
     pub async fn waiting_for_addresses<T>(
         &self,
         limit: Option<Duration>,
         request: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
-        let (started, mut said) = (Instant::now(), String::new());
+        let started = Instant::now();
+        let mut said = String::new();
         let explain = async {
             loop {
                 tokio::time::sleep(MESSAGE_AFTER).await;
@@ -338,17 +376,26 @@ impl Client {
     }
 
     /// Requests the daemon's report as JSON.
+    ///
+    /// # Errors
+    /// If no response arrives, or a process other than the daemon listens.
     pub async fn request_report(&self) -> Response {
         self.request_accepting("GET", "/report", &[], Some(JSON)).await
     }
 
     /// Returns the daemon's report.
+    ///
+    /// # Errors
+    /// If the daemon does not answer, or its report cannot be parsed.
     pub async fn report(&self) -> Result<weave_api_types::Report, Failure> {
         let text = self.outcome(self.request_report().await)?;
         serde_json::from_str(&text).map_err(|e| failure!("cannot read the daemon's report: {e}"))
     }
 
     /// Maps a response to the result of the command by the table of cli.md 1.2.
+    ///
+    /// # Errors
+    /// If no response arrives, or its status is not 2xx.
     pub fn outcome(&self, response: Response) -> Result<String, Failure> {
         match response {
             Ok(reply) if reply.status / 100 == 2 => Ok(reply.body),
@@ -356,18 +403,6 @@ impl Client {
             Ok(Reply { body, .. }) => Err(Failure::error(body)),
             Err(error) => Err(Failure::new(error.code(), self.explain(&error))),
         }
-    }
-
-    /// Parses a response in JSON.
-    pub fn parse_reply<T: DeserializeOwned>(&self, response: Response) -> Result<T, Failure> {
-        let body = match self.outcome(response) {
-            Err(failure) if failure.code == DISABLED => {
-                let text = "The daemon does not know this request. 'weave version' shows whether it is Weave Net, or needs 'weave restart'.";
-                return Err(Failure::new(DISABLED, text));
-            }
-            body => body?,
-        };
-        serde_json::from_str(&body).map_err(|error| failure!("invalid reply from the daemon: {error}"))
     }
 
     /// Returns the message about a request that has got no response.

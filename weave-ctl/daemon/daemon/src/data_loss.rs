@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 use weave_api_types::waiting::DATA_LOST;
+use weave_compat::data::History;
 use weave_linux::bridge::is_port;
 use weave_linux::link::Link;
 use weave_linux::{NetError, Netlink};
@@ -56,6 +57,17 @@ impl PreviousInstallation {
             "the store is empty or was missing, but this host has run weave before. {DATA_LOST}"
         );
     }
+}
+
+/// Returns whether this host shows any evidence of an earlier installation.
+///
+/// # Errors
+/// If the interfaces cannot be listed.
+pub async fn history(paths: &Paths, nl: &Netlink) -> Result<History, NetError> {
+    Ok(match PreviousInstallation::find(paths, nl).await? {
+        Some(_) => History::HasRun,
+        None => History::Fresh,
+    })
 }
 
 /// Returns the file with a copy of the remembered peers. Like running containers, it lasts until the next boot. Peers

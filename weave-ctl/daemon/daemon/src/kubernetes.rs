@@ -12,15 +12,16 @@ use futures_util::StreamExt as _;
 use futures_util::future::OptionFuture;
 use nix::sys::signal::{Signal, raise};
 use tokio::sync::{mpsc, oneshot, watch};
-use weave_api::http::{Readiness, Status};
+use weave_api::http::Readiness;
+use weave_compat::http::Status;
 use weave_kube::agent::{self, RingIsLost};
 use weave_kube::api::Api;
 use weave_kube::settings::Settings;
 use weave_linux::firewall::weave_net_rules;
 use weave_linux::gateway::Use;
 use weave_mesh::crypto::Password;
-use weave_node::policy::{PolicyInput, PolicyRequest};
-use weave_node::{Input, Request, RequestError};
+use weave_node::policy::PolicyInput;
+use weave_node::{Input, RequestError};
 use weave_node_handle::NodeHandle;
 use weave_policy::kubernetes::Update;
 use weave_reconciler::HostHandle;
@@ -49,7 +50,7 @@ pub(super) async fn run(parts: Parts) {
         readiness,
         secret,
     } = parts;
-    if node.ask::<()>(Request::Started).await.is_err() {
+    if node.started().await.is_err() {
         return;
     }
     let api = retry("create a Kubernetes API client", Api::new).await;
@@ -119,8 +120,8 @@ pub(super) async fn run(parts: Parts) {
 
 /// Waits until the kernel enforces the policies that the API server has listed.
 async fn policy_enforced(node: &NodeHandle) -> Result<(), RequestError> {
-    let warnings = || node.policy::<Vec<String>>(PolicyRequest::Enforced);
-    while !(node.policy(PolicyRequest::HasSynced).await? && warnings().await?.is_empty()) {
+    let warnings = || node.policies_enforced();
+    while !(node.has_synced_policies().await? && warnings().await?.is_empty()) {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     Ok(())

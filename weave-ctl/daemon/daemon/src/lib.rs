@@ -4,7 +4,7 @@
 mod admission;
 mod connections;
 mod daemon;
-mod data_loss;
+pub mod data_loss;
 mod endpoints;
 pub mod exiting;
 pub mod helper_process;
@@ -12,7 +12,6 @@ pub mod host_key;
 pub mod inventory;
 mod known_addresses;
 mod kubernetes;
-pub mod legacy;
 pub mod lock;
 mod log_limit;
 mod logging;

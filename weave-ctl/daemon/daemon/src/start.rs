@@ -15,15 +15,16 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use weave_api::http::{self, Status};
+use weave_api::http;
 use weave_api::launched::Launched;
+use weave_compat::http::Status;
 use weave_dns_server::server::Server;
 use weave_endpoints::control::ControlPlane;
 use weave_inspect::Inspector;
 use weave_linux::Netlink;
 use weave_membership::passwords::Passwords;
 use weave_mesh::crypto::Password;
-use weave_node::{HostKey, Node, Request};
+use weave_node::{HostKey, Node};
 use weave_node_handle::NodeHandle;
 use weave_reconciler::Guarded;
 use weave_services::Services;
@@ -391,7 +392,7 @@ async fn run_once(
     // If the request fails, the loop has ended by itself and returns the reason.
     let mut docker = None;
     let mut serving = None;
-    if handle.ask::<()>(Request::Started).await.is_ok() {
+    if handle.started().await.is_ok() {
         serving = Some(standby.start_serving().await);
         docker = Some(containers.start().await?);
         store.set_strict(true);
@@ -445,7 +446,7 @@ async fn run_once(
 
 /// Starts the HTTP servers for control, status and metrics. Returns their source, and their tasks.
 fn serve_http(
-    listeners: [Vec<Pending<http::Listener>>; 3],
+    listeners: [Vec<Pending<weave_http::Listener>>; 3],
     (reporter, joined): (Reporter, watch::Receiver<http::Readiness>),
     containers: &Containers,
     stopped: &watch::Receiver<Option<ExitReason>>,
@@ -461,19 +462,27 @@ fn serve_http(
     let status = Status {
         report: Arc::new(report),
         is_ready: Arc::new(AtomicBool::new(false)),
-        joined,
     };
     let allows_inspection = is_encrypted || parts.options.config.allow_inspection;
     let own = (parts.options.nickname.clone(), allows_inspection);
     let (inspector, task) = Inspector::new(&parts.node, &parts.host, status.report.clone(), own);
     tasks.spawn(task);
-    let others = http::host_routes(&parts.node, &parts.host, &parts.services, inspector);
-    let control = http::control_router(control, status.clone(), others);
-    let endpoints = http::endpoints::routes(containers.endpoints.clone(), containers.cni.clone());
+    let host = http::Host {
+        node: parts.node.clone(),
+        kernel: parts.host.clone(),
+        services: parts.services.clone(),
+        inspector,
+        endpoints: containers.endpoints.clone(),
+        cni: containers.cni.clone(),
+    };
+    let health = http::Health {
+        status: status.clone(),
+        joined,
+    };
     let mut servers = JoinSet::new();
     let routers = [
-        control.merge(endpoints),
-        http::status_router(status.clone()),
+        http::control_router(control, health.clone()).merge(http::host_routes(host)),
+        http::status_router(health),
         http::metrics_router(status.clone()),
     ];
     for (listeners, router) in listeners.into_iter().zip(routers) {
@@ -482,7 +491,7 @@ fn serve_http(
             let router = router.clone();
             servers.spawn(async move {
                 tokio::select! {
-                    listener = listener => http::serve(listener, router, stop).await,
+                    listener = listener => weave_http::serve(listener, router, stop).await,
                     () = &mut stop => {}
                 }
             });

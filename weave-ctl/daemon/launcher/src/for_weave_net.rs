@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use weave_daemon::legacy::Export;
+use weave_compat::data::Export;
 use weave_daemon::lock::Lock;
 use weave_docker::{DockerError, copy_into, has_container};
 use weave_linux::migration::{self, WeaveNetMode};
@@ -101,7 +101,8 @@ pub(super) async fn prepare(env: &Env, destination: &Destination) -> Outcome {
     // The lock prevents a concurrent launch.
     let _lock = Lock::acquire(run_dir).map_err(Failure::error)?;
     let nl = Netlink::current().await?;
-    let export = Export::write(&env.paths, &nl).await;
+    let history = weave_daemon::data_loss::history(&env.paths, &nl).await?;
+    let export = Export::write(&env.paths.data_dir, history);
     let export = export.map_err(|why| failure!("{why:#}"))?;
     if let Some(export) = &export {
         let place = destination.deliver(export).await?;

@@ -4,17 +4,18 @@ use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
 use std::path::Path;
 
 use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
+use weave_api_types::v1::cluster::{ChangePassword, PasswordProgress, Secret};
 use weave_mesh::crypto::Password;
 use zeroize::Zeroizing;
 
 use super::launch::{check_password, read_password};
 use super::{Env, Failure, note};
 
-/// Gives the daemon a new password, from a file, a prompt or standard input. Returns the daemon's message.
+/// Gives the daemon a new password, from a file, a prompt or standard input.
 ///
 /// # Errors
 /// If the password can't be read or is too long, or the daemon refuses.
-pub async fn change(password_file: Option<&Path>, env: &Env) -> Result<String, Failure> {
+pub async fn change(password_file: Option<&Path>, env: &Env) -> Result<PasswordProgress, Failure> {
     let new = match password_file {
         Some(file) => read_password(file, "password")?,
         None if io::stdin().is_terminal() => ask_twice()?,
@@ -23,7 +24,8 @@ pub async fn change(password_file: Option<&Path>, env: &Env) -> Result<String, F
     if let Some(warning) = check_password(&new)? {
         note(warning);
     }
-    env.client().for_secrets().post("/password", new.as_bytes()).await
+    let password = Secret::new(new.as_bytes());
+    env.client().send(&ChangePassword { password }).await
 }
 
 /// Asks for the new password twice, because typing errors are invisible.

@@ -5,12 +5,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use weave_api_types::hosts::Network;
-use weave_client::client::Client;
+use weave_api_types::v1::cluster::{
+    self, Recover, Recovered, RevokeHost, Revoked, Secret, WithdrawInvitation,
+};
 use weave_linux::link::container_bridges;
 use weave_linux::{Netlink, underlay};
 use weave_membership::roster::token::{MAX_ADDRESSES, TOKEN_PREFIX, Token, is_address};
 use weave_membership::roster::{Hex, PublicKey, SecretKey};
-use weave_node::TrustRequest;
 use weave_node_handle::peer_names::ParsedPeers;
 use weave_types::socket_address::is_link_local;
 
@@ -20,8 +21,9 @@ use crate::{Env, Failure};
 /// Beginning of a recovery key.
 const RECOVERY_PREFIX: &str = "WEAVE-RECOVERY-";
 
-pub(crate) async fn send(client: &Client, request: &TrustRequest) -> Result<String, Failure> {
-    client.outcome(client.for_secrets().request_json("/hosts", request).await)
+/// Returns a recovery key as requests carry it.
+pub(crate) fn secret_of(key: &SecretKey) -> Secret {
+    Secret::new(&Hex::from(key.clone()).0)
 }
 
 /// Returns the text in which a user keeps a recovery key.
@@ -40,11 +42,11 @@ pub(crate) fn read_secret(file: Option<&Path>, what: &str) -> Result<zeroize::Ze
     Ok(String::from_utf8_lossy(secret.as_bytes()).into_owned().into())
 }
 
-fn read_recovery_key(file: Option<&Path>) -> Result<SecretKey, Failure> {
+fn read_recovery_key(file: Option<&Path>) -> Result<Secret, Failure> {
     let text = read_secret(file, "recovery key")?;
     let mut words = text.split_whitespace();
     match words.find_map(|word| word.strip_prefix(RECOVERY_PREFIX)?.parse::<Hex<32>>().ok()) {
-        Some(seed) => Ok(seed.into()),
+        Some(seed) => Ok(Secret::new(&seed.0)),
         None => bail!("This is not a complete recovery key: one is {RECOVERY_PREFIX} and 64 digits."),
     }
 }
@@ -118,24 +120,24 @@ pub async fn invite(
         addresses,
         settings: options.shared()?,
     };
-    let request = TrustRequest::Invite {
-        id: token.id(),
+    let request = cluster::Invitation {
+        id: token.id().to_string(),
         uses: invitation.uses,
         seconds,
         is_admin: invitation.is_admin,
     };
-    send(&env.client(), &request).await?;
+    env.client().send(&request).await?;
     Ok(Issued {
         id: token.id().to_string(),
         token: token.encode().to_string(),
     })
 }
 
-/// Withdraws a token, given by its ID or in full. Returns the daemon's message.
+/// Withdraws a token, given by its ID or in full.
 ///
 /// # Errors
 /// If the token is damaged or unknown.
-pub async fn withdraw(text: String, env: &Env) -> Result<String, Failure> {
+pub async fn withdraw(text: String, env: &Env) -> Result<(), Failure> {
     let mut words = text.split_whitespace();
     let id = match words.find(|word| word.starts_with(TOKEN_PREFIX)) {
         Some(token) => {
@@ -144,52 +146,27 @@ pub async fn withdraw(text: String, env: &Env) -> Result<String, Failure> {
         }
         None => text,
     };
-    send(&env.client(), &TrustRequest::Withdraw(id)).await
+    env.client().send(&WithdrawInvitation { id }).await?;
+    Ok(())
 }
 
-/// Returns the table of valid tokens.
-///
-/// # Errors
-/// If the daemon doesn't answer, or refuses.
-pub async fn invitations(env: &Env) -> Result<String, Failure> {
-    send(&env.client(), &TrustRequest::Invitations).await
-}
-
-/// Revokes a host, with the recovery key if its file is given. Returns the daemon's message.
+/// Revokes a host, with the recovery key if its file is given.
 ///
 /// # Errors
 /// If the key can't be read, or the daemon refuses.
-pub async fn revoke(host: String, key_file: Option<&Path>, env: &Env) -> Result<String, Failure> {
-    let recovery = match key_file {
+pub async fn revoke(host: String, key_file: Option<&Path>, env: &Env) -> Result<Revoked, Failure> {
+    let recovery_key = match key_file {
         Some(file) => Some(read_recovery_key(Some(file))?),
         None => None,
     };
-    send(&env.client(), &TrustRequest::Revoke { host, recovery }).await
+    env.client().send(&RevokeHost { host, recovery_key }).await
 }
 
-/// What [`lock`] does if some hosts have no key yet.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Unenrolled {
-    /// Change nothing.
-    Refuse,
-    /// Lock them out.
-    Disconnect,
-}
-
-/// Ends the use of the password. Returns the daemon's message.
-///
-/// # Errors
-/// If the daemon doesn't answer, or refuses.
-pub async fn lock(unenrolled: Unenrolled, env: &Env) -> Result<String, Failure> {
-    let force = unenrolled == Unenrolled::Disconnect;
-    send(&env.client(), &TrustRequest::Lock { force }).await
-}
-
-/// Makes this host an admin, with the recovery key from a file or standard input. Returns the daemon's message.
+/// Makes this host an admin, with the recovery key from a file or standard input.
 ///
 /// # Errors
 /// If the key can't be read, or is not the cluster's.
-pub async fn recover(key_file: Option<&Path>, env: &Env) -> Result<String, Failure> {
-    let key = read_recovery_key(key_file)?;
-    send(&env.client(), &TrustRequest::Recover(key)).await
+pub async fn recover(key_file: Option<&Path>, env: &Env) -> Result<Recovered, Failure> {
+    let recovery_key = read_recovery_key(key_file)?;
+    env.client().send(&Recover { recovery_key }).await
 }

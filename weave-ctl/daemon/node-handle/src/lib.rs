@@ -2,38 +2,35 @@
 //! node of events and send it requests, and have no other access to it.
 
 use std::collections::HashMap;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::{Mutex, MutexGuard, mpsc, oneshot, watch};
-use weave_ipam::operations::ClaimOptions;
-use weave_names::entry::Scope;
-use weave_names::names::Filter;
 use weave_names::zone::SharedZone;
 use weave_node::names::ZoneUpdate;
-use weave_node::policy::PolicyRequest;
-use weave_node::{Detail, Input, NodeReport, Reply, Request, RequestError, RequestId, Targets};
-use weave_types::address::{Address, Cidr};
+use weave_node::{Input, Reply, Request, RequestError, RequestId};
 use weave_types::name::PeerName;
 
 pub mod peer_names;
+mod requests;
 
-use peer_names::ParsedPeers;
+pub use requests::{Allocation, Existing, IfRemoved, Removal};
 
 /// Capacity of the queue; senders wait when it is full.
 const CAPACITY: usize = 1024;
 /// Maximum number of times that a request is repeated after the disk has failed.
 const MAX_RETRIES: usize = 3;
 
-/// Maximum number of waiting messages of other peers: of all, and of those above 16 KiB.
-const MAX_MAIL: (usize, usize) = (1024, 64);
+/// Maximum number of waiting messages of other peers.
+const MAX_MAIL: usize = 1024;
+/// Number of waiting messages from which those above 16 KiB are dropped.
+const MAX_LARGE_MAIL: usize = 64;
 
 type Mail = (PeerName, Vec<u8>);
 type Answer = oneshot::Sender<Result<Reply, RequestError>>;
 
 /// Value of a [`Reply`].
-pub trait Replied: TryFrom<Reply, Error = RequestError> {}
+trait Replied: TryFrom<Reply, Error = RequestError> {}
 impl<T: TryFrom<Reply, Error = RequestError>> Replied for T {}
 
 /// Sending end of the queue. Cheap to clone. Dropping the future of a request cancels the request.
@@ -54,13 +51,18 @@ pub struct Inbox {
 }
 
 /// Answers of the DNS server, and the signal of their changes.
-type Zone = (SharedZone, watch::Sender<()>);
+#[derive(Clone, Default)]
+struct Zone {
+    answers: SharedZone,
+    changes: watch::Sender<()>,
+}
 
 /// Creates a queue.
 #[must_use]
 pub fn channel() -> (NodeHandle, Inbox) {
     let (sender, queue) = mpsc::channel(CAPACITY);
-    let (zone, (mail, mailbox)) = (Zone::default(), mpsc::channel(MAX_MAIL.0));
+    let zone = Zone::default();
+    let (mail, mailbox) = mpsc::channel(MAX_MAIL);
     let handle = NodeHandle {
         queue: sender,
         zone: zone.clone(),
@@ -100,13 +102,13 @@ impl Inbox {
 
     /// Changes what the DNS server answers.
     pub fn update_zone(&self, update: ZoneUpdate) {
-        update.apply(&mut self.zone.0.write());
-        self.zone.1.send_replace(());
+        update.apply(&mut self.zone.answers.write());
+        self.zone.changes.send_replace(());
     }
 
     /// Passes on the message of another peer, unless too many wait.
     pub fn deliver(&self, from: PeerName, message: Vec<u8>) {
-        if message.len() <= 16 << 10 || MAX_MAIL.0 - self.mail.capacity() < MAX_MAIL.1 {
+        if message.len() <= 16 << 10 || MAX_MAIL - self.mail.capacity() < MAX_LARGE_MAIL {
             let _ = self.mail.try_send((from, message));
         }
     }
@@ -120,16 +122,19 @@ impl Inbox {
 }
 
 /// Cancels a request unless it is disarmed.
-struct CancelOnDrop<'a>(&'a NodeHandle, Option<RequestId>);
+struct CancelOnDrop<'a> {
+    node: &'a NodeHandle,
+    pending: Option<RequestId>,
+}
 
 impl Drop for CancelOnDrop<'_> {
     fn drop(&mut self) {
-        if let Some(id) = self.1
+        if let Some(id) = self.pending
             && let Err(mpsc::error::TrySendError::Full((cancel, _))) =
-                self.0.queue.try_send((Input::Cancel(id), None))
+                self.node.queue.try_send((Input::Cancel(id), None))
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            let node = self.0.clone();
+            let node = self.node.clone();
             runtime.spawn(async move { node.tell(cancel).await });
         }
     }
@@ -139,13 +144,13 @@ impl NodeHandle {
     /// Returns the answers of the DNS server.
     #[must_use]
     pub fn zone(&self) -> &SharedZone {
-        &self.zone.0
+        &self.zone.answers
     }
 
     /// Returns a receiver that is notified after each change of [`Self::zone`].
     #[must_use]
     pub fn zone_changes(&self) -> watch::Receiver<()> {
-        self.zone.1.subscribe()
+        self.zone.changes.subscribe()
     }
 
     /// Returns the queue of other peers' messages to the [mailbox](weave_node::mailbox), which has one reader at a time.
@@ -167,13 +172,16 @@ impl NodeHandle {
     ///
     /// # Errors
     /// The error of the request, or [`RequestError::Stopping`] if the loop ends first.
-    pub async fn ask<T: Replied>(&self, request: Request) -> Result<T, RequestError> {
+    async fn ask<T: Replied>(&self, request: Request) -> Result<T, RequestError> {
         let id = self.next_request.fetch_add(1, Ordering::Relaxed);
         let (answer, reply) = oneshot::channel();
         let _ = self.queue.send((Input::Request(id, request), Some(answer))).await;
-        let mut guard = CancelOnDrop(self, Some(id));
+        let mut guard = CancelOnDrop {
+            node: self,
+            pending: Some(id),
+        };
         let reply = reply.await;
-        guard.1 = None;
+        guard.pending = None;
         reply.unwrap_or(Err(RequestError::Stopping))?.try_into()
     }
 
@@ -182,7 +190,7 @@ impl NodeHandle {
     ///
     /// # Errors
     /// Same as [`Self::ask`].
-    pub async fn insist<T: Replied>(&self, request: impl Fn() -> Request) -> Result<T, RequestError> {
+    async fn insist<T: Replied>(&self, request: impl Fn() -> Request) -> Result<T, RequestError> {
         for tries in 0..MAX_RETRIES {
             match self.ask(request()).await {
                 Err(RequestError::NotSaved(_)) => {}
@@ -194,113 +202,5 @@ impl NodeHandle {
             }
         }
         self.ask(request()).await
-    }
-
-    /// Sends [`Request::Allocate`].
-    pub async fn allocate(
-        &self,
-        owner: &str,
-        subnet: Option<Cidr>,
-        is_container: bool,
-        early: bool,
-    ) -> Result<Cidr, RequestError> {
-        self.insist(|| Request::Allocate {
-            owner: owner.to_owned(),
-            preferred: None,
-            subnet,
-            is_container,
-            early,
-        })
-        .await
-    }
-
-    /// Sends [`Request::Claim`].
-    pub async fn claim(&self, owner: &str, cidr: Cidr, options: ClaimOptions) -> Result<(), RequestError> {
-        self.insist(|| Request::Claim {
-            owner: owner.to_owned(),
-            cidr,
-            options,
-        })
-        .await
-    }
-
-    /// Sends [`Request::Lookup`].
-    pub async fn lookup(&self, owner: &str, subnet: Option<Cidr>) -> Result<Vec<Cidr>, RequestError> {
-        self.insist(|| Request::Lookup {
-            owner: owner.to_owned(),
-            subnet,
-        })
-        .await
-    }
-
-    /// Sends [`Request::Release`].
-    pub async fn release(&self, owner: &str, addr: Option<Address>) -> Result<(), RequestError> {
-        self.insist(|| Request::Release {
-            owner: owner.to_owned(),
-            addr,
-        })
-        .await
-    }
-
-    /// Sends [`Request::AddName`].
-    pub async fn add_name(
-        &self,
-        (owner, scope): (&str, Option<&Scope>),
-        addr: IpAddr,
-        name: &str,
-        unless_removed: bool,
-    ) -> Result<(), RequestError> {
-        self.insist(|| Request::AddName {
-            owner: owner.to_owned(),
-            scope: scope.cloned(),
-            addr,
-            name: name.to_owned(),
-            unless_removed,
-        })
-        .await
-    }
-
-    /// Sends [`Request::RemoveNames`].
-    pub async fn remove_names(&self, filter: Filter) -> Result<(), RequestError> {
-        self.insist(|| Request::RemoveNames(filter.clone())).await
-    }
-
-    /// Adds peers to dial, as the user wrote them. `port` is this host's mesh port.
-    ///
-    /// # Errors
-    /// Names the peers that are invalid; the others are added all the same.
-    pub async fn connect(&self, peers: &[String], replace: bool, port: u16) -> Result<(), RequestError> {
-        // Host names are looked up later: the name server may be slow or not available yet.
-        let ParsedPeers { known, names, errors } = ParsedPeers::new(peers, port);
-        let targets = Targets {
-            known,
-            names,
-            replace,
-        };
-        self.insist::<()>(|| Request::Connect(targets.clone())).await?;
-        if errors.is_empty() {
-            Ok(())
-        } else {
-            Err(RequestError::BadRequest(errors.join("\n")))
-        }
-    }
-
-    /// Sends [`Request::RemovePeer`].
-    pub async fn remove_peer(&self, peer: &str, force: bool) -> Result<Option<u32>, RequestError> {
-        self.insist(|| Request::RemovePeer {
-            peer: peer.to_owned(),
-            force,
-        })
-        .await
-    }
-
-    /// Sends [`Request::Policy`].
-    pub async fn policy<T: Replied>(&self, request: PolicyRequest) -> Result<T, RequestError> {
-        self.ask(Request::Policy(request)).await
-    }
-
-    /// Sends [`Request::Report`].
-    pub async fn report(&self, detail: Detail) -> Result<NodeReport, RequestError> {
-        Ok(*self.ask::<Box<NodeReport>>(Request::Report(detail)).await?)
     }
 }

@@ -94,7 +94,7 @@ pub async fn attach(
         wanted,
         labels: settings.labels,
     };
-    let attached = container::request(&client, "attach", &request);
+    let attached = client.send(&request);
     let limit = Some(settings.timeout).filter(|limit| !limit.is_zero());
     client.waiting_for_addresses(limit, attached).await.map(report)
 }
@@ -124,7 +124,7 @@ fn mtu(env: &Env) -> Result<u32, Failure> {
 pub async fn detach(text: &str, wanted: Vec<Wanted>, env: &Env) -> Result<Vec<IpNetwork>, Failure> {
     let found = container::find(text, env).await?;
     let target = container::target(&found, text).await?;
-    let changed: Changed = container::request(&env.client(), "detach", &Detach { target, wanted }).await?;
+    let changed = env.client().send(&Detach { target, wanted }).await?;
     match found.err() {
         _ if !changed.addresses.is_empty() => {}
         Some(NetError::NoNamespace { .. } | NetError::NoProcess(_)) => {

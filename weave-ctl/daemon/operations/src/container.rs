@@ -1,10 +1,10 @@
 //! Finds the container that a user names: by `netns:` or `pid:`, through Docker, in the daemon's records, which know
 //! the names of Compose and Kubernetes, or through podman (cli.md 4.8).
 
-use serde::de::DeserializeOwned;
+use weave_api_types::v1::ErrorCode;
 use weave_client::client::Client;
 use weave_docker::DockerContainer;
-use weave_endpoints::command::Target;
+use weave_endpoints::command::{Find, Target};
 use weave_endpoints::{Error, Record};
 use weave_linux::NetError;
 use weave_linux::container::{self, Container};
@@ -36,19 +36,10 @@ impl Running {
     }
 }
 
-/// Sends a request about containers to the daemon, and returns its answer.
-pub(super) async fn request<T: DeserializeOwned>(
-    client: &Client,
-    verb: &str,
-    body: &impl serde::Serialize,
-) -> Result<T, Failure> {
-    let response = client.request_json(&format!("/endpoints/{verb}"), body).await;
-    client.parse_reply(response)
-}
-
 /// Returns the records of a container's interfaces.
 pub(super) async fn records_of(client: &Client, target: &Target) -> Result<Vec<Record>, Failure> {
-    request(client, "find", target).await
+    let target = target.clone();
+    Ok(client.send(&Find { target }).await?.records)
 }
 
 /// Returns the records of all interfaces; none if the daemon does not answer in time.
@@ -98,10 +89,10 @@ pub(super) async fn find(text: &str, env: &Env) -> Result<Result<Running, NetErr
         Some(Running { opened, docker: None })
     };
     let client = env.client();
-    let records = match client.request_json("/endpoints/find", &named(text)).await {
-        Ok(reply) if reply.status == 400 => return Err(Failure::error(reply.body)),
-        Ok(reply) => serde_json::from_str::<Vec<Record>>(&reply.body).unwrap_or_default(),
-        Err(_) => Vec::new(),
+    let records = match client.try_send(&Find { target: named(text) }).await {
+        Ok(Ok(found)) => found.records,
+        Ok(Err(error)) if error.code == ErrorCode::Rejected => return Err(Failure::error(error)),
+        _ => Vec::new(),
     };
     for known in records.into_iter().map(|record| record.container) {
         if let Ok(found) = weave_docker::container::resolve(&known.id).await

@@ -72,7 +72,7 @@ pub async fn add(args: NameArgs<'_>, env: &Env) -> Outcome {
                 name: Some(name),
                 is_removal: false,
             };
-            let _is_known: bool = container::request(&client, "name", &request).await?;
+            client.send(&request).await?;
             return Ok(());
         } else if args.addresses.is_empty() {
             bail!("{text} is not attached: run 'weave attach {text}' first, or give addresses");
@@ -115,7 +115,7 @@ pub async fn remove(args: NameArgs<'_>, env: &Env) -> Outcome {
             name: name.clone(),
             is_removal: true,
         };
-        let is_known: bool = container::request(&client, "name", &request).await?;
+        let is_known = client.send(&request).await?.is_known;
         let recorded = records.into_iter().map(|record| record.owner);
         owners.extend(recorded.filter(|owner| !owner.is_empty()));
         match found {

@@ -1,5 +1,6 @@
 //! Adds and removes the addresses of this host on the network (cli.md 4.10).
 
+use weave_api_types::v1::addresses::{AddHostAddresses, AddressUse, RemoveHostAddresses};
 use weave_endpoints::Wanted;
 use weave_linux::expose::OWNER;
 use weave_linux::gateway::Use;
@@ -36,19 +37,13 @@ pub async fn expose(
     env: &Env,
 ) -> Result<Vec<IpNetwork>, Failure> {
     need_root()?;
-    let option = match access {
-        Access::Masqueraded => None,
-        Access::Routed => Some(("skipNAT", "true")),
-        Access::ServicesOnly => Some(("use", Use::Service.name())),
-    };
-    add(wanted, option.as_slice(), name, env).await
+    add(wanted, access, name, env).await
 }
 
-/// Gives the bridge the wanted addresses with a name, and returns them. `options` are those of `POST /expose`. After a
-/// failure, everything is as before.
+/// Gives the bridge the wanted addresses with a name, and returns them. After a failure, everything is as before.
 pub(super) async fn add(
     wanted: &[Wanted],
-    options: &[(&str, &str)],
+    access: Access,
     name: Option<&str>,
     env: &Env,
 ) -> Result<Vec<IpNetwork>, Failure> {
@@ -69,7 +64,7 @@ pub(super) async fn add(
             for (cidr, name) in addrs.iter().filter_map(|cidr| Some((cidr, name?))) {
                 names.add(cidr.ip(), name).await?;
             }
-            client.call("POST", &path(&addrs), options).await
+            client.send(&request(addrs.clone(), access)).await
         };
         let done = done.await;
         // An address that was exposed before may have had the name.
@@ -85,11 +80,16 @@ pub(super) async fn add(
     owner(env).take(wanted, &env.bridge, expose).await
 }
 
-/// Returns the path of a request that changes all of these addresses, or none.
-fn path(addrs: &[IpNetwork]) -> String {
-    let mut texts = addrs.iter().map(ToString::to_string);
-    let first = texts.next().unwrap_or_default();
-    format!("/expose/{first}?with={}", Vec::from_iter(texts).join("+"))
+/// Returns the request that gives the bridge all of these addresses, or none.
+pub(super) fn request(addresses: Vec<IpNetwork>, access: Access) -> AddHostAddresses {
+    AddHostAddresses {
+        addresses,
+        purpose: match access {
+            Access::Masqueraded | Access::Routed => AddressUse::Expose,
+            Access::ServicesOnly => AddressUse::Service,
+        },
+        masquerade: !matches!(access, Access::Routed),
+    }
 }
 
 /// Removes addresses from this host, and returns them.
@@ -145,7 +145,7 @@ pub async fn hide(wanted: Vec<Wanted>, env: &Env) -> Result<Vec<IpNetwork>, Fail
 /// Removes a use of these addresses (control.md 7.4), and releases those that the bridge no longer has. Returns the others.
 pub(super) async fn remove(
     addrs: &[IpNetwork],
-    purpose: Option<Use>,
+    purpose: Option<AddressUse>,
     env: &Env,
 ) -> Result<Vec<IpNetwork>, Failure> {
     let nl = Netlink::current().await?;
@@ -154,14 +154,17 @@ pub(super) async fn remove(
     let mut exposed = exposed_addresses::addresses(&nl, &bridge).await?;
     let client = env.client();
     let names = Names::for_owner(env, OWNER);
-    let query = purpose.map_or_else(String::new, |purpose| format!("&use={}", purpose.name()));
     // An address is removed with its prefix length on the bridge, whatever the argument says.
     exposed.retain(|found| addrs.iter().any(|cidr| cidr.ip() == found.ip()));
     let known = client.report().await.unwrap_or_default().host_addresses;
     let gateways = known.iter().filter(|one| one.has_use(Use::Gateway.name()));
     let is_gateway = |cidr: &IpNetwork| gateways.clone().any(|one| one.is(cidr.ip()));
     if !exposed.is_empty() {
-        client.call("DELETE", &(path(&exposed) + &query), &[]).await?;
+        let request = RemoveHostAddresses {
+            addresses: exposed,
+            purpose,
+        };
+        client.send(&request).await?;
     }
     let left = exposed_addresses::addresses(&nl, &bridge).await?;
     let mut kept = Vec::new();

@@ -160,7 +160,7 @@ impl Owner {
 mod tests {
     use tempfile::TempDir;
     use weave_api::for_tests::{bare_config, config, router, start};
-    use weave_api::http::{Listener, serve};
+    use weave_http::{Listener, serve};
 
     use super::*;
 

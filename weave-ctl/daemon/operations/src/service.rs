@@ -3,11 +3,13 @@
 use std::net::Ipv4Addr;
 
 use weave_api_types::Report;
-use weave_client::client::segment;
+use weave_api_types::v1::Operation;
+use weave_api_types::v1::addresses::AddressUse;
+use weave_api_types::v1::services::{AddService, BindService, RemoveService, ServiceKind};
 use weave_endpoints::{Record, Wanted};
 use weave_linux::expose::OWNER;
 use weave_linux::gateway::Use;
-use weave_linux::service::{Kind, Listen, Target};
+use weave_linux::service::{Listen, Target};
 use weave_linux::{Netlink, bridge};
 use weave_types::address::{Cidr, IpNetwork, ipv4};
 
@@ -31,7 +33,7 @@ pub struct Definition {
 /// # Errors
 /// If the port or a target is invalid, or the daemon refuses.
 pub async fn export(new: &Definition, env: &Env) -> Outcome {
-    add(Kind::Export, new, env).await.map(drop)
+    add(ServiceKind::Export, new, env).await.map(drop)
 }
 
 /// Makes an external service available to containers, and returns its `NAME:PORT`.
@@ -39,7 +41,7 @@ pub async fn export(new: &Definition, env: &Env) -> Outcome {
 /// # Errors
 /// If the port or a target is invalid, or the daemon refuses.
 pub async fn import(new: &Definition, env: &Env) -> Result<String, Failure> {
-    let report = add(Kind::Import, new, env).await?;
+    let report = add(ServiceKind::Import, new, env).await?;
     let Listen { port, .. } = parse(&new.port)?;
     let name = register_host_name(&report, env).await?;
     Ok(format!("{name}:{port}"))
@@ -50,7 +52,7 @@ pub async fn import(new: &Definition, env: &Env) -> Result<String, Failure> {
 /// # Errors
 /// If the port or a target is invalid, or the daemon refuses.
 pub async fn route(new: &Definition, env: &Env) -> Outcome {
-    add(Kind::Route, new, env).await.map(drop)
+    add(ServiceKind::Route, new, env).await.map(drop)
 }
 
 /// Replaces the targets of a service.
@@ -58,7 +60,11 @@ pub async fn route(new: &Definition, env: &Env) -> Outcome {
 /// # Errors
 /// If the port or a target is invalid, or the daemon refuses.
 pub async fn bind(port: &str, targets: &[String], env: &Env) -> Outcome {
-    change("POST", port, targets, Vec::new(), env).await.map(drop)
+    let request = BindService {
+        listen: port.to_owned(),
+        targets: targets.to_vec(),
+    };
+    change(&request, port, targets, env).await.map(drop)
 }
 
 /// Removes a service.
@@ -66,7 +72,8 @@ pub async fn bind(port: &str, targets: &[String], env: &Env) -> Outcome {
 /// # Errors
 /// If there is no such service, or the daemon refuses.
 pub async fn remove(port: &str, env: &Env) -> Outcome {
-    env.client().call("DELETE", &path(&parse(port)?), &[]).await?;
+    let listen = parse::<Listen>(port)?.to_string();
+    env.client().send(&RemoveService { listen }).await?;
     release_addresses(None, env).await
 }
 
@@ -84,7 +91,7 @@ async fn release_addresses(before: Option<&Report>, env: &Env) -> Outcome {
         let needed = for_services(before.unwrap_or(&now));
         unused.retain(|address| !needed.contains(address));
     }
-    expose::remove(&unused, Some(Use::Service), env).await?;
+    expose::remove(&unused, Some(AddressUse::Service), env).await?;
     Ok(())
 }
 
@@ -92,24 +99,23 @@ fn parse<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -> Result<T, 
     text.parse().map_err(Failure::error)
 }
 
-fn path(listen: &Listen) -> String {
-    format!("/service/{}", segment(&listen.to_string()))
-}
-
-async fn add(kind: Kind, new: &Definition, env: &Env) -> Result<Report, Failure> {
-    let mut form = vec![("kind", kind.name())];
-    form.extend(new.no_check.then_some(("no-check", "true")));
-    form.extend(new.masquerade.then_some(("masquerade", "true")));
-    change("PUT", &new.port, &new.targets, form, env).await
+async fn add(kind: ServiceKind, new: &Definition, env: &Env) -> Result<Report, Failure> {
+    let request = AddService {
+        kind,
+        listen: new.port.clone(),
+        targets: new.targets.clone(),
+        check: !new.no_check,
+        masquerade: new.masquerade,
+    };
+    change(&request, &new.port, &new.targets, env).await
 }
 
 /// Sends a service to the daemon, and prints its problems. Before that, gives this host the addresses that it needs to
 /// reach the targets. Returns the daemon's report after the change.
-async fn change<'a>(
-    method: &str,
+async fn change(
+    request: &impl Operation,
     port: &str,
-    servers: &'a [String],
-    mut form: Vec<(&str, &'a str)>,
+    servers: &[String],
     env: &Env,
 ) -> Result<Report, Failure> {
     let listen: Listen = parse(port)?;
@@ -119,17 +125,16 @@ async fn change<'a>(
     let client = env.client();
     // This fails with the usual message if the daemon is not running.
     let before = client.report().await?;
-    let options = [("use", Use::Service.name())];
+    let access = expose::Access::ServicesOnly;
     let sent = async {
         // The addresses that the host has for other reasons must outlast these reasons.
         for one in &before.host_addresses {
-            let path = format!("/expose/{}", one.address);
-            client.call("POST", &path, &options).await?;
+            let address = parse(&one.address)?;
+            client.send(&expose::request(vec![address], access)).await?;
         }
         let missing = missing_subnets(&targets, env).await?;
-        let added = expose::add(&missing, &options, None, env).await?;
-        form.extend(servers.iter().map(|target| ("target", target.as_str())));
-        client.call(method, &path(&listen), &form).await.map(|_| added)
+        let added = expose::add(&missing, access, None, env).await?;
+        client.send(request).await.map(|_| added)
     };
     let sent: Result<_, Failure> = sent.await;
     if sent.is_err() {

@@ -13,7 +13,6 @@ use weave_endpoints::Endpoints;
 use weave_linux::service::{Kind, Service, Target};
 use weave_linux::{NetError, container, ps};
 use weave_names::zone::{Ambiguous, Answer};
-use weave_node::Request;
 use weave_node_handle::NodeHandle;
 use weave_reconciler::HostHandle;
 
@@ -167,7 +166,7 @@ impl Resolver {
         let Some(domain) = &self.domain else {
             return Ok(Vec::new());
         };
-        if self.node.ask::<()>(Request::Started).await.is_err() {
+        if self.node.started().await.is_err() {
             // The daemon is stopping, and the rules must stay as they are.
             return std::future::pending().await;
         }

@@ -104,10 +104,7 @@ fn no_ipv6(error: &io::Error) -> bool {
 }
 
 /// Listens on one address, even if this host does not have the address yet.
-///
-/// # Errors
-/// If the port is in use, or the kernel refuses the socket or its options.
-pub fn listen_on(address: SocketAddr) -> io::Result<TcpListener> {
+fn listen_on(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     if address.ip() == IpAddr::V6(Ipv6Addr::UNSPECIFIED) {
         socket.set_only_v6(false)?;

@@ -11,7 +11,6 @@ use weave_linux::firewall::refused;
 use weave_linux::gateway::Use;
 use weave_linux::link::Link;
 use weave_linux::{Netlink, ipv6, overlap, time_limit};
-use weave_node::policy::PolicyRequest;
 use weave_node::{Detail, NodeReport, RequestError};
 use weave_node_handle::NodeHandle;
 use weave_types::address::IpNetwork;
@@ -143,10 +142,7 @@ impl HostHandle {
         if self.0.exposure.expose(cidrs, purpose, masquerade).await? {
             self.settle().await?;
             // `status` and `doctor` report the warnings.
-            self.0
-                .node
-                .policy::<Vec<String>>(PolicyRequest::EnforceAgain)
-                .await?;
+            self.0.node.enforce_again().await?;
         }
         Ok(())
     }

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::block_in_place;
+use weave_api_types::v1::policy::ConnectionVerdict;
 use weave_common::policy::{AddressIdentity, PortRules, Settings, Verdict};
 use weave_linux::{NetError, Netlink, bridge, expose};
 use weave_node::policy::{Enforcement, PolicyInput, PolicyOutput, Snapshot};
@@ -22,7 +23,6 @@ use weave_overlay::fastdp::loader::HostNat;
 use weave_overlay::policy::{Enforcer, Exit, FilteredPort, pins};
 use weave_policy::compile::{Compiler, Tables};
 use weave_policy::explain::{self, Forwarded, Probe};
-use weave_policy::request::Reply;
 use weave_policy::workload::Port;
 use weave_policy::world::World;
 
@@ -191,7 +191,7 @@ impl Kernel {
         world: &World,
         question: (&str, &str, Port),
         forwarded: &[Forwarded],
-    ) -> Result<Reply, RequestError> {
+    ) -> Result<ConnectionVerdict, RequestError> {
         let mut state = self.state.lock().await;
         let ask = |probe: &Probe| match &mut state.enforcer {
             Some(enforcer) => enforcer

@@ -10,6 +10,7 @@ pub mod policy;
 pub mod service;
 pub(crate) mod sleeve;
 pub(crate) mod traffic;
+pub mod v1;
 pub mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -567,6 +568,9 @@ pub struct DnsEntry {
 impl Report {
     /// Serialises the report as JSON with an indent of four and without a final newline. `<`, `>` and `&` are
     /// escaped as in Weave Net.
+    ///
+    /// # Errors
+    /// If a value has no representation in JSON.
     pub fn to_json(&self) -> Result<String, serde_json::Error> {
         let mut out = Vec::new();
         let layout = serde_json::ser::PrettyFormatter::with_indent(b"    ");

@@ -1,6 +1,7 @@
 //! Progress of a change of the network's password.
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 /// Comparison of a neighbour's password with this peer's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,7 +26,7 @@ impl PasswordMatch {
 }
 
 /// Password change in progress on this host or at neighbours. Neighbours are given as `name(nickname)`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct PasswordChange {
     /// Whether this host has a new password and still accepts the previous one.
@@ -46,7 +47,8 @@ impl PasswordChange {
     /// Returns the remaining steps, one line each.
     #[must_use]
     pub fn steps(&self) -> Vec<String> {
-        let (previous, different) = (self.previous.join(", "), self.different.join(", "));
+        let previous = self.previous.join(", ");
+        let different = self.different.join(", ");
         let mut steps = Vec::new();
         if !self.begun {
             steps.push(format!(

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 /// Address of the bridge (control.md 7.4).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,7 +34,7 @@ impl HostAddress {
 }
 
 /// Exported, imported or routed port.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct ServiceStatus {
     /// `export`, `import` or `route`.
@@ -49,12 +50,13 @@ pub struct ServiceStatus {
 }
 
 /// Server behind a service.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct TargetStatus {
     /// Target as the user gave it: `HOST:PORT`.
     pub name: String,
     /// Address to which `name` resolved.
+    #[schema(value_type = Option<String>)]
     pub address: Option<SocketAddr>,
     /// Whether the address has been probed.
     pub checked: bool,

@@ -36,7 +36,11 @@ impl Report {
         let has_lost_data = self.process.as_ref().is_some_and(|process| process.is_data_lost);
         let vote = ipam.paxos.as_ref().filter(|paxos| paxos.elector);
         let vote = vote.map(|paxos| (paxos.quorum, paxos.known_nodes));
-        let claim = ipam.pending_claims.first().filter(|_| ipam.paxos.is_none());
+        let claim = if ipam.paxos.is_none() {
+            ipam.pending_claims.first()
+        } else {
+            None
+        };
         let for_peer = |reason: String| (reason, true);
         let for_now = |reason: String| (reason, false);
         let (reason, needs_peer) = match (vote, claim) {
@@ -65,7 +69,11 @@ impl Report {
                 "no address of the subnet is free, except perhaps on hosts that cannot be reached: {unreachable}"
             )),
         };
-        let failed = self.router.attempts().next().filter(|_| needs_peer);
+        let failed = if needs_peer {
+            self.router.attempts().next()
+        } else {
+            None
+        };
         let failed = failed.map(|(one, attempt)| format!(" ({}: {})", one.address, attempt.error));
         let failed = failed.unwrap_or_default();
         Wait {

@@ -47,7 +47,7 @@ fn conflicts(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
                 ))
                 .run(format!(
                     "or, on each host of this side, to adopt the other ring and keep the addresses in use: \
-                    curl -X POST '127.0.0.1:6784/ipam/adopt?peer={}'",
+                    curl -d '{{\"peer\":\"{}\"}}' 127.0.0.1:6784/v1/ipam/adopt",
                     conflict.peer
                 )),
             None => finding.run(format!("weave-ctl doctor --fix, on {nick}")),

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use weave_api_types::v1::addresses::AdoptRing;
 use weave_doctor::Fix;
 use weave_linux::bridge::HOST_END;
 use weave_linux::{NetError, Netlink, bridge};
@@ -13,7 +14,7 @@ pub async fn apply(fix: &Fix, env: &Env) -> String {
     let (what, done) = match fix {
         Fix::Adopt { peer } => (
             format!("take over the address ring of {peer}"),
-            post(env, "/ipam/adopt", peer).await,
+            adopt(env, peer).await,
         ),
         Fix::Forget { target } => (
             format!("forget the target {target}"),
@@ -39,6 +40,11 @@ pub async fn apply(fix: &Fix, env: &Env) -> String {
         Ok(result) => format!("done: {what}: {result}"),
         Err(failure) => format!("failed: {what}: {}", failure.text.trim()),
     }
+}
+
+async fn adopt(env: &Env, peer: &str) -> Result<String, Failure> {
+    let peer = Some(peer.to_owned());
+    Ok(env.client().send(&AdoptRing { peer }).await?.to_string())
 }
 
 async fn post(env: &Env, path: &str, peer: &str) -> Result<String, Failure> {

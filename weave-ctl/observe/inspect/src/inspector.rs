@@ -14,14 +14,13 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use weave_api_types::Report;
 use weave_node::mailbox::MAX_MESSAGE;
-use weave_node::policy::{PolicyRequest, PolicyView};
 use weave_node::{Detail, Input, RequestError};
 use weave_node_handle::NodeHandle;
 use weave_policy::world::World;
 use weave_reconciler::HostHandle;
 use weave_types::name::PeerName;
 
-use crate::messages::{Finding, Host, Outcome, Request, Silence, Survey, Test, Wanted};
+use crate::messages::{Finding, Host, Outcome, Request, RunProbe, Silence, Survey, Test, Wanted};
 use crate::recorder::{Query, Recorder};
 use crate::{describe, probe};
 
@@ -85,11 +84,24 @@ impl Inspector {
         (inspector, task)
     }
 
-    /// Executes a command's request, and returns the reply in JSON.
+    /// Asks all hosts.
     ///
     /// # Errors
-    /// Fails if the daemon stops, or the request names no host.
-    pub async fn run(&self, request: Request) -> Result<Value, RequestError> {
+    /// If the daemon is stopping.
+    pub async fn query_cluster(&self, wanted: Wanted) -> Result<Survey, RequestError> {
+        serde_json::from_value(self.run(Request::Survey(wanted)).await?).map_err(RequestError::internal)
+    }
+
+    /// Runs a probe on this host or another one.
+    ///
+    /// # Errors
+    /// If the daemon is stopping, or the peer name is invalid.
+    pub async fn run_probe(&self, RunProbe { peer, probe }: RunProbe) -> Result<Outcome, RequestError> {
+        serde_json::from_value(self.run(Request::Probe(peer, probe)).await?).map_err(RequestError::internal)
+    }
+
+    /// Returns the reply as a JSON value, in which all texts of other hosts have been made safe to print.
+    async fn run(&self, request: Request) -> Result<Value, RequestError> {
         let reply = match &request {
             Request::Survey(wanted) => serde_json::to_value(self.survey(*wanted).await?),
             Request::Probe(peer, _) => match peer.parse().map_err(RequestError::bad)? {
@@ -206,7 +218,7 @@ impl Inspector {
             Request::Probe(_, probe) => {
                 let world = world(&self.0.node).await?;
                 let outcome = probe::run(self.0.host.netlink(), &world, probe).await;
-                if let (Test::Send(to, port), Some(ifindex)) = (probe.test, world.port_of(probe.address)) {
+                if let (Test::Send { to, port }, Some(ifindex)) = (probe.test, world.port_of(probe.address)) {
                     let _ = self.0.recorder.send(Query::Probed(ifindex, to, port)).await;
                 }
                 serde_json::to_value(outcome.unwrap_or_else(|error| Outcome::Failed(format!("{error:#}"))))
@@ -275,7 +287,7 @@ impl Inspector {
 
 /// Returns the containers and rules that network policy knows.
 pub(crate) async fn world(node: &NodeHandle) -> Result<World, RequestError> {
-    Ok(node.policy::<Box<PolicyView>>(PolicyRequest::View).await?.world)
+    Ok(node.policy_view().await?.world)
 }
 
 /// Drops the least used edges until the description fits a message.

@@ -1,7 +1,7 @@
 //! The whole network as seen from one host (control.md 9).
 //!
 //! ```text
-//! command ── POST /inspect ──▶ Inspector ── mesh ──▶ Inspector of each host ── history, report, probe
+//! command ── /v1/inspect/… ──▶ Inspector ── mesh ──▶ Inspector of each host ── history, report, probe
 //!    └─ merge, suggest
 //! ```
 //!

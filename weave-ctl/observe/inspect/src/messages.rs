@@ -5,6 +5,11 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+use weave_api_types::operation;
+use weave_api_types::v1::policy::ProtocolPort;
+use weave_api_types::v1::schema;
+use weave_api_types::v1::{Access, Route};
 use weave_policy::workload::{Labels, Port, Workload};
 
 /// Labels that name the service of a container, the best first.
@@ -28,7 +33,18 @@ const CHANGING_LABELS: [&str; 7] = [
     "weave.",
 ];
 
-/// Body of `POST /inspect`.
+/// Runs a test in a container on any host.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct RunProbe {
+    /// Peer name of the container's host.
+    pub peer: String,
+    pub probe: Probe,
+}
+
+operation!(Wanted => Survey, Route::post("/v1/inspect/query", Access::Operator));
+operation!(RunProbe => Outcome, Route::post("/v1/inspect/probe", Access::Operator));
+
+/// Question to another host.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Request {
@@ -38,9 +54,10 @@ pub enum Request {
     Probe(String, Probe),
 }
 
-/// Parts of a [`Host`] that cost more than its containers and links.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+/// Asks all hosts for their containers and links. The fields select parts that cost more.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
+#[schema(as = QueryCluster)]
 pub struct Wanted {
     /// Edges of this many seconds.
     pub flows: Option<u64>,
@@ -62,7 +79,7 @@ impl Wanted {
 }
 
 /// Answers of all hosts.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
 pub struct Survey {
     /// Hosts that have answered, this one first.
     pub hosts: Vec<Host>,
@@ -72,7 +89,7 @@ pub struct Survey {
 }
 
 /// Host that has not answered.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct Silent {
     pub name: String,
     /// Peer name.
@@ -80,7 +97,7 @@ pub struct Silent {
     pub why: Silence,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Silence {
     Unreachable,
@@ -102,7 +119,7 @@ impl fmt::Display for Silence {
 }
 
 /// The description of one host, as it answers a survey.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct Host {
     /// Nickname.
@@ -110,6 +127,7 @@ pub struct Host {
     /// Peer name.
     pub peer: String,
     /// Its own addresses on the weave network.
+    #[schema(value_type = Vec<schema::Ip>)]
     pub addresses: Vec<IpAddr>,
     /// Part of the allocation range that it owns, from 0 to 1.
     pub share: f64,
@@ -123,13 +141,14 @@ pub struct Host {
     /// Time that `edges` cover, in seconds; `None` if the host has told none.
     pub watched_seconds: Option<u64>,
     /// Servers to which `weave service` leads clients whom the edges do not show.
+    #[schema(value_type = Vec<String>)]
     pub exported: Vec<SocketAddr>,
     /// Reasons why `edges` are missing or incomplete.
     pub gaps: Vec<String>,
 }
 
 /// Path from a host to a peer.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct Link {
     /// `direct` or `stack` on the fast path, `sleeve`, `relayed`, or `down`.
@@ -146,7 +165,7 @@ pub struct Link {
 }
 
 /// Finding of `weave doctor`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct Finding {
     pub id: String,
@@ -169,20 +188,21 @@ impl Finding {
     }
 }
 
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct Container {
     #[serde(flatten)]
     pub end: End,
     /// Nickname of its host.
     pub host: String,
+    #[schema(value_type = Vec<schema::Ip>)]
     pub addresses: Vec<IpAddr>,
     /// Its names in WeaveDNS, without the domain.
     pub dns_names: Vec<String>,
 }
 
 /// End of an edge.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct End {
     pub kind: Kind,
@@ -194,14 +214,17 @@ pub struct End {
     pub service: String,
     /// Labels that select it and its replicas.
     #[serde(skip_serializing_if = "Labels::is_empty")]
+    #[schema(value_type = BTreeMap<String, String>)]
     pub selector: Labels,
     /// Its address, in an edge whose end has no such labels.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<schema::Ip>)]
     pub address: Option<IpAddr>,
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
+#[schema(as = EndKind)]
 pub enum Kind {
     Container,
     /// Host of the container at the other end.
@@ -287,10 +310,11 @@ impl fmt::Display for End {
 }
 
 /// All traffic from a client to one port of a server that has one verdict.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Edge {
     pub from: End,
     pub to: End,
+    #[schema(value_type = ProtocolPort)]
     pub port: Port,
     pub denied: bool,
     /// Whether the client's host has counted it, and not the server's.
@@ -322,49 +346,56 @@ impl fmt::Display for Edge {
 }
 
 /// Test in the network namespace of the container that has `address`.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize, ToSchema)]
 pub struct Probe {
+    #[schema(value_type = schema::Ip)]
     pub address: IpAddr,
     pub test: Test,
 }
 
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Test {
     /// Looks up the route to an address.
+    #[schema(value_type = schema::Ip)]
     Route(IpAddr),
     /// Opens a TCP connection, sends an empty UDP datagram, or an ICMP echo request.
-    Send(IpAddr, Port),
+    Send {
+        #[schema(value_type = schema::Ip)]
+        to: IpAddr,
+        #[schema(value_type = ProtocolPort)]
+        port: Port,
+    },
     /// Sends ICMP echo requests that are as long as the route allows.
+    #[schema(value_type = schema::Ip)]
     SendLarge(IpAddr),
     /// Lists the sockets that listen for this IP protocol.
     Listeners(u8),
 }
 
 /// Result of a [`Probe`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
+#[schema(as = ProbeOutcome)]
 pub enum Outcome {
     /// `is_weave`: whether the packets leave by the interface that has the probe's address.
     Route {
+        #[schema(value_type = schema::Ip)]
         source: IpAddr,
         device: String,
+        #[schema(value_type = Option<schema::Ip>)]
         gateway: Option<IpAddr>,
         is_weave: bool,
     },
     /// Round trip, and the length of the IP packets of [`Test::SendLarge`].
-    Answered {
-        micros: u64,
-        bytes: u32,
-    },
+    Answered { micros: u64, bytes: u32 },
     /// The target has said that nothing listens.
     Refused,
     /// No answer came. `bytes`: as above.
-    Silence {
-        bytes: u32,
-    },
+    Silence { bytes: u32 },
     /// The kernel of the container has no way to the target.
     Unreachable(String),
+    #[schema(value_type = Vec<String>)]
     Listeners(Vec<SocketAddr>),
     /// The test could not be made.
     Failed(String),

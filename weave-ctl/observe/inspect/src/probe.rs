@@ -40,7 +40,7 @@ pub(crate) async fn run(nl: &Netlink, world: &World, probe: Probe) -> anyhow::Re
                 Err(error) => Outcome::Unreachable(error.to_string()),
             });
         }
-        Test::Send(to, port) => {
+        Test::Send { to, port } => {
             let target = SocketAddr::new(to, port.number);
             ns.run(move || match port.protocol {
                 TCP => timed(|| TcpStream::connect_timeout(&target, CONNECT).map(|_| 0)),

@@ -263,7 +263,7 @@ impl Cni {
     /// Checks that containers can be attached.
     async fn can_attach(&self) -> Result<(), CniError> {
         let node = &self.endpoints.control().node;
-        let primed = node.insist::<()>(|| weave_node::Request::Prime);
+        let primed = node.prime();
         let why = match self.endpoints.settings().default_subnet {
             None => "address allocation is disabled".to_owned(),
             Some(_) => match tokio::time::timeout(STATUS_TIMEOUT, primed).await {

@@ -8,7 +8,6 @@ use weave_linux::link::Link;
 use weave_linux::marks::Mark;
 use weave_linux::routes::{self, Route};
 use weave_linux::{NetError, Netns, container, namespaces, plugin_pair, ps};
-use weave_node::policy::PolicyRequest;
 use weave_policy::records::Endpoint;
 use weave_types::address::{Cidr, IpNetwork, ipv4};
 use weave_types::sources::Sources;
@@ -60,7 +59,7 @@ impl Endpoints {
     async fn adopt_record(&self, mut record: Record, port: &Link) -> Result<(), Error> {
         let settings = self.settings();
         let node = &self.control().node;
-        let in_force: Option<Endpoint> = node.policy(PolicyRequest::Labels(port.index)).await?;
+        let in_force: Option<Endpoint> = node.port_labels(port.index).await?;
         let container = &mut record.container;
         if in_force.is_none() && settings.is_kubernetes && record.runtime == Runtime::Cni {
             // A pod that was attached while policies were ignored has been taken for a container without labels.

@@ -9,11 +9,14 @@ use futures_util::{FutureExt as _, TryFutureExt as _};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tracing::Instrument as _;
+use utoipa::ToSchema;
+use weave_api_types::v1::schema;
 use weave_linux::attach::{AttachRequest, attach};
 use weave_linux::link::{Link, check_name};
 use weave_linux::marks::Mark;
 use weave_linux::routes::Route;
 use weave_linux::{NetError, Netns, bandwidth, plugin_pair, underlay};
+use weave_node_handle::IfRemoved;
 use weave_policy::records::Endpoint;
 use weave_types::address::{self, Address, Cidr, CidrError, IpNetwork, ipv4};
 use weave_types::name::local_unicast;
@@ -23,7 +26,7 @@ use weave_types::usable;
 use crate::control::Pending;
 use crate::{Assigned, Choices, Endpoints, Error, Record, Runtime, Slot, State, locked};
 use weave_node::RequestError;
-use weave_node::policy::{Labelling, PolicyRequest};
+use weave_node::policy::Labelling;
 
 /// Maximum number of records.
 const MAX_RECORDS: usize = 65_536;
@@ -34,11 +37,14 @@ const NOT_DESCRIBED: &str =
     "Docker has not described its container; if it is not one of Docker's, attach it again with its --label";
 
 /// Wish for one address.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = AddressRequest)]
 pub enum Wanted {
     /// This address.
+    #[schema(value_type = schema::Network)]
     Exact(IpNetwork),
     /// Any address of this subnet, or of the default subnet.
+    #[schema(value_type = Option<schema::Network>)]
     Any(Option<Cidr>),
 }
 
@@ -331,7 +337,7 @@ impl Attaching {
         for addr in self.inherited(record, own.network()).await? {
             let node = &self.slot.state.control.node;
             let cidr = Cidr { addr, ..own };
-            if addr != own.addr && node.insist(|| weave_node::Request::TakeFree(cidr)).await? {
+            if addr != own.addr && node.take_free(cidr).await? {
                 locked(&self.second).push(addr);
                 record.inherited.push(cidr.into());
                 record.assign(Assigned {
@@ -462,11 +468,15 @@ impl Attaching {
             .difference(&new)
             .map(|(ip, name)| control.remove_names(&record.owner, Some(*ip), Some(name)).boxed());
         let scope = record.scope();
-        let unless_removed = before.is_some() && !is_explicit;
+        let if_removed = if before.is_some() && !is_explicit {
+            IfRemoved::Skip
+        } else {
+            IfRemoved::Restore
+        };
         let owner = (record.owner.as_str(), Some(&scope));
         let additions = new
             .iter()
-            .map(|(ip, name)| control.node.add_name(owner, *ip, name, unless_removed).boxed());
+            .map(|(ip, name)| control.node.add_name(owner, *ip, name, if_removed).boxed());
         let changes = Vec::from_iter(removals.chain(additions));
         let errors = join_all(changes).await.into_iter().filter_map(Result::err);
         errors
@@ -569,8 +579,7 @@ impl Endpoints {
             nl.links().await?
         };
         let is_attached = |other: &Record| links.iter().any(|port| other.has(port));
-        let remotely = PolicyRequest::IsUsedRemotely(address);
-        if others.iter().any(is_attached) || control.node.policy(remotely).await? {
+        if others.iter().any(is_attached) || control.node.is_used_remotely(address).await? {
             return Err(Error::InUse("another container"));
         }
         let of_host = underlay::addresses(nl).await?;

@@ -4,7 +4,12 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+use weave_api_types::operation;
+use weave_api_types::v1::schema;
+use weave_api_types::v1::{Access, Route};
 use weave_linux::{NetError, ps};
+use weave_node_handle::IfRemoved;
 use weave_policy::workload::Labels;
 use weave_types::address::IpNetwork;
 use weave_types::sources;
@@ -20,7 +25,7 @@ const TEMPORARY: &str = "--label and --rate last only until the container restar
 const MAX_ADDED_NAMES: usize = 1024;
 
 /// Container that a user has named.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Target {
     /// The command has found it running; this would be the record of its first interface.
@@ -32,18 +37,19 @@ pub enum Target {
 }
 
 /// Request of `weave attach`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Attach {
     /// Record of the container's first interface, with the options of the command.
     pub record: Record,
     /// Addresses that the user has given.
     pub wanted: Vec<Wanted>,
     /// Labels that the user has given.
+    #[schema(value_type = Option<std::collections::BTreeMap<String, String>>)]
     pub labels: Option<Labels>,
 }
 
 /// Request of `weave detach`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Detach {
     /// Container. One that does not run loses all its addresses.
     pub target: Target,
@@ -52,10 +58,12 @@ pub struct Detach {
 }
 
 /// Request of `weave dns-add` and `weave dns-remove` about an attached container, whose names then hold for its next runs.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[schema(as = NameEndpoint)]
 pub struct Name {
     pub target: Target,
     /// Addresses that the user has given; none for those of the container.
+    #[schema(value_type = Vec<schema::Ip>)]
     pub addresses: Vec<IpAddr>,
     /// Fully qualified name; `None` removes all.
     pub name: Option<String>,
@@ -63,13 +71,45 @@ pub struct Name {
 }
 
 /// Answer to [`Attach`] and [`Detach`].
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct Changed {
     /// Addresses that were asked for, or removed.
+    #[schema(value_type = Vec<schema::Network>)]
     pub addresses: Vec<IpNetwork>,
     /// Warnings for the user.
     pub notes: Vec<String>,
 }
+
+/// Returns the records of a container's interfaces.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[schema(as = FindEndpoints)]
+pub struct Find {
+    pub target: Target,
+}
+
+/// Records of interfaces.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[schema(as = EndpointList)]
+pub struct Found {
+    pub records: Vec<Record>,
+}
+
+/// Result of changing a container's names.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Named {
+    /// Whether the daemon knows the container.
+    pub is_known: bool,
+}
+
+/// Only root may send these requests, because the daemon opens the namespaces and files that they name.
+const fn route(path: &'static str) -> Route {
+    Route::post(path, Access::Root).with_body_limit(16 << 20)
+}
+
+operation!(Find => Found, route("/v1/endpoints/find"));
+operation!(Attach => Changed, route("/v1/endpoints/attach"));
+operation!(Detach => Changed, route("/v1/endpoints/detach"));
+operation!(Name => Named, route("/v1/endpoints/name"));
 
 impl Endpoints {
     /// Returns the records of a container's interfaces.
@@ -255,7 +295,7 @@ impl Endpoints {
                     let ips = places.iter().flat_map(|place| record.addresses_at(*place));
                     if !record.owner.is_empty() {
                         for ip in ips {
-                            node.add_name((&record.owner, Some(&scope)), ip, name, false)
+                            node.add_name((&record.owner, Some(&scope)), ip, name, IfRemoved::Restore)
                                 .await?;
                         }
                     }

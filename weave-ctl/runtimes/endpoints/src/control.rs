@@ -12,9 +12,9 @@ use weave_ipam::operations::ClaimOptions;
 use weave_linux::link::Link;
 use weave_names::containers;
 use weave_names::names::Filter;
-use weave_node::policy::{Labelling, PolicyRequest};
-use weave_node::{ContainerLife, Detail, Input, Request, RequestError};
-use weave_node_handle::NodeHandle;
+use weave_node::policy::Labelling;
+use weave_node::{ContainerLife, Detail, Input, RequestError};
+use weave_node_handle::{Allocation, NodeHandle};
 use weave_reconciler::HostHandle;
 use weave_store::Store;
 use weave_types::address::{Address, Cidr};
@@ -80,20 +80,15 @@ impl ControlPlane {
         lease: Lease,
     ) -> Result<Allocated, RequestError> {
         let node = self.node.clone();
-        let request = || Request::Allocate {
-            owner: owner.to_owned(),
+        let allocation = Allocation {
             subnet: Some(subnet),
             preferred,
             is_container: lease == Lease::UntilContainerEnds,
             early: true,
         };
-        let cidr = node.insist(request).await?;
+        let cidr = node.allocate(owner, allocation).await?;
         let owner = owner.to_owned();
-        let confirm = move || Request::Confirm {
-            owner: owner.clone(),
-            cidr,
-        };
-        let saved = Box::pin(async move { node.insist(confirm).await });
+        let saved = Box::pin(async move { node.confirm(&owner, cidr).await });
         Ok(Allocated { cidr, saved })
     }
 
@@ -102,7 +97,7 @@ impl ControlPlane {
     /// # Errors
     /// If the daemon is stopping.
     pub async fn lookup(&self, owner: &str) -> Result<Vec<Cidr>, RequestError> {
-        self.node.ask(Request::AddressesOf(owner.to_owned())).await
+        self.node.addresses_of(owner).await
     }
 
     /// Returns all owners with their addresses.
@@ -111,7 +106,7 @@ impl ControlPlane {
     /// If the daemon is stopping, or changes to the addresses cannot be saved.
     pub async fn owners(&self) -> Result<Vec<(String, Vec<Cidr>)>, RequestError> {
         if self.host.config().range.is_some() {
-            self.node.insist(|| Request::Owners).await
+            self.node.owners().await
         } else {
             Ok(Vec::new())
         }
@@ -122,11 +117,7 @@ impl ControlPlane {
     /// # Errors
     /// If the change cannot be saved, or the daemon is stopping.
     pub async fn release(&self, owner: &str, addr: Option<Address>) -> Result<(), RequestError> {
-        let request = || Request::ReleaseOwned {
-            owner: owner.to_owned(),
-            addr,
-        };
-        self.node.insist(request).await
+        self.node.release_owned(owner, addr).await
     }
 
     /// Releases an address that was allocated or claimed for [`ANONYMOUS`].
@@ -177,9 +168,9 @@ impl ControlPlane {
     /// Waits until source validation by the port's alias and network policy apply to a port, and other hosts know its
     /// container. Returns warnings.
     pub(crate) async fn admit(&self, port: Link, labels: Labelling) -> Result<Vec<String>, RequestError> {
-        let request = PolicyRequest::Admit(port.index, labels);
+        let ifindex = port.index;
         let _stays_down = self.host.admit(port).await?;
-        self.node.policy(request).await
+        self.node.admit_port(ifindex, labels).await
     }
 
     /// Passes on an event of Docker, by which addresses and names are released. The node first learns which interfaces
@@ -196,7 +187,7 @@ impl ControlPlane {
     /// Saves a record, or removes it.
     pub(crate) async fn save(&self, key: &str, value: Option<Value>) -> Result<(), RequestError> {
         let key = weave_store::attached_key(key);
-        self.node.ask(Request::Save { key, value }).await
+        self.node.save(key, value).await
     }
 
     /// Fails with the reason while nothing can be saved.

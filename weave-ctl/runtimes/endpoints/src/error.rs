@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use weave_api_types::v1::{self, ErrorCode};
 use weave_linux::NetError;
 use weave_linux::bandwidth::InvalidLimit;
 use weave_types::ipv6_range::ImpliedAddress;
@@ -87,6 +88,18 @@ pub enum Error {
     /// The disk fails, so that addresses could not be released.
     #[error("the daemon cannot save changes now: {0}")]
     CannotSave(RequestError),
+}
+
+impl From<Error> for v1::Error {
+    fn from(error: Error) -> Self {
+        let code = match (&error, error.cause()) {
+            (Error::NoAddress { .. }, _) => ErrorCode::AddressTimeout,
+            (Error::CannotSave(_), _) | (_, Some(RequestError::NotSaved(_))) => ErrorCode::NotSaved,
+            (_, Some(RequestError::Stopping)) => ErrorCode::Stopping,
+            _ => ErrorCode::Rejected,
+        };
+        code.error(error)
+    }
 }
 
 impl Error {

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
-use weave_node::Request;
 use weave_policy::workload::Workload;
 use weave_types::address::{Address, Cidr, ipv4};
 
@@ -108,8 +107,7 @@ impl State {
     async fn spare(&self, entry: &Past) {
         for cidr in &entry.addresses {
             // Without address allocation there is nothing to spare.
-            let request = Request::Spare(cidr.addr, entry.time_left());
-            let _: Result<(), _> = self.control.node.ask(request).await;
+            let _ = self.control.node.spare(cidr.addr, entry.time_left()).await;
         }
     }
 

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+use weave_api_types::v1::schema;
 use weave_linux::attach::Interface;
 use weave_linux::bandwidth::Limits;
 use weave_linux::bridge::is_port;
@@ -26,8 +28,9 @@ const SHORT_ID: usize = 12;
 ///
 /// The version before saved only `addresses` and `options`, of Docker containers that `weave attach` had attached. With
 /// the defaults, such a record is that of a stopped container.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
+#[schema(as = EndpointRecord)]
 pub struct Record {
     /// Owner of the addresses and of the names in WeaveDNS.
     pub owner: String,
@@ -36,8 +39,10 @@ pub struct Record {
     /// Name of the host end; empty for a Docker container that has stopped.
     pub port: String,
     /// Container, as its runtime describes it.
+    #[schema(value_type = Object)]
     pub container: Container,
     /// Container end.
+    #[schema(value_type = Object)]
     pub interface: Interface,
     /// Addresses, without the IPv6 addresses that they imply.
     pub addresses: Vec<Assigned>,
@@ -45,9 +50,11 @@ pub struct Record {
     #[serde(flatten)]
     pub options: Options,
     /// Choices of the user that hold for each run of the container, however it is attached.
+    #[schema(value_type = Object)]
     pub chosen: Choices,
     /// Addresses of the container's predecessors, for clients that still use them, if Docker's plugin had already given it
     /// another one. They are among `addresses`, but have no names: servers bind the first address, and send from it.
+    #[schema(value_type = Vec<schema::Network>)]
     pub inherited: Vec<IpNetwork>,
 }
 
@@ -63,7 +70,7 @@ pub struct Choices {
 }
 
 /// Way in which a container is attached.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Runtime {
     /// `weave attach` with a Docker container, which gets its addresses again at each start.
@@ -131,9 +138,10 @@ pub struct Container {
 }
 
 /// Address of an interface.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Assigned {
     /// Address with the prefix length of its subnet.
+    #[schema(value_type = schema::Network)]
     pub cidr: IpNetwork,
     /// Whether weave has chosen the address; another one of the subnet may then replace it.
     pub allocated: bool,
@@ -150,8 +158,9 @@ impl Assigned {
 }
 
 /// Options of `weave attach`, or of the Docker API proxy.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
+#[schema(as = AttachOptions)]
 pub struct Options {
     /// Whether 224.0.0.0/4 is routed through the interface.
     pub multicast_route: bool,
@@ -164,6 +173,7 @@ pub struct Options {
     /// Additional lines of the hosts file, as `name:address`.
     pub add_hosts: Vec<String>,
     /// Limits of `--rate` and `--burst`, which override those of the runtime.
+    #[schema(value_type = Option<Object>)]
     pub bandwidth: Option<Limits>,
 }
 

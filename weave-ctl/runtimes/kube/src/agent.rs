@@ -12,7 +12,7 @@ use anyhow::Result;
 use futures_util::StreamExt as _;
 use tokio::time::{Instant, sleep_until};
 use weave_node::Detail;
-use weave_node_handle::NodeHandle;
+use weave_node_handle::{Existing, NodeHandle, Removal};
 use weave_policy::kubernetes::Change;
 
 use crate::api::{Api, CONFLICT, NODES, cause, status};
@@ -127,7 +127,9 @@ impl Agent<'_> {
         }
         let targets = self.nodes.peers_of(node);
         if self.settings.peers.is_none() && self.targets.as_ref() != Some(&targets) {
-            self.daemon.connect(&targets, true, self.port).await?;
+            self.daemon
+                .connect(&targets, Existing::Replace, self.port)
+                .await?;
             self.targets = Some(targets);
         }
         if self.peer.is_none() {
@@ -182,7 +184,11 @@ impl Agent<'_> {
         }
         list.lock(&peer, own);
         self.api.save(&list).await?;
-        let count = self.daemon.remove_peer(&peer, false).await?.unwrap_or(0);
+        let count = self
+            .daemon
+            .remove_peer(&peer, Removal::Checked)
+            .await?
+            .unwrap_or(0);
         tracing::info!(
             count,
             %peer,

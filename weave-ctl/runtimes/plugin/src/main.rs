@@ -150,9 +150,9 @@ impl Call {
 
     fn finish(&self, response: Response) -> (String, ExitCode) {
         match response.status {
-            200 => (response.body, ExitCode::SUCCESS),
+            200 | 204 => (response.body, ExitCode::SUCCESS),
             // An error in the runtime's format.
-            400 => (response.body, ExitCode::FAILURE),
+            422 => (response.body, ExitCode::FAILURE),
             status => {
                 let text = format!(
                     "weave has refused the request (status {status}): {}",

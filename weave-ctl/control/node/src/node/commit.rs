@@ -119,7 +119,7 @@ impl Node {
                 self.answer_all((id != super::members::INTERNAL).then_some(id), done);
             }
             (Then::Credentials(waiting), _) => self.on_credentials_saved(time, waiting, why),
-            (Then::Tell(id, text), result) => {
+            (Then::Tell(id, reply), result) => {
                 let not_saved = |failure: SaveFailure| {
                     RequestError::Internal(format!(
                         "the change is in force but cannot be saved, so this host may accept the previous password after a \
@@ -127,7 +127,7 @@ impl Node {
                         failure.why
                     ))
                 };
-                let result = result.map(|()| text.into()).map_err(not_saved);
+                let result = result.map(|()| reply).map_err(not_saved);
                 self.out.push(Output::Answer(id, result));
             }
             (Then::Member, result) => self.is_member_saved = result.is_ok(),

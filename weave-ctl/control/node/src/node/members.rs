@@ -12,7 +12,7 @@ use weave_types::name::PeerName;
 
 use super::Node;
 use crate::saving::{TargetChange, Then};
-use crate::{ConnectionCommand, Output, RequestError, RequestId, Save, Time};
+use crate::{ConnectionCommand, Output, Reply, RequestError, RequestId, Save, Time};
 
 /// ID of the requests that the node makes itself. They get no answer.
 pub(super) const INTERNAL: RequestId = RequestId::MAX;
@@ -21,8 +21,8 @@ const SETTLED_TICKS: u8 = 2;
 
 /// Client that waits until the credentials are saved.
 pub(crate) enum Waiting {
-    /// Request, with the text of its answer.
-    Request(RequestId, String),
+    /// Request, with its answer.
+    Request(RequestId, Reply),
     /// Connection of a host that has been admitted.
     Applicant(ConnId),
 }
@@ -126,9 +126,9 @@ impl Node {
         }
     }
 
-    /// Answers a request with `text` once the credentials are saved.
-    pub(super) fn answer_when_saved(&mut self, id: RequestId, text: String) {
-        self.effects.waiting.push(Waiting::Request(id, text));
+    /// Answers a request once the credentials are saved.
+    pub(super) fn answer_when_saved(&mut self, id: RequestId, reply: Reply) {
+        self.effects.waiting.push(Waiting::Request(id, reply));
     }
 
     pub(super) fn on_credentials_saved(
@@ -148,7 +148,7 @@ impl Node {
         }
         for client in waiting {
             self.out.push(match (client, &failure) {
-                (Waiting::Request(id, text), None) => Output::Answer(id, Ok(text.into())),
+                (Waiting::Request(id, reply), None) => Output::Answer(id, Ok(reply)),
                 (Waiting::Request(id, _), Some(why)) => {
                     let why = format!("the change is in force, but this host cannot save it and may forget it in a restart: {why}");
                     Output::Answer(id, Err(RequestError::Internal(why)))

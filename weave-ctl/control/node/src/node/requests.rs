@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use weave_api_types::password::PasswordChange;
+use weave_api_types::v1::cluster::PasswordProgress;
 use weave_ipam::allocator::Allocator;
 use weave_ipam::operations::{IpamError, MAX_PENDING};
 use weave_ipam::takeover_channel::TakeoverMessage;
@@ -132,8 +132,8 @@ impl Node {
             Request::Forget(peers) => Ok(self.queue_targets(id, TargetChange::Forget(peers))),
             Request::Trust(request) => {
                 let (trust, around) = self.gossip.trust_with_surroundings(time);
-                let text = trust.execute(&around, request).map_err(RequestError::bad)?;
-                self.answer_when_saved(id, text);
+                let reply = trust.execute(&around, request).map_err(RequestError::bad)?;
+                self.answer_when_saved(id, reply);
                 Ok(When::Later)
             }
             Request::ChangePassword(_) | Request::FinishPassword { .. }
@@ -145,11 +145,11 @@ impl Node {
             }
             Request::ChangePassword(new) => self.change_password(time, id, new),
             Request::FinishPassword { force } => {
-                let (text, revoked) = self.keyring.finish(force)?;
+                let (finished, revoked) = self.keyring.finish(force)?;
                 for conn in revoked {
                     self.close(time, conn, ConnectionError::other(REVOKED));
                 }
-                Ok(self.save_passwords(id, text.to_owned()))
+                Ok(self.save_passwords(id, finished.into()))
             }
             Request::AddName {
                 owner,
@@ -336,17 +336,18 @@ impl Node {
         for conn in self.keyring.change(new)? {
             self.prove_password(time, conn);
         }
-        Ok(self.save_passwords(id, PasswordChange::text(self.keyring.progress().as_ref())))
+        let change = self.keyring.progress();
+        Ok(self.save_passwords(id, PasswordProgress { change }.into()))
     }
 
-    /// Puts the passwords in force for new connections, and answers with `text` once they are saved.
-    fn save_passwords(&mut self, id: RequestId, text: String) -> When {
+    /// Puts the passwords in force for new connections, and answers once they are saved.
+    fn save_passwords(&mut self, id: RequestId, reply: Reply) -> When {
         let Some(passwords) = self.keyring.passwords().cloned() else {
-            return When::Now(text.into());
+            return When::Now(reply);
         };
         self.greet();
         self.saving
-            .start(Save::Passwords(passwords), Then::Tell(id, text));
+            .start(Save::Passwords(passwords), Then::Tell(id, reply));
         When::Later
     }
 }

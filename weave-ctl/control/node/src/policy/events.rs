@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use weave_api_types::v1::policy::OverriddenFile;
 use weave_policy::document::{Document, DocumentId};
 use weave_policy::kubernetes::Update;
 use weave_policy::records::{Endpoint, Records};
@@ -146,6 +147,6 @@ pub struct PolicyView {
     pub sources: BTreeMap<DocumentId, String>,
     /// Documents from Kubernetes.
     pub of_cluster: Vec<DocumentId>,
-    /// One line for each document of a policy directory that a command has overridden.
-    pub overridden: String,
+    /// Documents of a policy directory that a command has overridden.
+    pub overridden: Vec<OverriddenFile>,
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weave_api_types::policy as report;
+use weave_api_types::v1::policy::OverriddenFile;
 use weave_policy::records::Published;
 use weave_types::name::PeerName;
 
@@ -96,12 +97,9 @@ impl Policy {
             let host = host.map_or_else(|| published.origin.to_string(), |peer| peer.nickname.clone());
             format!("{} on {host}", published.file.unwrap_or("applied"))
         };
-        let note = |file: Published<'_>| {
-            let id = &file.document.id;
-            let source = source(&file);
-            format!(
-                "Note: a command has overridden {id} in {source}; change or apply that file to put it back in force.\n"
-            )
+        let overridden = |file: Published<'_>| OverriddenFile {
+            document: (&file.document.id).into(),
+            source: source(&file),
         };
         let records = &self.channel.records;
         let mut world = self.world(context);
@@ -113,7 +111,7 @@ impl Policy {
                 .map(|published| (published.document.id.clone(), source(&published)))
                 .collect(),
             of_cluster: self.cluster.documents().map(|one| one.id.clone()).collect(),
-            overridden: records.overridden_files().map(note).collect(),
+            overridden: records.overridden_files().map(overridden).collect(),
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use weave_api_types::v1::cluster::{self, InvitationList, Locked, Recovered, Revoked};
 use weave_membership::roster::token::Invitation;
 use weave_membership::roster::{
     Credentials, Fingerprint, PublicKey, Purpose, Role, Roster, SecretKey, Statement,
@@ -10,15 +11,15 @@ use weave_membership::roster::{
 use weave_mesh::core::Mesh;
 use weave_policy::records::Records;
 use weave_types::name::PeerName;
-use weave_types::{table, units};
 
 use super::{HostKey, Trust};
+use crate::Reply;
 
 const NO_KEYS: &str = "this network has no host keys: see 'weave init --help'";
 const NOT_LOCKED: &str = "the password still lets everybody in who has it: run 'weave lock' first";
 const FULL: &str = "the roster is full; only the recovery key can add to it";
 
-/// Request about host keys, as the body of `POST /hosts` (control.md 10). The answer is a text for the user.
+/// Request about host keys (control.md 10).
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TrustRequest {
@@ -96,26 +97,21 @@ fn check_admin(ours: &Credentials) -> Result<(), String> {
     })
 }
 
-/// Returns a line that names the members, other than `except`, that cannot hear of a change and so go on accepting `what`.
-fn unreachable(around: &Surroundings<'_>, roster: &Roster, except: Option<PeerName>, what: &str) -> String {
+/// Returns the nicknames of the members, other than `except`, that cannot hear of a change.
+fn unreachable(around: &Surroundings<'_>, roster: &Roster, except: Option<PeerName>) -> Vec<String> {
     let absent = roster.hosts().values().filter(|host| {
         host.is_member() && Some(host.name) != except && around.mesh.peer(host.name).is_none()
     });
-    match Vec::from_iter(absent.map(|host| host.nickname.as_str())).join(", ") {
-        none if none.is_empty() => none,
-        names => format!(
-            "These hosts are unreachable, and accept {what} until they meet one that knows: {names}\n"
-        ),
-    }
+    absent.map(|host| host.nickname.clone()).collect()
 }
 
 impl Trust {
-    /// Executes a request, and returns the text for the user.
+    /// Executes a request.
     pub(crate) fn execute(
         &mut self,
         around: &Surroundings<'_>,
         request: TrustRequest,
-    ) -> Result<String, String> {
+    ) -> Result<Reply, String> {
         if let TrustRequest::Found(recovery) = &request {
             return self.found(recovery);
         }
@@ -124,7 +120,7 @@ impl Trust {
             return Err(why);
         }
         match request {
-            TrustRequest::Found(_) => Ok(String::new()),
+            TrustRequest::Found(_) => Ok(().into()),
             TrustRequest::Invite {
                 id,
                 uses,
@@ -144,22 +140,21 @@ impl Trust {
                     .change()
                     .is_some_and(|ours| new.add_to(&mut ours.invitations, around.now, &ours.roster));
                 is_added
-                    .then(String::new)
+                    .then_some(().into())
                     .ok_or("this host has too many valid tokens: withdraw some".to_owned())
             }
             TrustRequest::Invitations => {
-                let row = |one: &Invitation| {
-                    let role = if one.is_admin { "admin" } else { "member" };
-                    let left = units::duration(one.expires.abs_diff(around.now));
-                    Some([
-                        format!("{:.8}", one.id),
-                        role.to_owned(),
-                        one.check(around.now, &ours.roster).ok()?.to_string(),
-                        format!("in {left}"),
-                    ])
+                let valid = |one: &Invitation| {
+                    let uses = one.check(around.now, &ours.roster).ok()?;
+                    Some(cluster::Invitation {
+                        id: one.id.to_string(),
+                        uses: uses.try_into().unwrap_or(u32::MAX),
+                        seconds: one.expires.abs_diff(around.now).try_into().unwrap_or(u32::MAX),
+                        is_admin: one.is_admin,
+                    })
                 };
-                let rows = ours.invitations.iter().filter_map(row);
-                Ok(table::render(["ID", "ROLE", "USES LEFT", "EXPIRES"], rows))
+                let invitations = ours.invitations.iter().filter_map(valid).collect();
+                Ok(InvitationList { invitations }.into())
             }
             TrustRequest::Withdraw(id) => {
                 let is_meant = |one: &mut Invitation| id.len() >= 8 && one.id.to_string().starts_with(&id);
@@ -168,7 +163,7 @@ impl Trust {
                     let why = "this host has issued no such token: see 'weave invite --list' on each admin";
                     return Err(why.to_owned());
                 }
-                Ok("The token is withdrawn.\n".to_owned())
+                Ok(().into())
             }
             TrustRequest::Revoke { host, recovery } => self.revoke(around, &ours, &host, recovery.as_ref()),
             TrustRequest::Lock { force } => self.lock(around, &ours, force),
@@ -176,15 +171,13 @@ impl Trust {
                 check_recovery(&ours.roster, &recovery)?;
                 let admission = Statement::admit_admin(ours.key.public(), self.own.clone());
                 self.add(&[recovery.sign(Purpose::Roster, &admission)]);
-                let name = &self.own.nickname;
-                Ok(format!(
-                    "{name} is an admin now. Revoke the admins that are lost.\n"
-                ))
+                let nickname = self.own.nickname.clone();
+                Ok(Recovered { nickname }.into())
             }
         }
     }
 
-    fn found(&mut self, recovery: &SecretKey) -> Result<String, String> {
+    fn found(&mut self, recovery: &SecretKey) -> Result<Reply, String> {
         let key = match &self.key {
             HostKey::Spare(key) => key.public(),
             HostKey::Saved(_) => {
@@ -199,7 +192,7 @@ impl Trust {
         let roster =
             Roster::found_unlocked(recovery, (key, self.own.clone())).ok_or("the nickname is not valid")?;
         self.unsent = self.replace(roster);
-        Ok(String::new())
+        Ok(().into())
     }
 
     fn revoke(
@@ -208,16 +201,21 @@ impl Trust {
         ours: &Credentials,
         text: &str,
         recovery: Option<&SecretKey>,
-    ) -> Result<String, String> {
+    ) -> Result<Reply, String> {
         let roster = &ours.roster;
         recovery.map_or_else(|| check_admin(ours), |key| check_recovery(roster, key))?;
         self.locked().ok_or(NOT_LOCKED)?;
         let key = find(roster, text)?;
         let host = roster.hosts().get(&key).ok_or(NO_KEYS)?;
+        let mut revoked = Revoked {
+            nickname: host.nickname.clone(),
+            key: key.to_string(),
+            ..Revoked::default()
+        };
         if key == ours.key.public() {
             return Err("a host cannot revoke itself: run this on another admin".to_owned());
         } else if host.role == Role::Revoked && recovery.is_none() {
-            return Ok(format!("{} is revoked already.\n", host.nickname));
+            return Ok(revoked.into());
         }
         let is_met = |name| {
             around.mesh.peer(name).is_some()
@@ -229,20 +227,21 @@ impl Trust {
         if !self.add(&[line]) && host.role != Role::Revoked {
             return Err(FULL.to_owned());
         }
-        let mut text = format!("{} is revoked, with its key {key:.16}.\n", host.nickname);
+        revoked.changed = true;
         for one in &ours.invitations {
             let id = one.id;
             let is_valid = one.check(around.now, roster).is_ok();
             if is_valid && roster.admitted_with(id).any(|(admitted, _)| *admitted == key) {
-                text += &format!("The token {id:.8}, with which it has joined, admits no more hosts.\n");
+                revoked.ended_invitations.push(id.to_string());
             }
         }
-        Ok(text + &unreachable(around, roster, Some(host.name), "it"))
+        revoked.unreachable = unreachable(around, roster, Some(host.name));
+        Ok(revoked.into())
     }
 
-    fn lock(&mut self, around: &Surroundings<'_>, ours: &Credentials, force: bool) -> Result<String, String> {
+    fn lock(&mut self, around: &Surroundings<'_>, ours: &Credentials, force: bool) -> Result<Reply, String> {
         if ours.is_locked() {
-            return Ok("The network is locked already.\n".to_owned());
+            return Ok(Locked::default().into());
         }
         check_admin(ours)?;
         let left = self.not_enrolled(around).into_iter();
@@ -256,8 +255,11 @@ impl Trust {
         }
         let keeps = around.policies.unauthorised(&ours.roster);
         self.sign(&Statement::Lock { keeps }).then_some(()).ok_or(FULL)?;
-        let text = "The network is locked: only hosts with a key can connect, and only admins can change policies.\n";
-        Ok(text.to_owned() + &unreachable(around, &ours.roster, None, "the password"))
+        Ok(Locked {
+            changed: true,
+            unreachable: unreachable(around, &ours.roster, None),
+        }
+        .into())
     }
 
     /// Returns the peers that take part in the network, or own addresses in it, and have no key in the roster.

@@ -1,25 +1,47 @@
-//! HTTP listeners for control, status and metrics, over TCP or Unix sockets (control.md 3.1).
+//! Routers of the control, status and metrics listeners (control.md 3.1).
 
-mod addresses;
-mod caller;
-pub mod endpoints;
-mod expose;
-mod guard;
-mod names;
-mod params;
-mod peers;
-mod policy;
-mod quota;
-mod reply;
-mod routes;
-mod serve;
-mod services;
-mod status;
 #[cfg(test)]
 mod tests;
 
-pub use caller::Caller;
-pub use guard::Guard;
-pub use routes::{Control, DnsAddress, HasEnded, control_router, host_routes, metrics_router, status_router};
-pub use serve::{BindError, CONTROL_SOCKET, Listener, serve};
-pub use status::{Readiness, Status};
+use axum::Router;
+use axum::http::Uri;
+use axum::response::Response;
+use weave_api_types::v1::ErrorCode;
+use weave_compat::http::{self as compat, Control, Status};
+use weave_http::reply;
+
+pub use crate::v1::health::{Health, Readiness};
+pub use crate::v1::host::Host;
+use crate::{metrics, v1};
+
+/// Returns the router of the metrics listener.
+pub fn metrics_router(source: Status) -> Router {
+    compat::metrics_routes(source, metrics::render).fallback(not_found)
+}
+
+/// Returns the router of the status listener, which changes nothing.
+pub fn status_router(health: Health) -> Router {
+    metrics_router(health.status.clone())
+        .merge(compat::status_routes(health.status.clone()))
+        .merge(v1::health::routes().into_router(health))
+}
+
+/// Returns the router of the control listener, without [`host_routes`].
+pub fn control_router(control: Control, health: Health) -> Router {
+    status_router(health.clone())
+        .merge(v1::cluster::routes().into_router(control.node.clone()))
+        .merge(compat::control_routes(control, health.status))
+}
+
+/// Returns the routes of the control listener that need the kernel.
+pub fn host_routes(host: Host) -> Router {
+    compat::host_routes(host.kernel.clone()).merge(v1::host::routes().into_router(host.into()))
+}
+
+async fn not_found(uri: Uri) -> Response {
+    if weave_api_types::v1::contains(uri.path()) {
+        reply::json_error(&ErrorCode::NotFound.error("this listener has no such route"))
+    } else {
+        reply::not_found()
+    }
+}

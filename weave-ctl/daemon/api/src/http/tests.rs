@@ -11,6 +11,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::oneshot;
 use weave_api_types::Report;
+use weave_api_types::v1::cluster::Secret;
+use weave_compat::status::{Layout, Page};
+use weave_http::{Listener, serve};
 use weave_ipam::mode::InitMode;
 use weave_membership::passwords::Passwords;
 use weave_mesh::crypto::Password;
@@ -28,7 +31,7 @@ struct Server {
     task: tokio::task::JoinHandle<()>,
 }
 
-async fn server(router: axum::Router) -> Server {
+async fn server(router: Router) -> Server {
     let listener = Listener::bind("127.0.0.1:0").await.unwrap().unwrap();
     let addr = listener.local_addr().unwrap();
     let (stop, stopped) = oneshot::channel();
@@ -171,7 +174,7 @@ async fn responses_match_weave_net() {
 }
 
 #[tokio::test]
-async fn new_password_is_the_body_byte_for_byte() {
+async fn new_password_arrives_byte_for_byte() {
     let passwords = Some(Passwords {
         current: Password::new(b"a&b=%20\n".to_vec()),
         previous: None,
@@ -181,16 +184,43 @@ async fn new_password_is_the_body_byte_for_byte() {
         ..config()
     });
     let server = server(router(&control)).await;
-    for (method, body, is_changing) in [
-        ("POST", "a&b=%20\n", false),
-        ("POST", "a&b=%20", true),
-        ("DELETE", "", false),
+    let change = |password: &[u8]| serde_json::json!({"password": Secret::new(password)}).to_string();
+    for (path, body, status, is_changing) in [
+        ("/v1/password/change", change(b"a&b=%20\n"), 200, false),
+        ("/v1/password/change", change(b"a&b=%20"), 200, true),
+        ("/v1/password/finish", "{}".to_owned(), 200, false),
+        ("/v1/password/change", change(b""), 400, false),
     ] {
-        assert_eq!(ask(&server, method, "/password", "", body).await.status, 200);
+        assert_eq!(ask(&server, "POST", path, "", &body).await.status, status);
         let change = report_of(&control).await.router.password_change;
-        assert_eq!(change.is_some(), is_changing, "{method} {body:?}");
+        assert_eq!(change.is_some(), is_changing, "{path} {body:?}");
     }
-    assert_eq!(ask(&server, "POST", "/password", "", "").await.status, 400);
+}
+
+#[tokio::test]
+async fn errors_under_v1_are_json_with_a_code() {
+    use ErrorCode::{Forbidden, InvalidRequest, MethodNotAllowed, NotFound, NotReady, Rejected, TooLarge};
+    let server = server(router(&without_ring())).await;
+    let lock = "/v1/cluster/lock";
+    let large = " ".repeat((64 << 10) + 1);
+    for (method, path, headers, body, code) in [
+        ("GET", "/v1", "", "", NotFound),
+        ("POST", "/v1/nothing", "", "", NotFound),
+        ("GET", "/v1/ready", "", "", NotReady),
+        ("GET", "/v1/ready", "Origin: null\r\n", "", Forbidden),
+        ("GET", lock, "", "", MethodNotAllowed),
+        ("POST", lock, "", "{", InvalidRequest),
+        ("POST", lock, "", "[true]", InvalidRequest),
+        ("POST", lock, "", r#"{"force":"hunter2"}"#, InvalidRequest),
+        ("POST", lock, "", &large, TooLarge),
+        ("POST", lock, "", "{}", Rejected),
+    ] {
+        let answer = ask(&server, method, path, headers, body).await;
+        let error: weave_api_types::v1::Error = serde_json::from_str(&answer.body).unwrap();
+        assert_eq!((answer.status, error.code), (code.status(), code), "{error}");
+        assert_eq!(answer.headers["content-type"], "application/json");
+        assert!(!error.message.contains("hunter2"), "{error}");
+    }
 }
 
 #[tokio::test]
@@ -347,9 +377,10 @@ async fn an_empty_list_of_owners_is_null() {
 
 #[tokio::test]
 async fn not_ready_is_503_with_the_body() {
-    let status = for_tests::recorded(recorded());
+    let health = for_tests::recorded(recorded());
+    let status = &health.status;
     status.is_ready.store(false, Ordering::SeqCst);
-    let server = server(status_router(status.clone())).await;
+    let server = server(status_router(health.clone())).await;
     for page in ["", "/targets", "/connections", "/peers", "/ipam"] {
         let early = ask(&server, "GET", &format!("/status{page}"), "", "").await;
         status.is_ready.store(true, Ordering::SeqCst);
@@ -364,7 +395,7 @@ async fn not_ready_is_503_with_the_body() {
 #[tokio::test]
 async fn status_and_metrics_listeners_have_fewer_routes() {
     let status = server(status_router(for_tests::recorded(recorded()))).await;
-    let metrics = server(metrics_router(for_tests::recorded(recorded()))).await;
+    let metrics = server(metrics_router(for_tests::recorded(recorded()).status)).await;
     assert_eq!(ask(&status, "POST", "/connect", FORM, "peer=a").await.status, 404);
     assert_eq!(ask(&status, "GET", "/ip", "", "").await.status, 404);
     assert_eq!(ask(&status, "GET", "/metrics", "", "").await.status, 200);
@@ -448,16 +479,20 @@ async fn status_pages_are_json_or_aligned() {
     let server = server(router_with(recorded())).await;
     let json = "Accept: application/json\r\n";
     let report = golden::report("04-three-dns.h1");
-    for (path, page) in crate::status::Page::ALL {
+    for (path, page) in Page::ALL {
         let answer = ask(&server, "GET", path, json, "").await;
         assert_eq!(answer.status, 200, "{path}");
         assert_eq!(answer.headers["content-type"], "application/json");
         let value: serde_json::Value = serde_json::from_str(&answer.body).unwrap();
         assert_eq!(Some(value), page.json(&report), "{path}");
         let aligned = ask(&server, "GET", &format!("{path}?aligned=true"), "", "").await;
-        assert_eq!(Some(aligned.body), page.render(&report, true), "{path}");
+        assert_eq!(
+            Some(aligned.body),
+            page.render(&report, Layout::Aligned),
+            "{path}"
+        );
         let other = ask(&server, "GET", path, "Accept: application/json, */*\r\n", "").await;
-        assert_eq!(Some(other.body), page.render(&report, false), "{path}");
+        assert_eq!(Some(other.body), page.render(&report, Layout::Fixed), "{path}");
     }
     let server = self::server(router(&start(bare_config()))).await;
     let off = ask(&server, "GET", "/status/ipam", json, "").await;

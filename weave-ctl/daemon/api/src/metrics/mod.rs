@@ -147,7 +147,8 @@ fn neighbours(page: &mut Page, report: &Report) {
 /// Connections that do not use the fast path, each with its reason.
 fn fallbacks(page: &mut Page, report: &Report) {
     let samples = report.router.connections.iter().filter_map(|c| {
-        let (overlay, reason) = (c.overlay().filter(|name| *name != "fastdp")?, c.attr("reason")?);
+        let overlay = c.overlay().filter(|name| *name != "fastdp")?;
+        let reason = c.attr("reason")?;
         let mut labels = vec![("address", c.address.as_str())];
         if let Some(remote) = &c.remote {
             labels.push(("nickname", &remote.nick_name));
@@ -196,7 +197,8 @@ fn gossip(page: &mut Page, gossip: &Gossip) {
             let kinds = channel.sent.iter();
             kinds.map(move |(kind, volume)| (labels(kind), pick(volume)))
         });
-        let (name, help) = (format!("weave_gossip_sent_{unit}_total"), format!("{what} sent."));
+        let name = format!("weave_gossip_sent_{unit}_total");
+        let help = format!("{what} sent.");
         page.samples((&name, &help, COUNTER), sent);
         let received = gossip.channels.iter();
         let received = received.map(|(name, channel)| (name.as_str(), pick(&channel.received)));
@@ -238,7 +240,7 @@ fn ipam(page: &mut Page, ipam: &Ipam) {
 
 /// Number of addresses in the ring by owner.
 fn owners(page: &mut Page, ipam: &Ipam) {
-    let samples = crate::status::shares(ipam, "").into_iter().map(|share| {
+    let samples = weave_compat::status::shares(ipam, "").into_iter().map(|share| {
         let reachable = if share.known { "yes" } else { "no" };
         let labels = vec![
             ("nickname", share.nickname),

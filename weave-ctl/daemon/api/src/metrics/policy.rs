@@ -27,7 +27,8 @@ pub(super) fn policy(page: &mut Page, policy: &Policy) {
     page.gauge("weave_policy_flows_capacity", help, usage.flow_capacity);
     let denied = usage.denied.iter().map(|rule| {
         let mode = if rule.audit { "audit" } else { "enforce" };
-        let (document, name) = (rule.document.as_str(), rule.rule.as_str());
+        let document = rule.document.as_str();
+        let name = rule.rule.as_str();
         let labels = vec![("document", document), ("rule", name), ("mode", mode)];
         (labels, rule.packets)
     });

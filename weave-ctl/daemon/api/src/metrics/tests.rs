@@ -33,7 +33,8 @@ fn weave_net_metrics_are_unchanged() {
     for scenario in ["04-three-dns.h1", "06-connect-unreachable.h1", "08-h3-gone.h1"] {
         let ours = render(&golden::report(scenario));
         let theirs = golden::text(&format!("{scenario}_metrics.txt"));
-        let (mut ours, theirs) = (comparable(&ours), comparable(&theirs));
+        let mut ours = comparable(&ours);
+        let theirs = comparable(&theirs);
         let new = ["weave_ipam_owned_ips", "weave_ipam_duplicate_addresses"];
         ours.retain(|line| !new.iter().any(|name| line.contains(name)));
         assert_eq!(ours, theirs, "{scenario}");
@@ -163,7 +164,8 @@ fn labels(mut rest: &str) -> (BTreeMap<String, String>, &str) {
     loop {
         let (name, value) = rest.split_once("=\"").expect(rest);
         assert!(is_name(name) && !name.starts_with("__"), "label {name}");
-        let (mut text, mut chars) = (String::new(), value.char_indices());
+        let mut text = String::new();
+        let mut chars = value.char_indices();
         let end = loop {
             match chars.next().expect("closing quote") {
                 (at, '"') => break at,
@@ -192,7 +194,8 @@ fn labels(mut rest: &str) -> (BTreeMap<String, String>, &str) {
 /// metrics` rejects: samples without a family, repeated or split families, counters without `_total`.
 fn parse(text: &str) -> BTreeMap<String, (String, Vec<BTreeMap<String, String>>)> {
     let mut families: BTreeMap<String, (String, Vec<BTreeMap<String, String>>)> = BTreeMap::new();
-    let (mut current, mut help_name) = (String::new(), String::new());
+    let mut current = String::new();
+    let mut help_name = String::new();
     assert!(text.ends_with('\n'));
     for line in text.lines() {
         if let Some(rest) = line.strip_prefix("# HELP ") {

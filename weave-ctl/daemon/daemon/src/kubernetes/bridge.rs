@@ -8,10 +8,9 @@ use weave_ipam::operations::ClaimOptions;
 use weave_linux::expose::{Masquerade, OWNER};
 use weave_linux::gateway::Use;
 use weave_linux::time_limit;
-use weave_node::Request;
-use weave_node_handle::NodeHandle;
+use weave_node_handle::{Allocation, NodeHandle};
 use weave_reconciler::HostHandle;
-use weave_types::address::{Cidr, IpNetwork, ipv4};
+use weave_types::address::{IpNetwork, ipv4};
 
 /// Maximum wait for an address, after which the caller reports the problem and tries again.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -19,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 /// Exposes the addresses that `words`, the content of `WEAVE_EXPOSE_IP`, ask for. A repetition gets the same addresses.
 pub(super) async fn expose(words: &[String], node: &NodeHandle, host: &HostHandle) -> Result<()> {
     let (wanted, masquerade) = parse(words).context("invalid WEAVE_EXPOSE_IP")?;
-    node.insist::<()>(|| Request::Prime).await?;
+    node.prime().await?;
     let mut addresses = Vec::new();
     for one in wanted {
         let address =
@@ -57,14 +56,13 @@ fn parse(words: &[String]) -> Result<(Vec<Wanted>, Masquerade)> {
 async fn acquire(wanted: Wanted, node: &NodeHandle, host: &HostHandle) -> Result<IpNetwork> {
     match wanted {
         Wanted::Any(subnet) => {
-            let request = || Request::Allocate {
-                owner: OWNER.to_owned(),
+            let allocation = Allocation {
                 subnet,
                 preferred: None,
                 is_container: false,
                 early: false,
             };
-            Ok(node.insist::<Cidr>(request).await?.into())
+            Ok(node.allocate(OWNER, allocation).await?.into())
         }
         Wanted::Exact(address) => {
             if let Some(range) = host.config().ipv6 {

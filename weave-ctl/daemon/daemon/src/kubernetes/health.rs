@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
-use weave_api::http::{Readiness, Status};
+use weave_api::http::Readiness;
 use weave_api_types::State;
 use weave_api_types::policy::TOO_LARGE;
+use weave_compat::http::Status;
 use weave_kube::api::{Api, Subject, cause};
 use weave_node::Detail;
 

@@ -3,10 +3,10 @@
 use futures_util::StreamExt as _;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
+use weave_api_types::v1::cluster::FinishPassword;
 use weave_kube::api::Api;
 use weave_kube::secret::{Found, SECRET, Shared};
 use weave_mesh::crypto::Password;
-use weave_node::Request;
 use weave_node_handle::NodeHandle;
 
 use super::{RETRY_DELAY, retry};
@@ -77,7 +77,7 @@ pub(super) async fn follow(
             Some(new) = passwords.next() => {
                 if new != current {
                     tracing::info!("the Secret {SECRET} has a new password");
-                    if let Err(why) = node.ask::<String>(Request::ChangePassword(new.clone())).await {
+                    if let Err(why) = node.change_password(new.clone()).await {
                         tracing::warn!(error = %why, "cannot change the password");
                     }
                     current = new;
@@ -86,7 +86,7 @@ pub(super) async fn follow(
             }
             // This fails as long as a neighbour has the previous password.
             () = sleep(RETRY_DELAY), if is_changing => {
-                is_changing = node.ask::<String>(Request::FinishPassword { force: false }).await.is_err();
+                is_changing = node.finish_password(FinishPassword { force: false }).await.is_err();
             }
             else => return,
         }

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use anyhow::bail;
+use weave_compat::data::{self as legacy, RETURNED};
 use weave_ipam::allocator::Changes;
 use weave_linux::link::Link;
 use weave_linux::{Netlink, expose};
@@ -15,9 +16,8 @@ use weave_store::{self as store, Store, Stored};
 use weave_types::name::{PeerName, ShortId};
 
 use crate::data_loss::{self, PreviousInstallation};
-use crate::legacy::RETURNED;
 use crate::options::LaunchOptions;
-use crate::{legacy, peer_name};
+use crate::peer_name;
 
 /// Flag (a named value in the store) with the peers of the command line.
 const LAUNCHED_WITH: &str = "launched-with";

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
-use weave_api::http::{Control, DnsAddress, HasEnded};
+use weave_compat::http::{Control, DnsAddress, HasEnded};
 use weave_config::Mtu;
 use weave_dns_server::server::REDIRECTED_PORT;
 use weave_membership::passwords::Passwords;

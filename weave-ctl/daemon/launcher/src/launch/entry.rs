@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use futures_util::future::{TryFutureExt as _, select_ok};
+use weave_api_types::v1::cluster::InitCluster;
 use weave_client::output::progress;
 use weave_config::{Layer, Origin};
 use weave_daemon::host_key;
@@ -11,13 +12,12 @@ use weave_daemon::lock::Lock;
 use weave_daemon::options::LaunchOptions;
 use weave_membership::roster::token::{DamagedToken, TOKEN_PREFIX, Token};
 use weave_membership::roster::{Applicant, Credentials, Role, Roster, SecretKey};
-use weave_node::TrustRequest;
 use weave_node_handle::peer_names;
 use weave_transport::{self as transport, Issuer};
 
 use super::layers::Layers;
 use super::{Flags, LaunchArgs, RUNNING, range, saved};
-use crate::trust::{read_secret, recovery_text, send};
+use crate::trust::{read_secret, recovery_text, secret_of};
 use crate::{Env, Failure, Outcome, block_on, need_root, note, out};
 
 /// Words that may precede the token in an invitation.
@@ -125,8 +125,10 @@ pub fn init(start: StartArgs, env: &Env) -> Outcome {
         return Ok(());
     }
     let recovery = SecretKey::generate();
-    let request = TrustRequest::Found(recovery.clone());
-    block_on(send(&env.client(), &request))?;
+    let request = InitCluster {
+        recovery_key: secret_of(&recovery),
+    };
+    block_on(env.client().send(&request))?;
     print_recovery_key(&recovery);
     out(
         "The network moves to host keys, with this host as its admin. The other hosts enrol by themselves.\n\

@@ -4,11 +4,11 @@ use std::error::Error as _;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use serde::{Deserialize, Serialize};
+use weave_compat::flags as other_flags;
 use weave_config::{Config, Layer, NotBoolean, Origin, accept_boolean_value};
 use weave_membership::roster::token::TOKEN_PREFIX;
 use weave_mesh::crypto::Password;
 
-use super::other_flags;
 use crate::Failure;
 
 /// Start again (--resume), or start a network without host keys

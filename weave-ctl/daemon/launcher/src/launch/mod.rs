@@ -5,7 +5,6 @@ mod entry;
 mod flags;
 pub mod layers;
 mod options;
-mod other_flags;
 mod password;
 mod plan;
 pub(super) mod plugin;

@@ -14,7 +14,7 @@ use weave_client::peers::warn_unresolved;
 use weave_client::presence;
 use weave_daemon::lock::{Lock, LockError};
 use weave_daemon::options::LaunchOptions;
-use weave_daemon::{absent_addresses, absent_resolv_conf, host_key, legacy, store};
+use weave_daemon::{absent_addresses, absent_resolv_conf, host_key, store};
 use weave_linux::Netlink;
 use weave_linux::firewall::blocking_chains;
 
@@ -179,7 +179,9 @@ fn check_first_launch(
     // A user may resume the open network of Weave Net, which saved no options.
     let may_be_open = args.mode.no_password
         || args.manager().is_some()
-        || (!args.service && legacy::has_data(data_dir) && !data_dir.join(store::FILE_NAME).exists());
+        || (!args.service
+            && weave_compat::data::has_data(data_dir)
+            && !data_dir.join(store::FILE_NAME).exists());
     if !is_protected && !may_be_open {
         return Err(service::not_configured());
     }

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Read as _};
 
 use weave_endpoints::Wanted;
-use weave_endpoints::command::{Attach, Changed};
+use weave_endpoints::command::Attach;
 use weave_linux::restore_guard;
 use weave_types::address::Cidr;
 
@@ -118,7 +118,7 @@ async fn complete(manifest: &Manifest, running: &container::Running, env: &Env) 
         wanted: Vec::new(),
         labels: None,
     };
-    let _: Changed = container::request(&client, "attach", &request).await?;
+    client.send(&request).await?;
     for record in container::records_of(&client, &running.target().await?).await? {
         let names = Names::for_owner(env, &record.owner);
         for (_, address, name) in &manifest.names {

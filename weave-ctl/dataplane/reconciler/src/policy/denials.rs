@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant, SystemTime};
 
 use weave_api_types::policy::{DeniedPackets, PolicyUsage};
+use weave_api_types::v1::policy::{DenialList, DeniedConnection, DeniedEnd};
 use weave_common::ip_addr;
 use weave_common::policy::{Denial, Verdict};
 use weave_overlay::policy::{Enforcer, pins};
 use weave_policy::Direction;
-use weave_policy::request::Reply;
 use weave_policy::workload::{Port, has_ports, protocol_name};
 use weave_types::calendar;
 
@@ -24,7 +24,7 @@ const LOG_PERIOD: Duration = Duration::from_secs(10);
 /// Latest denials.
 #[derive(Default)]
 pub(super) struct RecentDenials {
-    lines: VecDeque<String>,
+    lines: VecDeque<DeniedConnection>,
     /// Number of lines since the start.
     count: u64,
     /// Times of the denials that were logged in the last [`LOG_PERIOD`].
@@ -34,16 +34,15 @@ pub(super) struct RecentDenials {
 impl Kernel {
     /// Answers `weave policy watch` with the lines added since `cursor`, which comes from the previous reply. Without a
     /// cursor, the reply contains only the current cursor.
-    pub async fn denials_since(&self, cursor: Option<u64>) -> Reply {
+    pub async fn denials_since(&self, cursor: Option<u64>) -> DenialList {
         let mut state = self.state.lock().await;
         state.read_samples();
         let RecentDenials { lines, count, .. } = &state.recent;
         let new = count.saturating_sub(cursor.unwrap_or(*count)) as usize;
         let added = lines.range(lines.len().saturating_sub(new)..);
-        let text: String = added.map(String::as_str).collect();
-        Reply {
+        DenialList {
+            denials: added.cloned().collect(),
             cursor: *count,
-            ..text.into()
         }
     }
 
@@ -121,23 +120,26 @@ impl State {
             ends.reverse();
         }
         let protocol = flow.protocol as u8;
-        let [from, to] = ends.map(|end| {
-            if has_ports(protocol) {
+        let [from, to] = ends.map(|end| DeniedEnd {
+            address: if has_ports(protocol) {
                 end.to_string()
             } else {
                 end.ip().to_string()
-            }
-        });
-        let [sender, receiver] = ends.map(|end| match self.world.workload(end.ip()) {
-            Some(name) => format!(" ({name})"),
-            None => String::new(),
+            },
+            container: self.world.workload(end.ip()).map(ToString::to_string),
         });
         let protocol = protocol_name(protocol).to_uppercase();
         let DeniedPackets { document, rule, .. } = self.rule(verdict.rule, 0);
         let is_denied = verdict.action == Verdict::DENY;
-        let comma = if document.is_empty() { "" } else { ", " };
-        let action = if is_denied { "denied" } else { "audit" };
-        let line = format!("{action} {protocol} {from}{sender} -> {to}{receiver}: {document}{comma}{rule}");
+        let line = DeniedConnection {
+            time: calendar::log_time(SystemTime::now()),
+            is_audit: !is_denied,
+            protocol,
+            from,
+            to,
+            document,
+            rule,
+        };
 
         let recent = &mut self.recent;
         recent.logged.retain(|at| at.elapsed() < LOG_PERIOD);
@@ -145,16 +147,19 @@ impl State {
             recent.logged.push_back(Instant::now());
             if is_denied {
                 // Same wording as Weave Net's network policy controller (NPC).
-                tracing::warn!("{protocol} connection from {from} to {to} blocked by Weave NPC.");
+                tracing::warn!(
+                    "{} connection from {} to {} blocked by Weave NPC.",
+                    line.protocol,
+                    line.from.address,
+                    line.to.address
+                );
             }
             tracing::info!("network policy: {line}");
         }
         if recent.lines.len() == MAX_LINES {
             recent.lines.pop_front();
         }
-        recent
-            .lines
-            .push_back(format!("{} {line}\n", calendar::log_time(SystemTime::now())));
+        recent.lines.push_back(line);
         recent.count += 1;
     }
 }

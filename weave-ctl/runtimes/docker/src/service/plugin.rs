@@ -11,8 +11,8 @@ use anyhow::{Context as _, bail};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use weave_api::http::{Listener, serve};
 use weave_endpoints::Endpoints;
+use weave_http::{Listener, serve};
 use weave_sockets::{Claim, Key};
 use weave_types::unix_socket::{self, Access};
 

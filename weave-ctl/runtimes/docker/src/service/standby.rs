@@ -6,7 +6,7 @@ use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::sync::Arc;
 
-use weave_api::http::{self, Listener};
+use weave_http::Listener;
 use weave_sockets::Key;
 
 use crate::options::{MESH_SOCKET, SOCKET};
@@ -75,6 +75,6 @@ pub async fn serve(
         })
     };
     let router = server::router(plugin, Driver::at(path, has_ipam));
-    http::serve(Listener::inherited(listener)?, router, stop).await;
+    weave_http::serve(Listener::inherited(listener)?, router, stop).await;
     Ok(())
 }

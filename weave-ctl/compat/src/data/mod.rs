@@ -1,0 +1,214 @@
+//! Import of the state of Weave Net 2, so that a host keeps its peer name, its part of the address range and the
+//! addresses of its containers (control.md 8.1, "Migration"; docs/migrating.md). [`Export`] is the way back.
+
+mod boltdb;
+mod export;
+pub mod names;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{ErrorKind, Read};
+use std::path::{Path, PathBuf};
+
+use sha2::{Digest as _, Sha256};
+use weave_ipam::allocator::Persisted;
+use weave_ipam::message::{MessageError, decode_ring};
+use weave_ipam::owned::OwnedRecord;
+use weave_ipam::ring::RingError;
+use weave_mesh::gob::{Decoder, GobError, Value};
+use weave_types::address::Cidr;
+use weave_types::name::PeerName;
+
+pub use export::{Export, History, RETURNED, forget_outdated};
+
+/// File names in the data directory on a Docker host and on a Kubernetes node.
+const FILE_NAMES: [&str; 2] = ["weavedata.db", "weave-netdata.db"];
+/// Maximum file size, in bytes; Weave Net writes about 64 KiB.
+const MAX_FILE: u64 = 64 << 20;
+const BUCKET: &[u8] = b"top";
+/// Supported major version of the format.
+const MAJOR: u8 = 1;
+const FLAG_PREFIX: &[u8] = b"flag:";
+
+/// Content of the file.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Legacy {
+    /// Peer name, address ring and owners; `None` if the peer had no ring.
+    pub ipam: Option<Persisted>,
+    /// Direct peers as the user wrote them.
+    pub direct_peers: Vec<String>,
+    pub flags: BTreeMap<String, String>,
+}
+
+/// The state file cannot be imported.
+#[derive(Debug, thiserror::Error)]
+#[error("{} of Weave Net cannot be taken over: {reason}. Its owner's addresses would be lost: copy it again, or move it \
+         away and launch to do without it", .path.display())]
+pub struct LegacyError {
+    path: PathBuf,
+    reason: Reason,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Reason {
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    /// The file is larger than [`MAX_FILE`].
+    #[error("it is too large")]
+    TooLarge,
+    /// The file is not a valid BoltDB database.
+    #[error(transparent)]
+    Bolt(#[from] boltdb::BoltError),
+    /// The format version is not supported.
+    #[error("its format has version {0}.{1}, but only {MAJOR}.x is supported")]
+    Version(u8, u8),
+    /// A value is not valid gob, or has an unexpected type.
+    #[error(transparent)]
+    Gob(#[from] GobError),
+    /// The address ring or an address is invalid.
+    #[error(transparent)]
+    Message(#[from] MessageError),
+    /// The address ring is inconsistent.
+    #[error(transparent)]
+    Ring(#[from] RingError),
+    /// The file was copied from another host, or the host's name cannot be determined.
+    #[error(
+        "it belongs to peer {theirs}, but this host is {ours} (if the file is from this host, launch with --name {theirs})"
+    )]
+    OtherPeer { theirs: PeerName, ours: PeerName },
+    /// A peer name or an address is out of range.
+    #[error("value {0} is out of range")]
+    OutOfRange(&'static str),
+}
+
+/// Parses the content of a state file.
+fn parse(file: &[u8]) -> Result<Legacy, Reason> {
+    let mut items = boltdb::bucket(file, BUCKET)?;
+    items.retain(|_, value| !value.is_empty());
+    let item = |key: &str| items.get(key.as_bytes()).copied();
+    match item("version") {
+        Some(&[MAJOR, _]) | None => {}
+        Some(other) => {
+            let byte = |at| other.get(at).copied().unwrap_or_default();
+            return Err(Reason::Version(byte(0), byte(1)));
+        }
+    }
+    let mut legacy = Legacy::default();
+    if let (Some(name), Some(ring)) = (item("peername"), item("ring")) {
+        let name = Decoder::new(name).require("peername")?.as_uint("peername")?;
+        let ring = decode_ring(&Decoder::new(ring).require("ring")?)?;
+        ring.check()?;
+        legacy.ipam = Some(Persisted {
+            peer: PeerName::from_u64(name).ok_or(Reason::OutOfRange("peername"))?,
+            ring,
+            owned: item("ownedAddresses").map(owned).transpose()?.unwrap_or_default(),
+            voter: None,
+        });
+    }
+    if let Some(peers) = item("directPeers") {
+        let peers = Decoder::new(peers).require("directPeers")?;
+        for peer in peers.as_slice("directPeers")? {
+            legacy.direct_peers.push(peer.as_str("directPeers")?.to_owned());
+        }
+    }
+    for (key, value) in &items {
+        if let Some(name) = key.strip_prefix(FLAG_PREFIX) {
+            let value = Decoder::new(value).require("flag")?;
+            let name = String::from_utf8_lossy(name).into_owned();
+            legacy.flags.insert(name, value.as_str("flag")?.to_owned());
+        }
+    }
+    Ok(legacy)
+}
+
+/// Parses the owners of addresses. Numbers the records in file order, as the file does not contain their ages.
+fn owned(value: &[u8]) -> Result<BTreeMap<u64, OwnedRecord>, Reason> {
+    let value = Decoder::new(value).require("ownedAddresses")?;
+    let mut records = BTreeMap::new();
+    for (number, (id, data)) in (0..).zip(value.as_map("ownedAddresses")?) {
+        let cidrs = data.slice("Cidrs")?.iter().map(cidr).collect::<Result<_, _>>()?;
+        let record = OwnedRecord {
+            id: id.as_str("ownedAddresses")?.to_owned(),
+            is_container: data.bool("IsContainer")?,
+            cidrs,
+        };
+        records.insert(number, record);
+    }
+    Ok(records)
+}
+
+fn cidr(value: &Value<'_>) -> Result<Cidr, Reason> {
+    let prefix_len = u8::try_from(value.int("PrefixLen")?)
+        .ok()
+        .filter(|len| *len <= 32);
+    Ok(Cidr {
+        addr: u32::try_from(value.uint("Addr")?).map_err(|_| Reason::OutOfRange("Addr"))?,
+        prefix_len: prefix_len.ok_or(Reason::OutOfRange("PrefixLen"))?,
+    })
+}
+
+/// Returns whether the directory has a data file of Weave Net.
+#[must_use]
+pub fn has_data(data_dir: &Path) -> bool {
+    FILE_NAMES.iter().any(|name| data_dir.join(name).exists())
+}
+
+/// Reads the state file in the data directory, if there is one. `ours` is the peer name of this host.
+///
+/// # Errors
+/// Fails if the file exists but cannot be used: starting without it would allocate addresses that are in use.
+pub fn find(data_dir: &Path, ours: PeerName) -> Result<Option<(PathBuf, Legacy)>, LegacyError> {
+    for name in FILE_NAMES {
+        let path = data_dir.join(name);
+        match read(&path).and_then(|legacy| legacy.check_owner(ours)) {
+            Ok(legacy) => return Ok(Some((path, legacy))),
+            Err(Reason::Io(error)) if error.kind() == ErrorKind::NotFound => {}
+            Err(reason) => return Err(LegacyError { path, reason }),
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the SHA-256 of the state file in hexadecimal, or the text `none` if there is no file.
+#[must_use]
+pub fn fingerprint(data_dir: &Path) -> String {
+    let files = FILE_NAMES.iter().map(|name| bytes(&data_dir.join(name)));
+    let Some(file) = files.flatten().next() else {
+        return "none".to_owned();
+    };
+    let hash = Sha256::digest(&file);
+    hash.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn read(path: &Path) -> Result<Legacy, Reason> {
+    parse(&bytes(path)?)
+}
+
+fn bytes(path: &Path) -> Result<Vec<u8>, Reason> {
+    let mut bytes = Vec::new();
+    File::open(path)?.take(MAX_FILE + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > MAX_FILE {
+        return Err(Reason::TooLarge);
+    }
+    Ok(bytes)
+}
+
+impl Legacy {
+    fn check_owner(self, ours: PeerName) -> Result<Self, Reason> {
+        match self.ipam.as_ref().map(|ipam| ipam.peer) {
+            Some(theirs) if theirs != ours => Err(Reason::OtherPeer { theirs, ours }),
+            _ => Ok(self),
+        }
+    }
+
+    /// Returns the number of allocated addresses.
+    #[must_use]
+    pub fn addresses(&self) -> usize {
+        let records = self.ipam.iter().flat_map(|ipam| ipam.owned.values());
+        records.map(|record| record.cidrs.len()).sum()
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, clippy::indexing_slicing)]
+mod tests;

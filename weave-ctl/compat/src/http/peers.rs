@@ -1,0 +1,68 @@
+//! Routes that add and remove peers (control.md 3.2).
+
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::{Path, State};
+use axum::routing::{delete, post};
+use weave_http::reply;
+use weave_node_handle::{Existing, Removal};
+
+use super::Control;
+use super::RouteResult;
+use super::params::Params;
+
+/// Longest wait for the other hosts to confirm that this one leaves.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) fn routes() -> Router<Control> {
+    Router::new()
+        .route("/connect", post(connect))
+        .route("/forget", post(forget))
+        .route("/peer", delete(depart))
+        .route("/peer/{id}", delete(remove_peer))
+}
+
+async fn connect(State(control): State<Control>, params: Params) -> RouteResult {
+    let existing = if params.is_true("replace") {
+        Existing::Replace
+    } else {
+        Existing::Keep
+    };
+    control
+        .node
+        .connect(&params.all("peer"), existing, control.port)
+        .await?;
+    Ok(reply::text(""))
+}
+
+async fn forget(State(control): State<Control>, params: Params) -> RouteResult {
+    control.node.forget(&params.all("peer")).await?;
+    Ok(reply::text(""))
+}
+
+async fn depart(State(control): State<Control>) -> RouteResult {
+    let departed = control.node.depart().await;
+    // The daemon is stopped next, and may take unsent messages with it. So the others confirm that the labels have ended.
+    let confirmed = control.node.withdraw_labels();
+    if tokio::time::timeout(LEAVE_TIMEOUT, confirmed).await.is_err() {
+        tracing::warn!("some hosts have not confirmed that this one leaves: run 'weave rmpeer' for it");
+    }
+    departed?;
+    Ok(reply::no_content())
+}
+
+async fn remove_peer(
+    State(control): State<Control>,
+    Path(peer): Path<String>,
+    params: Params,
+) -> RouteResult {
+    let removal = if params.is_true("force") {
+        Removal::Forced
+    } else {
+        Removal::Checked
+    };
+    let count = control.node.remove_peer(&peer, removal).await?;
+    let line = count.map(|count| format!("{count} IPs taken over from {peer}\n"));
+    Ok(reply::text(line.unwrap_or_default()))
+}

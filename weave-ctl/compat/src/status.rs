@@ -1,0 +1,584 @@
+//! Text of `/status` and its subpages (cli.md 4.12), rendered from the report.
+
+mod services;
+mod views;
+
+use std::fmt::Write as _;
+
+use weave_api_types::fastdp::drops;
+use weave_api_types::password::PasswordChange;
+use weave_api_types::{
+    Connection, Dns, DnsEntry, FastDatapath, Ipam, Repairs, Report, Router, Sleeve, State, VersionCheck,
+};
+use weave_types::units;
+
+/// Column widths of a page.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Layout {
+    /// Exactly Weave Net's format, apart from weave's additions.
+    Fixed,
+    /// Adapted to the contents, for a terminal.
+    Aligned,
+}
+
+/// Status page.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Page {
+    /// `/status`
+    Summary,
+    /// `/status/targets`
+    Targets,
+    /// `/status/connections`
+    Connections,
+    /// `/status/peers`
+    Peers,
+    /// `/status/dns`
+    Dns,
+    /// `/status/ipam`
+    Ipam,
+}
+
+/// Attributes of a connection that Weave Net does not have: conflict of the address rings, different password,
+/// reason for not using the fast path, and reason for a smaller MTU than this host's.
+const REASONS: [&str; 4] = ["conflict", "password", "reason", "narrow"];
+
+impl Page {
+    /// All pages with their paths.
+    pub const ALL: [(&'static str, Page); 6] = [
+        ("/status", Page::Summary),
+        ("/status/targets", Page::Targets),
+        ("/status/connections", Page::Connections),
+        ("/status/peers", Page::Peers),
+        ("/status/dns", Page::Dns),
+        ("/status/ipam", Page::Ipam),
+    ];
+
+    /// Renders the page, or returns `None` for a disabled component.
+    #[must_use]
+    pub fn render(self, report: &Report, layout: Layout) -> Option<String> {
+        let connections_page = if layout == Layout::Aligned {
+            connections_aligned
+        } else {
+            connections
+        };
+        Some(match self {
+            Page::Summary => summary(report),
+            Page::Targets => targets(&report.router, layout),
+            Page::Connections => connections_page(report),
+            Page::Peers => peers(report, layout),
+            Page::Dns => dns(report.dns.as_ref()?, &report.router, layout),
+            Page::Ipam => ipam(report.ipam.as_ref()?, &report.router.name, layout),
+        })
+    }
+}
+
+/// Lists the targets as the user gave them, so that scripts can pass them to `weave forget`. For people, adds why a
+/// target has no address.
+fn targets(router: &Router, layout: Layout) -> String {
+    let text = |target: &String| match router.unresolved.get(target) {
+        Some(why) if layout == Layout::Aligned => {
+            let why = why.as_deref().unwrap_or("being looked up");
+            format!("{target} ({why}, trying again)\n")
+        }
+        _ => format!("{target}\n"),
+    };
+    router.targets.iter().map(text).collect()
+}
+
+pub(crate) fn line(out: &mut String, label: &str, value: &str) {
+    let _ = writeln!(out, "{label:>15}: {value}");
+}
+
+/// Begins the lines of a service.
+pub(crate) fn service(out: &mut String, name: &str) {
+    out.push('\n');
+    line(out, "Service", name);
+}
+
+fn list(items: &[String]) -> String {
+    if items.is_empty() {
+        "none".to_owned()
+    } else {
+        items.join(", ")
+    }
+}
+
+/// Joins the non-zero counts as `N kind`.
+fn counts<'a>(counts: impl IntoIterator<Item = (usize, &'a str)>) -> Option<String> {
+    let shown = counts.into_iter().filter(|(n, _)| *n > 0);
+    let shown = Vec::from_iter(shown.map(|(n, kind)| format!("{n} {kind}")));
+    (!shown.is_empty()).then(|| shown.join(", "))
+}
+
+fn summary(report: &Report) -> String {
+    let mut out = String::new();
+    let version = format!("{} ({})", report.version, version_check(&report.version_check));
+    line(&mut out, "Version", &version);
+    router(&mut out, report);
+    if let Some(ipam) = &report.ipam {
+        service(&mut out, "ipam");
+        line(&mut out, "Status", &ipam_status(ipam));
+        line(&mut out, "Range", &ipam.range);
+        line(&mut out, "DefaultSubnet", &ipam.default_subnet);
+        if let Some(prefix) = &ipam.ipv6_prefix {
+            line(&mut out, "IPv6Prefix", prefix);
+        }
+        if let Some(seconds) = ipam.reclaim_after_seconds {
+            line(&mut out, "ReclaimAfter", &units::duration(seconds));
+        }
+    }
+    if let Some(dns) = &report.dns {
+        let live = dns.entries.iter().filter(|e| e.tombstone == 0).count();
+        service(&mut out, "dns");
+        line(&mut out, "Domain", &dns.domain);
+        line(&mut out, "Upstream", &list(&dns.upstream));
+        line(&mut out, "TTL", &dns.ttl.to_string());
+        line(&mut out, "Entries", &live.to_string());
+    }
+    if let Some(proxy) = &report.proxy {
+        service(&mut out, "proxy");
+        line(&mut out, "Address", &list(&proxy.addresses));
+    }
+    if let Some(plugin) = &report.plugin {
+        if plugin.config.enable_v2 {
+            service(&mut out, "plugin (v2)");
+        } else {
+            service(&mut out, "plugin (legacy)");
+            line(&mut out, "DriverName", &plugin.driver_name);
+        }
+    }
+    if let Some(policy) = &report.policy {
+        policy_service(&mut out, policy);
+    }
+    if let Some(fastdp) = &report.fast_datapath {
+        fast_datapath(&mut out, fastdp);
+    }
+    if let Some(sleeve) = &report.sleeve {
+        sleeve_service(&mut out, sleeve, &report.router.connections);
+    }
+    services::host_addresses(&mut out, &report.host_addresses);
+    services::summary(&mut out, &report.services);
+    if let Some(repairs) = &report.repairs {
+        repairs_service(&mut out, repairs);
+    }
+    let troubles = weave_doctor::troubles(report);
+    if !troubles.is_empty() {
+        service(&mut out, "doctor");
+        for text in &troubles {
+            line(&mut out, "Trouble", text);
+        }
+        line(&mut out, "Next", "'weave doctor' says what to do");
+    }
+    out
+}
+
+fn router(out: &mut String, report: &Report) {
+    let router = &report.router;
+    let on = |on: bool| if on { "enabled" } else { "disabled" };
+    let min = router.protocol_min_version;
+    let max = router.protocol_max_version;
+    let mut versions = format!("{} {min}", router.protocol);
+    versions.extend((min != max).then(|| format!("..{max}")));
+    let with_state = |state| router.connections.iter().filter(|c| c.state == state).count();
+    let by_state = counts(State::ALL.map(|s| (with_state(s), s.as_str())));
+    let links = router.peers.iter().flat_map(|p| &p.connections);
+    let (established, pending): (Vec<_>, Vec<_>) = links.partition(|c| c.established);
+    let peer_connections = counts([(established.len(), "established"), (pending.len(), "pending")]);
+
+    service(out, "router");
+    line(out, "Protocol", &versions);
+    line(out, "Name", &format!("{}({})", router.name, router.nick_name));
+    if let Some(renamed) = &router.renamed {
+        let why = renamed.strip_prefix("renamed ").unwrap_or(renamed);
+        line(out, "Renamed", why);
+    }
+    if let Some(process) = report.process.as_ref().filter(|process| process.restarts > 0) {
+        line(out, "Restarts", &process.restarted());
+    }
+    line(out, "Encryption", on(router.encryption));
+    for step in router.password_change.iter().flat_map(PasswordChange::steps) {
+        line(out, "Password", &format!("being changed. {step}"));
+    }
+    line(out, "PeerDiscovery", on(router.peer_discovery));
+    line(out, "Targets", &router.targets.len().to_string());
+    let connections = with_reason(router.connections.len(), &by_state.unwrap_or_default());
+    line(out, "Connections", &connections);
+    let peer_connections = peer_connections.map_or(String::new(), |c| format!(" (with {c} connections)"));
+    line(out, "Peers", &format!("{}{peer_connections}", router.peers.len()));
+    line(out, "TrustedSubnets", &list(&router.trusted_subnets));
+    if !router.peers_behind.is_empty() {
+        line(out, "PeersBehind", &list(&router.peers_behind));
+    }
+}
+
+fn with_reason(value: impl std::fmt::Display, reason: &str) -> String {
+    if reason.is_empty() {
+        value.to_string()
+    } else {
+        format!("{value} ({reason})")
+    }
+}
+
+/// Total number of dropped packets, with the number per reason.
+fn total_line<'a>(out: &mut String, label: &str, counts: impl Iterator<Item = (&'a str, u64)>) {
+    let (kinds, numbers): (Vec<_>, Vec<_>) = counts.map(|(kind, n)| (format!("{kind} {n}"), n)).unzip();
+    let total: u64 = numbers.iter().sum();
+    line(out, label, &with_reason(total, &kinds.join(", ")));
+}
+
+fn policy_service(out: &mut String, policy: &weave_api_types::policy::Policy) {
+    service(out, "policy");
+    let failure = policy.trouble.as_ref().map(|why| format!("NOT ENFORCED: {why}"));
+    line(out, "Status", failure.as_deref().unwrap_or("ready"));
+    let documents = format!("{} ({} audit only)", policy.documents, policy.audited);
+    line(out, "Documents", &documents);
+    let restricted = format!("{} of this host's containers", policy.usage.restricted);
+    line(out, "Restricted", &restricted);
+}
+
+fn sleeve_service(out: &mut String, sleeve: &Sleeve, connections: &[Connection]) {
+    service(out, "sleeve");
+    line(out, "Status", sleeve.trouble.as_deref().unwrap_or("ready"));
+    let carried = connections.iter().filter(|c| c.overlay() == Some("sleeve"));
+    let carries = format!("{} of {} connections", carried.count(), connections.len());
+    line(out, "Carries", &carries);
+    total_line(out, "Drops", drops(&sleeve.counters));
+}
+
+/// Host settings that other programs changed and the daemon restored.
+fn repairs_service(out: &mut String, repairs: &Repairs) {
+    let is_ready = repairs.trouble.is_empty();
+    let status = if is_ready { "ready" } else { "failing" };
+    service(out, "upkeep");
+    line(out, "Status", &with_reason(status, &repairs.trouble.join("; ")));
+    let counts = repairs.counts.iter().map(|(kind, n)| (kind.as_str(), *n));
+    total_line(out, "Repairs", counts);
+    if !repairs.latest.is_empty() {
+        let ago = format!("{} ago", units::duration(repairs.seconds_ago));
+        line(out, "Latest", &with_reason(&repairs.latest, &ago));
+    }
+}
+
+fn fast_datapath(out: &mut String, fastdp: &FastDatapath) {
+    let underlay = Vec::from_iter(
+        fastdp
+            .underlay
+            .iter()
+            .map(|u| format!("{} (mtu {})", u.name, u.mtu)),
+    );
+    let is_loaded = fastdp.program.loaded;
+    let program = if is_loaded { "loaded" } else { "not loaded" };
+    service(out, "fastdp");
+    if let Some(ovs) = &fastdp.open_vswitch {
+        line(out, "Datapath", &with_reason("Open vSwitch", &ovs.datapath));
+        let hit = ovs.hit;
+        let missed = ovs.missed;
+        let lost = ovs.lost;
+        let packets = format!("packets: {hit} hit, {missed} missed, {lost} lost");
+        let remark = ovs.trouble.as_ref().unwrap_or(&packets);
+        line(out, "Flows", &with_reason(ovs.flows, remark));
+    }
+    line(out, "Program", &with_reason(program, &fastdp.program.version));
+    if is_loaded && fastdp.open_vswitch.is_none() {
+        line(out, "Attach", &fastdp.attach);
+        line(out, "XDP", &with_reason(&fastdp.xdp.mode, &fastdp.xdp.reason));
+    }
+    if !fastdp.interfaces.is_empty() {
+        line(out, "Interfaces", &fastdp.interfaces);
+    }
+    line(out, "MTU", &with_reason(fastdp.mtu.bytes, &fastdp.mtu.reason));
+    if !fastdp.is_available() {
+        return;
+    }
+    line(out, "Underlay", &list(&underlay));
+    line(out, "NextHops", &fastdp.next_hops.len().to_string());
+    total_line(out, "Drops", fastdp.drops());
+    if let Some(repairs) = repairs(fastdp) {
+        line(out, "Repairs", &repairs);
+    }
+}
+
+/// Restored entries of BPF maps, by map. `None` if there were none.
+fn repairs(fastdp: &FastDatapath) -> Option<String> {
+    let repaired = || fastdp.repairs.iter().filter(|map| map.entries > 0);
+    let last = repaired().filter_map(|map| map.seconds_ago).min()?;
+    let total: u64 = repaired().map(|map| map.entries).sum();
+    let maps = Vec::from_iter(repaired().map(|map| format!("{} {}", map.name, map.entries)));
+    let maps = maps.join(", ");
+    let ago = units::duration(last);
+    Some(format!("{total} entries of BPF maps ({maps}; last {ago} ago)"))
+}
+
+fn version_check(check: &VersionCheck) -> String {
+    // 2006-01-02T15:04:05Z -> 2006/01/02 15:04:05
+    let next = format!("{:.19}", check.next_check_at);
+    let next = next.replace('-', "/").replace('T', " ");
+    if !check.enabled {
+        "version check update disabled".to_owned()
+    } else if !check.success {
+        format!("failed to check latest version - see logs; next check at {next}")
+    } else if check.new_version.is_empty() {
+        format!("up to date; next check at {next}")
+    } else {
+        format!("version {} available - please upgrade!", check.new_version)
+    }
+}
+
+/// Returns the status of address allocation (control.md 1.16).
+pub(super) fn ipam_status(ipam: &Ipam) -> String {
+    if !ipam.entries.is_empty() {
+        return if ipam.entries.iter().all(|e| !e.is_known_peer) {
+            "all IP ranges owned by unreachable peers - use 'rmpeer' if they are dead"
+        } else if ipam.withheld {
+            "waiting for a majority of ring owners: no new addresses, as others may take over ours (--reclaim-after)"
+        } else if !ipam.pending_allocates.is_empty() {
+            "waiting for IP(s) to become available"
+        } else {
+            "ready"
+        }
+        .to_owned();
+    }
+    match &ipam.paxos {
+        Some(p) if p.elector => format!(
+            "awaiting consensus (quorum: {}, known: {})",
+            p.quorum, p.known_nodes
+        ),
+        Some(_) => "priming".to_owned(),
+        None => "idle".to_owned(),
+    }
+}
+
+fn arrow(outbound: bool) -> &'static str {
+    if outbound { "->" } else { "<-" }
+}
+
+/// Returns the attributes in [`REASONS`] as `key="text"`.
+fn reasons(c: &Connection) -> impl Iterator<Item = String> + '_ {
+    let text = |key: &str| Some(format!("{key}=\"{}\"", c.attr(key)?));
+    REASONS.into_iter().filter_map(text)
+}
+
+/// Returns all attributes except `name` (the overlay) and those in [`REASONS`], as `key=value`.
+fn attributes(c: &Connection) -> impl Iterator<Item = String> + '_ {
+    let shown = |key: &str| key != "name" && !REASONS.contains(&key);
+    let attrs = c.attrs.iter().flatten().filter(move |(key, _)| shown(key));
+    attrs.map(|(key, value)| match value.as_str() {
+        Some(text) => format!("{key}={text}"),
+        None => format!("{key}={value}"),
+    })
+}
+
+/// Returns the width of a column: `min_width` as in Weave Net, or in the aligned layout as wide as the texts.
+fn width<'a>(min_width: usize, layout: Layout, texts: impl Iterator<Item = &'a str>) -> usize {
+    if layout == Layout::Fixed {
+        return min_width;
+    }
+    let widest = texts.map(|text| text.chars().count()).max();
+    widest.unwrap_or(0).max(min_width)
+}
+
+/// Connections in aligned columns, with round-trip time and traffic, which Weave Net does not show.
+fn connections_aligned(report: &Report) -> String {
+    let connections = &report.router.connections;
+    let addresses = width(
+        21,
+        Layout::Aligned,
+        connections.iter().map(|c| c.address.as_str()),
+    );
+    let with_attrs = connections.iter().filter(|c| c.attrs.is_some());
+    let infos = width(0, Layout::Aligned, with_attrs.map(|c| c.info.as_str()));
+    let mut out = String::new();
+    for c in connections {
+        let mut last: Vec<String> = attributes(c).collect();
+        if let Some(remote) = &c.remote {
+            let micros = remote.round_trip_micros.map(std::time::Duration::from_micros);
+            last.extend(micros.map(|time| format!("rtt={}", units::latency(time))));
+            if let Some(traffic) = remote.traffic.get(&remote.overlay) {
+                last.push(format!("in={}", units::bytes(traffic.bytes_in)));
+                last.push(format!("out={}", units::bytes(traffic.bytes_out)));
+            }
+        }
+        last.extend(reasons(c));
+        let arrow = arrow(c.outbound);
+        let address = &c.address;
+        let state = c.state;
+        let info = &c.info;
+        let last = last.join(", ");
+        let row = format!("{arrow} {address:<addresses$} {state:<11} {info:<infos$} {last}");
+        let _ = writeln!(out, "{}", row.trim_end());
+    }
+    for peer in &report.router.distant_peers {
+        out += &distant(peer, addresses);
+    }
+    out
+}
+
+/// Returns the line of a peer without a connection. `width` is that of the address.
+fn distant(peer: &weave_api_types::DistantPeer, width: usize) -> String {
+    let (place, state) = match peer.address {
+        Some(address) => (address.to_string(), "established"),
+        None => (format!("via {}", peer.relay), "relayed"),
+    };
+    let name = format!("{}({})", peer.name, peer.nick_name);
+    let info = if peer.is_end_to_end {
+        Connection::peer_info(Some(true), "sleeve", &name)
+    } else {
+        name
+    };
+    let last = peer
+        .reason
+        .as_ref()
+        .map_or("path=direct".to_owned(), |why| format!("reason=\"{why}\""));
+    format!("<> {place:<width$} {state:<11} {info} {last}\n")
+}
+
+fn connections(report: &Report) -> String {
+    let mut out = String::new();
+    for c in &report.router.connections {
+        // Scripts expect only Weave Net's attributes. A reason names any way that is not the usual one.
+        let attrs: String = attributes(c).filter(|text| !text.starts_with("way=")).collect();
+        let arrow = arrow(c.outbound);
+        let state = c.state.as_str();
+        // Weave Net joins its attributes without a separator. The reasons are weave's own, so they can have a space.
+        let reason: String = reasons(c).map(|reason| format!(" {reason}")).collect();
+        let address = &c.address;
+        let info = &c.info;
+        let _ = writeln!(out, "{arrow} {address:<21} {state:<11} {info} {attrs}{reason}");
+    }
+    // Networks that Weave Net could be part of keep its output.
+    let peers = report
+        .router
+        .distant_peers
+        .iter()
+        .filter(|peer| peer.is_end_to_end);
+    out.extend(peers.map(|peer| distant(peer, 21)));
+    out
+}
+
+fn peers(report: &Report, layout: Layout) -> String {
+    let mut out = String::new();
+    let links = || report.router.peers.iter().flat_map(|peer| &peer.connections);
+    let names: Vec<String> = links().map(|c| format!("{}({})", c.name, c.nick_name)).collect();
+    let widest = width(37, layout, names.iter().map(String::as_str));
+    let addresses = width(21, layout, links().map(|c| c.address.as_str()));
+    for peer in &report.router.peers {
+        let _ = writeln!(out, "{}({})", peer.name, peer.nick_name);
+        for c in &peer.connections {
+            let other = format!("{}({})", c.name, c.nick_name);
+            let state = if c.established { "established" } else { "pending" };
+            let arrow = arrow(c.outbound);
+            let address = &c.address;
+            let _ = writeln!(out, "   {arrow} {address:<addresses$} {other:<widest$} {state}");
+        }
+    }
+    out
+}
+
+fn dns(dns: &Dns, router: &Router, layout: Layout) -> String {
+    let mut out = String::new();
+    let suffix = format!(".{}", dns.domain);
+    let name = |entry: &'_ DnsEntry| -> String {
+        // Names keep the letter case in which they were registered, also in the domain.
+        let at = entry.hostname.len().checked_sub(suffix.len());
+        let split = at.and_then(|at| entry.hostname.split_at_checked(at));
+        let bare = split.filter(|(_, end)| end.eq_ignore_ascii_case(&suffix));
+        bare.map_or(entry.hostname.as_str(), |(bare, _)| bare).to_owned()
+    };
+    let live = || dns.entries.iter().filter(|e| e.tombstone == 0);
+    if layout == Layout::Aligned {
+        let row = |entry: &DnsEntry| {
+            let container = match (entry.container_id.as_str(), &entry.container_name) {
+                ("weave:expose", _) => "(the host)".to_owned(),
+                ("weave:extern", _) => "(none)".to_owned(),
+                (_, Some(name)) if !name.is_empty() => name.clone(),
+                (id, _) if id.len() == 64 => id.chars().take(12).collect(),
+                (id, _) => id.to_owned(),
+            };
+            let host = router.peers.iter().find(|peer| peer.name == entry.origin);
+            let host = host.map_or(&entry.origin, |peer| &peer.nick_name);
+            [name(entry), entry.address.clone(), container, host.clone()]
+        };
+        return weave_types::table::render(["NAME", "ADDRESS", "CONTAINER", "HOST"], live().map(row));
+    }
+    for entry in live() {
+        let name = name(entry);
+        let id: String = entry.container_id.chars().take(12).collect();
+        let _ = writeln!(out, "{name:<12} {:<15} {id:>12} {}", entry.address, entry.origin);
+    }
+    out
+}
+
+/// Part of the address ring that one peer owns.
+pub struct Share<'a> {
+    pub peer: &'a str,
+    pub nickname: &'a str,
+    pub known: bool,
+    pub addresses: u64,
+}
+
+impl Share<'_> {
+    /// Returns the percentage of the whole range.
+    pub(crate) fn percent(&self, ipam: &Ipam) -> f64 {
+        #[allow(clippy::cast_precision_loss)] // a percentage with one decimal
+        let percent = self.addresses as f64 * 100.0 / ipam.range_num_ips.max(1) as f64;
+        percent
+    }
+}
+
+/// Returns the number of addresses per owner, this peer first.
+pub fn shares<'a>(ipam: &'a Ipam, ours: &str) -> Vec<Share<'a>> {
+    let mut shares: Vec<Share<'_>> = Vec::new();
+    for entry in &ipam.entries {
+        match shares.iter_mut().find(|s| s.peer == entry.peer) {
+            Some(share) => share.addresses += entry.size,
+            None => shares.push(Share {
+                peer: &entry.peer,
+                nickname: &entry.nickname,
+                known: entry.is_known_peer,
+                addresses: entry.size,
+            }),
+        }
+    }
+    shares.sort_by_key(|s| (s.peer != ours, s.peer));
+    shares
+}
+
+fn ipam(ipam: &Ipam, ours: &str, layout: Layout) -> String {
+    let shares = shares(ipam, ours);
+    let owner = |peer: &str, nickname: &str| format!("{peer}({nickname})");
+    let owners: Vec<String> = shares.iter().map(|s| owner(s.peer, s.nickname)).collect();
+    let widest = width(37, layout, owners.iter().map(String::as_str));
+    let mut out = String::new();
+    for (share, owner) in shares.iter().zip(&owners) {
+        let percent = share.percent(ipam);
+        let note = if share.peer == ours {
+            format!("({} active)", ipam.active_ips)
+        } else if share.known {
+            String::new()
+        } else {
+            "- unreachable!".to_owned()
+        };
+        let count = share.addresses;
+        out += &format!("{owner:<widest$} {count:>8} IPs ({percent:04.1}% of total) {note}\n");
+    }
+    for conflict in &ipam.conflicts {
+        let owner = owner(&conflict.peer, &conflict.nickname);
+        let text = &conflict.text;
+        let remedy = &conflict.remedy;
+        let _ = writeln!(out, "{owner:<widest$} conflict: {text} - {remedy}");
+    }
+    for lost in &ipam.lost {
+        let owner = owner(&lost.peer, &lost.nickname);
+        let address = &lost.address;
+        let ident = &lost.ident;
+        let _ = writeln!(
+            out,
+            "{owner:<widest$} has {address}, which {ident} here uses as well - detach and attach {ident}"
+        );
+    }
+    out
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests;

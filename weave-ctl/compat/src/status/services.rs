@@ -1,0 +1,31 @@
+//! Addresses of the bridge, and services of `weave service`, on the status pages.
+
+use weave_api_types::service::{HostAddress, ServiceStatus};
+
+use crate::status::{line, service};
+
+/// Adds the section of the summary that says who is let in, if the bridge has addresses.
+pub(crate) fn host_addresses(out: &mut String, addresses: &[HostAddress]) {
+    if !addresses.is_empty() {
+        service(out, "host");
+    }
+    for one in addresses {
+        let uses = one.uses.join(", ");
+        line(out, "Address", &format!("{} ({uses})", one.address));
+        line(out, "Admits", &one.admits);
+    }
+}
+
+/// Adds the section of the summary, if there are services.
+pub(crate) fn summary(out: &mut String, services: &[ServiceStatus]) {
+    if services.is_empty() {
+        return;
+    }
+    service(out, "services");
+    for service in services {
+        let mut names = Vec::from_iter(service.targets.iter().map(|target| target.name.as_str()));
+        names.dedup();
+        let text = format!("{} {} -> {}", service.kind, service.listen, names.join(", "));
+        line(out, "Port", &text);
+    }
+}

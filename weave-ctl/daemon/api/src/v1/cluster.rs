@@ -1,0 +1,94 @@
+//! Routes that the node answers alone: host keys, the password, and the address ring.
+
+use weave_api_types::v1::addresses::{AdoptRing, AdoptedRing, OwnedAddress};
+use weave_api_types::v1::cluster::{
+    ChangePassword, FinishPassword, InitCluster, Invitation, InvitationList, ListInvitations, LockCluster,
+    Locked, PasswordFinished, PasswordProgress, Recover, Recovered, RevokeHost, Revoked, Secret,
+    WithdrawInvitation,
+};
+use weave_api_types::v1::{Done, Error};
+use weave_membership::roster::{Hex, SecretKey};
+use weave_mesh::crypto::Password;
+use weave_node_handle::NodeHandle;
+use weave_types::address::Cidr;
+
+use super::{Routes, invalid};
+
+pub(crate) fn routes() -> Routes<NodeHandle> {
+    Routes::new()
+        .with(init)
+        .with(lock)
+        .with(recover)
+        .with(revoke)
+        .with(invite)
+        .with(invitations)
+        .with(withdraw)
+        .with(change_password)
+        .with(finish_password)
+        .with(adopt)
+}
+
+fn recovery_key(secret: &Secret) -> Result<SecretKey, Error> {
+    match <[u8; 32]>::try_from(secret.decode()?.as_slice()) {
+        Ok(seed) => Ok(Hex(seed).into()),
+        Err(_) => Err(invalid("a recovery key has 64 digits")),
+    }
+}
+
+async fn init(node: NodeHandle, request: InitCluster) -> Result<Done, Error> {
+    node.init_cluster(recovery_key(&request.recovery_key)?).await?;
+    Ok(Done {})
+}
+
+async fn lock(node: NodeHandle, request: LockCluster) -> Result<Locked, Error> {
+    Ok(node.lock_cluster(request).await?)
+}
+
+async fn recover(node: NodeHandle, request: Recover) -> Result<Recovered, Error> {
+    Ok(node.recover(recovery_key(&request.recovery_key)?).await?)
+}
+
+async fn revoke(node: NodeHandle, request: RevokeHost) -> Result<Revoked, Error> {
+    let key = request.recovery_key.as_ref().map(recovery_key).transpose()?;
+    Ok(node.revoke(request.host, key).await?)
+}
+
+async fn invite(node: NodeHandle, request: Invitation) -> Result<Done, Error> {
+    let id = request
+        .id
+        .parse()
+        .map_err(|_| invalid("the ID is not a fingerprint"))?;
+    node.invite(id, &request).await?;
+    Ok(Done {})
+}
+
+async fn invitations(node: NodeHandle, _: ListInvitations) -> Result<InvitationList, Error> {
+    Ok(node.invitations().await?)
+}
+
+async fn withdraw(node: NodeHandle, request: WithdrawInvitation) -> Result<Done, Error> {
+    node.withdraw_invitation(request.id).await?;
+    Ok(Done {})
+}
+
+async fn change_password(node: NodeHandle, request: ChangePassword) -> Result<PasswordProgress, Error> {
+    let password = Password::new(request.password.decode()?.to_vec());
+    Ok(node.change_password(password).await?)
+}
+
+async fn finish_password(node: NodeHandle, request: FinishPassword) -> Result<PasswordFinished, Error> {
+    Ok(node.finish_password(request).await?)
+}
+
+async fn adopt(node: NodeHandle, request: AdoptRing) -> Result<AdoptedRing, Error> {
+    let adopted = node.adopt(request.peer.as_deref()).await?;
+    let owned = |(owner, cidr): (String, Cidr)| OwnedAddress {
+        owner,
+        address: cidr.into(),
+    };
+    Ok(AdoptedRing {
+        kept: adopted.kept.into_iter().map(owned).collect(),
+        lost: adopted.lost.into_iter().map(owned).collect(),
+        waiting: adopted.waiting.into_iter().map(owned).collect(),
+    })
+}

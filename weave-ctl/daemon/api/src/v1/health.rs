@@ -1,0 +1,54 @@
+//! Routes that only read, which the status listener serves too.
+
+use std::sync::atomic::Ordering;
+
+use tokio::sync::watch;
+use weave_api_types::v1::services::{ListServices, ServiceList};
+use weave_api_types::v1::{CheckReady, Done, Error, ErrorCode};
+use weave_compat::http::Status;
+use weave_node::Detail;
+
+use super::{Routes, openapi};
+
+/// Success, or the reason why the host is not ready for containers.
+pub type Readiness = Result<(), String>;
+
+/// State of the routes that only read. Cheap to clone.
+#[derive(Clone)]
+pub struct Health {
+    pub status: Status,
+    /// Whether a Kubernetes node has its address and has reached the others.
+    pub joined: watch::Receiver<Readiness>,
+}
+
+pub(crate) fn routes() -> Routes<Health> {
+    Routes::new()
+        .with(ready)
+        .with(services)
+        .with_raw(openapi::ROUTE, openapi::describe, openapi::serve)
+}
+
+async fn ready(health: Health, _: CheckReady) -> Result<Done, Error> {
+    let report = (health.status.report)(Detail::Metrics).await?;
+    let is_starting = !health.status.is_ready.load(Ordering::Acquire);
+    let cannot_allocate = report
+        .ipam
+        .is_some_and(|ipam| ipam.withheld || ipam.entries.is_empty());
+    let reasons = [
+        is_starting.then(|| "weave is starting".to_owned()),
+        health.joined.borrow().clone().err(),
+        report.process.and_then(|process| process.disk_failure()),
+        report.policy.and_then(|policy| policy.trouble),
+        cannot_allocate
+            .then(|| "this host cannot allocate addresses yet: see 'weave status ipam'".to_owned()),
+    ];
+    match reasons.into_iter().flatten().next() {
+        Some(why) => Err(ErrorCode::NotReady.error(why)),
+        None => Ok(Done {}),
+    }
+}
+
+async fn services(health: Health, _: ListServices) -> Result<ServiceList, Error> {
+    let services = (health.status.report)(Detail::All).await?.services;
+    Ok(ServiceList { services })
+}

@@ -1,0 +1,125 @@
+//! Routes that need the kernel.
+
+use std::sync::Arc;
+
+use weave_api_types::v1::addresses::{AddHostAddresses, AddressUse, RemoveHostAddresses};
+use weave_api_types::v1::services::{AddService, BindService, RemoveService, ServiceKind};
+use weave_api_types::v1::{Done, Error};
+use weave_cni::execute::Cni;
+use weave_endpoints::Endpoints;
+use weave_inspect::Inspector;
+use weave_inspect::messages::{Outcome, RunProbe, Survey, Wanted};
+use weave_linux::expose::Masquerade;
+use weave_linux::gateway::Use;
+use weave_linux::service::{Kind, Service, Target};
+use weave_node_handle::NodeHandle;
+use weave_reconciler::HostHandle;
+use weave_services::{ServiceChange, Services};
+use weave_types::usable;
+
+use super::{Routes, endpoints, policy, rejected};
+
+/// Parts of the daemon that change or inspect the host.
+pub struct Host {
+    pub node: NodeHandle,
+    pub kernel: HostHandle,
+    pub services: Services,
+    pub inspector: Inspector,
+    pub endpoints: Endpoints,
+    pub cni: Cni,
+}
+
+pub(crate) fn routes() -> Routes<Arc<Host>> {
+    Routes::new()
+        .with(add_addresses)
+        .with(remove_addresses)
+        .with(add_service)
+        .with(bind_service)
+        .with(remove_service)
+        .with(query)
+        .with(probe)
+        .with(policy::apply)
+        .with(policy::delete)
+        .with(policy::list)
+        .with(policy::show)
+        .with(policy::check)
+        .with(policy::denials)
+        .with(endpoints::find)
+        .with(endpoints::attach)
+        .with(endpoints::detach)
+        .with(endpoints::name)
+        .with_raw(endpoints::CNI, endpoints::describe_cni, endpoints::run_cni)
+}
+
+fn purpose(purpose: AddressUse) -> Use {
+    match purpose {
+        AddressUse::Service => Use::Service,
+        AddressUse::Gateway => Use::Gateway,
+        AddressUse::Expose => Use::Expose,
+    }
+}
+
+async fn add_addresses(host: Arc<Host>, request: AddHostAddresses) -> Result<Done, Error> {
+    for address in &request.addresses {
+        usable::interface_address(*address).map_err(rejected)?;
+    }
+    let masquerade = if request.masquerade {
+        Masquerade::On
+    } else {
+        Masquerade::Off
+    };
+    let purpose = purpose(request.purpose);
+    host.kernel
+        .expose(&request.addresses, purpose, masquerade)
+        .await
+        .map_err(weave_compat::http::expose_error)?;
+    Ok(Done {})
+}
+
+async fn remove_addresses(host: Arc<Host>, request: RemoveHostAddresses) -> Result<Done, Error> {
+    host.kernel
+        .hide(&request.addresses, request.purpose.map(purpose))
+        .await?;
+    Ok(Done {})
+}
+
+fn targets(texts: &[String]) -> Result<Vec<Target>, Error> {
+    texts.iter().map(|text| text.parse().map_err(rejected)).collect()
+}
+
+async fn add_service(host: Arc<Host>, request: AddService) -> Result<Done, Error> {
+    let service = Service {
+        kind: match request.kind {
+            ServiceKind::Export => Kind::Export,
+            ServiceKind::Import => Kind::Import,
+            ServiceKind::Route => Kind::Route,
+        },
+        listen: request.listen.parse().map_err(rejected)?,
+        check: request.check,
+        masquerade: request.masquerade,
+        targets: targets(&request.targets)?,
+    };
+    host.services.change(ServiceChange::Add(service)).await?;
+    Ok(Done {})
+}
+
+async fn bind_service(host: Arc<Host>, request: BindService) -> Result<Done, Error> {
+    let listen = request.listen.parse().map_err(rejected)?;
+    let change = ServiceChange::Bind(listen, targets(&request.targets)?);
+    host.services.change(change).await?;
+    Ok(Done {})
+}
+
+async fn remove_service(host: Arc<Host>, request: RemoveService) -> Result<Done, Error> {
+    let listen = request.listen.parse().map_err(rejected)?;
+    host.services.change(ServiceChange::Remove(listen)).await?;
+    Ok(Done {})
+}
+
+async fn query(host: Arc<Host>, wanted: Wanted) -> Result<Survey, Error> {
+    Ok(host.inspector.query_cluster(wanted).await?)
+}
+
+async fn probe(host: Arc<Host>, request: RunProbe) -> Result<Outcome, Error> {
+    Ok(host.inspector.run_probe(request).await?)
+}

@@ -1,0 +1,131 @@
+//! Network policy (control.md 6.5).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use tokio::task::block_in_place;
+use weave_api_types::v1::Error;
+use weave_api_types::v1::policy::{
+    ApplyPolicies, CheckConnection, ConnectionVerdict, ContainerRules, DeletePolicies, DenialList,
+    ListDenials, ListPolicies, PolicyChange, PolicyFile, PolicyList, ShowRules,
+};
+use weave_node::Detail;
+use weave_node::policy::PolicyView;
+use weave_policy::document::{Document, DocumentId};
+use weave_policy::{explain, yaml};
+
+use super::host::Host;
+use super::rejected;
+
+async fn view(host: &Host) -> Result<Box<PolicyView>, Error> {
+    host.kernel.settle().await?;
+    Ok(host.node.policy_view().await?)
+}
+
+pub(super) async fn apply(host: Arc<Host>, request: ApplyPolicies) -> Result<PolicyChange, Error> {
+    let mut documents = Vec::from_iter(parse(&request.files)?.into_values());
+    if request.audit {
+        documents = documents.into_iter().map(Document::into_audit_mode).collect();
+    }
+    let before = view(&host).await?.world;
+    let describe = |document| explain::describe_applied(&before, document);
+    let applied = block_in_place(|| documents.iter().map(describe).collect());
+    let warnings = host.node.apply_policies(documents).await?;
+    let saved = save(&host, warnings).await?;
+    Ok(PolicyChange { applied, ..saved })
+}
+
+pub(super) async fn delete(host: Arc<Host>, request: DeletePolicies) -> Result<PolicyChange, Error> {
+    let mut names = request.names;
+    names.extend(parse(&request.files)?.keys().map(DocumentId::full_path));
+    let view = view(&host).await?;
+    let find = |name: &String| {
+        explain::find_document(view.sources.keys(), name).map_err(|why| {
+            match explain::find_document(view.of_cluster.iter(), name) {
+                Ok(id) => rejected(format!("{id} belongs to Kubernetes: delete it with kubectl")),
+                Err(_) => rejected(why),
+            }
+        })
+    };
+    let ids = names.iter().map(find).collect::<Result<BTreeSet<_>, _>>()?;
+    let deleted = ids.iter().map(Into::into).collect();
+    let warnings = host.node.delete_policies(Vec::from_iter(ids)).await?;
+    let saved = save(&host, warnings).await?;
+    Ok(PolicyChange { deleted, ..saved })
+}
+
+/// Waits until a change is saved. It is already in force, so a failure is only a warning.
+async fn save(host: &Host, mut warnings: Vec<String>) -> Result<PolicyChange, Error> {
+    if let Err(why) = host.node.flush().await {
+        warnings.push(format!(
+            "this host may forget the change when weave restarts: {why}"
+        ));
+    }
+    Ok(PolicyChange {
+        overridden: view(host).await?.overridden,
+        warnings,
+        ..PolicyChange::default()
+    })
+}
+
+pub(super) async fn list(host: Arc<Host>, _: ListPolicies) -> Result<PolicyList, Error> {
+    let view = view(&host).await?;
+    let report = host.node.report(Detail::Metrics).await?;
+    let report = host.kernel.complete(report).await?.policy.unwrap_or_default();
+    let mut denied: BTreeMap<&str, u64> = BTreeMap::new();
+    for rule in &report.usage.denied {
+        *denied.entry(&rule.document).or_default() += rule.packets;
+    }
+    let facts = |document: &Document| {
+        let source = view.sources.get(&document.id).cloned();
+        let source = source.or_else(|| document.is_policy().then(|| "Kubernetes".to_owned()))?;
+        let packets = denied.get(document.id.to_string().as_str());
+        Some((source, packets.copied().unwrap_or(0)))
+    };
+    let documents = block_in_place(|| explain::list(&view.world, facts));
+    let failure = report
+        .trouble
+        .map(|why| format!("this host cannot enforce network policy: {why}"));
+    Ok(PolicyList {
+        documents,
+        overridden: view.overridden,
+        warnings: failure.into_iter().chain(report.problems).collect(),
+    })
+}
+
+pub(super) async fn show(host: Arc<Host>, request: ShowRules) -> Result<ContainerRules, Error> {
+    explain::show(&view(&host).await?.world, &request.container).map_err(rejected)
+}
+
+pub(super) async fn check(host: Arc<Host>, request: CheckConnection) -> Result<ConnectionVerdict, Error> {
+    let warnings = host.node.policies_enforced().await?;
+    let world = view(&host).await?.world;
+    let forwarded = host.services.forwarded();
+    let question = (request.from.as_str(), request.to.as_str(), request.port.into());
+    let verdict = host.kernel.policy().check(&world, question, &forwarded).await?;
+    Ok(ConnectionVerdict { warnings, ..verdict })
+}
+
+pub(super) async fn denials(host: Arc<Host>, request: ListDenials) -> Result<DenialList, Error> {
+    Ok(host.kernel.policy().denials_since(request.cursor).await)
+}
+
+/// Parses the documents of all files. Fails if a file is invalid or empty, or if a document occurs twice.
+fn parse(files: &[PolicyFile]) -> Result<BTreeMap<DocumentId, Document>, Error> {
+    let mut all = BTreeMap::new();
+    for PolicyFile { name, text } in files {
+        let documents = block_in_place(|| yaml::parse(name, text)).map_err(rejected)?;
+        if documents.is_empty() {
+            return Err(rejected(format!("{name} contains no document")));
+        }
+        for document in documents {
+            if let Some(duplicate) = all.insert(document.id.clone(), document) {
+                return Err(rejected(format!(
+                    "{name}: {} is also in another file: rename or remove one",
+                    duplicate.id
+                )));
+            }
+        }
+    }
+    Ok(all)
+}

@@ -1,0 +1,465 @@
+//! One method for each [`Request`]. This is the only place that pairs a request with the type of its reply, so a caller
+//! cannot ask for the wrong one. Besides its own errors, each fails with [`RequestError::Stopping`] once the node ends.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use weave_api_types::v1::cluster::{
+    FinishPassword, Invitation, InvitationList, LockCluster, Locked, PasswordFinished, PasswordProgress,
+    Recovered, Revoked,
+};
+use weave_ipam::adopt::Adopted;
+use weave_ipam::operations::ClaimOptions;
+use weave_membership::roster::{Fingerprint, SecretKey};
+use weave_mesh::crypto::Password;
+use weave_names::entry::{Id, Scope, State};
+use weave_names::names::Filter;
+use weave_node::policy::{Labelling, PolicyRequest, PolicyView};
+use weave_node::{Detail, NodeReport, Request, RequestError, Targets, TrustRequest};
+use weave_policy::document::{Document, DocumentId};
+use weave_policy::records::Endpoint;
+use weave_types::address::{Address, Cidr};
+
+use crate::NodeHandle;
+use crate::peer_names::ParsedPeers;
+
+/// Options of [`NodeHandle::allocate`].
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Allocation {
+    /// `None` for the default subnet.
+    pub subnet: Option<Cidr>,
+    /// Address to take if it is free.
+    pub preferred: Option<Address>,
+    /// Whether the address is released when the owner's container ends.
+    pub is_container: bool,
+    /// Whether to answer before the address is saved. [`NodeHandle::confirm`] waits for that.
+    pub early: bool,
+}
+
+/// What [`NodeHandle::connect`] does with the earlier targets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Existing {
+    Keep,
+    Replace,
+}
+
+/// What [`NodeHandle::add_name`] does with a name that the user has removed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IfRemoved {
+    Restore,
+    Skip,
+}
+
+/// Whether [`NodeHandle::remove_peer`] applies its safety checks (control.md 1.13).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Removal {
+    Checked,
+    Forced,
+}
+
+impl NodeHandle {
+    /// Returns the node's part of the report.
+    ///
+    /// # Errors
+    /// If the daemon is stopping.
+    pub async fn report(&self, detail: Detail) -> Result<NodeReport, RequestError> {
+        Ok(*self.ask::<Box<NodeReport>>(Request::Report(detail)).await?)
+    }
+
+    /// Adds peers to dial, as the user wrote them. `port` is this host's mesh port.
+    ///
+    /// # Errors
+    /// Names the peers that are invalid; the others are added all the same.
+    pub async fn connect(&self, peers: &[String], existing: Existing, port: u16) -> Result<(), RequestError> {
+        // Host names are looked up later: the name server may be slow or not available yet.
+        let ParsedPeers { known, names, errors } = ParsedPeers::new(peers, port);
+        let targets = Targets {
+            known,
+            names,
+            replace: existing == Existing::Replace,
+        };
+        self.insist::<()>(|| Request::Connect(targets.clone())).await?;
+        if errors.is_empty() {
+            Ok(())
+        } else {
+            Err(RequestError::BadRequest(errors.join("\n")))
+        }
+    }
+
+    /// Waits until the start is complete.
+    ///
+    /// # Errors
+    /// If the daemon is stopping.
+    pub async fn started(&self) -> Result<(), RequestError> {
+        self.ask(Request::Started).await
+    }
+
+    /// Allocates an address, waiting until one is available.
+    ///
+    /// # Errors
+    /// If the subnet is outside the range, the container ends, or the disk fails.
+    pub async fn allocate(&self, owner: &str, allocation: Allocation) -> Result<Cidr, RequestError> {
+        self.insist(|| Request::Allocate {
+            owner: owner.to_owned(),
+            subnet: allocation.subnet,
+            preferred: allocation.preferred,
+            is_container: allocation.is_container,
+            early: allocation.early,
+        })
+        .await
+    }
+
+    /// Waits until an address that was allocated early is saved.
+    ///
+    /// # Errors
+    /// If the change cannot be saved.
+    pub async fn confirm(&self, owner: &str, cidr: Cidr) -> Result<(), RequestError> {
+        self.insist(|| Request::Confirm {
+            owner: owner.to_owned(),
+            cidr,
+        })
+        .await
+    }
+
+    /// Records an address that the client has chosen.
+    ///
+    /// # Errors
+    /// If another owner has the address, or the disk fails.
+    pub async fn claim(&self, owner: &str, cidr: Cidr, options: ClaimOptions) -> Result<(), RequestError> {
+        self.insist(|| Request::Claim {
+            owner: owner.to_owned(),
+            cidr,
+            options,
+        })
+        .await
+    }
+
+    /// Returns the addresses of an owner, in the default subnet for `None`.
+    ///
+    /// # Errors
+    /// If allocation is disabled, or the disk fails.
+    pub async fn lookup(&self, owner: &str, subnet: Option<Cidr>) -> Result<Vec<Cidr>, RequestError> {
+        self.insist(|| Request::Lookup {
+            owner: owner.to_owned(),
+            subnet,
+        })
+        .await
+    }
+
+    /// Returns the addresses of an owner in all subnets, including unsaved ones.
+    ///
+    /// # Errors
+    /// If the daemon is stopping.
+    pub async fn addresses_of(&self, owner: &str) -> Result<Vec<Cidr>, RequestError> {
+        self.ask(Request::AddressesOf(owner.to_owned())).await
+    }
+
+    /// Returns all owners with their addresses.
+    ///
+    /// # Errors
+    /// If allocation is disabled, or the disk fails.
+    pub async fn owners(&self) -> Result<Vec<(String, Vec<Cidr>)>, RequestError> {
+        self.insist(|| Request::Owners).await
+    }
+
+    /// Releases one address of an owner, or all, with the names at them.
+    ///
+    /// # Errors
+    /// If the owner has no such address, or the disk fails.
+    pub async fn release(&self, owner: &str, addr: Option<Address>) -> Result<(), RequestError> {
+        self.insist(|| Request::Release {
+            owner: owner.to_owned(),
+            addr,
+        })
+        .await
+    }
+
+    /// Like [`Self::release`], but succeeds if there is nothing to release.
+    ///
+    /// # Errors
+    /// If the change cannot be saved.
+    pub async fn release_owned(&self, owner: &str, addr: Option<Address>) -> Result<(), RequestError> {
+        self.insist(|| Request::ReleaseOwned {
+            owner: owner.to_owned(),
+            addr,
+        })
+        .await
+    }
+
+    /// Takes an address for no owner. Returns whether it was free in this host's space.
+    ///
+    /// # Errors
+    /// If allocation is disabled, or the disk fails.
+    pub async fn take_free(&self, cidr: Cidr) -> Result<bool, RequestError> {
+        self.insist(|| Request::TakeFree(cidr)).await
+    }
+
+    /// Keeps a released address from other containers, unless no other one is free.
+    ///
+    /// # Errors
+    /// If allocation is disabled.
+    pub async fn spare(&self, addr: Address, time: Duration) -> Result<(), RequestError> {
+        self.ask(Request::Spare(addr, time)).await
+    }
+
+    /// Waits until the address ring exists.
+    ///
+    /// # Errors
+    /// If allocation is disabled, or the disk fails.
+    pub async fn prime(&self) -> Result<(), RequestError> {
+        self.insist(|| Request::Prime).await
+    }
+
+    /// Joins the conflicting address ring of a peer.
+    ///
+    /// # Errors
+    /// If there is no such conflict, or the disk fails.
+    pub async fn adopt(&self, peer: Option<&str>) -> Result<Adopted, RequestError> {
+        self.insist(|| Request::Adopt(peer.map(str::to_owned))).await
+    }
+
+    /// Gives all address space to another peer.
+    ///
+    /// # Errors
+    /// If the change cannot be saved.
+    pub async fn depart(&self) -> Result<(), RequestError> {
+        self.insist(|| Request::Depart).await
+    }
+
+    /// Takes over the address space of a peer. Returns the number of addresses; `None` without allocation.
+    ///
+    /// # Errors
+    /// If the takeover is refused, or the disk fails.
+    pub async fn remove_peer(&self, peer: &str, removal: Removal) -> Result<Option<u32>, RequestError> {
+        self.insist(|| Request::RemovePeer {
+            peer: peer.to_owned(),
+            force: removal == Removal::Forced,
+        })
+        .await
+    }
+
+    /// Stops dialling peers, given as the user wrote them.
+    ///
+    /// # Errors
+    /// If the change cannot be saved.
+    pub async fn forget(&self, peers: &[String]) -> Result<(), RequestError> {
+        self.insist(|| Request::Forget(peers.to_vec())).await
+    }
+
+    /// Registers a DNS name. Without a scope, it gets that of the container at the address.
+    ///
+    /// # Errors
+    /// If the name is refused, or the disk fails.
+    pub async fn add_name(
+        &self,
+        (owner, scope): (&str, Option<&Scope>),
+        addr: IpAddr,
+        name: &str,
+        if_removed: IfRemoved,
+    ) -> Result<(), RequestError> {
+        self.insist(|| Request::AddName {
+            owner: owner.to_owned(),
+            scope: scope.cloned(),
+            addr,
+            name: name.to_owned(),
+            unless_removed: if_removed == IfRemoved::Skip,
+        })
+        .await
+    }
+
+    /// Removes this host's DNS names that match.
+    ///
+    /// # Errors
+    /// If the change cannot be saved.
+    pub async fn remove_names(&self, filter: Filter) -> Result<(), RequestError> {
+        self.insist(|| Request::RemoveNames(filter.clone())).await
+    }
+
+    /// Returns the DNS names of all hosts.
+    ///
+    /// # Errors
+    /// If the daemon is stopping.
+    pub async fn names(&self) -> Result<Vec<(Id, State)>, RequestError> {
+        self.ask(Request::Names).await
+    }
+
+    /// Saves a value together with the node's own; `None` removes the key.
+    ///
+    /// # Errors
+    /// If the change cannot be saved.
+    pub async fn save(&self, key: String, value: Option<serde_json::Value>) -> Result<(), RequestError> {
+        self.ask(Request::Save { key, value }).await
+    }
+
+    /// Waits until names, policies and other values are saved.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub async fn flush(&self) -> Result<(), RequestError> {
+        self.ask(Request::Flush).await
+    }
+
+    /// Starts a change of the password.
+    ///
+    /// # Errors
+    /// If the cluster uses no password, the new one is refused, or the disk fails.
+    pub async fn change_password(&self, new: Password) -> Result<PasswordProgress, RequestError> {
+        self.ask(Request::ChangePassword(new)).await
+    }
+
+    /// Stops accepting the previous password.
+    ///
+    /// # Errors
+    /// If neighbours still use it, or the disk fails.
+    pub async fn finish_password(
+        &self,
+        FinishPassword { force }: FinishPassword,
+    ) -> Result<PasswordFinished, RequestError> {
+        self.ask(Request::FinishPassword { force }).await
+    }
+
+    /// Begins the move from the password to host keys.
+    ///
+    /// # Errors
+    /// If the cluster has no password, or has keys already.
+    pub async fn init_cluster(&self, recovery: SecretKey) -> Result<(), RequestError> {
+        self.ask(Request::Trust(TrustRequest::Found(recovery))).await
+    }
+
+    /// Ends the use of the password.
+    ///
+    /// # Errors
+    /// If this host is not an admin, or hosts are not enrolled.
+    pub async fn lock_cluster(&self, LockCluster { force }: LockCluster) -> Result<Locked, RequestError> {
+        self.ask(Request::Trust(TrustRequest::Lock { force })).await
+    }
+
+    /// Accepts the token whose secret has this fingerprint.
+    ///
+    /// # Errors
+    /// If this host is not an admin of a locked cluster, or has too many tokens.
+    pub async fn invite(&self, id: Fingerprint, terms: &Invitation) -> Result<(), RequestError> {
+        self.ask(Request::Trust(TrustRequest::Invite {
+            id,
+            uses: terms.uses,
+            seconds: terms.seconds,
+            is_admin: terms.is_admin,
+        }))
+        .await
+    }
+
+    /// Returns the valid invitations of this host.
+    ///
+    /// # Errors
+    /// If this host is not a member of a cluster with host keys.
+    pub async fn invitations(&self) -> Result<InvitationList, RequestError> {
+        self.ask(Request::Trust(TrustRequest::Invitations)).await
+    }
+
+    /// Withdraws the invitation whose ID begins like this.
+    ///
+    /// # Errors
+    /// If this host has issued no such invitation.
+    pub async fn withdraw_invitation(&self, id: String) -> Result<(), RequestError> {
+        self.ask(Request::Trust(TrustRequest::Withdraw(id))).await
+    }
+
+    /// Revokes a host. The recovery key signs if it is given.
+    ///
+    /// # Errors
+    /// If the signer may not revoke, or the name does not identify another host.
+    pub async fn revoke(&self, host: String, recovery: Option<SecretKey>) -> Result<Revoked, RequestError> {
+        self.ask(Request::Trust(TrustRequest::Revoke { host, recovery }))
+            .await
+    }
+
+    /// Makes this host an admin.
+    ///
+    /// # Errors
+    /// If the key is not the cluster's recovery key.
+    pub async fn recover(&self, recovery: SecretKey) -> Result<Recovered, RequestError> {
+        self.ask(Request::Trust(TrustRequest::Recover(recovery))).await
+    }
+
+    /// Publishes documents, and waits until they are enforced. Returns warnings.
+    ///
+    /// # Errors
+    /// If this host may not change policies, or they exceed a limit.
+    pub async fn apply_policies(&self, documents: Vec<Document>) -> Result<Vec<String>, RequestError> {
+        self.ask(Request::Policy(PolicyRequest::Apply(documents))).await
+    }
+
+    /// Deletes documents, and waits until that is enforced. Returns warnings.
+    ///
+    /// # Errors
+    /// If this host may not change policies.
+    pub async fn delete_policies(&self, ids: Vec<DocumentId>) -> Result<Vec<String>, RequestError> {
+        self.ask(Request::Policy(PolicyRequest::Delete(ids))).await
+    }
+
+    /// Labels a port, and waits until its rules are enforced. Returns warnings.
+    ///
+    /// # Errors
+    /// If the rules cannot be enforced, so that the container must not be attached.
+    pub async fn admit_port(&self, ifindex: u32, labels: Labelling) -> Result<Vec<String>, RequestError> {
+        self.ask(Request::Policy(PolicyRequest::Admit(ifindex, labels)))
+            .await
+    }
+
+    /// Withdraws the labels of this host's containers, because it leaves the cluster. Returns warnings.
+    ///
+    /// # Errors
+    /// If the daemon is stopping.
+    pub async fn withdraw_labels(&self) -> Result<Vec<String>, RequestError> {
+        self.ask(Request::Policy(PolicyRequest::Leave)).await
+    }
+
+    /// Waits until the current policies are enforced. Returns warnings.
+    ///
+    /// # Errors
+    /// If the daemon is stopping.
+    pub async fn policies_enforced(&self) -> Result<Vec<String>, RequestError> {
+        self.ask(Request::Policy(PolicyRequest::Enforced)).await
+    }
+
+    /// Enforces policies after a change of the bridge's addresses. Returns warnings.
+    ///
+    /// # Errors
+    /// If the daemon is stopping.
+    pub async fn enforce_again(&self) -> Result<Vec<String>, RequestError> {
+        self.ask(Request::Policy(PolicyRequest::EnforceAgain)).await
+    }
+
+    /// Returns the current state of network policy.
+    ///
+    /// # Errors
+    /// If the daemon is stopping.
+    pub async fn policy_view(&self) -> Result<Box<PolicyView>, RequestError> {
+        self.ask(Request::Policy(PolicyRequest::View)).await
+    }
+
+    /// Returns whether Kubernetes has listed its objects since the start.
+    ///
+    /// # Errors
+    /// If the daemon is stopping.
+    pub async fn has_synced_policies(&self) -> Result<bool, RequestError> {
+        self.ask(Request::Policy(PolicyRequest::HasSynced)).await
+    }
+
+    /// Returns the container behind a port, if it is known.
+    ///
+    /// # Errors
+    /// If the daemon is stopping.
+    pub async fn port_labels(&self, ifindex: u32) -> Result<Option<Endpoint>, RequestError> {
+        self.ask(Request::Policy(PolicyRequest::Labels(ifindex))).await
+    }
+
+    /// Returns whether a container of another host has this address.
+    ///
+    /// # Errors
+    /// If the daemon is stopping.
+    pub async fn is_used_remotely(&self, address: IpAddr) -> Result<bool, RequestError> {
+        self.ask(Request::Policy(PolicyRequest::IsUsedRemotely(address)))
+            .await
+    }
+}

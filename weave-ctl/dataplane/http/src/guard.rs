@@ -1,0 +1,317 @@
+//! Access control of the HTTP API: refuses containers, web pages, and connections from other hosts to loopback
+//! addresses (control.md 3.1).
+
+use std::mem::offset_of;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsRawFd;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::header::{CONNECTION, HOST, ORIGIN};
+use axum::http::{HeaderMap, Method, Uri};
+use axum::middleware::{Next, from_fn};
+use nix::ifaddrs::{InterfaceAddress, getifaddrs};
+use nix::net::if_::if_indextoname;
+use nix::sys::socket::SockaddrStorage;
+use tokio::net::TcpStream;
+use weave_api_types::v1::ErrorCode;
+use weave_types::address::IpNetwork;
+
+use super::reply;
+use super::serve::{CONTROL_SOCKET, GROUP};
+
+/// Bridges of Docker, containerd and CNI plugins, which connect containers only.
+const CONTAINER_BRIDGES: [&str; 5] = ["docker0", "docker_gwbridge", "cni0", "cbr0", "podman0"];
+
+/// Criteria by which connections from containers are recognised.
+#[derive(Debug, Clone, Default)]
+pub struct Guard {
+    /// Name of the weave bridge.
+    pub bridge: String,
+    /// Address ranges of the containers, IPv4 and IPv6.
+    pub ranges: Vec<IpNetwork>,
+}
+
+impl Guard {
+    /// True if a connection comes from a container. `ingress` is the interface on which the connection arrived, if
+    /// known.
+    fn is_container(&self, from: IpAddr, ingress: Option<&str>) -> bool {
+        if from.is_loopback() || ingress == Some("lo") {
+            return false;
+        }
+        let inside = self.ranges.iter().any(|range| range.contains(from));
+        // Another host may have an address of the container range on a network that this host is connected to. Packets
+        // to that address reach the host, not a container.
+        let neighbour = || ingress.is_some_and(|name| on_link(from, name));
+        ingress.is_some_and(|name| self.is_bridge(name)) || (inside && !neighbour())
+    }
+
+    fn is_bridge(&self, name: &str) -> bool {
+        // Docker names the bridges of user-defined networks `br-` and the first 12 digits of the network ID.
+        let is_network_id = |id: &str| id.len() == 12 && id.bytes().all(|b| b.is_ascii_hexdigit());
+        name == self.bridge
+            || CONTAINER_BRIDGES.contains(&name)
+            || name.strip_prefix("br-").is_some_and(is_network_id)
+    }
+
+    /// True for a connection from a container, and for a connection from another host to a loopback address.
+    pub(crate) fn is_refused(&self, stream: &TcpStream, remote: SocketAddr) -> bool {
+        let ours = stream.local_addr().ok().map(|ours| ours.ip().to_canonical());
+        // Equal addresses at both ends mean that the host connects to itself; the kernel accepts such packets from
+        // nowhere else. The incoming interface would mislead here: the kernel reports the one with that address, not
+        // `lo`.
+        if ours == Some(remote.ip().to_canonical()) {
+            return false;
+        }
+        // With `route_localnet`, the kernel accepts connections to loopback addresses from other hosts.
+        if ours.is_some_and(|ours| ours.is_loopback()) {
+            return !is_own(remote.ip().to_canonical());
+        }
+        let ingress = incoming_interface(stream, remote).and_then(|index| if_indextoname(index).ok());
+        let ingress = ingress.as_ref().and_then(|name| name.to_str().ok());
+        self.is_container(remote.ip().to_canonical(), ingress)
+    }
+}
+
+fn ip(storage: SockaddrStorage) -> Option<IpAddr> {
+    let v4 = storage.as_sockaddr_in().map(|v4| v4.ip().into());
+    v4.or_else(|| storage.as_sockaddr_in6().map(|v6| v6.ip().into()))
+}
+
+/// True for an address of this host.
+fn is_own(address: IpAddr) -> bool {
+    let is_match = |found: InterfaceAddress| found.address.and_then(ip) == Some(address);
+    address.is_loopback() || getifaddrs().is_ok_and(|mut found| found.any(is_match))
+}
+
+/// True if the address is in a subnet of this interface.
+fn on_link(address: IpAddr, interface: &str) -> bool {
+    let within = |found: InterfaceAddress| -> Option<bool> {
+        let subnet = IpNetwork::with_netmask(ip(found.address?)?, ip(found.netmask?)?).ok()?;
+        Some(found.interface_name == interface && subnet.prefix() != 0 && subnet.contains(address))
+    };
+    getifaddrs().is_ok_and(|mut found| found.any(|address| within(address) == Some(true)))
+}
+
+/// Returns the index of the interface on which the connection's first packet arrived.
+fn incoming_interface(stream: &TcpStream, remote: SocketAddr) -> Option<u32> {
+    let (level, enable, read) = match remote.ip().to_canonical() {
+        IpAddr::V4(_) => (libc::IPPROTO_IP, libc::IP_PKTINFO, libc::IP_PKTOPTIONS),
+        IpAddr::V6(_) => (
+            libc::IPPROTO_IPV6,
+            libc::IPV6_RECVPKTINFO,
+            libc::IPV6_2292PKTOPTIONS,
+        ),
+    };
+    weave_types::sockopt::set(stream, level, enable, 1).ok()?;
+    let fd = stream.as_raw_fd();
+    let mut control = [0_u8; 256];
+    let mut length = control.len() as libc::socklen_t;
+    // SAFETY: the descriptor is open; `control` and `length` are writable for the sizes given.
+    let found =
+        unsafe { libc::getsockopt(fd, level, read, control.as_mut_ptr().cast(), &raw mut length) == 0 };
+    if !found {
+        return None;
+    }
+    parse_interface(control.get(..length as usize)?)
+}
+
+/// Finds the interface index of IP_PKTINFO or IPV6_PKTINFO in a list of control messages (`struct cmsghdr`, aligned
+/// to words).
+fn parse_interface(mut control: &[u8]) -> Option<u32> {
+    const HEADER: usize = size_of::<libc::cmsghdr>();
+    const WORD: usize = size_of::<usize>();
+    let number = |bytes: &[u8], at: usize| -> Option<i32> {
+        Some(i32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
+    };
+    loop {
+        let length = usize::from_ne_bytes(*control.first_chunk()?);
+        let level = number(control, WORD)?;
+        let kind = number(control, WORD + 4)?;
+        let data = control.get(HEADER..length)?;
+        let offset = match (level, kind) {
+            (libc::IPPROTO_IP, libc::IP_PKTINFO) => Some(offset_of!(libc::in_pktinfo, ipi_ifindex)),
+            (libc::IPPROTO_IPV6, libc::IPV6_PKTINFO) => Some(offset_of!(libc::in6_pktinfo, ipi6_ifindex)),
+            _ => None,
+        };
+        if let Some(offset) = offset {
+            let index = u32::from_ne_bytes(*data.get(offset..)?.first_chunk()?);
+            return Some(index).filter(|index| *index > 0);
+        }
+        control = control.get(length.next_multiple_of(WORD)..)?;
+    }
+}
+
+/// Returns the router for refused connections.
+pub(crate) fn refuse_all() -> Router {
+    let text = "containers and other hosts may not use this interface: send the request from the host itself";
+    Router::new().fallback(move |uri: Uri| async move { reply::refusal(&uri, ErrorCode::Forbidden, text) })
+}
+
+/// Returns the router for connections beyond their caller's quota.
+pub(crate) fn refuse_over_quota() -> Router {
+    Router::new().fallback(async |uri: Uri| {
+        let text = "too many requests are pending: try again when one has ended";
+        (
+            [(CONNECTION, "close")],
+            reply::refusal(&uri, ErrorCode::TooManyConnections, text),
+        )
+    })
+}
+
+fn operator_advice() -> String {
+    format!(
+        "only root may change this: use sudo, or, as a member of the group '{GROUP}', weave's socket \
+         (WEAVE_HTTP_ADDR=/run/weave/{CONTROL_SOCKET})"
+    )
+}
+
+/// Restricts a router to requests that change nothing, and drops their bodies unread. Other requests get status 403.
+pub(crate) fn read_only(router: Router) -> Router {
+    router.layer(from_fn(|request: Request, next: Next| async move {
+        // `GET /ring` is not a mere read: it starts the first division of the address range among the peers.
+        let reads = [Method::GET, Method::HEAD].contains(request.method()) && request.uri().path() != "/ring";
+        if !reads {
+            return reply::refusal(request.uri(), ErrorCode::Forbidden, &operator_advice());
+        }
+        // A template can take any amount of time and memory.
+        if request.uri().path() == "/report" && !reply::wants_json(request.headers()) {
+            let text = "only root may send a template: use 'weave report -f', or 'Accept: application/json'";
+            return reply::refusal(request.uri(), ErrorCode::Forbidden, text);
+        }
+        next.run(request.map(|_| Body::empty())).await
+    }))
+}
+
+/// Refuses requests of web pages: those with headers that only browsers send, and, on the loopback interface, those for
+/// a domain name, which a malicious page may have pointed there (DNS rebinding).
+pub(crate) fn refuse_web_pages(router: Router, listens_at: Option<SocketAddr>) -> Router {
+    let loopback = listens_at.is_some_and(|address| address.ip().is_loopback());
+    router.layer(from_fn(move |request: Request, next: Next| async move {
+        let headers = request.headers();
+        // Requests for images have no `Origin` header.
+        let cross_site = headers.get("sec-fetch-site").is_some_and(|site| site != "none");
+        if cross_site || headers.contains_key(ORIGIN) || (loopback && !is_local_name(headers)) {
+            let text = "web pages may not use this interface";
+            return reply::refusal(request.uri(), ErrorCode::Forbidden, text);
+        }
+        next.run(request).await
+    }))
+}
+
+/// True if the `Host` header is an address, `localhost`, or a name without a dot, which no domain can have.
+fn is_local_name(headers: &HeaderMap) -> bool {
+    let Some(host) = headers.get(HOST) else {
+        return true;
+    };
+    let Ok(host) = host.to_str() else { return false };
+    let name = match host.rsplit_once(':') {
+        Some((name, port)) if port.bytes().all(|b| b.is_ascii_digit()) => name,
+        _ => host,
+    };
+    let name = name.trim_end_matches('.');
+    let bare = name.strip_prefix('[').and_then(|n| n.strip_suffix(']'));
+    let bare = bare.unwrap_or(name);
+    bare.parse::<IpAddr>().is_ok() || !name.contains('.') || name.ends_with(".localhost")
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn containers_are_recognised_by_address_and_bridge() {
+        let guard = Guard {
+            bridge: "weave".to_owned(),
+            ranges: vec!["10.32.0.0/12".parse().unwrap(), "fd77::/64".parse().unwrap()],
+        };
+        for (from, ingress, container) in [
+            ("127.0.0.1", Some("lo"), false),
+            ("10.32.0.1", Some("lo"), false),
+            ("192.0.2.7", Some("eth0"), false),
+            ("192.0.2.7", Some("br0"), false),
+            ("192.0.2.7", Some("br-lan"), false),
+            ("192.0.2.7", None, false),
+            ("10.40.1.2", Some("eth0"), true),
+            ("10.40.1.2", None, true),
+            ("192.0.2.7", Some("weave"), true),
+            ("172.17.0.2", Some("docker0"), true),
+            ("172.18.0.2", Some("br-0123456789ab"), true),
+            ("fe80::1", Some("weave"), true),
+            ("fd77::5", Some("eth0"), true),
+            ("fd78::5", Some("eth0"), false),
+        ] {
+            let found = guard.is_container(from.parse().unwrap(), ingress);
+            assert_eq!(found, container, "{from} {ingress:?}");
+        }
+    }
+
+    #[test]
+    fn own_addresses_are_recognised() {
+        for (address, own) in [
+            ("127.7.7.7", true),
+            ("::1", true),
+            ("192.0.2.1", false),
+            ("2001:db8::1", false),
+        ] {
+            assert_eq!(is_own(address.parse().unwrap()), own, "{address}");
+        }
+    }
+
+    #[test]
+    fn subnets_of_an_interface_are_recognised() {
+        for (address, interface, neighbour) in [
+            ("127.7.7.7", "lo", true),
+            ("127.7.7.7", "nosuch0", false),
+            ("10.40.1.2", "lo", false),
+            ("fd77::1", "lo", false),
+        ] {
+            let found = on_link(address.parse().unwrap(), interface);
+            assert_eq!(found, neighbour, "{address} {interface}");
+        }
+    }
+
+    #[tokio::test]
+    async fn the_kernel_reports_the_interface() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let client = TcpStream::connect(address).await.unwrap();
+        let (stream, remote) = listener.accept().await.unwrap();
+        let index = incoming_interface(&stream, remote).unwrap();
+        assert_eq!(if_indextoname(index).unwrap().to_str().unwrap(), "lo");
+        drop(client);
+    }
+
+    #[test]
+    fn damaged_control_messages_are_ignored() {
+        assert_eq!(parse_interface(&[]), None);
+        assert_eq!(parse_interface(&[0; 64]), None);
+        assert_eq!(parse_interface(&[0xff; 64]), None);
+        let mut message = vec![0_u8; 40];
+        message[0] = 28;
+        message[12] = libc::IP_PKTINFO as u8;
+        message[16] = 7;
+        assert_eq!(parse_interface(&message), Some(7));
+        assert_eq!(parse_interface(&message[..20]), None);
+    }
+
+    #[test]
+    fn local_host_names_are_recognised() {
+        for (host, local) in [
+            ("127.0.0.1:6784", true),
+            ("[::1]:6784", true),
+            ("localhost:6784", true),
+            ("x.localhost", true),
+            ("weave", true),
+            ("myhost:6784", true),
+            ("evil.example:6784", false),
+            ("evil.example.", false),
+            ("127.0.0.1.evil.example", false),
+        ] {
+            let headers = HeaderMap::from_iter([(HOST, host.parse().unwrap())]);
+            assert_eq!(is_local_name(&headers), local, "{host}");
+        }
+    }
+}

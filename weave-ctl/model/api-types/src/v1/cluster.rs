@@ -1,0 +1,253 @@
+//! Membership of the cluster: host keys (control.md 10) and the password (wire.md 2.12).
+
+use std::fmt;
+
+use data_encoding::HEXLOWER_PERMISSIVE;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+use weave_types::{table, units};
+use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
+
+use super::{Access, Done, Error, ErrorCode, Route};
+use crate::operation;
+use crate::password::PasswordChange;
+
+/// Bytes of a key or password, in hexadecimal.
+#[derive(Clone, Serialize, Deserialize, ToSchema, Zeroize, ZeroizeOnDrop)]
+#[schema(pattern = "^([0-9a-fA-F]{2})*$")]
+pub struct Secret(String);
+
+impl Secret {
+    /// Encodes a key or password.
+    #[must_use]
+    pub fn new(bytes: &[u8]) -> Self {
+        Self(HEXLOWER_PERMISSIVE.encode(bytes))
+    }
+
+    /// Returns the bytes.
+    ///
+    /// # Errors
+    /// If the text is not hexadecimal.
+    pub fn decode(&self) -> Result<Zeroizing<Vec<u8>>, Error> {
+        match HEXLOWER_PERMISSIVE.decode(self.0.as_bytes()) {
+            Ok(bytes) => Ok(bytes.into()),
+            Err(_) => Err(ErrorCode::InvalidRequest.error("a key or password must be hexadecimal")),
+        }
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret(..)")
+    }
+}
+
+/// Begins to move a running cluster from its password to host keys.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct InitCluster {
+    /// New recovery key: 32 random bytes.
+    pub recovery_key: Secret,
+}
+operation!(InitCluster => Done, Route::post("/v1/cluster/init", Access::Operator).secret());
+
+/// Ends the move to host keys: no host accepts the password any more.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct LockCluster {
+    /// Whether to lock although hosts are not enrolled, which disconnects them.
+    #[serde(default)]
+    pub force: bool,
+}
+operation!(LockCluster => Locked, Route::post("/v1/cluster/lock", Access::Operator).secret());
+
+/// Result of locking the cluster.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+pub struct Locked {
+    /// False if the cluster was already locked.
+    pub changed: bool,
+    /// Nicknames of the hosts that cannot hear of the change now.
+    pub unreachable: Vec<String>,
+}
+
+impl fmt::Display for Locked {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if !self.changed {
+            return writeln!(f, "The cluster is locked already.");
+        }
+        writeln!(
+            f,
+            "The cluster is locked: only hosts with a key can connect, and only admins can change policies."
+        )?;
+        write_unreachable(f, &self.unreachable, "the password")
+    }
+}
+
+fn write_unreachable(f: &mut fmt::Formatter<'_>, hosts: &[String], what: &str) -> fmt::Result {
+    if hosts.is_empty() {
+        return Ok(());
+    }
+    let names = hosts.join(", ");
+    writeln!(
+        f,
+        "These hosts are unreachable, and accept {what} until they meet one that knows: {names}"
+    )
+}
+
+/// Makes this host an admin.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Recover {
+    pub recovery_key: Secret,
+}
+operation!(Recover => Recovered, Route::post("/v1/hosts/recover", Access::Operator).secret());
+
+/// Host that has become an admin.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct Recovered {
+    pub nickname: String,
+}
+
+impl fmt::Display for Recovered {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(
+            f,
+            "{} is an admin now. Revoke the admins that are lost.",
+            self.nickname
+        )
+    }
+}
+
+/// Excludes a host from the cluster permanently.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RevokeHost {
+    /// Nickname, peer name, or at least 8 digits of the key.
+    pub host: String,
+    /// Key that signs the revocation instead of this host's.
+    pub recovery_key: Option<Secret>,
+}
+operation!(RevokeHost => Revoked, Route::post("/v1/hosts/revoke", Access::Operator).secret());
+
+/// Host that has been revoked.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+pub struct Revoked {
+    pub nickname: String,
+    /// Public key, in hexadecimal.
+    pub key: String,
+    /// False if the host was already revoked, and nothing was signed.
+    pub changed: bool,
+    /// IDs of the invitations with which the host joined, and which now admit no more hosts.
+    pub ended_invitations: Vec<String>,
+    /// Nicknames of the hosts that cannot hear of the change now.
+    pub unreachable: Vec<String>,
+}
+
+impl fmt::Display for Revoked {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if !self.changed {
+            return writeln!(f, "{} is revoked already.", self.nickname);
+        }
+        writeln!(f, "{} is revoked, with its key {:.16}.", self.nickname, self.key)?;
+        for id in &self.ended_invitations {
+            writeln!(
+                f,
+                "The token {id:.8}, with which it has joined, admits no more hosts."
+            )?;
+        }
+        write_unreachable(f, &self.unreachable, "it")
+    }
+}
+
+/// Permission to join with a token. As a request, makes this host accept the token.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct Invitation {
+    /// Fingerprint of the token's secret, in hexadecimal.
+    #[schema(pattern = "^[0-9a-f]{32}$")]
+    pub id: String,
+    /// Number of hosts that can still join.
+    pub uses: u32,
+    /// Time until the token expires, in seconds.
+    pub seconds: u32,
+    /// Whether the hosts become admins.
+    pub is_admin: bool,
+}
+operation!(Invitation => Done, Route::post("/v1/invitations/add", Access::Operator).secret());
+
+/// Lists the valid invitations that this host has issued.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct ListInvitations;
+operation!(ListInvitations => InvitationList, Route::get("/v1/invitations", Access::Operator).secret());
+
+/// Valid invitations.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct InvitationList {
+    pub invitations: Vec<Invitation>,
+}
+
+impl fmt::Display for InvitationList {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let rows = self.invitations.iter().map(|one| {
+            let role = if one.is_admin { "admin" } else { "member" };
+            let left = units::duration(one.seconds.into());
+            [
+                format!("{:.8}", one.id),
+                role.to_owned(),
+                one.uses.to_string(),
+                format!("in {left}"),
+            ]
+        });
+        f.write_str(&table::render(["ID", "ROLE", "USES LEFT", "EXPIRES"], rows))
+    }
+}
+
+/// Withdraws an invitation that this host has issued.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct WithdrawInvitation {
+    /// At least the first 8 digits of the ID.
+    pub id: String,
+}
+operation!(WithdrawInvitation => Done, Route::post("/v1/invitations/withdraw", Access::Operator).secret());
+
+/// Gives this host a new password. It keeps accepting the previous one.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ChangePassword {
+    pub password: Secret,
+}
+operation!(ChangePassword => PasswordProgress, Route::post("/v1/password/change", Access::Operator).secret());
+
+/// State of a password change.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct PasswordProgress {
+    /// Null if no change is in progress here or at a neighbour.
+    pub change: Option<PasswordChange>,
+}
+
+/// Stops accepting the previous password.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct FinishPassword {
+    /// Whether to finish although neighbours still use it, which disconnects them.
+    #[serde(default)]
+    pub force: bool,
+}
+operation!(FinishPassword => PasswordFinished, Route::post("/v1/password/finish", Access::Operator));
+
+/// End of a password change.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct PasswordFinished {
+    /// False if no change was in progress on this host.
+    pub changed: bool,
+}
+
+impl fmt::Display for PasswordFinished {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.changed {
+            writeln!(f, "The previous password is no longer accepted on this host.")
+        } else {
+            writeln!(f, "No change of the password is under way on this host.")
+        }
+    }
+}
