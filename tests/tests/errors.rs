@@ -371,7 +371,7 @@ fn values_without_a_meaning_are_refused_with_the_reason() {
             "0.0.0.0/0",
             "127.0.0.2/8",
             "224.0.0.1/24",
-            "10.32.0.0/12",
+            "fd00:9::/64",
             "10.9.0.255/24",
             "ff02::1/64",
         ] {
@@ -405,7 +405,10 @@ fn values_without_a_meaning_are_refused_with_the_reason() {
         ensure!(host.page("/ip")? == owned && host.weave(&["status", "dns"])?.ok()?.is_empty());
 
         // What has a meaning still works.
-        host.attach(&container, &["10.9.0.0/31", "10.9.1.0/32", "10.32.1.255/12"])?;
+        host.attach(
+            &container,
+            &["10.9.0.0/31", "10.9.1.0/32", "10.32.1.255/12", "10.32.0.0/12"],
+        )?;
         host.weave(&["dns-add", "127.0.0.1", "239.1.1.1", "-h", "a.weave.local"])?
             .ok()?;
 

@@ -45,7 +45,7 @@ fn wait_text(host: &Host, line: &str, parts: &[&str]) -> Result<()> {
         let text = Vec::from_iter(output.stdout.split_whitespace()).join(" ");
         ensure!(parts.iter().all(|part| text.contains(part)), "{output}");
         ensure!(
-            output.stdout.lines().all(|line| line.chars().count() <= 100),
+            output.stdout.lines().all(|line| line.chars().count() <= 80),
             "{output}"
         );
         Ok(Some(()))
@@ -83,10 +83,18 @@ fn ping_names_faults_of_containers() {
                 host,
                 "ls",
                 &[
-                    &format!("default h1 {}", client.ip),
-                    &format!("default h3 {}", server.ip),
+                    &format!("default h1 running {}", client.ip),
+                    &format!("default h3 running {}", server.ip),
                 ],
             )?;
+            wait_text(lab.host(1)?, "hosts", &["this host", "fastdp", "via h2 ~"])?;
+            wait_json(lab.host(1)?, "hosts", |found| {
+                found["hosts"][2]["version"] == weave_types::VERSION
+            })?;
+            wait_text(host, "ping h3", &["OK h2 reaches h3 in"])?;
+            wait_text(host, "ping h1 h3", &["hop h1 -> h2", "hop h3 -> h2", "OK"])?;
+            host.weave(&["policy", "check", "default/client", "server.default:80"])?
+                .ok()?;
             wait_cause(host, "client nobody:80", "unknown-name", "nobody")?;
             wait_cause(host, "client server:82", "nothing-listens", "listens: 80")?;
             wait_cause(
@@ -123,6 +131,15 @@ fn ping_names_faults_of_containers() {
                 "client server:8080",
                 "egress-denied",
                 "ClusterNetworkPolicy deny",
+            )?;
+
+            // One replica that does not listen fails the whole service.
+            let _listening = client.listen(80)?;
+            let _replica = App::attach(host, "client2")?;
+            wait_text(
+                host,
+                "ping server client:80",
+                &["nothing listens", "1 of 2 connections work"],
             )
         });
 }
@@ -159,6 +176,7 @@ fn ping_and_doctor_name_faults_of_hosts() {
             second.kill_daemon()?;
             lab.link(second, false)?;
             wait_cause(first, "client server", "host-down", "h2 is not reachable")?;
+            wait_json(first, "hosts", |found| found["hosts"][1]["path"] == "down")?;
             let listed = first.weave(&["ls"])?;
             ensure!(
                 listed.stdout.contains("h2") && listed.stderr.contains("h2: it is not reachable"),

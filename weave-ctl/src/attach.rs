@@ -10,11 +10,11 @@ use crate::{Env, Failure, Outcome, out};
 /// Attach a running container, and print its addresses
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Addresses come first: [ip:]CIDR for a specific address, net:CIDR or net:default for any free address in a subnet.\n\
+    after_help = "Addresses come first: [ip:]CIDR for a specific address, net:CIDR or net:default for any free address in a subnet. \
     A subnet isolates containers only if it is outside the default subnet: see 'weave launch --ipalloc-default-subnet'.\n\n\
-    A Docker container whose host name has a domain (docker run --hostname web.weave.local) is added to WeaveDNS.\n\
-    It uses WeaveDNS as its nameserver if it was started with 'docker run $(weave dns-args)' or attached with --with-dns.\n\
-    A Docker container is attached again automatically when it restarts.\n\
+    A Docker container whose host name has a domain (docker run --hostname web.weave.local) is added to WeaveDNS. \
+    It uses WeaveDNS as its nameserver if it was started with 'docker run $(weave dns-args)' or attached with --with-dns. \
+    A Docker container is attached again automatically when it restarts. \
     Without addresses, a container that its runtime has attached keeps its interface, and gets only --rate and --allow-source.\n\n\
     Examples:\n  weave attach web\n  weave attach net:10.40.1.0/24 10.3.0.1/24 web\n  weave attach netns:blue\n  \
     weave attach --namespace shop --label app=db netns:db\n  \
@@ -50,16 +50,16 @@ pub(crate) struct AttachArgs {
     /// traffic at the rate]
     #[arg(long, value_name = "SIZE", requires = "rate")]
     burst: Option<String>,
-    /// Let the container send from these networks too, except from addresses that others were given; 'any' ends all checks
+    /// Let the container send from these networks too, except from addresses that others were given; 'any' disables all checks
     /// of its addresses, 'none' restores them [default: the Docker label weave.allow-source]
     #[arg(long, value_name = "CIDR,...|any|none")]
     allow_source: Option<Sources>,
-    /// Give up if no address is available after this time; 0 waits for ever
+    /// Give up if no address is available after this time; 0 waits forever
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = weave_config::duration)]
     timeout: std::time::Duration,
 }
 
-/// Remove addresses from a container, and with the last its interface
+/// Detach a container, or remove some of its addresses
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  weave detach web\n  weave detach net:10.40.1.0/24 web")]
 pub(crate) struct DetachArgs {

@@ -4,10 +4,12 @@
 
 use std::io::IsTerminal as _;
 
+use serde_json::json;
 use weave_client::advice::how_to_start;
 use weave_operations::bridges;
 
-use crate::{Env, Failure, Ignored, Outcome, note, out};
+use crate::terminal::Format;
+use crate::{Env, Failure, Ignored, Outcome, note};
 
 /// Do nothing: 'weave launch' needs no preparation
 #[derive(Debug, clap::Args)]
@@ -29,6 +31,8 @@ pub(crate) struct SetupArgs {
 )]
 pub(crate) struct DockerBridgeIpArgs {
     #[command(flatten)]
+    pub format: Format,
+    #[command(flatten)]
     ignored: Ignored,
 }
 
@@ -39,6 +43,8 @@ pub(crate) struct DockerBridgeIpArgs {
     weave bridge-ip docker0"
 )]
 pub(crate) struct BridgeIpArgs {
+    #[command(flatten)]
+    pub format: Format,
     /// Name of the bridge [default: the weave bridge]
     pub bridge: Option<String>,
 }
@@ -51,13 +57,15 @@ pub(crate) struct BridgeIpArgs {
 )]
 pub(crate) struct BridgeTypeArgs {
     #[command(flatten)]
+    pub format: Format,
+    #[command(flatten)]
     ignored: Ignored,
 }
 
 /// Connect another bridge of this host to the network, with everything that is attached to it
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "The connection lasts until 'weave reset' or a reboot. Give the containers on all connected bridges\n\
+    after_help = "The connection lasts until 'weave reset' or a reboot. Give the containers on all connected bridges \
     distinct addresses in the same subnet.\n\nExamples:\n  weave attach-bridge\n  weave attach-bridge br0"
 )]
 pub(crate) struct AttachBridgeArgs {
@@ -73,15 +81,15 @@ pub(super) fn setup() -> Outcome {
 }
 
 /// Prints the first address of a bridge, by default of the weave bridge.
-pub(super) async fn bridge_ip(name: Option<&str>, env: &Env) -> Outcome {
+pub(super) async fn bridge_ip(name: Option<&str>, format: Format, env: &Env) -> Outcome {
     let address = bridges::address(name.unwrap_or(&env.bridge), env).await?;
-    out(&address.to_string());
+    format.print(&json!({"address": address}), &address.to_string());
     Ok(())
 }
 
-pub(super) async fn bridge_type(env: &Env) -> Outcome {
+pub(super) async fn bridge_type(format: Format, env: &Env) -> Outcome {
     let kind = bridges::kind(env).await?.ok_or_else(|| Failure::silent(1))?;
-    out(&format!("{kind}\n"));
+    format.print(&json!({"type": kind.to_string()}), &format!("{kind}\n"));
     Ok(())
 }
 

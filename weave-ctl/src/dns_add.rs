@@ -11,8 +11,8 @@ use crate::{Env, Failure, Outcome};
 #[command(
     disable_help_flag = true,
     override_usage = "weave dns-add [ADDR ...] CONTAINER [-h FQDN]\n       weave dns-add ADDR ... -h FQDN",
-    after_help = "Without addresses, the container's addresses on the network are used; without -h, its host name.\n\
-        An attached container has the name again after each restart, until 'weave dns-remove'.\n\n\
+    after_help = "Without addresses, the container's addresses on the network are used; without -h, its host name. \
+        An attached container keeps the name across restarts, until 'weave dns-remove'.\n\n\
     Examples:\n  weave dns-add web -h shop.weave.local\n  weave dns-add 192.0.2.7 192.0.2.8 -h db.weave.local"
 )]
 pub(crate) struct DnsAddArgs {

@@ -1,12 +1,14 @@
 //! `weave dns-lookup` and `weave dns-args` (cli.md 4.6, 4.11).
 
+use serde_json::json;
 use weave_api_types::Report;
 use weave_operations::dns_lookup::{lookup, reachable};
 use weave_types::hostname::strip_domain;
 
 use crate::client::DISABLED;
 use crate::shell;
-use crate::{Env, Failure, Ignored, Outcome, note, out};
+use crate::terminal::Format;
+use crate::{Env, Failure, Ignored, Outcome, note};
 
 /// Print the addresses of a name in WeaveDNS
 #[derive(Debug, clap::Args)]
@@ -14,6 +16,8 @@ use crate::{Env, Failure, Ignored, Outcome, note, out};
     after_help = "Prints the IPv4 addresses, one per line, or the IPv6 addresses if there are none.\n\nExamples:\n  weave dns-lookup web\n  weave dns-lookup web.weave.local\n  weave dns-lookup db.shop.weave.local"
 )]
 pub(crate) struct DnsLookupArgs {
+    #[command(flatten)]
+    pub format: Format,
     /// Name, with or without the domain
     #[arg(value_name = "NAME")]
     name: String,
@@ -27,12 +31,17 @@ pub(crate) struct DnsLookupArgs {
 )]
 pub(crate) struct DnsArgsArgs {
     #[command(flatten)]
+    pub format: Format,
+    #[command(flatten)]
     ignored: Ignored,
 }
 
 pub(super) async fn dns_lookup(args: DnsLookupArgs, env: &Env) -> Outcome {
     let addresses = lookup(&args.name, env).await?;
-    out(&addresses.iter().map(|a| format!("{a}\n")).collect::<String>());
+    args.format.print(
+        &json!({"addresses": addresses}),
+        &addresses.iter().map(|a| format!("{a}\n")).collect::<String>(),
+    );
     if addresses.is_empty()
         && let Ok(Report { dns: Some(dns), .. }) = env.client().report().await
     {
@@ -47,7 +56,7 @@ pub(super) async fn dns_lookup(args: DnsLookupArgs, env: &Env) -> Outcome {
     Ok(())
 }
 
-pub(super) async fn dns_args(env: &Env) -> Outcome {
+pub(super) async fn dns_args(format: Format, env: &Env) -> Outcome {
     let client = env.client();
     let given_or_get = async |given: &Option<String>, path| match given {
         Some(given) => Ok(given.clone()),
@@ -62,17 +71,24 @@ pub(super) async fn dns_args(env: &Env) -> Outcome {
         Ok((address, domain)) => {
             match reachable(address.trim(), env).await {
                 Some(address) => {
+                    let json = json!({"address": address, "domain": domain.trim()});
                     let address = shell::word(&address)?;
                     let domain = shell::word(domain.trim())?;
-                    out(&format!("--dns={address} --dns-search={domain}"));
+                    format.print(&json, &format!("--dns={address} --dns-search={domain}"));
                 }
-                None => note(
-                    "Containers cannot reach WeaveDNS, because this host has no address on the weave network: run 'weave expose'",
-                ),
+                None => {
+                    format.print(&json!(null), "");
+                    note(
+                        "Containers cannot reach WeaveDNS, because this host has no address on the weave network: run 'weave expose'",
+                    );
+                }
             }
             Ok(())
         }
-        Err(Failure { code: DISABLED, .. }) => Ok(()),
+        Err(Failure { code: DISABLED, .. }) => {
+            format.print(&json!(null), "");
+            Ok(())
+        }
         // The output becomes part of another command line, so nothing but options may be printed.
         Err(failure) => Err(Failure::silent(failure.code)),
     }

@@ -2,16 +2,18 @@
 
 use weave_doctor::Fix;
 use weave_doctor::facts::Answer;
-use weave_doctor::text::{self, Colour};
+use weave_doctor::text;
 use weave_facts::{after_repairs, checked_twice, fix};
 
-use super::terminal::Terminal;
+use super::terminal::{Format, Terminal};
 use super::{Env, Failure, Outcome, out};
 
 /// Exit status if the state cannot be determined.
 const UNKNOWN: u8 = 2;
+/// Time limit for all checks together. Those that ask another program also have their own.
+const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
-/// Find problems on this host and in its cluster, and say what to do
+/// Diagnose problems on this host or in the cluster
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Exit status:\n  \
     0  nothing to repair (there may be notes)\n  \
@@ -19,7 +21,7 @@ const UNKNOWN: u8 = 2;
     2  the state is unknown: the daemon hangs, another program answers in its place, or a host is silent\n\n\
     Examples:\n  weave doctor\n  weave doctor --all\n  weave doctor --fix\n  \
     weave doctor --json | jq -r '.findings[].id'\n\n\
-    --fix applies only safe repairs, and prints each of them. It never takes over addresses of other peers:\n\
+    --fix applies only safe repairs, and prints each of them. It never takes over addresses of other peers: \
     use 'weave rmpeer' for that.")]
 pub(crate) struct DoctorArgs {
     /// Apply safe repairs, then check again
@@ -28,39 +30,42 @@ pub(crate) struct DoctorArgs {
     /// Check all hosts, and show the paths between them
     #[arg(long, conflicts_with = "fix")]
     all: bool,
-    /// Print JSON for scripts
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    pub format: Format,
 }
 
 pub(super) async fn doctor(args: &DoctorArgs, env: &Env) -> Outcome {
     if args.all {
-        return super::inspect::doctor_all(args.json, env).await;
+        return super::inspect::doctor_all(args.format, env).await;
     }
     if args.fix {
         super::need_root().map_err(|failure| failure.with_code(UNKNOWN))?;
     }
-    let (mut observations, mut findings) = checked_twice(env).await;
+    let checked = tokio::time::timeout(TIMEOUT, checked_twice(env)).await;
+    let mut checked = checked.map_err(|_| Failure::new(UNKNOWN, "The checks timed out."))?;
     let mut steps = Vec::new();
     if args.fix {
+        let (_, findings) = &checked;
         let fixes: Vec<Fix> = findings.iter().flat_map(|f| f.safe_fix.clone()).collect();
         for fix in &fixes {
             let step = fix::apply(fix, env).await;
-            if !args.json {
+            if !args.format.json {
                 out(&format!("{step}\n"));
             }
             steps.push(step);
         }
         if !fixes.is_empty() {
-            (observations, findings) = after_repairs(env).await;
+            checked = after_repairs(env).await;
         }
     }
-    let text = match args.json {
-        true => text::for_scripts(&findings, args.fix.then_some(&steps))
-            .map_err(|e| Failure::new(UNKNOWN, e.to_string()))?,
-        false => text::for_people(&findings, Colour(Terminal::from_process().colour)),
+    let (observations, findings) = checked;
+    let text = if args.format.json {
+        text::for_scripts(&findings, args.fix.then_some(&steps))
+            .map_err(|e| Failure::new(UNKNOWN, e.to_string()))?
+    } else {
+        text::for_people(&findings, Terminal::from_process().colour)
     };
-    if !steps.is_empty() && !args.json {
+    if !steps.is_empty() && !args.format.json {
         out("\n");
     }
     out(&text);

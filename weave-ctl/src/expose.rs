@@ -10,8 +10,8 @@ use crate::{Env, Failure, Outcome, out};
 #[command(
     disable_help_flag = true,
     override_usage = "weave expose [ADDR ...] [-h FQDN] [--without-masquerade | --for-services]",
-    after_help = "Traffic between containers and other networks can then be routed through this host, which masquerades\n\
-    it behind its own address. Forwarding must be enabled: sysctl net.ipv4.ip_forward=1. Every machine with a route\n\
+    after_help = "Traffic between containers and other networks can then be routed through this host, which masquerades \
+    it behind its own address. Forwarding must be enabled: sysctl net.ipv4.ip_forward=1. Every machine with a route \
     to this host then reaches every port of the subnet's containers; 'weave service export' opens a single port.\n\n\
     Examples:\n  weave expose\n  weave expose net:10.40.1.0/24 -h host1.weave.local\n  \
     weave expose 10.3.0.1/24 --without-masquerade"
@@ -26,7 +26,7 @@ pub(crate) struct ExposeArgs {
     /// Do not translate the source addresses of traffic between the network and other networks
     #[arg(long)]
     without_masquerade: bool,
-    /// Admit only this host's services ('weave service'); the addresses go with the last service
+    /// Admit only this host's services ('weave service'); the addresses are removed with the last service
     #[arg(long, conflicts_with = "without_masquerade")]
     for_services: bool,
     /// Print help

@@ -1,20 +1,21 @@
-//! `weave invite`, `hosts`, `revoke`, `lock` and `recover`: the hosts of a network with host keys (cli.md 4.18).
+//! `weave invite`,  `revoke`, `lock` and `recover`: the hosts of a network with host keys (cli.md 4.18).
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use weave_api_types::hosts::{Host, Network};
+use weave_api_types::hosts::Network;
 use weave_api_types::v1::cluster::{ListInvitations, LockCluster};
-use weave_client::output::wording;
+use weave_client::output::progress;
 use weave_config::duration;
 use weave_launcher::trust::{self, Invitation, Issued};
-use weave_types::{table, units};
+use weave_types::units;
 
 use crate::client::Client;
 
-use crate::{Env, Failure, Outcome, note, out};
+use crate::terminal::{Format, READ_TIMEOUT, within};
+use crate::{Env, Failure, Outcome, out};
 
-/// Print a line with which another host joins
+/// Print a command that adds another host to the cluster
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Run it on an admin, which must be reachable when the other host joins.\n\n\
@@ -28,7 +29,7 @@ pub(crate) struct InviteArgs {
     /// Number of hosts that can join with the token
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     uses: u32,
-    /// Time for which the token is valid, such as 30m or 7d
+    /// How long the token is valid, such as 30m or 7d
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = duration)]
     expires: Duration,
     /// Address or name at which the other host reaches this one; can be repeated [default: this host's addresses]
@@ -38,23 +39,16 @@ pub(crate) struct InviteArgs {
     #[arg(long)]
     token_only: bool,
     /// List the valid tokens that this host has issued
-    #[arg(long, exclusive = true)]
+    #[arg(long, conflicts_with_all = ["admin", "uses", "expires", "address", "token_only"])]
     list: bool,
+    #[command(flatten)]
+    format: Format,
     /// Withdraw a token, given by its ID or in full
     #[arg(long, value_name = "ID", exclusive = true, allow_hyphen_values = true)]
     withdraw: Option<String>,
 }
 
-/// List the hosts, with their keys and roles
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:\n  weave hosts\n  weave hosts --json")]
-pub(crate) struct HostsArgs {
-    /// Print JSON
-    #[arg(long)]
-    json: bool,
-}
-
-/// Exclude a host from the network, for good
+/// Permanently remove a host from the cluster
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Run it on an admin. The host can only return with 'weave reset' and a new token.\n\n\
@@ -64,28 +58,26 @@ pub(crate) struct RevokeArgs {
     /// Sign with the recovery key (- for standard input), so that a revoked admin cannot revoke this host in return
     #[arg(long, value_name = "FILE")]
     recovery_key_file: Option<PathBuf>,
-    /// Name or key of the host, as 'weave hosts' shows them
+    /// Name or key of the host, as shown by 'weave hosts --keys'
     host: String,
 }
 
-/// End the move from a password to host keys
+/// Finish migrating from a password to host keys
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Run it on an admin, after 'weave init' has begun the move and 'weave hosts' shows a key for each host.\n\
+    after_help = "Run it on an admin, after 'weave init' has started the migration and 'weave hosts --keys' shows a key for each host. \
     From then on no host accepts the password. No packet is lost.\n\nExample:\n  weave lock"
 )]
 pub(crate) struct LockArgs {
-    /// Lock although hosts are not enrolled; they are disconnected, and need 'weave join'
+    /// Lock even if some hosts are not enrolled; they are disconnected, and need 'weave join'
     #[arg(long)]
     force: bool,
 }
 
 /// Make this host an admin, with the recovery key
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "Run it on a member. The key is the one that 'weave init' has printed.\n\n\
-    Examples:\n  weave recover\n  weave recover --recovery-key-file key"
-)]
+#[command(after_help = "Run it on a member. Use the key that 'weave init' printed.\n\n\
+    Examples:\n  weave recover\n  weave recover --recovery-key-file key")]
 pub(crate) struct RecoverArgs {
     /// File with the recovery key [default: prompt at a terminal, otherwise read standard input]
     #[arg(long, value_name = "FILE")]
@@ -94,19 +86,9 @@ pub(crate) struct RecoverArgs {
 
 async fn network(client: &Client) -> Result<(Network, u16), Failure> {
     let report = client.report().await?;
-    let Some(mut network) = report.network else {
-        bail!(
-            "This network has no host keys: see 'weave init --help'. 'weave status peers' lists its hosts."
-        );
+    let Some(network) = report.network else {
+        bail!("This network has no host keys: see 'weave init --help'.");
     };
-    // No connection shows the address of a distant peer.
-    for peer in &report.router.distant_peers {
-        let host = network.hosts.iter_mut().find(|host| host.name == peer.name);
-        if let Some(host) = host.filter(|host| host.addresses.is_empty()) {
-            host.addresses
-                .extend(peer.address.map(|address| address.to_string()));
-        }
-    }
     Ok((network, report.router.port))
 }
 
@@ -117,7 +99,8 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
         out("The token is withdrawn.\n");
         return Ok(());
     } else if args.list {
-        out(&client.send(&ListInvitations).await?.to_string());
+        let list = within(READ_TIMEOUT, client.send(&ListInvitations)).await?;
+        args.format.show(&list);
         return Ok(());
     }
     let (network, port) = network(&client).await?;
@@ -131,7 +114,8 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
     };
     let Issued { id, token } = trust::invite(invitation, &network, port, env).await?;
     let command = if args.token_only { "" } else { "weave join " };
-    out(&format!("{command}{token}\n"));
+    let json = serde_json::json!({"id": id, "token": token});
+    args.format.print(&json, &format!("{command}{token}\n"));
     let hosts = match uses {
         1 => "one host".to_owned(),
         _ => format!("{uses} hosts"),
@@ -141,38 +125,8 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
         "Valid for {hosts}{role}, for {}. Keep it secret; 'weave invite --withdraw {id:.8}' ends it.",
         units::duration(args.expires.as_secs())
     );
-    wording(None, Some(valid.as_str())).map(note);
+    progress(&valid);
     Ok(())
-}
-
-pub(super) async fn hosts(args: HostsArgs, env: &Env) -> Outcome {
-    let (network, port) = network(&env.client()).await?;
-    let row = |host: &Host| {
-        let own_port = format!(":{port}");
-        let addresses = host.addresses.iter();
-        let addresses = addresses.map(|one| one.strip_suffix(&own_port).unwrap_or(one));
-        let addresses = Vec::from_iter(addresses).join(" ");
-        let (addresses, seen) = match host.last_seen_seconds {
-            _ if host.key == network.key => ("this host".to_owned(), "now".to_owned()),
-            None => ("-".to_owned(), "-".to_owned()),
-            Some(0) if addresses.is_empty() => ("(relayed)".to_owned(), "now".to_owned()),
-            Some(0) => (addresses, "now".to_owned()),
-            Some(seconds) => (addresses, format!("{} ago", units::duration(seconds))),
-        };
-        let key = host.key.get(..16).unwrap_or("-").to_owned();
-        [host.nick_name.clone(), key, host.role.clone(), addresses, seen]
-    };
-    out(&match args.json {
-        true => serde_json::to_string_pretty(&network).unwrap_or_default() + "\n",
-        false => table::render(
-            ["NAME", "KEY", "ROLE", "ADDRESSES", "LAST SEEN"],
-            network.hosts.iter().map(row),
-        ),
-    });
-    for warning in &network.warnings {
-        note(&format!("WARNING: {warning}"));
-    }
-    network.shut_out.map_or(Ok(()), |why| bail!("ERROR: {why}"))
 }
 
 pub(super) async fn revoke(args: RevokeArgs, env: &Env) -> Outcome {

@@ -60,7 +60,7 @@ pub(crate) struct KubeArgs {
     options: Vec<String>,
 }
 
-/// Restart the daemon; traffic on the fast path goes on meanwhile
+/// Restart the daemon without interrupting the fast path
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "The new daemon reads /etc/weave/config.toml again, and keeps flags, password and peers. Traffic on\n\

@@ -44,6 +44,8 @@ use weave_client::{Env, Failure, Outcome, advice, block_on, client, need_root, p
 use weave_launcher::launch::{LaunchArgs, check_invitations, flag_error, normalised};
 use weave_operations::container;
 
+use crate::terminal::{BOOT_TIMEOUT, READ_TIMEOUT, within};
+
 /// Commands that Weave Net 2.0 removed.
 const REMOVED: [&str; 7] = [
     "start",
@@ -88,7 +90,7 @@ enum Command {
     Flows(inspect::FlowsArgs),
     Forget(targets::ForgetArgs),
     Hide(expose::HideArgs),
-    Hosts(hosts::HostsArgs),
+    Hosts(inspect::HostsArgs),
     Init(launch::InitArgs),
     Invite(hosts::InviteArgs),
     Join(launch::JoinArgs),
@@ -276,7 +278,7 @@ fn dispatch(command: Command, env: &Env, args: &[String]) -> Outcome {
         Command::Init(args) => launch::init(args, env),
         Command::Join(args) => launch::join(args, env),
         Command::Invite(args) => block_on(hosts::invite(args, env)),
-        Command::Hosts(args) => block_on(hosts::hosts(args, env)),
+        Command::Hosts(args) => block_on(inspect::hosts(args, env)),
         Command::Revoke(args) => block_on(hosts::revoke(args, env)),
         Command::Lock(args) => block_on(hosts::lock(args, env)),
         Command::Recover(args) => block_on(hosts::recover(args, env)),
@@ -291,9 +293,9 @@ fn dispatch(command: Command, env: &Env, args: &[String]) -> Outcome {
         Command::Stop(args) => block_on(stop::stop(&args, env)),
         Command::Reset(options) => block_on(reset::reset(&options, env)),
         Command::Status(options) => block_on(query::status(&options, env)),
-        Command::Report(options) => block_on(query::report(&options, env)),
-        Command::Env(args) => block_on(proxy_env::env(args, env)),
-        Command::Config(_) => block_on(proxy_env::config(env)),
+        Command::Report(options) => read(query::report(&options, env)),
+        Command::Env(args) => block_on(within(BOOT_TIMEOUT, proxy_env::env(args, env))),
+        Command::Config(args) => block_on(within(BOOT_TIMEOUT, proxy_env::config(args.format, env))),
         Command::Connect(options) => block_on(targets::connect(options, env)),
         Command::Forget(options) => block_on(targets::forget(options, env)),
         Command::Password(args) => block_on(password::password(args, env)),
@@ -304,18 +306,18 @@ fn dispatch(command: Command, env: &Env, args: &[String]) -> Outcome {
         Command::Detach(options) => block_on(attach::detach(options, env)),
         Command::DnsAdd(options) => block_on(dns_add::dns_add(options, env)),
         Command::DnsRemove(options) => block_on(dns_add::dns_remove(options, env)),
-        Command::DnsLookup(options) => block_on(dns_lookup::dns_lookup(options, env)),
-        Command::DnsArgs(_) => block_on(dns_lookup::dns_args(env)),
+        Command::DnsLookup(options) => read(dns_lookup::dns_lookup(options, env)),
+        Command::DnsArgs(args) => block_on(within(BOOT_TIMEOUT, dns_lookup::dns_args(args.format, env))),
         Command::Expose(options) => block_on(expose::expose(options, env)),
         Command::Hide(options) => block_on(expose::hide(options, env)),
         Command::Service(args) => block_on(service::service(args, env)),
         Command::Move(args) => block_on(relocate::relocate(args, env)),
         Command::Run(options) => run::run(&options, env),
-        Command::Ps(options) => block_on(ps::ps(options, env)),
+        Command::Ps(options) => read(ps::ps(options, env)),
         Command::Setup(_) => bridges::setup(),
-        Command::DockerBridgeIp(_) => block_on(bridges::bridge_ip(Some(&env.docker_bridge), env)),
-        Command::BridgeIp(args) => block_on(bridges::bridge_ip(args.bridge.as_deref(), env)),
-        Command::BridgeType(_) => block_on(bridges::bridge_type(env)),
+        Command::DockerBridgeIp(args) => read(bridges::bridge_ip(Some(&env.docker_bridge), args.format, env)),
+        Command::BridgeIp(args) => read(bridges::bridge_ip(args.bridge.as_deref(), args.format, env)),
+        Command::BridgeType(args) => read(bridges::bridge_type(args.format, env)),
         Command::AttachBridge(args) => block_on(bridges::attach_bridge(args, env)),
         Command::Ls(args) => block_on(inspect::ls(args, env)),
         Command::Ping(args) => block_on(inspect::ping(args, env)),
@@ -324,6 +326,11 @@ fn dispatch(command: Command, env: &Env, args: &[String]) -> Outcome {
         Command::Map(args) => block_on(inspect::map(args, env)),
         Command::Doctor(options) => block_on(doctor::doctor(&options, env)),
     }
+}
+
+/// Runs a command that only reads, within the usual time limit.
+fn read(command: impl Future<Output = Outcome>) -> Outcome {
+    block_on(within(READ_TIMEOUT, command))
 }
 
 /// Prints on standard output. A closed pipe is ignored.

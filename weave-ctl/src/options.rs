@@ -2,20 +2,21 @@
 
 use std::path::PathBuf;
 
+use serde_json::json;
 use weave_config::{Layer, Origin, file};
 use weave_launcher::launch::Flags;
 use weave_launcher::options;
 use weave_types::table;
 
-use crate::terminal::Terminal;
+use crate::terminal::{Format, Terminal};
 use crate::{Env, Failure, Outcome, out};
 
 /// Show, check and change the configuration of this host
 #[derive(Debug, clap::Args)]
 #[command(
     args_conflicts_with_subcommands = true,
-    after_help = "Without a command, prints each value and where it comes from. 'set' and 'unset' restart the daemon.\n\
-    If it does not start, or loses other hosts, it gets the old options again.\n\n\
+    after_help = "Without a command, prints each value and where it comes from. 'set' and 'unset' restart the daemon. \
+    If it does not start, or loses other hosts, the previous options are restored.\n\n\
     Examples:\n  weave options\n  weave options check new.toml\n  weave options set --log-level=debug --ipv6\n  weave options unset log-level"
 )]
 pub(crate) struct OptionsArgs {
@@ -30,8 +31,10 @@ pub(crate) struct OptionsArgs {
 enum Action {
     /// Validate a configuration file
     Check {
-        /// [default: /etc/weave/config.toml, or WEAVE_CONFIG]
+        /// File to check [default: /etc/weave/config.toml, or WEAVE_CONFIG]
         file: Option<PathBuf>,
+        #[command(flatten)]
+        format: Format,
     },
     /// Print a configuration file that describes every option
     Template,
@@ -56,10 +59,16 @@ impl OptionsArgs {
 pub(super) fn options(args: OptionsArgs, env: &Env) -> Outcome {
     match args.action {
         None => show(&args, env)?,
-        Some(Action::Check { file }) => {
-            options::check(file.as_deref(), env)?;
-            let path = file.as_ref().unwrap_or(&env.config_file);
-            out(&format!("{} is valid.\n", path.display()));
+        Some(Action::Check { file, format }) => {
+            let path = file.as_ref().unwrap_or(&env.config_file).display().to_string();
+            if let Err(failure) = options::check(file.as_deref(), env) {
+                format.print(&json!({"file": path, "valid": false, "error": failure.text}), "");
+                return Err(failure);
+            }
+            format.print(
+                &json!({"file": path, "valid": true}),
+                &format!("{path} is valid.\n"),
+            );
         }
         Some(Action::Template) => out(&file::template()),
         Some(Action::Set(flags)) => print_changes(&options::set(flags, env)?),
@@ -84,7 +93,12 @@ fn show(args: &OptionsArgs, env: &Env) -> Outcome {
                 entry.origin.to_string(),
             ]
         });
-        out(&table::render(["OPTION", "VALUE", "SOURCE"], rows));
+        out(&table::layout(
+            Terminal::from_process().table_width(),
+            ["OPTION", "VALUE", "SOURCE"],
+            rows,
+        )
+        .concat());
     }
     options::report_unapplied(env)
 }

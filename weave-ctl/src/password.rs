@@ -6,6 +6,7 @@ use weave_api_types::password::PasswordChange;
 use weave_api_types::v1::cluster::FinishPassword;
 
 use super::{Env, Failure, Outcome, note, out};
+use crate::terminal::{Format, READ_TIMEOUT, within};
 
 /// Change the password of a running network
 #[derive(Debug, clap::Args)]
@@ -32,7 +33,10 @@ enum Step {
         password_file: Option<PathBuf>,
     },
     /// List the neighbours that do not have this host's password; the exit status is 1 if there are any
-    Status,
+    Status {
+        #[command(flatten)]
+        format: Format,
+    },
     /// Stop accepting the previous password
     Finish {
         /// Finish even if neighbours still use the previous password; they are disconnected
@@ -51,10 +55,13 @@ pub(super) async fn password(args: PasswordArgs, env: &Env) -> Outcome {
                 "This host has saved the new password. Put it into your password file or WEAVE_PASSWORD as well.",
             );
         }
-        Step::Status => {
-            let report = client.report().await?;
+        Step::Status { format } => {
+            let report = within(READ_TIMEOUT, client.report()).await?;
             let change = report.router.password_change;
-            out(&PasswordChange::text(change.as_ref()));
+            format.print(
+                &serde_json::json!({"change": change}),
+                &PasswordChange::text(change.as_ref()),
+            );
             if change.is_some_and(|change| !change.is_complete()) {
                 return Err(Failure::silent(1));
             }

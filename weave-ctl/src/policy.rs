@@ -4,6 +4,7 @@ use std::fs;
 use std::io::{self, Read};
 use std::time::Duration;
 
+use serde_json::json;
 use weave_api_types::v1::Operation;
 use weave_api_types::v1::policy::{
     ApplyPolicies, CheckConnection, DeletePolicies, ListDenials, ListPolicies, PolicyFile, ShowRules,
@@ -12,8 +13,8 @@ use weave_policy::workload::{self, Labels, NAMESPACE_LABEL, Port};
 use weave_policy::yaml::MAX_FILE;
 
 use super::client::Client;
-use super::terminal::with_progress;
-use super::{Env, Failure, Outcome, container, inspect, note, out, try_out};
+use super::terminal::{Format, READ_TIMEOUT, Terminal, with_progress, within};
+use super::{Env, Failure, Outcome, inspect, note, out, try_out};
 
 /// Exit status of `check` for a denied connection.
 const DENIED: u8 = 2;
@@ -71,34 +72,44 @@ enum Action {
         files: Vec<String>,
     },
     /// List all documents
-    List,
+    List {
+        #[command(flatten)]
+        format: Format,
+    },
     /// Show the labels and the rules of a container
     Show {
-        /// Container on any host: NAME, NAMESPACE/NAME or address
+        /// Container or service on any host, named as in 'weave ping'
         container: String,
+        #[command(flatten)]
+        format: Format,
     },
     /// Check whether a connection is allowed, and by which rule; the exit status is 2 if it is denied
     #[command(
         after_help = "Examples:\n  weave policy check web db:5432\n  weave policy check shop/web 10.0.0.53:53/udp\n  weave policy check web db:icmp"
     )]
     Check {
-        /// Source: a container on any host (NAME or NAMESPACE/NAME), or any address
+        /// Source: a container, service, host or address, as in 'weave ping'
         from: String,
-        /// Destination: a container or address, and the port
+        /// Destination, named in the same way, and its port
         #[arg(value_name = "TO:PORT[/udp]", value_parser = destination)]
         to: (String, Port),
+        #[command(flatten)]
+        format: Format,
     },
     /// Print the connections that this host denies, until interrupted (up to 20 per second per CPU)
-    Watch,
+    Watch {
+        #[command(flatten)]
+        format: Format,
+    },
     Suggest(inspect::SuggestArgs),
 }
 
-fn destination(text: &str) -> Result<(String, Port), Box<dyn std::error::Error + Send + Sync>> {
-    let (to, port) = text
-        .rsplit_once(':')
-        .filter(|(to, _)| !matches!(*to, "netns" | "pid"))
-        .ok_or("the port is missing: write it like db:5432 or dns:53/udp")?;
-    Ok((to.to_owned(), port.parse()?))
+fn destination(text: &str) -> Result<(String, Port), String> {
+    let (name, port) = inspect::destination(text).map_err(|failure| failure.text)?;
+    Ok((
+        name,
+        port.ok_or("the port is missing: write it like db:5432 or dns:53/udp")?,
+    ))
 }
 
 pub(super) async fn policy(args: PolicyArgs, env: &Env) -> Outcome {
@@ -124,44 +135,37 @@ pub(super) async fn policy(args: PolicyArgs, env: &Env) -> Outcome {
             warn(&change.warnings);
             out(&change.to_string());
         }
-        Action::List => {
-            let list = ask(&client, &ListPolicies).await?;
+        Action::List { format } => {
+            let list = within(READ_TIMEOUT, client.send(&ListPolicies)).await?;
             warn(&list.warnings);
-            out(&list.to_string());
+            format.print(&json!(list), &list.text(Terminal::from_process().table_width()));
         }
-        Action::Show { container } => {
-            let container = known_name(container, env).await;
-            out(&ask(&client, &ShowRules { container }).await?.to_string());
+        Action::Show { container, format } => {
+            let container = inspect::Resolver::new(env).address(container).await?;
+            format.show(&within(READ_TIMEOUT, client.send(&ShowRules { container })).await?);
         }
-        Action::Check { from, to: (to, port) } => {
+        Action::Check {
+            from,
+            to: (to, port),
+            format,
+        } => {
+            let (from, to) = inspect::Resolver::new(env).connection(from, to).await?;
             let request = CheckConnection {
-                from: known_name(from, env).await,
-                to: known_name(to, env).await,
+                from,
+                to,
                 port: port.into(),
             };
-            let verdict = ask(&client, &request).await?;
+            let verdict = within(READ_TIMEOUT, ask(&client, &request)).await?;
             warn(&verdict.warnings);
-            out(&verdict.to_string());
+            format.show(&verdict);
             if verdict.denied {
                 return Err(Failure::silent(DENIED));
             }
         }
         Action::Suggest(args) => inspect::suggest(args, env).await?,
-        Action::Watch => watch(&client).await?,
+        Action::Watch { format } => watch(&client, format).await?,
     }
     Ok(())
-}
-
-/// Replaces an ID, `pid:N`, the path of a namespace or a Compose service by the name under which policy knows the
-/// container.
-async fn known_name(text: String, env: &Env) -> String {
-    let records = container::records(&text, env).await.unwrap_or_default();
-    // Its own name is left to the daemon, which also knows the containers of other hosts.
-    let labels = records
-        .iter()
-        .filter(|record| record.container.name != text)
-        .find_map(|record| record.container.labels.as_ref());
-    labels.map_or(text, |labels| labels.workload.to_string())
 }
 
 fn read(names: Vec<String>) -> Result<Vec<PolicyFile>, Failure> {
@@ -186,16 +190,23 @@ fn read(names: Vec<String>) -> Result<Vec<PolicyFile>, Failure> {
     names.into_iter().map(file).collect()
 }
 
-async fn watch(client: &Client) -> Outcome {
-    let mut cursor = client.send(&ListDenials { cursor: None }).await?.cursor;
+async fn watch(client: &Client, format: Format) -> Outcome {
+    let mut cursor = within(READ_TIMEOUT, client.send(&ListDenials { cursor: None }))
+        .await?
+        .cursor;
     note(
         "Watching the denials on this host (ingress is denied on the receiver's host); press Ctrl-C to stop.",
     );
     loop {
         tokio::time::sleep(WATCH_INTERVAL).await;
-        let reply = client.send(&ListDenials { cursor: Some(cursor) }).await?;
+        let reply = within(READ_TIMEOUT, client.send(&ListDenials { cursor: Some(cursor) })).await?;
         cursor = reply.cursor;
-        if try_out(&reply.to_string()).is_err() {
+        let text = if format.json {
+            String::from_iter(reply.denials.iter().map(|one| format!("{}\n", json!(one))))
+        } else {
+            reply.to_string()
+        };
+        if try_out(&text).is_err() {
             return Ok(());
         }
     }

@@ -2,7 +2,10 @@
 
 use weave_client::env::proxy_addresses;
 
-use super::{Env, Failure, Outcome, note, out, shell};
+use serde_json::json;
+
+use super::{Env, Failure, Outcome, note, shell};
+use crate::terminal::Format;
 
 /// Attach new Docker containers automatically: eval "$(weave env)"
 #[derive(Debug, clap::Args)]
@@ -10,6 +13,8 @@ use super::{Env, Failure, Outcome, note, out, shell};
     after_help = "Examples:\n  eval \"$(weave env)\"\n  docker run -d --name web nginx\n  eval \"$(weave env --restore)\""
 )]
 pub(crate) struct EnvArgs {
+    #[command(flatten)]
+    pub format: Format,
     /// Print the shell commands that restore the previous setting
     #[arg(long)]
     pub restore: bool,
@@ -18,7 +23,10 @@ pub(crate) struct EnvArgs {
 /// Print the option that makes a Docker client use the proxy
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  docker $(weave config) run -d --name web nginx")]
-pub(crate) struct ConfigArgs {}
+pub(crate) struct ConfigArgs {
+    #[command(flatten)]
+    pub format: Format,
+}
 
 pub(super) async fn env(args: EnvArgs, env: &Env) -> Outcome {
     let docker = &env.docker;
@@ -28,15 +36,22 @@ pub(super) async fn env(args: EnvArgs, env: &Env) -> Outcome {
                 "Nothing to restore. This is most likely because there was no preceding invocation of 'eval $(weave env)' in this shell."
             );
         };
-        out(&format!("DOCKER_HOST={}\n", shell::quote(original)));
+        args.format.print(
+            &json!({"DOCKER_HOST": original}),
+            &format!("DOCKER_HOST={}\n", shell::quote(original)),
+        );
         return Ok(());
     }
     match address(env).await {
         Ok(Some(address)) => {
             note_compose_file();
-            out(&exports(&address, docker.client.as_deref().unwrap_or_default()));
+            args.format.print(
+                &json!({"DOCKER_HOST": address}),
+                &exports(&address, docker.client.as_deref().unwrap_or_default()),
+            );
         }
-        Ok(None) => {}
+        Ok(None) => args.format.print(&json!({}), ""),
+        Err(failure) if args.format.json => return Err(failure),
         // The output is executed by a shell, so an error must not be printed on standard output.
         Err(failure) => note(failure.text.trim_end()),
     }
@@ -57,10 +72,13 @@ fn note_compose_file() {
     }
 }
 
-pub(super) async fn config(env: &Env) -> Outcome {
+pub(super) async fn config(format: Format, env: &Env) -> Outcome {
     let address = address(env).await.map_err(|failure| failure.with_code(1))?;
     let address = address.ok_or(Failure::silent(1))?;
-    out(&format!("-H={}\n", shell::word(&address)?));
+    format.print(
+        &json!({"DOCKER_HOST": address}),
+        &format!("-H={}\n", shell::word(&address)?),
+    );
     Ok(())
 }
 

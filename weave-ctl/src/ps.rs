@@ -1,14 +1,17 @@
 //! `weave ps` (cli.md 4.14).
 
+use serde_json::json;
 use weave_operations::ps::{self, Entry, Row};
 
-use crate::terminal::Terminal;
+use crate::terminal::{Format, Terminal};
 use crate::{Env, Outcome, note, out};
 
-/// List this host's containers with their addresses
+/// List this host's container interfaces; see also 'weave ls'
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  weave ps\n  weave ps web")]
 pub(crate) struct PsArgs {
+    #[command(flatten)]
+    pub format: Format,
     /// Containers as in 'weave attach', weave:expose for the bridge, or weave:allids for all containers [default:
     /// weave:expose weave:allids]
     container: Vec<String>,
@@ -17,19 +20,44 @@ pub(crate) struct PsArgs {
 pub(super) async fn ps(args: PsArgs, env: &Env) -> Outcome {
     let is_terminal = Terminal::from_process().is_terminal;
     let mut rows = Vec::new();
-    for entry in ps::list(args.container, env).await? {
+    for entry in list(args.container, env).await? {
         match entry {
-            Entry::Attached(row) if is_terminal => rows.push(row),
+            Entry::Attached(row) if is_terminal || args.format.json => rows.push(row),
             Entry::Attached(row) => out(&line(&row)),
-            Entry::NotAttached(name) if is_terminal => note(&format!("{name} is not attached.")),
+            Entry::NotAttached(name) if is_terminal || args.format.json => {
+                note(&format!("{name} is not attached."))
+            }
             // Scripts expect an empty line (cli.md 4.14).
             Entry::NotAttached(_) => out("\n"),
         }
     }
-    if is_terminal {
-        out(&table(rows));
+    if is_terminal || args.format.json {
+        let json = json!({"interfaces": Vec::from_iter(rows.iter().map(to_json))});
+        args.format.print(&json, &table(rows));
     }
     Ok(())
+}
+
+/// Lists the interfaces. A name that this host's runtimes do not know is resolved as in `weave ls`.
+async fn list(names: Vec<String>, env: &Env) -> Result<Vec<Entry>, crate::Failure> {
+    let mut entries = Vec::new();
+    let mut resolver = crate::inspect::Resolver::new(env);
+    for entry in ps::list(names, env).await? {
+        let ids = match &entry {
+            Entry::NotAttached(name) => resolver.local_ids(name).await,
+            Entry::Attached(_) => Vec::new(),
+        };
+        if ids.is_empty() {
+            entries.push(entry);
+        } else {
+            entries.extend(ps::list(ids, env).await?);
+        }
+    }
+    Ok(entries)
+}
+
+fn to_json(row: &Row) -> serde_json::Value {
+    json!({"id": row.id, "name": row.name, "mac": row.mac, "addresses": row.addresses, "limits": row.limits})
 }
 
 /// Returns the line for scripts.
@@ -54,7 +82,12 @@ fn table(mut rows: Vec<Row>) -> String {
     };
     let mut rows = Vec::from_iter(rows.into_iter().map(cells));
     rows.sort();
-    weave_types::table::render(["CONTAINER", "ADDRESSES", "MAC", "LIMIT"], rows)
+    weave_types::table::layout(
+        Terminal::from_process().table_width(),
+        ["CONTAINER", "ADDRESSES", "MAC", "LIMIT"],
+        rows,
+    )
+    .concat()
 }
 
 #[cfg(test)]

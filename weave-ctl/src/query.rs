@@ -6,7 +6,7 @@ use weave_api_types::v1::services::ListServices;
 use weave_compat::status::Page;
 
 use super::client::{Client, Reply, segment};
-use super::terminal::{self, Terminal};
+use super::terminal::{self, Format, READ_TIMEOUT, Terminal, within};
 use super::{Env, Failure, Outcome, out};
 
 /// The only status page that Weave Net does not have.
@@ -15,39 +15,52 @@ const SERVICES: &str = "services";
 /// Show the state of this host's daemon
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  weave status\n  weave status connections\n  \
-    weave status connections --watch\n  weave status ipam --output json")]
+    weave status connections --watch\n  weave status ipam --json")]
 pub(crate) struct StatusArgs {
-    /// Page: targets, connections, peers, dns, ipam or services [default: a summary]
+    /// Page: dns, ipam, services, or Weave Net's targets, connections and peers; see also 'weave hosts' [default: a summary]
     page: Vec<String>,
+    #[command(flatten)]
+    pub format: Format,
     /// Output format
-    #[arg(short, long, value_name = "FORMAT", default_value = "text")]
-    output: Format,
-    /// Refresh the output every two seconds, or every SECONDS, until Ctrl-C
-    #[arg(short, long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, default_missing_value = "2", value_parser = interval)]
+    #[arg(
+        short,
+        long,
+        value_name = "FORMAT",
+        default_value = "text",
+        default_value_if("json", "true", "json"),
+        hide = true
+    )]
+    output: Output,
+    /// Refresh the output at an interval until Ctrl-C [default: 2s]
+    #[arg(short, long, value_name = "DURATION", num_args = 0..=1, require_equals = true, default_missing_value = "2", value_parser = interval)]
     watch: Option<Duration>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Format {
+enum Output {
     /// Human-readable text
     Text,
     /// Machine-readable JSON
     Json,
 }
 
-/// Parses an interval in seconds, from 0.1 to a day.
+/// Parses a duration, or a plain number of seconds.
 fn interval(text: &str) -> Result<Duration, &'static str> {
-    let seconds = text.parse::<f64>().ok().filter(|s| (0.1..=86_400.0).contains(s));
-    let interval = seconds.map(Duration::from_secs_f64);
-    interval.ok_or("expected a number of seconds, 0.1 or more")
+    match weave_config::duration(text).or_else(|_| weave_config::duration(&format!("{text}s"))) {
+        Ok(interval) if interval >= Duration::from_millis(100) => Ok(interval),
+        _ => Err("expected a duration of at least 0.1s"),
+    }
 }
 
-/// Print the daemon's whole state, as JSON or through a template
+/// Print the daemon's full state, as JSON or through a template
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  weave report\n  \
     weave report -f '{{.Router.Name}}'\n  \
     weave report -f '{{range .Router.Connections}}{{.Address}} {{.State}}{{println}}{{end}}'")]
 pub(crate) struct ReportArgs {
+    /// Print JSON, which is the default
+    #[arg(long, conflicts_with = "format")]
+    json: bool,
     /// Go template that is applied to the JSON
     #[arg(short, value_name = "FORMAT", allow_hyphen_values = true)]
     format: Option<String>,
@@ -57,17 +70,22 @@ pub(crate) struct ReportArgs {
 #[derive(Debug, Default, clap::Args)]
 #[command(after_help = "Examples:\n  weave version\n  weave version --verbose")]
 pub(crate) struct VersionArgs {
-    /// Also say how this program was built
-    #[arg(short, long)]
+    #[command(flatten)]
+    pub format: Format,
+    /// Also show how this program was built
+    #[arg(short, long, conflicts_with = "json")]
     verbose: bool,
 }
 
 pub(super) async fn status(args: &StatusArgs, env: &Env) -> Outcome {
     let (client, terminal) = (env.client(), Terminal::from_process());
     if let Some(every) = args.watch {
-        return terminal::watch(terminal, every, async || page(args, &client, terminal).await).await;
+        return terminal::watch(terminal, every, async || {
+            within(READ_TIMEOUT, page(args, &client, terminal)).await
+        })
+        .await;
     }
-    let text = page(args, &client, terminal).await;
+    let text = within(READ_TIMEOUT, page(args, &client, terminal)).await;
     if text.is_err() && !terminal.is_terminal {
         out(&args.frame().repeat(2));
     }
@@ -78,7 +96,7 @@ impl StatusArgs {
     /// Empty line before and after the summary, which Weave Net printed even if the daemon was not running.
     fn frame(&self) -> &'static str {
         match self.output {
-            Format::Text if self.page.is_empty() => "\n",
+            Output::Text if self.page.is_empty() => "\n",
             _ => "",
         }
     }
@@ -92,8 +110,8 @@ async fn page(args: &StatusArgs, client: &Client, terminal: Terminal) -> Result<
             .await
             .map_err(|failure| failure.with_code(1))?;
         return Ok(match args.output {
-            Format::Json => format!("{:#}\n", serde_json::json!(list.services)),
-            Format::Text => terminal.painted(list.to_string()),
+            Output::Json => format!("{:#}\n", serde_json::json!(list.services)),
+            Output::Text => list.to_string(),
         });
     }
     let mut path = args.page.iter().fold("/status".to_owned(), |path, page| {
@@ -102,7 +120,7 @@ async fn page(args: &StatusArgs, client: &Client, terminal: Terminal) -> Result<
     if terminal.is_terminal {
         path.push_str("?aligned=true");
     }
-    let accept = (args.output == Format::Json).then_some("application/json");
+    let accept = (args.output == Output::Json).then_some("application/json");
     let response = client.request_accepting("GET", &path, &[], accept).await;
     if let Ok(Reply { status: 404, .. }) = response {
         let page = args.page.join(" ");
@@ -112,8 +130,8 @@ async fn page(args: &StatusArgs, client: &Client, terminal: Terminal) -> Result<
     }
     let text = client.outcome(response).map_err(|failure| failure.with_code(1))?;
     Ok(match args.output {
-        Format::Json => text,
-        Format::Text => format!("{frame}{}{frame}", terminal.painted(text), frame = args.frame()),
+        Output::Json => text,
+        Output::Text => format!("{frame}{text}{frame}", frame = args.frame()),
     })
 }
 
@@ -145,11 +163,23 @@ async fn rendered_report(format: Option<&str>, client: &Client) -> Result<String
 
 pub(super) fn version(args: &VersionArgs, env: &Env) -> Outcome {
     let ours = env!("CARGO_PKG_VERSION");
+    /// The command's own version is worth printing without the daemon's.
+    const TIMEOUT: Duration = Duration::from_secs(5);
+    let response = super::block_on(within(
+        TIMEOUT,
+        rendered_report(Some("{{.Version}}"), &env.client()),
+    ));
+    if args.format.json {
+        out(&format!(
+            "{:#}\n",
+            serde_json::json!({"command": ours, "daemon": response.ok()})
+        ));
+        return Ok(());
+    }
     let is_terminal = Terminal::from_process().is_terminal;
     if !env.local && !is_terminal {
         out(&format!("weave script {ours}\n"));
     }
-    let response = super::block_on(rendered_report(Some("{{.Version}}"), &env.client()));
     out(&match response.as_deref() {
         daemon if !is_terminal => format!("weave {}\n", daemon.unwrap_or(ours)),
         Ok(daemon) if daemon != ours => {

@@ -8,7 +8,7 @@ use crate::{Env, Outcome, need_root, out};
 /// Move a running podman container to another host, with its addresses, names and open connections
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Both hosts need podman, CRIU, the container's image, and 'weave cni install'.\n\
+    after_help = "Both hosts need podman, CRIU, the container's image, and 'weave cni install'. \
     If the move fails, the container continues on this host.\n\n\
     Examples:\n  weave move web root@host2\n  weave move --ssh 'ssh -p 2222' --remote-command 'sudo weave-ctl' web host2"
 )]

@@ -6,11 +6,11 @@ use weave_launcher::reset::{self, Settings};
 
 use crate::{Env, Outcome};
 
-/// Leave the cluster, and remove all that weave has made on this host
+/// Leave the cluster and remove all weave state from this host
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Running containers are disconnected. Another peer takes over the addresses of this host.\n\
-    At a terminal, the command first lists what will be lost, and asks.\n\n\
+    after_help = "Running containers are disconnected. Another peer takes over the addresses of this host. \
+    At a terminal, the command first lists what will be lost and asks for confirmation.\n\n\
     Examples:\n  weave reset\n  weave reset --force"
 )]
 pub(crate) struct ResetArgs {

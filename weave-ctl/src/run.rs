@@ -20,8 +20,8 @@ const CIDR_VARIABLE: &str = "WEAVE_CIDR";
 #[derive(Debug, clap::Args)]
 #[command(
     disable_help_flag = true,
-    after_help = "Addresses are given as in 'weave attach'. All other arguments are passed to 'docker run --detach'; with\n\
-    --detach=false the container runs in the foreground. Its command starts once the container has its\n\
+    after_help = "Addresses are given as in 'weave attach'. All other arguments are passed to 'docker run --detach'; with \
+    --detach=false the container runs in the foreground. Its command starts once the container has its \
     addresses, which are also added to its hosts file and to WeaveDNS.\n\n\
     Examples:\n  weave run --name c1 busybox top\n  C=$(weave run net:10.40.1.0/24 -ti ubuntu) && docker attach $C\n  \
     weave run --detach=false --rm -ti ubuntu"
@@ -58,8 +58,7 @@ pub(super) fn run(args: &RunArgs, env: &Env) -> Result<(), Failure> {
         .exec();
     let text = match error.kind() {
         io::ErrorKind::NotFound => {
-            "'weave run' needs the docker command, which is not installed. Without Docker, create a network namespace with 'ip netns add NAME' and run 'weave attach netns:NAME'"
-                .to_owned()
+            "'weave run' needs the docker command, which is not installed. Without Docker, create a network namespace with 'ip netns add NAME' and run 'weave attach netns:NAME'".to_owned()
         }
         _ => format!("cannot run docker: {error}"),
     };

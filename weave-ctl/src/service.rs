@@ -3,6 +3,7 @@
 use weave_api_types::v1::services::ListServices;
 use weave_operations::service::{self, Definition};
 
+use crate::terminal::{Format, READ_TIMEOUT, within};
 use crate::{Env, Outcome, out};
 
 /// Forward ports between containers and other networks
@@ -36,8 +37,11 @@ enum Action {
     #[command(after_help = "Examples:\n  weave service route eth0:4433 host1:3322")]
     Route(NewService),
     /// List the services of this host and the state of their targets
-    List,
-    /// Remove a service and end its connections
+    List {
+        #[command(flatten)]
+        format: Format,
+    },
+    /// Remove a service and close its connections
     Remove {
         /// Port as in 'weave service list'
         port: String,
@@ -76,8 +80,8 @@ pub(super) async fn service(args: ServiceArgs, env: &Env) -> Outcome {
         }
         Action::Route(new) => service::route(&new.into(), env).await,
         Action::Bind(mapping) => service::bind(&mapping.port, &mapping.targets, env).await,
-        Action::List => {
-            out(&client.send(&ListServices).await?.to_string());
+        Action::List { format } => {
+            format.show(&within(READ_TIMEOUT, client.send(&ListServices)).await?);
             Ok(())
         }
         Action::Remove { port } => service::remove(&port, env).await,

@@ -4,7 +4,7 @@ use weave_launcher::stop::{self, Purpose};
 
 use crate::{Env, Outcome};
 
-/// Stop the daemon; containers of this host still reach each other
+/// Stop the daemon; local containers can still reach each other
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  weave stop\n\n\
     Back to Weave Net 2.8:\n  \

@@ -36,8 +36,8 @@ pub(crate) struct PrimeArgs {}
 /// Take over the addresses of peers that will not return
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Run this on one host only, and only for peers that will not return. Peers that are still connected are\n\
-    refused: see 'weave status peers'. The command waits until the cluster has detected that the host is down.\n\nExample:\n  weave rmpeer host3"
+    after_help = "Run this on one host only, and only for peers that will not return. Peers that are still connected are \
+    refused: see 'weave hosts'. The command waits until the cluster has detected that the host is down.\n\nExample:\n  weave rmpeer host3"
 )]
 pub(crate) struct RmpeerArgs {
     /// Remove the peer even if it is still connected. Other hosts may then allocate addresses that its containers use
@@ -59,10 +59,11 @@ pub(super) async fn connect(args: ConnectArgs, env: &Env) -> Outcome {
     }
     let client = env.client();
     client.call("POST", "/connect", &form).await?;
-    match warn_unresolved(&client, &args.peer).await {
-        true => Ok(()),
+    if warn_unresolved(&client, &args.peer).await {
+        Ok(())
+    } else {
         // The exit status is 1 as in Weave Net (cli.md 4.7), although the daemon keeps retrying.
-        false => Err(super::Failure::silent(1)),
+        Err(super::Failure::silent(1))
     }
 }
 

@@ -1,32 +1,47 @@
-//! Output at a terminal: colours, and pages that are refreshed.
+//! What all reading commands share: `--json`, time limits, colours, tables, and pages that are refreshed.
 
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use tokio::signal::unix::{SignalKind, signal};
+use weave_doctor::Severity;
+use weave_doctor::text::Colour;
 
-use super::{Failure, Outcome};
+use super::{Failure, Outcome, out};
 
 /// Delay before a command says what it waits for.
 const PROGRESS_AFTER: Duration = Duration::from_secs(1);
 
-const GREEN: &str = "32";
-const YELLOW: &str = "33";
-const RED: &str = "31";
+/// Time limit of a command that reads the state of this host.
+pub const READ_TIMEOUT: Duration = Duration::from_secs(20);
+/// The same for commands that boot scripts run, which wait up to a minute for a daemon that is starting.
+pub const BOOT_TIMEOUT: Duration = Duration::from_secs(65);
+/// Width of a terminal whose size is unknown, and of paragraphs in a pipe.
+const DEFAULT_WIDTH: usize = 80;
 
-/// Highlighted words and their colours.
-const WORDS: [(&str, &str); 10] = [
-    (" established ", GREEN),
-    (" pending ", YELLOW),
-    (" connecting ", YELLOW),
-    (" retrying ", RED),
-    (" failed ", RED),
-    ("Status: ready", GREEN),
-    ("- unreachable!", RED),
-    (" conflict: ", RED),
-    ("Renamed: ", YELLOW),
-    ("Trouble: ", RED),
-];
+// Not a doc comment, which would replace the descriptions of the commands that include this.
+#[derive(Debug, Clone, Copy, Default, clap::Args)]
+pub struct Format {
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+impl Format {
+    /// Prints a response of the daemon.
+    pub fn show(self, response: &(impl serde::Serialize + std::fmt::Display)) {
+        self.print(&serde_json::json!(response), &response.to_string());
+    }
+
+    /// Prints a result in the chosen format.
+    pub fn print(self, json: &serde_json::Value, text: &str) {
+        if self.json {
+            out(&format!("{json:#}\n"));
+        } else {
+            out(text);
+        }
+    }
+}
 
 /// Properties of standard output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,7 +49,9 @@ pub struct Terminal {
     /// Whether standard output is a terminal.
     pub is_terminal: bool,
     /// Whether colours are wanted.
-    pub colour: bool,
+    pub colour: Colour,
+    /// Number of columns.
+    pub width: usize,
 }
 
 impl Terminal {
@@ -43,18 +60,40 @@ impl Terminal {
         let is_terminal = !cfg!(test) && io::stdout().is_terminal();
         let set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
         let dumb = std::env::var_os("TERM").is_none_or(|term| term == "dumb");
+        let colour = if is_terminal && !set("NO_COLOR") && !dumb {
+            Colour::On
+        } else {
+            Colour::Off
+        };
+        let width = match ratatui::crossterm::terminal::window_size() {
+            Ok(size) if is_terminal && size.columns > 0 => size.columns.into(),
+            _ => DEFAULT_WIDTH,
+        };
         Self {
             is_terminal,
-            colour: is_terminal && !set("NO_COLOR") && !dumb,
+            colour,
+            width,
         }
     }
 
-    /// Adds colours to the text, if they are wanted.
-    pub fn painted(self, text: String) -> String {
-        if !self.colour {
-            return text;
-        }
-        text.split_inclusive('\n').map(paint).collect()
+    /// Returns the width available to tables. In a pipe, each row is one line.
+    pub fn table_width(self) -> usize {
+        if self.is_terminal { self.width } else { usize::MAX }
+    }
+
+    /// Formats a table. Returns the text of the headings, then that of each row, coloured by its severity.
+    pub fn table<const N: usize>(
+        self,
+        headings: [&str; N],
+        rows: impl IntoIterator<Item = (Severity, [String; N])>,
+    ) -> Vec<String> {
+        let (severities, cells): (Vec<_>, Vec<_>) = rows.into_iter().unzip();
+        let texts = weave_types::table::layout(self.table_width(), headings, cells);
+        let severities = std::iter::once(Severity::Note).chain(severities);
+        severities
+            .zip(texts)
+            .map(|(severity, text)| self.colour.paint(severity, &text))
+            .collect()
     }
 }
 
@@ -64,27 +103,24 @@ pub async fn with_progress<T>(message: Option<&str>, request: impl Future<Output
     if let Ok(result) = tokio::time::timeout(PROGRESS_AFTER, &mut request).await {
         return result;
     }
-    message.filter(|_| io::stderr().is_terminal()).map(super::note);
+    if let Some(message) = message {
+        weave_client::output::progress(message);
+    }
     request.await
 }
 
-fn paint(line: &str) -> String {
-    let mut line = line.to_owned();
-    for (word, colour) in WORDS {
-        if line.contains(word) {
-            let bare = word.trim();
-            let painted = word.replace(bare, &format!("\x1b[{colour}m{bare}\x1b[0m"));
-            line = line.replacen(word, &painted, 1);
-        }
+/// Runs a request that changes nothing, and abandons it after `limit`.
+pub async fn within<T>(
+    limit: Duration,
+    request: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    match tokio::time::timeout(limit, request).await {
+        Ok(result) => result,
+        Err(_) => bail!(
+            "Timed out after {} s: the daemon or Docker is not responding. Run 'weave doctor'.",
+            limit.as_secs()
+        ),
     }
-    if let Some((head, reason)) = line.split_once("reason=\"") {
-        let (reason, end) = match reason.strip_suffix('\n') {
-            Some(reason) => (reason, "\n"),
-            None => (reason, ""),
-        };
-        line = format!("{head}\x1b[{YELLOW}mreason=\"{reason}\x1b[0m{end}");
-    }
-    line
 }
 
 /// Prints the page at an interval, until Ctrl-C or until standard output is closed. An error ends the command only at
@@ -125,36 +161,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn colours() {
-        let terminal = |colour| Terminal {
-            is_terminal: true,
-            colour,
+    fn rows_fit_the_terminal_and_are_coloured_by_severity() {
+        let name = "immich-immich-machine-learning-1";
+        let table = |colour| {
+            let row = [
+                name,
+                "immich",
+                "ip-172-31-200-100.ec2.internal",
+                "failed",
+                "10.47.255.254",
+            ]
+            .map(str::to_owned);
+            let terminal = Terminal {
+                is_terminal: true,
+                colour,
+                width: 80,
+            };
+            terminal.table(
+                ["NAME", "NAMESPACE", "HOST", "STATE", "ADDRESS"],
+                [(Severity::Note, row.clone()), (Severity::Problem, row)],
+            )
         };
-        let text = "-> 10.0.0.1:6783  established fastdp n(k) mtu=1416\n\
-                    -> 10.0.0.2:6783  failed      no, retry: never\n\
-                    -> 10.0.0.3:6783  established sleeve n(k) mtu=1400, reason=\"no established way\"\n\
-                    plain\n";
-        assert_eq!(terminal(false).painted(text.to_owned()), text);
-        let painted = terminal(true).painted(text.to_owned());
-        let lines: Vec<&str> = painted.lines().collect();
-        assert_eq!(
-            lines[0],
-            "-> 10.0.0.1:6783  \x1b[32mestablished\x1b[0m fastdp n(k) mtu=1416"
-        );
-        assert_eq!(
-            lines[1],
-            "-> 10.0.0.2:6783  \x1b[31mfailed\x1b[0m      no, retry: never"
-        );
-        assert!(lines[2].ends_with("mtu=1400, \x1b[33mreason=\"no established way\"\x1b[0m"));
-        assert_eq!(lines[3], "plain");
+        let plain = table(Colour::Off).concat();
+        assert!(plain.contains(name) && !plain.contains('\x1b'));
+        assert!(plain.lines().all(|line| line.len() <= 80), "{plain}");
+        let coloured = table(Colour::On);
+        assert!(!coloured[1].contains('\x1b') && coloured[2].starts_with("\x1b[31m"));
     }
 
     #[tokio::test]
     async fn only_a_first_error_ends_the_watch() {
-        let terminal = Terminal {
-            is_terminal: false,
-            colour: false,
-        };
+        let terminal = Terminal::from_process();
         let every = Duration::ZERO;
         let failure = Failure::new(1, "gone");
         let failing = watch(terminal, every, async || Err(Failure::new(1, "gone"))).await;

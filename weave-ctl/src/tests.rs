@@ -448,6 +448,7 @@ async fn status_pages_as_json() {
     let control = control(router_with(report.clone())).await;
     for (args, page) in [
         ("status -o json", Page::Summary),
+        ("status --json", Page::Summary),
         ("status connections --output json", Page::Connections),
         ("status --output=json ipam", Page::Ipam),
     ] {
@@ -471,4 +472,55 @@ fn only_a_terminal_gets_the_short_usage_text() {
     assert!(short.starts_with("no such thing\n\n'weave help'"), "{short}");
     assert_eq!(usage::error("").brief(), usage::text());
     assert_eq!(Failure::new(1, "why").brief(), "why");
+}
+
+/// Returns every command that can be run, with its words joined by `/`.
+fn runnable(prefix: &str, parent: &clap::Command) -> Vec<(String, clap::Command)> {
+    let mut all = Vec::new();
+    for command in parent.get_subcommands() {
+        let name = format!("{prefix}{}", command.get_name());
+        all.extend(runnable(&format!("{name}/"), command));
+        if !command.is_subcommand_required_set() {
+            all.push((name, command.clone()));
+        }
+    }
+    all
+}
+
+/// A new command counts as reading until it is listed here.
+#[test]
+fn every_reading_command_takes_json() {
+    let acting = words(
+        "attach attach-bridge cni/install cni/uninstall connect detach dns-add dns-remove expose forget hide init \
+         join kube launch lock move options/set options/unset password/change password/finish policy/apply \
+         policy/delete prime recover reset restart revoke rmpeer run service/bind service/export service/import \
+         service/remove service/route setup stop",
+    );
+    let generators = words("completion man options/template");
+    for (name, command) in runnable("", &Command::command()) {
+        let has_json = command.get_arguments().any(|arg| arg.get_long() == Some("json"));
+        assert!(
+            has_json || acting.contains(&name) || generators.contains(&name),
+            "{name}"
+        );
+    }
+}
+
+#[test]
+fn every_duration_takes_days() {
+    let mut count = 0;
+    for (name, command) in runnable("", &Command::command()) {
+        for arg in command.get_arguments() {
+            let mut value_names = arg.get_value_names().unwrap_or_default().iter();
+            if value_names.any(|value| ["DURATION", "SECONDS", "TIME"].contains(&value.as_str())) {
+                let alone = clap::Arg::new("value").value_parser(arg.get_value_parser().clone());
+                let parsed = clap::Command::new("test")
+                    .arg(alone)
+                    .try_get_matches_from(["test", "7d"]);
+                assert!(parsed.is_ok(), "{name} {}", arg.get_id());
+                count += 1;
+            }
+        }
+    }
+    assert!(count >= 8, "{count}");
 }

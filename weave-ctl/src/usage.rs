@@ -10,15 +10,27 @@ const GROUPS: [(&str, &[&str]); 4] = [
         "This host",
         &["init", "join", "launch", "restart", "options", "stop", "reset"],
     ),
-    ("Other hosts", &["invite", "hosts", "revoke", "connect"]),
+    ("The cluster", &["hosts", "invite", "revoke"]),
     (
         "Containers",
-        &["attach", "detach", "run", "env", "expose", "service", "policy"],
+        &["ls", "attach", "detach", "expose", "service", "policy"],
     ),
-    (
-        "Inspection",
-        &["status", "ls", "ping", "flows", "map", "doctor", "logs"],
-    ),
+    ("Troubleshooting", &["doctor", "ping", "flows", "status", "logs"]),
+];
+/// Commands of Weave Net that overlap with those above, or that only its scripts need.
+const WEAVE_NET: [&str; 12] = [
+    "ps",
+    "report",
+    "run",
+    "env",
+    "config",
+    "dns-args",
+    "prime",
+    "setup",
+    "attach-bridge",
+    "bridge-ip",
+    "bridge-type",
+    "docker-bridge-ip",
 ];
 /// Maximum length of a line, in characters.
 const WIDTH: usize = 80;
@@ -39,14 +51,25 @@ pub fn text() -> String {
     }
     let shown = all.get_subcommands().filter(|command| !command.is_hide_set());
     let is_listed = |name: &&str| GROUPS.iter().any(|(_, names)| names.contains(name));
-    let mut line = "More:".to_owned();
-    for name in shown.map(clap::Command::get_name).filter(|name| !is_listed(name)) {
-        if line.len() + 1 + name.len() > WIDTH {
-            text += &format!("\n{}", std::mem::replace(&mut line, " ".to_owned()));
+    let others = shown
+        .map(clap::Command::get_name)
+        .filter(|name| !is_listed(name) && !WEAVE_NET.contains(name));
+    text + &names_after("More:", others) + "\n" + &names_after("Weave Net compatibility:", WEAVE_NET) + "\n"
+}
+
+/// Returns a heading on a new line, followed by names that wrap at [`WIDTH`].
+fn names_after<'a>(heading: &str, names: impl IntoIterator<Item = &'a str>) -> String {
+    let mut text = format!("\n{heading}");
+    let mut length = heading.len();
+    for name in names {
+        if length + 1 + name.len() > WIDTH {
+            text += "\n ";
+            length = 1;
         }
-        line += &format!(" {name}");
+        text += &format!(" {name}");
+        length += 1 + name.len();
     }
-    format!("{text}\n{line}\n")
+    text
 }
 
 /// Returns an error about wrong arguments: the reason, if any, with its newline, followed by the whole usage text.

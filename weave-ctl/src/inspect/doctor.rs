@@ -3,10 +3,13 @@
 use std::collections::BTreeMap;
 
 use serde_json::json;
+use weave_doctor::Severity;
+use weave_doctor::text::HEADINGS;
 use weave_inspect::causes::Cause;
 use weave_inspect::messages::{Silence, Survey, Wanted};
 
-use super::{WIDTH, print_json, survey, wrapped};
+use super::{print_json, survey, wrapped};
+use crate::terminal::{Format, Terminal};
 use crate::{Env, Failure, Outcome, out};
 
 /// Signs of the matrix, by the name of the path.
@@ -22,7 +25,7 @@ const SIGNS: [(&str, char); 6] = [
 const NAME: usize = 24;
 
 /// Exits with 1 if any host has a problem or a warning, and else with 2 if one has not said all.
-pub(crate) async fn doctor_all(json: bool, env: &Env) -> Outcome {
+pub(crate) async fn doctor_all(format: Format, env: &Env) -> Outcome {
     let wanted = Wanted {
         doctor: true,
         ..Wanted::default()
@@ -30,32 +33,30 @@ pub(crate) async fn doctor_all(json: bool, env: &Env) -> Outcome {
     let survey = survey(&env.client(), wanted).await;
     let survey = survey.map_err(|failure| failure.with_code(2))?;
     let (causes, gaps) = (survey.causes(), survey.gaps());
-    let is_broken = |cause: &&Cause| cause.finding.severity != "note";
+    let is_broken = |cause: &&Cause| cause.finding.severity() != Severity::Note;
     let broken = causes.iter().filter(is_broken).count();
     let is_complete = survey.silent.iter().all(|host| host.why == Silence::WeaveNet)
         && survey.hosts.iter().all(|host| host.gaps.is_empty());
-    if json {
+    if format.json {
         let row =
             |host| BTreeMap::from_iter(survey.names().map(|(peer, name)| (name, survey.path(host, peer))));
         let paths = BTreeMap::from_iter(survey.hosts.iter().map(|host| (&host.name, row(host))));
         print_json(&json!({"findings": causes, "paths": paths, "silent": survey.silent, "gaps": gaps}))?;
     } else {
-        let (mut text, mut severity) = (matrix(&survey), "");
-        for cause in &causes {
-            let finding = &cause.finding;
-            if std::mem::replace(&mut severity, &finding.severity) != severity {
-                text += &format!("\n{}S\n", severity.to_uppercase());
+        let mut text = matrix(&survey);
+        for (severity, heading) in HEADINGS {
+            let group = causes.iter().filter(|cause| cause.finding.severity() == severity);
+            let group = String::from_iter(group.map(describe));
+            if !group.is_empty() {
+                text += &format!(
+                    "\n{}{group}",
+                    Terminal::from_process().colour.paint(severity, heading)
+                );
             }
-            text += &wrapped("  ", &format!("{}: {}", finding.id, finding.what));
-            text += &wrapped("     on: ", &cause.hosts.join(", "));
-            text.extend((!finding.why.is_empty()).then(|| wrapped("    why: ", &finding.why)));
-            for (id, hosts) in &cause.effects {
-                let hosts = Vec::from_iter(hosts.iter().map(String::as_str)).join(", ");
-                text += &wrapped("    causes ", &format!("{id} on {hosts}"));
-            }
-            text.extend(finding.run.iter().map(|step| wrapped("    run: ", step)));
         }
-        text.extend((!gaps.is_empty()).then_some("\nNOT FULLY CHECKED\n"));
+        if !gaps.is_empty() {
+            text += "\nNOT FULLY CHECKED\n";
+        }
         text.extend(gaps.iter().map(|gap| wrapped("  ", gap)));
         let (answered, all) = (survey.hosts.len(), survey.names().count());
         let result = match broken {
@@ -72,6 +73,21 @@ pub(crate) async fn doctor_all(json: bool, env: &Env) -> Outcome {
     }
 }
 
+fn describe(cause: &Cause) -> String {
+    let finding = &cause.finding;
+    let mut text = wrapped("  ", &format!("{}: {}", finding.id, finding.what));
+    text += &wrapped("     on: ", &cause.hosts.join(", "));
+    if !finding.why.is_empty() {
+        text += &wrapped("    why: ", &finding.why);
+    }
+    for (id, hosts) in &cause.effects {
+        let hosts = Vec::from_iter(hosts.iter().map(String::as_str)).join(", ");
+        text += &wrapped("    causes ", &format!("{id} on {hosts}"));
+    }
+    text.extend(finding.run.iter().map(|step| wrapped("    run: ", step)));
+    text
+}
+
 /// Returns a row for each host that has answered, and a column for each host. Many hosts need several blocks.
 fn matrix(survey: &Survey) -> String {
     let all = Vec::from_iter((1..).zip(survey.names()));
@@ -79,7 +95,8 @@ fn matrix(survey: &Survey) -> String {
     let longest = lengths.fold(0, usize::max).min(NAME);
     let cell = all.len().to_string().len() + 1;
     let mut text = "PATHS, from the host of a row to that of a column\n".to_owned();
-    for block in all.chunks((WIDTH - NAME - 8) / cell) {
+    let columns = Terminal::from_process().width.saturating_sub(NAME + 8) / cell;
+    for block in all.chunks(columns.max(1)) {
         text += &format!("{:1$}", "", cell + longest + 3);
         text.extend(block.iter().map(|(number, _)| format!("{number:>cell$}")));
         for (number, (peer, name)) in &all {
@@ -94,5 +111,5 @@ fn matrix(survey: &Survey) -> String {
         }
         text.push('\n');
     }
-    text + "  D fast path, direct   K fast path, by the stack   s sleeve   r relayed   X down   ? no answer\n"
+    text + "  D fast path, direct   K fast path, by the stack\n  s sleeve   r relayed   X down   ? no answer\n"
 }

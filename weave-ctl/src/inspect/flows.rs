@@ -5,96 +5,117 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde_json::json;
+use weave_doctor::Severity;
 use weave_inspect::KEPT;
-use weave_inspect::messages::{Edge, End, Survey, Wanted};
-use weave_types::{table, units};
+use weave_inspect::messages::{Edge, End, Kind, Survey, Wanted};
+use weave_types::units;
 
 use super::picture::{INTERVAL, Watcher};
-use super::{WIDTH, print_json, survey, warn, wrapped};
+use super::{names, print_json, survey, warn, wrapped};
+use crate::terminal::Terminal;
 use crate::{Env, Failure, Outcome, note, out, try_out};
 
-/// Show who talks to whom on all hosts, and what is denied
+/// Show allowed and denied traffic between containers
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Replicas of a service are one line. Bytes are counted only while 'flows -f', 'top' or 'map' runs.\n\n\
+    after_help = "Replicas of a service share one row. Bytes are counted only while 'flows -f', 'top' or 'map' runs.\n\n\
     Examples:\n  weave flows\n  weave flows --denied --since 10m\n  weave flows -f shop/db"
 )]
 pub(crate) struct FlowsArgs {
-    /// Only what has this container, service, NAMESPACE/ or address at either end
+    /// Show only flows to or from this container, service, NAMESPACE/, address or host
     name: Option<String>,
-    /// Only what network policy denies
+    /// Show only flows that network policy denies
     #[arg(long)]
     denied: bool,
-    /// Only what was in use in this time, up to an hour
-    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = since)]
+    /// Show only flows that were active in this period; hosts keep one hour
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = weave_config::duration)]
     since: Duration,
-    /// Print what is new every two seconds, until interrupted
+    /// Print new traffic every two seconds until Ctrl-C
     #[arg(short, long)]
     follow: bool,
-    /// Print JSON for scripts, with each container on its own; with -f, one object on each line
+    /// Print JSON, with replicas listed separately; with -f, one object per line
     #[arg(long)]
     json: bool,
 }
 
-fn since(text: &str) -> Result<Duration, &'static str> {
-    let time = weave_config::duration(text)
-        .ok()
-        .filter(|time| time.as_secs() <= KEPT);
-    time.ok_or("give a time such as 30s or 10m, up to 1h")
-}
-
 impl FlowsArgs {
-    fn selects(&self, survey: &Survey, edge: &Edge) -> bool {
-        let is_called = |name: &str| {
-            let holder = name.parse().ok().and_then(|address| survey.holder(address));
-            let holder = holder.map(|one| (&one.end.namespace, &one.end.name));
-            let is_meant = |end: &End| end.is_among(name) || holder == Some((&end.namespace, &end.name));
-            is_meant(&edge.from) || is_meant(&edge.to)
+    /// Keeps the edges that the arguments select.
+    fn select(&self, survey: &Survey, mut edges: Vec<Edge>) -> Vec<Edge> {
+        edges.retain(|edge| edge.denied || !self.denied);
+        let Some(name) = &self.name else { return edges };
+        let selected = BTreeSet::from_iter(
+            survey
+                .select(name)
+                .into_iter()
+                .map(|one| (&one.end.namespace, &one.end.name)),
+        );
+        let host = survey.host_called(name).map(|found| found.host);
+        // Containers that have exited are known only by the names in their edges.
+        let is_meant = |end: &End| {
+            end.is_among(name)
+                || selected.contains(&(&end.namespace, &end.name))
+                || end.kind == Kind::Host && host.as_ref() == Some(&end.name)
         };
-        (edge.denied || !self.denied) && self.name.as_deref().is_none_or(is_called)
+        edges.retain(|edge| is_meant(&edge.from) || is_meant(&edge.to));
+        edges
     }
 }
 
-pub(crate) async fn flows(args: FlowsArgs, env: &Env) -> Outcome {
+pub(crate) async fn flows(mut args: FlowsArgs, env: &Env) -> Outcome {
+    if args.since.as_secs() > KEPT {
+        note("NOTE: hosts keep only the flows of the last hour.");
+    }
+    let survey = survey(&env.client(), Wanted::flows(args.since.as_secs())).await?;
+    if let Some(name) = &mut args.name {
+        *name = names::canonical(name, &survey, env).await;
+    }
     if args.follow {
         return follow(&args, env).await;
     }
-    let survey = survey(&env.client(), Wanted::flows(args.since.as_secs())).await?;
-    let mut edges = survey.edges();
-    edges.retain(|edge| args.selects(&survey, edge));
+    let edges = args.select(&survey, survey.edges());
     if args.json {
         return print_json(&json!({"edges": edges, "silent": survey.silent, "gaps": survey.gaps()}));
     }
     let edges = Vec::from_iter(survey.folded(edges).into_values());
     let rows = edges.iter().map(|edge| {
         let bytes = (edge.bytes > 0).then(|| units::bytes(edge.bytes));
-        [
+        let cells = [
             edge.from.to_string(),
             edge.to.to_string(),
             edge.port.to_string(),
             verdict(edge).to_owned(),
             edge.connections.to_string(),
             bytes.unwrap_or_else(|| "-".to_owned()),
-            format!("{} ago", units::duration(edge.idle_seconds)),
-        ]
+            units::duration(edge.idle_seconds),
+        ];
+        (severity(edge), cells)
     });
-    let headings = ["FROM", "TO", "PORT", "VERDICT", "CONNECTIONS", "BYTES", "LAST"];
-    let text = table::render_within(WIDTH, headings, rows);
+    let headings = ["FROM", "TO", "PORT", "VERDICT", "CONNS", "BYTES", "IDLE"];
+    let table = Terminal::from_process().table(headings, rows);
     let reasons = std::iter::once(String::new()).chain(edges.iter().map(reason));
-    for (row, reason) in text.lines().zip(reasons) {
-        out(&format!("{row}\n{reason}"));
+    for (row, reason) in table.iter().zip(reasons) {
+        out(&format!("{row}{reason}"));
     }
     let is_unknown = |name: &&String| {
         edges.is_empty()
-            && !survey.containers().any(|one| one.end.is_among(name))
+            && survey.select(name).is_empty()
+            && survey.host_called(name).is_none()
             && name.parse::<std::net::IpAddr>().is_err()
     };
     warn(survey.gaps());
     match args.name.as_ref().filter(is_unknown) {
-        Some(name) => Err(failure!(
-            "No container, service or NAMESPACE/ is called {name}: 'weave ls' lists them."
-        )),
+        Some(name) => Err(names::unknown(name)),
         None => Ok(()),
+    }
+}
+
+pub(super) fn severity(edge: &Edge) -> Severity {
+    if edge.denied {
+        Severity::Problem
+    } else if edge.rule.is_some() {
+        Severity::Warning
+    } else {
+        Severity::Note
     }
 }
 
@@ -115,36 +136,49 @@ fn reason(edge: &Edge) -> String {
 
 async fn follow(args: &FlowsArgs, env: &Env) -> Outcome {
     let mut watcher = Watcher::new(env.client());
-    let (mut said, mut explained) = (BTreeSet::new(), BTreeSet::new());
-    let gaps = watcher.next().await?.survey.gaps().into_iter();
-    warn(gaps.filter(|gap| said.insert(gap.clone())));
+    let colour = Terminal::from_process().colour;
+    let mut explained = BTreeSet::new();
+    let mut said = BTreeSet::new();
+    let mut warn_once = |texts: Vec<String>| {
+        for text in texts {
+            if said.len() < 1000 && said.insert(text.clone()) {
+                warn([text]);
+            }
+        }
+    };
+    warn_once(watcher.next().await?.survey.gaps());
     note("Watching all hosts; press Ctrl-C to stop.");
     loop {
         tokio::time::sleep(INTERVAL).await;
         let picture = match watcher.next().await {
             Ok(picture) => picture,
             Err(failure) => {
-                warn(said.insert(failure.text.clone()).then_some(failure.text));
+                warn_once(vec![failure.text]);
                 continue;
             }
         };
         let survey = &picture.survey;
-        let gaps = survey.gaps().into_iter();
-        warn(gaps.filter(|gap| said.len() < 1000 && said.insert(gap.clone())));
-        let new = picture.new.into_iter().filter(|edge| args.selects(survey, edge));
+        warn_once(survey.gaps());
+        let new = args.select(survey, picture.new);
         let time = weave_types::calendar::log_time(std::time::SystemTime::now());
-        let line = |edge: Edge| {
-            let lead = format!("{} {:<8} ", time.get(11..19).unwrap_or(&time), verdict(&edge));
+        let line = |edge: &Edge| {
+            let lead = format!("{} {:<8} ", time.get(11..19).unwrap_or(&time), verdict(edge));
             let (count, bytes) = (edge.connections, units::bytes(edge.bytes));
             let plural = if count == 1 { "" } else { "s" };
             let text = format!("{edge}: {count} new connection{plural}, {bytes}");
-            let is_first = edge.rule.is_some() && explained.insert(edge.key());
-            wrapped(&lead, &text) + &if is_first { reason(&edge) } else { String::new() }
+            colour.paint(severity(edge), &wrapped(&lead, &text))
         };
-        let text: String = match args.json {
-            true => new.map(|edge| format!("{}\n", json!(edge))).collect(),
-            false => survey.folded(new).into_values().map(line).collect(),
-        };
+        let mut text = String::new();
+        if args.json {
+            text.extend(new.iter().map(|edge| format!("{}\n", json!(edge))));
+        } else {
+            for (key, edge) in survey.folded(new) {
+                text += &line(&edge);
+                if edge.rule.is_some() && explained.insert(key) {
+                    text += &reason(&edge);
+                }
+            }
+        }
         if try_out(&text).is_err() {
             return Ok(());
         }
@@ -160,7 +194,7 @@ async fn follow(args: &FlowsArgs, env: &Env) -> Outcome {
 pub(crate) struct SuggestArgs {
     /// Only for the containers of this namespace or Compose project
     namespace: Option<String>,
-    /// Print JSON for scripts
+    /// Print JSON
     #[arg(long)]
     json: bool,
 }

@@ -20,7 +20,7 @@ use crate::{Env, Failure, Outcome, note, out};
 /// Show the network as a map in the browser
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "The page is served on loopback until Ctrl-C. Whoever has its address sees all flows.\n\n\
+    after_help = "The page is served on loopback until Ctrl-C. Anyone on this host who has its URL can see all flows.\n\n\
     Examples:\n  weave map\n  weave map --output map.html"
 )]
 pub(crate) struct MapArgs {
@@ -30,7 +30,7 @@ pub(crate) struct MapArgs {
     /// Write a snapshot as one HTML file instead
     #[arg(short, long, value_name = "FILE", conflicts_with_all = ["port", "json"])]
     output: Option<PathBuf>,
-    /// Print the data of a snapshot instead
+    /// Print a snapshot as JSON instead
     #[arg(long, conflicts_with = "port")]
     json: bool,
 }
@@ -78,7 +78,8 @@ pub(crate) async fn map(args: MapArgs, env: &Env) -> Outcome {
         if at.elapsed() > INTERVAL / 2 {
             let picture = watcher.next().await;
             let picture = picture.map_err(|failure| (StatusCode::SERVICE_UNAVAILABLE, failure.text))?;
-            (*at, *json) = (Instant::now(), picture.to_json().to_string());
+            *at = Instant::now();
+            *json = picture.to_json().to_string();
         }
         let headers = [(CONTENT_TYPE, "application/json"), (CACHE_CONTROL, "no-store")];
         Ok::<_, (StatusCode, String)>((headers, json.clone()))

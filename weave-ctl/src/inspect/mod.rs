@@ -1,8 +1,11 @@
-//! Commands that show the whole network (control.md 9): `ls`, `ping`, `flows`, `top`, `map`, `doctor --all`, `policy suggest`.
+//! Commands that show the whole network (control.md 9): `hosts`, `ls`, `ping`, `flows`, `top`, `map`, `doctor --all`, `policy suggest`.
 
 mod doctor;
 mod flows;
+mod hosts;
+mod ls;
 mod map;
+mod names;
 mod picture;
 mod ping;
 mod top;
@@ -11,76 +14,34 @@ use std::time::Duration;
 
 pub(super) use doctor::doctor_all;
 pub(super) use flows::{FlowsArgs, SuggestArgs, flows, suggest};
+pub(super) use hosts::{HostsArgs, hosts};
+pub(super) use ls::{LsArgs, ls};
 pub(super) use map::{MapArgs, map};
+pub(super) use names::{Resolver, destination};
 pub(super) use ping::{PingArgs, ping};
-use serde_json::json;
 pub(super) use top::{TopArgs, top};
 use weave_api_types::v1::{ErrorCode, Operation};
-use weave_inspect::messages::{Container, Survey, Wanted};
-use weave_types::table;
+use weave_inspect::messages::{Survey, Wanted};
 
 use super::client::Client;
-use super::{Env, Failure, Outcome, note, out};
+use super::terminal::{READ_TIMEOUT, Terminal, within};
+use super::{Failure, Outcome, note, out};
 
-/// Maximum length of a line, in characters.
-const WIDTH: usize = 100;
-/// Time limit for the daemon, which waits up to 20 s for other hosts.
+/// Time limit for the daemon, which waits up to 20 s for the probes and checks of other hosts.
 const TIMEOUT: Duration = Duration::from_secs(35);
 
-/// List the containers of all hosts
-#[derive(Debug, clap::Args)]
-#[command(
-    after_help = "Hosts that do not answer are named on standard error; their containers are listed as last heard.\n\n\
-    Examples:\n  weave ls\n  weave ls shop/\n  weave ls --json | jq -r '.containers[].name'"
-)]
-pub(crate) struct LsArgs {
-    /// Only this container, service, NAMESPACE/ or host
-    name: Option<String>,
-    /// Print JSON for scripts
-    #[arg(long)]
-    json: bool,
-}
-
-pub(super) async fn ls(args: LsArgs, env: &Env) -> Outcome {
-    let survey = survey(&env.client(), Wanted::default()).await?;
-    let name = args.name.as_ref();
-    let is_wanted = |one: &&Container| name.is_none_or(|name| one.end.is_among(name) || one.host == *name);
-    let mut containers = Vec::from_iter(survey.containers().filter(is_wanted));
-    containers.sort_by_key(|one| (&one.end.namespace, &one.end.name, &one.host));
-    if args.json {
-        return print_json(&json!({"containers": containers, "silent": survey.silent}));
-    }
-    let rows = containers.iter().flat_map(|one| {
-        let first = [&one.end.name, &one.end.namespace, &one.host].map(String::clone);
-        // Further addresses get lines of their own.
-        let cells = std::iter::once(first).chain(std::iter::repeat(Default::default()));
-        let lines = cells.zip(&one.addresses);
-        lines.map(|([name, namespace, host], address)| [name, namespace, host, address.to_string()])
-    });
-    let headings = ["NAME", "NAMESPACE", "HOST", "ADDRESSES"];
-    out(&table::render_within(WIDTH, headings, rows));
-    warn(survey.gaps());
-    match args.name.filter(|_| containers.is_empty()) {
-        Some(name) => Err(failure!(
-            "No container, service, namespace or host with containers is called {name}."
-        )),
-        None => Ok(()),
-    }
-}
-
-async fn call<O: Operation>(client: &Client, request: &O) -> Result<O::Response, Failure> {
-    let reply = tokio::time::timeout(TIMEOUT, client.try_send(request)).await;
-    let reply =
-        reply.map_err(|_| Failure::error("The daemon on this host does not answer: run 'weave doctor'."))?;
-    reply?.map_err(|error| match error.code {
+async fn call<O: Operation>(client: &Client, request: &O, limit: Duration) -> Result<O::Response, Failure> {
+    let reply = within(limit, client.try_send(request)).await?;
+    reply.map_err(|error| match error.code {
         ErrorCode::Forbidden => failure!("This command needs root, or membership of the group 'weave'."),
         _ => Failure::error(error),
     })
 }
 
 async fn survey(client: &Client, wanted: Wanted) -> Result<Survey, Failure> {
+    let limit = if wanted.doctor { TIMEOUT } else { READ_TIMEOUT };
     let message = (!wanted.watch).then_some("Waiting for the other hosts ...");
-    super::terminal::with_progress(message, call(client, &wanted)).await
+    super::terminal::with_progress(message, call(client, &wanted, limit)).await
 }
 
 fn print_json(value: &serde_json::Value) -> Outcome {
@@ -89,21 +50,32 @@ fn print_json(value: &serde_json::Value) -> Outcome {
 }
 
 fn warn(gaps: impl IntoIterator<Item = String>) {
-    gaps.into_iter()
-        .for_each(|gap| note(wrapped("WARNING: ", &gap).trim_end()));
+    for gap in gaps {
+        note(wrapped("WARNING: ", &gap).trim_end());
+    }
 }
 
-/// Returns `text` after `lead`, in lines of [`WIDTH`] that are indented as far.
+/// Returns `text` after `lead`, wrapped to the terminal's width with a hanging indent.
 fn wrapped(lead: &str, text: &str) -> String {
+    let width = Terminal::from_process().width;
     let indent = lead.chars().count();
-    let (mut lines, mut length) = (lead.to_owned(), indent);
+    let mut lines = lead.to_owned();
+    let mut length = indent;
     for word in text.split_whitespace() {
         let size = word.chars().count();
-        if length > indent && length + 1 + size > WIDTH {
-            (lines, length) = (format!("{lines}\n{:indent$}", ""), indent);
+        if length > indent && length + 1 + size > width {
+            lines += &format!("\n{:indent$}", "");
+            length = indent;
+        } else if length > indent {
+            lines.push(' ');
+            length += 1;
         }
-        let space = if length > indent { " " } else { "" };
-        (lines, length) = (lines + space + word, length + space.len() + size);
+        lines += word;
+        length += size;
     }
     lines + "\n"
+}
+
+fn latency(micros: u64) -> String {
+    weave_types::units::latency(Duration::from_micros(micros))
 }

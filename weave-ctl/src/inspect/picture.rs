@@ -84,7 +84,8 @@ impl Picture {
         let edge = |(edge, [connections, bytes]): &(Edge, [f64; 2])| {
             let mut value = json!(edge);
             value["port"] = edge.port.to_string().into();
-            (value["connections_per_second"], value["bytes_per_second"]) = (json!(connections), json!(bytes));
+            value["connections_per_second"] = json!(connections);
+            value["bytes_per_second"] = json!(bytes);
             value
         };
         let survey = &self.survey;

@@ -1,20 +1,21 @@
 //! `weave ping`: follows a connection from its name to its server, and stops at the first thing that fails.
 
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
+use futures_util::{StreamExt as _, stream};
 use serde::Serialize;
 use serde_json::json;
 use weave_api_types::v1::policy::{CheckConnection, ConnectionVerdict};
-use weave_doctor::Code;
+use weave_doctor::{Code, Severity};
 use weave_inspect::messages::{
-    Container, End, Host, Outcome as Probed, Probe, RunProbe, Silence, Survey, Test, Wanted,
+    Container, Host, Kind, Outcome as Probed, Probe, RunProbe, Silence, Survey, Test, Wanted,
 };
+use weave_inspect::resolve::Unresolved;
 use weave_policy::workload::{Port, has_ports};
-use weave_types::units;
 
-use super::{call, print_json, survey, wrapped};
+use super::{call, latency, names, survey, wrapped};
 use crate::client::Client;
+use crate::terminal::{Format, READ_TIMEOUT, Terminal, within};
 use crate::{Env, Failure, Outcome, out};
 
 /// Exit status if the connection does not work.
@@ -25,45 +26,68 @@ const ECHO: Port = Port {
 };
 const UDP: u8 = 17;
 
-/// Try a connection between containers, and say why it fails
+/// Number of replicas that are tested at once. A host answers at most eight queries at a time.
+const CONCURRENCY: usize = 4;
+
+/// Test a connection between containers or hosts, and explain faults
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Real packets are sent from the container's own network namespace, on whichever host it runs.\n\n\
-    Exit status:\n  0  the connection works\n  1  it could not be tried\n  2  it does not work\n\n\
-    Examples:\n  weave ping web db:5432\n  weave ping shop/web dns:53/udp\n  weave ping web 10.32.0.7"
+    allow_missing_positional = true,
+    after_help = "Sends real packets from the container's network namespace, on whichever host it runs, and tests every replica \
+    of a service. Between two hosts, it checks the path that their containers use.\n\n\
+    Exit status:\n  0  every connection works\n  1  a connection could not be tested\n  2  a connection does not work\n\n\
+    Examples:\n  weave ping host2\n  weave ping web db:5432\n  weave ping shop/web dns:53/udp\n  weave ping web 10.32.0.7"
 )]
 pub(crate) struct PingArgs {
-    /// Container that connects: [NAMESPACE/]NAME, its service, or its address
-    from: String,
-    /// Container or address; without a port, ICMP echo is used
+    /// Source: a container, service or host [default: this host]
+    from: Option<String>,
+    /// Destination: a container, service, host or address; without a port, ICMP echo is used
     #[arg(value_name = "TO[:PORT[/udp]]", value_parser = destination)]
     to: (String, Port),
-    /// Print JSON for scripts
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    format: Format,
 }
 
-fn destination(text: &str) -> Result<(String, Port), Box<dyn std::error::Error + Send + Sync>> {
-    let split = text.rsplit_once(':');
-    let split = split.filter(|(to, _)| !matches!(*to, "netns" | "pid") && text.parse::<IpAddr>().is_err());
-    let (to, port) = split.map_or(Ok((text, ECHO)), |(to, port)| port.parse().map(|port| (to, port)))?;
-    match [ECHO.protocol, 6, UDP].contains(&port.protocol) {
-        true => Ok((to.trim_matches(['[', ']']).to_owned(), port)),
-        false => Err("only TCP, UDP and ICMP can be tried".into()),
+fn destination(text: &str) -> Result<(String, Port), String> {
+    let (name, port) = names::destination(text).map_err(|failure| failure.text)?;
+    let port = port.unwrap_or(ECHO);
+    if ![ECHO.protocol, 6, UDP].contains(&port.protocol) {
+        return Err("only TCP, UDP and ICMP can be tested".to_owned());
     }
+    Ok((name, port))
+}
+
+/// Kind of a fault. Scripts rely on its name in kebab case.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+enum Cause {
+    UnknownName,
+    AmbiguousName,
+    NotTried,
+    HostDown,
+    WrongPassword,
+    OtherSubnet,
+    NoRoute,
+    EgressDenied,
+    IngressDenied,
+    UdpBlocked,
+    NothingListens,
+    Refused,
+    ForgedSource,
+    NarrowPath,
+    NoAnswer,
 }
 
 /// First thing that fails.
 #[derive(Debug, Serialize)]
 struct Fault {
-    /// Identifier for scripts.
-    cause: &'static str,
+    cause: Cause,
     what: String,
     run: Vec<String>,
 }
 
 impl Fault {
-    fn new(cause: &'static str, what: String, run: impl IntoIterator<Item: ToString>) -> Self {
+    fn new(cause: Cause, what: String, run: impl IntoIterator<Item: ToString>) -> Self {
         let run = run.into_iter().map(|step| step.to_string()).collect();
         Self { cause, what, run }
     }
@@ -71,81 +95,216 @@ impl Fault {
 
 impl From<Failure> for Fault {
     fn from(failure: Failure) -> Self {
-        Self::new("not-tried", failure.text, None::<&str>)
+        Self::new(Cause::NotTried, failure.text, None::<&str>)
     }
 }
 
+/// Connection to test.
+struct Pair {
+    client: Container,
+    /// `None` for an address that no known container or host has.
+    server: Option<Container>,
+    /// Addresses of the destination.
+    targets: Vec<IpAddr>,
+}
+
+/// Result of testing a [`Pair`].
+struct Attempt {
+    /// Topic and text of each step that worked.
+    steps: Vec<(&'static str, String)>,
+    result: Result<String, Fault>,
+}
+
+impl Attempt {
+    fn exit_status(&self) -> u8 {
+        match &self.result {
+            Ok(_) => 0,
+            Err(fault) if matches!(fault.cause, Cause::NotTried | Cause::AmbiguousName) => 1,
+            Err(_) => FAILS,
+        }
+    }
+
+    fn text(&self) -> String {
+        let steps = self
+            .steps
+            .iter()
+            .map(|(topic, text)| wrapped(&format!("{topic:<8}"), text));
+        let mut text = String::from_iter(steps);
+        match &self.result {
+            Ok(summary) => text += &wrapped("OK      ", summary),
+            Err(fault) => {
+                text += &Terminal::from_process()
+                    .colour
+                    .paint(Severity::Problem, &wrapped("FAILED  ", &fault.what));
+                text.extend(fault.run.iter().map(|step| wrapped("to do   ", step)));
+            }
+        }
+        text
+    }
+
+    fn to_json(&self) -> serde_json::Value {
+        let steps = Vec::from_iter(
+            self.steps
+                .iter()
+                .map(|(step, text)| json!({"step": step, "text": text})),
+        );
+        let result = self.result.as_ref();
+        json!({"works": result.is_ok(), "steps": steps, "summary": result.ok(), "fault": result.err()})
+    }
+}
+
+#[derive(Clone)]
 struct Ping<'a> {
     client: Client,
     survey: &'a Survey,
-    is_json: bool,
-    /// Topic and text of each step that has worked.
     steps: Vec<(&'static str, String)>,
 }
 
 pub(crate) async fn ping(args: PingArgs, env: &Env) -> Outcome {
     let client = env.client();
     let survey = survey(&client, Wanted::default()).await?;
-    let mut ping = Ping {
+    let this_host = survey.hosts.first().map(|host| format!("host:{}", host.peer));
+    let from = names::canonical(&args.from.or(this_host).unwrap_or_default(), &survey, env).await;
+    let (to, port) = args.to;
+    let to = names::canonical(&to, &survey, env).await;
+    let ping = Ping {
         client,
         survey: &survey,
-        is_json: args.json,
         steps: Vec::new(),
     };
-    let result = ping.follow(&args.from, &args.to.0, args.to.1).await;
-    match &result {
-        _ if args.json => {
-            let step = |(step, text): &(_, _)| json!({"step": step, "text": text});
-            let steps = Vec::from_iter(ping.steps.iter().map(step));
-            let (summary, fault) = (result.as_ref().ok(), result.as_ref().err());
-            print_json(
-                &json!({"works": result.is_ok(), "steps": steps, "summary": summary, "fault": fault}),
-            )?;
+    let mut results = match ping.pairs(&from, &to) {
+        Ok(pairs) => stream::iter(pairs)
+            .map(|pair| ping.clone().attempt(pair, port))
+            .buffered(CONCURRENCY)
+            .left_stream(),
+        Err(fault) => stream::iter([Attempt {
+            steps: Vec::new(),
+            result: Err(fault),
+        }])
+        .right_stream(),
+    };
+    let mut attempts = Vec::new();
+    while let Some(attempt) = results.next().await {
+        if !args.format.json {
+            let separator = if attempts.is_empty() { "" } else { "\n" };
+            out(&format!("{separator}{}", attempt.text()));
         }
-        Ok(summary) => out(&wrapped("OK      ", summary)),
-        Err(fault) => {
-            out(&wrapped("FAILED  ", &fault.what));
-            fault.run.iter().for_each(|step| out(&wrapped("to do   ", step)));
-        }
+        attempts.push(attempt);
     }
-    result.map(drop).map_err(|fault| match fault.cause {
-        "not-tried" | "ambiguous-name" => Failure::silent(1),
-        _ => Failure::silent(FAILS),
-    })
+    let worst = attempts
+        .iter()
+        .min_by_key(|attempt| std::cmp::Reverse(attempt.exit_status()));
+    let mut json = worst.map(Attempt::to_json).unwrap_or_default();
+    json["attempts"] = attempts.iter().map(Attempt::to_json).collect();
+    let working = attempts.iter().filter(|attempt| attempt.result.is_ok()).count();
+    let total = match attempts.len() {
+        1 => String::new(),
+        all => format!("\n{working} of {all} connections work\n"),
+    };
+    args.format.print(&json, &total);
+    match worst.map_or(1, Attempt::exit_status) {
+        0 => Ok(()),
+        status => Err(Failure::silent(status)),
+    }
 }
 
 impl<'a> Ping<'a> {
     fn step(&mut self, topic: &'static str, text: String) {
-        if !self.is_json {
-            out(&wrapped(&format!("{topic:<8}"), &text));
-        }
         self.steps.push((topic, text));
     }
 
-    async fn follow(&mut self, from: &str, to: &str, port: Port) -> Result<String, Fault> {
-        let (client, remark) = self.find(from, None)?;
-        self.step("from", describe(client) + &remark);
+    /// Returns the connections to test: from the first source to every destination, and from every other source to the
+    /// first destination. That covers each replica without a quadratic number of probes.
+    fn pairs(&self, from: &str, to: &str) -> Result<Vec<Pair>, Fault> {
+        let clients = self.find(from, None)?;
+        let found = self.find(to, clients.first().map(|one| one.end.namespace.as_str()));
+        let mut servers = match to.parse::<IpAddr>() {
+            Ok(address) => vec![(vec![address], found.unwrap_or_default().into_iter().next())],
+            Err(_) => found?
+                .into_iter()
+                .map(|one| (one.addresses.clone(), Some(one)))
+                .collect(),
+        };
+        let mut pairs = Vec::new();
+        for client in clients {
+            for (targets, server) in servers.iter().cloned() {
+                pairs.push(Pair {
+                    client: client.clone(),
+                    server,
+                    targets,
+                });
+            }
+            servers.truncate(1);
+        }
+        Ok(pairs)
+    }
+
+    async fn attempt(mut self, pair: Pair, port: Port) -> Attempt {
+        let result = self.follow(&pair, port).await;
+        Attempt {
+            steps: self.steps,
+            result,
+        }
+    }
+
+    /// Checks the path between two hosts in both directions. Their heartbeats validate it continuously, so this needs no probe.
+    fn between_hosts(&mut self, first: &'a Host, other: &Container) -> Result<String, Fault> {
+        let survey = self.survey;
+        let last = self.host_of(other)?;
+        let peer = survey.names().find(|(_, name)| *name == other.host);
+        let (peer, name) = peer.ok_or_else(|| names::unknown(&other.host))?;
+        self.hops(first, peer)?;
+        if let Some(last) = last
+            && last.peer != first.peer
+        {
+            self.hops(last, &first.peer)?;
+        }
+        let time = survey
+            .round_trip(first, peer)
+            .map(|micros| format!(" in {}", latency(micros)));
+        Ok(format!(
+            "{} reaches {name}{}",
+            first.name,
+            time.unwrap_or_default()
+        ))
+    }
+
+    async fn follow(&mut self, pair: &Pair, port: Port) -> Result<String, Fault> {
+        let Pair {
+            client,
+            server,
+            targets,
+        } = pair;
+        let server = server.as_ref();
+        self.step("from", describe(client));
         let first = self.host_of(client)?;
         let first = first.ok_or_else(|| failure!("{} {}", client.host, Silence::WeaveNet))?;
-        let given = to.parse::<IpAddr>().ok();
-        let server = match given {
-            Some(address) => self.survey.holder(address).map(|one| (one, String::new())),
-            None => Some(self.find(to, Some(&client.end.namespace))?),
-        };
-        match &server {
-            Some((one, remark)) => self.step("to", describe(one) + remark),
-            None => self.step("to", format!("{to}, which is no known container")),
+        let outside = targets
+            .first()
+            .map(|address| format!("{address}, which is not a known container"));
+        self.step("to", server.map(describe).or(outside).unwrap_or_default());
+        let hosts = Vec::from_iter(
+            [client]
+                .into_iter()
+                .chain(server)
+                .filter(|one| one.end.kind == Kind::Host),
+        );
+        if let [_, other] = hosts[..]
+            && port == ECHO
+        {
+            return self.between_hosts(first, other);
         }
-        let server = server.map(|(one, _)| one);
+        if let Some(host) = hosts.iter().find(|host| host.addresses.is_empty()) {
+            self.host_of(host)?;
+            let what = format!("{} has no known address on the weave network", host.end);
+            let run = format!("run 'weave expose' on {}, or name a container instead", host.host);
+            return Err(Fault::new(Cause::NotTried, what, [run]));
+        }
         // The kernel of a host forwards without its daemon, so only lost packets show that it is down.
         let last = server.map(|one| self.host_of(one)).transpose();
         let (last, down) = last.map_or_else(|fault| (None, Some(fault)), |host| (host.flatten(), None));
-        let targets = given.map_or_else(
-            || server.map(|one| one.addresses.clone()).unwrap_or_default(),
-            |address| vec![address],
-        );
-        let (source, target) = self.route((first, client), &targets, server).await?;
-        self.policy(source, target, port, server.is_some()).await?;
+        let (source, target) = self.route((first, client), targets, server).await?;
+        self.policy(source, target, port, server).await?;
         let peer = server.and_then(|one| self.survey.names().find(|(_, name)| *name == one.host));
         match (&down, peer) {
             (Some(fault), _) => self.step("path", format!("unknown: {}", fault.what)),
@@ -155,11 +314,14 @@ impl<'a> Ping<'a> {
 
         let name = server.map_or_else(|| target.to_string(), |one| one.end.to_string());
         let sent = self.probe(first, source, Test::Send { to: target, port }).await?;
-        if let Some(down) = down.filter(|_| !matches!(sent, Probed::Answered { .. } | Probed::Refused)) {
+        if let Some(down) = down
+            && !matches!(sent, Probed::Answered { .. } | Probed::Refused)
+        {
             return Err(down);
         }
         let mut listeners = None;
-        if let Some(host) = last.filter(|_| has_ports(port.protocol))
+        if let Some(host) = last
+            && has_ports(port.protocol)
             && let Ok(Probed::Listeners(all)) = self.probe(host, target, Test::Listeners(port.protocol)).await
         {
             listeners = Some(all);
@@ -185,7 +347,7 @@ impl<'a> Ping<'a> {
             Probed::Refused if listens == Some(true) => {
                 let what = format!("{name} listens on {port}, but refuses the connection");
                 let run = "check the firewall inside that container, and whether the server listens for this version of IP";
-                return Err(Fault::new("refused", what, [run]));
+                return Err(Fault::new(Cause::Refused, what, [run]));
             }
             Probed::Refused => return Err(nothing_listens(&name, port, listeners)),
             Probed::Silence { .. } if port.protocol == UDP && listens == Some(false) => {
@@ -213,7 +375,7 @@ impl<'a> Ping<'a> {
                         "small packets arrive, but those of {bytes} bytes are lost: the path between the hosts is narrower than weave knows"
                     );
                     let run = "try again in half a minute, when weave has measured the path; if it stays, lower the MTU with 'weave options set --mtu'";
-                    return Err(Fault::new("narrow-path", what, [run]));
+                    return Err(Fault::new(Cause::NarrowPath, what, [run]));
                 }
                 _ => "not tried, because it does not answer ICMP".to_owned(),
             },
@@ -222,53 +384,49 @@ impl<'a> Ping<'a> {
         Ok(summary)
     }
 
-    /// Finds a container, preferably in the asker's namespace. The text says if there are others.
-    fn find(&self, text: &str, namespace: Option<&str>) -> Result<(&'a Container, String), Fault> {
-        let survey = self.survey;
-        let short = text.trim_end_matches('.').trim_end_matches(".weave.local");
-        let has_name = |one: &&Container| {
-            let unscoped = short.strip_suffix(&format!(".{}", one.end.namespace));
-            one.end.is_called(short)
-                || unscoped.is_some_and(|name| one.end.is_called(name))
-                || one.dns_names.iter().any(|name| name == short)
-                || text.parse().is_ok_and(|address| one.addresses.contains(&address))
-        };
-        let mut found = Vec::from_iter(survey.containers().filter(has_name));
-        let is_near = |one: &&Container| Some(one.end.namespace.as_str()) == namespace;
-        if found.iter().any(is_near) {
-            found.retain(is_near);
-        }
-        let Some(first) = found.first() else {
-            let what = format!("no container is called {text}");
-            let mut fault = Fault::new("unknown-name", what, ["'weave ls' lists all containers"]);
-            if let Some(refusal) = self.refusal() {
-                (fault.cause, fault.run) = (refusal.cause, refusal.run);
-                fault.what += &format!(", but a host is missing from the network: {}", refusal.what);
+    /// Resolves a name, preferably in `namespace`.
+    fn find(&self, text: &str, namespace: Option<&str>) -> Result<Vec<Container>, Fault> {
+        match self.survey.resolve(text, namespace) {
+            Ok(found) => Ok(found),
+            Err(Unresolved::Ambiguous(names)) => {
+                let what = format!("{text} is in several namespaces");
+                Err(Fault::new(
+                    Cause::AmbiguousName,
+                    what,
+                    [format!("write {}", names.join(" or "))],
+                ))
             }
-            let gaps = survey.gaps().into_iter();
-            fault.run.extend(gaps.map(|gap| format!("it may be on {gap}")));
-            return Err(fault);
-        };
-        if let Some(other) = found.iter().find(|one| one.end.namespace != first.end.namespace) {
-            let full = |end: &End| format!("{}/{}", end.namespace, end.service);
-            let what = format!("{text} is in several namespaces");
-            let run = format!("write {} or {}", full(&first.end), full(&other.end));
-            return Err(Fault::new("ambiguous-name", what, [run]));
+            Err(Unresolved::Unknown) => {
+                let what = format!("no container or host is called {text}");
+                let mut fault = match self.refusal() {
+                    Some(refusal) => Fault {
+                        what: format!("{what}, but a host is missing from the cluster: {}", refusal.what),
+                        ..refusal
+                    },
+                    None => Fault::new(Cause::UnknownName, what, ["see 'weave ls' and 'weave hosts'"]),
+                };
+                fault
+                    .run
+                    .extend(self.survey.gaps().iter().map(|gap| format!("it may be on {gap}")));
+                Err(fault)
+            }
         }
-        let remark = (found.len() > 1).then(|| format!("; the first of {} with this name", found.len()));
-        Ok((first, remark.unwrap_or_default()))
     }
 
     /// Returns the finding of any host that another has a different password.
     fn refusal(&self) -> Option<Fault> {
         let mut findings = self.survey.hosts.iter().flat_map(|host| &host.findings);
         let finding = findings.find(|one| one.code() == Some(Code::PasswordDiffers))?;
-        Some(Fault::new("wrong-password", finding.what.clone(), &finding.run))
+        Some(Fault::new(
+            Cause::WrongPassword,
+            finding.what.clone(),
+            &finding.run,
+        ))
     }
 
     /// Returns the host of a container; `None` if that runs Weave Net.
     fn host_of(&self, container: &Container) -> Result<Option<&'a Host>, Fault> {
-        let has = |host: &&Host| host.containers.iter().any(|one| std::ptr::eq(one, container));
+        let has = |host: &&Host| host.name == container.host;
         let silent = self.survey.silent.iter().find(|host| host.name == container.host);
         match (self.survey.hosts.iter().find(has), silent) {
             (None, Some(host)) if host.why != Silence::WeaveNet => {
@@ -277,9 +435,11 @@ impl<'a> Ping<'a> {
                 let run = format!(
                     "check that {name} is up and that TCP 6783 is open; then run 'weave doctor' there"
                 );
-                Err(match self.refusal().filter(|_| host.why != Silence::NoAnswer) {
-                    Some(other) => Fault::new(other.cause, format!("{what}; {}", other.what), other.run),
-                    None => Fault::new("host-down", what, [run]),
+                Err(match self.refusal() {
+                    Some(other) if host.why != Silence::NoAnswer => {
+                        Fault::new(other.cause, format!("{what}; {}", other.what), other.run)
+                    }
+                    _ => Fault::new(Cause::HostDown, what, [run]),
                 })
             }
             (host, _) => Ok(host),
@@ -291,9 +451,9 @@ impl<'a> Ping<'a> {
             peer: host.peer.clone(),
             probe: Probe { address, test },
         };
-        match call(&self.client, &request).await? {
+        match call(&self.client, &request, super::TIMEOUT).await? {
             Probed::Failed(why) => Err(Fault::new(
-                "not-tried",
+                Cause::NotTried,
                 format!("{} has sent no packet: {why}", host.name),
                 [format!("run this command on {}", host.name)],
             )),
@@ -336,13 +496,13 @@ impl<'a> Ping<'a> {
         let client = &client.end;
         Err(match server {
             Some(server) => Fault::new(
-                "other-subnet",
+                Cause::OtherSubnet,
                 format!("{client} is in another subnet than {}{elsewhere}", server.end),
                 ["attach both to one subnet: weave attach net:SUBNET CONTAINER"],
             ),
             None => {
                 let what = format!("{client} has no route to that address on the weave network{elsewhere}");
-                Fault::new("no-route", what, None::<&str>)
+                Fault::new(Cause::NoRoute, what, None::<&str>)
             }
         })
     }
@@ -350,7 +510,11 @@ impl<'a> Ping<'a> {
     async fn check(&self, source: IpAddr, target: IpAddr, port: Port) -> Result<ConnectionVerdict, Failure> {
         let (from, to) = (source.to_string(), target.to_string());
         let port = port.into();
-        let verdict = self.client.send(&CheckConnection { from, to, port }).await?;
+        let verdict = within(
+            READ_TIMEOUT,
+            self.client.send(&CheckConnection { from, to, port }),
+        )
+        .await?;
         crate::policy::warn(&verdict.warnings);
         Ok(verdict)
     }
@@ -360,15 +524,15 @@ impl<'a> Ping<'a> {
         source: IpAddr,
         target: IpAddr,
         port: Port,
-        is_container: bool,
+        server: Option<&Container>,
     ) -> Result<(), Fault> {
         for side in self.check(source, target, port).await?.sides {
             let near_miss = side.near_miss.as_ref().map(|miss| format!("near miss: {miss}"));
             if side.denied {
                 let cause = if side.is_egress {
-                    "egress-denied"
+                    Cause::EgressDenied
                 } else {
-                    "ingress-denied"
+                    Cause::IngressDenied
                 };
                 let advice = "add a rule; 'weave policy show CONTAINER' lists those in force";
                 return Err(Fault::new(
@@ -377,7 +541,7 @@ impl<'a> Ping<'a> {
                     near_miss.as_deref().into_iter().chain([advice]),
                 ));
             }
-            if is_container || side.is_container {
+            if server.is_some() || side.is_container {
                 self.step("policy", side.summary());
             }
             if let Some(near_miss) = near_miss {
@@ -410,7 +574,7 @@ impl<'a> Ping<'a> {
                 let reason = reason.unwrap_or("UDP does not arrive");
                 let what = format!("{ends}: no packets of containers pass: {reason}");
                 let run = "allow UDP 6783 and 6784 between these hosts, in both directions; 'weave doctor --all' shows all paths";
-                return Err(Fault::new("udp-blocked", what, [run]));
+                return Err(Fault::new(Cause::UdpBlocked, what, [run]));
             };
             let mut text = match link.path.as_str() {
                 "sleeve" => format!("{ends}: sleeve"),
@@ -441,7 +605,7 @@ impl<'a> Ping<'a> {
             let mut later = Ping {
                 client: self.client.clone(),
                 survey: &again,
-                is_json: true,
+
                 steps: Vec::new(),
             };
             let forward = later.hops(one, &other.peer);
@@ -456,20 +620,19 @@ impl<'a> Ping<'a> {
                 .find(|one| one.code() == Some(Code::SourceRefused))
             {
                 let what = format!("{what}; on {}, {}", host.name, one.what);
-                return Fault::new("forged-source", what, &one.run);
+                return Fault::new(Cause::ForgedSource, what, &one.run);
             }
         }
         let run =
             "check that the target exists and has no firewall of its own, then run 'weave doctor --all'";
-        Fault::new("no-answer", what, [run])
+        Fault::new(Cause::NoAnswer, what, [run])
     }
 }
 
-fn latency(micros: u64) -> String {
-    units::latency(Duration::from_micros(micros))
-}
-
 fn describe(container: &Container) -> String {
+    if container.end.kind == Kind::Host {
+        return container.end.to_string();
+    }
     let address = container.addresses.first();
     let address = address.map_or_else(String::new, IpAddr::to_string);
     format!("{} on {}, {address}", container.end, container.host)
@@ -487,5 +650,5 @@ fn nothing_listens(name: &str, port: Port, listeners: Option<Vec<SocketAddr>>) -
         None => format!("start the server, or use a port on which it listens: {ports}"),
     };
     let what = format!("{name} is reached, but nothing listens on {port}");
-    Fault::new("nothing-listens", what, [run])
+    Fault::new(Cause::NothingListens, what, [run])
 }

@@ -7,17 +7,20 @@ use std::time::Duration;
 use ratatui::Frame;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyModifiers};
 use ratatui::layout::Constraint::{Fill, Length};
-use ratatui::layout::Layout;
-use ratatui::style::{Style, Stylize as _};
+use ratatui::layout::{Layout, Rect};
+use ratatui::style::{Color, Style, Stylize as _};
 use ratatui::text::Line;
-use ratatui::widgets::{Block, Borders, Paragraph, Row, Table, TableState, Wrap};
+use ratatui::widgets::{Block, Borders, List, ListItem, ListState, Paragraph, Wrap};
 use tokio::signal::unix::{SignalKind, signal};
-use weave_inspect::messages::{Edge, Host, Silent, Survey};
-use weave_types::units;
+use weave_doctor::Severity;
+use weave_doctor::text::Colour;
+use weave_inspect::messages::{Host, Silence, Silent, Survey};
+use weave_types::{table, units};
 
-use super::flows::verdict;
+use super::flows::{severity, verdict};
 use super::picture::{INTERVAL, Picture, Watcher};
 use super::print_json;
+use crate::terminal::Terminal;
 use crate::{Env, Failure, Outcome};
 
 /// Interval at which the keyboard is read.
@@ -26,21 +29,30 @@ const KEYS: Duration = Duration::from_millis(40);
 /// Watch flows, hosts and paths live
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Keys: Tab changes between flows and hosts, the arrows select, d shows only what is denied, q ends.\n\n\
+    after_help = "Keys: Tab switches between flows and hosts, the arrow keys select a row, d shows only denied flows, and q quits.\n\n\
     Examples:\n  weave top\n  weave top --json | jq '.edges | max_by(.bytes_per_second)'"
 )]
 pub(crate) struct TopArgs {
-    /// Measure for two seconds, print JSON, and end
+    /// Measure for two seconds, print JSON, and exit
     #[arg(long)]
     json: bool,
+}
+
+/// Table that has the selection.
+#[derive(Default, PartialEq, Eq)]
+enum Focus {
+    #[default]
+    Flows,
+    Hosts,
 }
 
 #[derive(Default)]
 struct Screen {
     only_denied: bool,
-    /// Table that has the selection: 0 for flows, 1 for hosts.
-    focus: usize,
-    selected: [usize; 2],
+    focus: Focus,
+    /// Selected row of each table.
+    flow: usize,
+    host: usize,
     /// Reason why the picture is old.
     trouble: Option<String>,
 }
@@ -85,19 +97,29 @@ async fn show(
                 terminal.draw(|frame| screen.draw(frame, &picture))?;
             }
         };
-        screen.trouble = result.map(|new| picture = new).err().map(|failure| failure.text);
+        match result {
+            Ok(new) => {
+                picture = new;
+                screen.trouble = None;
+            }
+            Err(failure) => screen.trouble = Some(failure.text),
+        }
     }
 }
 
 impl Screen {
     /// Returns false for a key that ends the command.
     fn press(&mut self, key: KeyCode, modifiers: KeyModifiers) -> bool {
-        let selected = &mut self.selected[self.focus];
+        let selected = match self.focus {
+            Focus::Flows => &mut self.flow,
+            Focus::Hosts => &mut self.host,
+        };
         match key {
             KeyCode::Char('q') | KeyCode::Esc => return false,
             KeyCode::Char('c') if modifiers == KeyModifiers::CONTROL => return false,
             KeyCode::Char('d') => self.only_denied ^= true,
-            KeyCode::Tab => self.focus ^= 1,
+            KeyCode::Tab if self.focus == Focus::Flows => self.focus = Focus::Hosts,
+            KeyCode::Tab => self.focus = Focus::Flows,
             KeyCode::Down | KeyCode::Char('j') => *selected += 1,
             KeyCode::Up | KeyCode::Char('k') => *selected = selected.saturating_sub(1),
             KeyCode::PageDown => *selected += 10,
@@ -127,44 +149,63 @@ impl Screen {
         let keys = format!("{} {kind}flows  Tab switch  d denied  q quit ", flows.len());
         frame.render_widget(Line::from(keys).right_aligned(), head);
 
-        let flow = |(edge, [connections, bytes]): &&(Edge, [f64; 2])| {
-            let row = Row::new([
-                edge.from.to_string(),
-                edge.to.to_string(),
-                edge.port.to_string(),
-                verdict(edge).to_owned(),
-                format!("{connections:.1}"),
-                format!("{}/s", units::bytes(*bytes as u64)),
-                edge.connections.to_string(),
-            ]);
-            if edge.denied { row.red() } else { row }
-        };
+        let flow_rows = flows.iter().map(|(edge, [_, bytes])| {
+            let rate = format!("{}/s", units::bytes(*bytes as u64));
+            (
+                severity(edge),
+                [
+                    edge.from.to_string(),
+                    edge.to.to_string(),
+                    edge.port.to_string(),
+                    verdict(edge).to_owned(),
+                    rate,
+                ],
+            )
+        });
+        self.flow = self.flow.min(flows.len().saturating_sub(1));
+        let selected = (self.focus == Focus::Flows).then_some(self.flow);
+        draw_table(
+            frame,
+            upper,
+            ["FROM", "TO", "PORT", "VERDICT", "RATE"],
+            flow_rows,
+            selected,
+        );
+
         let silent_row = |host: &Silent| {
-            Row::new([&host.name, "", "", &host.why.to_string(), ""].map(str::to_owned)).red()
+            let severity = if host.why == Silence::WeaveNet {
+                Severity::Note
+            } else {
+                Severity::Problem
+            };
+            (
+                severity,
+                [&host.name, "-", "-", "-", &host.why.to_string()].map(str::to_owned),
+            )
         };
         let all_hosts = survey.hosts.iter().map(|host| host_row(survey, host));
         let all_hosts = all_hosts.chain(survey.silent.iter().map(silent_row));
-        let flow_widths = [Fill(1); 2].into_iter().chain([9, 8, 8, 12, 9].map(Length));
-        let flow_table = Table::new(flows.iter().map(flow), flow_widths)
-            .header(Row::new(["FROM", "TO", "PORT", "VERDICT", "NEW/S", "RATE", "LAST HOUR"]).bold());
-        let host_table = Table::new(all_hosts, [Fill(1), Length(10), Length(9), Fill(3), Length(8)])
-            .header(Row::new(["HOST", "CONTAINERS", "ADDRESSES", "PATHS", "FINDINGS"]).bold());
-        let (rule, selection) = (Block::new().borders(Borders::TOP), Style::new().reversed());
-        let tables = [(flow_table, upper, flows.len()), (host_table, lower, hosts)];
-        for (at, (table, area, len)) in tables.into_iter().enumerate() {
-            self.selected[at] = self.selected[at].min(len.saturating_sub(1));
-            let mut state = TableState::new().with_selected((at == self.focus).then_some(self.selected[at]));
-            let table = table.block(rule.clone()).row_highlight_style(selection);
-            frame.render_stateful_widget(table, area, &mut state);
-        }
+        self.host = self.host.min(hosts.saturating_sub(1));
+        let selected = (self.focus == Focus::Hosts).then_some(self.host);
+        draw_table(
+            frame,
+            lower,
+            ["HOST", "CONTAINERS", "RANGE", "FINDINGS", "PATHS"],
+            all_hosts,
+            selected,
+        );
 
         let mut details = Vec::from_iter(self.trouble.clone());
-        match (flows.get(self.selected[0]), survey.hosts.get(self.selected[1])) {
-            (Some((edge, _)), _) if self.focus == 0 => {
+        match (flows.get(self.flow), survey.hosts.get(self.host)) {
+            (Some((edge, [rate, _])), _) if self.focus == Focus::Flows => {
+                details.push(format!(
+                    "Connections: {rate:.1} per second, {} in the last hour",
+                    edge.connections
+                ));
                 details.extend(edge.rule.clone());
                 details.extend(edge.near_miss.iter().map(|text| format!("near miss: {text}")));
             }
-            (_, Some(host)) if self.focus == 1 => {
+            (_, Some(host)) if self.focus == Focus::Hosts => {
                 details.extend(host.findings.iter().map(|finding| finding.what.clone()));
                 details.extend(host.links.iter().filter_map(|(peer, link)| {
                     let (name, reason) = (survey.name_of(peer), link.reason.as_ref()?);
@@ -175,11 +216,36 @@ impl Screen {
         }
         details.extend(survey.gaps());
         let details = Paragraph::new(details.join("\n")).wrap(Wrap { trim: true });
-        frame.render_widget(details.block(rule), foot);
+        frame.render_widget(details.block(Block::new().borders(Borders::TOP)), foot);
     }
 }
 
-fn host_row(survey: &Survey, host: &Host) -> Row<'static> {
+/// Draws a table with the layout and colours of the other commands.
+fn draw_table<const N: usize>(
+    frame: &mut Frame<'_>,
+    area: Rect,
+    headings: [&str; N],
+    rows: impl Iterator<Item = (Severity, [String; N])>,
+    selected: Option<usize>,
+) {
+    let (severities, cells): (Vec<_>, Vec<_>) = rows.unzip();
+    let mut texts = table::layout(area.width.into(), headings, cells).into_iter();
+    let [head, body] = Layout::vertical([Length(2), Fill(1)]).areas(area);
+    let heading = Paragraph::new(texts.next().unwrap_or_default()).bold();
+    frame.render_widget(heading.block(Block::new().borders(Borders::TOP)), head);
+    let colour = Terminal::from_process().colour;
+    let items = texts.zip(severities).map(|(text, severity)| {
+        ListItem::new(text).fg(match (colour, severity) {
+            (Colour::Off, _) | (_, Severity::Note) => Color::Reset,
+            (Colour::On, Severity::Warning) => Color::Yellow,
+            (Colour::On, Severity::Problem) => Color::Red,
+        })
+    });
+    let list = List::new(items).highlight_style(Style::new().reversed());
+    frame.render_stateful_widget(list, body, &mut ListState::default().with_selected(selected));
+}
+
+fn host_row(survey: &Survey, host: &Host) -> (Severity, [String; 5]) {
     let mut counts = BTreeMap::<&str, usize>::new();
     for (peer, _) in survey.names().filter(|(peer, _)| *peer != host.peer) {
         *counts.entry(survey.path(host, peer)).or_default() += 1;
@@ -188,16 +254,13 @@ fn host_row(survey: &Survey, host: &Host) -> Row<'static> {
     let round_trips = host.links.values().filter_map(|link| link.round_trip_micros);
     let slowest = round_trips.max();
     paths.extend(slowest.map(|micros| format!("up to {}", units::latency(Duration::from_micros(micros)))));
-    let row = Row::new([
+    let cells = [
         host.name.clone(),
         host.containers.len().to_string(),
         format!("{:.1} %", host.share * 100.0),
-        paths.join(", "),
         host.findings.len().to_string(),
-    ]);
-    if host.findings.is_empty() {
-        row
-    } else {
-        row.yellow()
-    }
+        paths.join(", "),
+    ];
+    let worst = host.findings.iter().map(|finding| finding.severity()).min();
+    (worst.unwrap_or(Severity::Note), cells)
 }

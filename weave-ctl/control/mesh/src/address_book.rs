@@ -63,6 +63,15 @@ pub struct AddressBook {
 }
 
 impl AddressBook {
+    /// Returns the peer that most recently listened at an address.
+    pub(crate) fn last_at(&self, address: SocketAddr) -> Option<PeerName> {
+        let peers = self
+            .peers
+            .values()
+            .filter(|peer| peer.addresses.contains(&address));
+        peers.max_by_key(|peer| peer.seen).map(|peer| peer.name)
+    }
+
     /// Restores the peers saved by an earlier run.
     #[must_use]
     pub(crate) fn restore(list: Vec<KnownPeer>) -> Self {

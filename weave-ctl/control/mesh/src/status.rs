@@ -119,6 +119,12 @@ impl Mesh {
         self.address_book.get(peer)
     }
 
+    /// Returns the remembered peer that most recently listened at an address.
+    #[must_use]
+    pub fn remembered_at(&self, address: SocketAddr) -> Option<PeerName> {
+        self.address_book.last_at(address)
+    }
+
     /// Returns the owner of a short ID.
     #[must_use]
     pub fn short_id_owner(&self, id: ShortId) -> Option<PeerName> {

@@ -244,6 +244,10 @@ impl Sources<'_> {
             attempt: status.error.map(|error| Attempt {
                 error: error.to_string(),
                 code: error.kind,
+                peer: gossip
+                    .mesh
+                    .remembered_at(status.address)
+                    .map(|peer| peer.to_string()),
                 retry_seconds: wait.map(|wait| wait.as_secs()),
             }),
         };

@@ -22,11 +22,14 @@ use output::note;
 /// # Errors
 /// The command's own, or if the runtime can't be started.
 pub fn block_on<T>(future: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    tokio::runtime::Builder::new_current_thread()
+    let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|e| failure!("cannot start the runtime: {e}"))?
-        .block_on(future)
+        .map_err(|e| failure!("cannot start the runtime: {e}"))?;
+    let result = runtime.block_on(future);
+    // A blocked name lookup must not outlast the time limit of a command.
+    runtime.shutdown_timeout(std::time::Duration::from_secs(5));
+    result
 }
 
 /// Fails unless the user is root.

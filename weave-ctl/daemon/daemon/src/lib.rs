@@ -2,6 +2,7 @@
 //! and stop.
 
 mod admission;
+mod attachments;
 mod connections;
 mod daemon;
 pub mod data_loss;
@@ -12,6 +13,7 @@ pub mod host_key;
 pub mod inventory;
 mod known_addresses;
 mod kubernetes;
+pub mod last_error;
 pub mod lock;
 mod log_limit;
 mod logging;

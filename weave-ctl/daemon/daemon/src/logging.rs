@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::io;
+use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Instant, SystemTime};
 
@@ -28,6 +29,8 @@ const MAX_LENGTH: usize = 2048;
 /// Formatter that suppresses frequent lines, so that they do not fill the disk. Debug lines are never suppressed.
 struct LineFormatter {
     format: LogFormat,
+    /// Directory in which the latest error is recorded.
+    run_dir: Option<PathBuf>,
     limiter: Mutex<LogLimiter>,
     /// Budget of each log statement of the program.
     budgets: Mutex<HashMap<Identifier, Budget>>,
@@ -98,6 +101,11 @@ where
         let Some(remarks) = self.admit(event.metadata(), &line) else {
             return Ok(());
         };
+        if *event.metadata().level() == tracing::Level::ERROR
+            && let Some(run_dir) = &self.run_dir
+        {
+            crate::last_error::record(run_dir, &line);
+        }
         match self.format {
             LogFormat::Text => writeln!(
                 writer,
@@ -174,13 +182,14 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for SpanFields {
     }
 }
 
-/// Starts logging to standard error.
-pub(crate) fn init(level: LevelFilter, format: LogFormat) {
+/// Starts logging to standard error. With `run_dir`, errors also go to [`crate::last_error`].
+pub(crate) fn init(level: LevelFilter, format: LogFormat, run_dir: Option<PathBuf>) {
     let subscriber = tracing_subscriber::fmt()
         // Internal errors would go to standard error too, and panic when the log's disk is full.
         .log_internal_errors(false)
         .event_format(LineFormatter {
             format,
+            run_dir,
             limiter: Mutex::default(),
             budgets: Mutex::default(),
             started: Instant::now(),

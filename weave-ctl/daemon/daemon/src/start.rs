@@ -57,7 +57,12 @@ const MIN_OPEN_FILES: u64 = 1024;
 /// If the daemon cannot start, for example because a port is in use, the store is damaged, or the options
 /// contradict the saved state; or if its loop or a task that manages the host fails later.
 pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
-    crate::logging::init(options.log_level, options.config.log_format);
+    crate::logging::init(
+        options.log_level,
+        options.config.log_format,
+        Some(options.paths.run_dir.clone()),
+    );
+    crate::last_error::record_panics(&options.paths.run_dir);
     if let Some(error) = &options.file_error {
         tracing::warn!(%error, "the configuration file is refused");
     }
@@ -102,6 +107,7 @@ pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
             } else {
                 let is_restarted = signals.is_terminated && is_supervised;
                 standby.exit(is_restarted || reason == ExitReason::HandOver).await;
+                crate::last_error::clear(&options.paths.run_dir);
                 return anyhow::Ok(is_restarted);
             }
             options.resume = true;
@@ -464,7 +470,14 @@ fn serve_http(
         is_ready: Arc::new(AtomicBool::new(false)),
     };
     let allows_inspection = is_encrypted || parts.options.config.allow_inspection;
-    let own = (parts.options.nickname.clone(), allows_inspection);
+    let own = weave_inspect::Settings {
+        name: parts.options.nickname.clone(),
+        is_open: allows_inspection,
+        attachments: crate::attachments::source(
+            containers.endpoints.clone(),
+            parts.options.docker_api.clone(),
+        ),
+    };
     let (inspector, task) = Inspector::new(&parts.node, &parts.host, status.report.clone(), own);
     tasks.spawn(task);
     let host = http::Host {

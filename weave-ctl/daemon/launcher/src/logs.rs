@@ -55,10 +55,7 @@ pub fn reader(selection: &Selection, env: &Env) -> Result<Command, Failure> {
 }
 
 /// Returns the last 64 KiB of a log.
-///
-/// # Errors
-/// If the file can't be read.
-pub fn tail(log: &Path) -> io::Result<String> {
+pub(crate) fn tail(log: &Path) -> io::Result<String> {
     const LENGTH: u64 = 64 << 10;
     let mut file = File::open(log)?;
     let mut bytes = Vec::new();

@@ -118,6 +118,21 @@ pub fn check(path: Option<&Path>, env: &Env) -> Outcome {
     Ok(())
 }
 
+/// Returns the configuration of the next start. If the file is invalid, returns that of the last start, or the defaults.
+///
+/// # Errors
+/// If the saved values are invalid too.
+pub fn best_known(env: &Env) -> Result<weave_config::Config, Failure> {
+    if let Ok(config) = Layers::current(env).and_then(|layers| layers.config()) {
+        return Ok(config);
+    }
+    saved::read(&env.paths)
+        .ok()
+        .flatten()
+        .unwrap_or_default()
+        .config()
+}
+
 /// Edits the configuration, and restarts the daemon with it. Goes back if that breaks anything.
 fn change(env: &Env, edit: impl FnOnce(&mut Layers) -> Outcome) -> Result<Layer, Failure> {
     let paths = &env.paths;

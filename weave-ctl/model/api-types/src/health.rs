@@ -161,6 +161,9 @@ pub struct Attempt {
     /// Stable code of that error.
     #[serde(default)]
     pub code: ErrorKind,
+    /// Name of the peer that last listened at the address, if this host remembers one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub peer: Option<String>,
     /// Seconds until the next attempt. `None` if an attempt is running or, in state `failed`, if none will
     /// follow.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -52,6 +52,16 @@ pub fn duration(text: &str) -> Result<Duration, InvalidDuration> {
     parse(text).ok_or_else(|| InvalidDuration(text.to_owned()))
 }
 
+/// Parses a DNS time to live, in seconds: a plain number as in Weave Net, or a duration.
+pub(crate) fn ttl(text: &str) -> Result<u32, &'static str> {
+    let time = text.parse().ok().map(Duration::from_secs).or_else(|| parse(text));
+    let whole = time.filter(|time| time.subsec_nanos() == 0);
+    let seconds = whole.and_then(|time| i32::try_from(time.as_secs()).ok());
+    seconds
+        .map(i32::unsigned_abs)
+        .ok_or("give whole seconds from 0 to 2147483647, or a duration such as 5m")
+}
+
 fn parse(text: &str) -> Option<Duration> {
     let mut rest = text.strip_prefix('+').unwrap_or(text);
     if rest == "0" {

@@ -157,8 +157,8 @@ pub struct Config {
     /// bridge; without Docker, port 53 of the weave bridge's addresses and of 127.0.0.1]
     #[arg(long, value_name = "ENDPOINT", help_heading = "DNS")]
     pub dns_listen_address: Option<String>,
-    /// Time in seconds for which clients may cache answers from WeaveDNS
-    #[arg(long, value_name = "SECONDS", allow_hyphen_values = true, value_parser = clap::value_parser!(u32).range(..=i64::from(i32::MAX)), default_value = "1", help_heading = "DNS")]
+    /// How long clients may cache answers from WeaveDNS, in seconds or as a duration such as 5m
+    #[arg(long, value_name = "SECONDS", allow_hyphen_values = true, value_parser = crate::duration::ttl, default_value = "1", help_heading = "DNS")]
     pub dns_ttl: u32,
     /// Timeout for the upstream DNS servers, which resolve names outside the WeaveDNS domain
     #[arg(long, value_name = "DURATION", default_value = "5s", help_heading = "DNS")]

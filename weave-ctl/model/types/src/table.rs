@@ -1,40 +1,60 @@
 //! Tables for people.
 
+/// Number of spaces between columns.
+const GAP: usize = 2;
+
 /// Formats rows as left-aligned columns below their headings. Control characters are dropped, because cells may come
 /// from other hosts.
 pub fn render<const N: usize>(headings: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
-    render_within(usize::MAX, headings, rows)
+    layout(usize::MAX, headings, rows).concat()
 }
 
-/// As [`render`], with lines of at most `limit` characters. The widest columns lose the middle of their cells.
-pub fn render_within<const N: usize>(
+/// As [`render`], for a screen of `limit` columns. Returns the text of the headings, then that of each row.
+///
+/// No cell is cut, so names can be copied. If the table is too wide, its widest columns shrink, and a row continues on the
+/// next line after a cell that overflows, as in `df`.
+pub fn layout<const N: usize>(
     limit: usize,
     headings: [&str; N],
     rows: impl IntoIterator<Item = [String; N]>,
-) -> String {
+) -> Vec<String> {
     let printable = |row: [String; N]| row.map(|cell| cell.replace(char::is_control, ""));
     let rows = std::iter::once(headings.map(str::to_owned)).chain(rows);
     let rows: Vec<[String; N]> = rows.map(printable).collect();
     let mut widths: [usize; N] =
         std::array::from_fn(|at| rows.iter().map(|row| row[at].chars().count()).fold(0, usize::max));
-    while widths.iter().sum::<usize>() + 2 * N > limit.saturating_add(2)
-        && let Some(widest) = widths.iter_mut().max().filter(|width| **width > 1)
-    {
-        *widest -= 1;
-    }
-    let shortened = |cell: &str, width: usize| match cell.chars().count() {
-        length if length <= width => cell.to_owned(),
-        length => {
-            let end = cell.chars().skip(length - (width - 1) / 2);
-            cell.chars().take(width / 2).chain(['…']).chain(end).collect()
+    if let Some((last, others)) = widths.split_last_mut() {
+        // A long text in the last column is left to the terminal to wrap.
+        let needed = others.iter().sum::<usize>() + GAP * others.len() + (*last).min(limit / 2);
+        let mut excess = needed.saturating_sub(limit);
+        let mut columns = Vec::from_iter(others.iter_mut().zip(headings));
+        columns.sort_by_key(|(width, _)| std::cmp::Reverse(**width));
+        for (width, heading) in columns {
+            let cut = excess.min(width.saturating_sub(heading.len()));
+            *width -= cut;
+            excess -= cut;
         }
-    };
-    let line = |row: &[String; N]| {
-        let cells = row.iter().zip(widths);
-        let cells = cells.map(|(cell, width)| format!("{:<width$}  ", shortened(cell, width)));
-        format!("{}\n", cells.collect::<String>().trim_end())
-    };
-    rows.iter().map(line).collect()
+    }
+    rows.iter().map(|row| row_text(row, &widths)).collect()
+}
+
+fn row_text(cells: &[String], widths: &[usize]) -> String {
+    let mut text = String::new();
+    let mut cursor = 0;
+    let mut column = 0;
+    for (cell, width) in cells.iter().zip(widths) {
+        if !cell.is_empty() {
+            if cursor > 0 && cursor >= column {
+                text.push('\n');
+                cursor = 0;
+            }
+            text += &" ".repeat(column - cursor);
+            text += cell;
+            cursor = column + cell.chars().count();
+        }
+        column += width + GAP;
+    }
+    text + "\n"
 }
 
 #[cfg(test)]
@@ -44,6 +64,9 @@ mod tests {
         let rows = [["größer", ""], ["a\x1b[2J", "b"]].map(|row| row.map(str::to_owned));
         assert_eq!(super::render(["X", "Y"], rows), "X       Y\ngrößer\na[2J    b\n");
         let rows = [["0123456789", "ab"].map(str::to_owned)];
-        assert_eq!(super::render_within(9, ["X", "Y"], rows), "X      Y\n01…89  ab\n");
+        assert_eq!(
+            super::layout(9, ["X", "Y"], rows),
+            ["X      Y\n", "0123456789\n       ab\n"]
+        );
     }
 }

@@ -38,11 +38,13 @@ pub fn latency(time: Duration) -> String {
     }
 }
 
-/// Formats a time without rounding: `45s`, `30m`, `1h30m`.
+/// Formats a time without rounding: `45s`, `30m`, `1h30m`, and from two days on `7d`.
 #[must_use]
 pub fn duration(seconds: u64) -> String {
+    let days = if seconds < 2 * 86_400 { 0 } else { seconds / 86_400 };
     let parts = [
-        (seconds / 3600, 'h'),
+        (days, 'd'),
+        (seconds / 3600 - 24 * days, 'h'),
         (seconds / 60 % 60, 'm'),
         (seconds % 60, 's'),
     ];
@@ -73,7 +75,13 @@ mod tests {
         for (micros, text) in [(350, "0.35 ms"), (12_345, "12 ms"), (1_234_567, "1.2 s")] {
             assert_eq!(latency(Duration::from_micros(micros)), text);
         }
-        for (seconds, text) in [(0, "0s"), (90, "1m30s"), (3600, "1h"), (100_000, "27h46m40s")] {
+        for (seconds, text) in [
+            (0, "0s"),
+            (90, "1m30s"),
+            (3600, "1h"),
+            (604_800, "7d"),
+            (100_000, "27h46m40s"),
+        ] {
             assert_eq!(duration(seconds), text);
         }
     }

@@ -59,8 +59,13 @@ pub fn interface_address(given: IpNetwork) -> Checked {
     destination(given.ip())?;
     // Subnets of one or two addresses reserve none (RFC 3021, RFC 6164).
     let reserves = given.prefix() < if given.is_ipv4() { 31 } else { 127 };
+    // The first address of an IPv4 subnet is an ordinary one. In IPv6, all routers answer at it (RFC 4291).
     let why = "it is the address of the subnet itself; give an address in it, or net:SUBNET for any of them";
-    refuse_if(reserves && given.ip() == given.network(), given, why)?;
+    refuse_if(
+        reserves && given.is_ipv6() && given.ip() == given.network(),
+        given,
+        why,
+    )?;
     let why = "it is the broadcast address of the subnet; give another address in it";
     let is_broadcast = given.is_ipv4() && given.ip() == given.broadcast();
     refuse_if(reserves && is_broadcast, given, why)
@@ -142,7 +147,7 @@ mod tests {
         check(
             |text| interface_address(network(text).unwrap()),
             "10.32.0.1/12 10.32.1.0/12 10.32.0.255/12 10.0.0.0/31 10.0.0.1/31 10.0.0.0/32 169.254.1.1/16 240.0.0.1/4 \
-             8.8.8.8/8 fd00::1/64 fd00::/127 fd00::ffff/112",
+             10.32.0.0/12 10.0.0.4/30 8.8.8.8/8 fd00::1/64 fd00::/127 fd00::ffff/112",
             &[
                 (
                     "0.0.0.0/0 10.0.0.1/0 10.0.0.1/1 0.0.0.0/32 ::/0 fd00::1/0 ::1/64",
@@ -151,7 +156,7 @@ mod tests {
                 ("127.0.0.2/8 127.1.1.1/32 126.0.0.1/7 ::1/128", "loopback"),
                 ("224.0.0.1/24 239.1.1.1/32 192.168.0.1/2 ff02::1/64", "multicast"),
                 ("::ffff:10.0.0.1/120", "mapped"),
-                ("10.32.0.0/12 10.0.0.4/30 fd00::/64", "subnet itself"),
+                ("fd00::/64", "subnet itself"),
                 ("10.47.255.255/12 10.0.0.3/30", "broadcast"),
                 ("255.255.255.255/32", "nothing can be reached"),
             ],

@@ -45,9 +45,10 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         _ => format!(" (compared with the median of {} clocks)", others + 1),
     };
     let what = format!("{}{reference}", list(&text));
-    let finding = match worst > MAX_SKEW {
-        true => Finding::problem(Code::ClockSkew, what),
-        false => Finding::warning(Code::ClockSkew, what),
+    let finding = if worst > MAX_SKEW {
+        Finding::problem(Code::ClockSkew, what)
+    } else {
+        Finding::warning(Code::ClockSkew, what)
     };
     let step = "timedatectl set-ntp true (or chronyc makestep), on the hosts named above";
     found.push(finding.why(WHY).run(step));

@@ -38,6 +38,7 @@ pub enum Code {
     DaemonNotAnswering,
     DaemonNotRunning,
     DataDamaged,
+    DataIncompatible,
     DiskFull,
     DnsPort,
     DockerNetwork,
@@ -130,7 +131,8 @@ impl Code {
     #[must_use]
     pub fn causes(self) -> &'static [Self] {
         match self {
-            Self::Restarting => &[Self::PortTaken, Self::DataDamaged],
+            Self::Restarting => &[Self::PortTaken, Self::DataDamaged, Self::DataIncompatible],
+            Self::DaemonNotRunning => &[Self::DataIncompatible],
             Self::NotSaved => &[Self::DiskFull],
             Self::BridgeMissing | Self::BridgeDown | Self::PortMissing => &[Self::NotRepaired],
             Self::ContainerUnplugged => &[Self::BridgeMissing],
@@ -144,7 +146,15 @@ impl Code {
             Self::NoQuorum | Self::AllOwnersUnreachable => {
                 &[Self::PasswordDiffers, Self::IncompatibleVersion]
             }
-            Self::PeersLost => &[Self::TargetUnreachable],
+            // Every host notices a missing owner, but only some dial it, so the owner stands for all these findings.
+            Self::TargetUnreachable | Self::PeerNotAnswering => {
+                &[Self::OwnerUnreachable, Self::AllOwnersUnreachable]
+            }
+            Self::PeersLost => &[
+                Self::TargetUnreachable,
+                Self::OwnerUnreachable,
+                Self::AllOwnersUnreachable,
+            ],
             Self::NoRoute | Self::HalfEstablished => &[Self::PathBroken, Self::ConnectionPending],
             Self::PartialMesh => &[Self::ConnectionLimit],
             _ => &[],
@@ -160,6 +170,12 @@ impl Code {
             Self::PathBroken | Self::ConnectionPending => &[Self::NotRepaired, Self::BridgeMissing],
             _ => &[],
         }
+    }
+
+    /// Returns whether the finding is about the whole cluster, although each host words it from its own side.
+    #[must_use]
+    pub fn is_cluster_wide(self) -> bool {
+        matches!(self, Self::MtuDiffers | Self::VersionMix)
     }
 
     /// Returns whether the finding is about a pair of hosts, each of which reports it about the other.

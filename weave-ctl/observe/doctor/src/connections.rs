@@ -35,7 +35,8 @@ impl View<'_> {
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let router = &view.report.router;
     let mut found = Vec::new();
-    let mut unreached: BTreeMap<&str, BTreeMap<&str, String>> = BTreeMap::new();
+    // Targets by error and by the peer that last answered there.
+    let mut unreached: BTreeMap<(&str, Option<&str>), BTreeMap<&str, String>> = BTreeMap::new();
     for connection in &router.connections {
         if let Some(attempt) = &connection.attempt {
             if is_refusal(attempt) {
@@ -47,7 +48,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                     None => connection.address.clone(),
                 };
                 unreached
-                    .entry(&attempt.error)
+                    .entry((&attempt.error, attempt.peer.as_deref()))
                     .or_default()
                     .insert(&connection.address, next);
             }
@@ -69,23 +70,28 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             Finding::warning(Code::TargetUnresolved, why.clone())
                 .why("this host cannot connect to a peer that was given by name; it looks the name up again from time to time")
                 .run("add the name to DNS or /etc/hosts, or give an IPv4 address: weave connect ADDR")
-                .run(format!("weave forget {target}, if this peer is not needed any more")),
+                .run(format!(
+                    "weave forget {target}, if this peer is not needed any more"
+                )),
         );
     }
-    let lost = router.attempts().filter_map(|(connection, attempt)| {
-        let is_unreported = !is_refusal(attempt) && view.target(&connection.address).is_none();
-        is_unreported.then(|| format!("{}: {}", connection.address, attempt.error))
-    });
-    let lost: Vec<String> = lost.collect();
+    let mut lost = Vec::new();
+    let mut lost_peers = BTreeSet::new();
+    for (connection, attempt) in router.attempts() {
+        if !is_refusal(attempt) && view.target(&connection.address).is_none() {
+            lost.push(format!("{}: {}", connection.address, attempt.error));
+            lost_peers.insert(attempt.peer.as_ref().unwrap_or(&connection.address));
+        }
+    }
     if view.remotes().next().is_none() && !lost.is_empty() {
         let what = format!("no peer answers at its last address: {}", list(&lost));
         let lost = Finding::warning(Code::PeersLost, what)
             .why("this host has lost all its peers, and keeps trying to reach them");
-        found.push(match unreached.is_empty() {
-            true => lost
-                .run("check that weave runs on those hosts, and that this host can reach them over the network")
-                .run("weave connect ADDR, if they have new addresses; weave rmpeer NAME, if they will not return"),
-            false => lost.run("fix target-unreachable first: hosts behind NAT take no connections, and return with their relay"),
+        found.push(if unreached.is_empty() {
+            lost.run("check that weave runs on those hosts, and that this host can reach them over the network")
+                .run("weave connect ADDR, if they have new addresses; weave rmpeer NAME, if they will not return")
+        } else {
+            lost.run("fix target-unreachable first: hosts behind NAT take no connections, and return with their relay")
         });
     }
     // Peers without a direct connection are covered by the check of the topology.
@@ -98,15 +104,20 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         );
         found.push(
             Finding::note(Code::PeerNotAnswering, what)
+                .about(lost_peers)
                 .run("weave rmpeer NAME, if one will not return")
                 .temporary(),
         );
     }
-    for (error, targets) in unreached {
+    for ((error, peer), targets) in unreached {
+        let subjects = match peer {
+            Some(peer) => vec![peer],
+            None => targets.keys().copied().collect(),
+        };
         let shown = list(&Vec::from_iter(targets.values().cloned()));
         found.push(
             Finding::warning(Code::TargetUnreachable, format!("{shown}: {error}"))
-                .about(targets.keys())
+                .about(subjects)
                 .why("this host cannot connect to a peer that was given at its start or to 'weave connect'")
                 .run("start weave on that host, or allow TCP connections to it in the firewalls")
                 .run("weave forget TARGET, if it will not return"),
@@ -117,10 +128,10 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
 
 /// Finding about a connection on which no overlay works.
 fn without_overlay(view: &View<'_>, connection: &Connection) -> Option<Finding> {
-    let remote = connection
-        .remote
-        .as_ref()
-        .filter(|_| connection.state == State::Pending)?;
+    if connection.state != State::Pending {
+        return None;
+    }
+    let remote = connection.remote.as_ref()?;
     let ends = format!(
         "this host and {} ({})",
         view.names.display(&remote.name),

@@ -39,7 +39,8 @@ fn refused_source(refusal: &Refusal) -> Finding {
     let finding = Finding::warning(Code::SourceRefused, what)
         .why("a container may send only from the addresses that it was given");
     let allow = |sources: &str| format!("weave attach --allow-source {sources} {container}");
-    match (address.filter(|_| mac.is_none()), &refusal.holder) {
+    let address = if mac.is_none() { address.as_ref() } else { None };
+    match (address, &refusal.holder) {
         (Some(_), Some(holder)) => finding.run(format!("{holder} has this address, and no network of --allow-source includes it: stop {container}, or let it use another one")),
         (Some(address), None) if address.is_unspecified() => finding.run(format!("for a DHCP client: {}", allow("SUBNET_OF_THE_LEASES"))),
         (Some(address), None) => {

@@ -22,6 +22,14 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
                 .temporary(),
         );
     }
+    if let Data::Incompatible(why) = &facts.data {
+        found.push(
+            Finding::problem(Code::DataIncompatible, why.clone())
+                .why("the daemon cannot start with this data")
+                .run("install the version of weave that wrote it")
+                .run("or start over: weave reset --force, then weave init or weave join"),
+        );
+    }
     if let Data::Bad(why) = &facts.data {
         found.push(
             Finding::problem(Code::DataDamaged, why.clone())
@@ -165,6 +173,9 @@ fn not_running(facts: &HostFacts) -> Finding {
     }
     what.push_str(&last_error(facts));
     let finding = Finding::problem(Code::DaemonNotRunning, what).why(NO_DAEMON);
+    if matches!(facts.data, Data::Incompatible(_)) {
+        return finding;
+    }
     if never_launched {
         return finding
             .run("weave init, to create a network")

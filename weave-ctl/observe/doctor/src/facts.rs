@@ -25,7 +25,7 @@ pub struct HostFacts {
     pub open_files: Option<(u64, u64)>,
     /// Whether the daemon has crashed and is about to be restarted.
     pub restarting: bool,
-    /// Latest error in the daemon's log.
+    /// Latest error that the daemon recorded.
     pub last_error: Option<String>,
     /// Whether the host has data, options, a password or a key of a network.
     pub is_set_up: bool,
@@ -137,6 +137,8 @@ pub enum Data {
     Good,
     /// The file is damaged, with the reason and what to do.
     Bad(String),
+    /// Another version of weave wrote the file in a format that this one cannot read; with the details.
+    Incompatible(String),
 }
 
 /// Program that uses a port of the daemon.

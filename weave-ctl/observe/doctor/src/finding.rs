@@ -142,3 +142,9 @@ pub fn link_causes(findings: &mut [Finding]) {
         finding.follows_from = causes;
     }
 }
+
+/// Returns whether two findings may be about the same thing. A finding without subjects is about the whole host.
+#[must_use]
+pub fn subjects_overlap(one: &[String], other: &[String]) -> bool {
+    one.is_empty() || other.is_empty() || one.iter().any(|subject| other.contains(subject))
+}

@@ -71,9 +71,10 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
     if let Some(disk) = facts.disk.as_ref().filter(|disk| disk.free < LOW_DISK) {
         let (free, total, path) = (disk.free >> 20, disk.total >> 20, &disk.path);
         let what = format!("{free} MB of {total} MB are free on the disk that holds {path}");
-        let finding = match disk.free < FULL_DISK {
-            true => Finding::problem(Code::DiskFull, what),
-            false => Finding::warning(Code::DiskFull, what),
+        let finding = if disk.free < FULL_DISK {
+            Finding::problem(Code::DiskFull, what)
+        } else {
+            Finding::warning(Code::DiskFull, what)
         };
         found.push(
             finding
@@ -161,10 +162,11 @@ fn firewall_drops(blocking: &BlockingChain) -> Finding {
     let what = format!("the firewall's chain '{chain}' drops {traffic}");
     let why =
         "weave does not change firewall tables of other programs, and cannot accept packets that they drop";
-    let found = match blocking.routed {
-        true => Finding::warning(Code::FirewallDrops, what)
-            .why("weave cannot accept packets that another firewall table drops; no change is needed if you want to keep other machines out"),
-        false => Finding::problem(Code::FirewallDrops, what).why(why),
+    let found = if blocking.routed {
+        Finding::warning(Code::FirewallDrops, what)
+            .why("weave cannot accept packets that another firewall table drops; no change is needed if you want to keep other machines out")
+    } else {
+        Finding::problem(Code::FirewallDrops, what).why(why)
     };
     let found = found.run(&blocking.remedy);
     if blocking.is_remedy_permanent {
@@ -300,7 +302,10 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
         finding.temporary = report.is_some();
         found.push(finding);
     }
-    let bridge = facts.bridge.as_ref().filter(|_| report.is_some());
+    if report.is_none() {
+        return;
+    }
+    let bridge = facts.bridge.as_ref();
     let Some(bridge) = bridge.filter(|bridge| !bridge.without_program.is_empty()) else {
         return;
     };
@@ -311,9 +316,10 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
     );
     for port in &bridge.without_program {
         let replug = format!("ip link set {port} nomaster && ip link set {port} master {name}");
-        finding = match is_container(port) {
-            true => finding.run(replug).fix(Fix::Replug { port: port.clone() }),
-            false => finding.run(relaunch),
+        finding = if is_container(port) {
+            finding.run(replug).fix(Fix::Replug { port: port.clone() })
+        } else {
+            finding.run(relaunch)
         };
     }
     found.push(finding.temporary());

@@ -34,7 +34,7 @@ pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
     let (established, one_way): (Vec<_>, Vec<_>) =
         in_state(State::Established).partition(|one| is_mutual(report, one));
     let pending = [in_state(State::Pending).collect(), one_way].concat();
-    let problems = problems(&view, &pending, !established.is_empty());
+    let problems = problems(&view, &pending, &established);
     let is_alone = router.connections.is_empty() && router.targets.is_empty();
     let name = &router.nick_name;
     let mut lines = vec![match established.len() {
@@ -82,7 +82,8 @@ pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
 }
 
 /// Returns the problems of the connections. `pending` are those that carry no traffic yet.
-fn problems(view: &View<'_>, pending: &[&Connection], has_joined: bool) -> Vec<Finding> {
+fn problems(view: &View<'_>, pending: &[&Connection], established: &[&Connection]) -> Vec<Finding> {
+    let has_joined = !established.is_empty();
     let router = &view.report.router;
     let mut problems = [hosts::check(view), connections::check(view), ring::check(view)].concat();
     problems.retain(|finding| {
@@ -170,9 +171,11 @@ fn encryption(report: &Report, established: &[&Connection]) -> String {
     let remotes = established.iter().filter(is_plain).flat_map(|one| &one.remote);
     let plain = Vec::from_iter(remotes.map(|remote| remote.nick_name.clone()));
     let port = report.router.port;
-    match report.router.encryption {
-        false => format!("none. Without a password, everyone who reaches TCP {port} can join"),
-        true if plain.is_empty() => "on".to_owned(),
-        true => format!("on, except to hosts in trusted subnets: {}", list(&plain)),
+    if !report.router.encryption {
+        format!("none. Without a password, everyone who reaches TCP {port} can join")
+    } else if plain.is_empty() {
+        "on".to_owned()
+    } else {
+        format!("on, except to hosts in trusted subnets: {}", list(&plain))
     }
 }

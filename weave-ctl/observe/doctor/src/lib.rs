@@ -33,7 +33,7 @@ mod versions;
 pub use code::Code;
 pub use containers::ambiguous_names;
 pub use facts::HostFacts;
-pub use finding::{Finding, Fix, Severity, link_causes};
+pub use finding::{Finding, Fix, Severity, link_causes, subjects_overlap};
 use names::Names;
 use weave_api_types::{Remote, Report};
 
@@ -99,25 +99,24 @@ pub fn findings(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
 /// nor a second check. So `doctor` cannot be content while `status` is not.
 #[must_use]
 pub fn troubles(report: &Report) -> Vec<String> {
-    lasting_findings(report, false)
+    lasting_findings(report, HostFacts::default())
         .map(|finding| finding.what)
         .collect()
 }
 
-/// As [`troubles`], each with its ID and its first remedy. `no_portmap`: see [`HostFacts::no_portmap`].
-pub fn lasting(report: &Report, no_portmap: bool) -> impl Iterator<Item = (&'static str, String)> {
-    lasting_findings(report, no_portmap).map(|finding| match finding.run.first() {
+/// As [`troubles`], each with its ID and its first remedy. `known` has the facts that the caller knows.
+pub fn lasting(report: &Report, known: HostFacts) -> impl Iterator<Item = (&'static str, String)> {
+    lasting_findings(report, known).map(|finding| match finding.run.first() {
         Some(remedy) => (finding.id.into(), format!("{}. To do: {remedy}", finding.what)),
         None => (finding.id.into(), finding.what),
     })
 }
 
 /// As [`lasting`], but returns the whole findings.
-pub fn lasting_findings(report: &Report, no_portmap: bool) -> impl Iterator<Item = Finding> {
+pub fn lasting_findings(report: &Report, known: HostFacts) -> impl Iterator<Item = Finding> {
     let facts = HostFacts {
         version: report.version.clone(),
-        no_portmap,
-        ..HostFacts::default()
+        ..known
     };
     // The status of Weave Net has no such lines.
     let found = report.process.as_ref().map(|_| findings(Some(report), &facts));

@@ -15,8 +15,11 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         .filter_map(|map| Some((map, map.seconds_ago.filter(|ago| *ago < RECENT)?)))
         .collect();
     let times: u64 = recent.iter().map(|(map, _)| map.times).sum();
+    if times < MIN_REPAIRS {
+        return Vec::new();
+    }
     let last = recent.iter().map(|(_, ago)| *ago).min();
-    let Some(last) = last.filter(|_| times >= MIN_REPAIRS).map(seconds) else {
+    let Some(last) = last.map(seconds) else {
         return Vec::new();
     };
     let describe = |(map, _): &(&MapRepairs, _)| format!("{} ({} entries)", map.name, map.entries);

@@ -17,9 +17,10 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let mut path_too_small: BTreeMap<(u32, u32), Vec<String>> = BTreeMap::new();
     for (connection, remote) in view.report.router.remotes() {
         // IPv6 addresses are in brackets.
-        let overhead = match connection.address.starts_with('[') {
-            true => weave_common::OVERHEAD_IPV6,
-            false => weave_common::OVERHEAD,
+        let overhead = if connection.address.starts_with('[') {
+            weave_common::OVERHEAD_IPV6
+        } else {
+            weave_common::OVERHEAD
         };
         let name = view.names.display(&remote.name);
         // Weave Net's default is not reported: hosts have it during a migration, and keep it for running containers.
@@ -28,8 +29,10 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             different.entry(mtu).or_default().push(name.clone());
         }
         // Sleeve, the overlay in userspace, splits frames to fit the path, so a small path MTU does no harm there.
-        let path_mtu = remote.path_mtu.filter(|_| remote.overlay != "sleeve");
-        if let Some(mtu) = path_mtu.filter(|mtu| ours + overhead > *mtu) {
+        if remote.overlay != "sleeve"
+            && let Some(mtu) = remote.path_mtu
+            && ours + overhead > mtu
+        {
             path_too_small.entry((mtu, overhead)).or_default().push(name);
         }
     }
@@ -47,12 +50,18 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             _ => finding,
         });
     }
-    for (mtu, names) in different {
-        let what = format!("the overlay's MTU is {ours} here, and {mtu} on {}", list(&names));
+    if let Some(&smallest) = different.keys().next() {
+        let groups = different
+            .iter()
+            .map(|(mtu, names)| format!("{mtu} on {}", list(names)));
+        let what = format!(
+            "the overlay's MTU is {ours} here, and {}",
+            Vec::from_iter(groups).join("; ")
+        );
         found.push(
             Finding::note(Code::MtuDiffers, what)
                 .why("each pair of hosts uses the smaller MTU; larger packets are rejected as too big, and the sender retries with smaller ones")
-                .run(format!("to use the same MTU everywhere: weave options set --mtu {} on all hosts", ours.min(mtu))),
+                .run(format!("to use the same MTU everywhere: weave options set --mtu {} on all hosts", ours.min(smallest))),
         );
     }
     found

@@ -78,12 +78,14 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         if !collision.outcome.is_empty() {
             what.push_str(&format!(": {}", collision.outcome));
         }
-        found.push(match collision.resolves_itself {
-            true => Finding::note(Code::NameCollision, what)
-                .why("the hosts are clones of each other; nothing needs to be done"),
-            false if view.report.network.is_some() => Finding::problem(Code::NameCollision, what)
-                .run("weave hosts, on both, says which one is the clone"),
-            false => name_collision(what),
+        found.push(if collision.resolves_itself {
+            Finding::note(Code::NameCollision, what)
+                .why("the hosts are clones of each other; nothing needs to be done")
+        } else if view.report.network.is_some() {
+            Finding::problem(Code::NameCollision, what)
+                .run("weave hosts, on both, says which one is the clone")
+        } else {
+            name_collision(what)
         });
     }
     for (connection, attempt) in router.attempts() {

@@ -9,6 +9,9 @@ use weave_ipam::operations::EXPOSE;
 
 use super::{Code, Finding, Fix, View, list, seconds};
 
+/// Advice for a host that should be reachable.
+const BRING_BACK: &str = "to bring a host back: start weave there, allow TCP connections to it in the firewalls, or give its new address to 'weave connect'";
+
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
     if let Some(ipam) = &view.report.ipam {
@@ -136,8 +139,10 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
         let what = format!("this host has no connection, and so reaches none of {names}");
         return found.push(
             Finding::warning(Code::OwnerUnreachable, what)
+                .about(unreachable.keys())
                 .why("some of them may be running: hosts behind NAT reach each other only while one with an open port runs")
-                .run("weave status connections, which shows the hosts that this one dials"),
+                .run("weave status connections, which shows the hosts that this one dials")
+                .run(BRING_BACK),
         );
     }
     for (name, (size, since)) in unreachable {
@@ -148,6 +153,7 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
         );
         found.push(Finding::warning(Code::OwnerUnreachable, what).about([name]).why("other hosts cannot use these addresses until the peer returns or is removed")
             .run(remove(name))
+            .run(BRING_BACK)
             .run("or on all hosts: weave options set --reclaim-after DURATION, which removes such peers automatically"),
         );
     }

@@ -54,7 +54,11 @@ fn default_subnet(ipam: &Ipam) -> Option<(u64, u64)> {
 }
 
 fn free_space(ipam: &Ipam, found: &mut Vec<Finding>) {
-    let whole = reachable_free(ipam).filter(|_| !ipam.entries.is_empty());
+    let whole = if ipam.entries.is_empty() {
+        None
+    } else {
+        reachable_free(ipam)
+    };
     let whole = whole.map(|free| (free, ipam.range_num_ips));
     let is_low = |(free, total): &(u64, u64)| free.saturating_mul(10) < *total;
     let subnet = default_subnet(ipam).filter(is_low);
@@ -75,7 +79,7 @@ fn free_space(ipam: &Ipam, found: &mut Vec<Finding>) {
     found.push(
         finding
             .why("without free addresses, new containers wait forever")
-            .run("remove containers that are not needed; weave ps lists those on this host")
+            .run("remove containers that are not needed; weave ls lists them")
             .run("weave rmpeer NAME, for hosts that will not return, to use their addresses")
             .run("or change to a larger --ipalloc-range, on all hosts at the same time"),
     );

@@ -307,7 +307,7 @@ fn a_healthy_cluster_has_no_findings() {
     let found = with(&[], &host());
     assert_eq!(found, []);
     assert!(text::is_healthy(&found));
-    assert_eq!(text::for_people(&found, Colour(true)), "nothing to repair\n");
+    assert_eq!(text::for_people(&found, Colour::On), "nothing to repair\n");
 }
 
 #[test]
@@ -650,7 +650,7 @@ fn output_as_text_and_json() {
             ..host()
         },
     );
-    let text = text::for_people(&found, Colour(false));
+    let text = text::for_people(&found, Colour::Off);
     let heads: Vec<&str> = text.lines().filter(|line| !line.starts_with(' ')).collect();
     assert_eq!(
         heads,
@@ -664,7 +664,7 @@ fn output_as_text_and_json() {
             "1 problem, 2 warnings; 1 can be repaired with 'weave-ctl doctor --fix'"
         ]
     );
-    assert!(!text.contains('\x1b') && text::for_people(&found, Colour(true)).contains('\x1b'));
+    assert!(!text.contains('\x1b') && text::for_people(&found, Colour::On).contains('\x1b'));
     let json: Value = serde_json::from_str(&text::for_scripts(&found, None).unwrap()).unwrap();
     assert_eq!(
         (&json["problems"], &json["warnings"], &json["notes"]),
@@ -709,7 +709,7 @@ fn an_effect_is_reported_under_its_cause_unless_it_is_about_another_peer() {
     let pending = ("/Router/Connections/0/State", json!("pending"));
     let printed = |route| {
         let found = with(&[pending.clone(), (route, json!(ONE))], &host());
-        text::for_people(&found, Colour(false))
+        text::for_people(&found, Colour::Off)
     };
     let same = printed("/Router/UnicastRoutes/1/Dest");
     assert!(
@@ -736,4 +736,46 @@ fn every_code_is_documented_and_does_not_follow_from_itself() {
             causes.extend(cause.causes());
         }
     }
+}
+
+#[test]
+fn a_host_that_is_down_counts_once() {
+    let printed = |peer: Option<&str>| {
+        let failed = json!({"Address": "172.30.0.2:6783", "Outbound": true, "State": "failed", "Info": "",
+                            "Attempt": {"Error": "no", "Code": "refused", "Peer": peer}});
+        let changes = [
+            ("/Router/Connections/0", failed),
+            ("/IPAM/Entries/1/IsKnownPeer", json!(false)),
+        ];
+        text::for_people(&with(&changes, &host()), Colour::Off)
+    };
+    assert!(printed(Some(TWO)).contains("causes target-unreachable"));
+    assert!(printed(None).contains("\n  target-unreachable"));
+}
+
+#[test]
+fn all_differing_mtus_are_one_finding() {
+    let changes = [
+        ("/Router/Connections/0/Remote/MTU", json!(1350)),
+        ("/Router/Connections/1/Remote/MTU", json!(1300)),
+    ];
+    only(
+        &with(&changes, &host()),
+        "mtu-differs",
+        Severity::Note,
+        &["1350 on h2", "1300 on h3", "--mtu 1300"],
+    );
+}
+
+#[test]
+fn data_of_another_version_cannot_be_resumed() {
+    let facts = HostFacts {
+        data: Data::Incompatible("too old".to_owned()),
+        answer: Answer::NoConnection(String::new()),
+        lock_holder: None,
+        ..host()
+    };
+    let found = findings(None, &facts);
+    assert!(text::for_people(&found, Colour::Off).contains("1 problem,"));
+    assert!(!text::for_scripts(&found, None).unwrap().contains("--resume"));
 }

@@ -2,17 +2,34 @@
 
 use serde::Serialize;
 
-use super::{Finding, Severity};
+use super::{Finding, Severity, subjects_overlap};
 
 /// Whether the text is coloured with escape sequences, which suits terminals only.
-#[derive(Debug, Clone, Copy)]
-pub struct Colour(pub bool);
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Colour {
+    On,
+    Off,
+}
 
-/// Severities with their headings, and the escape sequences that colour these.
-const HEADINGS: [(Severity, &str, &str); 3] = [
-    (Severity::Problem, "PROBLEMS", "\x1b[1;31m"),
-    (Severity::Warning, "WARNINGS", "\x1b[1;33m"),
-    (Severity::Note, "NOTES", "\x1b[1m"),
+impl Colour {
+    /// Applies the colour rule of all commands: problems are red, warnings are yellow, and everything else is plain.
+    #[must_use]
+    pub fn paint(self, severity: Severity, text: &str) -> String {
+        let code = match (self, severity) {
+            (Self::Off, _) | (_, Severity::Note) => return text.to_owned(),
+            (Self::On, Severity::Problem) => 31,
+            (Self::On, Severity::Warning) => 33,
+        };
+        let (visible, end) = text.split_at(text.trim_end().len());
+        format!("\x1b[{code}m{visible}\x1b[0m{end}")
+    }
+}
+
+/// Severities with their headings, the worst first.
+pub const HEADINGS: [(Severity, &str); 3] = [
+    (Severity::Problem, "PROBLEMS\n"),
+    (Severity::Warning, "WARNINGS\n"),
+    (Severity::Note, "NOTES\n"),
 ];
 
 /// Returns the findings of a severity that follow from no other.
@@ -27,7 +44,10 @@ fn count(findings: &[Finding], severity: Severity) -> usize {
 
 /// Appends the findings that follow from `cause`, directly or not, and removes them from `pending`.
 fn push_effects(text: &mut String, cause: &Finding, pending: &mut Vec<&Finding>) {
-    let effects = Vec::from_iter(pending.extract_if(.., |one| one.follows_from.contains(&cause.id)));
+    let follows = |one: &mut &Finding| {
+        one.follows_from.contains(&cause.id) && subjects_overlap(&one.subjects, &cause.subjects)
+    };
+    let effects = Vec::from_iter(pending.extract_if(.., follows));
     for effect in effects {
         text.push_str(&format!("    causes {}: {}\n", effect.id, effect.what));
         push_effects(text, effect, pending);
@@ -45,15 +65,12 @@ pub fn is_healthy(findings: &[Finding]) -> bool {
 pub fn for_people(findings: &[Finding], colour: Colour) -> String {
     let mut text = String::new();
     let mut pending = Vec::from_iter(findings);
-    for (severity, title, escape) in HEADINGS {
+    for (severity, title) in HEADINGS {
         let group = root_causes(findings, severity);
         if group.is_empty() {
             continue;
         }
-        text.push_str(&match colour {
-            Colour(true) => format!("{escape}{title}\x1b[0m\n"),
-            Colour(false) => format!("{title}\n"),
-        });
+        text.push_str(&colour.paint(severity, title));
         for finding in group {
             text.push_str(&format!("  {}: {}\n", finding.id, finding.what));
             if !finding.why.is_empty() {

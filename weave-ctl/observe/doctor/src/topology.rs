@@ -130,10 +130,17 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
         let seen = list(&Vec::from_iter(
             router.translated_addresses.iter().map(ToString::to_string),
         ));
-        found.push(Finding::note(Code::BehindNat, format!("this host is behind NAT: its neighbours see it at {seen}")).why(match router.encryption {
-            true => "traffic to hosts without a connection starts relayed, and goes directly if the routers allow it",
-            false => "traffic to hosts without a connection stays relayed, as direct paths need a password or host keys",
-        }));
+        found.push(
+            Finding::note(
+                Code::BehindNat,
+                format!("this host is behind NAT: its neighbours see it at {seen}"),
+            )
+            .why(if router.encryption {
+                "traffic to hosts without a connection starts relayed, and goes directly if the routers allow it"
+            } else {
+                "traffic to hosts without a connection stays relayed, as direct paths need a password or host keys"
+            }),
+        );
     }
     if router.peer_discovery && !sealed.is_empty() {
         found.push(

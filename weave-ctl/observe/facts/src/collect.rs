@@ -15,7 +15,6 @@ use weave_daemon::store::{self, Store, StoreError};
 use weave_dns_server::server::PORT;
 use weave_doctor::HostFacts;
 use weave_doctor::facts::{Answer, Bridge, CutOff, Data, Disk, PortRules, PortUser};
-use weave_launcher::launch::layers::Layers;
 use weave_linux::bridge::{HOST_END, TAP};
 use weave_linux::firewall::{Traffic, blocking_chains, mesh_ports};
 use weave_linux::link::Link;
@@ -29,7 +28,6 @@ use crate::{Env, Paths};
 
 /// Time limit for the daemon's report, and for the firewall's rules.
 const TIMEOUT: Duration = Duration::from_secs(10);
-const MAX_LINE_LENGTH: usize = 200;
 
 /// Input of the checks.
 pub struct Observations {
@@ -52,7 +50,7 @@ pub(super) async fn collect(env: &Env) -> Observations {
         lock_holder,
         open_files: lock_holder.and_then(open_files),
         restarting: no_daemon && presence::is_restart_pending(&env.paths.run_dir),
-        last_error: last_error(&env.paths.log()),
+        last_error: weave_daemon::last_error::read(&env.paths.run_dir),
         is_set_up: weave_client::advice::is_set_up(&env.paths),
         kernel: kernel(),
         no_bpffs: (!in_bpffs(&env.paths.bpf_dir)).then(|| env.paths.bpf_dir.display().to_string()),
@@ -188,21 +186,6 @@ fn open_files(pid: i32) -> Option<(u64, u64)> {
     ))
 }
 
-/// Latest error in the log.
-fn last_error(log: &Path) -> Option<String> {
-    let text = weave_launcher::logs::tail(log).ok()?;
-    let error = |line: &str| match serde_json::from_str::<serde_json::Value>(line) {
-        Ok(event) => (event["level"] == "ERROR").then(|| event["message"].to_string()),
-        Err(_) => {
-            let is_error =
-                line.starts_with("FATA") || line.starts_with("ERRO") || line.contains("panicked at");
-            is_error.then(|| line.to_owned())
-        }
-    };
-    let line = text.lines().rev().find_map(error)?;
-    Some(line.chars().take(MAX_LINE_LENGTH).collect())
-}
-
 fn kernel() -> Option<(u32, u32)> {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").ok()?;
     let mut numbers = release.split(|c: char| !c.is_ascii_digit());
@@ -240,6 +223,9 @@ fn data(dir: &Path) -> Data {
     match Store::open(&path).and_then(|store| store.load()) {
         Ok(_) => Data::Good,
         Err(StoreError::Locked(_)) => Data::Unknown,
+        Err(error @ (StoreError::Prerelease(_) | StoreError::Version(..))) => {
+            Data::Incompatible(error.to_string())
+        }
         Err(error) => Data::Bad(error.to_string()),
     }
 }
@@ -324,7 +310,7 @@ fn lacks_program(name: &str, hooks: &[Hook]) -> bool {
 /// Processes that use ports which the daemon needs.
 fn port_users(env: &Env) -> Vec<PortUser> {
     let standby = weave_daemon::standby::pid(&env.paths.run_dir);
-    let Ok(config) = Layers::current(env).and_then(|layers| layers.config()) else {
+    let Ok(config) = weave_launcher::options::best_known(env) else {
         return Vec::new();
     };
     let mesh = config.port;
@@ -342,17 +328,6 @@ fn port_users(env: &Env) -> Vec<PortUser> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn latest_error_in_the_log() {
-        let dir = tempfile::tempdir().unwrap();
-        let log = dir.path().join("weave.log");
-        assert_eq!(last_error(&log), None);
-        fs::write(&log, "ERRO: one\nINFO: fine\nFATA: two\nINFO: bye\n").unwrap();
-        assert_eq!(last_error(&log).unwrap(), "FATA: two");
-        fs::write(&log, "INFO: fine\n").unwrap();
-        assert_eq!(last_error(&log), None);
-    }
 
     #[test]
     fn damaged_and_missing_data_files() {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
-use weave_doctor::Code;
+use weave_doctor::{Code, subjects_overlap};
 
 use crate::messages::{Finding, Host, Survey};
 
@@ -23,15 +23,6 @@ pub struct Cause {
 
 type Reported<'a> = (&'a Host, &'a Finding);
 
-/// Returns the position of a finding's severity, the worst first.
-fn rank(finding: &Finding) -> u8 {
-    match finding.severity.as_str() {
-        "problem" => 0,
-        "warning" => 1,
-        _ => 2,
-    }
-}
-
 impl Survey {
     /// Returns each cause once, the worst first.
     #[must_use]
@@ -42,9 +33,10 @@ impl Survey {
                 let chain = std::iter::successors(Some((host, finding)), |effect| self.cause_of(*effect));
                 let (origin, root) = chain.take(MAX_DEPTH).last().unwrap_or((host, finding));
                 // Descriptions of the same subject differ in ages and counts.
-                let description = root.subjects.is_empty().then_some(&root.what);
+                let is_shared = !root.subjects.is_empty() || root.code().is_some_and(Code::is_cluster_wide);
+                let description = (!is_shared).then_some(&root.what);
                 let other_end = root.code().is_some_and(Code::is_mutual).then_some(&origin.peer);
-                let key = (rank(root), &root.id, &root.subjects, other_end, description);
+                let key = (root.severity(), &root.id, &root.subjects, other_end, description);
                 let cause = causes.entry(key).or_insert_with(|| Cause {
                     finding: root.clone(),
                     hosts: vec![origin.name.clone()],
@@ -66,11 +58,9 @@ impl Survey {
 
     /// Returns the finding that explains this one, on the same host or on the peer that it is about.
     fn cause_of<'a>(&'a self, (host, effect): Reported<'a>) -> Option<Reported<'a>> {
-        if let Some(cause) = host
-            .findings
-            .iter()
-            .find(|one| effect.follows_from.contains(&one.id))
-        {
+        if let Some(cause) = host.findings.iter().find(|one| {
+            effect.follows_from.contains(&one.id) && subjects_overlap(&one.subjects, &effect.subjects)
+        }) {
             return Some((host, cause));
         }
         let code = effect.code()?;
@@ -84,7 +74,7 @@ impl Survey {
                     .code()
                     .is_some_and(|cause| code.causes_on_peer().contains(&cause));
                 let concerns_host = theirs.subjects.is_empty() || theirs.subjects.contains(&host.peer);
-                return is_cause && concerns_host && rank(theirs) <= rank(effect);
+                return is_cause && concerns_host && theirs.severity() <= effect.severity();
             }
             // The fault is more likely at a host that has it with several peers. Names break the tie.
             let is_preferred = theirs.subjects.len() > 1 || peer.peer < host.peer;
@@ -121,6 +111,10 @@ mod tests {
 
     #[test]
     fn one_cause_is_reported_once() {
+        assert_eq!(
+            causes(&[("a", "mtu-differs", ""), ("b", "mtu-differs", "")]),
+            ["mtu-differs on a b"]
+        );
         let stuck = "stuck-on-sleeve";
         assert_eq!(
             causes(&[("a", stuck, "b"), ("b", stuck, "a")]),

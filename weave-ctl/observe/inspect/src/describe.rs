@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use weave_api_types::{Connection, Report, State};
+use weave_doctor::HostFacts;
+use weave_policy::workload::Workload;
 use weave_policy::world::World;
 
-use crate::messages::{Container, End, Host, Kind, Link, Silence, Silent};
+use crate::messages::{Container, ContainerState, End, Host, Kind, Link, Silence, Silent};
 
 /// Describes this host, without its edges.
 pub(crate) fn host(report: &Report, world: &World) -> Host {
@@ -33,10 +35,14 @@ pub(crate) fn host(report: &Report, world: &World) -> Host {
                 .iter()
                 .any(|peer| peer.name == route.dest && peer.address.is_some())
         });
-    let findings = serde_json::to_value(Vec::from_iter(weave_doctor::lasting_findings(report, false)));
+    let findings = serde_json::to_value(Vec::from_iter(weave_doctor::lasting_findings(
+        report,
+        HostFacts::default(),
+    )));
     Host {
         name: router.nick_name.clone(),
         peer: router.name.clone(),
+        version: report.version.clone(),
         addresses: report
             .host_addresses
             .iter()
@@ -46,7 +52,10 @@ pub(crate) fn host(report: &Report, world: &World) -> Host {
             / report.ipam.as_ref().map_or(1, |ipam| ipam.range_num_ips.max(1)) as f64,
         containers: containers
             .into_iter()
-            .map(|(end, addresses)| container(end, &router.nick_name, addresses, &names))
+            .map(|(end, addresses)| Container {
+                state: ContainerState::Running,
+                ..container(end, &router.nick_name, addresses, &names)
+            })
             .collect(),
         links: router
             .connections
@@ -66,6 +75,53 @@ pub(crate) fn host(report: &Report, world: &World) -> Host {
             .collect(),
         findings: findings.and_then(serde_json::from_value).unwrap_or_default(),
         ..Host::default()
+    }
+}
+
+/// What the container runtimes know about one interface of a container on this host.
+#[derive(Debug, Default)]
+pub struct Attachment {
+    /// ID of the container.
+    pub id: String,
+    /// Its name, namespace and labels.
+    pub workload: Workload,
+    /// All names that its runtime gives it.
+    pub aliases: Vec<String>,
+    pub state: ContainerState,
+    /// All addresses of the interface.
+    pub addresses: Vec<IpAddr>,
+    /// Those among them that come from the container's predecessors.
+    pub inherited: Vec<IpAddr>,
+}
+
+/// Adds what a runtime knows to the description of this host.
+pub(crate) fn add_attachment(host: &mut Host, attachment: Attachment) {
+    let Attachment {
+        id,
+        workload,
+        aliases,
+        state,
+        addresses,
+        inherited,
+    } = attachment;
+    if state == ContainerState::Stopped {
+        host.containers.push(Container {
+            end: End::of(&workload),
+            host: host.name.clone(),
+            state,
+            id,
+            aliases,
+            ..Container::default()
+        });
+        return;
+    }
+    let has_interface = |one: &&mut Container| one.addresses.iter().any(|own| addresses.contains(own));
+    if let Some(container) = host.containers.iter_mut().find(has_interface) {
+        container.id = id;
+        container.aliases = aliases;
+        container.state = state;
+        container.addresses.retain(|own| !inherited.contains(own));
+        container.former_addresses.extend(inherited);
     }
 }
 
@@ -95,6 +151,7 @@ fn container(end: End, host: &str, mut addresses: Vec<IpAddr>, names: &Names<'_>
         host: host.to_owned(),
         addresses,
         dns_names,
+        ..Container::default()
     }
 }
 
@@ -172,6 +229,9 @@ pub(crate) fn others(report: &Report, own: &Host) -> Vec<Silent> {
 
 /// Returns the containers of `silent` hosts, from their labels and from WeaveDNS.
 pub(crate) fn elsewhere(report: &Report, world: &World, silent: &[Silent]) -> Vec<Container> {
+    if silent.is_empty() {
+        return Vec::new();
+    }
     let (names, mut found) = (dns_names(report), BTreeMap::<(End, &str), Vec<IpAddr>>::new());
     let owner = |address: IpAddr| {
         let (IpAddr::V4(address), mut entries) = (address, report.ipam.as_ref()?.entries.iter()) else {
@@ -182,14 +242,16 @@ pub(crate) fn elsewhere(report: &Report, world: &World, silent: &[Silent]) -> Ve
         Some(entry?.peer.as_str())
     };
     let known = world.holders.keys().chain(names.keys());
-    for address in BTreeSet::from_iter(known.filter(|_| !silent.is_empty())) {
+    for address in BTreeSet::from_iter(known) {
         let (name, origin) = names.get(address).and_then(|all| all.first().copied()).unzip();
         let end = world.workload(*address).map(End::of);
         let end = end.or_else(|| Some(End::named(Kind::Container, &name?)));
         let host = silent
             .iter()
             .find(|host| Some(host.peer.as_str()) == origin.or_else(|| owner(*address)));
-        if let Some((end, host)) = end.zip(host).filter(|_| world.port_of(*address).is_none()) {
+        if let Some((end, host)) = end.zip(host)
+            && world.port_of(*address).is_none()
+        {
             found.entry((end, &host.name)).or_default().push(*address);
         }
     }
@@ -197,4 +259,34 @@ pub(crate) fn elsewhere(report: &Report, world: &World, silent: &[Silent]) -> Ve
         .into_iter()
         .map(|((end, host), addresses)| container(end, host, addresses, &names))
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_current_addresses_are_listed() {
+        let [old, new] = [1, 2].map(|last| IpAddr::from([10, 32, 0, last]));
+        let mut host = Host::default();
+        host.containers.push(Container {
+            addresses: vec![old, new],
+            ..Container::default()
+        });
+        for state in [ContainerState::Paused, ContainerState::Stopped] {
+            let attachment = Attachment {
+                state,
+                addresses: vec![old, new],
+                inherited: vec![old],
+                ..Attachment::default()
+            };
+            add_attachment(&mut host, attachment);
+        }
+        let listed = host
+            .containers
+            .iter()
+            .map(|one| format!("{} {:?}", one.state, one.addresses));
+        assert_eq!(Vec::from_iter(listed), ["paused [10.32.0.2]", "stopped []"]);
+        assert!(host.containers[0].has_address(old));
+    }
 }

@@ -14,7 +14,14 @@ const MAX_EDGES: (usize, usize) = (1024, 8192);
 const MAX_LOSERS: usize = 64;
 
 /// Client, server, port, verdict and the counting end.
-type Key = (End, End, Port, bool, bool);
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    from: End,
+    to: End,
+    port: Port,
+    denied: bool,
+    at_client: bool,
+}
 
 #[derive(Default)]
 struct Record {
@@ -39,10 +46,16 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// Adds the counts of `edge` at the time `now`, in seconds. `is_lasting`: a flow has gone on after its start.
-    pub(crate) fn add(&mut self, now: u64, edge: Edge, is_lasting: bool) {
+    /// Adds the counts of `edge` at the time `now`, in seconds. `samples`: packets seen after the start of a flow.
+    pub(crate) fn add(&mut self, now: u64, edge: Edge, samples: u32) {
         let client = Some(edge.from.clone()).filter(|end| end.kind != Kind::Outside);
-        let key = (edge.from, edge.to, edge.port, edge.denied, edge.at_client);
+        let key = Key {
+            from: edge.from,
+            to: edge.to,
+            port: edge.port,
+            denied: edge.denied,
+            at_client: edge.at_client,
+        };
         let own = self.clients.get(&client);
         if !own.is_some_and(|own| own.contains_key(&key)) {
             let is_full = own.is_some_and(|own| own.len() >= MAX_EDGES.0);
@@ -53,10 +66,12 @@ impl History {
             self.len += 1;
         }
         let record = self.clients.entry(client).or_default().entry(key).or_default();
-        (record.seen, record.answered) = (now, record.answered || edge.answered);
-        record.probes = match is_lasting {
-            true => 0,
-            false => record.probes + edge.probes,
+        record.seen = now;
+        record.answered |= edge.answered;
+        record.probes = if samples > 0 {
+            0
+        } else {
+            record.probes + edge.probes
         };
         if edge.connections > 0 || edge.rule.is_some() {
             record.rule = edge.rule;
@@ -80,7 +95,7 @@ impl History {
         let least = least.map(|(key, _)| key.clone());
         if let Some((key, record)) = least.and_then(|key| all.remove_entry(&key)) {
             self.len -= 1;
-            let name = client.as_ref().map_or_else(|| key.1.to_string(), End::to_string);
+            let name = client.as_ref().map_or_else(|| key.to.to_string(), End::to_string);
             let connections = record.minutes.iter().map(|minute| u64::from(minute.1));
             self.add_lost(now, name, connections.sum());
         }
@@ -115,7 +130,13 @@ impl History {
         let records = self.clients.values().flatten();
         let records = records.filter(|(_, record)| record.seen >= start);
         let edges = records.map(|(key, record)| {
-            let (from, to, port, denied, at_client) = key.clone();
+            let Key {
+                from,
+                to,
+                port,
+                denied,
+                at_client,
+            } = key.clone();
             let minutes = || record.minutes.iter().filter(|one| u64::from(one.0) >= start / 60);
 
             Edge {
@@ -181,7 +202,7 @@ pub(crate) mod tests {
     fn an_hour_is_kept_by_the_minute() {
         let mut history = History::default();
         for now in [0, 30, 600, 3000] {
-            history.add(now, edge("web", "db", 5432), false);
+            history.add(now, edge("web", "db", 5432), 0);
         }
         let count = |history: &History, now, seconds| {
             history
@@ -204,11 +225,11 @@ pub(crate) mod tests {
     #[test]
     fn scanners_push_out_only_their_own_edges() {
         let mut history = History::default();
-        history.add(0, edge("web", "db", 5432), false);
+        history.add(0, edge("web", "db", 5432), 0);
         for (scanner, port) in (0..9).flat_map(|scanner| (1..1100).map(move |port| (scanner, port))) {
-            history.add(1, edge(&format!("scanner-{scanner}"), "db", port), false);
+            history.add(1, edge(&format!("scanner-{scanner}"), "db", port), 0);
         }
-        history.add(2, edge("late", "db", 5432), false);
+        history.add(2, edge("late", "db", 5432), 0);
         let (edges, lost) = history.since(2, KEPT);
         assert_eq!((edges.len(), lost.len()), (MAX_EDGES.1, 9));
         assert!(

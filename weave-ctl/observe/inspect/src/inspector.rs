@@ -22,10 +22,12 @@ use weave_types::name::PeerName;
 
 use crate::messages::{Finding, Host, Outcome, Request, RunProbe, Silence, Survey, Test, Wanted};
 use crate::recorder::{Query, Recorder};
-use crate::{describe, probe};
+use crate::{Attachment, describe, probe};
 
-/// Time for which answers are awaited: normally, and if the other host runs a probe or `weave doctor`.
-const DEADLINE: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(20));
+/// Time limit for the answer of another host.
+const TIMEOUT: Duration = Duration::from_secs(3);
+/// The same if that host runs a probe or `weave doctor`.
+const SLOW_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum number of other hosts' questions that are answered at once.
 const MAX_ANSWERING: usize = 8;
 /// Maximum length of a text from another host, in characters.
@@ -34,6 +36,25 @@ const NOT_ALLOWED: &str = "it answers this only on a network with a password, or
 
 /// Source of the daemon's report.
 pub type Reporter = Arc<dyn Fn(Detail) -> BoxFuture<'static, Result<Report, RequestError>> + Send + Sync>;
+
+/// Source of what the container runtimes know. It must answer well within the three seconds of a cluster query.
+pub type Attachments = Box<dyn Fn(Wanted) -> BoxFuture<'static, Vec<Attachment>> + Send + Sync>;
+
+/// Settings of an [`Inspector`].
+pub struct Settings {
+    /// Nickname of this host.
+    pub name: String,
+    /// Whether other hosts may ask for flows and probes.
+    pub is_open: bool,
+    pub attachments: Attachments,
+}
+
+/// Origin of a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Asker {
+    ThisHost,
+    OtherHost,
+}
 
 /// Message of the channel. The number is the asker's, and random.
 #[derive(Serialize, Deserialize)]
@@ -51,6 +72,7 @@ struct Shared {
     node: NodeHandle,
     host: HostHandle,
     report: Reporter,
+    attachments: Attachments,
     /// Whether other hosts get flows, probes and the complete `doctor`.
     is_open: bool,
     recorder: mpsc::Sender<Query>,
@@ -58,13 +80,16 @@ struct Shared {
 }
 
 impl Inspector {
-    /// Returns the handle, and the task that records edges and answers other hosts. `name`: this host's nickname. `is_open`:
-    /// whether other hosts may ask for flows and probes.
+    /// Returns the handle, and the task that records edges and answers other hosts.
     pub fn new(
         node: &NodeHandle,
         host: &HostHandle,
         report: Reporter,
-        (name, is_open): (String, bool),
+        Settings {
+            name,
+            is_open,
+            attachments,
+        }: Settings,
     ) -> (Self, impl Future<Output = ()> + use<>) {
         let (recorder, queries) = mpsc::channel(MAX_ANSWERING);
         let (node, host, waiting) = (node.clone(), host.clone(), Mutex::default());
@@ -72,6 +97,7 @@ impl Inspector {
             node,
             host,
             report,
+            attachments,
             is_open,
             recorder,
             waiting,
@@ -105,9 +131,11 @@ impl Inspector {
         let reply = match &request {
             Request::Survey(wanted) => serde_json::to_value(self.survey(*wanted).await?),
             Request::Probe(peer, _) => match peer.parse().map_err(RequestError::bad)? {
-                own if own == self.0.host.config().name => return self.answer(request, true).await,
+                own if own == self.0.host.config().name => {
+                    return self.answer(request, Asker::ThisHost).await;
+                }
                 peer => {
-                    let outcome = self.ask(peer, &request, DEADLINE.1).await;
+                    let outcome = self.ask(peer, &request, SLOW_TIMEOUT).await;
                     let silence = || Outcome::Failed(format!("it {}", Silence::NoAnswer));
                     serde_json::to_value(outcome.unwrap_or_else(silence))
                 }
@@ -123,14 +151,17 @@ impl Inspector {
         let own = describe::host(&report, &world);
         let mut silent = describe::others(&report, &own);
         let request = Request::Survey(wanted);
-        let deadline = if wanted.doctor { DEADLINE.1 } else { DEADLINE.0 };
+        let deadline = if wanted.doctor { SLOW_TIMEOUT } else { TIMEOUT };
         let reachable = silent.iter().filter(|host| host.why == Silence::NoAnswer);
         let asked = reachable.map(async |other| {
             let host: Host = self.ask(other.peer.parse().ok()?, &request, deadline).await?;
             let (peer, name) = (other.peer.clone(), other.name.clone());
             Some(Host { peer, name, ..host })
         });
-        let (own, others) = tokio::join!(self.complete(own, &report, wanted, true), join_all(asked));
+        let (own, others) = tokio::join!(
+            self.complete(own, &report, wanted, Asker::ThisHost),
+            join_all(asked)
+        );
         let mut hosts = Vec::from_iter(others.into_iter().flatten());
         hosts.sort_by(|a, b| (a.name.len(), &a.name).cmp(&(b.name.len(), &b.name)));
         hosts.insert(0, own?);
@@ -151,10 +182,13 @@ impl Inspector {
             }
         }
         for Host { name, containers, .. } in &mut hosts {
-            containers.iter_mut().for_each(|one| one.host.clone_from(name));
+            for container in containers {
+                container.host.clone_from(name);
+            }
         }
         Ok(Survey {
             elsewhere: describe::elsewhere(&report, &world, &silent),
+            domain: report.dns.map(|dns| dns.domain).unwrap_or_default(),
             hosts,
             silent,
         })
@@ -189,35 +223,36 @@ impl Inspector {
             match serde_json::from_slice(&bytes) {
                 Ok(Message::Answer(number, value)) => {
                     let mut waiting = self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-                    let asker = waiting.remove(&(from, number));
-                    let _ = asker.map(|asker| asker.send(value));
+                    if let Some(asker) = waiting.remove(&(from, number)) {
+                        let _ = asker.send(value);
+                    }
                 }
                 Ok(Message::Question(number, request)) if answering.len() < MAX_ANSWERING => {
                     let own = self.clone();
-                    answering.spawn(timeout(DEADLINE.1, async move {
-                        if let Ok(value) = own.answer(request, own.0.is_open).await {
+                    answering.spawn(timeout(SLOW_TIMEOUT, async move {
+                        if let Ok(value) = own.answer(request, Asker::OtherHost).await {
                             own.send(from, &Message::Answer(number, value)).await;
                         }
                     }));
                 }
-                _ => tracing::debug!("a question of {from} is invalid, or one too many"),
+                _ => tracing::debug!(peer = %from, "ignored a query that is invalid or over the limit"),
             }
         }
     }
 
-    async fn answer(&self, request: Request, is_allowed: bool) -> Result<Value, RequestError> {
+    async fn answer(&self, request: Request, asker: Asker) -> Result<Value, RequestError> {
         let answer = match request {
             Request::Survey(wanted) => {
                 let (report, world) = self.state().await?;
                 let own = describe::host(&report, &world);
-                serde_json::to_value(shortened(self.complete(own, &report, wanted, is_allowed).await?))
+                serde_json::to_value(shortened(self.complete(own, &report, wanted, asker).await?))
             }
-            Request::Probe(..) if !is_allowed => {
+            Request::Probe(..) if !self.allows(asker) => {
                 serde_json::to_value(Outcome::Failed(NOT_ALLOWED.to_owned()))
             }
             Request::Probe(_, probe) => {
                 let world = world(&self.0.node).await?;
-                let outcome = probe::run(self.0.host.netlink(), &world, probe).await;
+                let outcome = probe::run(self.0.host.netlink(), &world, probe, asker).await;
                 if let (Test::Send { to, port }, Some(ifindex)) = (probe.test, world.port_of(probe.address)) {
                     let _ = self.0.recorder.send(Query::Probed(ifindex, to, port)).await;
                 }
@@ -225,6 +260,11 @@ impl Inspector {
             }
         };
         answer.map_err(RequestError::internal)
+    }
+
+    /// Returns whether the asker gets flows, probes and the complete `doctor`.
+    fn allows(&self, asker: Asker) -> bool {
+        asker == Asker::ThisHost || self.0.is_open
     }
 
     async fn state(&self) -> Result<(Report, World), RequestError> {
@@ -237,11 +277,15 @@ impl Inspector {
         mut host: Host,
         report: &Report,
         wanted: Wanted,
-        is_allowed: bool,
+        asker: Asker,
     ) -> Result<Host, RequestError> {
-        if !is_allowed {
-            host.gaps
-                .extend((wanted.doctor || wanted.flows.is_some()).then(|| NOT_ALLOWED.to_owned()));
+        for attachment in (self.0.attachments)(wanted).await {
+            describe::add_attachment(&mut host, attachment);
+        }
+        if !self.allows(asker) {
+            if wanted.doctor || wanted.flows.is_some() {
+                host.gaps.push(NOT_ALLOWED.to_owned());
+            }
             return Ok(host);
         }
         if wanted.doctor {
@@ -276,7 +320,7 @@ impl Inspector {
             ("WEAVE_DATA_DIR", &paths.data_dir),
             ("WEAVE_BPF_DIR", &paths.bpf_dir),
         ]);
-        let output = timeout(DEADLINE.1 - DEADLINE.0, command.output()).await;
+        let output = timeout(SLOW_TIMEOUT - TIMEOUT, command.output()).await;
         let output = output.context("its 'weave doctor' hangs")??;
         let mut printed: Value =
             serde_json::from_slice(&output.stdout).context("its 'weave doctor' has failed")?;
@@ -302,7 +346,9 @@ fn shortened(mut host: Host) -> Host {
     }
     let dropped = all - host.edges.len();
     let gap = format!("its {dropped} least used edges do not fit the answer: ask on that host");
-    host.gaps.extend((dropped > 0).then_some(gap));
+    if dropped > 0 {
+        host.gaps.push(gap);
+    }
     host
 }
 

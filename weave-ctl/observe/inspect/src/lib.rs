@@ -21,12 +21,15 @@
 pub mod causes;
 mod describe;
 mod history;
+pub mod hosts;
 mod inspector;
 pub mod merge;
 pub mod messages;
 mod probe;
 mod recorder;
+pub mod resolve;
 pub mod suggest;
 
+pub use describe::Attachment;
 pub use history::KEPT;
-pub use inspector::{Inspector, Reporter};
+pub use inspector::{Attachments, Inspector, Reporter, Settings};

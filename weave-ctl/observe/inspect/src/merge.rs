@@ -8,12 +8,23 @@ use weave_policy::workload::Port;
 use crate::messages::{Container, Edge, End, Host, Kind, Link, Survey};
 
 /// Client, server, port and verdict of an edge.
-pub type Key = (End, End, Port, bool);
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Key {
+    from: End,
+    to: End,
+    port: Port,
+    denied: bool,
+}
 
 impl Edge {
     #[must_use]
     pub fn key(&self) -> Key {
-        (self.from.clone(), self.to.clone(), self.port, self.denied)
+        Key {
+            from: self.from.clone(),
+            to: self.to.clone(),
+            port: self.port,
+            denied: self.denied,
+        }
     }
 
     fn add(&mut self, other: &Self) {
@@ -34,7 +45,8 @@ impl Edge {
 pub fn summed(edges: impl IntoIterator<Item = Edge>, change: impl Fn(&End) -> End) -> BTreeMap<Key, Edge> {
     let mut sums = BTreeMap::<Key, Edge>::new();
     for mut edge in edges {
-        (edge.from, edge.to) = (change(&edge.from), change(&edge.to));
+        edge.from = change(&edge.from);
+        edge.to = change(&edge.to);
         sums.entry(edge.key())
             .and_modify(|sum| sum.add(&edge))
             .or_insert(edge);
@@ -55,7 +67,7 @@ impl Survey {
     /// Returns the container that has an address.
     #[must_use]
     pub fn holder(&self, address: IpAddr) -> Option<&Container> {
-        self.containers().find(|one| one.addresses.contains(&address))
+        self.containers().find(|one| one.has_address(address))
     }
 
     /// Returns the nicknames of all hosts by peer name, those that have answered first.
@@ -76,42 +88,50 @@ impl Survey {
     /// not seen.
     #[must_use]
     pub fn edges(&self) -> Vec<Edge> {
-        let all = |at_client| {
-            let edges = self.hosts.iter().flat_map(|host| &host.edges);
-            let counted = edges.filter(|edge| edge.at_client == at_client);
-            summed(counted.cloned(), End::clone)
-        };
-        let (mut merged, sent) = (all(false), all(true));
+        let all = self.hosts.iter().flat_map(|host| &host.edges).cloned();
+        let (sent, received): (Vec<_>, Vec<_>) = all.partition(|edge| edge.at_client);
+        let sent = summed(sent, End::clone);
+        let mut merged = summed(received, End::clone);
         // Without a new connection the roles are a guess, which a server could provoke.
         merged.retain(|key, edge| {
             edge.connections > 0 || edge.from.kind != Kind::Container || sent.contains_key(key)
         });
         for (key, mut sent) in sent {
             let is_forbidden = !sent.denied && sent.rule.is_some() && !sent.is_audit;
-            let refused = merged.get(&(key.0.clone(), key.1.clone(), key.2, true));
-            let refused = refused.filter(|_| !sent.denied).map(|edge| edge.connections);
+            let denied_key = Key {
+                denied: true,
+                ..key.clone()
+            };
+            let is_refused = !sent.denied && merged.contains_key(&denied_key);
             match merged.get_mut(&key) {
                 Some(received) if sent.denied => received.add(&sent),
                 Some(received) => {
-                    let counted = received.connections.saturating_add(refused.unwrap_or(0));
-                    sent.connections = sent.connections.saturating_sub(counted);
-                    // Hosts are read at different moments, so a difference may also be the latest denied attempts.
-                    sent.connections *= u64::from(refused.is_none());
-                    sent.bytes = sent.bytes.saturating_sub(received.bytes) * u64::from(refused.is_none());
-                    (sent.idle_seconds, sent.rule) =
-                        (received.idle_seconds, sent.rule.filter(|_| !is_forbidden));
-                    sent.near_miss = sent.near_miss.filter(|_| !is_forbidden);
+                    if is_refused {
+                        // Hosts are read at different moments, so a difference may also be the latest denied attempts.
+                        sent.connections = 0;
+                        sent.bytes = 0;
+                    } else {
+                        sent.connections = sent.connections.saturating_sub(received.connections);
+                        sent.bytes = sent.bytes.saturating_sub(received.bytes);
+                    }
+                    sent.idle_seconds = received.idle_seconds;
+                    if is_forbidden {
+                        sent.rule = None;
+                        sent.near_miss = None;
+                    }
                     received.add(&sent);
                 }
-                None if refused.is_some() => {}
+                None if is_refused => {}
                 None if is_forbidden && !sent.answered => {
-                    drop(merged.insert((key.0, key.1, key.2, true), Edge { denied: true, ..sent }))
+                    merged.insert(denied_key, Edge { denied: true, ..sent });
                 }
-                None if is_forbidden => {
-                    (sent.rule, sent.near_miss) = (None, None);
+                None => {
+                    if is_forbidden {
+                        sent.rule = None;
+                        sent.near_miss = None;
+                    }
                     merged.insert(key, sent);
                 }
-                None => drop(merged.insert(key, sent)),
             }
         }
         merged.into_values().collect()
@@ -127,11 +147,9 @@ impl Survey {
         for one in &self.elsewhere {
             known.extend(one.addresses.iter().map(|address| (*address, one.end.folded())));
         }
-        summed(edges, |end| {
-            match end.name.parse().ok().filter(|_| end.kind == Kind::Outside) {
-                Some(address) => known.get(&address).unwrap_or(end).clone(),
-                None => end.folded(),
-            }
+        summed(edges, |end| match end.name.parse() {
+            Ok(address) if end.kind == Kind::Outside => known.get(&address).unwrap_or(end).clone(),
+            _ => end.folded(),
         })
     }
 
@@ -163,6 +181,19 @@ impl Survey {
             hop(self.hosts.iter().find(|host| host.peer == *next)?)
         });
         hops.take(self.hosts.len()).collect()
+    }
+
+    /// Returns the round trip to a peer in microseconds: the sum over all hops, if each is known.
+    #[must_use]
+    pub fn round_trip(&self, from: &Host, to: &str) -> Option<u64> {
+        let hops = self.route(from, to);
+        let (_, last, _) = hops.last()?;
+        if *last != to {
+            return None;
+        }
+        hops.iter().try_fold(0_u64, |sum, (_, _, link)| {
+            sum.checked_add((*link)?.round_trip_micros?)
+        })
     }
 
     /// Returns how a host reaches a peer: the [`Link::path`], `relayed`, or `self`.

@@ -10,6 +10,7 @@ use weave_api_types::operation;
 use weave_api_types::v1::policy::ProtocolPort;
 use weave_api_types::v1::schema;
 use weave_api_types::v1::{Access, Route};
+use weave_doctor::Severity;
 use weave_policy::workload::{Labels, Port, Workload};
 
 /// Labels that name the service of a container, the best first.
@@ -65,6 +66,8 @@ pub struct Wanted {
     pub watch: bool,
     /// Whether all checks of `weave doctor` run, and not only those that read the report.
     pub doctor: bool,
+    /// Whether Docker is asked for the state of containers, and stopped containers are included.
+    pub states: bool,
 }
 
 impl Wanted {
@@ -86,6 +89,8 @@ pub struct Survey {
     pub silent: Vec<Silent>,
     /// Containers of other hosts, as far as this one knows them without asking.
     pub elsewhere: Vec<Container>,
+    /// Domain of WeaveDNS; empty if it is disabled.
+    pub domain: String,
 }
 
 /// Host that has not answered.
@@ -126,6 +131,8 @@ pub struct Host {
     pub name: String,
     /// Peer name.
     pub peer: String,
+    /// Version of its daemon.
+    pub version: String,
     /// Its own addresses on the weave network.
     #[schema(value_type = Vec<schema::Ip>)]
     pub addresses: Vec<IpAddr>,
@@ -181,6 +188,16 @@ pub struct Finding {
 }
 
 impl Finding {
+    /// Returns the severity. One that only a later version knows counts as a warning.
+    #[must_use]
+    pub fn severity(&self) -> Severity {
+        match self.severity.as_str() {
+            "problem" => Severity::Problem,
+            "note" => Severity::Note,
+            _ => Severity::Warning,
+        }
+    }
+
     /// Returns `None` for an ID that only a later version knows.
     #[must_use]
     pub fn code(&self) -> Option<weave_doctor::Code> {
@@ -195,10 +212,36 @@ pub struct Container {
     pub end: End,
     /// Nickname of its host.
     pub host: String,
+    pub state: ContainerState,
+    /// ID in its runtime; empty if unknown.
+    pub id: String,
+    /// Other names that its runtime gives it.
+    pub aliases: Vec<String>,
+    /// Its current addresses.
     #[schema(value_type = Vec<schema::Ip>)]
     pub addresses: Vec<IpAddr>,
+    /// Addresses of its predecessors, at which it still answers clients that have cached them.
+    #[schema(value_type = Vec<schema::Ip>)]
+    pub former_addresses: Vec<IpAddr>,
     /// Its names in WeaveDNS, without the domain.
     pub dns_names: Vec<String>,
+}
+
+/// State of a container.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema, strum::Display)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub enum ContainerState {
+    Running,
+    /// It runs, but fails Docker's health check.
+    Unhealthy,
+    Paused,
+    /// It has no interface now, and gets one again when it starts.
+    Stopped,
+    /// Its host does not answer.
+    #[default]
+    #[serde(other)]
+    Unknown,
 }
 
 /// End of an edge.

@@ -10,26 +10,43 @@ use weave_common::policy::{TCP, UDP};
 use weave_linux::{Netlink, namespaces, underlay};
 use weave_policy::world::World;
 
+use crate::inspector::Asker;
 use crate::messages::{Outcome, Probe, Test};
 
 /// Time for which a connection is awaited. The kernel gives up on a neighbour after 3 s, which tells more than a timeout.
 const CONNECT: Duration = Duration::from_millis(3500);
-/// Time for which the answer to a datagram is awaited, and the number of echo requests.
-const ANSWER: (Duration, u8) = (Duration::from_millis(700), 5);
+/// Time limit for the answer to a datagram.
+const ANSWER: Duration = Duration::from_millis(700);
+/// Maximum number of echo requests.
+const ECHOES: u8 = 5;
 /// Maximum number of listening sockets in an answer.
 const MAX_LISTENERS: usize = 256;
 
-pub(crate) async fn run(nl: &Netlink, world: &World, probe: Probe) -> anyhow::Result<Outcome> {
+pub(crate) async fn run(nl: &Netlink, world: &World, probe: Probe, asker: Asker) -> anyhow::Result<Outcome> {
     let Probe { address, test } = probe;
     let ifindex = world.port_of(address);
-    let port = ifindex.and_then(|ifindex| Some((ifindex, world.ports.get(&ifindex)?.netns_id?)));
-    let (ifindex, nsid) =
-        port.with_context(|| format!("no container of this host has the address {address}"))?;
-    let found = namespaces::by_nsid(nl).await.open(Some(nsid)).await;
-    let ns = found.context("cannot find the container's network namespace")?.ns;
+    let ns = if ifindex.is_none() && world.host.contains(&address) {
+        // Other hosts could otherwise scan this host's loopback and LAN.
+        anyhow::ensure!(
+            asker == Asker::ThisHost,
+            "a host sends its own probes only for local commands"
+        );
+        nl.ns().clone()
+    } else {
+        let nsid = ifindex.and_then(|ifindex| world.ports.get(&ifindex)?.netns_id);
+        let nsid = nsid.with_context(|| format!("no container of this host has the address {address}"))?;
+        let found = namespaces::by_nsid(nl).await.open(Some(nsid)).await;
+        found.context("cannot find the container's network namespace")?.ns
+    };
     let result = match test {
         Test::Route(to) => {
-            let own = nl.link_by_index(ifindex).await?.and_then(|link| link.peer);
+            let own = match ifindex {
+                Some(ifindex) => nl.link_by_index(ifindex).await?.and_then(|link| link.peer),
+                None => {
+                    let mut all = underlay::addresses(nl).await?.into_iter();
+                    all.find(|(_, ip)| *ip == address).map(|(index, _)| index)
+                }
+            };
             return Ok(match underlay::path_to(&Netlink::open(&ns).await?, to).await {
                 Ok(path) => Outcome::Route {
                     source: path.source,
@@ -45,11 +62,11 @@ pub(crate) async fn run(nl: &Netlink, world: &World, probe: Probe) -> anyhow::Re
             ns.run(move || match port.protocol {
                 TCP => timed(|| TcpStream::connect_timeout(&target, CONNECT).map(|_| 0)),
                 UDP => timed(|| datagram(target)),
-                _ => echo(to, false),
+                _ => echo(to, Size::Smallest),
             })
             .await?
         }
-        Test::SendLarge(to) => ns.run(move || echo(to, true)).await?,
+        Test::SendLarge(to) => ns.run(move || echo(to, Size::PathMtu)).await?,
         Test::Listeners(protocol) => {
             ns.run(move || Ok(Outcome::Listeners(listeners(protocol))))
                 .await?
@@ -73,25 +90,32 @@ fn timed(exchange: impl FnOnce() -> io::Result<u32>) -> io::Result<Outcome> {
 fn datagram(to: SocketAddr) -> io::Result<u32> {
     let socket = UdpSocket::from(Socket::new(Domain::for_address(to), Type::DGRAM, None)?);
     socket.connect(to)?;
-    socket.set_read_timeout(Some(ANSWER.0))?;
+    socket.set_read_timeout(Some(ANSWER))?;
     socket.send(&[])?;
     socket.recv(&mut [0]).map(|_| 0)
 }
 
+/// Size of an echo request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Size {
+    Smallest,
+    PathMtu,
+}
+
 /// Sends ICMP echo requests until one is answered (RFC 792, RFC 4443). A large one is as long as the kernel believes possible,
 /// so it shrinks if the path says "too big".
-fn echo(to: IpAddr, is_large: bool) -> io::Result<Outcome> {
+fn echo(to: IpAddr, size: Size) -> io::Result<Outcome> {
     let (target, id) = (SocketAddr::new(to, 0), rand::random::<[u8; 2]>());
     let (protocol, [request, reply], header) = match to {
         IpAddr::V4(_) => (Protocol::ICMPV4, [8, 0], 20),
         IpAddr::V6(_) => (Protocol::ICMPV6, [128, 129], 40),
     };
     let mut bytes = 0;
-    for number in 0..ANSWER.1 {
+    for number in 0..ECHOES {
         let socket = Socket::new(Domain::for_address(target), Type::RAW, Some(protocol))?;
         socket.connect(&target.into())?;
-        socket.set_read_timeout(Some(ANSWER.0))?;
-        bytes = if is_large {
+        socket.set_read_timeout(Some(ANSWER))?;
+        bytes = if size == Size::PathMtu {
             path_mtu(&socket, to)?.min(0xffff) & !1
         } else {
             header + 8
@@ -105,7 +129,7 @@ fn echo(to: IpAddr, is_large: bool) -> io::Result<Outcome> {
         packet[2..4].copy_from_slice(&(!((sum & 0xffff) + (sum >> 16)) as u16).to_be_bytes());
         packet.resize(bytes.saturating_sub(header).max(8) as usize, 0);
         let outcome = timed(|| {
-            let (until, mut answer) = (Instant::now() + ANSWER.0, [0; 32]);
+            let (until, mut answer) = (Instant::now() + ANSWER, [0; 32]);
             socket.send(&packet)?;
             // Only IPv4 passes its header on.
             let at = if to.is_ipv4() { 20 } else { 0 };

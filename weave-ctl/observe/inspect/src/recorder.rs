@@ -98,10 +98,10 @@ impl<'a> Recorder<'a> {
         loop {
             let woken = async {
                 sleep((100 * cost).clamp(PAUSE, INTERVAL)).await;
-                match self.unnamed.is_empty() {
-                    true => news.readable().await.map(|mut ready| ready.clear_ready()),
-                    false => Ok(()),
+                if self.unnamed.is_empty() {
+                    news.readable().await?.clear_ready();
                 }
+                std::io::Result::Ok(())
             };
             let is_idle = edges.is_empty() && watched_until + INTERVAL < Instant::now();
             let query = tokio::select! {
@@ -129,20 +129,22 @@ impl<'a> Recorder<'a> {
                 }
                 _ => {}
             }
-            self.read(&mut edges, at < watched_until).await?;
+            self.read(&mut edges, watched_until).await?;
             cost = at.elapsed();
             if let Some(Query::Edges(wanted, mut host, answer)) = query {
                 let now = self.started.elapsed().as_secs();
                 let seconds = wanted.flows.unwrap_or(0).min(KEPT);
                 let (edges, lost) = self.history.since(now, seconds);
-                (host.edges, host.watched_seconds) = (edges, Some(seconds.min(now)));
+                host.edges = edges;
+                host.watched_seconds = Some(seconds.min(now));
                 host.gaps.extend(lost);
                 let _ = answer.send(*host);
             }
         }
     }
 
-    async fn read(&mut self, edges: &mut Edges, is_watched: bool) -> anyhow::Result<()> {
+    async fn read(&mut self, edges: &mut Edges, watched_until: Instant) -> anyhow::Result<()> {
+        let is_watched = Instant::now() < watched_until;
         let (reading, at) = (block_in_place(|| edges.read(is_watched))?, Instant::now());
         let (now, mut all) = ((at - self.started).as_secs(), std::mem::take(&mut self.unnamed));
         self.history.expire(now);
@@ -180,7 +182,7 @@ impl<'a> Recorder<'a> {
                 {
                     self.unnamed.push(one);
                 } else {
-                    self.history.add(now, edge, one.counts.samples > 0);
+                    self.history.add(now, edge, one.counts.samples);
                 }
             }
         });
@@ -223,26 +225,36 @@ impl<'a> Recorder<'a> {
             None => End::named(Kind::Outside, &other),
         };
         let [local, remote] = [(local, own), (remote, Some(other))].map(|(end, address)| End {
-            address: address.filter(|_| end.selector.is_empty()),
+            address: if end.selector.is_empty() { address } else { None },
             ..end
         });
         let objection = |direction, ends| explain::objection(world, direction, ends, port);
         let is_fitting = |ruling: &explain::Ruling| denied != ruling.is_audit();
-        let why = own.and_then(|own| match at_client {
-            // The server's objection counts if its host does not tell of the edge.
-            true => objection(Direction::Egress, [own, other])
-                .filter(is_fitting)
-                .or_else(|| objection(Direction::Ingress, [other, own]).filter(|_| !denied)),
-            false => objection(Direction::Ingress, [own, other]).filter(is_fitting),
+        let why = own.and_then(|own| {
+            if at_client {
+                // The server's objection counts if its host does not tell of the edge.
+                objection(Direction::Egress, [own, other])
+                    .filter(is_fitting)
+                    .or_else(|| {
+                        if denied {
+                            None
+                        } else {
+                            objection(Direction::Ingress, [other, own])
+                        }
+                    })
+            } else {
+                objection(Direction::Ingress, [own, other]).filter(is_fitting)
+            }
         });
         let is_audit = why.as_ref().is_some_and(explain::Ruling::is_audit);
         let (rule, near_miss) = match why {
             Some(ruling) => (Some(ruling.reason), ruling.near_miss),
             None => (denied.then(|| NO_RULE.to_owned()), None),
         };
-        let (from, to) = match at_client {
-            true => (local, remote),
-            false => (remote, local),
+        let (from, to) = if at_client {
+            (local, remote)
+        } else {
+            (remote, local)
         };
         Some(Edge {
             from,

@@ -174,9 +174,10 @@ fn section(name: &str, field: &str, rules: &Rules) -> String {
         let ports = Vec::from_iter(ports.iter().map(port)).join(", ");
         format!("  - {field}:\n{peers}    ports: [{ports}]\n")
     };
-    match rules.is_empty() {
-        true => format!("  {name}: []\n"),
-        false => format!("  {name}:\n{}", String::from_iter(peers.into_iter().map(rule))),
+    if rules.is_empty() {
+        format!("  {name}: []\n")
+    } else {
+        format!("  {name}:\n{}", String::from_iter(peers.into_iter().map(rule)))
     }
 }
 
@@ -204,9 +205,10 @@ fn check(result: &mut Suggestion, edges: &[&Edge]) -> Result<(), PolicyError> {
             let known = addresses.get(end).copied().or(end.address);
             known.unwrap_or(Ipv6Addr::UNSPECIFIED.into())
         };
-        match world.allows(address(&edge.from), address(&edge.to), edge.port) {
-            true => result.checked += 1,
-            false => result.denied.push(edge.to_string()),
+        if world.allows(address(&edge.from), address(&edge.to), edge.port) {
+            result.checked += 1;
+        } else {
+            result.denied.push(edge.to_string())
         }
     }
     Ok(())

@@ -7,7 +7,7 @@ use weave_names::containers;
 
 use crate::DockerContainer;
 use crate::inspect::NetworkEndpoint;
-pub use crate::lookup::resolve;
+pub use crate::lookup::{ids_matching, resolve};
 
 /// Label with the name of a container's service in Compose.
 const COMPOSE_SERVICE: &str = "com.docker.compose.service";

@@ -51,6 +51,21 @@ pub async fn get_from_default_host<T: serde::de::DeserializeOwned>(path: &str) -
     client::get(&default_host(), path).await
 }
 
+/// Returns the IDs of the running containers that match a filter of `docker ps`, such as `status` and `paused`.
+///
+/// # Errors
+/// The engine's message, or the reason why there is no answer.
+pub async fn ids_matching(host: &str, key: &str, value: &str) -> Result<Vec<String>, DockerError> {
+    #[derive(serde::Deserialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct Listed {
+        id: String,
+    }
+    let filters = crate::http::percent_encode(&serde_json::json!({key: [value]}).to_string(), b"");
+    let listed: Vec<Listed> = client::get(host, &format!("/containers/json?filters={filters}")).await?;
+    Ok(listed.into_iter().map(|one| one.id).collect())
+}
+
 /// True if the engine at `host` says that the container does not exist or does not run; false if the engine does not
 /// answer.
 pub async fn has_ended(host: &str, id: &str) -> bool {

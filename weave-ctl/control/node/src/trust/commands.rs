@@ -74,7 +74,7 @@ fn find(roster: &Roster, text: &str) -> Result<PublicKey, String> {
         ([(key, _)], _) | ([], Some((key, _))) => Ok(**key),
         ([], None) => Err(format!("no host is called {text}: see 'weave hosts'")),
         _ => Err(format!(
-            "several hosts are called {text}: give the key of one, as 'weave hosts' shows it"
+            "several hosts are called {text}: give the key of one, as 'weave hosts --keys' shows it"
         )),
     }
 }

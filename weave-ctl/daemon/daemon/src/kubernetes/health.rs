@@ -70,7 +70,11 @@ pub(super) async fn report_events(api: &Api, node: &str, status: &Status) {
         });
         let mut events: BTreeMap<_, _> = of_pods.collect();
         let earlier = std::mem::take(&mut since);
-        for (id, text) in weave_doctor::lasting(&report, weave_cni::directories::missing_portmap()) {
+        let facts = weave_doctor::HostFacts {
+            no_portmap: weave_cni::directories::missing_portmap(),
+            ..Default::default()
+        };
+        for (id, text) in weave_doctor::lasting(&report, facts) {
             let first = *since
                 .entry(id)
                 .or_insert(earlier.get(id).copied().unwrap_or_else(Instant::now));

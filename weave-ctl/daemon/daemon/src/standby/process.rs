@@ -37,7 +37,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// # Errors
 /// If the process can't listen in the run directory.
 pub fn run(paths: Paths, plugin_dir: &Path) -> anyhow::Result<()> {
-    crate::logging::init(LevelFilter::INFO, weave_config::LogFormat::Text);
+    crate::logging::init(LevelFilter::INFO, weave_config::LogFormat::Text, None);
     crate::raise_file_limit()?;
     STANDBY.set_process_name();
     let predecessor = spare::watched_process();

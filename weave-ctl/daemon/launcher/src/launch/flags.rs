@@ -11,12 +11,12 @@ use weave_mesh::crypto::Password;
 
 use crate::Failure;
 
-/// Start again (--resume), or start a network without host keys
+/// Start the daemon again (--resume), or without host keys
 #[derive(Debug, Clone, clap::Args)]
 #[command(
     mut_args = accept_boolean_value,
     after_help = "On a new host, use 'weave init' or 'weave join': without a key or a password, everyone can join.\n\n\
-    Options override /etc/weave/config.toml, and come before peers.\n\
+    Options override /etc/weave/config.toml, and come before peers. \
     The command waits until the daemon is ready. At a terminal it then says\nwhether the host has joined; for scripts it prints the process ID.\n\n\
     Examples:\n  weave launch --resume\n  weave launch --password-file /etc/weave/password host2 host3:6783\n  \
     weave launch --password-file /etc/weave/password --trusted-subnets 10.0.1.0/24 host2"

@@ -55,6 +55,13 @@ pub fn launch(args: LaunchArgs, env: &Env, given_words: &[String]) -> Outcome {
     if launched.is_err() && !is_daemon {
         restart::after_failed_launch(&env.paths);
     }
+    if is_daemon
+        && let Err(failure) = &launched
+        && failure.code != RUNNING
+        && env.paths.run_dir.exists()
+    {
+        weave_daemon::last_error::record(&env.paths.run_dir, &failure.text);
+    }
     launched
 }
 

@@ -69,13 +69,19 @@ fn row(listed: &ListedDocument) -> [String; 6] {
     [kind, name, mode, containers, denied, listed.source.clone()]
 }
 
-impl fmt::Display for PolicyList {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl PolicyList {
+    /// Returns the table for a screen of `width` columns.
+    #[must_use]
+    pub fn text(&self, width: usize) -> String {
+        fmt::from_fn(|f| self.write(width, f)).to_string()
+    }
+
+    fn write(&self, width: usize, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.documents.is_empty() {
             writeln!(f, "No policies: all connections are allowed.")?;
         } else {
             let header = ["KIND", "NAME", "MODE", "CONTAINERS", "DENIED HERE", "SOURCE"];
-            f.write_str(&table::render(header, self.documents.iter().map(row)))?;
+            f.write_str(&table::layout(width, header, self.documents.iter().map(row)).concat())?;
         }
         write_overridden(f, &self.overridden)
     }

@@ -1,0 +1,74 @@
+//! What the container runtimes know about this host's containers, for cluster queries (control.md 9.1).
+
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use tokio::time::timeout;
+use weave_endpoints::{Endpoints, Record};
+use weave_inspect::messages::{ContainerState, Wanted};
+use weave_inspect::{Attachment, Attachments};
+use weave_policy::workload::Workload;
+use weave_types::address::IpNetwork;
+
+/// Time limit for each source. A hung Docker must not make this host look down.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns the inspector's source. `docker` is the address of the engine, or empty.
+pub(crate) fn source(endpoints: Endpoints, docker: String) -> Attachments {
+    Box::new(move |wanted| list(endpoints.clone(), docker.clone(), wanted).boxed())
+}
+
+async fn list(endpoints: Endpoints, docker: String, wanted: Wanted) -> Vec<Attachment> {
+    let matching = async |key: &'static str, value: &'static str| {
+        if !wanted.states || docker.is_empty() {
+            return Vec::new();
+        }
+        let ids = timeout(
+            TIMEOUT,
+            weave_docker::container::ids_matching(&docker, key, value),
+        )
+        .await;
+        ids.ok().and_then(Result::ok).unwrap_or_default()
+    };
+    let records = timeout(
+        TIMEOUT,
+        endpoints.records(|record| wanted.states || !record.port.is_empty()),
+    );
+    let (records, paused, unhealthy) = tokio::join!(
+        records,
+        matching("status", "paused"),
+        matching("health", "unhealthy")
+    );
+    let ips = |networks: &[IpNetwork]| {
+        let all = weave_linux::ipv6::complete(endpoints.settings().ipv6, networks);
+        Vec::from_iter(all.iter().map(IpNetwork::ip))
+    };
+    let describe = |record: &Record| {
+        let container = &record.container;
+        let state = if record.port.is_empty() {
+            ContainerState::Stopped
+        } else if paused.contains(&container.id) {
+            ContainerState::Paused
+        } else if unhealthy.contains(&container.id) {
+            ContainerState::Unhealthy
+        } else {
+            ContainerState::Running
+        };
+        let workload = match &container.labels {
+            Some(labels) => Workload::clone(&labels.workload),
+            None => Workload {
+                name: container.name.clone(),
+                ..Workload::default()
+            },
+        };
+        Attachment {
+            id: container.id.clone(),
+            workload,
+            aliases: container.aliases.clone(),
+            state,
+            addresses: ips(&record.networks()),
+            inherited: ips(&record.inherited),
+        }
+    };
+    records.unwrap_or_default().iter().map(describe).collect()
+}

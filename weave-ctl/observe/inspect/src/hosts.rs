@@ -1,0 +1,246 @@
+//! The hosts of a cluster with the path to each, for `weave hosts`. No I/O.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
+use serde::Serialize;
+use weave_api_types::{Report, State};
+
+use crate::messages::{Silence, Survey};
+
+/// Version of a peer that announces none.
+const WEAVE_NET: &str = "Weave Net 2";
+
+/// Path of container traffic from this host to another.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Path {
+    ThisHost,
+    Fastdp,
+    Sleeve,
+    SleeveOverTcp,
+    Relayed,
+    /// The hosts are connected, but container traffic does not pass.
+    Blocked,
+    #[default]
+    Down,
+    /// The host is no longer a member.
+    Excluded,
+}
+
+/// One host. A field is `None` if its value is unknown or does not apply.
+#[derive(Debug, Clone, Default, Serialize)]
+pub struct Row {
+    /// Nickname; for a target that has never answered, its address.
+    pub name: String,
+    /// Peer name.
+    pub peer: Option<String>,
+    /// Public key in hexadecimal digits.
+    pub key: Option<String>,
+    pub role: Option<String>,
+    /// Address at which this host reaches it, or last did.
+    pub address: Option<IpAddr>,
+    pub path: Path,
+    /// Nickname of the next hop, if this host has no connection to it. The round trip is measured through that hop.
+    pub via: Option<String>,
+    /// Why the path is not the fastest, or is down.
+    pub reason: Option<String>,
+    pub round_trip_micros: Option<u64>,
+    pub version: Option<String>,
+    /// Time since a host that is down was last reachable.
+    pub down_seconds: Option<u64>,
+}
+
+/// Lists all hosts that a report names, sorted by name. `survey` adds the versions and round trips of those that are not
+/// neighbours, and may be empty.
+#[must_use]
+pub fn list(report: &Report, survey: &Survey) -> Vec<Row> {
+    let mut known = BTreeMap::<&str, Row>::new();
+    let mut rows = Vec::new();
+    for entry in report.ipam.iter().flat_map(|ipam| &ipam.entries) {
+        let row = known.entry(&entry.peer).or_default();
+        row.name.clone_from(&entry.nickname);
+        row.down_seconds = entry.unreachable_seconds;
+    }
+    for peer in &report.router.peers {
+        known
+            .entry(&peer.name)
+            .or_default()
+            .name
+            .clone_from(&peer.nick_name);
+    }
+    for host in report.network.iter().flat_map(|cluster| &cluster.hosts) {
+        let mut row = Row {
+            name: host.nick_name.clone(),
+            peer: Some(host.name.clone()),
+            key: Some(host.key.clone()).filter(|key| !key.is_empty()),
+            role: Some(host.role.clone()),
+            address: host.addresses.first().and_then(|address| ip_of(address)),
+            down_seconds: host.last_seen_seconds.filter(|seconds| *seconds > 0),
+            ..Row::default()
+        };
+        if ["revoked", "void"].contains(&host.role.as_str()) {
+            // The same machine may have joined again with a new key.
+            known.retain(|peer, other| *peer != host.name || other.role.is_some());
+            row.path = Path::Excluded;
+            rows.push(row);
+        } else {
+            known.insert(&host.name, row);
+        }
+    }
+    for (peer, mut row) in known {
+        row.peer = Some(peer.to_owned());
+        if row.name.is_empty() {
+            row.name = peer.to_owned();
+        }
+        add_path(&mut row, peer, report, survey);
+        rows.push(row);
+    }
+    add_failed_attempts(&mut rows, report);
+    rows.sort_by(|a, b| a.name.cmp(&b.name));
+    rows
+}
+
+fn ip_of(address: &str) -> Option<IpAddr> {
+    Some(address.parse::<SocketAddr>().ok()?.ip())
+}
+
+fn add_path(row: &mut Row, peer: &str, report: &Report, survey: &Survey) {
+    let router = &report.router;
+    if peer == router.name {
+        row.path = Path::ThisHost;
+        row.version = Some(report.version.clone());
+        return;
+    }
+    if router.peers.iter().any(|present| present.name == peer) {
+        row.path = Path::Blocked;
+    }
+    if let Some(host) = survey.hosts.iter().find(|host| host.peer == peer) {
+        row.version = Some(host.version.clone());
+    } else if survey
+        .silent
+        .iter()
+        .any(|host| host.peer == peer && host.why == Silence::WeaveNet)
+    {
+        row.version = Some(WEAVE_NET.to_owned());
+    }
+    let neighbour = |name: &str| router.remotes().find(|(_, remote)| remote.name == name);
+    if let Some((connection, remote)) = neighbour(peer) {
+        let program = remote.implementation.as_deref().unwrap_or(WEAVE_NET);
+        row.version = Some(program.trim_start_matches("weave-ctl ").to_owned());
+        row.address = ip_of(&connection.address);
+        row.round_trip_micros = remote.round_trip_micros;
+        row.reason = remote
+            .failure
+            .clone()
+            .or_else(|| remote.fallback.as_ref().map(ToString::to_string));
+        if connection.state == State::Established {
+            row.path = match remote.overlay.as_str() {
+                "sleeve" if remote.is_over_tcp => Path::SleeveOverTcp,
+                "sleeve" => Path::Sleeve,
+                _ => Path::Fastdp,
+            };
+        }
+    }
+    let route = router
+        .unicast_routes
+        .iter()
+        .find(|route| route.dest == peer && route.via != peer);
+    if let Some((_, relay)) = route.and_then(|route| neighbour(&route.via)) {
+        let answer = survey.hosts.iter().find(|host| host.peer == relay.name);
+        let onward = answer.and_then(|host| survey.round_trip(host, peer));
+        row.path = Path::Relayed;
+        row.via = Some(relay.nick_name.clone());
+        row.round_trip_micros = onward.and_then(|onward| onward.checked_add(relay.round_trip_micros?));
+    }
+    if let Some(indirect) = router.distant_peers.iter().find(|one| one.name == peer) {
+        row.reason.clone_from(&indirect.reason);
+        if let Some(address) = indirect.address {
+            row.path = Path::Sleeve;
+            row.address = Some(address.ip());
+        }
+    }
+}
+
+/// Says why hosts are down, and adds those that are known only by their address.
+fn add_failed_attempts(rows: &mut Vec<Row>, report: &Report) {
+    use weave_types::connection::ErrorKind::{Duplicate, Ourself};
+    for (connection, attempt) in report.router.attempts() {
+        if matches!(attempt.code, Ourself | Duplicate) {
+            continue;
+        }
+        let address = ip_of(&connection.address);
+        let is_dialled = |row: &&mut Row| match &attempt.peer {
+            Some(_) => row.peer == attempt.peer,
+            None => row.address == address,
+        };
+        let is_target = |target: &String| *target == connection.address || target.parse().ok() == address;
+        let reason = Some(attempt.error.clone());
+        if let Some(row) = rows.iter_mut().find(is_dialled) {
+            if row.path == Path::Down {
+                row.address = address;
+                row.reason = reason;
+            }
+        } else if attempt.peer.is_some() || report.router.targets.iter().any(is_target) {
+            let peer = attempt.peer.clone();
+            let name = peer.as_ref().unwrap_or(&connection.address).clone();
+            rows.push(Row {
+                name,
+                peer,
+                address,
+                reason,
+                ..Row::default()
+            });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weave_api_types::{Connection, Ipam, Peer, Remote, RingEntry, UnicastRoute};
+
+    use super::*;
+
+    #[test]
+    fn neighbours_relayed_hosts_and_missing_owners_are_listed() {
+        let mut report = Report::default();
+        let router = &mut report.router;
+        router.name = "a".to_owned();
+        for name in ["a", "b", "c"] {
+            router.peers.push(Peer {
+                name: name.to_owned(),
+                ..Peer::default()
+            });
+        }
+        let remote = Remote {
+            name: "b".to_owned(),
+            overlay: "sleeve".to_owned(),
+            round_trip_micros: Some(70),
+            ..Remote::default()
+        };
+        router.connections.push(Connection {
+            state: State::Established,
+            remote: Some(remote),
+            ..Connection::default()
+        });
+        router.unicast_routes.push(UnicastRoute {
+            dest: "c".to_owned(),
+            via: "b".to_owned(),
+        });
+        let entries = vec![RingEntry {
+            peer: "d".to_owned(),
+            ..RingEntry::default()
+        }];
+        report.ipam = Some(Ipam {
+            entries,
+            ..Ipam::default()
+        });
+        let rows = list(&report, &Survey::default());
+        assert_eq!(
+            Vec::from_iter(rows.iter().map(|row| row.path)),
+            [Path::ThisHost, Path::Sleeve, Path::Relayed, Path::Down]
+        );
+        assert_eq!(rows[1].version.as_deref(), Some(WEAVE_NET));
+        assert_eq!(rows[1].round_trip_micros, Some(70));
+    }
+}

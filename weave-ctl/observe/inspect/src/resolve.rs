@@ -1,0 +1,175 @@
+//! The names by which commands find containers and hosts (docs/seeing.md). No I/O.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use weave_types::hostname::strip_domain;
+
+use crate::messages::{Container, End, Kind, Survey};
+
+/// Shortest prefix of an ID that counts as a name.
+const SHORT_ID: usize = 12;
+
+/// Reason why a name selects nothing.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Unresolved {
+    Unknown,
+    /// Several namespaces have the name. These are the qualified names.
+    Ambiguous(Vec<String>),
+}
+
+impl Container {
+    /// Returns whether packets to an address reach this container.
+    #[must_use]
+    pub fn has_address(&self, address: IpAddr) -> bool {
+        self.addresses.contains(&address) || self.former_addresses.contains(&address)
+    }
+
+    fn has_dns_name(&self, name: &str) -> bool {
+        self.dns_names.iter().any(|own| own.eq_ignore_ascii_case(name))
+    }
+
+    /// Returns whether this is the container's own name, as opposed to one that it shares with replicas.
+    fn has_own_name(&self, name: &str) -> bool {
+        let name = name
+            .strip_prefix(&format!("{}/", self.end.namespace))
+            .unwrap_or(name);
+        name.strip_prefix("netns:").unwrap_or(name) == self.end.name
+    }
+
+    fn is_called(&self, name: &str) -> bool {
+        let unscoped = name.strip_suffix(&format!(".{}", self.end.namespace));
+        self.end.is_called(name)
+            || unscoped.is_some_and(|name| self.end.is_called(name))
+            || self.has_dns_name(name)
+            || self.aliases.iter().any(|alias| alias == name)
+            || name.len() >= SHORT_ID
+                && name.chars().all(|c| c.is_ascii_hexdigit())
+                && self.id.starts_with(name)
+            || name.parse().is_ok_and(|address| self.has_address(address))
+    }
+}
+
+impl Survey {
+    fn without_domain<'a>(&self, text: &'a str) -> &'a str {
+        strip_domain(text, &self.domain).unwrap_or(text.trim_end_matches('.'))
+    }
+
+    /// Finds a host by nickname, peer name or weave address, optionally after `host:`. It is described like a container,
+    /// of [`Kind::Host`].
+    #[must_use]
+    pub fn host_called(&self, text: &str) -> Option<Container> {
+        let text = self.without_domain(text.strip_prefix("host:").unwrap_or(text));
+        self.names().find_map(|(peer, name)| {
+            let answer = self.hosts.iter().find(|host| host.peer == peer);
+            let host = Container {
+                end: End::named(Kind::Host, &name),
+                host: name.to_owned(),
+                addresses: answer.map(|host| host.addresses.clone()).unwrap_or_default(),
+                ..Container::default()
+            };
+            let has_address = text.parse().is_ok_and(|address| host.has_address(address));
+            (text == name || text == peer || has_address).then_some(host)
+        })
+    }
+
+    /// Returns the containers that a name selects as a filter: those that have it, or whose namespace or host has it.
+    #[must_use]
+    pub fn select(&self, text: &str) -> Vec<&Container> {
+        let name = self.without_domain(text);
+        let host = self.host_called(text).map(|found| found.host);
+        let is_selected = |one: &&Container| {
+            one.is_called(name) || one.end.namespace == name || host.as_ref() == Some(&one.host)
+        };
+        self.containers().filter(is_selected).collect()
+    }
+
+    /// Returns what a name means as one end of a connection: a container, all replicas of a service, or else a host.
+    ///
+    /// If several namespaces have the name, `near` wins, then a container's own name, then a container on this host.
+    ///
+    /// # Errors
+    /// Fails if nothing has the name, or if it remains ambiguous.
+    pub fn resolve(&self, text: &str, near: Option<&str>) -> Result<Vec<Container>, Unresolved> {
+        let name = self.without_domain(text);
+        let mut found = Vec::from_iter(self.containers().filter(|one| one.is_called(name)));
+        if found.is_empty() {
+            return Ok(vec![self.host_called(text).ok_or(Unresolved::Unknown)?]);
+        }
+        let this_host = self.hosts.first().map(|host| &host.name);
+        prefer_namespaces(&mut found, |one| Some(one.end.namespace.as_str()) == near);
+        prefer_namespaces(&mut found, |one| one.has_own_name(name));
+        prefer_namespaces(&mut found, |one| Some(&one.host) == this_host);
+        let namespaces = BTreeSet::from_iter(found.iter().map(|one| &one.end.namespace));
+        if namespaces.len() > 1 {
+            let qualified = found
+                .iter()
+                .map(|one| format!("{}/{}", one.end.namespace, one.end.service));
+            return Err(Unresolved::Ambiguous(Vec::from_iter(BTreeSet::from_iter(
+                qualified,
+            ))));
+        }
+        if found.iter().any(|one| one.has_own_name(name)) {
+            found.retain(|one| one.has_own_name(name) || one.has_dns_name(name));
+        }
+        Ok(found.into_iter().cloned().collect())
+    }
+}
+
+/// Keeps only the namespaces that have a preferred container, if any has one.
+fn prefer_namespaces(found: &mut Vec<&Container>, is_preferred: impl Fn(&Container) -> bool) {
+    let preferred = found.iter().copied().filter(|one| is_preferred(one));
+    let namespaces = BTreeSet::from_iter(preferred.map(|one| &one.end.namespace));
+    if !namespaces.is_empty() {
+        found.retain(|one| namespaces.contains(&one.end.namespace));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::messages::Host;
+
+    #[test]
+    fn every_form_of_a_name_is_resolved() {
+        let container = |namespace: &str, number: u8| Container {
+            end: End {
+                namespace: namespace.to_owned(),
+                service: "db".to_owned(),
+                ..End::named(Kind::Container, &format!("db-{number}"))
+            },
+            id: number.to_string().repeat(64),
+            addresses: vec![[10, 32, 0, number].into()],
+            ..Container::default()
+        };
+        let survey = Survey {
+            hosts: vec![Host {
+                name: "h1".to_owned(),
+                ..Host::default()
+            }],
+            elsewhere: vec![container("shop", 1), container("shop", 2), container("blog", 3)],
+            domain: "example.internal.".to_owned(),
+            ..Survey::default()
+        };
+        let resolve = |text, near| {
+            let found = survey.resolve(text, near)?;
+            Ok(Vec::from_iter(found.into_iter().map(|one| one.end.name)).join(" "))
+        };
+        for (text, expected) in [
+            ("shop/db", "db-1 db-2"),
+            ("db.shop", "db-1 db-2"),
+            ("db.blog.example.internal.", "db-3"),
+            ("db-2", "db-2"),
+            ("222222222222", "db-2"),
+            ("10.32.0.3", "db-3"),
+            ("h1", "h1"),
+            ("host:h1", "h1"),
+        ] {
+            assert_eq!(resolve(text, None), Ok(expected.to_owned()), "{text}");
+        }
+        assert_eq!(resolve("db", Some("blog")), Ok("db-3".to_owned()));
+        assert!(matches!(resolve("db", None), Err(Unresolved::Ambiguous(_))));
+        assert_eq!(resolve("22", None), Err(Unresolved::Unknown));
+        assert_eq!(survey.select("shop").len(), 2);
+    }
+}

@@ -1,0 +1,116 @@
+//! `weave hosts`: each host of the cluster, and how this one reaches it.
+
+use serde_json::json;
+use weave_doctor::Severity;
+use weave_inspect::hosts::{self, Path, Row};
+use weave_inspect::messages::{Survey, Wanted};
+use weave_types::units;
+
+use super::{latency, survey};
+use crate::terminal::{Format, READ_TIMEOUT, Terminal, within};
+use crate::{Env, Outcome, note};
+
+/// List the hosts, with their path, round-trip time and version
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Paths:\n  \
+    fastdp      direct, in the kernel\n  \
+    sleeve      direct, through the daemons (sleeve/tcp if UDP is blocked)\n  \
+    via HOST    relayed by another host\n  \
+    blocked     connected, but container traffic does not pass\n  \
+    down        not reachable\n\n\
+    A round-trip time with ~ is measured through another host. 'weave ping HOST' explains a path.\n\n\
+    Examples:\n  weave hosts\n  weave hosts --keys\n  weave hosts --json | jq -r '.hosts[].version'")]
+pub(crate) struct HostsArgs {
+    /// Show each host's key and peer name instead of its path
+    #[arg(long)]
+    keys: bool,
+    #[command(flatten)]
+    format: Format,
+}
+
+pub(crate) async fn hosts(args: HostsArgs, env: &Env) -> Outcome {
+    let client = env.client();
+    let report = within(READ_TIMEOUT, client.report()).await?;
+    let mut rows = hosts::list(&report, &Survey::default());
+    // Only neighbours announce their version. The others have to be asked, which needs more privileges.
+    if rows.iter().any(|row| row.via.is_some()) {
+        match survey(&client, Wanted::default()).await {
+            Ok(survey) => rows = hosts::list(&report, &survey),
+            Err(failure) => note(&format!(
+                "NOTE: details of indirect peers are missing. {}",
+                failure.text
+            )),
+        }
+    }
+    let terminal = Terminal::from_process();
+    let table = if args.keys {
+        terminal.table(
+            ["NAME", "ROLE", "KEY", "PEER NAME"],
+            rows.iter().map(|row| (severity(row), key_cells(row))),
+        )
+    } else {
+        terminal.table(
+            ["NAME", "ROLE", "ADDRESS", "PATH", "RTT", "VERSION"],
+            rows.iter().map(|row| (severity(row), path_cells(row))),
+        )
+    };
+    args.format.print(&json!({"hosts": rows}), &table.concat());
+    let cluster = report.network.unwrap_or_default();
+    for warning in &cluster.warnings {
+        note(&format!("WARNING: {warning}"));
+    }
+    if let Some(why) = cluster.shut_out {
+        bail!("ERROR: {why}");
+    }
+    Ok(())
+}
+
+fn severity(row: &Row) -> Severity {
+    match row.path {
+        Path::Blocked | Path::Down => Severity::Problem,
+        Path::Relayed | Path::SleeveOverTcp => Severity::Warning,
+        Path::ThisHost | Path::Fastdp | Path::Sleeve | Path::Excluded => Severity::Note,
+    }
+}
+
+fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
+fn key_cells(row: &Row) -> [String; 4] {
+    let key = row.key.as_ref().and_then(|key| key.get(..16));
+    [
+        row.name.clone(),
+        or_dash(row.role.as_ref()),
+        or_dash(key),
+        or_dash(row.peer.as_ref()),
+    ]
+}
+
+fn path_cells(row: &Row) -> [String; 6] {
+    let path = match row.path {
+        Path::ThisHost => "this host",
+        Path::Fastdp => "fastdp",
+        Path::Sleeve => "sleeve",
+        Path::SleeveOverTcp => "sleeve/tcp",
+        Path::Relayed => &format!("via {}", or_dash(row.via.as_ref())),
+        Path::Blocked => "blocked",
+        Path::Down => &format!(
+            "down {}",
+            row.down_seconds.map(units::duration).unwrap_or_default()
+        ),
+        Path::Excluded => "-",
+    };
+    let estimate = if row.via.is_some() { "~" } else { "" };
+    let round_trip = row
+        .round_trip_micros
+        .map(|micros| format!("{estimate}{}", latency(micros)));
+    [
+        row.name.clone(),
+        or_dash(row.role.as_ref()),
+        or_dash(row.address),
+        path.to_owned(),
+        or_dash(round_trip),
+        or_dash(row.version.as_ref()),
+    ]
+}

@@ -1,0 +1,72 @@
+//! `weave ls`: the containers of all hosts.
+
+use serde_json::json;
+use weave_doctor::Severity;
+use weave_inspect::messages::{Container, ContainerState, Wanted};
+
+use super::{names, survey, warn};
+use crate::terminal::{Format, Terminal};
+use crate::{Env, Outcome};
+
+/// List the containers on all hosts, with their state and addresses
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "The state is running, unhealthy, paused or stopped, or unknown if the host does not respond.\n\n\
+    Examples:\n  weave ls\n  weave ls shop/\n  weave ls --json | jq -r '.containers[].name'"
+)]
+pub(crate) struct LsArgs {
+    /// Show only this container, service, NAMESPACE/, address or host
+    name: Option<String>,
+    #[command(flatten)]
+    format: Format,
+}
+
+pub(crate) async fn ls(args: LsArgs, env: &Env) -> Outcome {
+    let wanted = Wanted {
+        states: true,
+        ..Wanted::default()
+    };
+    let survey = survey(&env.client(), wanted).await?;
+    let mut containers = match &args.name {
+        Some(name) => survey.select(&names::canonical(name, &survey, env).await),
+        None => survey.containers().collect(),
+    };
+    containers.sort_by_key(|one| (&one.end.namespace, &one.end.name, &one.host));
+    let headings = ["NAME", "NAMESPACE", "HOST", "STATE", "ADDRESS"];
+    let table = Terminal::from_process().table(headings, containers.iter().copied().flat_map(rows));
+    args.format.print(
+        &json!({"containers": containers, "silent": survey.silent}),
+        &table.concat(),
+    );
+    warn(survey.gaps());
+    match &args.name {
+        Some(name) if containers.is_empty() && survey.host_called(name).is_none() => {
+            Err(names::unknown(name))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the row of a container, and one more for each further address.
+fn rows(container: &Container) -> Vec<(Severity, [String; 5])> {
+    let Container { end, host, state, .. } = container;
+    let severity = match state {
+        ContainerState::Running | ContainerState::Stopped => Severity::Note,
+        ContainerState::Paused | ContainerState::Unknown => Severity::Warning,
+        ContainerState::Unhealthy => Severity::Problem,
+    };
+    let mut addresses = container.addresses.iter().map(ToString::to_string);
+    let first = [
+        end.name.clone(),
+        end.namespace.clone(),
+        host.clone(),
+        state.to_string(),
+        addresses.next().unwrap_or_default(),
+    ];
+    let mut rows = vec![(
+        severity,
+        first.map(|cell| if cell.is_empty() { "-".to_owned() } else { cell }),
+    )];
+    rows.extend(addresses.map(|address| (severity, ["", "", "", "", &address].map(str::to_owned))));
+    rows
+}

@@ -1,0 +1,145 @@
+//! Names on the command line. All reading commands resolve them here, by the rules of [`weave_inspect::resolve`].
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use weave_inspect::messages::{Container, Survey, Wanted};
+use weave_inspect::resolve::Unresolved;
+use weave_policy::workload::Port;
+
+use crate::terminal::within;
+use crate::{Env, Failure, container, note};
+
+/// Time limit for a lookup without which a command still works.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Parses `NAME[:PORT[/PROTOCOL]]`.
+pub(crate) fn destination(text: &str) -> Result<(String, Option<Port>), Failure> {
+    let bare = |name: &str| name.trim_matches(['[', ']']).to_owned();
+    let is_peer_name = text.split(':').map(str::len).eq([2; 6]);
+    let is_whole = is_peer_name || bare(text).parse::<IpAddr>().is_ok();
+    match text.rsplit_once(':') {
+        Some((name, port)) if !is_whole && !matches!(name, "netns" | "pid" | "host") => {
+            Ok((bare(name), Some(port.parse().map_err(Failure::error)?)))
+        }
+        _ => Ok((bare(text), None)),
+    }
+}
+
+/// Replaces a name that only this host can look up, such as `pid:N` or the path of a namespace, with the container's address.
+pub(super) async fn canonical(text: &str, survey: &Survey, env: &Env) -> String {
+    if text.parse::<IpAddr>().is_ok() || survey.host_called(text).is_some() || !survey.select(text).is_empty()
+    {
+        return text.to_owned();
+    }
+    let records = within(LOOKUP_TIMEOUT, container::records(text, env))
+        .await
+        .unwrap_or_default();
+    let address = records.iter().flat_map(|record| record.networks()).next();
+    address.map_or_else(|| text.to_owned(), |address| address.ip().to_string())
+}
+
+/// Returns the error for a name that selects nothing.
+pub(super) fn unknown(name: &str) -> Failure {
+    failure!("No container, service, namespace or host is called {name}. See 'weave ls' and 'weave hosts'.")
+}
+
+/// Resolves names for commands that otherwise need no cluster query. It makes at most one.
+pub(crate) struct Resolver<'a> {
+    env: &'a Env,
+    survey: Option<Result<Survey, Failure>>,
+}
+
+impl<'a> Resolver<'a> {
+    pub(crate) fn new(env: &'a Env) -> Self {
+        Self { env, survey: None }
+    }
+
+    /// Returns the address of the container or host that a name means. An unknown name is returned unchanged, because network
+    /// policy may still know it from a host that is down.
+    pub(crate) async fn address(&mut self, text: String) -> Result<String, Failure> {
+        let found = self.resolve(&text, None).await?;
+        Ok(found.addresses.first().map_or(text, IpAddr::to_string))
+    }
+
+    /// As [`Self::address`], for the two ends of a connection. The addresses are of one family if possible.
+    pub(crate) async fn connection(&mut self, from: String, to: String) -> Result<(String, String), Failure> {
+        let client = self.resolve(&from, None).await?;
+        let server = self.resolve(&to, Some(&client.end.namespace)).await?;
+        let choose = |own: &[IpAddr], others: &[IpAddr]| {
+            let fits = |address: &&IpAddr| others.iter().any(|other| other.is_ipv4() == address.is_ipv4());
+            own.iter().find(fits).or(own.first()).map(IpAddr::to_string)
+        };
+        Ok((
+            choose(&client.addresses, &server.addresses).unwrap_or(from),
+            choose(&server.addresses, &client.addresses).unwrap_or(to),
+        ))
+    }
+
+    /// Returns the first replica that has a name. It has no addresses if the name is unknown.
+    async fn resolve(&mut self, text: &str, near: Option<&str>) -> Result<Container, Failure> {
+        if let Ok(address) = text.parse() {
+            return Ok(Container {
+                addresses: vec![address],
+                ..Container::default()
+            });
+        }
+        let survey = match &mut self.survey {
+            Some(survey) => survey,
+            empty => empty.insert(super::survey(&self.env.client(), Wanted::default()).await),
+        };
+        let survey = survey.as_ref().map_err(Failure::clone)?;
+        let found = match survey.resolve(&canonical(text, survey, self.env).await, near) {
+            Ok(found) => found,
+            Err(Unresolved::Unknown) => return Ok(Container::default()),
+            Err(Unresolved::Ambiguous(names)) => bail!("{text} is ambiguous: write {}", names.join(" or ")),
+        };
+        let first = found.first().cloned().unwrap_or_default();
+        if first.addresses.is_empty() {
+            bail!("{} has no known address on the weave network.", first.end);
+        }
+        if found.len() > 1 {
+            note(&format!(
+                "NOTE: {text} has {} replicas; this is {}.",
+                found.len(),
+                first.end
+            ));
+        }
+        Ok(first)
+    }
+
+    /// Returns the IDs of this host's containers that a name means; none if the daemon does not answer promptly.
+    pub(crate) async fn local_ids(&mut self, text: &str) -> Vec<String> {
+        if self.survey.is_none() {
+            let client = self.env.client().without_waiting();
+            self.survey = Some(within(LOOKUP_TIMEOUT, super::survey(&client, Wanted::default())).await);
+        }
+        let Some(Ok(survey)) = &self.survey else {
+            return Vec::new();
+        };
+        let this_host = survey.hosts.first().map(|host| &host.name);
+        let found = survey.resolve(text, None).unwrap_or_default().into_iter();
+        found
+            .filter(|one| Some(&one.host) == this_host && !one.id.is_empty())
+            .map(|one| one.id)
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_colon_is_not_always_a_port() {
+        for (text, name, port) in [
+            ("db:5432", "db", Some(5432)),
+            ("pid:7", "pid:7", None),
+            ("host:a:22", "host:a", Some(22)),
+            ("fd00::1", "fd00::1", None),
+            ("[fd00::1]:53/udp", "fd00::1", Some(53)),
+            ("7a:00:00:00:00:22", "7a:00:00:00:00:22", None),
+        ] {
+            let parsed = super::destination(text).map(|(name, port)| (name, port.map(|port| port.number)));
+            assert_eq!(parsed, Ok((name.to_owned(), port)));
+        }
+    }
+}
