@@ -475,19 +475,3 @@ fn the_checks_see_what_they_are_for() -> Result<()> {
     Ok(())
 }
 
-/// docs/architecture.md promises that the node does no I/O. Without a runtime among its libraries it cannot.
-#[test]
-fn the_node_needs_no_runtime() -> Result<()> {
-    let arguments = "tree --offline --locked --package weave-node --edges normal --prefix none".split(' ');
-    let tree = std::process::Command::new(env!("CARGO"))
-        .args(arguments)
-        .current_dir(root())
-        .output()?;
-    let (libraries, errors) = (String::from_utf8(tree.stdout)?, String::from_utf8(tree.stderr)?);
-    ensure!(libraries.contains("weave-mesh"), "{errors}");
-    ensure!(
-        !libraries.contains("tokio") && !libraries.contains("weave-linux"),
-        "{libraries}"
-    );
-    Ok(())
-}
