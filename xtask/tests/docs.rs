@@ -474,4 +474,3 @@ fn the_checks_see_what_they_are_for() -> Result<()> {
     ensure!(target(Path::new("docs/spec"), "../x.md") == Path::new("docs/x.md"));
     Ok(())
 }
-

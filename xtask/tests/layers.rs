@@ -21,7 +21,12 @@ enum Layer {
 }
 
 /// Crates in `daemon/` that do the node's I/O. The data plane uses them, so its limits apply to them.
-const NODE_ADAPTERS: [&str; 4] = ["weave-dns-server", "weave-node-handle", "weave-store", "weave-transport"];
+const NODE_ADAPTERS: [&str; 4] = [
+    "weave-dns-server",
+    "weave-node-handle",
+    "weave-store",
+    "weave-transport",
+];
 /// Libraries that would let a state machine do I/O.
 const IO_LIBRARIES: [&str; 5] = ["tokio", "nix", "aya", "redb", "rtnetlink"];
 
@@ -61,7 +66,10 @@ impl Package {
             "compat" => Layer::Compat,
             "daemon" => Layer::Daemon,
             "Cargo.toml" => Layer::CommandLine,
-            _ => bail!("move {} into one of the groups in docs/architecture.md", self.name),
+            _ => bail!(
+                "move {} into one of the groups in docs/architecture.md",
+                self.name
+            ),
         };
         Ok(Some(layer))
     }
@@ -92,7 +100,10 @@ fn no_crate_imports_what_it_must_not_know() -> Result<()> {
             if let Some((imported, _)) = crates.get(dependency.name.as_str())
                 && !may_import(*layer, *imported)
             {
-                violations.push(format!("{name} ({layer:?}) imports {} ({imported:?})", dependency.name));
+                violations.push(format!(
+                    "{name} ({layer:?}) imports {} ({imported:?})",
+                    dependency.name
+                ));
             }
         }
     }
@@ -108,7 +119,10 @@ fn the_control_plane_has_no_library_for_io() -> Result<()> {
     let libraries = Vec::from_iter(tree.lines().filter_map(|line| line.split(' ').next()));
     ensure!(libraries.contains(&"weave-mesh"), "{tree}");
     for library in IO_LIBRARIES {
-        ensure!(!libraries.contains(&library), "the control plane depends on {library}");
+        ensure!(
+            !libraries.contains(&library),
+            "the control plane depends on {library}"
+        );
     }
     Ok(())
 }
