@@ -77,7 +77,7 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanize }} % of the addresses belong to peers that are not in sight"
+          summary: "{{ $value | humanize }} % of the addresses belong to peers that are unreachable"
           description: "If they will not come back: 'weave rmpeer', on one peer only."
 
       - alert: WeaveDiskRefuses

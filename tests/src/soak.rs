@@ -16,7 +16,7 @@ use crate::traffic::bulk_tcp;
 /// Configuration of a test run.
 #[derive(Debug, Clone, Copy)]
 pub struct Soak {
-    /// Whether the network has a password.
+    /// Whether the cluster has a password.
     pub sealed: bool,
     /// Duration of the test, warm-up included.
     pub time: Duration,

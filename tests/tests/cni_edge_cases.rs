@@ -111,9 +111,9 @@ fn further_interfaces_of_a_container_work() {
 
         // In a chain of plugins, the result extends `prevResult`, which has two addresses and two interfaces. The new
         // interface gets no IPv6 address, because IPv6 needs an MTU of at least 1280 bytes.
-        let mut narrow = config_with("mtu", json!(1200));
-        narrow["prevResult"] = first.clone();
-        let third = runtime.call("ADD", container, "net2", &narrow)?.ok()?;
+        let mut mtu_limit = config_with("mtu", json!(1200));
+        mtu_limit["prevResult"] = first.clone();
+        let third = runtime.call("ADD", container, "net2", &mtu_limit)?.ok()?;
         let ips = &third["ips"];
         ensure!(
             ips[0] == first["ips"][0] && ips[2]["interface"] == 3 && ips[3].is_null(),

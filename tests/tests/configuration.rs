@@ -43,7 +43,7 @@ fn hosts_are_set_up_from_files_twice_with_the_same_result() {
 
         for (host, command) in [(second, "join"), (first, "init")] {
             let state =
-                || host.sh("weave-ctl options; weave-ctl report -f '{{.Router.Name}} {{.Network.Key}}'");
+                || host.sh("weave-ctl options; weave-ctl report -f '{{.Router.Name}} {{.Cluster.Key}}'");
             let before = (host.reported_pid()?, state()?);
             ensure!(host.weave(&[command])?.ok()?.contains("Nothing was changed"));
             ensure!(
@@ -99,13 +99,13 @@ fn a_mistake_in_the_file_leaves_the_daemon_alone_and_does_not_prevent_recovery()
         }
         ensure!(host.reported_pid()? == pid);
 
-        let recovers_with = |trouble: &str| {
+        let recovers_with = |problem: &str| {
             let pid = host.reported_pid()?;
             host.sh(&format!("kill -KILL {pid}"))?;
-            wait_for(trouble, LIMIT, || {
+            wait_for(problem, LIMIT, || {
                 let status = host.sh("weave-ctl status")?;
                 ensure!(
-                    host.reported_pid()? != pid && ttl(host)? == 5 && status.contains(trouble),
+                    host.reported_pid()? != pid && ttl(host)? == 5 && status.contains(problem),
                     "{status}"
                 );
                 Ok(Some(()))

@@ -136,7 +136,7 @@ fn a_host_that_lost_its_data_creates_no_second_address_ring() {
         one.launch(&[])?;
         for command in ["status", "doctor"] {
             let printed = one.weave(&[command])?.stdout;
-            ensure!(printed.contains("data of this host are lost"), "{printed}");
+            ensure!(printed.contains("host's data is lost"), "{printed}");
         }
 
         // Once reconnected, it rejoins the existing address ring and allocates no address that is in use.
@@ -144,7 +144,7 @@ fn a_host_that_lost_its_data_creates_no_second_address_ring() {
         let (_c, new) = one.attached("c")?;
         ensure!(new != used && new != kept, "{new} is in use");
         let printed = one.weave(&["status"])?.ok()?;
-        ensure!(!printed.contains("are lost"), "{printed}");
+        ensure!(!printed.contains("data is lost"), "{printed}");
         Ok(())
     });
 }
@@ -176,7 +176,7 @@ fn hosts_that_all_lost_their_data_create_a_ring_once_all_are_connected() {
             .weave(&["attach", "--timeout", "4s", &new.id()])?
             .fails_with(1)?;
         ensure!(
-            refused.contains("are lost") && refused.contains("weave forget"),
+            refused.contains("data is lost") && refused.contains("weave forget"),
             "{refused}"
         );
 
@@ -187,7 +187,7 @@ fn hosts_that_all_lost_their_data_create_a_ring_once_all_are_connected() {
             "{given:?} and {kept:?}"
         );
         new.wait_ping(Ipv4Addr::new(10, 32, 0, 1))?;
-        ensure!(!one.weave(&["status"])?.ok()?.contains("are lost"));
+        ensure!(!one.weave(&["status"])?.ok()?.contains("data is lost"));
         Ok(())
     });
 }
@@ -203,7 +203,7 @@ fn a_single_host_that_lost_its_data_names_the_way_out() {
         fs::remove_dir_all(host.data_dir())?;
         let refused = host.weave(&["stop", "--for-weave-net"])?.fails_with(1)?;
         ensure!(
-            refused.contains("are lost") && !refused.contains("Ready"),
+            refused.contains("data is lost") && !refused.contains("Ready"),
             "{refused}"
         );
 

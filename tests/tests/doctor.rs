@@ -323,7 +323,7 @@ fn wait_in_both(host: &Host, id: &str, words: &str) -> Result<()> {
     let ((what, _), status) = (wait_finding(host, id)?, host.weave(&["status"])?.ok()?);
     let is_shown = status
         .lines()
-        .any(|line| line.contains("Trouble: ") && line.contains(words));
+        .any(|line| line.contains("Problem: ") && line.contains(words));
     ensure!(what.contains(words) && is_shown, "{what}\n{status}");
     Ok(())
 }
@@ -348,7 +348,7 @@ fn status_and_doctor_show_the_same_faults() {
         wait_in_both(host, "subnet-not-isolated", "10.32.1.0/24")?;
         host.detach(&shop, &["net:10.32.1.0/24"])?;
         wait_healthy(host)?;
-        ensure!(!host.weave(&["status"])?.ok()?.contains("Trouble"));
+        ensure!(!host.weave(&["status"])?.ok()?.contains("Problem"));
 
         one.exec(&["ip", "address", "add", "10.33.0.9/13", "dev", "ethwe"])?
             .ok()?;

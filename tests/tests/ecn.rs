@@ -1,4 +1,4 @@
-//! Marks of congestion (RFC 6040) and the DSCP on each way between hosts. The underlay plays a router that marks outer
+//! Marks of congestion (RFC 6040) and the DSCP on each transport between hosts. The underlay plays a router that marks outer
 //! packets, and the receiving container sees the result.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -178,13 +178,13 @@ fn check_pair(lab: &Lab, state: &str) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn marks_pass_the_direct_way() {
+fn marks_pass_with_stack_bypass() {
     for underlay in [Underlay::Ipv4, Underlay::Ipv6] {
         Plan::mesh(2)
             .without_keys()
             .dual_stack()
             .underlay(underlay)
-            .test("ecn-direct", |lab| check_pair(lab, "fastdp"));
+            .test("ecn-bypass", |lab| check_pair(lab, "fastdp"));
     }
 }
 

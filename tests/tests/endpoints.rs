@@ -1,4 +1,4 @@
-//! One table of cases, run against every way of attaching a container.
+//! One table of cases, run against every method of attaching a container.
 
 use std::net::Ipv4Addr;
 
@@ -12,7 +12,7 @@ use weave_tests::proxied::World;
 use weave_tests::runtime::{self, Runtime};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Way {
+enum AttachMethod {
     /// `weave attach netns:NAME`
     Namespace,
     /// `weave attach` with a Docker container.
@@ -28,14 +28,14 @@ enum Way {
     Netavark,
 }
 
-const WAYS: [Way; 7] = [
-    Way::Namespace,
-    Way::Command,
-    Way::Proxy,
-    Way::Plugin,
-    Way::Connect,
-    Way::Cni,
-    Way::Netavark,
+const METHODS: [AttachMethod; 7] = [
+    AttachMethod::Namespace,
+    AttachMethod::Command,
+    AttachMethod::Proxy,
+    AttachMethod::Plugin,
+    AttachMethod::Connect,
+    AttachMethod::Cni,
+    AttachMethod::Netavark,
 ];
 
 type Case = fn(&Site<'_>, &Subject) -> Result<()>;
@@ -49,7 +49,7 @@ const CASES: [(&str, Case); 12] = [
     ("a failed attach changes nothing", failed_attach_is_undone),
     ("a detached address cannot be used", detached_address_is_useless),
     ("a new daemon knows it", |site, subject| {
-        if subject.way == WAYS[0] {
+        if subject.method == METHODS[0] {
             site.host().kill_daemon()?;
             site.world.engine.launch(&["--resume"])?;
         }
@@ -74,7 +74,7 @@ struct Site<'a> {
 
 /// Container with the label app=web in the namespace `shop`, and a limit of 5 Mbit/s.
 struct Subject {
-    way: Way,
+    method: AttachMethod,
     /// Names that its user knows, the usual one first.
     names: Vec<String>,
     /// Names that WeaveDNS is to have.
@@ -162,8 +162,8 @@ impl<'a> Site<'a> {
     }
 
     /// Calls the plugin as containerd or netavark does, to add or to remove an interface.
-    fn call_plugin(&self, way: Way, netns: &str, adds: bool) -> Result<Value> {
-        if way == Way::Netavark {
+    fn call_plugin(&self, method: AttachMethod, netns: &str, adds: bool) -> Result<Value> {
+        if method == AttachMethod::Netavark {
             let options = json!({"label.app": "web", "label.weave.namespace": "shop"});
             let network = self
                 .runtime
@@ -199,8 +199,8 @@ impl<'a> Site<'a> {
         self.runtime.run("weave-net", &variables, &config)?.ok()
     }
 
-    fn start(&self, way: Way) -> Result<Subject> {
-        let name = format!("{way:?}").to_lowercase();
+    fn start(&self, method: AttachMethod) -> Result<Subject> {
+        let name = format!("{method:?}").to_lowercase();
         let docker_options = format!(
             "--label=app=web --label=weave.rate=5mbit --label=com.docker.compose.project=shop \
              --label=com.docker.compose.service={name}-service --label=password=very!secret"
@@ -211,43 +211,48 @@ impl<'a> Site<'a> {
             ))
         };
         let by_hand = "attach --namespace=shop --label=app=web --rate=5mbit";
-        let own = matches!(way, Way::Namespace | Way::Cni | Way::Netavark)
-            .then(|| self.host().container(&name))
-            .transpose()?;
+        let own = matches!(
+            method,
+            AttachMethod::Namespace | AttachMethod::Cni | AttachMethod::Netavark
+        )
+        .then(|| self.host().container(&name))
+        .transpose()?;
         let mut netns = own
             .iter()
             .map(|own| format!("/run/netns/{}", own.netns()))
             .collect::<String>();
         let mut names = vec![name.clone(), format!("{name}-service")];
-        let dns_names = match way {
-            Way::Namespace => {
+        let dns_names = match method {
+            AttachMethod::Namespace => {
                 names = Vec::from_iter(own.iter().map(Container::id));
                 self.weave(&format!("{by_hand} {}", names[0]))?.ok()?;
                 vec![]
             }
-            Way::Command => {
+            AttachMethod::Command => {
                 run("--net=none --hostname=chosen.weave.local")?;
                 self.engine().attach(&name)?;
                 vec!["chosen"]
             }
-            Way::Proxy => {
+            AttachMethod::Proxy => {
                 self.world
                     .run_detached(&name, &Vec::from_iter(docker_options.split_whitespace()))?;
                 vec!["proxy"]
             }
-            Way::Plugin => run("--net=weave --hostname=rabbit1").map(|_| vec!["plugin", "rabbit1"])?,
-            Way::Connect => {
+            AttachMethod::Plugin => {
+                run("--net=weave --hostname=rabbit1").map(|_| vec!["plugin", "rabbit1"])?
+            }
+            AttachMethod::Connect => {
                 run("")?;
                 self.docker("network connect --alias=old weave connect")?;
                 vec!["connect", "old"]
             }
-            Way::Cni => {
-                self.call_plugin(way, &netns, true)?;
+            AttachMethod::Cni => {
+                self.call_plugin(method, &netns, true)?;
                 names = vec!["shop/cart".to_owned(), "c".repeat(12)];
                 vec![]
             }
-            Way::Netavark => {
-                let status = self.call_plugin(way, &netns, true)?;
+            AttachMethod::Netavark => {
+                let status = self.call_plugin(method, &netns, true)?;
                 let has_dns = status["dns_search_domains"][0] == "weave.local";
                 ensure!(
                     has_dns
@@ -272,7 +277,7 @@ impl<'a> Site<'a> {
         let address = self.world.cidrs(&names[0])?.concat();
         let address = address.split('/').next().context("no address")?.parse()?;
         Ok(Subject {
-            way,
+            method,
             names,
             dns_names,
             netns,
@@ -293,7 +298,7 @@ fn has_dns_names(site: &Site<'_>, subject: &Subject) -> Result<()> {
         ensure!(names == subject.dns_names, "{names:?}");
         Ok(Some(()))
     })?;
-    if subject.way == Way::Netavark {
+    if subject.method == AttachMethod::Netavark {
         let answer = site.inside(
             subject,
             "busybox nslookup -type=a five.weave.local $(ip route | awk '/default/ {print $3}')",
@@ -412,7 +417,7 @@ fn renamed_port_is_restored(site: &Site<'_>, subject: &Subject) -> Result<()> {
 
 /// Other runtimes make a new interface for each run, with the limit that they ask for.
 fn limit_outlasts_restart(site: &Site<'_>, subject: &Subject) -> Result<()> {
-    if matches!(subject.way, Way::Command | Way::Proxy) {
+    if matches!(subject.method, AttachMethod::Command | AttachMethod::Proxy) {
         site.docker(&format!("restart --time=0 {}", subject.names[0]))?;
         site.wait_limit(subject, "9mbit")?;
         has_dns_names(site, subject)?;
@@ -425,12 +430,12 @@ fn choices_outlast_restart(site: &Site<'_>, subject: &Subject) -> Result<()> {
     site.weave(&format!("dns-add {name} -h kept"))?.ok()?;
     site.weave(&format!("attach --allow-source=192.0.2.0/24 {name}"))?
         .ok()?;
-    match subject.way {
+    match subject.method {
         // A namespace does not restart, and a pod gets another address.
-        Way::Namespace | Way::Cni => {}
-        Way::Netavark => [false, true]
+        AttachMethod::Namespace | AttachMethod::Cni => {}
+        AttachMethod::Netavark => [false, true]
             .into_iter()
-            .try_for_each(|adds| site.call_plugin(subject.way, &subject.netns, adds).map(drop))?,
+            .try_for_each(|adds| site.call_plugin(subject.method, &subject.netns, adds).map(drop))?,
         _ => drop(site.docker(&format!("restart --time=0 {name}"))?),
     }
     wait_for("the choices", LIMIT, || {
@@ -447,15 +452,20 @@ fn choices_outlast_restart(site: &Site<'_>, subject: &Subject) -> Result<()> {
 
 fn removal_leaves_nothing(site: &Site<'_>, subject: &Subject) -> Result<()> {
     let name = &subject.names[0];
-    if matches!(subject.way, Way::Plugin | Way::Connect | Way::Cni | Way::Netavark) {
+    if matches!(
+        subject.method,
+        AttachMethod::Plugin | AttachMethod::Connect | AttachMethod::Cni | AttachMethod::Netavark
+    ) {
         let refused = site.weave(&format!("detach {name}"))?.fails_with(1)?;
         ensure!(refused.contains("belongs to its runtime"), "{refused}");
     }
-    match subject.way {
-        Way::Namespace | Way::Command => drop(site.weave(&format!("detach {name}"))?.ok()?),
-        Way::Proxy | Way::Plugin => drop(site.docker(&format!("rm --force {name}"))?),
-        Way::Connect => drop(site.docker("network disconnect weave connect")?),
-        Way::Cni | Way::Netavark => drop(site.call_plugin(subject.way, &subject.netns, false)?),
+    match subject.method {
+        AttachMethod::Namespace | AttachMethod::Command => drop(site.weave(&format!("detach {name}"))?.ok()?),
+        AttachMethod::Proxy | AttachMethod::Plugin => drop(site.docker(&format!("rm --force {name}"))?),
+        AttachMethod::Connect => drop(site.docker("network disconnect weave connect")?),
+        AttachMethod::Cni | AttachMethod::Netavark => {
+            drop(site.call_plugin(subject.method, &subject.netns, false)?)
+        }
     }
     wait_for("the release", LIMIT, || {
         let all = site.engine().owned()? + &site.weave("ps")?.ok()?;
@@ -477,7 +487,7 @@ fn removal_leaves_nothing(site: &Site<'_>, subject: &Subject) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn every_way_of_attaching_passes_the_same_cases() {
-    Plan::mesh(1).test("ways", |lab: &Lab| {
+    Plan::mesh(1).test("methods", |lab: &Lab| {
         let host = lab.host(1)?;
         let world = World::start(host)?;
         world.engine.launch(&["--resolv-conf=/dev/null"])?;
@@ -498,11 +508,14 @@ fn every_way_of_attaching_passes_the_same_cases() {
             db,
         };
 
-        let subjects = WAYS.map(|way| site.start(way).with_context(|| format!("{way:?}: the start")));
+        let subjects = METHODS.map(|method| {
+            site.start(method)
+                .with_context(|| format!("{method:?}: the start"))
+        });
         let subjects: Vec<Subject> = subjects.into_iter().collect::<Result<_>>()?;
         for (what, case) in CASES {
             for subject in &subjects {
-                case(&site, subject).with_context(|| format!("{:?}: {what}", subject.way))?;
+                case(&site, subject).with_context(|| format!("{:?}: {what}", subject.method))?;
             }
         }
         let log = host.log();

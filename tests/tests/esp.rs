@@ -22,7 +22,7 @@ const PASSWORD: &str = "correct horse battery staple";
 /// Texts in `status connections` for the encrypted fast path (`ESP`) and for its fallback (`SLEEVE`).
 const ESP: &str = "established encrypted fastdp";
 const SLEEVE: &str = "established encrypted sleeve";
-const IN_UDP: &str = "ESP goes in UDP";
+const NAT_T: &str = "ESP uses NAT-T";
 /// Number of IPsec states for one neighbour: four parallel ones (lanes) in each direction.
 const STATES: usize = 8;
 
@@ -463,15 +463,15 @@ fn esp_passes_nat_for_two_hosts_behind_one_address() {
         wait_both(public, left, ESP)?;
         ends[1].container.wait_ping(ends[0].ip)?;
 
-        // The router passes protocol 50 for one host. The second one leaves it to the first, whose keys stay in use.
+        // The router passes native ESP for one host. The second one leaves it to the first, whose keys stay in use.
         let (pings, states) = (secret_pings(&ends[1].container, ends[0].ip)?, spis(left)?);
         right.launch(&[&address])?;
         ends.push(right.endpoint("c3")?);
-        wait_both(public, right, IN_UDP)?;
+        wait_both(public, right, NAT_T)?;
         wait_answers(&pings, 10)?;
         check_no_loss(pings)?;
         let (line, kept) = (public.wait_connection_to(left, &[ESP])?, spis(public)?);
-        ensure!(!line.contains(IN_UDP) && states.iter().all(|spi| kept.contains(spi)), "{line}");
+        ensure!(!line.contains(NAT_T) && states.iter().all(|spi| kept.contains(spi)), "{line}");
 
         // The kernel encrypts nothing that it forwards to an alias. Root's own packet shows that the forged one would pass.
         let alias = Ipv4Addr::from_bits(ALIASES.0.to_bits() | Maps::open(right.bpf_dir())?.config()?.short_id);
@@ -500,11 +500,11 @@ fn esp_passes_nat_for_two_hosts_behind_one_address() {
         socket.recv(&mut first).context("the peer's packet")?;
         ensure!(&first == b"honest", "a forged packet has passed the firewall");
 
-        // A router that no longer passes protocol 50 moves the first host into UDP, too.
+        // A router that no longer passes native ESP moves the first host into UDP, too.
         internet.at_router(left, "nft insert rule inet nat passing meta l4proto 50 drop")?;
         let captured = || Ok::<_, anyhow::Error>(public.report()?.sleeve.context("no sleeve")?.counters["captured"]);
         for (host, end) in [(left, &ends[1]), (right, &ends[2])] {
-            wait_both(public, host, IN_UDP).with_context(|| public.sh("grep -vw 0 /proc/net/xfrm_stat; ip -s xfrm state | head -40; ip xfrm policy | head -30; ip route").unwrap_or_default())?;
+            wait_both(public, host, NAT_T).with_context(|| public.sh("grep -vw 0 /proc/net/xfrm_stat; ip -s xfrm state | head -40; ip xfrm policy | head -30; ip route").unwrap_or_default())?;
             end.container.wait_ping(ends[0].ip)?;
         }
         let before = captured()?;
@@ -515,8 +515,8 @@ fn esp_passes_nat_for_two_hosts_behind_one_address() {
         // The route to the aliases ends with the TAP.
         public.sh("ip link del $(ip route show 255.119.0.0/16 | cut -d' ' -f3)")?;
         wait_for("the route to the aliases", LIMIT, || Ok(public.sh("ip route")?.contains("255.119.").then_some(())))?;
-        wait_both(public, left, IN_UDP)?;
-        // Sleeve still has its port: it carries the pieces between the two.
+        wait_both(public, left, NAT_T)?;
+        // Sleeve still has its port: it carries the fragments between the two.
         ends[1].container.wait_ping(ends[2].ip)
     });
 }

@@ -284,7 +284,7 @@ fn a_daemon_in_another_pid_namespace_is_not_signalled() {
 
 #[test]
 #[ignore = "needs root"]
-fn only_an_explicit_launch_opens_a_network() {
+fn only_an_explicit_launch_opens_a_cluster() {
     plan(1).test("advice", |lab: &Lab| {
         let host = lab.host(1)?;
         for command in ["status", "invite", "doctor", "options", "setup", "start", "attach-bridge"] {

@@ -136,7 +136,7 @@ fn hang(lab: &Lab, dir: &Path) -> Result<()> {
     wait_for("the status names the program", LIMIT, || {
         let status = host.weave(&["status"])?.stdout;
         let is_named =
-            |line: &str| line.contains("Trouble: ") && line.ends_with("has not answered within 30 s");
+            |line: &str| line.contains("Problem: ") && line.ends_with("has not answered within 30 s");
         ensure!(status.lines().any(is_named), "{status}");
         Ok(Some(()))
     })?;

@@ -1,4 +1,4 @@
-//! Networks with host keys: `init`, `invite`, `join`, `revoke`, `recover`, and the move from a password.
+//! Clusters with host keys: `init`, `invite`, `join`, `revoke`, `recover`, and the move from a password.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -23,7 +23,7 @@ fn enter(host: &Host, command: &str, more: &[&str]) -> Result<Output> {
     host.weave(&[&[command, "--no-restart", "--nickname", &host.name()], more].concat())
 }
 
-/// Founds a network, and returns its recovery key.
+/// Creates a cluster, and returns its recovery key.
 fn init(host: &Host, options: &[&str]) -> Result<String> {
     let printed = enter(host, "init", options)?.ok()?;
     let key = printed
@@ -75,7 +75,7 @@ fn wait_output(host: &Host, command: &str, texts: &[&str]) -> Result<()> {
 /// Waits until `host` lists these hosts, each as `NICKNAME:ROLE`.
 fn wait_roles(host: &Host, expected: &str) -> Result<()> {
     wait_for(&format!("{expected} on {}", host.name()), LIMIT, || {
-        let hosts = host.report()?.network.context("no host keys")?.hosts;
+        let hosts = host.report()?.cluster.context("no host keys")?.hosts;
         let mut roles = Vec::from_iter(hosts.iter().map(|one| format!("{}:{}", one.nick_name, one.role)));
         roles.sort();
         ensure!(roles.join(" ") == expected, "{roles:?}");
@@ -170,7 +170,7 @@ fn a_token_admits_one_host_and_a_bad_one_changes_nothing() {
             (wrong.encode(), "is unknown"),
             (unencrypted.encode(), "is unknown"),
             (with_option, "is one word"),
-            (diverted.encode(), "not the one that has issued the token"),
+            (diverted.encode(), "not the one that issued the token"),
             (valid[..valid.len() - 2].to_owned(), "not a complete token"),
         ] {
             refused(enter(guest, "join", &[&token])?, text)?;
@@ -203,7 +203,7 @@ fn a_token_admits_one_host_and_a_bad_one_changes_nothing() {
         wait_output(
             member,
             "weave-ctl status connections",
-            &["is not a member of this network"],
+            &["is not a member of this cluster"],
         )?;
         let here = member.endpoint("here")?;
         here.container.wait_ping(there.ip)?;
@@ -424,7 +424,7 @@ fn a_member_that_takes_itself_for_an_admin_or_for_another_host_convinces_nobody(
             let admission = ours
                 .key
                 .sign(weave_membership::roster::Purpose::Roster, &admission);
-            let forged = Roster::found(
+            let forged = Roster::create(
                 &root,
                 (ours.key.public(), host("02:00:00:00:00:99".parse()?, "h2")),
             );
@@ -445,7 +445,7 @@ fn a_member_that_takes_itself_for_an_admin_or_for_another_host_convinces_nobody(
 
 #[test]
 #[ignore = "needs root"]
-fn a_network_moves_from_its_password_to_keys_without_a_lost_packet() {
+fn a_cluster_moves_from_its_password_to_keys_without_a_lost_packet() {
     Plan::mesh(4)
         .without_keys()
         .options(Options::new().password(PASSWORD))
@@ -476,7 +476,7 @@ fn a_network_moves_from_its_password_to_keys_without_a_lost_packet() {
             wait_output(
                 left,
                 "weave-ctl status connections",
-                &["that network uses host keys"],
+                &["that cluster uses host keys"],
             )?;
             for host in [first, second, third] {
                 wait_output(

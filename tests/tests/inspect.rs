@@ -1,4 +1,4 @@
-//! The whole network from one host: `ls`, `ping`, `flows`, `doctor --all`, `policy suggest` and `map` (docs/seeing.md).
+//! The whole cluster from one host: `ls`, `ping`, `flows`, `doctor --all`, `policy suggest` and `map` (docs/seeing.md).
 
 use std::io::Read as _;
 use std::net::{TcpListener, TcpStream};
@@ -13,7 +13,7 @@ use weave_tests::policy::{
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::sleeve::PASSWORD;
 
-/// Options for a network with a password whose containers use the fast path.
+/// Options for a cluster with a password whose containers use the fast path.
 fn closed() -> Options {
     Options::new()
         .password(PASSWORD)
@@ -52,11 +52,13 @@ fn wait_text(host: &Host, line: &str, parts: &[&str]) -> Result<()> {
     })
 }
 
-/// Returns the edges between two services with a verdict.
-fn edges<'a>(flows: &'a Value, from: &str, to: &str, denied: bool) -> Vec<&'a Value> {
-    let all = flows["edges"].as_array().into_iter().flatten();
-    all.filter(|edge| {
-        edge["from"]["service"] == from && edge["to"]["service"] == to && edge["denied"] == denied
+/// Returns the aggregates between two services with a verdict.
+fn aggregates<'a>(flows: &'a Value, from: &str, to: &str, denied: bool) -> Vec<&'a Value> {
+    let all = flows["flows"].as_array().into_iter().flatten();
+    all.filter(|aggregate| {
+        aggregate["from"]["service"] == from
+            && aggregate["to"]["service"] == to
+            && aggregate["denied"] == denied
     })
     .collect()
 }
@@ -108,7 +110,7 @@ fn ping_names_faults_of_containers() {
 
             let apart = host.container("apart")?;
             host.attach(&apart, &["--label=app=apart", "10.99.0.1/24"])?;
-            wait_cause(host, "apart server:80", "other-subnet", "another subnet")?;
+            wait_cause(host, "apart server:80", "other-subnet", "different subnet")?;
 
             let forge = format!(
                 "ip address add 10.47.9.9/32 dev ethwe && ip route add {} dev ethwe src 10.47.9.9",
@@ -155,7 +157,7 @@ fn ping_and_doctor_name_faults_of_hosts() {
             wait_text(
                 first,
                 "doctor --all",
-                &["1 h1 · D 2 h2 D ·", "nothing to repair; 2 of 2"],
+                &["1 h1 · B 2 h2 B ·", "nothing to repair; 2 of 2"],
             )?;
             let (_streams, blocked) = (lab.block_streams()?, second.drop_incoming("udp dport 6783-6784")?);
             wait_cause(first, "client server", "udp-blocked", "allow UDP")?;
@@ -166,12 +168,12 @@ fn ping_and_doctor_name_faults_of_hosts() {
             wait_text(first, "ping client server", &["OK"])?;
 
             lab.disable_offloads()?;
-            let narrow = lab.drop_longer_than(1340)?;
+            let mtu_limit = lab.drop_longer_than(1340)?;
             wait_json(first, "ping client server", |found| {
-                found["fault"]["cause"] == "narrow-path"
-                    || found["steps"].to_string().contains("narrow: the path")
+                found["fault"]["cause"] == "mtu-limited"
+                    || found["steps"].to_string().contains("MTU-limited: the path")
             })?;
-            narrow.unblock()?;
+            mtu_limit.unblock()?;
 
             second.kill_daemon()?;
             lab.link(second, false)?;
@@ -184,7 +186,7 @@ fn ping_and_doctor_name_faults_of_hosts() {
             );
             lab.link(second, true)?;
             second.launch(&[
-                "--password=the password of another network",
+                "--password=the password of another cluster",
                 &first.address().to_string(),
             ])?;
             first.weave(&["connect", &second.address().to_string()])?;
@@ -243,18 +245,18 @@ fn check_counts(lab: &Lab, overlay: &str) -> Result<()> {
     })?;
     wait_json(last, "flows", |flows| {
         let counted = |port: u16| {
-            let all = edges(flows, "client", "server", false);
+            let all = aggregates(flows, "client", "server", false);
             all.iter()
-                .find(|edge| edge["port"]["number"] == port)
-                .and_then(|edge| edge["connections"].as_u64())
+                .find(|aggregate| aggregate["port"]["number"] == port)
+                .and_then(|aggregate| aggregate["connections"].as_u64())
         };
-        let denied = edges(flows, "stranger", "server", true);
+        let denied = aggregates(flows, "stranger", "server", true);
         counted(80).is_some_and(|found| (count..=count + repeated).contains(&found))
             && counted(53) == Some(1)
-            && edges(flows, "server", "client", false).is_empty()
+            && aggregates(flows, "server", "client", false).is_empty()
             && denied
                 .first()
-                .is_some_and(|edge| edge["rule"].to_string().contains("default/only"))
+                .is_some_and(|aggregate| aggregate["rule"].to_string().contains("default/only"))
             && flows["gaps"].to_string().contains("left out")
     })?;
     wait_text(
@@ -265,9 +267,9 @@ fn check_counts(lab: &Lab, overlay: &str) -> Result<()> {
 
     // Bytes are counted only while somebody watches.
     let bytes = |flows: &Value| {
-        edges(flows, "client", "server", false)
+        aggregates(flows, "client", "server", false)
             .iter()
-            .filter_map(|edge| edge["bytes"].as_u64())
+            .filter_map(|aggregate| aggregate["bytes"].as_u64())
             .sum::<u64>()
     };
     wait_json(first, "flows", |flows| bytes(flows) == 0)?;
@@ -306,9 +308,9 @@ fn flows_and_probes_need_a_password_or_consent_and_root() {
         let ([_client, _, _server], first, second) = (App::launch_trio(lab)?, lab.host(1)?, lab.host(2)?);
         wait_json(second, "flows", |flows| {
             flows["gaps"].to_string().contains("h1: it answers this only")
-                && flows["edges"]
+                && flows["flows"]
                     .as_array()
-                    .is_some_and(|all| all.iter().all(|edge| edge["at_client"] == false))
+                    .is_some_and(|all| all.iter().all(|aggregate| aggregate["at_client"] == false))
         })?;
         wait_cause(second, "client server", "not-tried", "--allow-inspection")?;
         first.weave(&["options", "set", "--allow-inspection"])?.ok()?;
@@ -395,6 +397,6 @@ fn a_browser_shows_the_map_and_takes_names_for_text() {
             })
         };
         shows(&address, &["class=\"edge denied\"", ">80 · denied<", ">stranger<", "live, from h1"])?;
-        shows(&format!("file://{file}#hosts"), &["class=\"edge direct\"", "&lt;/script&gt;&lt;img src=x&gt;", "snapshot of"])
+        shows(&format!("file://{file}#hosts"), &["class=\"edge bypass\"", "&lt;/script&gt;&lt;img src=x&gt;", "snapshot of"])
     });
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use weave_tests::impair::{Impairments, Relay};
 use weave_tests::lab::firewall::{SLEEVE_PORT, VXLAN_PORT};
-use weave_tests::lab::{Host, Lab, Link, Narrow, Nat, Plan, Underlay, Wiring, netns};
+use weave_tests::lab::{Host, Lab, Link, MtuLimit, Nat, Plan, Underlay, Wiring, netns};
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::traffic::{Stream, bulk_tcp};
 
@@ -189,7 +189,7 @@ fn blocks_drop_only_matching_packets_until_they_are_lifted() {
 #[test]
 #[ignore = "needs root"]
 fn size_limits_of_paths() {
-    Plan::mesh(2).without_firewall().test("lab-narrow", |lab: &Lab| {
+    Plan::mesh(2).without_firewall().test("lab-lowmtu", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         wait_reaches(first, second.address())?;
 
@@ -364,13 +364,13 @@ fn hosts_behind_nat_share_an_address() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_site_has_a_narrow_path_and_its_host_a_firewall() {
+fn a_site_has_an_mtu_limited_path_and_its_host_a_firewall() {
     let plan = Plan::mesh(2).underlay(Underlay::Both).without_firewall();
-    plan.test("lab-narrow", |lab: &Lab| {
+    plan.test("lab-lowmtu", |lab: &Lab| {
         let (outside, inside) = (lab.host(1)?, lab.host(2)?);
         let mut site = lab.site(&[inside], Wiring::default())?;
-        for narrow in [Narrow::Silent(1300), Narrow::WithIcmp(1300)] {
-            site.rewire(site.wiring().narrow(narrow))?;
+        for mtu_limit in [MtuLimit::Silent(1300), MtuLimit::WithIcmp(1300)] {
+            site.rewire(site.wiring().mtu_limit(mtu_limit))?;
             for to in outside.both_families()? {
                 let fits = if to.is_ipv4() { 1272 } else { 1252 };
                 let ping = |size: u32| inside.sh(&format!("ping -n -c 1 -W 0.5 -M do -s {size} {to}"));
@@ -378,7 +378,7 @@ fn a_site_has_a_narrow_path_and_its_host_a_firewall() {
                 wait_for("the kernel to know as much as it was told", LIMIT, || {
                     ensure!(ping(fits + 1).is_err(), "a longer ping was answered");
                     let knows = inside.sh(&format!("ip route get {to}"))?.contains("mtu 1300");
-                    Ok((knows == (narrow == Narrow::WithIcmp(1300))).then_some(()))
+                    Ok((knows == (mtu_limit == MtuLimit::WithIcmp(1300))).then_some(()))
                 })?;
             }
         }

@@ -59,7 +59,7 @@ fn hosts_with_different_mtus() {
         let first = lab.host(1)?;
         first.wait_connection_to(
             lab.host(2)?,
-            &["mtu=1416", "narrow=\"the peer's overlay MTU is 1416\""],
+            &["mtu=1416", "mtu-limited=\"the peer's overlay MTU is 1416\""],
         )?;
 
         // Large packets of the host itself also arrive, although they take the bridge.
@@ -112,7 +112,7 @@ fn the_fast_path_adapts_to_a_smaller_path_mtu() {
     Plan::mesh(2)
         .without_keys()
         .dual_stack()
-        .test("narrow", |lab: &Lab| {
+        .test("lowmtu", |lab: &Lab| {
             let (first, second) = (lab.host(1)?, lab.host(2)?);
             lab.launch_all(&[])?;
             let ends = attach_all(lab)?;
@@ -131,7 +131,7 @@ fn the_fast_path_adapts_to_a_smaller_path_mtu() {
             };
             let block = lab.drop_longer_than(1400)?;
             for (host, other) in [(first, second), (second, first)] {
-                host.wait_connection_to(other, &[FAST, mtu, "narrow=\"the path's MTU is 1400\""])?;
+                host.wait_connection_to(other, &[FAST, mtu, "mtu-limited=\"the path's MTU is 1400\""])?;
                 no_firewall_finding(host)?;
             }
             ensure!(block.dropped()? > 0, "the firewall dropped nothing");
@@ -151,7 +151,7 @@ fn the_fast_path_adapts_to_a_smaller_path_mtu() {
 #[test]
 #[ignore = "needs root"]
 fn the_fast_path_adapts_to_a_smaller_mtu_of_an_interface() {
-    Plan::mesh(2).without_keys().test("narrow-link", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("lowmtu-link", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         lab.disable_offloads()?;
         lab.launch_all(&[])?;

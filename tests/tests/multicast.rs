@@ -21,7 +21,7 @@ const LINK_LOCAL: [IpAddr; 2] = [
 ];
 const PORT: u16 = 9000;
 const DATAGRAM: [u8; 777] = [0; 777];
-/// Number of datagrams by which the way of a group is found.
+/// Number of datagrams by which the path of a group is found.
 const BURST: u64 = 20;
 
 fn open(namespace: &str, group: IpAddr, port: u16) -> Result<UdpSocket> {

@@ -23,7 +23,7 @@ fn plan(hosts: u8) -> Plan {
         .options(Options::new().password(PASSWORD))
 }
 
-/// Returns the number of frames and pieces that a host's sleeve has passed on.
+/// Returns the number of frames and fragments that a host's sleeve has passed on.
 fn relayed(host: &Host) -> Result<u64> {
     let sleeve = host.report()?.sleeve.context("no sleeve")?;
     sleeve.counters.get("relayed").copied().context("no counter")
@@ -74,14 +74,14 @@ fn says(host: &Host, command: &[&str], part: &str) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn every_pair_passes_traffic_and_is_direct_where_that_is_possible() {
-    use Place::{Bare, Filtering, NoUdp, Public, RandomPorts, TwoRouters};
+    use Place::{Bare, Filtering, NoUdp, PortChanging, Public, TwoRouters};
     let places = [
         Public,
         Filtering,
         Bare,
         TwoRouters,
-        RandomPorts,
-        RandomPorts,
+        PortChanging,
+        PortChanging,
         NoUdp,
     ];
     plan(7).test("nat-all", |lab: &Lab| {
@@ -96,8 +96,8 @@ fn every_pair_passes_traffic_and_is_direct_where_that_is_possible() {
                     (Public, NoUdp) => OVER_TCP,
                     (Public, _) => "established encrypted",
                     (_, NoUdp) => "UDP is blocked between the peer and",
-                    (RandomPorts, RandomPorts) => "both hosts are behind NAT with random ports",
-                    (_, RandomPorts) => "the peer is behind NAT with random ports",
+                    (PortChanging, PortChanging) => "both hosts are behind port-changing NAT",
+                    (_, PortChanging) => "the peer is behind port-changing NAT",
                     _ => DIRECT,
                 };
                 host.wait_connection_to(other, &[expected])?;
@@ -191,7 +191,7 @@ fn the_first_packets_are_relayed_and_none_is_lost_by_the_move() {
                 Ok(host
                     .report()?
                     .router
-                    .distant_peers
+                    .indirect_peers
                     .iter()
                     .filter(|peer| peer.nick_name == other.name())
                     .find_map(|peer| peer.mtu))
@@ -207,7 +207,7 @@ fn the_first_packets_are_relayed_and_none_is_lost_by_the_move() {
         );
         wait_answers(&pings, 25)?;
         check_no_loss(pings)?;
-        // Packets of full size pass the narrow path in pieces.
+        // Full-size packets pass the MTU-limited path in fragments.
         check_traffic(&one, &two)
     });
 }
@@ -238,8 +238,8 @@ fn another_relay_stands_in_for_one_that_hangs() {
     plan(4).test("nat-hang", |lab: &Lab| {
         lab.internet(&[
             Place::Public,
-            Place::RandomPorts,
-            Place::RandomPorts,
+            Place::PortChanging,
+            Place::PortChanging,
             Place::Public,
         ])?
         .launch_all(&[])?;
@@ -265,12 +265,12 @@ fn another_relay_stands_in_for_one_that_hangs() {
     });
 }
 
-/// The relay's memory has all that it has decrypted lately. The network has host keys.
+/// The relay's memory has all that it has decrypted lately. The cluster has host keys.
 #[test]
 #[ignore = "needs root"]
 fn a_relay_never_has_the_plain_text() {
     Plan::mesh(3).without_keys().test("nat-blind", |lab: &Lab| {
-        lab.internet(&[Place::Public, Place::RandomPorts, Place::RandomPorts])?;
+        lab.internet(&[Place::Public, Place::PortChanging, Place::PortChanging])?;
         let [relay, left, right] = lab.hosts() else {
             unreachable!()
         };
@@ -292,7 +292,7 @@ fn a_relay_never_has_the_plain_text() {
 
         relay.weave(&["revoke", &left.name()])?.ok()?;
         wait_for("the end of the session", LIMIT, || {
-            Ok(right.report()?.router.distant_peers.is_empty().then_some(()))
+            Ok(right.report()?.router.indirect_peers.is_empty().then_some(()))
         })?;
         one.container.no_ping(two.ip)
     });

@@ -59,7 +59,7 @@ fn wait_report(host: &Host, what: &str, holds: impl Fn(&FastDatapath, &OpenVswit
     ensure!(!log.contains("the flows of Open vSwitch"), "{log}");
     wait_for(what, LIMIT, || {
         let fast = host.report()?.fast_datapath.unwrap_or_default();
-        let ovs = fast.open_vswitch.as_ref().filter(|ovs| ovs.trouble.is_none());
+        let ovs = fast.open_vswitch.as_ref().filter(|ovs| ovs.problem.is_none());
         ensure!(ovs.is_some_and(|ovs| holds(&fast, ovs)), "{fast:?}");
         Ok(Some(()))
     })

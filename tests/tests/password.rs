@@ -68,7 +68,7 @@ fn a_password_change_loses_no_packets() {
             from.spawn(&["ping", "-n", "-i", "0.02", &to.to_string()])
         };
         let to_second = pings(1)?;
-        wait_status(first, 0, &["No change"])?;
+        wait_status(first, 0, &["No password change"])?;
 
         // After the first peer has changed, it names the peers that have not, and refuses to finish the change.
         let reported = change(first)?;
@@ -101,7 +101,7 @@ fn a_password_change_loses_no_packets() {
             host.weave(&["password", "finish"])?.ok()?;
         }
         for host in lab.hosts() {
-            wait_status(host, 0, &["No change"])?;
+            wait_status(host, 0, &["No password change"])?;
             host.wait_connections(2, ENCRYPTED)?;
             ensure!(
                 !host.log().contains(NEW_PASSWORD),

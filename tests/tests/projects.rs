@@ -150,9 +150,9 @@ fn a_container_gets_the_address_of_the_one_that_it_replaces() {
                 ))
             })
         };
-        let start = |way: &str, name: &str, more: &str| {
+        let start = |method: &str, name: &str, more: &str| {
             let run = format!("run -d --name {name} --hostname {name}.weave.local {more}");
-            let script = match way {
+            let script = match method {
                 "plugin" => format!("docker {run} --net weave box sleep 9999"),
                 "proxy" => format!("docker $(weave-ctl config) {run} box sleep 9999"),
                 "attach" => format!("docker {run} box sleep 9999; weave-ctl attach {name}"),
@@ -169,16 +169,16 @@ fn a_container_gets_the_address_of_the_one_that_it_replaces() {
                     .then_some(()))
             })
         };
-        let ways = ["plugin", "proxy", "attach", "connect"];
-        let old = ways
-            .map(|way| start(way, way, ""))
+        let methods = ["plugin", "proxy", "attach", "connect"];
+        let old = methods
+            .map(|method| start(method, method, ""))
             .into_iter()
             .collect::<Result<Vec<_>>>()?;
         sh(
             &engine,
             "weave-ctl attach --allow-source any plugin; weave-ctl dns-add plugin -h inherited",
         )?;
-        ways.into_iter().try_for_each(remove)?;
+        methods.into_iter().try_for_each(remove)?;
         sh(&engine, "weave-ctl stop --keep-traffic")?;
         engine.launch(&["--resume"])?;
         let stranger = start("plugin", "proxy", "--label weave.namespace=other")?;
@@ -188,12 +188,12 @@ fn a_container_gets_the_address_of_the_one_that_it_replaces() {
         );
         remove("proxy")?;
         start("plugin", "client", "")?;
-        for (way, old) in ways.into_iter().zip(&old).rev() {
-            let new = start(way, way, "")?;
+        for (method, old) in methods.into_iter().zip(&old).rev() {
+            let new = start(method, method, "")?;
             // Docker may not show in time whom the plugin's address is for. The old one is then a further address.
             ensure!(
-                new == *old || matches!(way, "plugin" | "connect"),
-                "{way}: {new} instead of {old}"
+                new == *old || matches!(method, "plugin" | "connect"),
+                "{method}: {new} instead of {old}"
             );
             engine.wait_ping("client", old)?;
         }
@@ -212,7 +212,7 @@ fn a_container_gets_the_address_of_the_one_that_it_replaces() {
             },
         )?;
         // The second address of `connect` goes with its interface.
-        ways.into_iter().chain(["client"]).try_for_each(remove)?;
+        methods.into_iter().chain(["client"]).try_for_each(remove)?;
         wait_for("the release", LIMIT, || {
             let owned = engine.owned()?;
             ensure!(!owned.contains("10.32."), "{owned}");

@@ -158,7 +158,7 @@ fn daemon_starts_before_the_host_has_its_address() {
         first.launch(&["--host=172.30.0.101"])?;
         let status = first.weave(&["status"])?.ok()?;
         ensure!(
-            status.contains("Trouble: this host has no address 172.30.0.101"),
+            status.contains("Problem: this host has no address 172.30.0.101"),
             "{status}"
         );
 

@@ -116,7 +116,7 @@ fn a_host_keeps_its_password_and_its_options() {
         host.weave(&["reset"])?.ok()?;
         check_open(relaunch(host, || Ok(()), &["--name=::1"])?)?;
 
-        // Without its saved options, nothing shows that the network was open.
+        // Without its saved options, nothing shows that the cluster was open.
         host.weave(&["stop"])?.ok()?;
         for directory in [&data, &run] {
             fs::remove_file(directory.join("weave-options.json"))?;

@@ -330,7 +330,7 @@ fn prevent_open_vswitch(host: &Host) -> Result<()> {
 fn check_reason(host: &Host) -> Result<()> {
     let count_bpf_lines = |text: &str| {
         text.lines()
-            .filter(|line| line.to_lowercase().contains("bpf") && !line.contains("Trouble:"))
+            .filter(|line| line.to_lowercase().contains("bpf") && !line.contains("Problem:"))
             .count()
     };
     let (status, log) = (host.weave(&["status"])?.ok()?, host.log());

@@ -28,9 +28,9 @@ fn launch_and_attach(lab: &Lab, state: &str) -> Result<Vec<Endpoint>> {
 fn sleeve_is_used_if_packets_over_700_bytes_are_dropped() {
     // The fast path is enabled, but cannot use a path with this MTU.
     for (name, options, state) in [
-        ("narrow", Options::new(), PLAIN),
+        ("lowmtu", Options::new(), PLAIN),
         (
-            "narrow-sealed",
+            "lowmtu-sealed",
             Options::new().password(PASSWORD).arg("--no-esp"),
             ENCRYPTED,
         ),

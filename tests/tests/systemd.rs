@@ -17,7 +17,7 @@ fn docker(systemd: &Systemd<'_>, args: &[&str]) -> Result<Output> {
     systemd.run(&[&["docker"], args].concat())
 }
 
-/// Lets the service start a network without `weave init`.
+/// Lets the service start a cluster without `weave init`.
 fn configure(systemd: &Systemd<'_>) -> Result<()> {
     systemd
         .sh("echo WEAVE_ARGS=--no-password > /etc/default/weave")
@@ -411,7 +411,7 @@ fn weave_launch_starts_the_systemd_service() {
 
 #[test]
 #[ignore = "needs root"]
-fn the_service_resumes_a_member_and_opens_no_network() {
+fn the_service_resumes_a_member_and_opens_no_cluster() {
     Plan::mesh(1).dual_stack().test("unconfigured", |lab: &Lab| {
         let systemd = Systemd::boot(lab.host(1)?)?;
         let started = systemd.run(&["systemctl", "start", "weave"])?;

@@ -148,7 +148,7 @@ fn the_fast_path_adapts_to_a_smaller_path_mtu_over_ipv6() {
         .without_keys()
         .dual_stack()
         .underlay(Underlay::Ipv6)
-        .test("ipv6-narrow", |lab: &Lab| {
+        .test("ipv6-lowmtu", |lab: &Lab| {
             let (first, second) = (lab.host(1)?, lab.host(2)?);
             lab.launch_all(&[])?;
             let ends = attach_all(lab)?;
@@ -158,9 +158,9 @@ fn the_fast_path_adapts_to_a_smaller_path_mtu_over_ipv6() {
 
             // Both hosts detect a smaller path MTU and stay on the fast path: 1330 = 1400 - 70 (VXLAN over IPv6).
             let _block = lab.drop_longer_than(1400)?;
-            let narrow = [FAST, "mtu=1330", "narrow=\"the path's MTU is 1400\""];
-            first.wait_connection_to(second, &narrow)?;
-            second.wait_connection_to(first, &narrow)?;
+            let mtu_limit = [FAST, "mtu=1330", "mtu-limited=\"the path's MTU is 1400\""];
+            first.wait_connection_to(second, &mtu_limit)?;
+            second.wait_connection_to(first, &mtu_limit)?;
             let (one, two) = first_and_last(&ends)?;
             wait_large_ping(&one.container, two.ip)
         });

@@ -49,7 +49,7 @@ pub const FIRST_CLIENT_PORT: u16 = 32768;
 /// Values of `skb->priority` by which weave's sockets and firewall rules mark packets on their way through this host.
 /// The kernel clears the field when a packet arrives from a container or a network. The firewall mark would not do, as
 /// other programs have claimed all its bits.
-pub mod stamp {
+pub mod mark {
     /// The packet needs no ingress rule: a process of this host has sent it, or its real sender has been judged.
     pub const TRUSTED: u32 = 0x7765_0100;
     /// The packet belongs to a connection of `weave service`.
@@ -69,7 +69,7 @@ pub mod stamp {
     /// Highest interface index that [`sent_by`] takes.
     pub const MAX_SENDER: u32 = 0xff_ffff;
 
-    /// Kubernetes: returns the stamp of a packet that has gone from the container behind a port into the host's stack. The
+    /// Kubernetes: returns the mark of a packet that has gone from the container behind a port into the host's stack. The
     /// lowest four bits are zero, because they select the band of a queue.
     #[must_use]
     #[inline(always)]
@@ -77,18 +77,18 @@ pub mod stamp {
         6 << 28 | ifindex << 4
     }
 
-    /// Returns the port in a stamp of [`sent_by`].
+    /// Returns the port in a mark of [`sent_by`].
     #[must_use]
     #[inline(always)]
-    pub const fn sender(stamp: u32) -> Option<u32> {
-        if stamp >> 28 == 6 {
-            Some(stamp >> 4 & MAX_SENDER)
+    pub const fn sender(mark: u32) -> Option<u32> {
+        if mark >> 28 == 6 {
+            Some(mark >> 4 & MAX_SENDER)
         } else {
             None
         }
     }
 
-    /// Stamp in the notation of nftables and tc.
+    /// Mark in the notation of nftables and tc.
     pub struct Text(pub u32);
 
     impl core::fmt::Display for Text {

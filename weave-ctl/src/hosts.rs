@@ -1,9 +1,9 @@
-//! `weave invite`,  `revoke`, `lock` and `recover`: the hosts of a network with host keys (cli.md 4.18).
+//! `weave invite`,  `revoke`, `lock` and `recover`: the hosts of a cluster with host keys (cli.md 4.18).
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use weave_api_types::hosts::Network;
+use weave_api_types::hosts::Cluster;
 use weave_api_types::v1::cluster::{ListInvitations, LockCluster};
 use weave_client::output::progress;
 use weave_config::duration;
@@ -84,12 +84,12 @@ pub(crate) struct RecoverArgs {
     recovery_key_file: Option<PathBuf>,
 }
 
-async fn network(client: &Client) -> Result<(Network, u16), Failure> {
+async fn cluster(client: &Client) -> Result<(Cluster, u16), Failure> {
     let report = client.report().await?;
-    let Some(network) = report.network else {
-        bail!("This network has no host keys: see 'weave init --help'.");
+    let Some(cluster) = report.cluster else {
+        bail!("This cluster has no host keys: see 'weave init --help'.");
     };
-    Ok((network, report.router.port))
+    Ok((cluster, report.router.port))
 }
 
 pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
@@ -103,7 +103,7 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
         args.format.show(&list);
         return Ok(());
     }
-    let (network, port) = network(&client).await?;
+    let (cluster, port) = cluster(&client).await?;
     let uses = args.uses;
     let is_admin = args.admin;
     let invitation = Invitation {
@@ -112,7 +112,7 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
         lifetime: args.expires,
         addresses: args.address,
     };
-    let Issued { id, token } = trust::invite(invitation, &network, port, env).await?;
+    let Issued { id, token } = trust::invite(invitation, &cluster, port, env).await?;
     let command = if args.token_only { "" } else { "weave join " };
     let json = serde_json::json!({"id": id, "token": token});
     args.format.print(&json, &format!("{command}{token}\n"));

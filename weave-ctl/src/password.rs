@@ -1,4 +1,4 @@
-//! `weave password`: changes the password of a running network, host by host, without closing connections.
+//! `weave password`: changes the password of a running cluster, host by host, without closing connections.
 
 use std::path::PathBuf;
 
@@ -8,7 +8,7 @@ use weave_api_types::v1::cluster::FinishPassword;
 use super::{Env, Failure, Outcome, note, out};
 use crate::terminal::{Format, READ_TIMEOUT, within};
 
-/// Change the password of a running network
+/// Change the password of a running cluster
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "1. Run 'weave password change' on each host, in any order. Both passwords are valid from then on.\n\

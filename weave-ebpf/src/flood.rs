@@ -70,7 +70,7 @@ pub unsafe extern "C" fn flood_copy(skb: *mut __sk_buff, neighbour: u32, origin:
     if hop.flags & NextHop::SLEEVE != 0 {
         return 0;
     }
-    if hop.flags & NextHop::NARROW != 0 && ctx.len() > hop.mtu + ETH_LEN as u32 {
+    if hop.flags & NextHop::MTU_LIMITED != 0 && ctx.len() > hop.mtu + ETH_LEN as u32 {
         copy_to_sleeve(&ctx, Some(neighbour), origin);
         return 0;
     }

@@ -1,5 +1,5 @@
-//! Heartbeats of connections (wire.md 8.6). They prove a path, so they leave by the code that sends containers' frames,
-//! and count only after they have passed the receiver's stack, which is the longest way that a frame takes.
+//! Heartbeats of connections (wire.md 8.6). They validate a path, so they leave by the code that sends containers' frames,
+//! and count only after they have passed the receiver's stack, which is the longest path that a frame takes.
 
 use aya_ebpf::programs::TcContext;
 use network_types::eth::EthHdr;
@@ -17,7 +17,7 @@ pub const SOURCE: [u8; 6] = [2, 0, 0, 0, 0, 0];
 /// Sends a heartbeat that the daemon has written to the VXLAN device. No other sender gets there: ports and the bridge
 /// drop frames without a source address.
 ///
-/// The frame contains the next hop to test, because a path must be proved before it is in the map. Once it is in use
+/// The frame contains the next hop to test, because a path must be validated before it is in the map. Once it is in use
 /// ([`NextHop::USABLE`]), the map's entry is tested instead.
 #[inline(never)]
 pub fn send(ctx: &TcContext, eth: &EthHdr) -> i32 {
@@ -42,7 +42,7 @@ pub fn send(ctx: &TcContext, eth: &EthHdr) -> i32 {
         return DROP;
     }
     let vni = vni(neighbour, config.short_id);
-    if u16::from(kind) != Heartbeat::DIRECT {
+    if u16::from(kind) != Heartbeat::BYPASS {
         return if encap::set_key(ctx, &hop, vni, TTL, false) {
             OK
         } else {

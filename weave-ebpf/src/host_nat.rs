@@ -1,8 +1,8 @@
-//! Choice between the bridge and the direct ways, on a host that translates connections between containers, as kube-proxy
+//! Choice between the bridge and the shortcuts around it, on a host that translates connections between containers, as kube-proxy
 //! does for Services.
 //!
 //! Connection tracking must know every flow: it translates replies back, and it gives a flow another source port if a
-//! translated one would look the same. So each flow begins and ends on the bridge. Once the firewall has stamped one of
+//! translated one would look the same. So each flow begins and ends on the bridge. Once the firewall has marked one of
 //! its packets as tracked and untranslated, the flow skips the bridge for a few seconds. The next packet then renews both
 //! the entry of connection tracking and the permission.
 
@@ -13,7 +13,7 @@ use aya_ebpf::helpers::generated::bpf_jiffies64;
 use aya_ebpf::macros::btf_map;
 use aya_ebpf::programs::TcContext;
 use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
-use weave_common::policy::{ICMP, ICMPV6, TCP, UDP, stamp};
+use weave_common::policy::{ICMP, ICMPV6, TCP, UDP, mark};
 
 use crate::packet::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV4_NO_OPTIONS};
 
@@ -34,7 +34,7 @@ static HOST_NAT: Global<u32> = Global::new(0);
 /// Flows that may skip the bridge, by their hash. The upper half of a value is more of the hash, the lower half the tick of
 /// the permission. A flow whose slot is taken stays on the bridge.
 #[btf_map]
-pub static DIRECT_FLOWS: Array<u64, { 1 << SLOT_BITS }> = Array::new();
+pub static BYPASS_FLOWS: Array<u64, { 1 << SLOT_BITS }> = Array::new();
 
 /// Returns whether this host translates connections between containers.
 #[inline(always)]
@@ -46,15 +46,15 @@ pub fn is_on() -> bool {
 #[inline(always)]
 pub fn may_skip_bridge(ctx: &TcContext, start: u32) -> bool {
     // SAFETY: a call within BPF, with the context of this program.
-    !is_on() || unsafe { direct_flow(ctx.skb.skb, start, 0) } != 0
+    !is_on() || unsafe { bypass_flow(ctx.skb.skb, start, 0) } != 0
 }
 
 /// Handles a frame that leaves the bridge with this `skb->priority`.
 #[inline(always)]
 pub fn observe(ctx: &TcContext, priority: u32) {
-    if is_on() && priority == stamp::TRACKED {
+    if is_on() && priority == mark::TRACKED {
         // SAFETY: a call within BPF, with the context of this program.
-        core::hint::black_box(unsafe { direct_flow(ctx.skb.skb, 0, 1) });
+        core::hint::black_box(unsafe { bypass_flow(ctx.skb.skb, 0, 1) });
     }
 }
 
@@ -65,13 +65,13 @@ pub fn observe(ctx: &TcContext, priority: u32) {
 /// `skb` is the context of the running program.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub unsafe extern "C" fn direct_flow(skb: *mut __sk_buff, start: u32, permit: u32) -> i32 {
-    i32::from(is_direct(&TcContext::new(skb), start as usize + ETH_LEN, permit != 0) == Some(true))
+pub unsafe extern "C" fn bypass_flow(skb: *mut __sk_buff, start: u32, permit: u32) -> i32 {
+    i32::from(skips_bridge(&TcContext::new(skb), start as usize + ETH_LEN, permit != 0) == Some(true))
 }
 
 /// `at`: offset of the IP header, in bytes.
 #[inline(always)]
-fn is_direct(ctx: &TcContext, at: usize, permit: bool) -> Option<bool> {
+fn skips_bridge(ctx: &TcContext, at: usize, permit: bool) -> Option<bool> {
     let seed = u64::from(HOST_NAT.load());
     let (protocol, source, destination, at) = match ctx.load::<u16>(at - 2).ok()? {
         ETH_P_IP => {
@@ -107,7 +107,7 @@ fn is_direct(ctx: &TcContext, at: usize, permit: bool) -> Option<bool> {
     let end = |address, port: u32| mix(mix(address) ^ u64::from(port));
     let hash =
         mix(end(source, ports & 0xffff).wrapping_add(end(destination, ports >> 16)) ^ u64::from(protocol));
-    let slot = DIRECT_FLOWS.get_ptr_mut(hash as u32 & ((1 << SLOT_BITS) - 1))?;
+    let slot = BYPASS_FLOWS.get_ptr_mut(hash as u32 & ((1 << SLOT_BITS) - 1))?;
     // SAFETY: a plain helper call, and an aligned integer of the map, which all CPUs read and write as a whole.
     unsafe {
         let now = bpf_jiffies64() as u32;

@@ -5,7 +5,7 @@
 //! netkit device     --transmit-> weave_netkit      frames of containers to other hosts, before any queue
 //! container's port  --ingress--> weave_port        frames of containers: to known unicast addresses, else to the bridge
 //! container's port  --ingress--> weave_pod_out     network policy, for frames that weave_port has not checked
-//! container's port  --egress---> weave_to_port     counts edges, drops multicast to which the container does not listen
+//! container's port  --egress---> weave_to_port     counts aggregates, drops multicast to which the container does not listen
 //! container's port  --egress---> weave_pod_in      network policy, for frames from the bridge and from this host
 //! bridge            --ingress--> weave_to_host     Kubernetes: egress rules, for translated frames to this host and beyond
 //! other interfaces  --egress---> weave_exit        Kubernetes: the same, for overlays without BPF, and behind IPVS
@@ -21,10 +21,10 @@
 #![no_main]
 #![cfg_attr(target_arch = "bpf", feature(asm_experimental_arch))]
 
+mod aggregates;
 mod answer;
 mod decap;
 mod ecn;
-mod edges;
 mod encap;
 mod flood;
 mod flow_cache;
@@ -103,7 +103,7 @@ pub fn weave_to_port(ctx: TcContext) -> i32 {
     let verdict = multicast::egress(&ctx);
     // While policies exist, their filter counts the frame with its verdict.
     if verdict != packet::DROP && !policy::is_enabled() {
-        edges::count(&ctx, packet::ifindex(&ctx), Direction::Ingress, false);
+        aggregates::count(&ctx, packet::ifindex(&ctx), Direction::Ingress, false);
     }
     verdict
 }

@@ -204,7 +204,7 @@ pub fn can_relay_directly<I: OuterIp>(hop: &NextHop) -> bool {
     } else {
         0
     };
-    hop.flags & (NextHop::IPV6 | NextHop::NOT_DIRECT) == family
+    hop.flags & (NextHop::IPV6 | NextHop::NO_BYPASS) == family
 }
 
 /// Returns the outer Ethernet header for a next hop.

@@ -55,7 +55,7 @@ pub fn ingress(ctx: &TcContext) -> i32 {
             send_to_peer(ctx, config, &eth, u32::from(to.peer), Origin::Port)
         }
         // For a frame to its own port the bridge's hairpin mode decides.
-        Some(to) if to.is_direct() && to.ifindex != port => {
+        Some(to) if to.skips_bridge() && to.ifindex != port => {
             count!(local);
             redirect_peer(ctx, to.ifindex)
         }

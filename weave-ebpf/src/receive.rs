@@ -71,7 +71,7 @@ pub fn deliver(ctx: &TcContext, config: &Config, eth: &EthHdr, src: u32, transpo
         && let Some(to) = mac(eth.dst_addr)
         && to.flags & MacEntry::LOCAL != 0
     {
-        if to.is_direct() && host_nat::may_skip_bridge(ctx, 0) {
+        if to.skips_bridge() && host_nat::may_skip_bridge(ctx, 0) {
             match transport {
                 Transport::Vxlan { .. } => count!(decap_device),
                 Transport::Sleeve { .. } => count!(from_sleeve),

@@ -79,7 +79,7 @@ fn find_tunnel(ctx: &TcContext, tunnel: &mut Tunnel) -> Option<()> {
     let eth = header_at::<EthHdr>(ctx.data(), ctx.data_end(), 0)?;
     let to = mac(eth.dst_addr).filter(|to| to.flags & MacEntry::LOCAL == 0 && !is_group(eth.dst_addr))?;
     let peer = u32::from(to.peer);
-    let hop = usable_next_hop(peer).filter(|hop| hop.flags & NextHop::NOT_DIRECT == 0)?;
+    let hop = usable_next_hop(peer).filter(|hop| hop.flags & NextHop::NO_BYPASS == 0)?;
     // Without a VXLAN device in the configuration, Open vSwitch forwards all frames.
     let config = config().filter(|config| config.vxlan_ifindex != 0)?;
     let port = ifindex(ctx);

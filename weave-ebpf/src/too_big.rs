@@ -29,12 +29,12 @@ pub enum Fit {
 }
 
 /// Returns whether userspace must relay a frame. Either the next hop is reached by sleeve, or the frame exceeds the MTU
-/// of a path on which the kernel must not fragment ([`NextHop::NARROW`]). `outer` is the length of the headers around
+/// of a path on which the kernel must not fragment ([`NextHop::MTU_LIMITED`]). `outer` is the length of the headers around
 /// the frame.
 #[inline(always)]
 pub fn is_for_userspace(ctx: &TcContext, eth: &EthHdr, outer: usize, hop: &NextHop) -> bool {
     hop.flags & NextHop::SLEEVE != 0
-        || hop.flags & NextHop::NARROW != 0 && packet_len(ctx, eth.ether_type, outer) > hop.mtu
+        || hop.flags & NextHop::MTU_LIMITED != 0 && packet_len(ctx, eth.ether_type, outer) > hop.mtu
 }
 
 /// Returns the length of the IP packet in a frame behind `outer` bytes, or that of one segment of a GSO packet.

@@ -89,7 +89,7 @@ pub fn send_to_peer(ctx: &TcContext, config: &Config, eth: &EthHdr, dst: u32, or
     let from_port = origin == Origin::Port;
     let Some(hop) = usable_next_hop(dst) else {
         if from_port {
-            // The bridge may know another way.
+            // The bridge may know another path.
             count!(to_bridge);
             return OK;
         }
@@ -106,7 +106,7 @@ pub fn send_to_peer(ctx: &TcContext, config: &Config, eth: &EthHdr, dst: u32, or
     if from_port && fit == Fit::Refuse {
         return too_big::refuse(ctx, eth, hop.mtu);
     }
-    if by_sleeve || fit != Fit::Fits && hop.flags & NextHop::NARROW != 0 {
+    if by_sleeve || fit != Fit::Fits && hop.flags & NextHop::MTU_LIMITED != 0 {
         count!(to_sleeve);
         return sleeve::send(ctx, config, dst, config.short_id);
     }
@@ -116,7 +116,7 @@ pub fn send_to_peer(ctx: &TcContext, config: &Config, eth: &EthHdr, dst: u32, or
     }
     let fragment = fit == Fit::Fragment;
     let is_ip = matches!(eth.ether_type, ETH_P_IP | ETH_P_IPV6);
-    if from_port && is_ip && !fragment && hop.flags & NextHop::NOT_DIRECT == 0 {
+    if from_port && is_ip && !fragment && hop.flags & NextHop::NO_BYPASS == 0 {
         match encap::send(ctx, eth, hop, vni(dst, config.short_id)) {
             // The kernel has refused to add the headers. The VXLAN device, used below, can send such frames.
             NEXT => {}

@@ -161,7 +161,7 @@ fn look_up<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) -> Co
         && matches!(inner.ether_type, ETH_P_IP | ETH_P_IPV6)
         && let Some(to) = mac(inner.dst_addr)
         && to.flags & MacEntry::LOCAL != 0
-        && to.is_direct()
+        && to.skips_bridge()
     {
         return Continue(Delivery {
             port: to.ifindex,

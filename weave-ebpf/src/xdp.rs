@@ -58,7 +58,7 @@ fn handle_packet<I: OuterIp>(ctx: &XdpContext) -> u32 {
         return XDP_PASS;
     }
     let frame_len = (ctx.data_end() - ctx.data()) as u32 - Outer::<I>::LEN;
-    if hop.flags & NextHop::NARROW != 0 && frame_len > hop.mtu + ETH_LEN as u32 {
+    if hop.flags & NextHop::MTU_LIMITED != 0 && frame_len > hop.mtu + ETH_LEN as u32 {
         return XDP_PASS;
     }
     let headers = relay::rewrite(outer, hop);

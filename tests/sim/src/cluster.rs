@@ -27,13 +27,13 @@ pub struct Cluster {
     /// Simulated network and peers.
     pub world: World<Daemon>,
     /// Number of peers that create the first address ring or vote on it. They have the lowest indexes.
-    pub founders: usize,
+    pub voters: usize,
     /// Peers that each peer dials at launch.
     pub targets: Vec<Vec<usize>>,
     /// Whether each peer is leaving, and therefore gets no new requests.
     pub leaving: Vec<bool>,
     options: Options,
-    /// Address range of the network.
+    /// Address range of the cluster.
     pub allocation_range: Cidr,
     started: Instant,
     phases: Vec<Phase>,
@@ -50,14 +50,14 @@ impl Cluster {
             addr: u32::from_be_bytes([10, 32, 0, 0]),
             prefix_len: 32 - size.trailing_zeros() as u8,
         };
-        let founders = peers.min(MAX_VOTERS);
+        let voters = peers.min(MAX_VOTERS);
         let seeded = options.seed.is_multiple_of(3);
-        let names: Vec<PeerName> = (0..founders).map(name).collect();
+        let names: Vec<PeerName> = (0..voters).map(name).collect();
         let launch = |node: usize| Launch {
             range: allocation_range,
             init: match node {
                 _ if seeded => InitMode::Seed(names.clone()),
-                _ if node < founders => InitMode::Consensus(Some(founders)),
+                _ if node < voters => InitMode::Consensus(Some(voters)),
                 _ => InitMode::Observer,
             },
             has_password: options.seed % 5 >= 3,
@@ -81,7 +81,7 @@ impl Cluster {
             .collect();
         Self {
             world,
-            founders,
+            voters,
             targets,
             leaving: vec![false; peers],
             options: options.clone(),
@@ -210,7 +210,7 @@ impl Cluster {
                 ("dead containers", ipam.dead, 0),
                 ("pending operations", ipam.pending, 0),
                 // Each allocation splits at most one range, at up to two places.
-                ("ring entries", ipam.entries, self.founders + 2 * granted),
+                ("ring entries", ipam.entries, self.voters + 2 * granted),
             ];
             for (what, is, most) in bounds {
                 if is > most {

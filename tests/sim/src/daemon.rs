@@ -18,8 +18,8 @@ use weave_mesh::crypto::{Password, SessionKey};
 use weave_mesh::handshake::Features;
 use weave_names::zone::SharedZone;
 use weave_node::{
-    AddressConfig, Config, ConnectionCommand, Greeting, Handshake, HostKey, Input, Node, Output, Saved,
-    Targets, Time, policy,
+    AddressConfig, Config, ConnectionCommand, Handshake, HandshakeConfig, HostKey, Input, Node, Output,
+    Saved, Targets, Time, policy,
 };
 use weave_paths::mtu::Mtu;
 use weave_paths::sleeve::headers::Headers;
@@ -44,7 +44,7 @@ const MAX_SPINS: u32 = 2;
 /// Options with which a simulated daemon is launched.
 #[derive(Debug, Clone)]
 pub struct Launch {
-    /// Address range of the network.
+    /// Address range of the cluster.
     pub range: Cidr,
     /// Method by which the first address ring is created.
     pub init: InitMode,
@@ -67,7 +67,7 @@ pub struct Daemon {
 /// State that ends with a process.
 struct Memory {
     node: Node,
-    greeting: Option<Box<Greeting>>,
+    handshake_config: Option<Box<HandshakeConfig>>,
     zone: SharedZone,
     /// Number of outputs that are still carried out before the process crashes.
     crash_after: Option<usize>,
@@ -121,11 +121,11 @@ impl Daemon {
         self.memory.as_mut().expect("the host has been launched")
     }
 
-    fn greeting(&self) -> &Greeting {
+    fn handshake_config(&self) -> &HandshakeConfig {
         self.memory()
-            .greeting
+            .handshake_config
             .as_ref()
-            .expect("a new node outputs its greeting")
+            .expect("a new node outputs its handshake configuration")
     }
 }
 
@@ -142,13 +142,13 @@ impl Process for Daemon {
     }
 
     fn features(&self) -> Features {
-        self.greeting().features.clone()
+        self.handshake_config().features.clone()
     }
 
     fn on_connected(world: &mut World<Self>, node: usize, mesh: CompletedHandshake) {
-        let passwords = world.nodes[node].greeting().passwords.as_ref();
+        let passwords = world.nodes[node].handshake_config().passwords.as_ref();
         let other = (0..world.nodes.len()).find(|other| name(*other) == mesh.features.name);
-        let credentials = |node: usize| world.nodes[node].greeting().credentials.as_deref();
+        let credentials = |node: usize| world.nodes[node].handshake_config().credentials.as_deref();
         let remote = other.and_then(credentials);
         let uses_keys = [credentials(node), remote]
             .iter()
@@ -224,7 +224,7 @@ impl World<Daemon> {
         let created = Node::new(self.time(node), config, saved);
         self.nodes[node].memory = Some(Memory {
             node: created.unwrap_or_else(|error| self.fail(&format!("peer {node} cannot start: {error}"))),
-            greeting: None,
+            handshake_config: None,
             zone: SharedZone::default(),
             crash_after: None,
             spins: 0,
@@ -387,8 +387,8 @@ impl World<Daemon> {
                 ConnectionCommand::Start(conn) => drop(self.start_reading(conn)),
                 ConnectionCommand::Send(conn, body) => self.write(conn, body),
                 ConnectionCommand::SendAndClose(conn, _) | ConnectionCommand::Close(conn) => self.close(conn),
-                ConnectionCommand::Greeting(greeting) => {
-                    self.nodes[node].memory_mut().greeting = Some(greeting)
+                ConnectionCommand::HandshakeConfig(handshake_config) => {
+                    self.nodes[node].memory_mut().handshake_config = Some(handshake_config)
                 }
                 ConnectionCommand::Resolve(_)
                 | ConnectionCommand::Joined(..)
@@ -404,7 +404,7 @@ impl World<Daemon> {
                 let delay = self.delay(20_000);
                 self.post(node, delay, Event::FoundAttached);
             }
-            Output::OwnRanges(_) | Output::GivenPeers(_) | Output::Multicast(_) | Output::Mail(..) => {}
+            Output::OwnRanges(_) | Output::GivenPeers(_) | Output::Multicast(_) | Output::Unicast(..) => {}
             Output::Renamed => self.fail(&format!(
                 "{} gives up its name, which no other peer has",
                 name(node)

@@ -70,7 +70,7 @@ fn leave_and_return(cluster: &mut Cluster) {
         cluster.leaving[node] = true;
         // The peers that created the first address ring keep their data, because with empty disks they would create a
         // second ring.
-        if node >= cluster.founders && cluster.world.rng.random() {
+        if node >= cluster.voters && cluster.world.rng.random() {
             cluster.world.send_request(node, ClientRequest::Depart);
             reset.push(node);
         } else {

@@ -1,4 +1,4 @@
-//! Simulation of a network with host keys: partitions, restarts, and admins that revoke each other.
+//! Simulation of a cluster with host keys: partitions, restarts, and admins that revoke each other.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,14 +20,14 @@ fn recovery_key() -> SecretKey {
     Hex([7; 32]).into()
 }
 
-struct Network {
+struct Cluster {
     world: World<Daemon>,
     rng: SmallRng,
     /// Hosts that each host has saved as revoked, unless revocations may be void.
     seen_revoked: Option<Vec<BTreeSet<usize>>>,
 }
 
-impl Network {
+impl Cluster {
     /// Launches hosts with a password, and moves them to keys.
     fn new(seed: u64) -> Self {
         let settings = Settings {
@@ -49,13 +49,13 @@ impl Network {
         world.run_until("a full mesh", 60, |world| world.full_mesh());
         let rng = SmallRng::seed_from_u64(seed);
         let seen_revoked = Some(vec![BTreeSet::new(); PEERS]);
-        let mut network = Self {
+        let mut cluster = Self {
             world,
             rng,
             seen_revoked,
         };
-        network.command(0, &TrustRequest::Found(recovery_key()));
-        network.wait_members(&Vec::from_iter(0..PEERS));
+        cluster.command(0, &TrustRequest::Create(recovery_key()));
+        cluster.wait_members(&Vec::from_iter(0..PEERS));
         let count = |world: &World<Daemon>| {
             Vec::from_iter(
                 world
@@ -65,20 +65,20 @@ impl Network {
                     .filter(|(why, _)| !why.contains("ourself")),
             )
         };
-        let closed = count(&network.world);
-        network.command(0, &TrustRequest::Lock { force: false });
-        network.command(1, &TrustRequest::Recover(recovery_key()));
-        network.world.run(40);
+        let closed = count(&cluster.world);
+        cluster.command(0, &TrustRequest::Lock { force: false });
+        cluster.command(1, &TrustRequest::Recover(recovery_key()));
+        cluster.world.run(40);
         assert!(
-            (0..PEERS).all(|node| network.saved(node).is_locked()),
+            (0..PEERS).all(|node| cluster.saved(node).is_locked()),
             "seed {seed}"
         );
         assert_eq!(
-            count(&network.world),
+            count(&cluster.world),
             closed,
             "seed {seed}: the lock has closed a connection"
         );
-        network
+        cluster
     }
 
     fn command(&mut self, node: usize, request: &TrustRequest) {
@@ -137,7 +137,7 @@ impl Network {
             self.world
                 .run_for(Duration::from_millis(self.rng.random_range(1..3000)));
             for node in 0..PEERS {
-                let now = BTreeSet::from_iter(self.saved(node).roster.expelled().into_iter().map(node_of));
+                let now = BTreeSet::from_iter(self.saved(node).roster.evicted().into_iter().map(node_of));
                 if let Some(seen) = &mut self.seen_revoked
                     && !std::mem::replace(&mut seen[node], now).is_subset(&seen[node])
                 {
@@ -148,11 +148,11 @@ impl Network {
         }
     }
 
-    /// Checks that the members are a network of their own, which owns all addresses.
+    /// Checks that the members are a cluster of their own, which owns all addresses.
     fn check_end(&mut self, members: &[usize]) {
         self.wait_members(members);
         let names = BTreeSet::from_iter(members.iter().copied().map(name));
-        self.world.run_until("a network of the members", 300, |world| {
+        self.world.run_until("a cluster of the members", 300, |world| {
             for node in members {
                 let host = world.nodes[*node].node();
                 let peers = BTreeSet::from_iter(host.mesh().peers().map(|peer| peer.name));
@@ -177,51 +177,51 @@ impl Network {
 #[test]
 fn admins_that_revoke_each_other_are_both_out_and_no_revoked_key_returns() {
     for seed in 0..SEEDS {
-        let mut network = Network::new(seed);
-        network.world.partition(|node| node % 2);
+        let mut cluster = Cluster::new(seed);
+        cluster.world.partition(|node| node % 2);
         // Each also revokes a member on the other side.
         for (admin, other, member) in [(0, 1, 3), (1, 0, 2)] {
-            network.revoke(admin, member);
-            network.revoke(admin, other);
+            cluster.revoke(admin, member);
+            cluster.revoke(admin, other);
         }
-        network.world.run(40);
-        network.shake(10);
-        network.world.partition(|_| 0);
-        network.shake(20);
-        network.check_end(&WITNESSES);
+        cluster.world.run(40);
+        cluster.shake(10);
+        cluster.world.partition(|_| 0);
+        cluster.shake(20);
+        cluster.check_end(&WITNESSES);
     }
 }
 
 #[test]
 fn what_a_revoked_admin_does_in_a_partition_is_void() {
     for seed in 0..SEEDS {
-        let mut network = Network::new(seed);
-        network.seen_revoked = None;
-        network.world.partition(|node| node % 2);
-        network.revoke(0, 1);
-        network.revoke(1, 2);
-        network.world.run(40);
-        assert!(network.saved(5).roster.expelled().contains(&name(2)));
-        network.shake(10);
-        network.world.partition(|_| 0);
-        network.shake(20);
-        network.check_end(&[0, 2, 3, 4, 5, 6]);
+        let mut cluster = Cluster::new(seed);
+        cluster.seen_revoked = None;
+        cluster.world.partition(|node| node % 2);
+        cluster.revoke(0, 1);
+        cluster.revoke(1, 2);
+        cluster.world.run(40);
+        assert!(cluster.saved(5).roster.evicted().contains(&name(2)));
+        cluster.shake(10);
+        cluster.world.partition(|_| 0);
+        cluster.shake(20);
+        cluster.check_end(&[0, 2, 3, 4, 5, 6]);
     }
 }
 
 #[test]
 fn a_revocation_ends_the_next_hops_at_once_and_the_others_keep_theirs() {
     for seed in 0..SEEDS {
-        let mut network = Network::new(seed);
-        assert!(network.world.forwards(3, 4));
-        network.revoke(0, 3);
+        let mut cluster = Cluster::new(seed);
+        assert!(cluster.world.forwards(3, 4));
+        cluster.revoke(0, 3);
         for step in 0..1000 {
-            network.world.run_for(Duration::from_millis(10));
+            cluster.world.run_for(Duration::from_millis(10));
             assert!(
-                network.world.forwards(2, 4) && network.world.forwards(4, 0),
+                cluster.world.forwards(2, 4) && cluster.world.forwards(4, 0),
                 "seed {seed}"
             );
-            let passes = |other| network.world.forwards(3, other) || network.world.forwards(other, 3);
+            let passes = |other| cluster.world.forwards(3, other) || cluster.world.forwards(other, 3);
             assert!(
                 step < 200 || ![0, 1, 2, 4, 5, 6].into_iter().any(passes),
                 "seed {seed}"

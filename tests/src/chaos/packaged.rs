@@ -106,7 +106,7 @@ impl PackagedChaos {
     }
 
     fn run_rounds(&self, hosts: &[Systemd<'_>; 2], events: &mut String) -> Result<()> {
-        start_network(hosts)?;
+        start_cluster(hosts)?;
         let clients = Clients::start(hosts)?;
         let mut random = Random::new(self.seed);
         let end = Instant::now() + self.time;
@@ -208,7 +208,7 @@ fn install(host: &Systemd<'_>, package: &Path, other: &Host) -> Result<()> {
     host.sh(&format!("dpkg --install {PACKAGE}")).map(drop)
 }
 
-fn start_network([one, two]: &[Systemd<'_>; 2]) -> Result<()> {
+fn start_cluster([one, two]: &[Systemd<'_>; 2]) -> Result<()> {
     one.sh("weave init")?;
     two.sh(&format!("weave join {}", one.sh("weave invite --token-only")?))?;
     for host in [one, two] {

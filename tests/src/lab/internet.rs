@@ -19,7 +19,7 @@ pub enum Place {
     /// Behind a router that only masquerades. A packet that arrives too early takes its port away.
     Bare,
     /// Behind a filtering router that gives each flow a random port.
-    RandomPorts,
+    PortChanging,
     /// Behind a filtering router, and a bare one beyond that.
     TwoRouters,
     /// Behind a filtering router that passes no UDP.
@@ -32,7 +32,7 @@ impl Place {
     /// Returns whether UDP can pass between hosts in two places that are not one LAN.
     pub fn reaches(self, other: Self) -> bool {
         let both = [self, other];
-        !both.contains(&Self::NoUdp) && (both.contains(&Self::Public) || !both.contains(&Self::RandomPorts))
+        !both.contains(&Self::NoUdp) && (both.contains(&Self::Public) || !both.contains(&Self::PortChanging))
     }
 }
 
@@ -177,7 +177,7 @@ fn plug(from: &str, device: &str, router: &str, net: &str, number: u8) -> Result
 
 fn translate(router: &str, place: Place) -> Result<()> {
     let when = |condition: bool, text: &'static str| if condition { text } else { "" };
-    let random = when(place == Place::RandomPorts, "fully-random");
+    let random = when(place == Place::PortChanging, "fully-random");
     let filter = when(
         !matches!(place, Place::Bare | Place::TwoRouters),
         "iifname wan ct state new drop;",

@@ -11,17 +11,17 @@ pub(super) fn issue(hosts: &mut [Host]) -> Result<()> {
         return Ok(());
     };
     let admin_key = SecretKey::generate();
-    let founder = (admin_key.public(), applicant(admin)?);
-    let founded = Roster::found(&SecretKey::generate(), founder).context("cannot found a network")?;
+    let creator = (admin_key.public(), applicant(admin)?);
+    let created = Roster::create(&SecretKey::generate(), creator).context("cannot create a cluster")?;
     // Each host knows only its own admission, so that one which a test never launches is not missed by the others.
     for member in members {
         let key = SecretKey::generate();
         let admission = Statement::admit_member(key.public(), applicant(member)?);
         let line = admin_key.sign(Purpose::Roster, &admission);
-        let roster = founded.with(std::iter::once(line.as_str()));
+        let roster = created.with(std::iter::once(line.as_str()));
         member.set_credentials(Credentials::new(key, roster.context("cannot admit a host")?));
     }
-    admin.set_credentials(Credentials::new(admin_key, founded));
+    admin.set_credentials(Credentials::new(admin_key, created));
     Ok(())
 }
 

@@ -5,7 +5,7 @@
 //!   h1 ──── s1 ──── h2 ──── s2 ──── h3  a line: hosts reach only their neighbours
 //! ```
 //!
-//! [`Lab::site`] puts hosts behind a router, with NAT, a VPN, two uplinks or a narrow path. [`Lab::internet`] puts them behind
+//! [`Lab::site`] puts hosts behind a router, with NAT, a VPN, two uplinks or an MTU-limited path. [`Lab::internet`] puts them behind
 //! NAT routers of different kinds.
 //!
 //! # Isolation
@@ -14,7 +14,7 @@
 //! Each host has its own directories for `WEAVE_RUN_DIR`, `WEAVE_DATA_DIR` and `WEAVE_BPF_DIR`. All names contain the
 //! ID of the process that created them, so that labs can run side by side and the remains of a killed test are found
 //! and removed. `Lab::site` puts hosts behind a router, with any combination of NAT, a TUN or TAP link, a bridge over
-//! the card, two uplinks and a narrow path, and changes these while daemons run (`tests/src/lab/site.rs`).
+//! the card, two uplinks and an MTU-limited path, and changes these while daemons run (`tests/src/lab/site.rs`).
 
 mod cable;
 mod container;
@@ -40,7 +40,7 @@ pub use host::Host;
 pub use internet::{Internet, Place};
 pub use options::Options;
 use serde::{Deserialize, Serialize};
-pub use site::{Link, Narrow, Nat, Site, Wiring};
+pub use site::{Link, MtuLimit, Nat, Site, Wiring};
 pub use underlay::Underlay;
 
 /// Configuration of a lab. By default its hosts run weave as `init` and `join` set it up: with host keys, and with only

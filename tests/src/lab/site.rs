@@ -45,7 +45,7 @@ pub enum Nat {
 
 /// Limit of the router for the length of IP packets in both directions, in bytes. The hosts' interfaces do not show it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Narrow {
+pub enum MtuLimit {
     /// Longer packets are answered with ICMP, or fragmented if they allow that.
     WithIcmp(u16),
     /// Longer packets are dropped.
@@ -67,7 +67,7 @@ pub struct Wiring {
     /// Address translation.
     pub nat: Option<Nat>,
     /// Limit for the length of packets.
-    pub narrow: Option<Narrow>,
+    pub mtu_limit: Option<MtuLimit>,
 }
 
 impl Wiring {
@@ -100,9 +100,9 @@ impl Wiring {
         self
     }
 
-    /// Returns the wiring with a narrow path.
-    pub fn narrow(mut self, narrow: Narrow) -> Self {
-        self.narrow = Some(narrow);
+    /// Returns the wiring with an MTU-limited path.
+    pub fn mtu_limit(mut self, mtu_limit: MtuLimit) -> Self {
+        self.mtu_limit = Some(mtu_limit);
         self
     }
 }
@@ -177,13 +177,13 @@ impl Site<'_> {
         }
     }
 
-    /// Changes the underlay. If only [`Wiring::narrow`] differs, the hosts notice nothing. Otherwise their links and the
+    /// Changes the underlay. If only [`Wiring::mtu_limit`] differs, the hosts notice nothing. Otherwise their links and the
     /// router are replaced.
     ///
     /// # Errors
     /// If the kernel refuses.
     pub fn rewire(&mut self, wiring: Wiring) -> Result<()> {
-        self.wiring.narrow = wiring.narrow;
+        self.wiring.mtu_limit = wiring.mtu_limit;
         if self.wiring == wiring {
             return self.limit_length();
         }
@@ -345,11 +345,11 @@ impl Site<'_> {
         sh(&self.router, &script)
     }
 
-    /// Sets the router's routes and its filter for [`Wiring::narrow`].
+    /// Sets the router's routes and its filter for [`Wiring::mtu_limit`].
     fn limit_length(&self) -> Result<()> {
-        let (mtu, rule) = match self.wiring.narrow {
-            Some(Narrow::WithIcmp(bytes)) => (format!("mtu lock {bytes}"), String::new()),
-            Some(Narrow::Silent(bytes)) => (String::new(), format!("meta length > {bytes} drop;")),
+        let (mtu, rule) = match self.wiring.mtu_limit {
+            Some(MtuLimit::WithIcmp(bytes)) => (format!("mtu lock {bytes}"), String::new()),
+            Some(MtuLimit::Silent(bytes)) => (String::new(), format!("meta length > {bytes} drop;")),
             None => Default::default(),
         };
         // The router must see packets as they would be on a cable.
@@ -366,7 +366,7 @@ impl Site<'_> {
                 }
             }
         }
-        if self.wiring.narrow.is_some() {
+        if self.wiring.mtu_limit.is_some() {
             for (netns, device) in &senders {
                 disable_device_offloads(netns, device)?;
             }
@@ -374,8 +374,8 @@ impl Site<'_> {
         // The chain comes before connection tracking, which joins fragments.
         writeln!(
             script,
-            "nft 'table inet narrow; delete table inet narrow
-                  table inet narrow {{ chain length {{ type filter hook prerouting priority -450; {rule} }}; }}'"
+            "nft 'table inet mtu_limit; delete table inet mtu_limit
+                  table inet mtu_limit {{ chain length {{ type filter hook prerouting priority -450; {rule} }}; }}'"
         )?;
         sh(&self.router, &script)
     }

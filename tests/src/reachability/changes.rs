@@ -3,8 +3,8 @@
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use super::config::{
-    BRIDGED, Config, Container, Firewall, HOSTS, NAMES, NAMESPACES, PORTS, Presence, SUBNETS, Service,
-    ServiceKind, Way, in_subnet, lan, uplink,
+    AttachMethod, BRIDGED, Config, Container, Firewall, HOSTS, NAMES, NAMESPACES, PORTS, Presence, SUBNETS,
+    Service, ServiceKind, in_subnet, lan, uplink,
 };
 use super::rules::{Action, App, Direction, Peers, Policy, Rule, Tier};
 use crate::random::Random;
@@ -56,7 +56,7 @@ impl Config {
         let this = &mut self.hosts[host];
         match change.clone() {
             Change::Attach(container) => {
-                this.subnets[container.subnets[0]].is_gateway |= container.way == Way::Cni;
+                this.subnets[container.subnets[0]].is_gateway |= container.method == AttachMethod::Cni;
                 self.containers.insert(container.number, container);
             }
             Change::Detach(number) => {
@@ -160,7 +160,7 @@ impl Dice {
                 is_limited: self.random.chance(50),
                 may_float: self.random.chance(50),
                 ..self
-                    .pick(own.filter(|container| container.way == Way::Command))?
+                    .pick(own.filter(|container| container.method == AttachMethod::Command))?
                     .clone()
             }),
             14..24 if !this.subnets[subnet].is_exposed => Change::Expose {
@@ -193,24 +193,29 @@ impl Dice {
 
     fn attach(&mut self, config: &Config, host: usize) -> Option<Change> {
         let (this, subnet) = (&config.hosts[host], self.subnet());
-        let way = if this.has_engine {
-            self.pick([Way::Command, Way::Proxy, Way::Plugin])?
+        let method = if this.has_engine {
+            self.pick([AttachMethod::Command, AttachMethod::Proxy, AttachMethod::Plugin])?
         } else {
-            self.pick([Way::Command, Way::Command, Way::Command, Way::Cni])?
+            self.pick([
+                AttachMethod::Command,
+                AttachMethod::Command,
+                AttachMethod::Command,
+                AttachMethod::Cni,
+            ])?
         };
         // CNI takes no address in a second subnet, but uses the one that the host has as the gateway.
-        if way == Way::Cni
+        if method == AttachMethod::Cni
             && this.subnets[subnet].address.is_none()
             && this.subnets[1 - subnet].address.is_some()
         {
             return None;
         }
-        let in_both = matches!(way, Way::Command | Way::Proxy) && self.random.chance(20);
+        let in_both = matches!(method, AttachMethod::Command | AttachMethod::Proxy) && self.random.chance(20);
         self.containers_drawn += 1;
         Some(Change::Attach(Container {
             number: self.containers_drawn,
             host,
-            way,
+            method,
             app: self.pick(APPS)?,
             subnets: if in_both { SUBNETS.to_vec() } else { vec![subnet] },
             is_limited: self.random.chance(20),

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use super::changes::{APPS, Dice, SERVICE_PORTS};
-use super::config::{Config, Container, PORTS, Way};
+use super::config::{AttachMethod, Config, Container, PORTS};
 use super::documents::document;
 use super::rules::{App, Decision, Direction, Policy, Selected, Tier};
 use crate::kubernetes::{
@@ -19,7 +19,7 @@ use crate::lab::netns;
 /// Port at which a sidecar accepts the connections for [`PORT`].
 const SIDECAR: u16 = 15006;
 /// Time for an answer to a probe that must get one, and to one that must not.
-const PATIENCE: [Duration; 2] = [Duration::from_secs(3), Duration::from_millis(300)];
+const TIMEOUT: [Duration; 2] = [Duration::from_secs(3), Duration::from_millis(300)];
 
 /// Pod, or the server outside the cluster, which has no label.
 struct Server {
@@ -92,7 +92,7 @@ pub fn check(cluster: &Cluster, seed: u64, rounds: usize) -> Result<()> {
         let container = Container {
             number,
             host: number / 2,
-            way: Way::Cni,
+            method: AttachMethod::Cni,
             app: places[number].1,
             subnets: Vec::new(),
             is_limited: false,
@@ -143,7 +143,7 @@ fn compare(servers: &[Server], policies: &[Policy]) -> Result<()> {
     let probe = |client: &Server, server: &Server| {
         let is_allowed = client.allows(policies, Direction::Egress, server)
             && server.allows(policies, Direction::Ingress, client);
-        let (from, limit) = (&client.pod.netns, PATIENCE[usize::from(!is_allowed)]);
+        let (from, limit) = (&client.pod.netns, TIMEOUT[usize::from(!is_allowed)]);
         for to in [server.pod.address(), server.service] {
             // The longer datagram is fragmented.
             let found = [

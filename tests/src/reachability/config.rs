@@ -69,7 +69,7 @@ pub(super) enum Node {
 
 /// Method by which a container is attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Way {
+pub(super) enum AttachMethod {
     Command,
     Cni,
     Proxy,
@@ -80,7 +80,7 @@ pub(super) enum Way {
 pub(super) struct Container {
     pub number: usize,
     pub host: usize,
-    pub way: Way,
+    pub method: AttachMethod,
     pub app: App,
     pub subnets: Vec<usize>,
     pub is_limited: bool,

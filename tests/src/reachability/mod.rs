@@ -47,7 +47,7 @@ use crate::lab::{Lab, Plan, Underlay};
 /// Number of configurations that follow one another in one lab.
 pub const PER_LAB: usize = 10;
 /// Time within which an allowed probe must get through.
-const PATIENCE: Duration = Duration::from_secs(60);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for which forbidden probes are still awaited after the allowed ones that were sent behind them have arrived.
 const GRACE: Duration = Duration::from_millis(100);
 /// Number of allowed, and of denied, probes of a configuration about which `policy check` is asked.
@@ -216,7 +216,7 @@ impl Trial<'_> {
             wire.run(GRACE);
             let mut leaks = leaks(&wire, forbidden.iter().zip(tickets), "");
             // Conversations end a moment after the command has returned.
-            let may_wait = start.elapsed() < PATIENCE && (self.site.is_in_flux || leaks.is_empty());
+            let may_wait = start.elapsed() < SETTLE_TIMEOUT && (self.site.is_in_flux || leaks.is_empty());
             let old = self.conversations.iter().map(|(probe, _)| probe).zip(resumed);
             leaks.extend(self::leaks(&wire, old, " in an earlier conversation"));
             if leaks.is_empty() {
@@ -239,7 +239,7 @@ impl Trial<'_> {
         self.summary.allowed += allowed.len();
         self.summary.forbidden += forbidden.len();
         if config.is_revoked {
-            // The models of names and of `policy check` are those of one network.
+            // The models of names and of `policy check` are those of one cluster.
             return Ok(());
         }
         self.summary.names += names::compare(&self.site)?;
@@ -267,7 +267,7 @@ impl Trial<'_> {
             if missing.is_empty() {
                 return Ok((0..probes.len()).filter_map(success).collect());
             }
-            if start.elapsed() > PATIENCE {
+            if start.elapsed() > SETTLE_TIMEOUT {
                 let describe = |index: usize| {
                     let last = attempts[index].last().map(|ticket| wire.seen(*ticket));
                     let fate = format!(

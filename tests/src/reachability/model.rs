@@ -17,7 +17,7 @@ use super::rules::{Action, Decision, Direction, Selected, Tier};
 pub(super) enum Expected {
     /// The probe arrives at this node, and the answer returns.
     Answered(Node),
-    /// The probe arrives at this node; there need not be a way back.
+    /// The probe arrives at this node; there need not be a return path.
     Arrives(Node),
     Blocked,
     /// The documents promise nothing.
@@ -39,9 +39,9 @@ impl Expected {
         }
     }
 
-    fn answered_if(self, has_way_back: bool) -> Self {
+    fn answered_if(self, has_return_path: bool) -> Self {
         match self {
-            Answered(node) if !has_way_back => Arrives(node),
+            Answered(node) if !has_return_path => Arrives(node),
             other => other,
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use super::PATIENCE;
+use super::SETTLE_TIMEOUT;
 use super::config::{Config, DOCKER0, HOSTS, NAMES, NAMESPACES, Node};
 use super::rules::Tier;
 use super::site::Site;
@@ -91,7 +91,7 @@ pub(super) fn compare(site: &Site) -> Result<usize> {
             }
         }
         count += expected.len();
-        wait_for(&format!("the names of {node}"), PATIENCE, || {
+        wait_for(&format!("the names of {node}"), SETTLE_TIMEOUT, || {
             netns::inside(site.netns(node), || {
                 for (name, addresses, may_be_held) in &expected {
                     let found = query(server, name)?;

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::changes::{Change, Naming};
 use super::config::{
-    BRIDGED, Config, Container, DOCKER0, Firewall, HOSTS, Node, SUBNETS, Service, ServiceKind, Way,
+    AttachMethod, BRIDGED, Config, Container, DOCKER0, Firewall, HOSTS, Node, SUBNETS, Service, ServiceKind,
     in_subnet, subnet_of, uplink,
 };
 use super::documents::{document, namespaces};
@@ -196,9 +196,9 @@ impl<'a> Site<'a> {
             Change::Detach(number) => {
                 self.is_in_flux = true;
                 let container = &self.config.containers[number];
-                match container.way {
+                match container.method {
                     _ if self.config.hosts[host].has_engine => format!("docker rm --force c{number}"),
-                    Way::Cni => self.cni("DEL", container),
+                    AttachMethod::Cni => self.cni("DEL", container),
                     _ => format!("weave-ctl detach {} {}", nets(container), self.id(container)),
                 }
             }
@@ -307,23 +307,23 @@ impl<'a> Site<'a> {
             )
         };
         // Docker does not wait for weave to learn the labels of a plugin's container.
-        self.is_in_flux |= container.way == Way::Plugin;
-        Ok(match container.way {
-            Way::Command if has_engine => {
+        self.is_in_flux |= container.method == AttachMethod::Plugin;
+        Ok(match container.method {
+            AttachMethod::Command if has_engine => {
                 format!("docker {}; weave-ctl attach {nets} {node}", run("--net none"))
             }
-            Way::Command => format!(
+            AttachMethod::Command => format!(
                 "weave-ctl attach {nets} --namespace {namespace} --label app={app} --rate {rate} netns:{netns}"
             ),
-            Way::Cni => format!(
+            AttachMethod::Cni => format!(
                 "weave-ctl cni install --bin-dir $WEAVE_RUN_DIR/bin --conf-dir $WEAVE_RUN_DIR/net.d; {}",
                 self.cni("ADD", container)
             ),
-            Way::Proxy => format!(
+            AttachMethod::Proxy => format!(
                 "docker $(weave-ctl config) {}",
                 run(&format!("--net none -e WEAVE_CIDR='{nets}'"))
             ),
-            Way::Plugin => format!(
+            AttachMethod::Plugin => format!(
                 "docker network inspect s{0} || docker network create --internal --driver weavemesh \
                  --ipam-driver weavemesh --subnet {subnet} s{0}; docker {1}",
                 container.subnets[0],
@@ -394,7 +394,7 @@ impl<'a> Site<'a> {
         }
         let addresses = self.read_interface(
             node,
-            if container.way == Way::Plugin {
+            if container.method == AttachMethod::Plugin {
                 "ethwe0"
             } else {
                 "ethwe"

@@ -40,7 +40,7 @@ pub enum Page {
 
 /// Attributes of a connection that Weave Net does not have: conflict of the address rings, different password,
 /// reason for not using the fast path, and reason for a smaller MTU than this host's.
-const REASONS: [&str; 4] = ["conflict", "password", "reason", "narrow"];
+const REASONS: [&str; 4] = ["conflict", "password", "reason", "mtu-limited"];
 
 impl Page {
     /// All pages with their paths.
@@ -161,11 +161,11 @@ fn summary(report: &Report) -> String {
     if let Some(repairs) = &report.repairs {
         repairs_service(&mut out, repairs);
     }
-    let troubles = weave_doctor::troubles(report);
-    if !troubles.is_empty() {
+    let problems = weave_doctor::problems(report);
+    if !problems.is_empty() {
         service(&mut out, "doctor");
-        for text in &troubles {
-            line(&mut out, "Trouble", text);
+        for text in &problems {
+            line(&mut out, "Problem", text);
         }
         line(&mut out, "Next", "'weave doctor' says what to do");
     }
@@ -228,7 +228,7 @@ fn total_line<'a>(out: &mut String, label: &str, counts: impl Iterator<Item = (&
 
 fn policy_service(out: &mut String, policy: &weave_api_types::policy::Policy) {
     service(out, "policy");
-    let failure = policy.trouble.as_ref().map(|why| format!("NOT ENFORCED: {why}"));
+    let failure = policy.failure.as_ref().map(|why| format!("NOT ENFORCED: {why}"));
     line(out, "Status", failure.as_deref().unwrap_or("ready"));
     let documents = format!("{} ({} audit only)", policy.documents, policy.audited);
     line(out, "Documents", &documents);
@@ -238,7 +238,7 @@ fn policy_service(out: &mut String, policy: &weave_api_types::policy::Policy) {
 
 fn sleeve_service(out: &mut String, sleeve: &Sleeve, connections: &[Connection]) {
     service(out, "sleeve");
-    line(out, "Status", sleeve.trouble.as_deref().unwrap_or("ready"));
+    line(out, "Status", sleeve.problem.as_deref().unwrap_or("ready"));
     let carried = connections.iter().filter(|c| c.overlay() == Some("sleeve"));
     let carries = format!("{} of {} connections", carried.count(), connections.len());
     line(out, "Carries", &carries);
@@ -247,10 +247,10 @@ fn sleeve_service(out: &mut String, sleeve: &Sleeve, connections: &[Connection])
 
 /// Host settings that other programs changed and the daemon restored.
 fn repairs_service(out: &mut String, repairs: &Repairs) {
-    let is_ready = repairs.trouble.is_empty();
+    let is_ready = repairs.problems.is_empty();
     let status = if is_ready { "ready" } else { "failing" };
     service(out, "upkeep");
-    line(out, "Status", &with_reason(status, &repairs.trouble.join("; ")));
+    line(out, "Status", &with_reason(status, &repairs.problems.join("; ")));
     let counts = repairs.counts.iter().map(|(kind, n)| (kind.as_str(), *n));
     total_line(out, "Repairs", counts);
     if !repairs.latest.is_empty() {
@@ -275,7 +275,7 @@ fn fast_datapath(out: &mut String, fastdp: &FastDatapath) {
         let missed = ovs.missed;
         let lost = ovs.lost;
         let packets = format!("packets: {hit} hit, {missed} missed, {lost} lost");
-        let remark = ovs.trouble.as_ref().unwrap_or(&packets);
+        let remark = ovs.problem.as_ref().unwrap_or(&packets);
         line(out, "Flows", &with_reason(ovs.flows, remark));
     }
     line(out, "Program", &with_reason(program, &fastdp.program.version));
@@ -407,14 +407,14 @@ fn connections_aligned(report: &Report) -> String {
         let row = format!("{arrow} {address:<addresses$} {state:<11} {info:<infos$} {last}");
         let _ = writeln!(out, "{}", row.trim_end());
     }
-    for peer in &report.router.distant_peers {
-        out += &distant(peer, addresses);
+    for peer in &report.router.indirect_peers {
+        out += &indirect(peer, addresses);
     }
     out
 }
 
 /// Returns the line of a peer without a connection. `width` is that of the address.
-fn distant(peer: &weave_api_types::DistantPeer, width: usize) -> String {
+fn indirect(peer: &weave_api_types::IndirectPeer, width: usize) -> String {
     let (place, state) = match peer.address {
         Some(address) => (address.to_string(), "established"),
         None => (format!("via {}", peer.relay), "relayed"),
@@ -435,8 +435,10 @@ fn distant(peer: &weave_api_types::DistantPeer, width: usize) -> String {
 fn connections(report: &Report) -> String {
     let mut out = String::new();
     for c in &report.router.connections {
-        // Scripts expect only Weave Net's attributes. A reason names any way that is not the usual one.
-        let attrs: String = attributes(c).filter(|text| !text.starts_with("way=")).collect();
+        // Scripts expect only Weave Net's attributes. A reason names any transport that is not the usual one.
+        let attrs: String = attributes(c)
+            .filter(|text| !text.starts_with("transport="))
+            .collect();
         let arrow = arrow(c.outbound);
         let state = c.state.as_str();
         // Weave Net joins its attributes without a separator. The reasons are weave's own, so they can have a space.
@@ -445,13 +447,13 @@ fn connections(report: &Report) -> String {
         let info = &c.info;
         let _ = writeln!(out, "{arrow} {address:<21} {state:<11} {info} {attrs}{reason}");
     }
-    // Networks that Weave Net could be part of keep its output.
+    // Clusters that Weave Net could be part of keep its output.
     let peers = report
         .router
-        .distant_peers
+        .indirect_peers
         .iter()
         .filter(|peer| peer.is_end_to_end);
-    out.extend(peers.map(|peer| distant(peer, 21)));
+    out.extend(peers.map(|peer| indirect(peer, 21)));
     out
 }
 

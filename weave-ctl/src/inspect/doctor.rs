@@ -6,16 +6,16 @@ use serde_json::json;
 use weave_doctor::Severity;
 use weave_doctor::text::HEADINGS;
 use weave_inspect::causes::Cause;
-use weave_inspect::messages::{Silence, Survey, Wanted};
+use weave_inspect::messages::{ClusterView, Silence, Wanted};
 
-use super::{print_json, survey, wrapped};
+use super::{print_json, query_cluster, wrapped};
 use crate::terminal::{Format, Terminal};
 use crate::{Env, Failure, Outcome, out};
 
 /// Signs of the matrix, by the name of the path.
 const SIGNS: [(&str, char); 6] = [
     ("self", '·'),
-    ("direct", 'D'),
+    ("bypass", 'B'),
     ("stack", 'K'),
     ("sleeve", 's'),
     ("relayed", 'r'),
@@ -30,20 +30,19 @@ pub(crate) async fn doctor_all(format: Format, env: &Env) -> Outcome {
         doctor: true,
         ..Wanted::default()
     };
-    let survey = survey(&env.client(), wanted).await;
-    let survey = survey.map_err(|failure| failure.with_code(2))?;
-    let (causes, gaps) = (survey.causes(), survey.gaps());
+    let view = query_cluster(&env.client(), wanted).await;
+    let view = view.map_err(|failure| failure.with_code(2))?;
+    let (causes, gaps) = (view.causes(), view.gaps());
     let is_broken = |cause: &&Cause| cause.finding.severity() != Severity::Note;
     let broken = causes.iter().filter(is_broken).count();
-    let is_complete = survey.silent.iter().all(|host| host.why == Silence::WeaveNet)
-        && survey.hosts.iter().all(|host| host.gaps.is_empty());
+    let is_complete = view.silent.iter().all(|host| host.why == Silence::WeaveNet)
+        && view.hosts.iter().all(|host| host.gaps.is_empty());
     if format.json {
-        let row =
-            |host| BTreeMap::from_iter(survey.names().map(|(peer, name)| (name, survey.path(host, peer))));
-        let paths = BTreeMap::from_iter(survey.hosts.iter().map(|host| (&host.name, row(host))));
-        print_json(&json!({"findings": causes, "paths": paths, "silent": survey.silent, "gaps": gaps}))?;
+        let row = |host| BTreeMap::from_iter(view.names().map(|(peer, name)| (name, view.path(host, peer))));
+        let paths = BTreeMap::from_iter(view.hosts.iter().map(|host| (&host.name, row(host))));
+        print_json(&json!({"findings": causes, "paths": paths, "silent": view.silent, "gaps": gaps}))?;
     } else {
-        let mut text = matrix(&survey);
+        let mut text = matrix(&view);
         for (severity, heading) in HEADINGS {
             let group = causes.iter().filter(|cause| cause.finding.severity() == severity);
             let group = String::from_iter(group.map(describe));
@@ -58,7 +57,7 @@ pub(crate) async fn doctor_all(format: Format, env: &Env) -> Outcome {
             text += "\nNOT FULLY CHECKED\n";
         }
         text.extend(gaps.iter().map(|gap| wrapped("  ", gap)));
-        let (answered, all) = (survey.hosts.len(), survey.names().count());
+        let (answered, all) = (view.hosts.len(), view.names().count());
         let result = match broken {
             0 if is_complete => "nothing to repair",
             0 => "nothing found, but not everything could be checked",
@@ -89,9 +88,9 @@ fn describe(cause: &Cause) -> String {
 }
 
 /// Returns a row for each host that has answered, and a column for each host. Many hosts need several blocks.
-fn matrix(survey: &Survey) -> String {
-    let all = Vec::from_iter((1..).zip(survey.names()));
-    let lengths = survey.names().map(|(_, name)| name.chars().count());
+fn matrix(view: &ClusterView) -> String {
+    let all = Vec::from_iter((1..).zip(view.names()));
+    let lengths = view.names().map(|(_, name)| name.chars().count());
     let longest = lengths.fold(0, usize::max).min(NAME);
     let cell = all.len().to_string().len() + 1;
     let mut text = "PATHS, from the host of a row to that of a column\n".to_owned();
@@ -101,9 +100,9 @@ fn matrix(survey: &Survey) -> String {
         text.extend(block.iter().map(|(number, _)| format!("{number:>cell$}")));
         for (number, (peer, name)) in &all {
             text += &format!("\n {number:>cell$} {name:<longest$.longest$} ");
-            let host = survey.hosts.iter().find(|host| host.peer == *peer);
+            let host = view.hosts.iter().find(|host| host.peer == *peer);
             let sign = |to| {
-                let path = host.map(|host| survey.path(host, to));
+                let path = host.map(|host| view.path(host, to));
                 let known = SIGNS.iter().find(|(name, _)| Some(*name) == path);
                 known.map_or('?', |(_, sign)| *sign)
             };
@@ -111,5 +110,5 @@ fn matrix(survey: &Survey) -> String {
         }
         text.push('\n');
     }
-    text + "  D fast path, direct   K fast path, by the stack\n  s sleeve   r relayed   X down   ? no answer\n"
+    text + "  B fast path, bypass   K fast path, via the stack\n  s sleeve   r relayed   X down   ? no answer\n"
 }

@@ -7,11 +7,11 @@ use std::time::Duration;
 use serde_json::json;
 use weave_doctor::Severity;
 use weave_inspect::KEPT;
-use weave_inspect::messages::{Edge, End, Kind, Survey, Wanted};
+use weave_inspect::messages::{ClusterView, End, FlowAggregate, Kind, Wanted};
 use weave_types::units;
 
 use super::picture::{INTERVAL, Watcher};
-use super::{names, print_json, survey, warn, wrapped};
+use super::{names, print_json, query_cluster, warn, wrapped};
 use crate::terminal::Terminal;
 use crate::{Env, Failure, Outcome, note, out, try_out};
 
@@ -39,25 +39,24 @@ pub(crate) struct FlowsArgs {
 }
 
 impl FlowsArgs {
-    /// Keeps the edges that the arguments select.
-    fn select(&self, survey: &Survey, mut edges: Vec<Edge>) -> Vec<Edge> {
-        edges.retain(|edge| edge.denied || !self.denied);
-        let Some(name) = &self.name else { return edges };
+    /// Keeps the aggregates that the arguments select.
+    fn select(&self, view: &ClusterView, mut aggregates: Vec<FlowAggregate>) -> Vec<FlowAggregate> {
+        aggregates.retain(|aggregate| aggregate.denied || !self.denied);
+        let Some(name) = &self.name else { return aggregates };
         let selected = BTreeSet::from_iter(
-            survey
-                .select(name)
+            view.select(name)
                 .into_iter()
                 .map(|one| (&one.end.namespace, &one.end.name)),
         );
-        let host = survey.host_called(name).map(|found| found.host);
-        // Containers that have exited are known only by the names in their edges.
+        let host = view.host_called(name).map(|found| found.host);
+        // Containers that have exited are known only by the names in their aggregates.
         let is_meant = |end: &End| {
             end.is_among(name)
                 || selected.contains(&(&end.namespace, &end.name))
                 || end.kind == Kind::Host && host.as_ref() == Some(&end.name)
         };
-        edges.retain(|edge| is_meant(&edge.from) || is_meant(&edge.to));
-        edges
+        aggregates.retain(|aggregate| is_meant(&aggregate.from) || is_meant(&aggregate.to));
+        aggregates
     }
 }
 
@@ -65,72 +64,75 @@ pub(crate) async fn flows(mut args: FlowsArgs, env: &Env) -> Outcome {
     if args.since.as_secs() > KEPT {
         note("NOTE: hosts keep only the flows of the last hour.");
     }
-    let survey = survey(&env.client(), Wanted::flows(args.since.as_secs())).await?;
+    let view = query_cluster(&env.client(), Wanted::flows(args.since.as_secs())).await?;
     if let Some(name) = &mut args.name {
-        *name = names::canonical(name, &survey, env).await;
+        *name = names::canonical(name, &view, env).await;
     }
     if args.follow {
         return follow(&args, env).await;
     }
-    let edges = args.select(&survey, survey.edges());
+    let aggregates = args.select(&view, view.aggregates());
     if args.json {
-        return print_json(&json!({"edges": edges, "silent": survey.silent, "gaps": survey.gaps()}));
+        return print_json(&json!({"flows": aggregates, "silent": view.silent, "gaps": view.gaps()}));
     }
-    let edges = Vec::from_iter(survey.folded(edges).into_values());
-    let rows = edges.iter().map(|edge| {
-        let bytes = (edge.bytes > 0).then(|| units::bytes(edge.bytes));
+    let aggregates = Vec::from_iter(view.folded(aggregates).into_values());
+    let rows = aggregates.iter().map(|aggregate| {
+        let bytes = (aggregate.bytes > 0).then(|| units::bytes(aggregate.bytes));
         let cells = [
-            edge.from.to_string(),
-            edge.to.to_string(),
-            edge.port.to_string(),
-            verdict(edge).to_owned(),
-            edge.connections.to_string(),
+            aggregate.from.to_string(),
+            aggregate.to.to_string(),
+            aggregate.port.to_string(),
+            verdict(aggregate).to_owned(),
+            aggregate.connections.to_string(),
             bytes.unwrap_or_else(|| "-".to_owned()),
-            units::duration(edge.idle_seconds),
+            units::duration(aggregate.idle_seconds),
         ];
-        (severity(edge), cells)
+        (severity(aggregate), cells)
     });
     let headings = ["FROM", "TO", "PORT", "VERDICT", "CONNS", "BYTES", "IDLE"];
     let table = Terminal::from_process().table(headings, rows);
-    let reasons = std::iter::once(String::new()).chain(edges.iter().map(reason));
+    let reasons = std::iter::once(String::new()).chain(aggregates.iter().map(reason));
     for (row, reason) in table.iter().zip(reasons) {
         out(&format!("{row}{reason}"));
     }
     let is_unknown = |name: &&String| {
-        edges.is_empty()
-            && survey.select(name).is_empty()
-            && survey.host_called(name).is_none()
+        aggregates.is_empty()
+            && view.select(name).is_empty()
+            && view.host_called(name).is_none()
             && name.parse::<std::net::IpAddr>().is_err()
     };
-    warn(survey.gaps());
+    warn(view.gaps());
     match args.name.as_ref().filter(is_unknown) {
         Some(name) => Err(names::unknown(name)),
         None => Ok(()),
     }
 }
 
-pub(super) fn severity(edge: &Edge) -> Severity {
-    if edge.denied {
+pub(super) fn severity(aggregate: &FlowAggregate) -> Severity {
+    if aggregate.denied {
         Severity::Problem
-    } else if edge.rule.is_some() {
+    } else if aggregate.rule.is_some() {
         Severity::Warning
     } else {
         Severity::Note
     }
 }
 
-pub(super) fn verdict(edge: &Edge) -> &'static str {
-    match (edge.denied, &edge.rule) {
+pub(super) fn verdict(aggregate: &FlowAggregate) -> &'static str {
+    match (aggregate.denied, &aggregate.rule) {
         (true, _) => "DENIED",
         (false, Some(_)) => "audit",
-        (false, None) if edge.port.protocol == 6 && !edge.answered => "no reply",
+        (false, None) if aggregate.port.protocol == 6 && !aggregate.answered => "no reply",
         (false, None) => "allowed",
     }
 }
 
-fn reason(edge: &Edge) -> String {
-    let near_miss = edge.near_miss.iter().map(|text| wrapped("    near miss: ", text));
-    let rule = edge.rule.iter().map(|rule| wrapped("    ", rule));
+fn reason(aggregate: &FlowAggregate) -> String {
+    let near_miss = aggregate
+        .near_miss
+        .iter()
+        .map(|text| wrapped("    near miss: ", text));
+    let rule = aggregate.rule.iter().map(|rule| wrapped("    ", rule));
     rule.chain(near_miss).collect()
 }
 
@@ -146,7 +148,7 @@ async fn follow(args: &FlowsArgs, env: &Env) -> Outcome {
             }
         }
     };
-    warn_once(watcher.next().await?.survey.gaps());
+    warn_once(watcher.next().await?.view.gaps());
     note("Watching all hosts; press Ctrl-C to stop.");
     loop {
         tokio::time::sleep(INTERVAL).await;
@@ -157,25 +159,25 @@ async fn follow(args: &FlowsArgs, env: &Env) -> Outcome {
                 continue;
             }
         };
-        let survey = &picture.survey;
-        warn_once(survey.gaps());
-        let new = args.select(survey, picture.new);
+        let view = &picture.view;
+        warn_once(view.gaps());
+        let new = args.select(view, picture.new);
         let time = weave_types::calendar::log_time(std::time::SystemTime::now());
-        let line = |edge: &Edge| {
-            let lead = format!("{} {:<8} ", time.get(11..19).unwrap_or(&time), verdict(edge));
-            let (count, bytes) = (edge.connections, units::bytes(edge.bytes));
+        let line = |aggregate: &FlowAggregate| {
+            let lead = format!("{} {:<8} ", time.get(11..19).unwrap_or(&time), verdict(aggregate));
+            let (count, bytes) = (aggregate.connections, units::bytes(aggregate.bytes));
             let plural = if count == 1 { "" } else { "s" };
-            let text = format!("{edge}: {count} new connection{plural}, {bytes}");
-            colour.paint(severity(edge), &wrapped(&lead, &text))
+            let text = format!("{aggregate}: {count} new connection{plural}, {bytes}");
+            colour.paint(severity(aggregate), &wrapped(&lead, &text))
         };
         let mut text = String::new();
         if args.json {
-            text.extend(new.iter().map(|edge| format!("{}\n", json!(edge))));
+            text.extend(new.iter().map(|aggregate| format!("{}\n", json!(aggregate))));
         } else {
-            for (key, edge) in survey.folded(new) {
-                text += &line(&edge);
-                if edge.rule.is_some() && explained.insert(key) {
-                    text += &reason(&edge);
+            for (key, aggregate) in view.folded(new) {
+                text += &line(&aggregate);
+                if aggregate.rule.is_some() && explained.insert(key) {
+                    text += &reason(&aggregate);
                 }
             }
         }
@@ -200,40 +202,42 @@ pub(crate) struct SuggestArgs {
 }
 
 pub(crate) async fn suggest(args: SuggestArgs, env: &Env) -> Outcome {
-    let survey = survey(&env.client(), Wanted::flows(KEPT)).await?;
+    let view = query_cluster(&env.client(), Wanted::flows(KEPT)).await?;
     let namespace = args.namespace.as_deref().map(|name| name.trim_end_matches('/'));
     let is_wanted = |end: &&End| namespace.is_none_or(|name| end.namespace == name);
-    let edges = survey.edges();
+    let aggregates = view.aggregates();
     // Jobs that have ended will run again.
-    let ends = edges.iter().flat_map(|edge| [&edge.from, &edge.to]);
+    let ends = aggregates
+        .iter()
+        .flat_map(|aggregate| [&aggregate.from, &aggregate.to]);
     let ended = ends.filter(|end| !end.selector.is_empty());
-    let running = survey.containers().map(|one| &one.end);
+    let running = view.containers().map(|one| &one.end);
     let subjects = Vec::from_iter(running.chain(ended).filter(is_wanted));
     if subjects.is_empty() {
         let place = namespace.map_or_else(String::new, |name| format!(" in the namespace {name}"));
         bail!("There is no container{place}: see 'weave ls'.");
     }
     // A host that does not count would have its containers' own connections denied.
-    let counting = survey.hosts.iter().filter(|host| host.watched_seconds.is_some());
+    let counting = view.hosts.iter().filter(|host| host.watched_seconds.is_some());
     let counting = Vec::from_iter(counting.map(|host| &host.name));
-    let unseen = survey.containers().filter(|one| !counting.contains(&&one.host));
+    let unseen = view.containers().filter(|one| !counting.contains(&&one.host));
     let unseen = BTreeSet::from_iter(unseen.map(|one| one.end.folded()));
     let is_unseen = |end: &&End| unseen.contains(&end.folded());
     let (skipped, subjects): (Vec<_>, Vec<_>) = subjects.into_iter().partition(is_unseen);
-    let server = |address: &SocketAddr| Some((&survey.holder(address.ip())?.end, address.port()));
-    let exported = survey.hosts.iter().flat_map(|host| &host.exported);
+    let server = |address: &SocketAddr| Some((&view.holder(address.ip())?.end, address.port()));
+    let exported = view.hosts.iter().flat_map(|host| &host.exported);
     let exported = Vec::from_iter(exported.filter_map(server));
-    let mut found =
-        weave_inspect::suggest::suggest(subjects.into_iter(), &edges, &exported).map_err(Failure::error)?;
+    let mut found = weave_inspect::suggest::suggest(subjects.into_iter(), &aggregates, &exported)
+        .map_err(Failure::error)?;
     for end in skipped.into_iter().map(End::folded) {
-        let warning = format!("{end} gets no policy, because its host has told no flows");
+        let warning = format!("{end} gets no policy, because its host reported no flows");
         found.warnings.insert(warning);
     }
-    for gap in survey.gaps() {
+    for gap in view.gaps() {
         let warning = format!("connections may be missing: {gap}");
         found.warnings.insert(warning);
     }
-    let watched = survey.hosts.iter().filter_map(|host| host.watched_seconds);
+    let watched = view.hosts.iter().filter_map(|host| host.watched_seconds);
     let watched = watched.min().unwrap_or(0);
     if args.json {
         print_json(&json!({"watched_seconds": watched, "suggestion": found}))?;
@@ -244,7 +248,7 @@ pub(crate) async fn suggest(args: SuggestArgs, env: &Env) -> Outcome {
                 units::duration(watched)
             ),
             format!(
-                "Checked: they allow {} of the {} observed edges that need a rule.",
+                "Checked: they allow {} of the {} observed flows that need a rule.",
                 found.checked,
                 found.checked + found.denied.len()
             ),
@@ -260,8 +264,8 @@ pub(crate) async fn suggest(args: SuggestArgs, env: &Env) -> Outcome {
         }
     }
     match found.denied.first() {
-        Some(edge) => Err(failure!(
-            "These policies would deny {edge}, which was seen. Correct them before you apply them."
+        Some(aggregate) => Err(failure!(
+            "These policies would deny {aggregate}, which was seen. Correct them before you apply them."
         )),
         None => Ok(()),
     }

@@ -3,10 +3,10 @@
 use serde_json::json;
 use weave_doctor::Severity;
 use weave_inspect::hosts::{self, Path, Row};
-use weave_inspect::messages::{Survey, Wanted};
+use weave_inspect::messages::{ClusterView, Wanted};
 use weave_types::units;
 
-use super::{latency, survey};
+use super::{latency, query_cluster};
 use crate::terminal::{Format, READ_TIMEOUT, Terminal, within};
 use crate::{Env, Outcome, note};
 
@@ -31,11 +31,11 @@ pub(crate) struct HostsArgs {
 pub(crate) async fn hosts(args: HostsArgs, env: &Env) -> Outcome {
     let client = env.client();
     let report = within(READ_TIMEOUT, client.report()).await?;
-    let mut rows = hosts::list(&report, &Survey::default());
+    let mut rows = hosts::list(&report, &ClusterView::default());
     // Only neighbours announce their version. The others have to be asked, which needs more privileges.
     if rows.iter().any(|row| row.via.is_some()) {
-        match survey(&client, Wanted::default()).await {
-            Ok(survey) => rows = hosts::list(&report, &survey),
+        match query_cluster(&client, Wanted::default()).await {
+            Ok(view) => rows = hosts::list(&report, &view),
             Err(failure) => note(&format!(
                 "NOTE: details of indirect peers are missing. {}",
                 failure.text
@@ -55,7 +55,7 @@ pub(crate) async fn hosts(args: HostsArgs, env: &Env) -> Outcome {
         )
     };
     args.format.print(&json!({"hosts": rows}), &table.concat());
-    let cluster = report.network.unwrap_or_default();
+    let cluster = report.cluster.unwrap_or_default();
     for warning in &cluster.warnings {
         note(&format!("WARNING: {warning}"));
     }

@@ -4,7 +4,7 @@ use serde_json::json;
 use weave_doctor::Severity;
 use weave_inspect::messages::{Container, ContainerState, Wanted};
 
-use super::{names, survey, warn};
+use super::{names, query_cluster, warn};
 use crate::terminal::{Format, Terminal};
 use crate::{Env, Outcome};
 
@@ -26,23 +26,21 @@ pub(crate) async fn ls(args: LsArgs, env: &Env) -> Outcome {
         states: true,
         ..Wanted::default()
     };
-    let survey = survey(&env.client(), wanted).await?;
+    let view = query_cluster(&env.client(), wanted).await?;
     let mut containers = match &args.name {
-        Some(name) => survey.select(&names::canonical(name, &survey, env).await),
-        None => survey.containers().collect(),
+        Some(name) => view.select(&names::canonical(name, &view, env).await),
+        None => view.containers().collect(),
     };
     containers.sort_by_key(|one| (&one.end.namespace, &one.end.name, &one.host));
     let headings = ["NAME", "NAMESPACE", "HOST", "STATE", "ADDRESS"];
     let table = Terminal::from_process().table(headings, containers.iter().copied().flat_map(rows));
     args.format.print(
-        &json!({"containers": containers, "silent": survey.silent}),
+        &json!({"containers": containers, "silent": view.silent}),
         &table.concat(),
     );
-    warn(survey.gaps());
+    warn(view.gaps());
     match &args.name {
-        Some(name) if containers.is_empty() && survey.host_called(name).is_none() => {
-            Err(names::unknown(name))
-        }
+        Some(name) if containers.is_empty() && view.host_called(name).is_none() => Err(names::unknown(name)),
         _ => Ok(()),
     }
 }

@@ -1,4 +1,4 @@
-//! `weave map`: serves a read-only page of the network, or writes it as one file.
+//! `weave map`: serves a read-only page of the cluster, or writes it as one file.
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ use super::picture::{INTERVAL, Watcher};
 use super::{print_json, warn};
 use crate::{Env, Failure, Outcome, note, out};
 
-/// Show the network as a map in the browser
+/// Show the cluster as a map in the browser
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "The page is served on loopback until Ctrl-C. Anyone on this host who has its URL can see all flows.\n\n\
@@ -53,25 +53,25 @@ pub(crate) async fn map(args: MapArgs, env: &Env) -> Outcome {
     if let Some(file) = args.output {
         note("Measuring for two seconds ...");
         let picture = watcher.settled().await?;
-        warn(picture.survey.gaps());
+        warn(picture.view.gaps());
         let written = std::fs::write(&file, page(&picture.to_json().to_string()));
         return written.map_err(|error| failure!("cannot write {}: {error}", file.display()));
     }
     let first = watcher.next().await?;
-    warn(first.survey.gaps());
+    warn(first.view.gaps());
     let port = args.port;
     let cannot_listen = |error| failure!("cannot listen on port {port}: {error}; choose another --port");
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
     let listener = listener.map_err(cannot_listen)?;
     let port = listener.local_addr().map_err(cannot_listen)?.port();
     let token = format!("{:032x}", rand::random::<u128>());
-    let host = first.survey.hosts.first().map_or("HOST", |host| &host.name);
+    let host = first.view.hosts.first().map_or("HOST", |host| &host.name);
     out(&format!(
         "The map is at http://127.0.0.1:{port}/{token}/\n\
          If this is a remote server, first run on your own machine:\n  ssh -N -L {port}:127.0.0.1:{port} {host}\n\
          Press Ctrl-C to stop.\n"
     ));
-    // All browsers share one survey, and there is none while no page is open.
+    // All browsers share one cluster query, and there is none while no page is open.
     let latest = Arc::new(Mutex::new((watcher, Instant::now(), first.to_json().to_string())));
     let data = async move || {
         let (watcher, at, json) = &mut *latest.lock().await;
@@ -84,7 +84,7 @@ pub(crate) async fn map(args: MapArgs, env: &Env) -> Outcome {
         let headers = [(CONTENT_TYPE, "application/json"), (CACHE_CONTROL, "no-store")];
         Ok::<_, (StatusCode, String)>((headers, json.clone()))
     };
-    let hint = "Use the address that 'weave map' has printed.\n";
+    let hint = "Use the address that 'weave map' printed.\n";
     let router = Router::new()
         .route(&format!("/{token}/"), get(async || Html(page("null"))))
         .route(&format!("/{token}/data"), get(data))

@@ -1,4 +1,4 @@
-//! Commands that show the whole network (control.md 9): `hosts`, `ls`, `ping`, `flows`, `top`, `map`, `doctor --all`, `policy suggest`.
+//! Commands that show the whole cluster (control.md 9): `hosts`, `ls`, `ping`, `flows`, `top`, `map`, `doctor --all`, `policy suggest`.
 
 mod doctor;
 mod flows;
@@ -21,7 +21,7 @@ pub(super) use names::{Resolver, destination};
 pub(super) use ping::{PingArgs, ping};
 pub(super) use top::{TopArgs, top};
 use weave_api_types::v1::{ErrorCode, Operation};
-use weave_inspect::messages::{Survey, Wanted};
+use weave_inspect::messages::{ClusterView, Wanted};
 
 use super::client::Client;
 use super::terminal::{READ_TIMEOUT, Terminal, within};
@@ -38,7 +38,7 @@ async fn call<O: Operation>(client: &Client, request: &O, limit: Duration) -> Re
     })
 }
 
-async fn survey(client: &Client, wanted: Wanted) -> Result<Survey, Failure> {
+async fn query_cluster(client: &Client, wanted: Wanted) -> Result<ClusterView, Failure> {
     let limit = if wanted.doctor { TIMEOUT } else { READ_TIMEOUT };
     let message = (!wanted.watch).then_some("Waiting for the other hosts ...");
     super::terminal::with_progress(message, call(client, &wanted, limit)).await

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use weave_inspect::messages::{Container, Survey, Wanted};
+use weave_inspect::messages::{ClusterView, Container, Wanted};
 use weave_inspect::resolve::Unresolved;
 use weave_policy::workload::Port;
 
@@ -27,9 +27,8 @@ pub(crate) fn destination(text: &str) -> Result<(String, Option<Port>), Failure>
 }
 
 /// Replaces a name that only this host can look up, such as `pid:N` or the path of a namespace, with the container's address.
-pub(super) async fn canonical(text: &str, survey: &Survey, env: &Env) -> String {
-    if text.parse::<IpAddr>().is_ok() || survey.host_called(text).is_some() || !survey.select(text).is_empty()
-    {
+pub(super) async fn canonical(text: &str, view: &ClusterView, env: &Env) -> String {
+    if text.parse::<IpAddr>().is_ok() || view.host_called(text).is_some() || !view.select(text).is_empty() {
         return text.to_owned();
     }
     let records = within(LOOKUP_TIMEOUT, container::records(text, env))
@@ -47,12 +46,12 @@ pub(super) fn unknown(name: &str) -> Failure {
 /// Resolves names for commands that otherwise need no cluster query. It makes at most one.
 pub(crate) struct Resolver<'a> {
     env: &'a Env,
-    survey: Option<Result<Survey, Failure>>,
+    view: Option<Result<ClusterView, Failure>>,
 }
 
 impl<'a> Resolver<'a> {
     pub(crate) fn new(env: &'a Env) -> Self {
-        Self { env, survey: None }
+        Self { env, view: None }
     }
 
     /// Returns the address of the container or host that a name means. An unknown name is returned unchanged, because network
@@ -84,12 +83,12 @@ impl<'a> Resolver<'a> {
                 ..Container::default()
             });
         }
-        let survey = match &mut self.survey {
-            Some(survey) => survey,
-            empty => empty.insert(super::survey(&self.env.client(), Wanted::default()).await),
+        let view = match &mut self.view {
+            Some(view) => view,
+            empty => empty.insert(super::query_cluster(&self.env.client(), Wanted::default()).await),
         };
-        let survey = survey.as_ref().map_err(Failure::clone)?;
-        let found = match survey.resolve(&canonical(text, survey, self.env).await, near) {
+        let view = view.as_ref().map_err(Failure::clone)?;
+        let found = match view.resolve(&canonical(text, view, self.env).await, near) {
             Ok(found) => found,
             Err(Unresolved::Unknown) => return Ok(Container::default()),
             Err(Unresolved::Ambiguous(names)) => bail!("{text} is ambiguous: write {}", names.join(" or ")),
@@ -110,15 +109,15 @@ impl<'a> Resolver<'a> {
 
     /// Returns the IDs of this host's containers that a name means; none if the daemon does not answer promptly.
     pub(crate) async fn local_ids(&mut self, text: &str) -> Vec<String> {
-        if self.survey.is_none() {
+        if self.view.is_none() {
             let client = self.env.client().without_waiting();
-            self.survey = Some(within(LOOKUP_TIMEOUT, super::survey(&client, Wanted::default())).await);
+            self.view = Some(within(LOOKUP_TIMEOUT, super::query_cluster(&client, Wanted::default())).await);
         }
-        let Some(Ok(survey)) = &self.survey else {
+        let Some(Ok(view)) = &self.view else {
             return Vec::new();
         };
-        let this_host = survey.hosts.first().map(|host| &host.name);
-        let found = survey.resolve(text, None).unwrap_or_default().into_iter();
+        let this_host = view.hosts.first().map(|host| &host.name);
+        let found = view.resolve(text, None).unwrap_or_default().into_iter();
         found
             .filter(|one| Some(&one.host) == this_host && !one.id.is_empty())
             .map(|one| one.id)

@@ -1,30 +1,30 @@
-//! Repeated surveys with what has changed between them, for `flows -f`, `top` and `map`.
+//! Repeated queries with what has changed between them, for `flows -f`, `top` and `map`.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use weave_inspect::merge::{Key, summed};
-use weave_inspect::messages::{Edge, End, Survey, Wanted};
+use weave_inspect::messages::{ClusterView, End, FlowAggregate, Wanted};
 
 use crate::Failure;
 use crate::client::Client;
 
-/// Interval between surveys.
+/// Interval between queries.
 pub(super) const INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) struct Watcher {
     client: Client,
-    /// Time and edges of the previous survey.
-    earlier: Option<(Instant, BTreeMap<Key, Edge>)>,
+    /// Time and aggregates of the previous cluster query.
+    earlier: Option<(Instant, BTreeMap<Key, FlowAggregate>)>,
 }
 
 pub(super) struct Picture {
-    pub(super) survey: Survey,
-    /// Edges that have grown, with the counts since the previous survey.
-    pub(super) new: Vec<Edge>,
-    /// Edges between services, each with its connections and bytes per second.
-    pub(super) services: Vec<(Edge, [f64; 2])>,
+    pub(super) view: ClusterView,
+    /// Aggregates that have grown, with the counts since the previous cluster query.
+    pub(super) new: Vec<FlowAggregate>,
+    /// Aggregates between services, each with its connections and bytes per second.
+    pub(super) services: Vec<(FlowAggregate, [f64; 2])>,
 }
 
 impl Watcher {
@@ -40,34 +40,38 @@ impl Watcher {
             watch: true,
             ..Wanted::flows(u64::MAX)
         };
-        let survey = super::survey(&self.client, wanted).await?;
-        let (now, edges) = (Instant::now(), summed(survey.edges(), End::clone));
-        let earlier = self.earlier.replace((now, edges.clone()));
-        let (then, earlier) = earlier.unwrap_or_else(|| (now, edges.clone()));
-        let counts = |edge: Option<&Edge>| edge.map_or([0; 2], |edge| [edge.connections, edge.bytes]);
-        let growth = edges.iter().map(|(key, edge)| {
+        let view = super::query_cluster(&self.client, wanted).await?;
+        let (now, aggregates) = (Instant::now(), summed(view.aggregates(), End::clone));
+        let earlier = self.earlier.replace((now, aggregates.clone()));
+        let (then, earlier) = earlier.unwrap_or_else(|| (now, aggregates.clone()));
+        let counts = |aggregate: Option<&FlowAggregate>| {
+            aggregate.map_or([0; 2], |aggregate| [aggregate.connections, aggregate.bytes])
+        };
+        let growth = aggregates.iter().map(|(key, aggregate)| {
             let [connections, bytes] = counts(earlier.get(key));
-            Edge {
-                connections: edge.connections.saturating_sub(connections),
-                bytes: edge.bytes.saturating_sub(bytes),
-                ..edge.clone()
+            FlowAggregate {
+                connections: aggregate.connections.saturating_sub(connections),
+                bytes: aggregate.bytes.saturating_sub(bytes),
+                ..aggregate.clone()
             }
         });
         let seconds = (now - then).as_secs_f64().max(0.1);
-        // A host that answers again brings old edges.
-        let is_new = |edge: &Edge| {
-            (edge.connections > 0 || edge.bytes > 0) && edge.idle_seconds as f64 <= seconds + 1.0
+        // A host that answers again brings old aggregates.
+        let is_new = |aggregate: &FlowAggregate| {
+            (aggregate.connections > 0 || aggregate.bytes > 0)
+                && aggregate.idle_seconds as f64 <= seconds + 1.0
         };
         let new = Vec::from_iter(growth.filter(is_new));
-        let rates = survey.folded(new.clone());
-        let with_rate = |(key, edge)| (edge, counts(rates.get(&key)).map(|count| count as f64 / seconds));
-        let services = survey.folded(edges.into_values());
+        let rates = view.folded(new.clone());
+        let with_rate = |(key, aggregate)| {
+            (
+                aggregate,
+                counts(rates.get(&key)).map(|count| count as f64 / seconds),
+            )
+        };
+        let services = view.folded(aggregates.into_values());
         let services = services.into_iter().map(with_rate).collect();
-        Ok(Picture {
-            survey,
-            new,
-            services,
-        })
+        Ok(Picture { view, new, services })
     }
 
     /// Returns a picture that has rates.
@@ -81,24 +85,24 @@ impl Watcher {
 impl Picture {
     /// Returns the data of the map's page, and of `--json`.
     pub(super) fn to_json(&self) -> Value {
-        let edge = |(edge, [connections, bytes]): &(Edge, [f64; 2])| {
-            let mut value = json!(edge);
-            value["port"] = edge.port.to_string().into();
+        let aggregate = |(aggregate, [connections, bytes]): &(FlowAggregate, [f64; 2])| {
+            let mut value = json!(aggregate);
+            value["port"] = aggregate.port.to_string().into();
             value["connections_per_second"] = json!(connections);
             value["bytes_per_second"] = json!(bytes);
             value
         };
-        let survey = &self.survey;
-        let hosts = survey.hosts.iter().map(|host| {
+        let view = &self.view;
+        let hosts = view.hosts.iter().map(|host| {
             json!({"name": host.name, "peer": host.peer, "share": host.share, "links": host.links, "relays": host.relays, "findings": host.findings})
         });
         json!({
             "time": std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs(),
             "hosts": Vec::from_iter(hosts),
-            "silent": survey.silent,
-            "containers": Vec::from_iter(survey.containers()),
-            "edges": Vec::from_iter(self.services.iter().map(edge)),
-            "gaps": survey.gaps(),
+            "silent": view.silent,
+            "containers": Vec::from_iter(view.containers()),
+            "flows": Vec::from_iter(self.services.iter().map(aggregate)),
+            "gaps": view.gaps(),
         })
     }
 }

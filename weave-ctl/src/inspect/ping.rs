@@ -8,12 +8,12 @@ use serde_json::json;
 use weave_api_types::v1::policy::{CheckConnection, ConnectionVerdict};
 use weave_doctor::{Code, Severity};
 use weave_inspect::messages::{
-    Container, Host, Kind, Outcome as Probed, Probe, RunProbe, Silence, Survey, Test, Wanted,
+    ClusterView, Container, Host, Kind, Outcome as Probed, Probe, RunProbe, Silence, Test, Wanted,
 };
 use weave_inspect::resolve::Unresolved;
 use weave_policy::workload::{Port, has_ports};
 
-use super::{call, latency, names, survey, wrapped};
+use super::{call, latency, names, query_cluster, wrapped};
 use crate::client::Client;
 use crate::terminal::{Format, READ_TIMEOUT, Terminal, within};
 use crate::{Env, Failure, Outcome, out};
@@ -74,7 +74,7 @@ enum Cause {
     NothingListens,
     Refused,
     ForgedSource,
-    NarrowPath,
+    MtuLimitedPath,
     NoAnswer,
 }
 
@@ -156,20 +156,20 @@ impl Attempt {
 #[derive(Clone)]
 struct Ping<'a> {
     client: Client,
-    survey: &'a Survey,
+    view: &'a ClusterView,
     steps: Vec<(&'static str, String)>,
 }
 
 pub(crate) async fn ping(args: PingArgs, env: &Env) -> Outcome {
     let client = env.client();
-    let survey = survey(&client, Wanted::default()).await?;
-    let this_host = survey.hosts.first().map(|host| format!("host:{}", host.peer));
-    let from = names::canonical(&args.from.or(this_host).unwrap_or_default(), &survey, env).await;
+    let view = query_cluster(&client, Wanted::default()).await?;
+    let this_host = view.hosts.first().map(|host| format!("host:{}", host.peer));
+    let from = names::canonical(&args.from.or(this_host).unwrap_or_default(), &view, env).await;
     let (to, port) = args.to;
-    let to = names::canonical(&to, &survey, env).await;
+    let to = names::canonical(&to, &view, env).await;
     let ping = Ping {
         client,
-        survey: &survey,
+        view: &view,
         steps: Vec::new(),
     };
     let mut results = match ping.pairs(&from, &to) {
@@ -249,9 +249,9 @@ impl<'a> Ping<'a> {
 
     /// Checks the path between two hosts in both directions. Their heartbeats validate it continuously, so this needs no probe.
     fn between_hosts(&mut self, first: &'a Host, other: &Container) -> Result<String, Fault> {
-        let survey = self.survey;
+        let view = self.view;
         let last = self.host_of(other)?;
-        let peer = survey.names().find(|(_, name)| *name == other.host);
+        let peer = view.names().find(|(_, name)| *name == other.host);
         let (peer, name) = peer.ok_or_else(|| names::unknown(&other.host))?;
         self.hops(first, peer)?;
         if let Some(last) = last
@@ -259,7 +259,7 @@ impl<'a> Ping<'a> {
         {
             self.hops(last, &first.peer)?;
         }
-        let time = survey
+        let time = view
             .round_trip(first, peer)
             .map(|micros| format!(" in {}", latency(micros)));
         Ok(format!(
@@ -305,7 +305,7 @@ impl<'a> Ping<'a> {
         let (last, down) = last.map_or_else(|fault| (None, Some(fault)), |host| (host.flatten(), None));
         let (source, target) = self.route((first, client), targets, server).await?;
         self.policy(source, target, port, server).await?;
-        let peer = server.and_then(|one| self.survey.names().find(|(_, name)| *name == one.host));
+        let peer = server.and_then(|one| self.view.names().find(|(_, name)| *name == one.host));
         match (&down, peer) {
             (Some(fault), _) => self.step("path", format!("unknown: {}", fault.what)),
             (None, Some((peer, _))) => self.hops(first, peer)?,
@@ -372,10 +372,10 @@ impl<'a> Ping<'a> {
                 Probed::Answered { bytes, .. } => format!("packets of {bytes} bytes arrive"),
                 Probed::Silence { bytes } if matches!(echo().await?, Probed::Answered { .. }) => {
                     let what = format!(
-                        "small packets arrive, but those of {bytes} bytes are lost: the path between the hosts is narrower than weave knows"
+                        "small packets arrive, but those of {bytes} bytes are lost: the path MTU between the hosts is lower than weave has measured"
                     );
                     let run = "try again in half a minute, when weave has measured the path; if it stays, lower the MTU with 'weave options set --mtu'";
-                    return Err(Fault::new(Cause::NarrowPath, what, [run]));
+                    return Err(Fault::new(Cause::MtuLimitedPath, what, [run]));
                 }
                 _ => "not tried, because it does not answer ICMP".to_owned(),
             },
@@ -386,7 +386,7 @@ impl<'a> Ping<'a> {
 
     /// Resolves a name, preferably in `namespace`.
     fn find(&self, text: &str, namespace: Option<&str>) -> Result<Vec<Container>, Fault> {
-        match self.survey.resolve(text, namespace) {
+        match self.view.resolve(text, namespace) {
             Ok(found) => Ok(found),
             Err(Unresolved::Ambiguous(names)) => {
                 let what = format!("{text} is in several namespaces");
@@ -407,7 +407,7 @@ impl<'a> Ping<'a> {
                 };
                 fault
                     .run
-                    .extend(self.survey.gaps().iter().map(|gap| format!("it may be on {gap}")));
+                    .extend(self.view.gaps().iter().map(|gap| format!("it may be on {gap}")));
                 Err(fault)
             }
         }
@@ -415,7 +415,7 @@ impl<'a> Ping<'a> {
 
     /// Returns the finding of any host that another has a different password.
     fn refusal(&self) -> Option<Fault> {
-        let mut findings = self.survey.hosts.iter().flat_map(|host| &host.findings);
+        let mut findings = self.view.hosts.iter().flat_map(|host| &host.findings);
         let finding = findings.find(|one| one.code() == Some(Code::PasswordDiffers))?;
         Some(Fault::new(
             Cause::WrongPassword,
@@ -427,8 +427,8 @@ impl<'a> Ping<'a> {
     /// Returns the host of a container; `None` if that runs Weave Net.
     fn host_of(&self, container: &Container) -> Result<Option<&'a Host>, Fault> {
         let has = |host: &&Host| host.name == container.host;
-        let silent = self.survey.silent.iter().find(|host| host.name == container.host);
-        match (self.survey.hosts.iter().find(has), silent) {
+        let silent = self.view.silent.iter().find(|host| host.name == container.host);
+        match (self.view.hosts.iter().find(has), silent) {
             (None, Some(host)) if host.why != Silence::WeaveNet => {
                 let name = &host.name;
                 let what = format!("the host {name} {}", host.why);
@@ -497,7 +497,7 @@ impl<'a> Ping<'a> {
         Err(match server {
             Some(server) => Fault::new(
                 Cause::OtherSubnet,
-                format!("{client} is in another subnet than {}{elsewhere}", server.end),
+                format!("{client} is in a different subnet from {}{elsewhere}", server.end),
                 ["attach both to one subnet: weave attach net:SUBNET CONTAINER"],
             ),
             None => {
@@ -552,7 +552,7 @@ impl<'a> Ping<'a> {
     }
 
     fn hops(&mut self, first: &'a Host, last: &'a str) -> Result<(), Fault> {
-        let survey = self.survey;
+        let view = self.view;
         if first.peer == last {
             self.step("path", format!("within the host {}", first.name));
         }
@@ -567,8 +567,8 @@ impl<'a> Ping<'a> {
                 format!("relayed{secrecy}: {}", link.reason.as_deref().unwrap_or_default()),
             );
         }
-        for (host, next, link) in survey.route(first, last) {
-            let ends = format!("{} -> {}", host.name, survey.name_of(next));
+        for (host, next, link) in view.route(first, last) {
+            let ends = format!("{} -> {}", host.name, view.name_of(next));
             let reason = link.and_then(|link| link.reason.as_deref());
             let Some(link) = link.filter(|link| link.path != "down") else {
                 let reason = reason.unwrap_or("UDP does not arrive");
@@ -588,7 +588,11 @@ impl<'a> Ping<'a> {
             };
             if let Some(mtu) = link.mtu {
                 text += &format!(", MTU {mtu}");
-                text.extend(link.narrow.iter().map(|why| format!(" (narrow: {why})")));
+                text.extend(
+                    link.mtu_limited
+                        .iter()
+                        .map(|why| format!(" (MTU-limited: {why})")),
+                );
             }
             text.extend(link.round_trip_micros.map(|time| format!(", {}", latency(time))));
             self.step("hop", text);
@@ -598,13 +602,15 @@ impl<'a> Ping<'a> {
 
     /// Explains lost packets by what the two hosts know now that they have seen them.
     async fn silence(&self, what: String, ends: [Option<&Host>; 2]) -> Fault {
-        let again = survey(&self.client, Wanted::default()).await.unwrap_or_default();
+        let again = query_cluster(&self.client, Wanted::default())
+            .await
+            .unwrap_or_default();
         let is_end = |host: &&Host| ends.iter().flatten().any(|end| end.peer == host.peer);
         let hosts = Vec::from_iter(again.hosts.iter().filter(is_end));
         if let [one, other] = hosts[..] {
             let mut later = Ping {
                 client: self.client.clone(),
-                survey: &again,
+                view: &again,
 
                 steps: Vec::new(),
             };

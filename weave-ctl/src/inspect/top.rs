@@ -14,7 +14,7 @@ use ratatui::widgets::{Block, Borders, List, ListItem, ListState, Paragraph, Wra
 use tokio::signal::unix::{SignalKind, signal};
 use weave_doctor::Severity;
 use weave_doctor::text::Colour;
-use weave_inspect::messages::{Host, Silence, Silent, Survey};
+use weave_inspect::messages::{ClusterView, Host, Silence, Silent};
 use weave_types::{table, units};
 
 use super::flows::{severity, verdict};
@@ -30,7 +30,7 @@ const KEYS: Duration = Duration::from_millis(40);
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Keys: Tab switches between flows and hosts, the arrow keys select a row, d shows only denied flows, and q quits.\n\n\
-    Examples:\n  weave top\n  weave top --json | jq '.edges | max_by(.bytes_per_second)'"
+    Examples:\n  weave top\n  weave top --json | jq '.flows | max_by(.bytes_per_second)'"
 )]
 pub(crate) struct TopArgs {
     /// Measure for two seconds, print JSON, and exit
@@ -54,7 +54,7 @@ struct Screen {
     flow: usize,
     host: usize,
     /// Reason why the picture is old.
-    trouble: Option<String>,
+    problem: Option<String>,
 }
 
 pub(crate) async fn top(args: TopArgs, env: &Env) -> Outcome {
@@ -100,9 +100,9 @@ async fn show(
         match result {
             Ok(new) => {
                 picture = new;
-                screen.trouble = None;
+                screen.problem = None;
             }
-            Err(failure) => screen.trouble = Some(failure.text),
+            Err(failure) => screen.problem = Some(failure.text),
         }
     }
 }
@@ -130,34 +130,34 @@ impl Screen {
     }
 
     fn draw(&mut self, frame: &mut Frame<'_>, picture: &Picture) {
-        let survey = &picture.survey;
+        let view = &picture.view;
         let mut flows = Vec::from_iter(&picture.services);
-        flows.retain(|(edge, _)| edge.denied || !self.only_denied);
+        flows.retain(|(aggregate, _)| aggregate.denied || !self.only_denied);
         // Only a change of magnitude moves a row.
-        flows.sort_by_key(|(edge, [_, bytes])| {
-            let is_calm = !edge.denied || edge.idle_seconds > 30;
+        flows.sort_by_key(|(aggregate, [_, bytes])| {
+            let is_calm = !aggregate.denied || aggregate.idle_seconds > 30;
             (is_calm, -(bytes.max(1.0).log10() as i32))
         });
-        let hosts = survey.names().count();
+        let hosts = view.names().count();
         let host_rows = (hosts as u16).saturating_add(2).min(frame.area().height / 3);
         let [head, upper, lower, foot] =
             Layout::vertical([Length(1), Fill(1), Length(host_rows), Length(5)]).areas(frame.area());
-        let (answered, containers) = (survey.hosts.len(), survey.containers().count());
+        let (answered, containers) = (view.hosts.len(), view.containers().count());
         let title = format!(" weave top: {answered} of {hosts} hosts, {containers} containers");
         frame.render_widget(Line::from(title).reversed(), head);
         let kind = if self.only_denied { "denied " } else { "" };
         let keys = format!("{} {kind}flows  Tab switch  d denied  q quit ", flows.len());
         frame.render_widget(Line::from(keys).right_aligned(), head);
 
-        let flow_rows = flows.iter().map(|(edge, [_, bytes])| {
+        let flow_rows = flows.iter().map(|(aggregate, [_, bytes])| {
             let rate = format!("{}/s", units::bytes(*bytes as u64));
             (
-                severity(edge),
+                severity(aggregate),
                 [
-                    edge.from.to_string(),
-                    edge.to.to_string(),
-                    edge.port.to_string(),
-                    verdict(edge).to_owned(),
+                    aggregate.from.to_string(),
+                    aggregate.to.to_string(),
+                    aggregate.port.to_string(),
+                    verdict(aggregate).to_owned(),
                     rate,
                 ],
             )
@@ -183,8 +183,8 @@ impl Screen {
                 [&host.name, "-", "-", "-", &host.why.to_string()].map(str::to_owned),
             )
         };
-        let all_hosts = survey.hosts.iter().map(|host| host_row(survey, host));
-        let all_hosts = all_hosts.chain(survey.silent.iter().map(silent_row));
+        let all_hosts = view.hosts.iter().map(|host| host_row(view, host));
+        let all_hosts = all_hosts.chain(view.silent.iter().map(silent_row));
         self.host = self.host.min(hosts.saturating_sub(1));
         let selected = (self.focus == Focus::Hosts).then_some(self.host);
         draw_table(
@@ -195,26 +195,31 @@ impl Screen {
             selected,
         );
 
-        let mut details = Vec::from_iter(self.trouble.clone());
-        match (flows.get(self.flow), survey.hosts.get(self.host)) {
-            (Some((edge, [rate, _])), _) if self.focus == Focus::Flows => {
+        let mut details = Vec::from_iter(self.problem.clone());
+        match (flows.get(self.flow), view.hosts.get(self.host)) {
+            (Some((aggregate, [rate, _])), _) if self.focus == Focus::Flows => {
                 details.push(format!(
                     "Connections: {rate:.1} per second, {} in the last hour",
-                    edge.connections
+                    aggregate.connections
                 ));
-                details.extend(edge.rule.clone());
-                details.extend(edge.near_miss.iter().map(|text| format!("near miss: {text}")));
+                details.extend(aggregate.rule.clone());
+                details.extend(
+                    aggregate
+                        .near_miss
+                        .iter()
+                        .map(|text| format!("near miss: {text}")),
+                );
             }
             (_, Some(host)) if self.focus == Focus::Hosts => {
                 details.extend(host.findings.iter().map(|finding| finding.what.clone()));
                 details.extend(host.links.iter().filter_map(|(peer, link)| {
-                    let (name, reason) = (survey.name_of(peer), link.reason.as_ref()?);
+                    let (name, reason) = (view.name_of(peer), link.reason.as_ref()?);
                     Some(format!("to {name}: {}: {reason}", link.path))
                 }));
             }
             _ => {}
         }
-        details.extend(survey.gaps());
+        details.extend(view.gaps());
         let details = Paragraph::new(details.join("\n")).wrap(Wrap { trim: true });
         frame.render_widget(details.block(Block::new().borders(Borders::TOP)), foot);
     }
@@ -245,10 +250,10 @@ fn draw_table<const N: usize>(
     frame.render_stateful_widget(list, body, &mut ListState::default().with_selected(selected));
 }
 
-fn host_row(survey: &Survey, host: &Host) -> (Severity, [String; 5]) {
+fn host_row(view: &ClusterView, host: &Host) -> (Severity, [String; 5]) {
     let mut counts = BTreeMap::<&str, usize>::new();
-    for (peer, _) in survey.names().filter(|(peer, _)| *peer != host.peer) {
-        *counts.entry(survey.path(host, peer)).or_default() += 1;
+    for (peer, _) in view.names().filter(|(peer, _)| *peer != host.peer) {
+        *counts.entry(view.path(host, peer)).or_default() += 1;
     }
     let mut paths = Vec::from_iter(counts.iter().map(|(path, count)| format!("{count} {path}")));
     let round_trips = host.links.values().filter_map(|link| link.round_trip_micros);

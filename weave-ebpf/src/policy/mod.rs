@@ -21,11 +21,11 @@ mod translated;
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::programs::TcContext;
 use weave_common::policy::test_run::{self, Mode};
-use weave_common::policy::{Direction, PortKey, PortRules, Settings, Verdict, mac_word, stamp};
+use weave_common::policy::{Direction, PortKey, PortRules, Settings, Verdict, mac_word, mark};
 
 use crate::maps::source;
 use crate::packet::{DROP, NEXT, eth, ifindex, priority};
-use crate::{edges, host_nat, spoof, spoof_ipv6};
+use crate::{aggregates, host_nat, spoof, spoof_ipv6};
 use maps::{POLICY, POLICY_HOST, POLICY_JOBS, POLICY_PORTS, Scratch};
 use parse::Kind;
 pub use translated::{Exit, may_leave};
@@ -47,7 +47,7 @@ const LEAVING: u32 = 32;
 pub fn allows(ctx: &TcContext, port: u32, direction: Direction) -> bool {
     let is_denied = settings()
         .is_some_and(|settings| verdict(ctx, settings, port, direction as u32).action == Verdict::DENY);
-    edges::count(ctx, port, direction, is_denied);
+    aggregates::count(ctx, port, direction, is_denied);
     !is_denied
 }
 
@@ -78,7 +78,7 @@ pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
     };
     // Neither the source address nor a missing ingress interface shows that this host has sent a packet: masquerading
     // and reassembly give both to the packets of others.
-    if direction == Direction::Ingress && (priority == stamp::TRUSTED || arrived_at == port) {
+    if direction == Direction::Ingress && (priority == mark::TRUSTED || arrived_at == port) {
         flags |= TRUSTED;
     }
     if host_nat::is_on()
@@ -100,7 +100,7 @@ pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
             (&raw mut (*skb).cb[test_run::RULE]).write_volatile(rule);
         }
     } else if direction == Direction::Ingress {
-        edges::count(ctx, port, direction, action == Verdict::DENY);
+        aggregates::count(ctx, port, direction, action == Verdict::DENY);
     }
     if action == Verdict::DENY { DROP } else { NEXT }
 }
@@ -176,7 +176,7 @@ fn set_verdict(ctx: &TcContext, scratch: &mut Scratch, only_remembers: bool) {
     let is_final = evaluate(ctx, scratch);
     // The sender's port has reported the audited packets that it has judged.
     let is_reported =
-        scratch.verdict.action == Verdict::AUDIT && scratch.is_leaving && priority(ctx) != stamp::DEFERRED;
+        scratch.verdict.action == Verdict::AUDIT && scratch.is_leaving && priority(ctx) != mark::DEFERRED;
     if scratch.verdict.action == Verdict::ALLOW {
         if is_final {
             cache::add(scratch);
@@ -209,7 +209,7 @@ fn evaluate(ctx: &TcContext, scratch: &mut Scratch) -> bool {
         }
         _ => return true,
     }
-    if host_nat::is_on() && scratch.packet.direction == Direction::Ingress && priority(ctx) == stamp::ANSWER {
+    if host_nat::is_on() && scratch.packet.direction == Direction::Ingress && priority(ctx) == mark::ANSWER {
         return false;
     }
     rules::evaluate_as_request(scratch);
@@ -220,7 +220,7 @@ fn evaluate(ctx: &TcContext, scratch: &mut Scratch) -> bool {
     let is_reply = (is_deferred || scratch.verdict.action != Verdict::ALLOW)
         && flows::belongs_to_connection(ctx, scratch);
     if is_deferred {
-        translated::stamp(ctx, scratch, is_reply);
+        translated::mark(ctx, scratch, is_reply);
     }
     if is_reply || is_deferred {
         scratch.verdict = Verdict::OPEN;

@@ -6,7 +6,7 @@
 
 use aya_ebpf::programs::TcContext;
 use weave_common::policy::Direction::Egress;
-use weave_common::policy::{PortRules, Settings, Verdict, mac_word, stamp};
+use weave_common::policy::{PortRules, Settings, Verdict, mac_word, mark};
 
 use super::maps::{POLICY_SENDERS, Scratch};
 use super::parse::Kind;
@@ -25,19 +25,12 @@ pub fn is_deferred(ctx: &TcContext, scratch: &Scratch) -> bool {
         && eth(ctx).and_then(|eth| sender(eth.src_addr)) == Some(scratch.packet.flow.ifindex)
 }
 
-/// Stamps a packet for the gateway. Replies are recognised at the port, because the table has their flow as the container
+/// Marks a packet for the gateway. Replies are recognised at the port, because the table has their flow as the container
 /// sees it.
 #[inline(always)]
-pub fn stamp(ctx: &TcContext, scratch: &Scratch, is_reply: bool) {
+pub fn mark(ctx: &TcContext, scratch: &Scratch, is_reply: bool) {
     let is_checked = is_reply && scratch.packet.kind != Kind::Fragment;
-    set_priority(
-        ctx,
-        if is_checked {
-            stamp::CHECKED
-        } else {
-            stamp::DEFERRED
-        },
-    );
+    set_priority(ctx, if is_checked { mark::CHECKED } else { mark::DEFERRED });
 }
 
 #[inline(always)]
@@ -51,7 +44,7 @@ fn sender(mac: [u8; 6]) -> Option<u32> {
 pub enum Exit {
     /// Interface with this index.
     Interface(u32),
-    /// The host's stack. IPVS may translate the packet there, so it is stamped to be judged again.
+    /// The host's stack. IPVS may translate the packet there, so it is marked to be judged again.
     Host,
 }
 
@@ -67,10 +60,10 @@ pub fn may_leave(ctx: &TcContext, exit: Exit) -> bool {
     };
     let action = verdict(ctx, settings, port, EGRESS | LEAVING).action;
     if action == Verdict::DENY {
-        crate::edges::count(ctx, port, Egress, true);
+        crate::aggregates::count(ctx, port, Egress, true);
     }
     if exit == Exit::Host {
-        set_priority(ctx, stamp::sent_by(port));
+        set_priority(ctx, mark::sent_by(port));
     }
     action != Verdict::DENY
 }
@@ -79,10 +72,10 @@ pub fn may_leave(ctx: &TcContext, exit: Exit) -> bool {
 #[inline(never)]
 fn unjudged_sender(ctx: &TcContext) -> Option<u32> {
     match priority(ctx) {
-        stamp::CHECKED | stamp::ANSWER | stamp::TRACKED => None,
+        mark::CHECKED | mark::ANSWER | mark::TRACKED => None,
         // A translation gives a frame a unicast address.
         other => {
-            stamp::sender(other).or_else(|| sender(eth(ctx).filter(|eth| !is_group(eth.dst_addr))?.src_addr))
+            mark::sender(other).or_else(|| sender(eth(ctx).filter(|eth| !is_group(eth.dst_addr))?.src_addr))
         }
     }
 }

@@ -134,7 +134,7 @@ fn map_entries(host: &Host) -> Result<String> {
         Ok(dump.matches("\"key\":").count())
     };
     Ok(format!(
-        "on h1, the map MACS knows the hosts of {} addresses, and PEERS the way to {}",
+        "on h1, the map MACS knows the hosts of {} addresses, and PEERS the path to {}",
         count("MACS")?,
         count("PEERS")?
     ))

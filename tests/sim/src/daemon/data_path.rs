@@ -88,7 +88,7 @@ pub(crate) struct DataPath {
     sleeve_paths: BTreeMap<ConnId, SleevePath>,
     /// Latest connection on sleeve to each host.
     sleeve_conns: BTreeMap<usize, ConnId>,
-    /// Sessions with distant peers.
+    /// Sessions with indirect peers.
     sessions: BTreeMap<ConnId, sleeve::SleeveConnection>,
     sleeve_tables: Box<sleeve::Tables>,
 }
@@ -222,7 +222,7 @@ impl World<Daemon> {
         remote: SocketAddr,
         packet: &[u8],
     ) -> Result<(), SendError> {
-        // ESP in UDP goes to the host of the tunnel.
+        // NAT-T goes to the host of the tunnel.
         let tunnel = self.nodes[node]
             .data_path
             .tunnels
@@ -272,7 +272,7 @@ impl World<Daemon> {
         let sealed = self.nodes[node].launch.has_password;
         let path = &mut self.nodes[node].data_path;
         match command {
-            // No probe passes and no stream opens, so distant peers stay relayed.
+            // No probe passes and no stream opens, so indirect peers stay relayed.
             SleeveCommand::Probe(..) | SleeveCommand::Dial(..) | SleeveCommand::Expect(..) => {}
             SleeveCommand::Add(connection, _) if connection.labels.is_some() => {
                 path.sessions.insert(connection.conn, connection);
@@ -439,7 +439,7 @@ impl World<Daemon> {
                 path.next_hops = tables.peers;
                 path.senders = tables.senders.into_keys().collect();
             }
-            KernelCommand::Keys(_, esp::Message::InUse | esp::Message::InUdp)
+            KernelCommand::Keys(_, esp::Message::InUse | esp::Message::NatT)
             | KernelCommand::Carries(..)
             | KernelCommand::DropUnusedTunnels
             | KernelCommand::ShortId(_) => {}

@@ -52,7 +52,7 @@ impl Export {
     /// # Errors
     /// If the state is lost, or the file cannot be written.
     pub fn write(data_dir: &Path, history: History) -> anyhow::Result<Option<Self>> {
-        const LOST: &str = "the data of this host are lost, so Weave Net cannot be told which addresses are in use. \
+        const LOST: &str = "this host's data is lost, so Weave Net cannot be told which addresses are in use. \
                             Launch weave-ctl, wait until 'weave-ctl status ipam' lists the hosts, and try again";
         let file = data_dir.join(weave_store::FILE_NAME);
         let store = file.exists().then(|| Store::open(file)).transpose()?;

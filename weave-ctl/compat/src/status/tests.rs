@@ -154,7 +154,7 @@ fn repairs_are_shown_if_there_are_any() {
             .into(),
         latest: "the bridge weave was gone".to_owned(),
         seconds_ago: 12,
-        trouble: Vec::new(),
+        problems: Vec::new(),
     };
     let report = Report {
         repairs: Some(repairs),

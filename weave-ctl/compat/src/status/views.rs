@@ -26,7 +26,7 @@ impl Page {
 }
 
 fn summary(report: &Report) -> Value {
-    let troubles = weave_doctor::troubles(report);
+    let problems = weave_doctor::problems(report);
     let connections = &report.router.connections;
     let mut view = json!({
         "Ready": report.ready,
@@ -34,7 +34,7 @@ fn summary(report: &Report) -> Value {
         "VersionCheck": report.version_check,
         "Router": router(&report.router),
     });
-    add(&mut view, "Trouble", unless_empty(&troubles));
+    add(&mut view, "Problems", unless_empty(&problems));
     add(&mut view, "IPAM", report.ipam.as_ref().map(ipam_summary));
     add(&mut view, "DNS", report.dns.as_ref().map(dns_summary));
     let fast = report.fast_datapath.as_ref();
@@ -126,7 +126,7 @@ fn fast_datapath(fastdp: &FastDatapath) -> Value {
 
 fn sleeve(sleeve: &Sleeve, connections: &[Connection]) -> Value {
     json!({
-        "Status": sleeve.trouble.as_deref().unwrap_or("ready"),
+        "Status": sleeve.problem.as_deref().unwrap_or("ready"),
         "Carries": connections.iter().filter(|c| c.overlay() == Some("sleeve")).count(),
         "Drops": drops(&sleeve.counters).map(|(why, n)| (why.to_owned(), json!(n))).collect::<Map<_, _>>(),
     })

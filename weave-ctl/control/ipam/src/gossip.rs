@@ -17,7 +17,7 @@ use super::initial_sync::InitialSync;
 use super::message::{State, Unicast};
 use super::ring::{MAX_ENTRIES, Ring, RingError};
 use super::space::span;
-use super::stamps::Announced;
+use super::versions::Announced;
 
 /// Placeholder for queued gossip, which is encoded from the current state when it is sent.
 struct CurrentState;

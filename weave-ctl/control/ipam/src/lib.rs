@@ -73,12 +73,12 @@ mod ring_tests;
 mod sim;
 pub(crate) mod sizes;
 pub(crate) mod space;
-mod stamps;
 mod status;
 mod takeover;
 pub mod takeover_channel;
 #[cfg(test)]
 mod takeover_tests;
+mod versions;
 
 pub use owned::OwnerKind;
 pub use removal::IfReachable;

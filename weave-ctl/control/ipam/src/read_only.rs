@@ -139,8 +139,8 @@ mod tests {
 
     #[test]
     fn read_only_mode_merges_and_forwards_rings() {
-        let founder = InitMode::Seed(vec![peer(1)]);
-        let modes = [InitMode::default(), founder, InitMode::Observer];
+        let creator = InitMode::Seed(vec![peer(1)]);
+        let modes = [InitMode::default(), creator, InitMode::Observer];
         let mut net = Net::new(ALL, 1, &modes);
         let disk = Disk(None);
         // An unsaved vote is undone, and no other peer has seen it.

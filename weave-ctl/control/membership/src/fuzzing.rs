@@ -23,9 +23,9 @@ fn applicant(number: u8) -> Applicant {
 /// by the key that their first byte selects. The result must not depend on their order.
 pub fn roster(data: &[u8]) {
     static KEYS: std::sync::LazyLock<[SecretKey; 4]> = std::sync::LazyLock::new(keys);
-    static FOUNDED: std::sync::LazyLock<Option<Roster>> =
-        std::sync::LazyLock::new(|| Roster::found(&KEYS[0], (KEYS[1].public(), applicant(1))));
-    let (text, Some(founded)) = (String::from_utf8_lossy(data), &*FOUNDED) else {
+    static CREATED: std::sync::LazyLock<Option<Roster>> =
+        std::sync::LazyLock::new(|| Roster::create(&KEYS[0], (KEYS[1].public(), applicant(1))));
+    let (text, Some(created)) = (String::from_utf8_lossy(data), &*CREATED) else {
         return;
     };
     let sign = |line: &str| {
@@ -37,8 +37,8 @@ pub fn roster(data: &[u8]) {
             .take(8)
             .map(|line| sign(line).unwrap_or(line.to_owned())),
     );
-    let next = founded.with(lines.iter().map(String::as_str));
-    assert_eq!(next, founded.with(lines.iter().rev().map(String::as_str)));
+    let next = created.with(lines.iter().map(String::as_str));
+    assert_eq!(next, created.with(lines.iter().rev().map(String::as_str)));
     if let Some(next) = next {
         assert_eq!(Roster::try_from(Vec::from(next.clone())), Ok(next));
     }
@@ -74,7 +74,7 @@ pub fn roster_inputs() -> Vec<Vec<u8>> {
     ];
     let lines = statements.map(|(by, one)| format!("{by}{}\n", serde_json::json!(one)));
     let token = Token {
-        network: hash,
+        cluster: hash,
         issuer: hash,
         secret: hash,
         addresses: vec!["host1:6783".to_owned()],

@@ -1,4 +1,4 @@
-//! Change of the network's password: hosts accept the new and the previous password, and tell their
+//! Change of the cluster's password: hosts accept the new and the previous password, and tell their
 //! neighbours which one they use.
 //!
 //! Existing connections keep their keys. Each end of an encrypted connection sends a proof whenever its password

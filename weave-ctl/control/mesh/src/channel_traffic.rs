@@ -19,7 +19,7 @@ pub struct ChannelTraffic {
     pub(crate) full: Sent,
     /// Digests sent.
     pub(crate) digests: Sent,
-    /// Lists of stamps, announcements and requests sent.
+    /// Lists of versions, announcements and requests sent.
     pub(crate) lists: Sent,
     /// Single records sent.
     pub(crate) records: Sent,

@@ -407,8 +407,8 @@ impl Mesh {
         let lost = &mut self.connections.lost;
         lost.extend((connection.established && !connection.is_weave_net).then_some(connection.uid));
         lost.drain(..lost.len().saturating_sub(MAX_LOST));
-        let distant = self.peers.set_neighbour(remote, false);
-        self.short_ids_changed(call.now, &[distant]);
+        let indirect = self.peers.set_neighbour(remote, false);
+        self.short_ids_changed(call.now, &[indirect]);
         self.peers
             .change_own(|own| own.connections.retain(|l| l.name != remote));
         self.out.push(Output::Removed { conn, remote });
@@ -510,8 +510,8 @@ impl Mesh {
         let own_port = self.config.port;
         let ports = self.targets.ports(links);
         for link in self.peers.iter().flat_map(|peer| &peer.connections) {
-            let is_distant = link.name != self.config.name && self.connections.id_of(link.name).is_none();
-            if is_distant && self.peers.get(link.name).is_some() {
+            let is_indirect = link.name != self.config.name && self.connections.id_of(link.name).is_none();
+            if is_indirect && self.peers.get(link.name).is_some() {
                 let addr = targets::dialable_address(&link.remote_addr, link.outbound, own_port, &ports);
                 reported.entry(link.name).or_default().extend(addr);
             }

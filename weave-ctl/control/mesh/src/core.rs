@@ -427,8 +427,8 @@ impl Mesh {
         let id = if free.is_some() {
             free
         } else {
-            let distant = ids.pick_distant(&mut self.rng);
-            if kept { None } else { distant }
+            let indirect = ids.pick_indirect(&mut self.rng);
+            if kept { None } else { indirect }
         };
         let Some(id) = id else {
             tracing::debug!("no short ID is free: keeping the current one, although other peers claim it");

@@ -20,7 +20,7 @@ pub const TAG: usize = 16;
 /// Size of a public key, in bytes.
 pub const PUBLIC_KEY: usize = 32;
 
-/// Password shared by all peers of a network; any bytes.
+/// Password shared by all peers of a cluster; any bytes.
 #[derive(Clone, Default, PartialEq, Eq, Zeroize, ZeroizeOnDrop)]
 pub struct Password(Vec<u8>);
 

@@ -12,7 +12,7 @@ use super::channel::{Channel, ChannelContext, GossipData, Membership, UnicastErr
 use super::gob::Decoder;
 use super::handshake::Features;
 use super::message::{Envelope, Message};
-use super::reconcile::Stamp;
+use super::reconcile::Version;
 use super::reconcile::wire::{Body, List, Packet};
 use super::summary::{decode_topology, encode_topology};
 
@@ -76,9 +76,9 @@ pub fn reconcile(data: &[u8]) {
 /// Returns valid inputs for [`reconcile`].
 #[must_use]
 pub fn reconcile_packets() -> Vec<Vec<u8>> {
-    let stamps = || {
+    let versions = || {
         [1, 300, u64::MAX]
-            .map(|key| (key, Stamp { version: key, tag: 7 }))
+            .map(|key| (key, Version { number: key, tag: 7 }))
             .into()
     };
     let list = List {
@@ -86,7 +86,7 @@ pub fn reconcile_packets() -> Vec<Vec<u8>> {
         hashes: Some(vec![1, 2]),
         mask: 3,
         reply: true,
-        stamps: stamps(),
+        versions: versions(),
     };
     let digest = Body::Digest {
         clock: 1,
@@ -94,12 +94,12 @@ pub fn reconcile_packets() -> Vec<Vec<u8>> {
     };
     let announce = Body::Announce {
         origin: Some(PeerName::MIN),
-        stamps: stamps(),
+        versions: versions(),
     };
     let bodies = [
         digest,
         Body::List(list),
-        Body::Request(stamps()),
+        Body::Request(versions()),
         announce,
         Body::Records(vec![1]),
     ];
@@ -120,7 +120,7 @@ pub fn channel(channel: &mut dyn Channel, data: &[u8]) {
     let _ = channel.on_unicast(out, from, data);
     if let Some(records) = channel.reconcile() {
         records.apply(out, from, data);
-        records.records(&mut records.stamps(), usize::MAX);
+        records.records(&mut records.versions(), usize::MAX);
     }
     if let Some(all) = channel.full_state(out) {
         channel.encode(out.unix_now(), &all);

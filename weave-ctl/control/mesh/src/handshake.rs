@@ -74,7 +74,7 @@ pub enum HeaderError {
 fn advice(theirs: u8, ours: u8) -> &'static str {
     match (theirs, ours) {
         (KEYS, _) => {
-            ": that network uses host keys; run 'weave stop', and 'weave join' with a token from 'weave invite'"
+            ": that cluster uses host keys; run 'weave stop', and 'weave join' with a token from 'weave invite'"
         }
         (_, KEYS) => ": that host has no key; it needs 'weave join' with a token from 'weave invite'",
         _ => "",

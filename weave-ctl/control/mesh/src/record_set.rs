@@ -7,7 +7,7 @@ use std::sync::Arc;
 use weave_types::name::PeerName;
 
 use crate::channel::{Channel, ChannelContext, GossipData, Neighbour, Rejected, Relayed};
-use crate::reconcile::{Reconcile, Stamp, Stamps};
+use crate::reconcile::{Reconcile, Version, Versions};
 use crate::records::Limits;
 
 /// Keys of records. They are the [`GossipData`] of a [`RecordSet`].
@@ -20,7 +20,7 @@ pub trait RecordSet {
     /// Keys of all records.
     fn keys(&self) -> Keys;
     /// Version of a record.
-    fn version(&self, key: u64) -> Option<Stamp>;
+    fn version(&self, key: u64) -> Option<Version>;
     /// Keys of the records that have changed and have not been announced to neighbours that reconcile.
     fn unannounced(&mut self) -> &mut Keys;
     /// Merges the records of a message. Returns the keys of those to pass on in a broadcast, and of the new ones.
@@ -132,12 +132,12 @@ impl<T: RecordSet> Reconcile for T {
         false
     }
 
-    fn stamps(&self) -> Stamps {
+    fn versions(&self) -> Versions {
         let keys = self.keys().into_iter();
         keys.filter_map(|key| Some((key, self.version(key)?))).collect()
     }
 
-    fn stamp(&self, key: u64) -> Option<Stamp> {
+    fn record_version(&self, key: u64) -> Option<Version> {
         self.version(key)
     }
 
@@ -146,7 +146,7 @@ impl<T: RecordSet> Reconcile for T {
     }
 
     /// Ignores the caller's size limit in favour of the channel's: records that were made together must arrive together.
-    fn records(&mut self, wanted: &mut Stamps, _: usize) -> Vec<u8> {
+    fn records(&mut self, wanted: &mut Versions, _: usize) -> Vec<u8> {
         self.lines(&mut std::iter::from_fn(|| Some(wanted.pop_first()?.0)))
     }
 

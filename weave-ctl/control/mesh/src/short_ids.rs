@@ -129,9 +129,9 @@ impl ShortIds {
     }
 
     /// Picks a random short ID that no neighbour owns, for use when none is free.
-    pub(crate) fn pick_distant(&self, rng: &mut SmallRng) -> Option<ShortId> {
-        let distant = |slot: &Slot| slot.owner.is_none_or(|owner| !self.near.contains(&owner));
-        let all = self.slots.iter().enumerate().filter(|(_, slot)| distant(slot));
+    pub(crate) fn pick_indirect(&self, rng: &mut SmallRng) -> Option<ShortId> {
+        let indirect = |slot: &Slot| slot.owner.is_none_or(|owner| !self.near.contains(&owner));
+        let all = self.slots.iter().enumerate().filter(|(_, slot)| indirect(slot));
         let all: Vec<usize> = all.map(|(number, _)| number).collect();
         ShortId::new(*all.choose(rng)? as u64)
     }
@@ -228,7 +228,7 @@ mod tests {
         assert!(table.set_near(peer(9001), true, Some(id(8))).changed);
         assert_eq!(table.owner(id(8)), Some(peer(9001)));
         assert_eq!(table.pick_free(&mut rng), None);
-        assert!((0..100).all(|_| ![id(7), id(8)].contains(&table.pick_distant(&mut rng).unwrap())));
+        assert!((0..100).all(|_| ![id(7), id(8)].contains(&table.pick_indirect(&mut rng).unwrap())));
         assert!(table.set_near(peer(9001), false, Some(id(8))).changed);
         assert_eq!(table.owner(id(8)), Some(peer(9)));
     }

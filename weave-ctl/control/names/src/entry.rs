@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use weave_mesh::reconcile::{Stamp, hash, mix};
+use weave_mesh::reconcile::{Version, hash, mix};
 use weave_mesh::serial;
 use weave_types::address::Address;
 use weave_types::name::PeerName;
@@ -251,10 +251,10 @@ impl State {
 
     /// Returns the version in the form that peers compare during reconciliation. The tag is 0 for a live entry,
     /// otherwise a non-zero hash of the deletion time.
-    pub(super) fn stamp(self) -> Stamp {
-        Stamp {
-            // Version 0 of a stamp means that the entry does not exist.
-            version: self.version + 1,
+    pub(super) fn record_version(self) -> Version {
+        Version {
+            // Number 0 means that the entry does not exist.
+            number: self.version + 1,
             tag: match self.tombstone {
                 0 => 0,
                 time => mix(time.cast_unsigned()) as u32 | 1,
@@ -343,10 +343,13 @@ mod tests {
     }
 
     #[test]
-    fn later_states_win_and_have_newer_stamps() {
+    fn later_states_win_and_have_newer_versions() {
         let states = [(0, 0), (1, 100), (1, 101), (2, 0), (3, 1)];
         let states = states.map(|(version, tombstone)| State { version, tombstone });
-        let news = |a: State, b: State| a.stamp().is_newer_than(Some(b.stamp()), MAX_VERSION);
+        let news = |a: State, b: State| {
+            a.record_version()
+                .is_newer_than(Some(b.record_version()), MAX_VERSION)
+        };
         for pair in states.windows(2) {
             assert!(pair[1].is_later_than(pair[0]) && !pair[0].is_later_than(pair[1]));
             assert!(news(pair[1], pair[0]));
@@ -355,8 +358,8 @@ mod tests {
         // The receiver has no entry.
         assert!(
             states[0]
-                .stamp()
-                .is_newer_than(Some(Stamp::default()), MAX_VERSION)
+                .record_version()
+                .is_newer_than(Some(Version::default()), MAX_VERSION)
         );
     }
 }

@@ -213,7 +213,7 @@ proptest! {
         let _ = names.on_gossip(&mut out, &bytes);
         let _ = names.on_gossip(&mut out, &bytes[..cut.index(bytes.len())]);
         let _ = names.on_broadcast(&mut out, peer(1), &bytes);
-        let mut wanted = names.stamps();
+        let mut wanted = names.versions();
         let mut records = names.records(&mut wanted, usize::MAX);
         if !records.is_empty() {
             let index = at.index(records.len());

@@ -7,5 +7,5 @@ mod gossip;
 pub mod names;
 #[cfg(test)]
 mod sim;
-mod stamps;
+mod versions;
 pub mod zone;

@@ -243,7 +243,7 @@ fn entries_of_unknown_peers_are_pending_for_a_minute() {
     for (origin, name) in [(5, "new.weave.local."), (6, "gone.weave.local.")] {
         names.merge_entry(&out, received(origin, "c", name, state(0, 0)), &mut result);
     }
-    assert!(result.merged.is_empty() && names.stamps().is_empty() && names.size() == 2);
+    assert!(result.merged.is_empty() && names.versions().is_empty() && names.size() == 2);
     names.tick(&mut out);
     assert!(hostnames(&names).is_empty());
     out.known.insert(peer(5));
@@ -383,13 +383,13 @@ fn records_match_the_specification() {
         .collect();
     let result = names.apply(&mut out, origin, &bytes).unwrap();
     assert_eq!(hostnames(&names), [("one.weave.local.", state(1, 1_600_000_001))]);
-    let (key, stamp) = names.stamps().pop_first().unwrap();
+    let (key, version) = names.versions().pop_first().unwrap();
     assert_eq!(
-        (key, stamp.version, stamp.tag),
+        (key, version.number, version.tag),
         (0x6222_32c2_0dfa_024d, 2, 0x709e_6557)
     );
     assert!(result.contains(&key));
-    assert_eq!(names.records(&mut names.stamps(), 1000), bytes);
+    assert_eq!(names.records(&mut names.versions(), 1000), bytes);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use proptest::prelude::*;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use weave_mesh::channel::{Channel, ChannelContext, GossipData, Membership, Neighbour, UnicastError};
-use weave_mesh::reconcile::{Reconcile, Stamps};
+use weave_mesh::reconcile::{Reconcile, Versions};
 use weave_types::Now;
 use weave_types::name::PeerName;
 
@@ -185,7 +185,7 @@ impl World {
                     continue;
                 }
                 // Announcement, request and reply in one step.
-                let mut wanted: Stamps = keys.iter().map(|key| (*key, Default::default())).collect();
+                let mut wanted: Versions = keys.iter().map(|key| (*key, Default::default())).collect();
                 let (kind, payload) = if is_weave_net || self.peers[to].is_weave_net {
                     (kind, self.peers[n].names.encode(unix, &data))
                 } else {
@@ -254,11 +254,11 @@ impl World {
                 let data = names.full_state(&mut FakeContext::default()).unwrap();
                 (Kind::Gossip, names.encode(unix, &data))
             } else {
-                let has = self.peers[to].names.stamps();
+                let has = self.peers[to].names.versions();
                 let names = &mut self.peers[from].names;
-                let mut lacks = names.stamps();
-                lacks.retain(|key, stamp| {
-                    stamp.is_newer_than(has.get(key).copied(), super::entry::MAX_VERSION)
+                let mut lacks = names.versions();
+                lacks.retain(|key, version| {
+                    version.is_newer_than(has.get(key).copied(), super::entry::MAX_VERSION)
                 });
                 (Kind::Records, names.records(&mut lacks, usize::MAX))
             };

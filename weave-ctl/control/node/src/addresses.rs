@@ -25,7 +25,7 @@ pub(crate) enum Timing {
 /// Allocator of this host.
 pub(crate) struct Addresses {
     allocator: Allocator,
-    /// Address range of the whole network.
+    /// Address range of the whole cluster.
     range: Cidr,
     /// Requests that wait for the allocator, each with whether its address is told before it is saved.
     waiting: BTreeMap<RequestId, Timing>,

@@ -59,8 +59,8 @@ pub enum Input {
     /// Multicast groups to which this host and its containers listen; `None` for all.
     Groups(Option<Groups>),
     Container(ContainerLife),
-    /// Message for the [mailbox](crate::mailbox) of a peer. It is dropped if no route leads there.
-    Mail(PeerName, Vec<u8>),
+    /// Message for the [unicast channel](crate::unicast) of a peer. It is dropped if no route leads there.
+    Unicast(PeerName, Vec<u8>),
     /// Same as [`Request::Save`], for a value whose owner does not wait for the disk.
     Save(String, Option<serde_json::Value>),
     /// Reason why nothing can be saved; `None` when the disk works again. It precedes the result of the save that has
@@ -125,8 +125,8 @@ pub enum Output {
     GivenPeers(Vec<SocketAddr>),
     /// The multicast groups that the neighbours need have changed.
     Multicast(Filters),
-    /// A peer has sent a message to the [mailbox](crate::mailbox).
-    Mail(PeerName, Vec<u8>),
+    /// A peer has sent a message to the [unicast channel](crate::unicast).
+    Unicast(PeerName, Vec<u8>),
     /// This host has taken another peer name. The node has to be stopped, and a new one created from the saved state.
     Renamed,
 }
@@ -152,17 +152,17 @@ pub enum ConnectionCommand {
     Proven(ConnId),
     Close(ConnId),
     /// Replaces what future handshakes announce and accept.
-    Greeting(Box<Greeting>),
+    HandshakeConfig(Box<HandshakeConfig>),
     /// Addresses of peers, for which handshake slots are reserved.
     KnownPeers(Vec<IpAddr>),
 }
 
 /// This host's part of a handshake.
 #[derive(Debug, Clone)]
-pub struct Greeting {
+pub struct HandshakeConfig {
     /// Features to announce. `conn_id` and `trusted` have to be set for each connection.
     pub features: Features,
-    /// Accepted passwords, unless the credentials say that the network is locked.
+    /// Accepted passwords, unless the credentials say that the cluster is locked.
     pub passwords: Option<Passwords>,
     /// Key of this host, and the roster.
     pub credentials: Option<Arc<Credentials>>,

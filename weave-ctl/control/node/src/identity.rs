@@ -24,7 +24,7 @@ pub struct PeerIdentity {
     #[serde(default)]
     pub renamed: Option<String>,
     /// Whether this host has belonged to an address ring under an earlier name, or before it lost its data. Such a host
-    /// helps to found another ring only if no peer that it knows of can have one.
+    /// helps to create another ring only if no peer that it knows of can have one.
     #[serde(default)]
     pub had_ring: bool,
 }

@@ -15,7 +15,6 @@ mod addresses;
 mod events;
 mod identity;
 mod links;
-pub mod mailbox;
 pub mod multicast;
 pub mod names;
 mod node;
@@ -27,8 +26,9 @@ mod request;
 mod saving;
 mod send_quota;
 pub mod trust;
+pub mod unicast;
 
-pub use events::{ConnectionCommand, ContainerLife, Greeting, Handshake, Input, Output, Time};
+pub use events::{ConnectionCommand, ContainerLife, Handshake, HandshakeConfig, Input, Output, Time};
 pub use identity::PeerIdentity;
 pub use node::{AddressConfig, Config, Node};
 pub use report::{Detail, NodeReport, ReportedPath};

@@ -25,7 +25,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use weave_mesh::channel::ChannelContext;
 use weave_mesh::core::Mesh;
-use weave_mesh::reconcile::{Stamp, hash};
+use weave_mesh::reconcile::{Version, hash};
 use weave_mesh::record_set::{Keys, RecordSet};
 use weave_mesh::records::{Limits, Provenance, Shares, correction};
 use weave_mesh::serial;
@@ -69,13 +69,15 @@ impl Record {
     }
 
     /// Of two records with one version the higher tag wins, so all groups win over a list.
-    fn stamp(&self) -> Stamp {
+    fn record_version(&self) -> Version {
         let tag = match self.groups {
             Some(_) => hash(&self.line()) as u32 >> 1,
             None => u32::MAX,
         };
-        let version = self.version;
-        Stamp { version, tag }
+        Version {
+            number: self.version,
+            tag,
+        }
     }
 }
 
@@ -84,7 +86,7 @@ pub struct Multicast {
     /// Record of this host, as it should be. The version is 0 until it has been published.
     own: Record,
     /// Records by the peer name as a number.
-    records: BTreeMap<u64, (Stamp, Record)>,
+    records: BTreeMap<u64, (Version, Record)>,
     shares: Shares,
     /// Keys for [`RecordSet::unannounced`].
     changed: Keys,
@@ -192,7 +194,7 @@ impl Multicast {
         }
         self.shares.add(record.peer, record.size());
         self.records
-            .insert(record.peer.as_u64(), (record.stamp(), record));
+            .insert(record.peer.as_u64(), (record.record_version(), record));
     }
 }
 
@@ -205,21 +207,21 @@ impl RecordSet for Multicast {
         let lines = payload.split(|byte| *byte == b'\n');
         for record in lines.filter_map(|line| serde_json::from_slice::<Record>(line).ok()) {
             let key = record.peer.as_u64();
-            let stamp = record.stamp();
+            let version = record.record_version();
             if !out.is_known(record.peer) || !valid.insert(key) {
                 continue;
             }
             // A peer without room has widened this host's record. That stands until the next call of `listen`.
             let is_widened =
                 record.groups.is_none() && (record.uid, record.version) == (self.own.uid, self.own.version);
-            let beats = |old: Stamp| {
-                serial::order(stamp.version, old.version, u64::MAX).then(stamp.tag.cmp(&old.tag))
+            let beats = |old: Version| {
+                serial::order(version.number, old.number, u64::MAX).then(version.tag.cmp(&old.tag))
             };
             if record.peer == self.own.peer && !is_widened {
-                if let Some(version) =
+                if let Some(number) =
                     correction(self.own.version, record.version, record != self.own, u64::MAX)
                 {
-                    self.publish(out, version);
+                    self.publish(out, number);
                 }
             } else if self.version(key).is_none_or(|old| beats(old).is_gt()) {
                 self.store(record);
@@ -238,8 +240,8 @@ impl RecordSet for Multicast {
         self.records.keys().copied().collect()
     }
 
-    fn version(&self, key: u64) -> Option<Stamp> {
-        self.records.get(&key).map(|(stamp, _)| *stamp)
+    fn version(&self, key: u64) -> Option<Version> {
+        self.records.get(&key).map(|(version, _)| *version)
     }
 
     fn unannounced(&mut self) -> &mut Keys {

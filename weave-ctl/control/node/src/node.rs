@@ -12,8 +12,8 @@
 
 mod commit;
 mod connections;
-pub(crate) mod distant;
-mod greeting;
+mod handshake_config;
+pub(crate) mod indirect;
 mod members;
 mod requests;
 
@@ -39,17 +39,17 @@ use weave_types::ipv6_range::Ipv6Range;
 pub(crate) use self::members::Waiting;
 use crate::addresses::Addresses;
 use crate::links::Links;
-use crate::mailbox::{self, Mailbox, Notices};
 use crate::multicast::Multicast;
 use crate::names::remote::{self, RemoteNames};
 use crate::names::{self, NameTable};
-use crate::node::distant::Occasion;
+use crate::node::indirect::Occasion;
 use crate::parts::{Gossip, Parts};
 use crate::passwords::Keyring;
 use crate::policy::{self, Policy, PolicyInput};
 use crate::request::Reply;
 use crate::saving::{Held, Saving, TargetChange, Then};
 use crate::trust::{HostKey, Trust};
+use crate::unicast::{self, Notices, UnicastChannel};
 use crate::{
     ConnectionCommand, Input, InvalidValue, KNOWN_PEERS_KEY, Output, PeerIdentity, Request, RequestError,
     RequestId, Save, Saved, Targets, Time,
@@ -86,14 +86,14 @@ pub struct Config {
     pub paths: weave_paths::Config,
     /// Seed of all random numbers. None of them is a secret.
     pub seed: u64,
-    /// Source of the keys of sessions with distant peers, and of tickets.
+    /// Source of the keys of sessions with indirect peers, and of tickets.
     pub secrets: weave_mesh::secrets::SecretSource,
 }
 
 /// Settings of address allocation.
 #[derive(Debug, Clone)]
 pub struct AddressConfig {
-    /// Address range of the whole network.
+    /// Address range of the whole cluster.
     pub range: Cidr,
     /// Subnet for containers that request no other.
     pub default_subnet: Cidr,
@@ -122,7 +122,7 @@ enum Stage {
 pub struct Node {
     config: Config,
     identity: PeerIdentity,
-    /// Claim to the name as announced last; `None` before the first [`Greeting`](crate::Greeting).
+    /// Claim to the name as announced last; `None` before the first [`HandshakeConfig`](crate::HandshakeConfig).
     claim: Option<Claim>,
     rng: SmallRng,
     stage: Stage,
@@ -202,8 +202,8 @@ impl Node {
             names: domain.map(|domain| NameTable::new(name, domain, config.ipv6, remote)),
             policy: Policy::restore(time, (name, uid), config.policy, &saved)?,
             multicast: Multicast::new(name, uid),
-            mailbox: Mailbox::new(mailbox::MAX_MESSAGE, Notices::Dropped),
-            distant: Mailbox::new(distant::MAX_MESSAGE, Notices::Relayed),
+            unicast: UnicastChannel::new(unicast::MAX_MESSAGE, Notices::Dropped),
+            indirect: UnicastChannel::new(indirect::MAX_MESSAGE, Notices::Relayed),
             trust: Trust::new(Applicant { name, nickname }, std::mem::take(&mut config.host_key)),
         };
         let mut gossip = Gossip::new(mesh, parts);
@@ -345,7 +345,7 @@ impl Node {
                 self.gossip
                     .addresses(time, |addresses, out| addresses.on_container(out, &life));
             }
-            Input::Mail(to, message) => self.gossip.mail(time, to, message),
+            Input::Unicast(to, message) => self.gossip.send_unicast(time, to, message),
             Input::Save(key, value) => self.saving.update([(key, value)]),
             Input::Disk(failure) => self.on_disk(time, failure),
             Input::Request(id, request) => self.on_request(time, id, request),
@@ -366,13 +366,13 @@ impl Node {
             self.follow_roster(time);
             self.gossip.relay_takeovers(time);
             self.settle(time);
-            self.serve_distant(time);
+            self.serve_indirect(time);
             self.paths.flush(time.now, &mut self.gossip.mesh);
             let Gossip { mesh, parts, .. } = &mut self.gossip;
             let filters = parts.multicast.take_filters(mesh, self.paths.is_end_to_end());
             self.out.extend(filters.map(Output::Multicast));
-            for (from, message) in parts.mailbox.received.drain(..) {
-                self.out.push(Output::Mail(from, message));
+            for (from, message) in parts.unicast.received.drain(..) {
+                self.out.push(Output::Unicast(from, message));
             }
             if let Some(names) = &mut parts.names {
                 self.out
@@ -485,7 +485,7 @@ impl Node {
             } => self
                 .gossip
                 .send(time, conn, Message::OverlayControl { index, tag, data }),
-            PathOutput::Mail(to, message) => self.send_to_distant(time, to, message),
+            PathOutput::Unicast(to, message) => self.send_to_indirect(time, to, message),
             PathOutput::Established(conn) => {
                 self.links.mark_proven(conn);
                 self.connection(ConnectionCommand::Proven(conn));
@@ -537,7 +537,7 @@ impl Node {
                 tracing::info!(%remote, "connection ended");
                 self.disconnect(conn);
                 self.paths.remove(conn);
-                self.greet();
+                self.publish_handshake_config();
             }
             mesh::Output::Ready { conn } => self.links.mark_ready(conn),
             mesh::Output::OverlayControlReceived {
@@ -571,7 +571,7 @@ impl Node {
                 if matches!(self.stage, Stage::Starting { .. } | Stage::Running) {
                     self.saving.update([self.identity.update()]);
                 }
-                self.greet();
+                self.publish_handshake_config();
             }
             mesh::Output::NameTaken(why) => self.take_new_name(time, &why),
             mesh::Output::PeerRemoved(peer) => self

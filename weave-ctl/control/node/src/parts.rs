@@ -16,12 +16,12 @@ use weave_types::name::PeerName;
 
 use crate::Time;
 use crate::addresses::Addresses;
-use crate::mailbox::{self, Mailbox};
 use crate::multicast::{self, Multicast};
 use crate::names::NameTable;
-use crate::node::distant;
+use crate::node::indirect;
 use crate::policy::{Context, Policy};
 use crate::trust::{self, Surroundings, Trust};
+use crate::unicast::{self, UnicastChannel};
 
 /// Parts with a gossip channel.
 pub(crate) struct Parts {
@@ -33,9 +33,9 @@ pub(crate) struct Parts {
     pub(crate) names: Option<NameTable>,
     pub(crate) policy: Policy,
     pub(crate) multicast: Multicast,
-    pub(crate) mailbox: Mailbox,
-    /// Messages of distant peers.
-    pub(crate) distant: Mailbox,
+    pub(crate) unicast: UnicastChannel,
+    /// Messages of indirect peers.
+    pub(crate) indirect: UnicastChannel,
     pub(crate) trust: Trust,
 }
 
@@ -46,7 +46,7 @@ impl Channels for Parts {
         names.push(takeover_channel::CHANNEL);
         names.extend(self.names.is_some().then_some(names::CHANNEL));
         names.extend([policy::CHANNEL, multicast::CHANNEL]);
-        names.extend([mailbox::CHANNEL, distant::CHANNEL]);
+        names.extend([unicast::CHANNEL, indirect::CHANNEL]);
         names.extend(self.trust.is_enabled().then_some(trust::CHANNEL));
         names
     }
@@ -58,8 +58,8 @@ impl Channels for Parts {
             (names::CHANNEL, _, Some(names)) => Some(names.channel()),
             (policy::CHANNEL, ..) => Some(self.policy.channel()),
             (multicast::CHANNEL, ..) => Some(&mut self.multicast),
-            (mailbox::CHANNEL, ..) => Some(&mut self.mailbox),
-            (distant::CHANNEL, ..) => Some(&mut self.distant),
+            (unicast::CHANNEL, ..) => Some(&mut self.unicast),
+            (indirect::CHANNEL, ..) => Some(&mut self.indirect),
             (trust::CHANNEL, ..) if self.trust.is_enabled() => Some(&mut self.trust),
             _ => None,
         }
@@ -200,9 +200,9 @@ impl Gossip {
             .unwrap_or_default()
     }
 
-    /// Sends a message to the mailbox of a peer, if a route leads there.
-    pub(crate) fn mail(&mut self, time: Time, to: PeerName, message: Vec<u8>) {
-        self.with(time, mailbox::CHANNEL, |_, out| drop(out.unicast(to, message)));
+    /// Sends a message to the unicast channel of a peer, if a route leads there.
+    pub(crate) fn send_unicast(&mut self, time: Time, to: PeerName, message: Vec<u8>) {
+        self.with(time, unicast::CHANNEL, |_, out| drop(out.unicast(to, message)));
     }
 
     /// Returns network policy, with what it may read of the other parts.

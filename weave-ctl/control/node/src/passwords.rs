@@ -1,4 +1,4 @@
-//! Password of the network, and its change without interrupting connections (see `weave_membership::passwords`).
+//! Password of the cluster, and its change without interrupting connections (see `weave_membership::passwords`).
 //!
 //! # States
 //! A host has *no password*, *one password*, or is *changing* it and accepts the previous one too, until the

@@ -74,7 +74,7 @@ impl Sources<'_> {
         let ipv6_prefix = self.config.ipv6.map(|range| range.prefix().to_string());
         let ipam = gossip.addresses(self.time, |addresses, out| addresses.allocator().report(out));
         let (trust, around) = gossip.trust_with_surroundings(self.time);
-        let network = trust.report(&around, detail);
+        let cluster = trust.report(&around, detail);
         let ours = trust.credentials().cloned();
         let trees = (detail == Detail::All).then(|| gossip.mesh.broadcast_routes());
         let trees = trees.unwrap_or_default().into_iter();
@@ -99,7 +99,7 @@ impl Sources<'_> {
                 broadcast_routes: broadcast_routes.collect(),
                 ..self.router(mesh, detail)
             },
-            network,
+            cluster,
             ipam: ipam.map(|ipam| weave_api_types::Ipam { ipv6_prefix, ..ipam }),
             dns: self.dns(gossip, detail),
             policy: gossip.parts.policy.report(),
@@ -116,7 +116,9 @@ impl Sources<'_> {
                 unsaved: self.unsaved.map(str::to_owned),
                 connection_limit: self.config.conn_limit as u64,
                 is_data_lost,
-                trouble: Vec::from_iter(is_data_lost.then(|| weave_api_types::waiting::DATA_LOST.to_owned())),
+                problems: Vec::from_iter(
+                    is_data_lost.then(|| weave_api_types::waiting::DATA_LOST.to_owned()),
+                ),
                 ..Process::default()
             }),
             ..Report::default()
@@ -161,13 +163,13 @@ impl Sources<'_> {
             dest: dest.to_string(),
             via: via.map_or_else(|| "00:00:00:00:00:00".to_owned(), |via| via.to_string()),
         });
-        let distant = |(peer, via): (PeerName, Option<PeerName>)| {
+        let indirect = |(peer, via): (PeerName, Option<PeerName>)| {
             let via = via?;
             if mesh.connection_to(peer).is_some() {
                 return None;
             }
-            let status = self.paths.distant_status(now, peer);
-            Some(weave_api_types::DistantPeer {
+            let status = self.paths.indirect_status(now, peer);
+            Some(weave_api_types::IndirectPeer {
                 name: peer.to_string(),
                 nick_name: nickname(peer),
                 relay: nickname(via),
@@ -207,7 +209,7 @@ impl Sources<'_> {
                 .map(|(target, error)| (target.to_owned(), error.map(str::to_owned)))
                 .collect(),
             overlay_diagnostics: diagnostics.collect(),
-            distant_peers: mesh.unicast_routes().filter_map(distant).collect(),
+            indirect_peers: mesh.unicast_routes().filter_map(indirect).collect(),
             translated_addresses: self.paths.translated_addresses().into_iter().collect(),
             renamed: self.identity.renamed.clone(),
             collisions: collisions.collect(),
@@ -269,15 +271,15 @@ impl Sources<'_> {
         if reason.is_none() && path.name != FASTDP {
             reason = path.fallback.as_ref().map(ToString::to_string);
         }
-        let way = |is_direct| if is_direct { "direct" } else { "stack" };
+        let transport = |bypasses_stack| if bypasses_stack { "bypass" } else { "stack" };
         let password = self.keyring.password_of(conn);
         let attrs = [
             ("name", json!(path.name)),
             ("mtu", json!(path.mtu)),
-            ("narrow", json!(path.narrow)),
+            ("mtu-limited", json!(path.mtu_limited)),
             ("encrypted", json!(path.sealed.filter(|sealed| *sealed))),
             ("reason", json!(reason)),
-            ("way", json!(path.is_direct.map(way))),
+            ("transport", json!(path.bypasses_stack.map(transport))),
             ("password", json!(password.and_then(|how| how.as_str()))),
             ("conflict", json!(conflict.map(|conflict| &conflict.text))),
         ];

@@ -23,7 +23,7 @@ use weave_membership::roster::{
 };
 use weave_mesh::ConnId;
 use weave_mesh::channel::ChannelContext;
-use weave_mesh::reconcile::Stamp;
+use weave_mesh::reconcile::Version;
 use weave_mesh::record_set::{Keys, RecordSet};
 use weave_mesh::records::Limits;
 use weave_types::name::PeerName;
@@ -39,7 +39,7 @@ pub enum HostKey {
     /// The host has none and takes none: it has no password, is a Kubernetes node, or was told so.
     #[default]
     None,
-    /// New key, which the host takes if its network moves from the password to keys.
+    /// New key, which the host takes if its cluster moves from the password to keys.
     Spare(SecretKey),
     Saved(Arc<Credentials>),
 }
@@ -197,7 +197,7 @@ impl Trust {
     /// Returns the reason why a peer with this name and proved key is not a member.
     fn objection(&self, name: PeerName, key: Option<PublicKey>) -> Option<&'static str> {
         let Some((key, ours)) = key.zip(self.credentials()) else {
-            return Some("the network is locked, and the peer has no key");
+            return Some("the cluster is locked, and the peer has no key");
         };
         match ours.roster.member(key) {
             Some(host) if host.name == name => None,
@@ -289,8 +289,8 @@ impl RecordSet for Trust {
     }
 
     /// Records never change.
-    fn version(&self, key: u64) -> Option<Stamp> {
-        self.roster()?.line(key).map(|_| Stamp { version: 1, tag: 0 })
+    fn version(&self, key: u64) -> Option<Version> {
+        self.roster()?.line(key).map(|_| Version { number: 1, tag: 0 })
     }
 
     fn unannounced(&mut self) -> &mut Keys {
@@ -322,7 +322,7 @@ impl RecordSet for Trust {
         lines
     }
 
-    /// Enrols a host. Until the network is locked, whoever has the password is a member.
+    /// Enrols a host. Until the cluster is locked, whoever has the password is a member.
     fn on_message(&mut self, out: &mut dyn ChannelContext, from: PeerName, payload: &[u8]) {
         let is_open = |ours: &&Arc<Credentials>| !ours.is_locked() && ours.roster.is_admin(ours.key.public());
         if let Some(roster) = self.credentials().filter(is_open).map(|ours| &ours.roster)

@@ -15,20 +15,20 @@ const CONTROL_KEYS: u8 = 0x43;
 const CONTROL_IN_USE: u8 = 0x44;
 /// Tag of the control message by which a peer gives up ESP on this connection.
 const CONTROL_REFUSED: u8 = 0x45;
-/// Tag of the control message after which ESP goes in UDP, with new keys and heartbeats.
-const CONTROL_IN_UDP: u8 = 0x4a;
+/// Tag of the control message after which ESP uses NAT-T, with new keys and heartbeats.
+const CONTROL_NAT_T: u8 = 0x4a;
 /// Length of nonce and SPI in a message, in bytes.
 const KEY_LEN: usize = 36;
 /// Length of the message [`CONTROL_KEY`], in bytes.
 const PADDED_LEN: usize = 64;
 /// Lowest SPI that is not reserved (RFC 4303 section 2.1).
 pub const MIN_SPI: u32 = 0x100;
-/// Bits that are set in the SPIs of ESP in UDP. They tell its packets from those of sleeve, which begin with a name.
-pub const IN_UDP: u32 = 0xfff0_0000;
-/// Bytes that ESP in UDP needs in addition: the UDP header (RFC 3948), and 8 that the kernel keeps free in the mode BEET.
+/// Bits that are set in the SPIs of NAT-T. They tell its packets from those of sleeve, which begin with a name.
+pub const NAT_T_SPI_BITS: u32 = 0xfff0_0000;
+/// Bytes that NAT-T needs in addition: the UDP header (RFC 3948), and 8 that the kernel keeps free in the mode BEET.
 pub(crate) const UDP_OVERHEAD: u32 = 16;
 
-/// Returns the address that stands for a neighbour inside this host while ESP goes in UDP. Several neighbours may share their
+/// Returns the address that stands for a neighbour inside this host while ESP uses NAT-T. Several neighbours may share their
 /// real one, but BPF programs and IPsec policies know a neighbour by its address. The kernel swaps the two (mode BEET).
 pub(crate) fn alias(neighbour: ShortId) -> IpAddr {
     Ipv4Addr::from_bits(ALIASES.0.to_bits() | u32::from(neighbour.get())).into()
@@ -58,8 +58,8 @@ pub enum Message {
     InUse,
     /// The sender of the message cannot use ESP.
     Refused,
-    /// The sender of the message starts the fast path anew, with ESP in UDP.
-    InUdp,
+    /// The sender of the message restarts the fast path, with NAT-T.
+    NatT,
 }
 
 impl Message {
@@ -82,7 +82,7 @@ impl Message {
             CONTROL_KEYS if data.len() == LANES * KEY_LEN => keys(),
             CONTROL_IN_USE => Some(Self::InUse),
             CONTROL_REFUSED => Some(Self::Refused),
-            CONTROL_IN_UDP => Some(Self::InUdp),
+            CONTROL_NAT_T => Some(Self::NatT),
             _ => None,
         }
     }
@@ -98,7 +98,7 @@ impl Message {
             },
             Self::InUse => (CONTROL_IN_USE, Vec::new()),
             Self::Refused => (CONTROL_REFUSED, Vec::new()),
-            Self::InUdp => (CONTROL_IN_UDP, Vec::new()),
+            Self::NatT => (CONTROL_NAT_T, Vec::new()),
         }
     }
 }

@@ -162,8 +162,8 @@ pub enum PathOutput {
         tag: u8,
         data: Vec<u8>,
     },
-    /// Sends a message to a distant peer. It may get lost.
-    Mail(PeerName, crate::distant::message::Message),
+    /// Sends a message to an indirect peer. It may get lost.
+    Unicast(PeerName, crate::indirect::message::Message),
     /// An overlay of the connection carries frames for the first time.
     Established(ConnId),
     /// The connection has to be closed.

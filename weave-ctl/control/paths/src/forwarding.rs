@@ -33,15 +33,15 @@ pub struct FastPath {
     pub vxlan_ifindex: u32,
     /// Maximum inner IP packet size, in bytes.
     pub mtu: u32,
-    /// The kernel must not fragment VXLAN packets on this path; [`NextHop::NARROW`] gives the reasons. Packets longer
+    /// The kernel must not fragment VXLAN packets on this path; [`NextHop::MTU_LIMITED`] gives the reasons. Packets longer
     /// than `mtu` are left to userspace, which fragments them.
-    pub narrow: bool,
+    pub mtu_limited: bool,
     /// Packets in both directions must be protected by ESP.
     pub encrypted: bool,
     /// Packets from the neighbour may skip this host's stack.
-    pub receives_directly: bool,
+    pub bypasses_on_receive: bool,
     /// Packets to the neighbour skip this host's stack.
-    pub sends_directly: bool,
+    pub bypasses_on_send: bool,
     /// Outer Ethernet destination and source addresses, if known.
     pub macs: Option<([u8; 6], [u8; 6])>,
     /// The path is established and healthy.
@@ -128,8 +128,8 @@ impl RetainedNextHop {
     }
 }
 
-/// Time that a new connection gets to prove the fast path which its predecessor has left in use.
-const PROOF_TIME: Duration = Duration::from_millis(1500);
+/// Time that a new connection gets to validate the fast path which its predecessor has left in use.
+const VALIDATION_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Time for which a neighbour may still send directly after this host has begun to use a relay for it.
 const STRAGGLING: Duration = Duration::from_secs(10);
@@ -258,7 +258,7 @@ impl Forwarding {
             if retained.hop.via == *id
                 && let Some(name) = on_sleeve.get(id)
             {
-                let at = earlier.unwrap_or(now + PROOF_TIME);
+                let at = earlier.unwrap_or(now + VALIDATION_TIMEOUT);
                 if now < at {
                     retained.yields_at = Some(at);
                     visible.to_mut().overlays.remove(name);
@@ -359,10 +359,10 @@ impl Forwarding {
     fn senders(&self, view: &View) -> BTreeMap<Ipv6, Sender> {
         let mut senders = BTreeMap::<_, Sender>::new();
         // If several neighbours have one address, encryption is demanded as soon as one of them needs it.
-        let mut add = |ip, short_id, encrypted: bool, direct: Option<u32>| {
+        let mut add = |ip, short_id, encrypted: bool, bypass: Option<u32>| {
             let sender = senders.entry(ip).or_default();
             sender.short_id = short_id;
-            sender.ifindex = direct.unwrap_or(0);
+            sender.ifindex = bypass.unwrap_or(0);
             sender.mark |= if encrypted { DECRYPTED_MARK } else { 0 };
         };
         for (id, retained) in self.replaced.iter().chain(&self.retained) {
@@ -370,14 +370,14 @@ impl Forwarding {
                 retained.hop.remote_ip,
                 *id,
                 retained.hop.flags & NextHop::ENCRYPTED != 0,
-                (retained.hop.flags & NextHop::NOT_DIRECT == 0).then_some(retained.hop.ifindex),
+                (retained.hop.flags & NextHop::NO_BYPASS == 0).then_some(retained.hop.ifindex),
             );
         }
         for (name, path) in &view.fast_paths {
             let short_id = view.peers.get(name).map_or(0, |id| id.get().into());
             // Until heartbeats have passed the stack, the host's firewall may be against this traffic.
-            let direct = (path.usable && path.receives_directly).then_some(path.ifindex);
-            add(host_ip(path.remote), short_id, path.encrypted, direct);
+            let bypass = (path.usable && path.bypasses_on_receive).then_some(path.ifindex);
+            add(host_ip(path.remote), short_id, path.encrypted, bypass);
         }
         senders
     }
@@ -385,7 +385,7 @@ impl Forwarding {
 
 /// Returns whether a next hop keeps working after the daemon at either end has died.
 fn survives_daemon(hop: &NextHop) -> bool {
-    // ESP in UDP arrives through a socket of the daemon.
+    // NAT-T arrives through a socket of the daemon.
     hop.flags & (NextHop::USABLE | NextHop::SLEEVE) == NextHop::USABLE
         && !crate::esp::is_alias(weave_common::ip_addr(hop.remote_ip))
 }
@@ -420,8 +420,8 @@ impl FastPath {
             flags: flag(self.usable, NextHop::USABLE)
                 | flag(self.macs.is_some(), NextHop::HAS_MACS)
                 | flag(self.encrypted, NextHop::ENCRYPTED)
-                | flag(!self.sends_directly, NextHop::STACK)
-                | flag(self.narrow, NextHop::NARROW)
+                | flag(!self.bypasses_on_send, NextHop::STACK)
+                | flag(self.mtu_limited, NextHop::MTU_LIMITED)
                 | flag(self.remote.is_ipv6(), NextHop::IPV6),
             via: via.get().into(),
             remote_ip: host_ip(self.remote),

@@ -17,10 +17,10 @@ fn fast_path(n: u8) -> FastPath {
         ifindex: 3,
         vxlan_ifindex: 9,
         mtu: 1416,
-        narrow: false,
+        mtu_limited: false,
         encrypted: false,
-        receives_directly: true,
-        sends_directly: true,
+        bypasses_on_receive: true,
+        bypasses_on_send: true,
         macs: Some(([n; 6], [1; 6])),
         usable: true,
     }
@@ -69,7 +69,7 @@ fn at(seconds: u64) -> Now {
 }
 
 #[test]
-fn a_distant_peer_is_reached_through_the_neighbour() {
+fn a_indirect_peer_is_reached_through_the_neighbour() {
     let tables = Forwarding::default().update(at(0), &view());
     let hop = tables.peers[&103];
     assert_eq!(

@@ -23,8 +23,8 @@ pub(crate) const CONTROL_ACK: u8 = 0;
 /// before the heartbeats become rare.
 const SLOWDOWN_DELAY: Duration = Duration::from_secs(3);
 
-/// Number of heartbeats in a row that must be missing on the direct way, while those through the stack arrive.
-const MAX_DIRECT_LOSSES: u8 = 3;
+/// Number of heartbeats in a row that must be lost with stack bypass, while those through the stack arrive.
+const MAX_BYPASS_LOSSES: u8 = 3;
 
 /// Action that the caller must carry out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,8 +43,8 @@ pub(crate) enum Action {
     ReportReception(bool),
     /// Report over TCP whether this host sends frames on the path.
     ReportTraffic(bool),
-    /// Report over TCP whether the remote's heartbeats arrive by the direct way.
-    ReportDirect(bool),
+    /// Report over TCP whether the remote's heartbeats arrive by stack bypass.
+    ReportBypass(bool),
 }
 
 /// Fast path of one connection.
@@ -54,13 +54,13 @@ pub struct Path {
     remote: IpAddr,
     timing: HeartbeatTiming,
     traffic_state: Option<Traffic>,
-    /// Whether this host's heartbeats arrive by the direct way, once the remote has reported it.
-    direct: Option<bool>,
+    /// Whether this host's heartbeats arrive by stack bypass, once the remote has reported it.
+    bypass: Option<bool>,
     /// What this host has reported about the remote's.
-    reported_direct: Option<bool>,
-    /// Number of heartbeats that have arrived through the stack since the last direct one. Counting them needs no timer,
+    reported_bypass: Option<bool>,
+    /// Number of heartbeats that have arrived through the stack since the last one that bypassed it. Counting them needs no timer,
     /// which a busy remote could miss.
-    since_direct: u8,
+    since_bypass: u8,
 }
 
 /// Traffic on a path. Between peers that support it, heartbeats are frequent only while frames use the path.
@@ -103,45 +103,45 @@ impl Path {
                 theirs: true,
                 slow_at: None,
             }),
-            direct: None,
-            reported_direct: None,
-            since_direct: 0,
+            bypass: None,
+            reported_bypass: None,
+            since_bypass: 0,
         }
     }
 
-    /// Returns whether this host's heartbeats arrive by the direct way; `None` until the remote has reported it.
+    /// Returns whether this host's heartbeats arrive by stack bypass; `None` until the remote has reported it.
     #[must_use]
-    pub(crate) fn direct(&self) -> Option<bool> {
-        self.direct
+    pub(crate) fn bypass(&self) -> Option<bool> {
+        self.bypass
     }
 
-    /// Returns whether the direct way has to be tested. On an idle path, a proof lasts until the next frame.
+    /// Returns whether stack bypass has to be tested. On an idle path, a validation lasts until the next frame.
     #[must_use]
-    pub(crate) fn tests_direct(&self) -> bool {
-        self.direct != Some(true) || self.has_traffic() == Some(true)
+    pub(crate) fn tests_bypass(&self) -> bool {
+        self.bypass != Some(true) || self.has_traffic() == Some(true)
     }
 
-    /// Handles the remote's report on whether this host's heartbeats arrive by the direct way.
-    pub(crate) fn on_direct_report(&mut self, arrives: bool) -> Vec<Action> {
-        Vec::from_iter((self.direct.replace(arrives) != Some(arrives)).then_some(Action::Changed))
+    /// Handles the remote's report on whether this host's heartbeats arrive by stack bypass.
+    pub(crate) fn on_bypass_report(&mut self, arrives: bool) -> Vec<Action> {
+        Vec::from_iter((self.bypass.replace(arrives) != Some(arrives)).then_some(Action::Changed))
     }
 
     /// Counts a heartbeat of a pair, and returns the report if it has changed.
     fn count_pair(&mut self, kind: u16) -> Option<Action> {
-        self.since_direct = match kind {
-            Heartbeat::DIRECT => 0,
-            Heartbeat::PAIRED => self.since_direct.saturating_add(1),
+        self.since_bypass = match kind {
+            Heartbeat::BYPASS => 0,
+            Heartbeat::PAIRED => self.since_bypass.saturating_add(1),
             _ => return None,
         };
-        let arrives = self.since_direct == 0;
-        let is_certain = arrives || self.since_direct > MAX_DIRECT_LOSSES;
-        (is_certain && self.reported_direct.replace(arrives) != Some(arrives))
-            .then_some(Action::ReportDirect(arrives))
+        let arrives = self.since_bypass == 0;
+        let is_certain = arrives || self.since_bypass > MAX_BYPASS_LOSSES;
+        (is_certain && self.reported_bypass.replace(arrives) != Some(arrives))
+            .then_some(Action::ReportBypass(arrives))
     }
 
     /// Returns the path, of which an acknowledgement alone does not prove that it works.
-    pub(crate) fn in_doubt(mut self) -> Self {
-        self.timing.doubt();
+    pub(crate) fn into_suspect(mut self) -> Self {
+        self.timing.mark_suspect();
         self
     }
 
@@ -240,8 +240,8 @@ impl Path {
         if heartbeat.conn_uid != self.conn_uid || other_family || damaged {
             return Vec::new();
         }
-        // A neighbour has one address. If its stack translates that, the direct way is of no use.
-        if heartbeat.kind == Heartbeat::DIRECT {
+        // A neighbour has one address. If its stack translates that, stack bypass is of no use.
+        if heartbeat.kind == Heartbeat::BYPASS {
             let is_same = heartbeat.from == self.remote;
             return Vec::from_iter(is_same.then(|| self.count_pair(heartbeat.kind)).flatten());
         }
@@ -327,27 +327,27 @@ mod tests {
     }
 
     #[test]
-    fn the_direct_way_is_judged_by_the_heartbeats_beside_it() {
+    fn stack_bypass_is_judged_by_the_heartbeats_beside_it() {
         let mut path = Path::new(at(0.0), UID, ADDRESS, Intervals::QUICK);
         let mut reports = |kind, from, count| {
             let all =
                 (0..count).flat_map(|_| path.on_heartbeat(at(0.0), ReceivedHeartbeat { kind, ..good(from) }));
-            Vec::from_iter(all.filter(|action| matches!(action, Action::ReportDirect(_) | Action::Moved)))
+            Vec::from_iter(all.filter(|action| matches!(action, Action::ReportBypass(_) | Action::Moved)))
         };
-        assert_eq!(reports(Heartbeat::DIRECT, [10, 0, 0, 9].into(), 1), []);
+        assert_eq!(reports(Heartbeat::BYPASS, [10, 0, 0, 9].into(), 1), []);
         assert_eq!(
-            reports(Heartbeat::DIRECT, ADDRESS, 2),
-            [Action::ReportDirect(true)]
+            reports(Heartbeat::BYPASS, ADDRESS, 2),
+            [Action::ReportBypass(true)]
         );
         assert_eq!(reports(0, ADDRESS, 9), []);
         assert_eq!(reports(Heartbeat::PAIRED, ADDRESS, 3), []);
         assert_eq!(
             reports(Heartbeat::PAIRED, ADDRESS, 9),
-            [Action::ReportDirect(false)]
+            [Action::ReportBypass(false)]
         );
         assert_eq!(
-            reports(Heartbeat::DIRECT, ADDRESS, 1),
-            [Action::ReportDirect(true)]
+            reports(Heartbeat::BYPASS, ADDRESS, 1),
+            [Action::ReportBypass(true)]
         );
     }
 

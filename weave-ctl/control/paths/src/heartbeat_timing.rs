@@ -113,7 +113,7 @@ impl HeartbeatTiming {
     }
 
     /// Takes the path for silent until a heartbeat arrives.
-    pub(crate) fn doubt(&mut self) {
+    pub(crate) fn mark_suspect(&mut self) {
         self.healthy = false;
     }
 

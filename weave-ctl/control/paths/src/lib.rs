@@ -9,14 +9,14 @@
 //! Sleeve's threads fragment those whose sender allows that or cannot react (multicast, IPv6 up to 1280 bytes), and
 //! add the VXLAN header (docs/underlays.md).
 //!
-//! **Distant peers** are those without a connection. With encryption each such pair has a *session*, whose key is
-//! agreed over gossip (`weave-ctl/control/paths/src/distant/mod.rs`). In the forwarding tables the peer is then a
-//! next hop like a neighbour on sleeve, and each host sends its floods to all peers itself. Only the *carrier* of
-//! sleeve's packets differs: UDP once probes have proved an address
-//! (`weave-ctl/control/paths/src/distant/direct.rs`), and before that *pieces*, which relays pass on unread. For a
-//! neighbour that UDP does not reach, the carrier is a second TCP connection.
+//! **Indirect peers** are those without a connection. With encryption each such pair has a *session*, whose key is
+//! agreed over gossip (`weave-ctl/control/paths/src/indirect/mod.rs`). In the forwarding tables the peer is then a
+//! next hop like a neighbour on sleeve, and each host sends its floods to all peers itself. Only the *transport* of
+//! sleeve's packets differs: UDP once probes have validated an address
+//! (`weave-ctl/control/paths/src/indirect/direct.rs`), and before that *fragments*, which relays pass on unread. For a
+//! neighbour that UDP does not reach, the transport is a second TCP connection.
 //!
-//! **Relaying** without encryption, or with Weave Net in the network. If two peers cannot reach each other, a third
+//! **Relaying** without encryption, or with Weave Net in the cluster. If two peers cannot reach each other, a third
 //! one relays their packets. Its BPF programs rewrite the outer addresses, without the bridge or the daemon. If
 //! neighbours share an address, as behind NAT, its VXLAN packets belong to the one whose fast path is in use
 //! (`weave-ctl/control/paths/src/shared_address.rs`).
@@ -33,9 +33,9 @@
 //!
 //! **Heartbeats take the ways of frames** (docs/underlays.md). The daemon writes them to the VXLAN device, whose
 //! program sends them with the code for containers' frames: one directly, one through the host's stack. They count
-//! only after the receiver's stack. `weave-ctl/dataplane/linux/src/steering.rs` rules out the direct way where it
+//! only after the receiver's stack. `weave-ctl/dataplane/linux/src/steering.rs` rules out stack bypass where it
 //! would evade IPsec or a routing rule. Sleeve is tested every 300 ms while it carries frames
-//! (`weave-ctl/control/paths/src/sleeve/proof.rs`).
+//! (`weave-ctl/control/paths/src/sleeve/liveness.rs`).
 //!
 //! Between weave peers the fast path's heartbeats are sent every 300 ms while there is traffic, and every 10 s
 //! otherwise. The first packet to a neighbour after a pause wakes the daemon (map `TRAFFIC`). It sends a heartbeat at
@@ -49,13 +49,13 @@
 //! is a minute. Heartbeats to all neighbours are sent together, so that the daemon wakes up once for all of them.
 //! Sleeve's path MTU is tested often only while sleeve is in use.
 
-pub mod distant;
 pub mod esp;
 mod events;
 pub mod feature;
 pub mod forwarding;
 pub mod heartbeat;
 pub mod heartbeat_timing;
+pub mod indirect;
 pub mod mtu;
 mod neighbour;
 mod paths;

@@ -12,13 +12,13 @@ use weave_types::fallback::Fallback;
 use weave_types::name::PeerName;
 use weave_types::socket_address::is_link_local;
 
-use crate::distant::locator::Sighting;
 use crate::forwarding::{FastPath, Overlay};
 use crate::heartbeat::Path;
+use crate::indirect::gatherer::ReflexiveAddress;
 use crate::mtu::{ESP_OVERHEAD, MIN_MTU, WEAVE_NET_MTU};
 use crate::sleeve::forwarder::Forwarder;
 use crate::sleeve::headers::Headers;
-use crate::sleeve::{Carrier, Limits, PathState, SLEEVE};
+use crate::sleeve::{Limits, PathState, SLEEVE, Transport};
 use crate::switch::{FASTDP, NoCommonOverlay, Switch, SwitchConfig};
 use crate::{Config, NewConnection, NewPath, UnderlayRoute, esp, feature};
 
@@ -59,15 +59,15 @@ pub(crate) struct Neighbour {
     /// Address that this host has dialled.
     pub(crate) dialled: Option<SocketAddr>,
     /// The neighbour's observation of this host.
-    pub(crate) sighting: Sighting,
+    pub(crate) reflexive: ReflexiveAddress,
     /// Overlay MTU of the neighbour, in bytes.
     pub(crate) remote_mtu: Option<u32>,
     /// Prefix of the IPv6 addresses of the neighbour's containers.
     ipv6_prefix: Option<String>,
     /// Program and version; `None` for Weave Net 2.
     implementation: Option<String>,
-    /// Time and result of the latest [`Self::proved_length`].
-    proved: Option<(Now, u32)>,
+    /// Time and result of the latest [`Self::validated_length`].
+    validated: Option<(Now, u32)>,
     /// Whether the overlays are encrypted; `None` without a password.
     sealed: Option<bool>,
     /// Underlay route, once known.
@@ -99,10 +99,10 @@ pub struct PathStatus {
     pub fallback: Option<Fallback>,
     /// Whether sleeve is in use, and its frames go over TCP.
     pub is_over_tcp: bool,
-    /// Whether frames pass only while the daemon runs: by sleeve, or as ESP in UDP.
+    /// Whether frames pass only while the daemon runs: by sleeve, or with NAT-T.
     pub needs_daemon: bool,
     /// Whether frames skip this host's stack; `None` unless the fast path is in use.
-    pub is_direct: Option<bool>,
+    pub bypasses_stack: Option<bool>,
     /// Reason why frames take this host's stack, unless that is usual for this connection.
     pub detour: Option<String>,
     /// Reason why no overlay works any more.
@@ -110,7 +110,7 @@ pub struct PathStatus {
     /// Largest inner packet on the overlay called `name`, in bytes.
     pub mtu: u32,
     /// Reason why the fast path carries less than this host's overlay MTU.
-    pub narrow: Option<String>,
+    pub mtu_limited: Option<String>,
     /// Overlay MTU of the neighbour, in bytes.
     pub remote_mtu: Option<u32>,
     /// MTU of the underlay path, in bytes.
@@ -158,7 +158,7 @@ impl Neighbour {
         let assumed = is_weave_net.then(|| config.mtu.of_weave_net());
         let mut switch = Switch::new(now, switch)?;
         if !is_weave_net {
-            switch.enable_carriers(new.outbound);
+            switch.enable_transports(new.outbound);
         }
         Ok(Self {
             remote: new.features.name,
@@ -174,9 +174,9 @@ impl Neighbour {
             },
             switch,
             dialled: new.outbound.then_some(remote),
-            sighting: Sighting {
+            reflexive: ReflexiveAddress {
                 local,
-                seen: None,
+                mapped: None,
                 routers: None,
             },
             remote_mtu: remote_mtu.filter(|mtu| *mtu >= MIN_MTU).or(assumed),
@@ -184,7 +184,7 @@ impl Neighbour {
             implementation,
 
             sealed: config.is_encrypted.then_some(new.key.is_some()),
-            proved: None,
+            validated: None,
             route: None,
             problem: None,
             traffic_at: None,
@@ -307,7 +307,7 @@ impl Neighbour {
             let udp = self
                 .switch
                 .esp_outer()
-                .map_or("", |_| ", and ESP in UDP has longer headers");
+                .map_or("", |_| ", and NAT-T has longer headers");
             Some(format!("the path's MTU is {}{udp}", mtu + self.overhead()))
         }
     }
@@ -329,7 +329,7 @@ impl Neighbour {
         })
     }
 
-    /// Returns the size limits of sleeve on its present carrier.
+    /// Returns the size limits of sleeve on its present transport.
     pub(crate) fn sleeve_limits(&self, local_mtu: u32) -> Option<Limits> {
         if !self.switch.is_over_tcp() {
             return self.udp_limits(local_mtu);
@@ -352,33 +352,33 @@ impl Neighbour {
             local: self.path.local,
             remote: sleeve.remote(),
             limits: self.sleeve_limits(local_mtu)?,
-            carrier: if self.switch.is_over_tcp() {
-                Carrier::Tcp
+            transport: if self.switch.is_over_tcp() {
+                Transport::Tcp
             } else {
-                Carrier::Udp
+                Transport::Udp
             },
         })
     }
 
     /// Returns the length of the IP packet whose arrival a control message confirms, if the host has to know it: the VXLAN
     /// device believes every ICMP error, so a forged one may be what stops the fast path.
-    pub(crate) fn proved_length(&mut self, now: Now, message: (u8, u8), data: &[u8]) -> Option<u32> {
+    pub(crate) fn validated_length(&mut self, now: Now, message: (u8, u8), data: &[u8]) -> Option<u32> {
         /// Interval at which the same length is told again.
         const INTERVAL: Duration = Duration::from_secs(2);
         let mtu = self.switch.acknowledged_mtu(message, data)?;
         self.switch.fastdp().filter(|path| !path.usable())?;
         let bytes = u32::from(mtu) + u32::from(self.headers(self.is_encrypted()).mtu_overhead());
         let is_new = self
-            .proved
+            .validated
             .is_none_or(|(at, told)| at + INTERVAL <= now || told < bytes);
         if !is_new {
             return None;
         }
-        self.proved = Some((now, bytes));
+        self.validated = Some((now, bytes));
         Some(bytes)
     }
 
-    /// Returns whether the host's owner has left the direct way open.
+    /// Returns whether the host's owner allows stack bypass.
     fn may_skip_stack(&self) -> bool {
         !self.is_encrypted()
             && self
@@ -387,19 +387,19 @@ impl Neighbour {
                 .is_some_and(|route| route.needs_stack.is_none())
     }
 
-    /// Returns whether frames skip this host's stack. A neighbour that cannot prove the direct way gets it unproved.
-    fn sends_directly(&self) -> bool {
+    /// Returns whether frames skip this host's stack. If a neighbour cannot validate stack bypass, it is used without validation.
+    fn bypasses_on_send(&self) -> bool {
         self.may_skip_stack()
-            && (self.is_weave_net() || self.switch.fastdp().and_then(Path::direct) == Some(true))
+            && (self.is_weave_net() || self.switch.fastdp().and_then(Path::bypass) == Some(true))
     }
 
     /// Returns the kinds of the heartbeats that are due together (see [`Heartbeat::kind`]).
     pub(crate) fn heartbeat_kinds(&self) -> &'static [u16] {
         if self.may_skip_stack()
             && !self.is_weave_net()
-            && self.switch.fastdp().is_some_and(Path::tests_direct)
+            && self.switch.fastdp().is_some_and(Path::tests_bypass)
         {
-            &[Heartbeat::DIRECT, Heartbeat::PAIRED]
+            &[Heartbeat::BYPASS, Heartbeat::PAIRED]
         } else {
             &[0]
         }
@@ -408,9 +408,11 @@ impl Neighbour {
     /// Explains why the fast path takes this host's stack, or UDP.
     fn detour(&self) -> Option<String> {
         if self.switch.esp_outer().is_some() {
-            return Some("ESP goes in UDP, as IP protocol 50 does not pass for this host".to_owned());
+            return Some(
+                "ESP uses NAT-T, because native ESP (IP protocol 50) is blocked for this host".to_owned(),
+            );
         }
-        let has_failed = self.switch.fastdp()?.direct() == Some(false);
+        let has_failed = self.switch.fastdp()?.bypass() == Some(false);
         let failed = has_failed.then_some("packets that skip it do not reach the peer");
         let why = self.route.as_ref()?.needs_stack.as_deref().or(failed);
         why.filter(|why| !why.is_empty() && !self.is_encrypted())
@@ -432,11 +434,11 @@ impl Neighbour {
             vxlan_ifindex,
             mtu: self.mtu(local_mtu),
             // The VXLAN device does not fragment IPv6 packets.
-            narrow: self.switch.sleeve().is_some()
+            mtu_limited: self.switch.sleeve().is_some()
                 && (path.remote().is_ipv6() || !self.vxlan_limit(local_mtu).may_fragment),
             encrypted: self.is_encrypted(),
-            receives_directly: self.may_skip_stack(),
-            sends_directly: self.sends_directly(),
+            bypasses_on_receive: self.may_skip_stack(),
+            bypasses_on_send: self.bypasses_on_send(),
             macs: route.and_then(|route| route.dst_mac.zip(route.src_mac)),
             // The switch may keep a path that has been silent for a moment.
             usable: devices.is_some() && self.switch.overlay() == Some(Overlay::Fastdp),
@@ -481,7 +483,7 @@ impl Neighbour {
         });
         PathStatus {
             overlay,
-            is_direct: is_in_use.then(|| self.sends_directly()),
+            bypasses_stack: is_in_use.then(|| self.bypasses_on_send()),
             is_over_tcp: self.switch.is_over_tcp() && !is_in_use,
             needs_daemon: overlay == Some(Overlay::Sleeve) || self.switch.esp_outer().is_some(),
             detour: if is_in_use { self.detour() } else { None },
@@ -491,7 +493,7 @@ impl Neighbour {
             has_fast_path,
             fallback: if is_in_use { None } else { self.reason() },
             mtu: sleeve.map_or_else(|| self.mtu(local_mtu), |limits| limits.mtu.into()),
-            narrow: if is_fast {
+            mtu_limited: if is_fast {
                 self.mtu_limit_reason(local_mtu)
             } else {
                 None

@@ -22,17 +22,17 @@ use weave_types::connection::ConnectionError;
 use weave_types::fallback::Fallback;
 use weave_types::name::{PeerName, ShortId};
 
-use crate::distant::locator::{LOW_TTLS, Sighting};
-use crate::distant::{self, Distant, DistantStatus, FIRST_SESSION};
 use crate::esp::Message;
 use crate::forwarding::Forwarding;
 use crate::heartbeat::{self, ReceivedHeartbeat};
+use crate::indirect::gatherer::{LOW_TTLS, ReflexiveAddress};
+use crate::indirect::{self, FIRST_SESSION, Indirect, IndirectStatus};
 use crate::mtu::Mtu;
 use crate::neighbour::Neighbour;
 use crate::sleeve::forwarder::Forwarder;
 use crate::sleeve::stream::Step;
 use crate::sleeve::{PathEvent, Probe, SLEEVE, Session, SleeveConnection};
-use crate::switch::{Action, FASTDP, Protocol50, Switch};
+use crate::switch::{Action, FASTDP, NativeEsp, Switch};
 use crate::tables::Sources;
 use crate::{
     KernelCommand, PathCommand, PathInput, PathOutput, PathStatus, SendError, SleeveCommand, TunnelEvent,
@@ -42,7 +42,7 @@ use crate::{
 /// Time for which a notification about traffic outweighs a report without traffic, which may have been read earlier.
 const TRAFFIC_RACE: Duration = Duration::from_secs(1);
 
-/// Interval at which the topology is asked for the UID of a restarted distant peer: that alone changes no route.
+/// Interval at which the topology is asked for the UID of a restarted indirect peer: that alone changes no route.
 const RECHECK: Duration = Duration::from_millis(250);
 
 /// Overlays of this host.
@@ -100,28 +100,28 @@ pub struct Paths {
     /// Next deadline of each neighbour.
     timers: BTreeSet<(Now, ConnId)>,
     forwarding: Forwarding,
-    distant: Distant,
-    /// Whether frames for distant peers go in their sessions, and not from neighbour to neighbour.
+    indirect: Indirect,
+    /// Whether frames for indirect peers go in their sessions, and not from neighbour to neighbour.
     is_end_to_end: bool,
     /// Whether the keys of sessions are signed.
     is_signed: bool,
     /// Time at which the tables are computed again, as a session waits for the topology to have its daemon.
     recheck_at: Option<Now>,
-    /// Number of neighbours that know nothing of distant peers.
+    /// Number of neighbours that know nothing of indirect peers.
     older: usize,
     /// Whether [`Self::flush`] has to compute the tables.
     is_stale: bool,
-    /// Whether a peer has been expelled since then.
-    has_expelled: bool,
+    /// Whether a peer has been evicted since then.
+    has_evicted: bool,
     out: Vec<PathOutput>,
 }
 
 impl Paths {
-    /// Creates the paths of a host. `secrets` provides keys and tickets. `discovery`: direct paths are sought.
+    /// Creates the paths of a host. `secrets` provides keys and tickets. `discovery`: hole punching is enabled.
     #[must_use]
     pub fn new(now: Now, mut config: Config, secrets: SecretSource, discovery: bool) -> Self {
         Self {
-            distant: Distant::new(&config, secrets, !discovery),
+            indirect: Indirect::new(&config, secrets, !discovery),
             is_end_to_end: false,
             is_signed: false,
             recheck_at: None,
@@ -131,7 +131,7 @@ impl Paths {
             neighbours: BTreeMap::new(),
             timers: BTreeSet::new(),
             is_stale: true,
-            has_expelled: false,
+            has_evicted: false,
             out: Vec::new(),
         }
     }
@@ -161,15 +161,15 @@ impl Paths {
 
     /// Describes the path to a peer that is reached through others.
     #[must_use]
-    pub fn distant_status(&self, now: Now, peer: PeerName) -> DistantStatus {
+    pub fn indirect_status(&self, now: Now, peer: PeerName) -> IndirectStatus {
         let why = match () {
-            () if self.is_end_to_end => return self.distant.status(now, peer),
+            () if self.is_end_to_end => return self.indirect.status(now, peer),
             () if self.config.is_encrypted => {
                 "some host runs Weave Net or has no sleeve, so relays decrypt the frames"
             }
             () => "a direct path without a connection needs a password or host keys",
         };
-        DistantStatus {
+        IndirectStatus {
             direct: Err(why),
             mtu: None,
         }
@@ -178,16 +178,16 @@ impl Paths {
     /// Returns the addresses at which neighbours see this host, if they are not its own.
     #[must_use]
     pub fn translated_addresses(&self) -> BTreeSet<SocketAddr> {
-        self.distant.locator.translated().collect()
+        self.indirect.gatherer.translated().collect()
     }
 
-    /// Returns whether a neighbour knows nothing of distant peers, and so needs relays that decrypt.
+    /// Returns whether a neighbour knows nothing of indirect peers, and so needs relays that decrypt.
     #[must_use]
     pub fn has_older_neighbour(&self) -> bool {
         self.older > 0
     }
 
-    /// Returns whether frames for distant peers go in their sessions.
+    /// Returns whether frames for indirect peers go in their sessions.
     #[must_use]
     pub fn is_end_to_end(&self) -> bool {
         self.is_end_to_end
@@ -198,20 +198,20 @@ impl Paths {
         let is_end_to_end = is_possible && self.config.is_encrypted && self.config.has_sleeve;
         self.is_stale |= std::mem::replace(&mut self.is_end_to_end, is_end_to_end) != is_end_to_end;
         if !std::mem::replace(&mut self.is_signed, is_signed) && is_signed {
-            self.distant.renew(now);
+            self.indirect.renew(now);
         }
     }
 
     /// Handles a message of a peer that is in the topology.
-    pub fn on_message(&mut self, now: Now, from: PeerName, message: distant::message::Message) {
+    pub fn on_message(&mut self, now: Now, from: PeerName, message: indirect::message::Message) {
         if self.config.is_encrypted && self.config.has_sleeve {
-            self.distant.on_message(now, from, message);
+            self.indirect.on_message(now, from, message);
         }
     }
 
     /// Returns the outputs since the last call.
     pub fn take_outputs(&mut self) -> Vec<PathOutput> {
-        self.out.append(&mut self.distant.out);
+        self.out.append(&mut self.indirect.out);
         std::mem::take(&mut self.out)
     }
 
@@ -221,7 +221,7 @@ impl Paths {
         let timers = [
             self.timers.first().map(|(at, _)| *at),
             self.forwarding.next_deadline(),
-            self.distant.next_deadline(),
+            self.indirect.next_deadline(),
             self.recheck_at,
         ];
         timers.into_iter().flatten().min()
@@ -245,7 +245,7 @@ impl Paths {
                     outbound: new.outbound,
                     aes_gcm,
                 }),
-                labels: None,
+                session_ids: None,
                 strict_source: !neighbour.is_weave_net(),
                 ecn: !neighbour.is_weave_net(),
             };
@@ -259,9 +259,10 @@ impl Paths {
             .neighbours
             .values()
             .filter(|other| other.remote != neighbour.remote);
-        let may_use_udp = has_tunnel(&neighbour.path) && neighbour.switch.has_carriers() && remote.is_ipv4();
+        let may_use_udp =
+            has_tunnel(&neighbour.path) && neighbour.switch.has_transports() && remote.is_ipv4();
         if may_use_udp && others.any(|other| has_tunnel(&other.path)) {
-            neighbour.switch.doubt_protocol_50(Protocol50::Taken);
+            neighbour.switch.downgrade_native_esp(NativeEsp::Taken);
             neighbour.path.has_fast_path = false;
         }
         // The neighbour may have been launched again with other trusted subnets.
@@ -270,7 +271,7 @@ impl Paths {
                 && (hop.flags & NextHop::ENCRYPTED != 0) != new.key.is_some()
         });
         self.kernel(KernelCommand::Open(conn, neighbour.path.clone()));
-        self.older += usize::from(!neighbour.switch.has_carriers());
+        self.older += usize::from(!neighbour.switch.has_transports());
         self.neighbours.insert(conn, neighbour);
         self.is_stale = true;
         // This starts the neighbour's timer.
@@ -280,7 +281,7 @@ impl Paths {
     /// Stops the overlays of a connection that has ended.
     pub fn remove(&mut self, conn: ConnId) {
         if let Some(neighbour) = self.neighbours.remove(&conn) {
-            self.older -= usize::from(!neighbour.switch.has_carriers());
+            self.older -= usize::from(!neighbour.switch.has_transports());
             self.timers.remove(&(neighbour.deadline, conn));
             self.kernel(KernelCommand::Close(conn));
             self.sleeve(SleeveCommand::Remove(conn));
@@ -290,7 +291,7 @@ impl Paths {
 
     /// Keeps nothing for a peer that must not return, once its connection has been removed. `addresses` are those that it is
     /// known to have had, by which the next hops of an earlier daemon are recognised.
-    pub fn expel(&mut self, peer: PeerName, addresses: &[SocketAddr]) {
+    pub fn evict(&mut self, peer: PeerName, addresses: &[SocketAddr]) {
         let is_at = |hop: &NextHop| {
             addresses
                 .iter()
@@ -298,9 +299,9 @@ impl Paths {
         };
         self.forwarding.forget_next_hops(is_at);
         self.forwarding.forget_peer(peer);
-        self.distant.forget(peer);
+        self.indirect.forget(peer);
         self.is_stale = true;
-        self.has_expelled = true;
+        self.has_evicted = true;
     }
 
     /// Notes that routes or short IDs of the mesh have changed.
@@ -311,7 +312,8 @@ impl Paths {
     /// Handles a control message of an overlay that arrived over TCP.
     pub fn on_control(&mut self, now: Now, mesh: &Mesh, conn: ConnId, (index, tag): (u8, u8), data: &[u8]) {
         let neighbour = self.neighbours.get_mut(&conn);
-        if let Some(bytes) = neighbour.and_then(|neighbour| neighbour.proved_length(now, (index, tag), data))
+        if let Some(bytes) =
+            neighbour.and_then(|neighbour| neighbour.validated_length(now, (index, tag), data))
         {
             self.kernel(KernelCommand::Carries(conn, bytes));
         }
@@ -324,10 +326,10 @@ impl Paths {
             PathInput::Heartbeat(heartbeat) => self.on_heartbeat(now, mesh, &heartbeat),
             PathInput::HeartbeatSent(conn, result) => self.on_heartbeat_sent(conn, result),
             PathInput::Sleeve(conn, event) if conn >= FIRST_SESSION => {
-                self.distant.on_sleeve(now, conn, event)
+                self.indirect.on_sleeve(now, conn, event)
             }
             PathInput::Sleeve(conn, PathEvent::Probe(probe, from)) => self.on_probe(conn, probe, from),
-            PathInput::Addresses(addresses) => self.distant.locator.addresses = addresses,
+            PathInput::Addresses(addresses) => self.indirect.gatherer.addresses = addresses,
             PathInput::Sleeve(conn, PathEvent::TooBig { path_mtu }) => {
                 // The kernel believes any ICMP error, so only the route's own MTU is certain.
                 let route = self.neighbours.get(&conn).and_then(|n| n.route.as_ref());
@@ -377,45 +379,46 @@ impl Paths {
         for conn in due {
             self.drive(now, mesh, conn, |switch| switch.tick(now));
         }
-        self.distant.tick(now);
+        self.indirect.tick(now);
         self.is_stale |= self.next_deadline().is_some_and(|at| at <= now);
     }
 
     /// Replaces the forwarding tables, once for all changes since the last call.
     pub fn flush(&mut self, now: Now, mesh: &mut Mesh) {
-        if !(std::mem::take(&mut self.is_stale) | std::mem::take(&mut self.distant.is_changed)) {
+        if !(std::mem::take(&mut self.is_stale) | std::mem::take(&mut self.indirect.is_changed)) {
             return;
         }
-        let sightings = self.neighbours.values().map(|n| Sighting {
-            seen: if n.switch.is_over_tcp() {
+        let reflexive_addresses = self.neighbours.values().map(|n| ReflexiveAddress {
+            mapped: if n.switch.is_over_tcp() {
                 None
             } else {
-                n.sighting.seen
+                n.reflexive.mapped
             },
-            ..n.sighting
+            ..n.reflexive
         });
-        self.distant.terms.uid = mesh.own().map_or(0, |own| own.uid);
-        self.distant.set_sightings(now, sightings.collect());
-        let distant = mesh
+        self.indirect.params.uid = mesh.own().map_or(0, |own| own.uid);
+        self.indirect
+            .set_reflexive_addresses(now, reflexive_addresses.collect());
+        let indirect = mesh
             .unicast_routes()
             .filter(|(to, via)| self.is_end_to_end && via.is_some_and(|via| via != *to));
-        let distant: BTreeSet<PeerName> = distant.map(|(to, _)| to).collect();
-        self.distant.set_peers(now, &distant);
-        let mut sessions = distant
+        let indirect: BTreeSet<PeerName> = indirect.map(|(to, _)| to).collect();
+        self.indirect.set_peers(now, &indirect);
+        let mut sessions = indirect
             .iter()
-            .filter(|name| self.distant.session(**name).is_some())
+            .filter(|name| self.indirect.session(**name).is_some())
             .filter_map(|name| mesh.peer(*name));
         self.recheck_at = sessions
-            .any(|peer| !self.distant.is_with(peer.name, peer.uid))
+            .any(|peer| !self.indirect.is_with(peer.name, peer.uid))
             .then(|| now + RECHECK);
         // Sleeve must know a session before a table names it.
-        self.out.append(&mut self.distant.out);
+        self.out.append(&mut self.indirect.out);
         let floods = mesh.broadcast_routes();
         let sources = Sources {
             config: &self.config,
             mesh,
             neighbours: &self.neighbours,
-            distant: self.is_end_to_end.then_some(&self.distant),
+            indirect: self.is_end_to_end.then_some(&self.indirect),
             mtu: self.mtu().bytes(),
         };
         let view = sources.view(floods);
@@ -424,7 +427,7 @@ impl Paths {
             let tables = self.forwarding.update(now, &view);
             self.kernel(KernelCommand::Tables(tables));
         }
-        if std::mem::take(&mut self.has_expelled) {
+        if std::mem::take(&mut self.has_evicted) {
             self.kernel(KernelCommand::DropUnusedTunnels);
         }
     }
@@ -497,15 +500,15 @@ impl Paths {
             Action::Esp(Message::Refused) => {
                 self.give_up_esp(now, mesh, conn, "the peer cannot use ESP; its status shows why")
             }
-            Action::EspInUdp | Action::Esp(Message::InUdp) => {
+            Action::StartNatT | Action::Esp(Message::NatT) => {
                 let Some(alias) = mesh.short_id_of(neighbour.remote).map(crate::esp::alias) else {
                     return;
                 };
                 let Some(mut actions) = neighbour.switch.restart_in_udp(now, alias) else {
                     return;
                 };
-                if action == Action::EspInUdp {
-                    actions.extend(neighbour.switch.send_esp(&Message::InUdp));
+                if action == Action::StartNatT {
+                    actions.extend(neighbour.switch.send_esp(&Message::NatT));
                 }
                 neighbour.path.remote.set_ip(alias);
                 neighbour.path.outer = neighbour.switch.esp_outer();
@@ -525,20 +528,20 @@ impl Paths {
                 }
             }
             Action::Stream(step) => {
-                let ticket = (step == Step::Offer).then(|| self.distant.random());
+                let ticket = (step == Step::Offer).then(|| self.indirect.random());
                 if let Some(ticket) = ticket {
                     self.sleeve(SleeveCommand::Expect(conn, ticket));
                 }
                 self.drive(now, mesh, conn, |switch| switch.send_ticket(ticket));
             }
-            Action::Seen(seen) => {
-                neighbour.sighting.seen = Some(seen);
-                neighbour.sighting.routers = None;
+            Action::ReflexiveAddress(mapped) => {
+                neighbour.reflexive.mapped = Some(mapped);
+                neighbour.reflexive.routers = None;
                 self.is_stale = true;
                 // The replies show how many routers lie between this host and one beyond its NAT.
-                let is_translated = neighbour.is_encrypted() && seen.ip() != neighbour.path.local;
+                let is_translated = neighbour.is_encrypted() && mapped.ip() != neighbour.path.local;
                 if is_translated {
-                    neighbour.switch.doubt_protocol_50(Protocol50::Translated);
+                    neighbour.switch.downgrade_native_esp(NativeEsp::Translated);
                 }
                 if is_translated && let Some(to) = neighbour.switch.sleeve().and_then(Forwarder::remote) {
                     for ttl in LOW_TTLS {
@@ -577,9 +580,9 @@ impl Paths {
     fn on_probe(&mut self, conn: ConnId, probe: Probe, from: SocketAddr) {
         if !probe.is_reply {
             self.sleeve(SleeveCommand::Probe(conn, from, Probe::reply(probe.token), None));
-        } else if let Some(Neighbour { sighting, .. }) = self.neighbours.get_mut(&conn) {
+        } else if let Some(Neighbour { reflexive, .. }) = self.neighbours.get_mut(&conn) {
             let routers = u8::try_from(probe.token.saturating_sub(1)).ok();
-            sighting.routers = routers.into_iter().chain(sighting.routers).min();
+            reflexive.routers = routers.into_iter().chain(reflexive.routers).min();
             self.is_stale = true;
         }
     }

@@ -2,7 +2,7 @@
 //! preferred overlay that works. No I/O.
 //!
 //! # States
-//! The selected overlay is *none* at first and after ESP restarts in UDP, otherwise *fastdp* or *sleeve*.
+//! The selected overlay is *none* at first and after ESP restarts with NAT-T, otherwise *fastdp* or *sleeve*.
 //! Sleeve's frames go over UDP, or over TCP while UDP fails and a stream is open.
 //!
 //! # Invariants
@@ -25,7 +25,7 @@ use super::heartbeat::{self, CONTROL_ACK, Path, ReceivedHeartbeat};
 use super::heartbeat_timing::Intervals;
 use super::sleeve::forwarder::{self, Forwarder};
 use super::sleeve::headers::Headers;
-use super::sleeve::proof::Proof;
+use super::sleeve::liveness::LivenessCheck;
 use super::sleeve::stream::{Step, Stream};
 use super::sleeve::{PathEvent, SLEEVE, SpecialFrame};
 
@@ -37,20 +37,20 @@ pub(crate) const CONTROL_HEARTBEAT_STATUS: u8 = 0x40;
 /// Tag of the control message that reports whether the sender has traffic on the path: one byte. Traffic is assumed
 /// until the first report. Heartbeats are frequent while either end has traffic.
 pub(crate) const CONTROL_TRAFFIC: u8 = 0x41;
-/// Tag of the control message that reports whether the other end's heartbeats arrive by the direct way: one byte. Only
+/// Tag of the control message that reports whether the other end's heartbeats arrive by stack bypass: one byte. Only
 /// a peer that sends such heartbeats gets it.
-pub(crate) const CONTROL_DIRECT: u8 = 0x46;
+pub(crate) const CONTROL_BYPASS: u8 = 0x46;
 /// Tag of the control message of sleeve that reports whether the sender's tests fail: one byte. The host whose firewall drops
 /// them would not know otherwise. Only for peers that support [`CONTROL_HEARTBEAT_STATUS`].
 const CONTROL_FAILING: u8 = 0x47;
 /// Tag of the control message of sleeve that reports the source of the other end's heartbeats, as text (wire.md 14.4).
-const CONTROL_SEEN: u8 = 0x48;
+const CONTROL_REFLEXIVE: u8 = 0x48;
 /// Tag of the control message of sleeve that has a ticket for a TCP stream, or asks for one (wire.md 14.1).
 const CONTROL_STREAM: u8 = 0x49;
-/// Time after the last frame for which sleeve counts as in use beside the fast path, as it carries the pieces of distant peers.
+/// Time after the last frame for which sleeve counts as in use beside the fast path, as it carries the fragments of indirect peers.
 const RELAYING: Duration = Duration::from_secs(30);
 /// Time for which ESP must have failed while sleeve works, before it goes in UDP. Without UDP it outlives the daemon.
-const ESP_PATIENCE: Duration = Duration::from_secs(10);
+const ESP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest time without a heartbeat on any path. Then the connection is closed, and dialled again.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -68,11 +68,11 @@ pub enum Action {
     /// Remote address or limits of sleeve have changed.
     SleeveChanged,
     /// Start the fast path anew with `Switch::restart_in_udp`, and tell the remote.
-    EspInUdp,
+    StartNatT,
     /// Take a step towards a TCP stream.
     Stream(Step),
     /// The remote sees this host's packets come from this address.
-    Seen(SocketAddr),
+    ReflexiveAddress(SocketAddr),
     /// Send a control message over TCP (wire.md 7.4).
     Control {
         /// Index of the overlay in the list of common overlays.
@@ -113,9 +113,9 @@ pub struct SwitchConfig<'a> {
 #[error("no overlays in common with peer")]
 pub struct NoCommonOverlay;
 
-/// What is known about ESP as IP protocol 50. It has no ports, so NAT can pass it for one host only.
+/// What is known about native ESP (IP protocol 50). It has no ports, so NAT can pass it for one host only.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Protocol50 {
+pub(crate) enum NativeEsp {
     /// Once it has passed, a failure is an outage, and no reason to give it up.
     Lasting,
     /// It passes NAT, whose router may give it to another host at any time.
@@ -130,7 +130,7 @@ pub struct Switch {
     conn_uid: u64,
     fastdp: Option<(u8, Path)>,
     sleeve: Option<(u8, Forwarder)>,
-    proof: Proof,
+    liveness: LivenessCheck,
     /// Latest [`CONTROL_FAILING`] that this host has sent.
     reported_failing: bool,
     /// Latest [`CONTROL_FAILING`] that this host has received.
@@ -156,17 +156,17 @@ pub struct Switch {
     stream: Option<Stream>,
     /// Whether sleeve's frames go over the stream.
     is_over_tcp: bool,
-    /// Whether sleeve delivers, on either carrier, as far as is known.
+    /// Whether sleeve delivers, on either transport, as far as is known.
     has_sleeve: bool,
     /// Time of the latest report that sleeve has sent frames.
     sleeve_traffic_at: Option<Now>,
-    /// Content of the latest [`CONTROL_SEEN`] that this host has sent.
-    seen: Option<SocketAddr>,
-    /// Destination of ESP in UDP, once the fast path uses that.
+    /// Content of the latest [`CONTROL_REFLEXIVE`] that this host has sent.
+    mapped: Option<SocketAddr>,
+    /// Destination of NAT-T, once the fast path uses that.
     esp_outer: Option<SocketAddr>,
     /// Time since which only sleeve has worked, although there are keys for ESP.
     esp_fails_since: Option<Now>,
-    protocol_50: Protocol50,
+    native_esp: NativeEsp,
 }
 
 impl Switch {
@@ -221,7 +221,7 @@ impl Switch {
             conn_uid: config.conn_uid,
             fastdp,
             sleeve,
-            proof: Proof::default(),
+            liveness: LivenessCheck::default(),
             reported_failing: false,
             peer_is_failing: false,
             fastdp_unavailable,
@@ -238,24 +238,24 @@ impl Switch {
             is_over_tcp: false,
             has_sleeve: false,
             sleeve_traffic_at: None,
-            seen: None,
+            mapped: None,
             esp_outer: None,
             esp_fails_since: None,
-            protocol_50: Protocol50::Lasting,
+            native_esp: NativeEsp::Lasting,
         })
     }
 
     /// Enables what needs weave at both ends. `is_outbound`: this host has dialled.
-    pub(crate) fn enable_carriers(&mut self, is_outbound: bool) {
+    pub(crate) fn enable_transports(&mut self, is_outbound: bool) {
         self.stream = self.sleeve().map(|_| Stream::new(is_outbound));
     }
 
-    /// Returns whether both ends have sleeve with all its carriers.
-    pub(crate) fn has_carriers(&self) -> bool {
+    /// Returns whether both ends have sleeve with all its transports.
+    pub(crate) fn has_transports(&self) -> bool {
         self.stream.is_some()
     }
 
-    /// Returns whether pieces that are sent to the remote can be expected to arrive.
+    /// Returns whether fragments that are sent to the remote can be expected to arrive.
     pub(crate) fn can_relay(&self) -> bool {
         self.has_sleeve
     }
@@ -265,9 +265,9 @@ impl Switch {
         self.esp_outer
     }
 
-    /// Lowers the expectations of protocol 50.
-    pub(crate) fn doubt_protocol_50(&mut self, known: Protocol50) {
-        self.protocol_50 = self.protocol_50.max(known);
+    /// Records that native ESP is less reliable than assumed.
+    pub(crate) fn downgrade_native_esp(&mut self, known: NativeEsp) {
+        self.native_esp = self.native_esp.max(known);
     }
 
     /// Replaces the fast path by one whose ESP goes to sleeve's address (wire.md 14.6), if that is possible. It waits for keys.
@@ -275,8 +275,8 @@ impl Switch {
         let outer = self
             .sleeve()?
             .remote()
-            .filter(|outer| outer.is_ipv4() && self.has_carriers())?;
-        self.fastdp.as_mut()?.1 = Path::new(now, self.conn_uid, alias, Intervals::QUICK).in_doubt();
+            .filter(|outer| outer.is_ipv4() && self.has_transports())?;
+        self.fastdp.as_mut()?.1 = Path::new(now, self.conn_uid, alias, Intervals::QUICK).into_suspect();
         // The remote has just shown that it is alive, so frames go by sleeve meanwhile.
         self.esp_outer = Some(outer);
         self.esp_fails_since = None;
@@ -285,7 +285,7 @@ impl Switch {
         Some(self.apply(now, vec![heartbeat::Action::Changed], Vec::new()))
     }
 
-    /// Asks for ESP in UDP if only sleeve's address works, or if NAT has changed that address.
+    /// Asks for NAT-T if only sleeve's address works, or if NAT has changed that address.
     fn watch_esp(&mut self, now: Now, actions: &mut Vec<Action>) {
         let is_measured =
             |sleeve: &&Forwarder| sleeve.usable() && !sleeve.is_searching() && !self.is_over_tcp;
@@ -294,21 +294,21 @@ impl Switch {
             .filter(is_measured)
             .and_then(Forwarder::remote)
             .filter(SocketAddr::is_ipv4);
-        let is_taken = self.esp_outer.is_none() && self.protocol_50 == Protocol50::Taken;
+        let is_taken = self.esp_outer.is_none() && self.native_esp == NativeEsp::Taken;
         let has_failed = self.encrypted
             && (is_taken || !self.awaits_keys)
             && self.overlay == Some(Overlay::Sleeve)
             && self.fastdp.is_some();
         let has_passed = self.esp_outer.is_none()
-            && self.protocol_50 == Protocol50::Lasting
+            && self.native_esp == NativeEsp::Lasting
             && self.fastdp().is_some_and(Path::established);
         let is_untried =
-            has_failed && !has_passed && self.has_carriers() && outer.is_some() && outer != self.esp_outer;
+            has_failed && !has_passed && self.has_transports() && outer.is_some() && outer != self.esp_outer;
         self.esp_fails_since = is_untried.then(|| self.esp_fails_since.unwrap_or(now));
         actions.extend(
             self.esp_fails_since
-                .take_if(|since| is_taken || *since + ESP_PATIENCE <= now)
-                .map(|_| Action::EspInUdp),
+                .take_if(|since| is_taken || *since + ESP_TIMEOUT <= now)
+                .map(|_| Action::StartNatT),
         );
     }
 
@@ -359,11 +359,11 @@ impl Switch {
             Overlay::Fastdp if self.fastdp()?.usable() => None,
             Overlay::Fastdp => Some("the peer does not answer on sleeve"),
             Overlay::Sleeve if self.stream.as_ref().is_some_and(|stream| stream.is_open) => None,
-            Overlay::Sleeve if self.proof.has_failed() => {
-                Some("packets of full size do not reach the peer by sleeve")
+            Overlay::Sleeve if self.liveness.has_failed() => {
+                Some("full-size packets do not reach the peer by sleeve")
             }
             Overlay::Sleeve if self.peer_is_failing => {
-                Some("the peer's packets of full size do not arrive by sleeve")
+                Some("the peer's full-size packets do not arrive by sleeve")
             }
             Overlay::Sleeve => self.sleeve()?.problem().map(|_| "no heartbeats arrive by sleeve"),
         }
@@ -379,7 +379,7 @@ impl Switch {
 
     /// Sets the length of the longest packet that containers send by sleeve, in bytes.
     pub fn set_sleeve_mtu(&mut self, mtu: u16) {
-        self.proof.mtu = mtu;
+        self.liveness.mtu = mtu;
     }
 
     /// Reason why the fast path does not work, or `None` if it does.
@@ -388,7 +388,7 @@ impl Switch {
         let Some((_, path)) = &self.fastdp else {
             return self.fastdp_unavailable.clone();
         };
-        if self.esp_outer.is_none() && self.protocol_50 == Protocol50::Taken {
+        if self.esp_outer.is_none() && self.native_esp == NativeEsp::Taken {
             return Some(Fallback::SharedAddress);
         }
         if self.awaits_keys {
@@ -454,7 +454,7 @@ impl Switch {
         fastdp
             .into_iter()
             .chain(sleeve)
-            .chain(self.proof.next_deadline())
+            .chain(self.liveness.next_deadline())
             .chain(self.stream.as_ref().and_then(Stream::next_deadline))
             .min()
             .map_or(dead, |at| at.min(dead))
@@ -478,16 +478,16 @@ impl Switch {
             .unwrap_or_default();
         let mut sleeve = self.sleeve.as_mut().map(|(_, f)| f.tick(now)).unwrap_or_default();
         let is_tested = self.uses_sleeve(now) && self.sleeve().is_some_and(Forwarder::established);
-        if self.proof.tick(now, is_tested) {
+        if self.liveness.tick(now, is_tested) {
             let heartbeat = SpecialFrame::Heartbeat {
                 conn_uid: self.conn_uid,
             };
             sleeve.extend(
-                (self.has_carriers() && self.proof.is_in_doubt())
+                (self.has_transports() && self.liveness.is_suspect())
                     .then_some(forwarder::Action::Send(heartbeat)),
             );
             sleeve.push(forwarder::Action::Send(SpecialFrame::MtuTest {
-                mtu: self.proof.mtu,
+                mtu: self.liveness.mtu,
             }));
         }
         self.apply(now, fastdp, sleeve)
@@ -495,7 +495,7 @@ impl Switch {
 
     fn uses_sleeve(&self, now: Now) -> bool {
         self.overlay == Some(Overlay::Sleeve)
-            || self.has_carriers() && self.sleeve_traffic_at.is_some_and(|at| now < at + RELAYING)
+            || self.has_transports() && self.sleeve_traffic_at.is_some_and(|at| now < at + RELAYING)
     }
 
     /// Handles a heartbeat received on the fast path.
@@ -507,7 +507,7 @@ impl Switch {
         if self.encrypted && received.from != path.remote() {
             return Vec::new();
         }
-        if received.conn_uid == self.conn_uid && received.kind != Heartbeat::DIRECT {
+        if received.conn_uid == self.conn_uid && received.kind != Heartbeat::BYPASS {
             self.last_heartbeat = now;
         }
         let fastdp = path.on_heartbeat(now, received);
@@ -532,15 +532,15 @@ impl Switch {
         match (event, &mut self.stream) {
             (PathEvent::Heartbeat { conn_uid, from }, stream) if conn_uid == self.conn_uid => {
                 self.last_heartbeat = now;
-                let is_news = stream.is_some() && self.seen.replace(from) != Some(from);
+                let is_news = stream.is_some() && self.mapped.replace(from) != Some(from);
                 report = is_news.then(|| Action::Control {
                     index: *index,
-                    tag: CONTROL_SEEN,
+                    tag: CONTROL_REFLEXIVE,
                     data: from.to_string().into(),
                 });
             }
             (PathEvent::Traffic, _) => {
-                self.proof.on_traffic(now);
+                self.liveness.on_traffic(now);
                 self.sleeve_traffic_at = Some(now);
             }
             (PathEvent::Stream(is_open), Some(stream)) => stream.is_open = is_open,
@@ -565,8 +565,8 @@ impl Switch {
                 (CONTROL_HEARTBEAT_STATUS, Some(receives)) if self.quick => {
                     self.on_reception_report(now, *receives != 0)
                 }
-                (CONTROL_DIRECT, Some(arrives)) => {
-                    let actions = path.on_direct_report(*arrives != 0);
+                (CONTROL_BYPASS, Some(arrives)) => {
+                    let actions = path.on_bypass_report(*arrives != 0);
                     self.apply(now, actions, Vec::new())
                 }
                 (CONTROL_TRAFFIC, Some(traffic)) => {
@@ -578,7 +578,7 @@ impl Switch {
             };
         }
         if let Some(mtu) = self.acknowledged_mtu((index, tag), data) {
-            self.proof.on_acknowledged(mtu);
+            self.liveness.on_acknowledged(mtu);
         }
         if let Some((_, forwarder)) = self.sleeve.as_mut().filter(|(at, _)| *at == index) {
             if tag == CONTROL_FAILING {
@@ -586,7 +586,11 @@ impl Switch {
             }
             let own = self.stream.as_mut().and_then(|stream| match tag {
                 CONTROL_STREAM => stream.on_message(now, data).map(Action::Stream),
-                CONTROL_SEEN => str::from_utf8(data).ok()?.parse().ok().map(Action::Seen),
+                CONTROL_REFLEXIVE => str::from_utf8(data)
+                    .ok()?
+                    .parse()
+                    .ok()
+                    .map(Action::ReflexiveAddress),
                 _ => None,
             });
             let actions = forwarder.on_control(now, tag, data);
@@ -643,8 +647,8 @@ impl Switch {
                 heartbeat::Action::ReportTraffic(traffic) => {
                     actions.push(control(fastdp_index, CONTROL_TRAFFIC, vec![traffic.into()]));
                 }
-                heartbeat::Action::ReportDirect(arrives) => {
-                    actions.push(control(fastdp_index, CONTROL_DIRECT, vec![arrives.into()]));
+                heartbeat::Action::ReportBypass(arrives) => {
+                    actions.push(control(fastdp_index, CONTROL_BYPASS, vec![arrives.into()]));
                 }
                 heartbeat::Action::Established => established = true,
                 heartbeat::Action::Changed => changed = true,
@@ -673,9 +677,9 @@ impl Switch {
             actions.push(Action::Changed);
         }
         self.select_overlay(now, &mut actions);
-        self.select_carrier(now, &mut actions);
+        self.select_transport(now, &mut actions);
         self.watch_esp(now, &mut actions);
-        let is_failing = self.quick && self.proof.is_lasting();
+        let is_failing = self.quick && self.liveness.is_lasting();
         if std::mem::replace(&mut self.reported_failing, is_failing) != is_failing {
             actions.push(control(sleeve_index, CONTROL_FAILING, vec![is_failing.into()]));
         }
@@ -684,8 +688,8 @@ impl Switch {
     }
 
     /// Moves sleeve's frames to TCP while UDP does not deliver them, and asks for the stream if they need it.
-    fn select_carrier(&mut self, now: Now, actions: &mut Vec<Action>) {
-        let udp_works = self.sleeve().is_some_and(Forwarder::usable) && !self.proof.has_failed();
+    fn select_transport(&mut self, now: Now, actions: &mut Vec<Action>) {
+        let udp_works = self.sleeve().is_some_and(Forwarder::usable) && !self.liveness.has_failed();
         let is_needed = !udp_works
             && (self.overlay != Some(Overlay::Fastdp)
                 || self.uses_sleeve(now)
@@ -750,7 +754,7 @@ impl Switch {
             }
         }
         if (before, self.overlay) == (Some(Overlay::Fastdp), Some(Overlay::Sleeve)) {
-            self.proof.doubt(now);
+            self.liveness.mark_suspect(now);
         }
         if let Some((_, sleeve)) = &mut self.sleeve {
             sleeve.set_standby(now, self.overlay == Some(Overlay::Fastdp));

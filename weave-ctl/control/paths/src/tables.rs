@@ -9,8 +9,8 @@ use weave_mesh::routes::Tree;
 use weave_types::name::PeerName;
 
 use crate::Config;
-use crate::distant::Distant;
 use crate::forwarding::{Overlay, SleevePath, View};
+use crate::indirect::Indirect;
 use crate::neighbour::Neighbour;
 use crate::sleeve::{FloodTree, NextHop, Tables};
 
@@ -19,8 +19,8 @@ pub(crate) struct Sources<'a> {
     pub(crate) config: &'a Config,
     pub(crate) mesh: &'a Mesh,
     pub(crate) neighbours: &'a BTreeMap<ConnId, Neighbour>,
-    /// Sessions with distant peers; `None` unless keys are end to end.
-    pub(crate) distant: Option<&'a Distant>,
+    /// Sessions with indirect peers; `None` unless keys are end to end.
+    pub(crate) indirect: Option<&'an Indirect>,
     /// Overlay MTU, in bytes.
     pub(crate) mtu: u32,
 }
@@ -63,26 +63,26 @@ impl Sources<'_> {
             floods,
             orphans: orphans.map(|peer| peer.name).collect(),
         };
-        if let Some(distant) = self.distant {
-            self.bypass_relays(distant, &mut view);
+        if let Some(indirect) = self.indirect {
+            self.bypass_relays(indirect, &mut view);
         }
         view
     }
 
-    /// Makes each distant peer a next hop of its own, so that no host passes on frames that it can read. Each host then sends
+    /// Makes each indirect peer a next hop of its own, so that no host passes on frames that it can read. Each host then sends
     /// its floods to all peers itself.
-    fn bypass_relays(&self, distant: &Distant, view: &mut View) {
+    fn bypass_relays(&self, indirect: &Indirect, view: &mut View) {
         let mut reached = Vec::new();
         for (to, via) in view.routes.iter_mut().filter(|(to, via)| to != via) {
             let has_relay = view.overlays.contains_key(&std::mem::replace(via, *to));
             // A new connection may be there before its route.
             if !view.overlays.contains_key(to)
                 && has_relay
-                && let Some((_, mtu)) = distant.session(*to)
+                && let Some((_, mtu)) = indirect.session(*to)
                 && self
                     .mesh
                     .peer(*to)
-                    .is_some_and(|peer| distant.is_with(*to, peer.uid))
+                    .is_some_and(|peer| indirect.is_with(*to, peer.uid))
             {
                 view.overlays.insert(*to, Overlay::Sleeve);
                 view.sleeve_paths.insert(
@@ -136,16 +136,16 @@ impl Sources<'_> {
             })
         });
         for peer in view.overlays.keys() {
-            if let Some((conn, _)) = self.distant.and_then(|distant| distant.session(*peer)) {
+            if let Some((conn, _)) = self.indirect.and_then(|indirect| indirect.session(*peer)) {
                 hops.entry(*peer).or_insert(NextHop::Sleeve(conn));
             }
         }
-        let carriers =
-            self.by_name(|conn, n| n.switch.has_carriers().then_some((conn, n.switch.can_relay())));
+        let transports =
+            self.by_name(|conn, n| n.switch.has_transports().then_some((conn, n.switch.can_relay())));
         // The mesh needs up to a minute to give up a relay that hangs, so another common neighbour stands in.
         let relay = |to: PeerName, via: PeerName| {
-            let &(conn, works) = carriers.get(&via)?;
-            let mut others = carriers.iter().filter(|(_, (_, works))| *works);
+            let &(conn, works) = transports.get(&via)?;
+            let mut others = transports.iter().filter(|(_, (_, works))| *works);
             let other = (!works && via != to).then(|| {
                 others.find(|(name, _)| {
                     self.mesh

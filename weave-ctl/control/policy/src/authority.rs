@@ -1,4 +1,4 @@
-//! Authority over records in a network with host keys (wire.md 13.6): admins publish documents, and each member the labels of
+//! Authority over records in a cluster with host keys (wire.md 13.6): admins publish documents, and each member the labels of
 //! its own containers.
 
 use std::collections::BTreeSet;
@@ -67,8 +67,8 @@ impl Records {
         if let Some(roster) = self.locked() {
             let is_by_admin = |entry: &Entry| entry.signer.is_some_and(|key| roster.is_admin(key));
             let by_admins = entries.iter().filter(|entry| is_by_admin(entry));
-            let latest = by_admins.map(|entry| entry.stamp).max();
-            entries.retain(|entry| is_by_admin(entry) || Some(entry.stamp) > latest);
+            let latest = by_admins.map(|entry| entry.version).max();
+            entries.retain(|entry| is_by_admin(entry) || Some(entry.version) > latest);
         }
         entries
     }
@@ -77,7 +77,7 @@ impl Records {
     /// records that this one lacks now: those that the removed ones had replaced, and those that were refused.
     pub fn set_credentials(&mut self, credentials: Arc<Credentials>) -> bool {
         self.credentials = Some(Arc::clone(&credentials));
-        // An admin that answers its revocation must not be able to open the network by voiding the other's policies.
+        // An admin that answers its revocation must not be able to open the cluster by voiding the other's policies.
         let is_contested = |entry: &Entry| {
             entry.document.is_some()
                 && entry
@@ -87,7 +87,7 @@ impl Records {
         let is_void = |entry: &&Entry| !self.is_authorised(entry) && !is_contested(entry);
         let void = Vec::from_iter(self.entries.values().filter(is_void).map(Entry::key));
         for key in &void {
-            // The founder of a network keeps the policies that it had before.
+            // The creator of a cluster keeps the policies that it had before.
             let unsigned = self
                 .entries
                 .get(key)

@@ -42,12 +42,12 @@ fn roster(is_locked: bool) -> Roster {
         )
     };
     let create = if is_locked {
-        Roster::found
+        Roster::create
     } else {
-        Roster::found_unlocked
+        Roster::create_unlocked
     };
-    let founded = create(&secret(0), (secret(ADMIN).public(), host(ADMIN))).unwrap();
-    founded
+    let created = create(&secret(0), (secret(ADMIN).public(), host(ADMIN))).unwrap();
+    created
         .with([admit(MEMBER), admit(OBSERVER)].iter().map(String::as_str))
         .unwrap()
 }
@@ -126,14 +126,14 @@ fn labels_count_only_from_their_host_and_for_its_own_addresses() {
 }
 
 #[test]
-fn the_founder_keeps_its_earlier_policies() {
+fn the_creator_keeps_its_earlier_policies() {
     let mut records = publisher(ADMIN, None);
     apply(&mut records);
     let host = Applicant {
         name: name(ADMIN),
         nickname: String::new(),
     };
-    let alone = Roster::found(&secret(0), (secret(ADMIN).public(), host)).unwrap();
+    let alone = Roster::create(&secret(0), (secret(ADMIN).public(), host)).unwrap();
     records.set_credentials(Arc::new(Credentials::new(secret(ADMIN), alone)));
     assert_eq!(observe(&records).documents().count(), 1);
 }

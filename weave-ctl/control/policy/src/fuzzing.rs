@@ -86,5 +86,5 @@ pub fn sample_records() -> Vec<u8> {
     let mut records = no_records();
     let _ = yaml::parse("file", DOCUMENTS).and_then(|documents| records.apply(1, documents));
     let mut channel = PolicyChannel::new(records);
-    channel.records(&mut channel.stamps(), usize::MAX)
+    channel.records(&mut channel.versions(), usize::MAX)
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use weave_mesh::channel::ChannelContext;
-use weave_mesh::reconcile::Stamp;
+use weave_mesh::reconcile::Version;
 use weave_mesh::record_set::{Keys, RecordSet};
 use weave_mesh::records::{Limits, Provenance, Standing};
 use weave_mesh::serial;
@@ -131,7 +131,7 @@ impl PolicyChannel {
     pub fn delivery(&self, is_reachable: impl Fn(PeerName) -> bool) -> Delivery {
         let version = |key: &u64| {
             let entry = self.records.entries.get(key)?;
-            (entry.record.origin == self.records.own).then_some((*key, entry.stamp.version))
+            (entry.record.origin == self.records.own).then_some((*key, entry.version.number))
         };
         let hosts = self.records.hosts().into_keys();
         Delivery {
@@ -193,7 +193,7 @@ impl PolicyChannel {
         let entry = Entry::decode(line, now_ms(out))?;
         let key = entry.key();
         let origin = entry.record.origin;
-        let version = entry.stamp.version;
+        let version = entry.version.number;
         valid.insert(key);
         let standing = if out.is_known(origin) {
             Standing::Present
@@ -261,8 +261,8 @@ impl RecordSet for PolicyChannel {
         self.records.entries.keys().copied().collect()
     }
 
-    fn version(&self, key: u64) -> Option<Stamp> {
-        self.records.entries.get(&key).map(|entry| entry.stamp)
+    fn version(&self, key: u64) -> Option<Version> {
+        self.records.entries.get(&key).map(|entry| entry.version)
     }
 
     fn unannounced(&mut self) -> &mut Keys {

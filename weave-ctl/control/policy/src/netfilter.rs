@@ -9,7 +9,7 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::ops::Range;
 
-use weave_common::policy::stamp::{DENIED, TRUSTED, Text};
+use weave_common::policy::mark::{DENIED, TRUSTED, Text};
 
 use crate::Direction;
 use crate::block::Block;
@@ -77,7 +77,7 @@ pub fn chains(world: &World, bridge: &str) -> Option<String> {
     Some(text)
 }
 
-/// Writes a chain for each tier of each of [`RuleSet::readings`]. They leave their verdict in the packet's stamp, where a
+/// Writes a chain for each tier of each of [`RuleSet::readings`]. They leave their verdict in the packet's priority mark, where a
 /// denial stays. So where labels from images leave a doubt, a `jump` tries one case, and the chain goes on with the other.
 fn write_rule_set(text: &mut String, set: &RuleSet<'_>, number: usize) {
     let tiers = Vec::from_iter(set.rules.chunk_by(|a, b| a.rule.tier == b.rule.tier));

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use weave_membership::roster::{Credentials, PublicKey, Purpose};
-use weave_mesh::reconcile::{Stamp, hash};
+use weave_mesh::reconcile::{Version, hash};
 use weave_mesh::records::{Limits, Provenance, Shares, Standing, correction, highest_timestamp};
 use weave_types::name::PeerName;
 
@@ -121,7 +121,7 @@ pub(crate) struct Entry {
     pub(crate) record: Record,
     /// Encoded record, as its origin wrote it.
     pub(crate) line: String,
-    pub(crate) stamp: Stamp,
+    pub(crate) version: Version,
     /// Host key that has signed the line.
     pub(crate) signer: Option<PublicKey>,
     pub(crate) document: Option<Arc<Document>>,
@@ -156,8 +156,8 @@ impl Entry {
                 )
             }
         };
-        let stamp = Stamp {
-            version: record.version,
+        let version = Version {
+            number: record.version,
             tag: hash(line.as_bytes()) as u32,
         };
         let line = line.to_owned();
@@ -166,7 +166,7 @@ impl Entry {
                 signer: Purpose::Policy.signer(&line),
                 record,
                 line,
-                stamp,
+                version,
                 document,
             })
             .ok_or(PolicyError::Record("it has invalid names"))
@@ -181,7 +181,7 @@ impl Entry {
     }
 
     fn is_newer_than(&self, other: &Self) -> bool {
-        self.stamp > other.stamp
+        self.version > other.version
     }
 
     /// `standing`: that of the origin.
@@ -362,7 +362,7 @@ impl Records {
                 .chain([content.key(origin)])
                 .filter_map(|key| self.entries.get(&key));
             let version = competing.fold(now, |version, existing| {
-                correction(version, existing.stamp.version, true, u64::MAX).unwrap_or(version)
+                correction(version, existing.version.number, true, u64::MAX).unwrap_or(version)
             });
             let record = Record {
                 origin,

@@ -1,4 +1,4 @@
-//! Advice on how to start weave. It never leads to a network that everyone can join.
+//! Advice on how to start weave. It never leads to a cluster that everyone can join.
 
 use std::io::ErrorKind;
 
@@ -6,11 +6,11 @@ use weave_types::paths::Paths;
 
 use crate::presence;
 
-/// Advice for a host that belongs to no network.
+/// Advice for a host that belongs to no cluster.
 pub const FIRST_STEP: &str =
-    "Create a network with 'weave init', or join one with 'weave join' and a token from 'weave invite'.";
+    "Create a cluster with 'weave init', or join one with 'weave join' and a token from 'weave invite'.";
 
-/// Returns whether anything is left of a network on this host: data, options, a password or a key.
+/// Returns whether anything is left of a cluster on this host: data, options, a password or a key.
 pub fn is_set_up(paths: &Paths) -> bool {
     let has_saved_file = |directory| match std::fs::read_dir(directory) {
         Ok(entries) => entries

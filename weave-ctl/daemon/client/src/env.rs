@@ -17,7 +17,7 @@ use weave_api::launched::Launched;
 const HTTP_ADDR: &str = "127.0.0.1:6784";
 /// Default name of the bridge.
 const BRIDGE: &str = "weave";
-/// Environment variable with the network's password.
+/// Environment variable with the cluster's password.
 pub const PASSWORD: &str = "WEAVE_PASSWORD";
 
 /// Environment variables of Weave Net that no longer have any effect, and the reason that is printed.

@@ -20,7 +20,7 @@ use weave_mesh::ConnId;
 use weave_mesh::core::{CompletedHandshake, Input as MeshInput};
 use weave_mesh::crypto::Password;
 use weave_mesh::sanitize::STRANGER;
-use weave_node::{ConnectionCommand, Greeting, Handshake, Input, NodeReport};
+use weave_node::{ConnectionCommand, Handshake, HandshakeConfig, Input, NodeReport};
 use weave_node_handle::peer_names;
 use weave_transport::{Accepted, Connected, HandshakeFailure, Reader, Reservation, Stream, Writer};
 use weave_types::connection::{ConnectionError, ErrorKind};
@@ -59,7 +59,7 @@ impl From<MeshInput> for Event {
 /// State shared by the tasks that dial, accept, read and write connections.
 struct Shared {
     events: mpsc::Sender<Event>,
-    greeting: watch::Sender<Greeting>,
+    handshake_config: watch::Sender<HandshakeConfig>,
     trusted_subnets: TrustedSubnets,
     known: KnownAddresses,
     /// Source address of dialled connections; `None` for any.
@@ -91,7 +91,7 @@ struct Live {
 impl Connections {
     /// Creates the table of a host that listens at this address (`None` for all) and port.
     pub(crate) fn new(
-        greeting: Greeting,
+        handshake_config: HandshakeConfig,
         trusted_subnets: TrustedSubnets,
         host: Option<IpAddr>,
         port: u16,
@@ -99,7 +99,7 @@ impl Connections {
         let (sender, events) = mpsc::channel(CAPACITY);
         let shared = Shared {
             events: sender,
-            greeting: watch::Sender::new(greeting),
+            handshake_config: watch::Sender::new(handshake_config),
             trusted_subnets,
             known: KnownAddresses::default(),
             // `--host ::` stands for all addresses, including IPv4, so it does not restrict the source address.
@@ -116,8 +116,8 @@ impl Connections {
     }
 
     /// Returns a receiver of what handshakes announce and accept.
-    pub(crate) fn greeting(&self) -> watch::Receiver<Greeting> {
-        self.shared.greeting.subscribe()
+    pub(crate) fn handshake_config(&self) -> watch::Receiver<HandshakeConfig> {
+        self.shared.handshake_config.subscribe()
     }
 
     /// Returns the task that accepts connections. It runs until aborted.
@@ -227,7 +227,9 @@ impl Connections {
                 self.unstarted.remove(&conn);
                 self.live.remove(&conn);
             }
-            ConnectionCommand::Greeting(greeting) => drop(shared.greeting.send_replace(*greeting)),
+            ConnectionCommand::HandshakeConfig(handshake_config) => {
+                drop(shared.handshake_config.send_replace(*handshake_config))
+            }
             ConnectionCommand::KnownPeers(addresses) => shared.known.remember(addresses),
         }
     }
@@ -262,12 +264,12 @@ impl Shared {
         self.send(MeshInput::Closed { conn, error }).await;
     }
 
-    /// Returns the greeting for one connection.
-    fn greeting_for(&self, remote: SocketAddr) -> Greeting {
-        let mut greeting = self.greeting.borrow().clone();
-        greeting.features.conn_id = u64::from_ne_bytes(weave_mesh::secrets::fresh());
-        greeting.features.trusted = self.trusted_subnets.contains(remote.ip());
-        greeting
+    /// Returns the handshake configuration for one connection.
+    fn handshake_config_for(&self, remote: SocketAddr) -> HandshakeConfig {
+        let mut handshake_config = self.handshake_config.borrow().clone();
+        handshake_config.features.conn_id = u64::from_ne_bytes(weave_mesh::secrets::fresh());
+        handshake_config.features.trusted = self.trusted_subnets.contains(remote.ip());
+        handshake_config
     }
 
     /// Dials a target. `names` are the configured peers at this address, as the user wrote them. Host names are looked up
@@ -290,11 +292,11 @@ impl Shared {
     }
 
     /// Connects and performs the handshake. A peer that refuses is dialled again with what else it may accept: the password
-    /// while the network moves to keys, and the previous password during a change.
+    /// while the cluster moves to keys, and the previous password during a change.
     async fn connect(&self, target: SocketAddr) -> Event {
-        let greeting = self.greeting.borrow().clone();
-        let (mut password, mut previous) = both(greeting.passwords.as_ref());
-        let mut credentials = greeting.credentials.as_deref();
+        let handshake_config = self.handshake_config.borrow().clone();
+        let (mut password, mut previous) = both(handshake_config.passwords.as_ref());
+        let mut credentials = handshake_config.credentials.as_deref();
         loop {
             let stream = match weave_transport::dial(target, self.host).await {
                 Ok(stream) => stream,
@@ -306,9 +308,9 @@ impl Shared {
                     return dial_failed(target, ConnectionError::new(kind, error), Stage::Connect);
                 }
             };
-            let ours = self.greeting_for(target).features;
+            let ours = self.handshake_config_for(target).features;
             let is_moving = password.is_some() && credentials.is_some_and(|ours| !ours.is_locked());
-            match weave_transport::greet(
+            match weave_transport::negotiate(
                 stream,
                 &ours,
                 (password, None),
@@ -328,10 +330,10 @@ impl Shared {
     /// Performs the handshake of an accepted connection.
     #[tracing::instrument(skip_all, fields(address = %remote))]
     async fn answer(self: Arc<Self>, stream: TcpStream, remote: SocketAddr) -> Event {
-        let ours = self.greeting_for(remote);
+        let ours = self.handshake_config_for(remote);
         let passwords = both(ours.passwords.as_ref());
         let credentials = ours.credentials.as_deref();
-        match weave_transport::greet(
+        match weave_transport::negotiate(
             stream,
             &ours.features,
             passwords,
@@ -500,7 +502,7 @@ mod tests {
     /// Returns the connections of a host that accepts at the returned port of 127.0.0.1 until the tasks are dropped.
     fn host(passwords: Option<Passwords>, trusted: TrustedSubnets) -> (Connections, SocketAddr, JoinSet<()>) {
         let connections = Connections::new(
-            Greeting {
+            HandshakeConfig {
                 features: features(1),
                 passwords,
                 credentials: None,

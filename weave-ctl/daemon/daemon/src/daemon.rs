@@ -189,7 +189,7 @@ impl Daemon {
             Output::GivenPeers(peers) => self.paths.set_given_peers(peers),
             Output::OwnRanges(ranges) => self.paths.set_own_ranges(ranges),
             Output::Multicast(filters) => self.paths.set_filters(&filters),
-            Output::Mail(from, message) => self.inbox.deliver(from, message),
+            Output::Unicast(from, message) => self.inbox.deliver(from, message),
             Output::Renamed => {
                 self.stop(ExitReason::Renamed);
                 return true;

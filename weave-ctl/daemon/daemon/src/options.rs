@@ -55,7 +55,7 @@ pub struct LaunchOptions {
     /// Password that encrypts traffic between peers; never empty.
     /// The daemon takes it at its start, which leaves `None` here.
     pub password: Option<Password>,
-    /// Whether the host must have a key, or must not; `None` if it takes one when its network moves to keys.
+    /// Whether the host must have a key, or must not; `None` if it takes one when its cluster moves to keys.
     pub host_key: Option<bool>,
     /// Location in which the password is kept for the next start.
     pub saved_password: SavedPassword,
@@ -102,7 +102,7 @@ impl LaunchOptions {
 /// Options of address allocation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IpamOptions {
-    /// Address range of the whole network.
+    /// Address range of the whole cluster.
     pub range: Cidr,
     /// Whether the range is the default. The default range must not overlap a route of the host.
     pub range_is_default: bool,

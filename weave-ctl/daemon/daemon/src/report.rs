@@ -77,15 +77,15 @@ impl Reporter {
         process.open_files = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count) as u64;
         process.open_files_limit = getrlimit(Resource::RLIMIT_NOFILE).unwrap_or_default().0;
         process
-            .trouble
+            .problems
             .extend(absent_addresses(&self.options).iter().map(ToString::to_string));
-        process.trouble.extend(self.standby.failure());
-        process.trouble.extend(self.watchdog.failure());
-        process.trouble.extend(self.dns_port_fallback());
-        process.trouble.extend(self.port_conflicts.describe());
-        process.trouble.extend(self.options.file_error.clone());
+        process.problems.extend(self.standby.failure());
+        process.problems.extend(self.watchdog.failure());
+        process.problems.extend(self.dns_port_fallback());
+        process.problems.extend(self.port_conflicts.describe());
+        process.problems.extend(self.options.file_error.clone());
         let late = time_limit::reached();
-        process.trouble.extend(late.iter().map(ToString::to_string));
+        process.problems.extend(late.iter().map(ToString::to_string));
         Ok(report)
     }
 }

@@ -331,8 +331,13 @@ async fn run_once(
 
     let mut tasks = JoinSet::new();
     let trusted = options.trusted_subnets.clone();
-    let connections = Connections::new(node.greeting(), trusted, options.config.host, options.config.port);
-    let greeting = connections.greeting();
+    let connections = Connections::new(
+        node.handshake_config(),
+        trusted,
+        options.config.host,
+        options.config.port,
+    );
+    let handshake_config = connections.handshake_config();
     tasks.spawn(connections.accept(listeners.mesh));
     let storage = Storage {
         store: Arc::clone(store),
@@ -446,7 +451,7 @@ async fn run_once(
     // The tasks are awaited, so that the mesh port is closed before the next daemon opens it.
     tasks.shutdown().await;
     tracing::info!("*** exiting");
-    passwords.clone_from(&greeting.borrow().passwords);
+    passwords.clone_from(&handshake_config.borrow().passwords);
     host_stopped.map(|()| reason)
 }
 

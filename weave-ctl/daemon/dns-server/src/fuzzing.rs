@@ -90,5 +90,5 @@ pub fn names(data: &[u8]) {
 pub fn records() -> Vec<u8> {
     let mut names = Names::new(PeerName::MIN, DOMAIN);
     let _ = names.register(&mut Surroundings, "c1", [10, 32, 0, 1].into(), NAME);
-    names.records(&mut names.stamps(), usize::MAX)
+    names.records(&mut names.versions(), usize::MAX)
 }

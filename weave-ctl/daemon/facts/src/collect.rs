@@ -125,8 +125,8 @@ async fn firewall(facts: &mut HostFacts, env: &Env, nl: &Netlink, links: &[Link]
     };
     traffic.set_dns_bridges(links, &env.docker_bridge);
     facts.blocking_chains = blocking_chains::find(nl, &traffic).await;
-    let is_direct = |report: &&Report| report.router.connections.iter().any(Connection::is_direct);
-    let Some(report) = report.filter(is_direct) else {
+    let bypasses_stack = |report: &&Report| report.router.connections.iter().any(Connection::bypasses_stack);
+    let Some(report) = report.filter(bypasses_stack) else {
         return;
     };
     let chains = blocking_chains::watching(nl, report.router.port.wrapping_add(1)).await;

@@ -27,7 +27,7 @@ pub(super) enum Destination {
 }
 
 impl Destination {
-    /// Finds the place. This comes before the daemon is stopped, so that a failure leaves the host in the network.
+    /// Finds the place. This comes before the daemon is stopped, so that a failure leaves the host in the cluster.
     pub(super) async fn find(env: &Env, db_prefix: Option<&str>) -> Result<Self, Failure> {
         if Lock::holder(&env.paths.run_dir).is_none()
             && daemon_responds(&env.client().without_waiting()).await
@@ -35,7 +35,7 @@ impl Destination {
             bail!("Weave Net is already running; stop it first with its 'weave stop'");
         }
         if let Some(prefix) = db_prefix {
-            // With another prefix than its own, Weave Net would read its old file, and crash.
+            // With a prefix other than its own, Weave Net would read its old file, and crash.
             let file = absolute(Path::new(&format!("{prefix}data.db")));
             if !file.is_file() {
                 let file = file.display();

@@ -31,7 +31,7 @@ const SYSCTLS: [&str; 4] = [
 
 /// File in the data directory that exists if the password of the last run only authenticated the nodes.
 const UNENCRYPTED: &str = "pods-unencrypted";
-const OPEN: &str = "WARNING: this network has no password, so everyone who reaches TCP 6783 can join. Once no node runs Weave \
+const OPEN: &str = "WARNING: this cluster has no password, so everyone who reaches TCP 6783 can join. Once no node runs Weave \
     Net, run: kubectl -n kube-system patch secret weave-net -p \"stringData: {password: '$(openssl rand -hex 32)'}\"";
 
 /// Prepares the node. Returns the command line of its daemon, which includes `options`, and the environment for it.

@@ -63,7 +63,7 @@ fn membership(credentials: &Credentials) -> Option<&'static str> {
     let hosts = credentials.roster.hosts().values();
     let others = Vec::from_iter(hosts.filter(|host| host.is_member() && host.name != own.name));
     Some(if others.is_empty() {
-        "the whole network and its policies: this is its only host, and its only admin"
+        "the whole cluster and its policies: this is its only host, and its only admin"
     } else if own.role == Role::Admin && others.iter().all(|host| host.role != Role::Admin) {
         "the only admin: nobody can invite, revoke or change policies until a member runs 'weave recover' with the recovery key"
     } else {

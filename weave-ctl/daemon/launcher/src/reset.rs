@@ -56,13 +56,13 @@ pub async fn reset(settings: &Settings, env: &Env) -> Outcome {
     let client = env.client().without_waiting();
     let limit = if running { STOP_TIMEOUT } else { Duration::ZERO };
     let report = tokio::time::timeout(limit, client.report()).await;
-    let network = report.ok().and_then(|report| report.ok()?.network);
+    let cluster = report.ok().and_then(|report| report.ok()?.cluster);
     // The addresses of a clone belong to its original.
-    let is_shut_out = network.as_ref().is_some_and(|network| network.shut_out.is_some());
-    if let Some(network) = network.filter(|network| !is_shut_out && network.hosts.len() > 1) {
+    let is_shut_out = cluster.as_ref().is_some_and(|cluster| cluster.shut_out.is_some());
+    if let Some(cluster) = cluster.filter(|cluster| !is_shut_out && cluster.hosts.len() > 1) {
         note(&format!(
             "NOTE: this host's key stays a member until an admin runs 'weave revoke {:.16}'.",
-            network.key
+            cluster.key
         ));
     }
     if running

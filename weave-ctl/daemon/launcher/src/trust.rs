@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal as _};
 use std::path::Path;
 use std::time::Duration;
 
-use weave_api_types::hosts::Network;
+use weave_api_types::hosts::Cluster;
 use weave_api_types::v1::cluster::{
     self, Recover, Recovered, RevokeHost, Revoked, Secret, WithdrawInvitation,
 };
@@ -74,7 +74,7 @@ pub struct Invitation {
     pub uses: u32,
     /// Whether they become admins.
     pub is_admin: bool,
-    /// Time for which the token is valid.
+    /// How long the token is valid.
     pub lifetime: Duration,
     /// Where they reach this host, as `HOST[:PORT]`; empty for the addresses of its interfaces.
     pub addresses: Vec<String>,
@@ -94,7 +94,7 @@ pub struct Issued {
 /// If the addresses or the lifetime are invalid, or this host is not an admin.
 pub async fn invite(
     invitation: Invitation,
-    network: &Network,
+    cluster: &Cluster,
     port: u16,
     env: &Env,
 ) -> Result<Issued, Failure> {
@@ -112,9 +112,9 @@ pub async fn invite(
     let Ok(seconds @ 1..) = u32::try_from(invitation.lifetime.as_secs()) else {
         bail!("--expires must be between 1s and a hundred years.");
     };
-    let issuer = network.key.parse::<PublicKey>().map_err(Failure::error);
+    let issuer = cluster.key.parse::<PublicKey>().map_err(Failure::error);
     let token = Token {
-        network: network.fingerprint.parse().map_err(Failure::error)?,
+        cluster: cluster.fingerprint.parse().map_err(Failure::error)?,
         issuer: issuer?.fingerprint(),
         secret: Hex(weave_mesh::secrets::fresh()),
         addresses,

@@ -22,11 +22,11 @@ const CAPACITY: usize = 1024;
 const MAX_RETRIES: usize = 3;
 
 /// Maximum number of waiting messages of other peers.
-const MAX_MAIL: usize = 1024;
+const MAX_UNICASTS: usize = 1024;
 /// Number of waiting messages from which those above 16 KiB are dropped.
-const MAX_LARGE_MAIL: usize = 64;
+const MAX_LARGE_UNICASTS: usize = 64;
 
-type Mail = (PeerName, Vec<u8>);
+type Unicast = (PeerName, Vec<u8>);
 type Answer = oneshot::Sender<Result<Reply, RequestError>>;
 
 /// Value of a [`Reply`].
@@ -38,7 +38,7 @@ impl<T: TryFrom<Reply, Error = RequestError>> Replied for T {}
 pub struct NodeHandle {
     queue: mpsc::Sender<(Input, Option<Answer>)>,
     next_request: Arc<AtomicU64>,
-    mail: Arc<Mutex<mpsc::Receiver<Mail>>>,
+    unicasts: Arc<Mutex<mpsc::Receiver<Unicast>>>,
     zone: Zone,
 }
 
@@ -46,7 +46,7 @@ pub struct NodeHandle {
 pub struct Inbox {
     queue: mpsc::Receiver<(Input, Option<Answer>)>,
     waiting: HashMap<RequestId, Answer>,
-    mail: mpsc::Sender<Mail>,
+    unicasts: mpsc::Sender<Unicast>,
     zone: Zone,
 }
 
@@ -62,17 +62,17 @@ struct Zone {
 pub fn channel() -> (NodeHandle, Inbox) {
     let (sender, queue) = mpsc::channel(CAPACITY);
     let zone = Zone::default();
-    let (mail, mailbox) = mpsc::channel(MAX_MAIL);
+    let (unicasts, unicast_receiver) = mpsc::channel(MAX_UNICASTS);
     let handle = NodeHandle {
         queue: sender,
         zone: zone.clone(),
-        mail: Arc::new(Mutex::new(mailbox)),
+        unicasts: Arc::new(Mutex::new(unicast_receiver)),
         next_request: Arc::new(AtomicU64::new(1)),
     };
     let inbox = Inbox {
         queue,
         waiting: HashMap::new(),
-        mail,
+        unicasts,
         zone,
     };
     (handle, inbox)
@@ -108,8 +108,8 @@ impl Inbox {
 
     /// Passes on the message of another peer, unless too many wait.
     pub fn deliver(&self, from: PeerName, message: Vec<u8>) {
-        if message.len() <= 16 << 10 || MAX_MAIL - self.mail.capacity() < MAX_LARGE_MAIL {
-            let _ = self.mail.try_send((from, message));
+        if message.len() <= 16 << 10 || MAX_UNICASTS - self.unicasts.capacity() < MAX_LARGE_UNICASTS {
+            let _ = self.unicasts.try_send((from, message));
         }
     }
 
@@ -153,9 +153,9 @@ impl NodeHandle {
         self.zone.changes.subscribe()
     }
 
-    /// Returns the queue of other peers' messages to the [mailbox](weave_node::mailbox), which has one reader at a time.
-    pub async fn mail(&self) -> MutexGuard<'_, mpsc::Receiver<Mail>> {
-        self.mail.lock().await
+    /// Returns the queue of other peers' messages to the [unicast channel](weave_node::unicast), which has one reader at a time.
+    pub async fn unicasts(&self) -> MutexGuard<'_, mpsc::Receiver<Unicast>> {
+        self.unicasts.lock().await
     }
 
     /// Queues an input, waiting while the queue is full. Does nothing after the loop has ended.
@@ -190,7 +190,7 @@ impl NodeHandle {
     ///
     /// # Errors
     /// Same as [`Self::ask`].
-    async fn insist<T: Replied>(&self, request: impl Fn() -> Request) -> Result<T, RequestError> {
+    async fn ask_with_retry<T: Replied>(&self, request: impl Fn() -> Request) -> Result<T, RequestError> {
         for tries in 0..MAX_RETRIES {
             match self.ask(request()).await {
                 Err(RequestError::NotSaved(_)) => {}

@@ -78,7 +78,8 @@ impl NodeHandle {
             names,
             replace: existing == Existing::Replace,
         };
-        self.insist::<()>(|| Request::Connect(targets.clone())).await?;
+        self.ask_with_retry::<()>(|| Request::Connect(targets.clone()))
+            .await?;
         if errors.is_empty() {
             Ok(())
         } else {
@@ -99,7 +100,7 @@ impl NodeHandle {
     /// # Errors
     /// If the subnet is outside the range, the container ends, or the disk fails.
     pub async fn allocate(&self, owner: &str, allocation: Allocation) -> Result<Cidr, RequestError> {
-        self.insist(|| Request::Allocate {
+        self.ask_with_retry(|| Request::Allocate {
             owner: owner.to_owned(),
             subnet: allocation.subnet,
             preferred: allocation.preferred,
@@ -114,7 +115,7 @@ impl NodeHandle {
     /// # Errors
     /// If the change cannot be saved.
     pub async fn confirm(&self, owner: &str, cidr: Cidr) -> Result<(), RequestError> {
-        self.insist(|| Request::Confirm {
+        self.ask_with_retry(|| Request::Confirm {
             owner: owner.to_owned(),
             cidr,
         })
@@ -126,7 +127,7 @@ impl NodeHandle {
     /// # Errors
     /// If another owner has the address, or the disk fails.
     pub async fn claim(&self, owner: &str, cidr: Cidr, options: ClaimOptions) -> Result<(), RequestError> {
-        self.insist(|| Request::Claim {
+        self.ask_with_retry(|| Request::Claim {
             owner: owner.to_owned(),
             cidr,
             options,
@@ -139,7 +140,7 @@ impl NodeHandle {
     /// # Errors
     /// If allocation is disabled, or the disk fails.
     pub async fn lookup(&self, owner: &str, subnet: Option<Cidr>) -> Result<Vec<Cidr>, RequestError> {
-        self.insist(|| Request::Lookup {
+        self.ask_with_retry(|| Request::Lookup {
             owner: owner.to_owned(),
             subnet,
         })
@@ -159,7 +160,7 @@ impl NodeHandle {
     /// # Errors
     /// If allocation is disabled, or the disk fails.
     pub async fn owners(&self) -> Result<Vec<(String, Vec<Cidr>)>, RequestError> {
-        self.insist(|| Request::Owners).await
+        self.ask_with_retry(|| Request::Owners).await
     }
 
     /// Releases one address of an owner, or all, with the names at them.
@@ -167,7 +168,7 @@ impl NodeHandle {
     /// # Errors
     /// If the owner has no such address, or the disk fails.
     pub async fn release(&self, owner: &str, addr: Option<Address>) -> Result<(), RequestError> {
-        self.insist(|| Request::Release {
+        self.ask_with_retry(|| Request::Release {
             owner: owner.to_owned(),
             addr,
         })
@@ -179,7 +180,7 @@ impl NodeHandle {
     /// # Errors
     /// If the change cannot be saved.
     pub async fn release_owned(&self, owner: &str, addr: Option<Address>) -> Result<(), RequestError> {
-        self.insist(|| Request::ReleaseOwned {
+        self.ask_with_retry(|| Request::ReleaseOwned {
             owner: owner.to_owned(),
             addr,
         })
@@ -191,7 +192,7 @@ impl NodeHandle {
     /// # Errors
     /// If allocation is disabled, or the disk fails.
     pub async fn take_free(&self, cidr: Cidr) -> Result<bool, RequestError> {
-        self.insist(|| Request::TakeFree(cidr)).await
+        self.ask_with_retry(|| Request::TakeFree(cidr)).await
     }
 
     /// Keeps a released address from other containers, unless no other one is free.
@@ -207,7 +208,7 @@ impl NodeHandle {
     /// # Errors
     /// If allocation is disabled, or the disk fails.
     pub async fn prime(&self) -> Result<(), RequestError> {
-        self.insist(|| Request::Prime).await
+        self.ask_with_retry(|| Request::Prime).await
     }
 
     /// Joins the conflicting address ring of a peer.
@@ -215,7 +216,8 @@ impl NodeHandle {
     /// # Errors
     /// If there is no such conflict, or the disk fails.
     pub async fn adopt(&self, peer: Option<&str>) -> Result<Adopted, RequestError> {
-        self.insist(|| Request::Adopt(peer.map(str::to_owned))).await
+        self.ask_with_retry(|| Request::Adopt(peer.map(str::to_owned)))
+            .await
     }
 
     /// Gives all address space to another peer.
@@ -223,7 +225,7 @@ impl NodeHandle {
     /// # Errors
     /// If the change cannot be saved.
     pub async fn depart(&self) -> Result<(), RequestError> {
-        self.insist(|| Request::Depart).await
+        self.ask_with_retry(|| Request::Depart).await
     }
 
     /// Takes over the address space of a peer. Returns the number of addresses; `None` without allocation.
@@ -231,7 +233,7 @@ impl NodeHandle {
     /// # Errors
     /// If the takeover is refused, or the disk fails.
     pub async fn remove_peer(&self, peer: &str, removal: Removal) -> Result<Option<u32>, RequestError> {
-        self.insist(|| Request::RemovePeer {
+        self.ask_with_retry(|| Request::RemovePeer {
             peer: peer.to_owned(),
             force: removal == Removal::Forced,
         })
@@ -243,7 +245,7 @@ impl NodeHandle {
     /// # Errors
     /// If the change cannot be saved.
     pub async fn forget(&self, peers: &[String]) -> Result<(), RequestError> {
-        self.insist(|| Request::Forget(peers.to_vec())).await
+        self.ask_with_retry(|| Request::Forget(peers.to_vec())).await
     }
 
     /// Registers a DNS name. Without a scope, it gets that of the container at the address.
@@ -257,7 +259,7 @@ impl NodeHandle {
         name: &str,
         if_removed: IfRemoved,
     ) -> Result<(), RequestError> {
-        self.insist(|| Request::AddName {
+        self.ask_with_retry(|| Request::AddName {
             owner: owner.to_owned(),
             scope: scope.cloned(),
             addr,
@@ -272,7 +274,7 @@ impl NodeHandle {
     /// # Errors
     /// If the change cannot be saved.
     pub async fn remove_names(&self, filter: Filter) -> Result<(), RequestError> {
-        self.insist(|| Request::RemoveNames(filter.clone())).await
+        self.ask_with_retry(|| Request::RemoveNames(filter.clone())).await
     }
 
     /// Returns the DNS names of all hosts.
@@ -323,10 +325,10 @@ impl NodeHandle {
     /// # Errors
     /// If the cluster has no password, or has keys already.
     pub async fn init_cluster(&self, recovery: SecretKey) -> Result<(), RequestError> {
-        self.ask(Request::Trust(TrustRequest::Found(recovery))).await
+        self.ask(Request::Trust(TrustRequest::Create(recovery))).await
     }
 
-    /// Ends the use of the password.
+    /// Disables the password.
     ///
     /// # Errors
     /// If this host is not an admin, or hosts are not enrolled.

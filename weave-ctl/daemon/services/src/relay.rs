@@ -15,7 +15,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-use weave_common::policy::stamp;
+use weave_common::policy::mark;
 use weave_linux::service::Protocol;
 use weave_linux::service::rules::Frontend;
 use weave_policy::workload::Port;
@@ -175,7 +175,7 @@ impl Drop for Session {
 
 /// Lets a socket's packets pass the rules for the bridge's addresses, and the ingress rules of this host's containers.
 fn trust(socket: &impl AsRawFd) -> io::Result<()> {
-    let priority = stamp::TRUSTED.cast_signed();
+    let priority = mark::TRUSTED.cast_signed();
     sockopt::set(socket, libc::SOL_SOCKET, libc::SO_PRIORITY, priority)
 }
 

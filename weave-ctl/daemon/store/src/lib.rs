@@ -108,10 +108,10 @@ pub enum StoreError {
     #[error("no permission to use {}: run as root, or choose another place with --data-dir", .0.display())]
     Permission(PathBuf),
     /// The content is invalid.
-    #[error("{} is damaged ({}): restore it from a backup or move it away, and run 'weave launch --resume'; or start anew with 'weave-ctl reset --force' and 'weave join'", .0.display(), .1)]
+    #[error("{} is damaged ({}): restore it from a backup or move it away, and run 'weave launch --resume'; or start over with 'weave-ctl reset --force' and 'weave join'", .0.display(), .1)]
     Corrupt(PathBuf, String),
     /// The file was written by a newer version.
-    #[error("{} has format version {}, this program knows {VERSION}: use the newer weave-ctl that wrote it, or start anew with 'weave-ctl reset --force' and 'weave join'", .0.display(), .1)]
+    #[error("{} has format version {}, this program knows {VERSION}: use the newer weave-ctl that wrote it, or start over with 'weave-ctl reset --force' and 'weave join'", .0.display(), .1)]
     Version(PathBuf, u32),
     /// The file was written by a build from before the first release.
     #[error("{} was written by a development build of weave, and this version cannot read it. Nothing was deleted. Go back to that build, or start over with 'weave reset --force' and 'weave init' or 'weave join'", .0.display())]

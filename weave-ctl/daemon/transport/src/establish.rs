@@ -78,7 +78,7 @@ pub enum HandshakeFailure {
         theirs: &'static str,
     },
     /// The remote's public key is unusable.
-    #[error("the peer at {remote} cannot be spoken to in secret: {error}")]
+    #[error("the peer at {remote} failed the key exchange: {error}")]
     Key { error: LowOrderKey, remote: SocketAddr },
     /// Invalid features (wire.md 2.5).
     #[error(transparent)]
@@ -91,13 +91,13 @@ pub enum HandshakeFailure {
         records: Vec<String>,
     },
     /// This host has refused the remote's key. The records are those that it has shown, and the recovery key has signed.
-    #[error("the host at {0} {text}", text = if *.1 == Refusal::Revoked { "was revoked" } else { "is not a member of this network" })]
+    #[error("the host at {0} {text}", text = if *.1 == Refusal::Revoked { "was revoked" } else { "is not a member of this cluster" })]
     Unwelcome(SocketAddr, Refusal, Vec<String>),
     /// The remote does not have the key that a token names.
-    #[error("the host at {0} is not the one that has issued the token, and was not told the secret")]
+    #[error("the host at {0} is not the one that issued the token, so the secret was not sent")]
     Impostor(SocketAddr),
     /// Invalid first message inside TLS (wire.md 13.3).
-    #[error("the remote has sent an invalid greeting")]
+    #[error("the remote has sent an invalid handshake message")]
     Hello,
     /// The connection itself has failed.
     #[error(transparent)]
@@ -228,7 +228,7 @@ pub async fn perform_handshake(
 ///
 /// # Errors
 /// As [`perform_handshake`], and if either end refuses the other's key.
-pub async fn greet(
+pub async fn negotiate(
     stream: TcpStream,
     ours: &Features,
     (password, previous): (Option<&Password>, Option<&Password>),

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use budget::MessageMemory;
 pub use budget::Reservation;
-pub use establish::{Accepted, Connected, Direction, HandshakeFailure, greet, perform_handshake};
+pub use establish::{Accepted, Connected, Direction, HandshakeFailure, negotiate, perform_handshake};
 pub use socket::{canonical, dial, listen};
 pub use stream::Stream;
 pub use tls::fuzz_hello;

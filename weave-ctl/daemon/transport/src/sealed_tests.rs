@@ -143,7 +143,7 @@ async fn both_passwords_are_accepted_during_a_change() {
         let ours = features(1);
         let theirs = features(2);
         let (a, b) = tokio::join!(
-            greet(
+            negotiate(
                 a,
                 &ours,
                 (Some(&passwords.current), passwords.previous.as_ref()),
@@ -237,7 +237,7 @@ async fn keys_of_low_order_are_refused() {
     let hello = [&HEADER, [FLAG_ENCRYPTED].as_slice(), &[0; 32], &[0; 100]].concat();
     assert_eq!(
         handshake_error(&hello, Some("p"), false).await,
-        "the peer at THEM cannot be spoken to in secret: the remote's public key is of low order and gives no \
+        "the peer at THEM failed the key exchange: the remote's public key is of low order and gives no \
          secret"
     );
 }
@@ -452,25 +452,25 @@ async fn trust_is_exchanged() {
     assert!(a.session.is_some() && b.session.is_some());
 }
 
-/// Returns the credentials of the founder of a network. Its key and its recovery key follow from `number`.
-fn founder(number: u8) -> Credentials {
+/// Returns the credentials of the creator of a cluster. Its key and its recovery key follow from `number`.
+fn creator(number: u8) -> Credentials {
     let key = SecretKey::from(Hex([number; 32]));
     let host = Applicant {
         name: features(1).name,
         nickname: String::new(),
     };
-    let roster = Roster::found(&Hex([!number; 32]).into(), (key.public(), host)).unwrap();
+    let roster = Roster::create(&Hex([!number; 32]).into(), (key.public(), host)).unwrap();
     Credentials::new(key, roster)
 }
 
 #[tokio::test]
 async fn both_ends_of_tls_get_the_same_new_key() {
-    let ours = founder(1);
+    let ours = creator(1);
     let features = features(1);
     let mut keys = Vec::new();
     for _ in 0..2 {
         let (a, b) = pair().await;
-        let end = |stream, direction| greet(stream, &features, (None, None), Some(&ours), direction);
+        let end = |stream, direction| negotiate(stream, &features, (None, None), Some(&ours), direction);
         let ((mut a, _), (mut b, _)) =
             tokio::try_join!(end(a, Direction::Inbound), end(b, Direction::Outbound)).unwrap();
         assert!(a.session.is_some() && a.session == b.session && !keys.contains(&a.session));
@@ -487,8 +487,8 @@ async fn both_ends_of_tls_get_the_same_new_key() {
 #[tokio::test]
 async fn a_stranger_inside_tls_is_told_only_that_it_is_refused() {
     let (a, b) = pair().await;
-    let ours = founder(1);
-    let theirs = founder(2);
+    let ours = creator(1);
+    let theirs = creator(2);
     let features = features(1);
     let stranger = async {
         let mut link = Connected::new(b, Duration::from_secs(60)).unwrap();
@@ -514,7 +514,7 @@ async fn a_stranger_inside_tls_is_told_only_that_it_is_refused() {
         assert!(link.reader.frame(1000).await.is_err());
     };
     let (refused, ()) = tokio::join!(
-        greet(a, &features, (None, None), Some(&ours), Direction::Inbound),
+        negotiate(a, &features, (None, None), Some(&ours), Direction::Inbound),
         stranger
     );
     assert!(matches!(refused, Err(HandshakeFailure::Unwelcome(..))));

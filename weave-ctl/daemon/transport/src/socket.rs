@@ -21,7 +21,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Net needs no support for this.
 pub(crate) const USER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a TCP segment, in bytes. It fits any path that carries IPv6, so that the connection does not stall on
-/// a narrow path that sends no ICMP errors.
+/// an MTU-limited path that sends no ICMP errors.
 const MAX_SEGMENT: u32 = 1220;
 /// Idle time before the first keepalive probe.
 pub(crate) const PROBE_AFTER: Duration = Duration::from_secs(4);

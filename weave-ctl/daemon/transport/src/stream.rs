@@ -29,14 +29,14 @@ impl Stream {
     pub async fn dial(from: IpAddr, to: SocketAddr, ticket: u64) -> io::Result<Self> {
         let from = Some(from).filter(|from| !weave_types::socket_address::is_link_local(*from));
         let socket = super::dial(to, from).await?;
-        let greet = async {
+        let negotiate = async {
             let mut link = Connected::new(socket, HEADER_TIMEOUT)?;
             link.writer
                 .write(&[&header(&(STREAM..=STREAM))[..], &ticket.to_be_bytes()].concat())
                 .await?;
             link.reader.fill_in_time(HEADER.len()).await.map(|()| link)
         };
-        greet.await.map(Self::from).map_err(io::Error::other)
+        negotiate.await.map(Self::from).map_err(io::Error::other)
     }
 }
 

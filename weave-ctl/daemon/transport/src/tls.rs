@@ -232,8 +232,8 @@ pub(crate) async fn authenticate(
     let remote = link.remote;
     let Connected { reader, writer, .. } = link;
     let roster = &ours.roster;
-    let hello = Hello::Member([roster.chain(ours.key.public()), roster.verdicts()].concat());
-    let mut verdicts = Vec::new();
+    let hello = Hello::Member([roster.chain(ours.key.public()), roster.root_revocations()].concat());
+    let mut root_revocations = Vec::new();
     let is_known = roster.member(key).is_some();
     let role = roster.hosts().get(&key).map(|host| host.role);
     let verdict = if role == Some(Role::Revoked) {
@@ -241,8 +241,8 @@ pub(crate) async fn authenticate(
         if direction == Direction::Inbound
             && let Ok(Hello::Member(lines)) = receive(reader, MAX_FEATURES).await
         {
-            verdicts = lines;
-            verdicts.retain(|line| Purpose::Roster.signer(line) == Some(roster.root()));
+            root_revocations = lines;
+            root_revocations.retain(|line| Purpose::Roster.signer(line) == Some(roster.root()));
         }
         Err(Refusal::Revoked)
     } else {
@@ -273,7 +273,7 @@ pub(crate) async fn authenticate(
             // The refusal is reported, whether the remote gets it or not.
             let _ = send(writer, &Hello::Refused(why, roster.proof_of_revocation(key))).await;
             link.close_gracefully().await;
-            Err(HandshakeFailure::Unwelcome(remote, why, verdicts))
+            Err(HandshakeFailure::Unwelcome(remote, why, root_revocations))
         }
     }
 }
@@ -330,7 +330,7 @@ impl Issuer {
             Hello::Joined(lines) => Roster::try_from(lines)
                 .ok()
                 .filter(|roster| {
-                    roster.root().fingerprint() == token.network && roster.member(key.public()).is_some()
+                    roster.root().fingerprint() == token.cluster && roster.member(key.public()).is_some()
                 })
                 .ok_or(HandshakeFailure::Hello),
             _ => Err(HandshakeFailure::Hello),

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use serde::{Deserialize, Serialize};
-use weave_common::policy::stamp::{self, ANSWER, CHECKED, DEFERRED, SERVICE, TRACKED, TRUSTED, Text};
+use weave_common::policy::mark::{self, ANSWER, CHECKED, DEFERRED, SERVICE, TRACKED, TRUSTED, Text};
 use weave_types::address::IpNetwork;
 
 use super::expose::Exposed;
@@ -187,7 +187,7 @@ pub async fn apply(
             }
         }
         let chains =
-            unmarking_chains() + &table.filters() + &table.stamps() + &table.masquerading(multicast, &local);
+            unmarking_chains() + &table.filters() + &table.marks() + &table.masquerading(multicast, &local);
         let _ = writeln!(script, "}}\n{chains}}}");
     }
     nft::run_script(ns, script).await
@@ -324,7 +324,7 @@ impl Table<'_> {
                 "opened_by_host",
                 self.gate("daddr", "return", "reject") + &self.gate("saddr", "return", "reject"),
             ),
-            // The stamp lets the packet pass the container's ingress rules. IPVS also sends others' packets this way,
+            // The priority mark lets the packet pass the container's ingress rules. IPVS also sends others' packets this way,
             // and IP_FREEBIND lets any user send from the IPv6 address of a container. A process can also inherit an
             // established UDP flow from a closed socket of the relay.
             (
@@ -389,12 +389,12 @@ impl Table<'_> {
 
     /// Returns the chains that tell the BPF programs of a Kubernetes node what connection tracking knows. Without them
     /// all flows stay on the bridge, and pods with ingress rules get no answers from Services.
-    fn stamps(&self) -> String {
+    fn marks(&self) -> String {
         if !self.bridges.is_kubernetes {
             return String::new();
         }
         let [answer, checked, deferred, tracked] = [ANSWER, CHECKED, DEFERRED, TRACKED].map(Text);
-        let [first, last] = [0, stamp::MAX_SENDER].map(stamp::sent_by).map(Text);
+        let [first, last] = [0, mark::MAX_SENDER].map(mark::sent_by).map(Text);
         let weave = &self.bridges.weave;
         // What passed as a reply may be translated like a request. And without br_netfilter, a packet is translated only
         // after it has been judged.
@@ -403,7 +403,7 @@ impl Table<'_> {
              iifname \"{weave}\" ct status dnat ct direction original goto redirected\n}}\n\
              chain redirected {{\nmeta priority {first}-{last} counter drop\ntcp flags rst return\n\
              meta priority {checked} meta priority set {deferred}\n}}\n\
-             chain stamps {{\ntype filter hook forward priority 300; policy accept;\n\
+             chain priority_marks {{\ntype filter hook forward priority 300; policy accept;\n\
              oifname != \"{weave}\" return\nmeta priority {deferred} return\n\
              ct status & (snat | dnat | assured) == assured meta priority set {tracked} return\n\
              meta l4proto udp ct status & (snat | dnat | confirmed) == confirmed meta priority set {tracked} return\n\

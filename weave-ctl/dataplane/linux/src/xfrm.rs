@@ -48,7 +48,7 @@ pub struct State {
     pub local: IpAddr,
     /// Address of the neighbour, with the UDP port of VXLAN.
     pub remote: SocketAddr,
-    /// Address of the neighbour on the wire, if ESP goes in UDP. `remote` is then an alias, which exists only inside this host.
+    /// Address of the neighbour on the wire, if ESP uses NAT-T. `remote` is then an alias, which exists only inside this host.
     pub outer: Option<IpAddr>,
     /// Security parameter index, in host byte order.
     pub spi: u32,

@@ -70,7 +70,7 @@ const CASES: &[(&str, Origin, [Mac; 2], Fate)] = &[
     ("to another container here",      Container,          [A, B],           Local),
     ("from a neighbour",               Neighbour(2, 2, 1), [remote(2), A],   Local),
     ("to that neighbour",              Container,          [A, remote(2)],   Sent(2, 1, 2)),
-    ("from a distant peer",            Neighbour(3, 4, 1), [remote(4), A],   Local),
+    ("from an indirect peer",            Neighbour(3, 4, 1), [remote(4), A],   Local),
     ("to that peer",                   Container,          [A, remote(4)],   Sent(3, 1, 4)),
     ("from an address that has moved", Neighbour(3, 3, 1), [remote(2), A],   Local),
     ("to its new place",               Container,          [A, remote(2)],   Sent(3, 1, 3)),
@@ -325,7 +325,7 @@ fn start_sleeve() -> engine::Engine {
         engine.add(
             connection,
             sleeve::PathState {
-                carrier: sleeve::Carrier::Udp,
+                transport: sleeve::Transport::Udp,
                 local,
                 remote,
                 limits,

@@ -1,10 +1,10 @@
 //! Transport of Ethernet frames between peers: the fast path (VXLAN in BPF or Open vSwitch) and sleeve (UDP in
 //! userspace). [`weave_paths`] chooses between the two.
 
+pub mod aggregates;
 pub mod backend;
 #[cfg(test)]
 mod decision_tests;
-pub mod edges;
 pub mod fastdp;
 pub mod ovs;
 pub mod policy;

@@ -145,7 +145,7 @@ impl Esp {
     pub(crate) async fn on_message(&mut self, host: &Shared, now: Now, conn: ConnId, message: &Message) {
         let Ok(tunnels) = &mut self.0 else { return };
         let event = match message {
-            Message::InUdp => return,
+            Message::NatT => return,
             Message::InUse => return tunnels.confirm(now, conn),
             Message::Refused => return tunnels.end_session(conn),
             Message::Keys(keys) => match tunnels.use_keys(now, conn, keys) {

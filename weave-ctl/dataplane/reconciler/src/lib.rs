@@ -59,7 +59,7 @@ pub struct Config {
     pub is_kubernetes: bool,
     /// Overlay MTU in bytes; `None` to derive it from the underlay.
     pub mtu: Option<u32>,
-    /// Address range of the whole network; `None` without address allocation.
+    /// Address range of the whole cluster; `None` without address allocation.
     pub range: Option<Cidr>,
     /// Range of the containers' IPv6 addresses; `None` for IPv4 only.
     pub ipv6: Option<Ipv6Range>,

@@ -256,7 +256,7 @@ impl Overlays {
 
     /// Lets ESP arrive at sleeve's port, and gives the aliases of neighbours the route that the kernel needs before it looks at
     /// IPsec policies. It leads to the TAP, so it ends with the daemon, and no packet without a policy leaves by it.
-    pub(crate) async fn prepare_esp_in_udp(&self, host: &Shared) -> anyhow::Result<()> {
+    pub(crate) async fn prepare_nat_t(&self, host: &Shared) -> anyhow::Result<()> {
         let Ok(sleeve) = &self.sleeve else { return Ok(()) };
         let tap = sleeve.engine_mut().receive_esp()?;
         Ok(weave_linux::routes::add_for_ipsec(&host.nl, weave_types::ALIASES, tap).await?)

@@ -162,16 +162,16 @@ impl History {
     #[must_use]
     pub(crate) fn report(&self, now: Now) -> Option<weave_api_types::Repairs> {
         let is_recent = |since: Now| now.saturating_sub(since) < FORGET_AFTER;
-        let trouble = self.failures.iter().filter(|(_, since)| is_recent(**since));
+        let problems = self.failures.iter().filter(|(_, since)| is_recent(**since));
         let counts = self.counts.iter().map(|(kind, n)| ((*kind).to_owned(), *n));
         let (at, latest) = self.latest.clone().unwrap_or((now, String::new()));
         let report = weave_api_types::Repairs {
             counts: counts.collect(),
             latest,
             seconds_ago: now.saturating_sub(at).as_secs(),
-            trouble: trouble.map(|(text, _)| text.clone()).collect(),
+            problems: problems.map(|(text, _)| text.clone()).collect(),
         };
-        (!report.counts.is_empty() || !report.trouble.is_empty()).then_some(report)
+        (!report.counts.is_empty() || !report.problems.is_empty()).then_some(report)
     }
 }
 
@@ -201,7 +201,7 @@ mod tests {
         let report = repairs_log.report(Duration::from_secs(600)).unwrap();
         assert_eq!(report.counts, BTreeMap::from([("bridge".to_owned(), done)]));
         assert_eq!(
-            (report.latest.as_str(), report.trouble.len()),
+            (report.latest.as_str(), report.problems.len()),
             ("weave was gone", 0)
         );
         assert!(report.seconds_ago <= 3);
@@ -213,7 +213,7 @@ mod tests {
         assert_eq!(repairs_log.report(Now::ZERO), None);
         repairs_log.record(Now::ZERO, &repairs(Err("no")));
         let report = repairs_log.report(Duration::from_secs(10)).unwrap();
-        assert_eq!(report.trouble, ["weave was gone: no"]);
+        assert_eq!(report.problems, ["weave was gone: no"]);
         assert!(report.counts.is_empty());
         assert_eq!(repairs_log.report(FORGET_AFTER), None);
     }

@@ -55,11 +55,11 @@ pub(crate) fn complete(
     let mut counters = counters(overlays);
     report.sleeve = Some(match overlays.sleeve.as_ref().map(|sleeve| sleeve.engine()) {
         Ok(engine) => weave_api_types::Sleeve {
-            trouble: engine.error(),
+            problem: engine.error(),
             counters: counters.remove(SLEEVE).unwrap_or_default(),
         },
         Err(why) => weave_api_types::Sleeve {
-            trouble: Some(why.to_string()),
+            problem: Some(why.to_string()),
             ..Default::default()
         },
     });
@@ -212,7 +212,7 @@ fn open_vswitch(backend: &ovs::OpenVswitch) -> OpenVswitch {
         lost: status.lookups.lost,
         overflows: status.overflows,
         repairs: status.repairs,
-        trouble: status.error,
+        problem: status.error,
     }
 }
 

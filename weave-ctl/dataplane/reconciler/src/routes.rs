@@ -83,9 +83,9 @@ impl Routes {
             Some(known) => known,
             None => Steering::read(&host.nl).await,
         });
-        let always = match (overlays.is_bpf(), host.config.options.no_direct) {
+        let always = match (overlays.is_bpf(), host.config.options.no_stack_bypass) {
             (false, _) => Some(""),
-            (true, no_direct) => no_direct.then_some("--no-direct"),
+            (true, no_stack_bypass) => no_stack_bypass.then_some("--no-stack-bypass"),
         };
         let wanted = only.unwrap_or(ConnId::MIN)..=only.unwrap_or(ConnId::MAX);
         for (conn, followed) in self.0.range_mut(wanted) {

@@ -215,7 +215,7 @@ impl Guarded {
     }
 }
 
-/// Determines the MTU from this host's interfaces: the narrowest of those that lead to other hosts, or else of all.
+/// Determines the MTU from this host's interfaces: the lowest MTU of those that lead to other hosts, or else of all.
 async fn first_mtu(nl: &Netlink, config: &Config) -> Result<Mtu, NetError> {
     let addresses = underlay::addresses(nl).await?;
     let links = nl.links().await?;
@@ -235,12 +235,12 @@ async fn first_mtu(nl: &Netlink, config: &Config) -> Result<Mtu, NetError> {
             && !leads_to_containers
             && !addresses_of(link).is_empty()
     });
-    let narrowest = underlays.clone().map(|link| (link.mtu, link.name.as_str()));
-    let narrowest = narrowest.min_by_key(|link| (!external.contains(link.1), *link));
+    let lowest = underlays.clone().map(|link| (link.mtu, link.name.as_str()));
+    let lowest = lowest.min_by_key(|link| (!external.contains(link.1), *link));
     // With both families, IPv4 is assumed.
-    let ipv6 = narrowest.is_some() && underlays.flat_map(addresses_of).all(|ip| ip.is_ipv6());
+    let ipv6 = lowest.is_some() && underlays.flat_map(addresses_of).all(|ip| ip.is_ipv6());
     let sealed = config.is_encrypted;
-    Ok(Mtu::auto(narrowest, Headers { ipv6, sealed }))
+    Ok(Mtu::auto(lowest, Headers { ipv6, sealed }))
 }
 
 /// Returns the reason why containers cannot have IPv6 addresses.

@@ -18,7 +18,7 @@ use weave_mesh::ConnId;
 use weave_mesh::crypto::SessionKey;
 use weave_mesh::secrets;
 use weave_overlay::fastdp::esp::{KeyLifetime, States, derive_key};
-use weave_paths::esp::{IN_UDP, KeyParameters, MIN_SPI, Message};
+use weave_paths::esp::{KeyParameters, MIN_SPI, Message, NAT_T_SPI_BITS};
 use weave_types::Now;
 use weave_types::name::PeerName;
 
@@ -30,7 +30,7 @@ pub(crate) struct Session {
     pub(crate) key: SessionKey,
     /// Address of this host.
     pub(crate) local: IpAddr,
-    /// UDP port of this host and address of the neighbour, if ESP goes in UDP.
+    /// UDP port of this host and address of the neighbour, if ESP uses NAT-T.
     pub(crate) udp: Option<(u16, SocketAddr)>,
     pub(crate) own_name: PeerName,
     pub(crate) remote_name: PeerName,
@@ -45,7 +45,7 @@ struct Tunnel {
     states: States,
     /// Policies, with the SPI that each selects.
     policies: BTreeMap<Policy, u32>,
-    /// Addresses of both ends on the wire, if ESP goes in UDP.
+    /// Addresses of both ends on the wire, if ESP uses NAT-T.
     ends: Option<[IpAddr; 2]>,
     /// Last time at which a connection or a next hop needed the tunnel.
     needed_at: Now,
@@ -282,7 +282,7 @@ impl Session {
         let add = || {
             let key = KeyParameters {
                 nonce: secrets::fresh(),
-                spi: rand::random_range(self.udp.map_or(MIN_SPI, |_| IN_UDP)..=u32::MAX),
+                spi: rand::random_range(self.udp.map_or(MIN_SPI, |_| NAT_T_SPI_BITS)..=u32::MAX),
             };
             Ok((self.add_state(xfrm, Direction::In, remote, &key)?, key))
         };

@@ -218,7 +218,7 @@ impl Worker {
                     crate::report::complete(&report, (&host.config, now), &self.overlays, &self.routes, veth);
                 report.fast_datapath.get_or_insert_default().refusals = refusals;
                 if let Some(process) = &mut report.process {
-                    process.trouble.extend(self.failures.current());
+                    process.problems.extend(self.failures.current());
                 }
                 report.rising_drops = self.drops.rising(now);
                 let _ = answer.send(report);
@@ -234,7 +234,7 @@ impl Worker {
         match command {
             KernelCommand::Open(conn, path) => {
                 if path.outer.is_some()
-                    && let Err(error) = self.overlays.prepare_esp_in_udp(host).await
+                    && let Err(error) = self.overlays.prepare_nat_t(host).await
                 {
                     tracing::warn!(%error, "ESP cannot go in UDP");
                 }
@@ -490,9 +490,9 @@ impl Worker {
             .remotes()
             .iter()
             .any(|remote| weave_paths::esp::is_alias(remote.ip()))
-            && let Err(error) = overlays.prepare_esp_in_udp(host).await
+            && let Err(error) = overlays.prepare_nat_t(host).await
         {
-            repairs.add("ipsec", "ESP in UDP had lost its route".to_owned(), Err(error));
+            repairs.add("ipsec", "NAT-T had lost its route".to_owned(), Err(error));
         }
         self.ports.repair(host, now, &bridge, &links, repairs).await;
         if let Some(at) = self.ports.next_deadline() {

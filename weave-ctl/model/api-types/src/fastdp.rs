@@ -110,7 +110,7 @@ pub struct OpenVswitch {
     /// Number of flows that another program had deleted or added.
     pub repairs: u64,
     /// Reason why the kernel's flows are not up to date.
-    pub trouble: Option<String>,
+    pub problem: Option<String>,
 }
 
 /// State of the BPF programs.

@@ -37,7 +37,7 @@ pub struct Process {
     pub connection_limit: u64,
     /// Features that the host currently refuses or lacks. The daemon keeps trying to use them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub trouble: Vec<String>,
+    pub problems: Vec<String>,
 }
 
 impl Process {
@@ -120,7 +120,7 @@ pub struct Repairs {
     pub seconds_ago: u64,
     /// Objects that cannot be repaired, with the reason. The daemon keeps trying.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub trouble: Vec<String>,
+    pub problems: Vec<String>,
 }
 
 /// Packets that an overlay keeps dropping for one reason.

@@ -1,4 +1,4 @@
-//! Hosts of a network with host keys, as `weave hosts` shows them.
+//! Hosts of a cluster with host keys, as `weave hosts` shows them.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -12,7 +12,7 @@ impl Report {
     #[must_use]
     pub fn peer_addresses(&self) -> BTreeSet<IpAddr> {
         let connected = self.router.remotes().map(|(connection, _)| &connection.address);
-        let hosts = self.network.iter().flat_map(|network| &network.hosts);
+        let hosts = self.cluster.iter().flat_map(|cluster| &cluster.hosts);
         let members = hosts.filter(|host| ["admin", "member"].contains(&host.role.as_str()));
         let latest = members.filter_map(|host| host.addresses.first());
         let parse = |text: &String| match text.parse::<SocketAddr>() {
@@ -21,7 +21,7 @@ impl Report {
         };
         let direct = self
             .router
-            .distant_peers
+            .indirect_peers
             .iter()
             .filter_map(|peer| Some(peer.address?.ip()));
         let texts = connected.chain(&self.router.targets).chain(latest);
@@ -29,10 +29,10 @@ impl Report {
     }
 }
 
-/// Network with host keys, as one host knows it.
+/// Cluster with host keys, as one host knows it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Network {
+pub struct Cluster {
     /// Fingerprint of the recovery key, in hexadecimal digits.
     pub fingerprint: String,
     /// Public key of this host, in hexadecimal digits.
@@ -47,7 +47,7 @@ pub struct Network {
     pub hosts: Vec<Host>,
 }
 
-/// Host that is or has been in the network.
+/// Host that is or has been in the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Host {

@@ -49,9 +49,9 @@ pub struct Report {
     /// Docker network plugins.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub plugin: Option<Plugin>,
-    /// Extension: host keys, if the network has them.
+    /// Extension: host keys, if the cluster has them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub network: Option<hosts::Network>,
+    pub cluster: Option<hosts::Cluster>,
     /// Extension: BPF fast path.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fast_datapath: Option<FastDatapath>,
@@ -222,7 +222,7 @@ pub struct Router {
     pub collisions: Vec<Collision>,
     /// Extension: peers that are reachable without a connection.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub distant_peers: Vec<DistantPeer>,
+    pub indirect_peers: Vec<IndirectPeer>,
     /// Extension: addresses at which neighbours see this host's UDP packets, if NAT has changed them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub translated_addresses: Vec<std::net::SocketAddr>,
@@ -245,7 +245,7 @@ impl Router {
 /// Peer to which this host has a route, but no connection.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct DistantPeer {
+pub struct IndirectPeer {
     pub name: String,
     pub nick_name: String,
     /// Nickname of the neighbour through which the route leads.
@@ -376,8 +376,8 @@ impl Connection {
 
     /// Returns whether frames skip this host's stack.
     #[must_use]
-    pub fn is_direct(&self) -> bool {
-        self.attr("way") == Some("direct")
+    pub fn bypasses_stack(&self) -> bool {
+        self.attr("transport") == Some("bypass")
     }
 
     /// Returns the description of a failed attempt; `retry` is `None` if no further attempt follows.

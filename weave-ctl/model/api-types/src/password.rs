@@ -1,4 +1,4 @@
-//! Progress of a change of the network's password.
+//! Progress of a change of the cluster's password.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -69,7 +69,7 @@ impl PasswordChange {
         }
         if steps.is_empty() {
             steps.push(
-                "This host and all its neighbours have the new password. When that is so on every host, run 'weave \
+                "This host and all its neighbours have the new password. Once every host reports this, run 'weave \
                  password finish' on each."
                     .to_owned(),
             );
@@ -81,7 +81,7 @@ impl PasswordChange {
     #[must_use]
     pub fn text(change: Option<&Self>) -> String {
         match change {
-            None => "No change of the password is under way.\n".to_owned(),
+            None => "No password change is in progress.\n".to_owned(),
             Some(change) => change.steps().iter().map(|step| format!("{step}\n")).collect(),
         }
     }
@@ -120,6 +120,6 @@ mod tests {
                 "{steps:?}"
             );
         }
-        assert!(PasswordChange::text(None).starts_with("No change"));
+        assert!(PasswordChange::text(None).starts_with("No password change"));
     }
 }

@@ -11,7 +11,7 @@ pub struct Policy {
     /// Number of those that are in audit mode.
     pub audited: usize,
     /// Reason why the kernel does not have the current rules.
-    pub trouble: Option<String>,
+    pub failure: Option<String>,
     /// Files and objects that cannot be read, and containers whose traffic is denied because their labels are unknown.
     pub problems: Vec<String>,
     /// Containers of this host whose rules do not fit into the kernel.

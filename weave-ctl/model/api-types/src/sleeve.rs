@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 pub struct Sleeve {
     /// Reason why the overlay does not work on this host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub trouble: Option<String>,
+    pub problem: Option<String>,
     /// Number of packets by verdict. Names that start with `drop_` count dropped
     /// packets.
     pub counters: BTreeMap<String, u64>,

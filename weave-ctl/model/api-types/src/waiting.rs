@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::{Ipam, Report};
 
 /// Advice for a host that has lost its data, until it has an address ring.
-pub const DATA_LOST: &str = "The data of this host are lost. It waits for the address ring of its cluster. A new ring is \
+pub const DATA_LOST: &str = "This host's data is lost. It waits for the address ring of its cluster. A new ring is \
     created only when all known hosts are connected and none has one, and not by observers: add a host with 'weave \
     connect', or drop one that will not return with 'weave forget'. If this is the only host, run 'weave options set \
     --ipalloc-init seed=NAME', with the name in 'weave status'; containers keep their addresses";

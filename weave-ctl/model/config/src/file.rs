@@ -40,7 +40,7 @@ fn error_at(path: &Path, line: usize, problem: Problem) -> Error {
 /// Reads the file of this host. A missing file sets nothing.
 ///
 /// # Errors
-/// As [`read`], or if another user than root can change the file or a directory above it.
+/// As [`read`], or if a user other than root can change the file or a directory above it.
 pub fn load(path: &Path) -> Result<Layer, Error> {
     match path.metadata() {
         Err(error) if error.kind() == ErrorKind::NotFound && !path.is_symlink() => {
@@ -57,7 +57,7 @@ pub fn load(path: &Path) -> Result<Layer, Error> {
     }
 }
 
-/// Returns a file, directory or symbolic link through which another user than root can change what `path` leads to.
+/// Returns a file, directory or symbolic link through which a user other than root can change what `path` leads to.
 fn find_untrusted(path: &Path) -> io::Result<Option<PathBuf>> {
     // From the root down, so that nobody can replace a part after its check.
     for part in Vec::from_iter(path.ancestors()).into_iter().rev() {

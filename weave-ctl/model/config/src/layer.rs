@@ -76,7 +76,7 @@ pub enum Problem {
     #[error("cannot read the file: {0}")]
     Unreadable(String),
     #[error(
-        "another user than root can change {0}, and would gain root access: run 'chown root' and 'chmod go-w' on it"
+        "a user other than root can change {0}, and would gain root access: run 'chown root' and 'chmod go-w' on it"
     )]
     Untrusted(PathBuf),
     /// Saved values do not fit their options.

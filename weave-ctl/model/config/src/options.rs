@@ -65,7 +65,7 @@ pub struct Config {
     #[arg(long, value_name = "FILE", help_heading = "Other hosts")]
     pub token_file: Option<PathBuf>,
     /// Whether this host must have a key, from 'weave init' or 'weave join'. False deletes its key, and keeps it from
-    /// taking one when its network moves from a password to host keys
+    /// taking one when its cluster moves from a password to host keys
     #[arg(long, help_heading = "Other hosts")]
     pub host_key: Option<bool>,
     /// File with the password; a final newline is ignored
@@ -128,7 +128,7 @@ pub struct Config {
     /// Give containers IPv6 addresses as well; the same on all hosts
     #[arg(long, help_heading = "Addresses")]
     pub ipv6: Option<bool>,
-    /// Like --ipv6, with another prefix than fd77:6561:7665::/64, the same on all hosts; none for IPv4 only
+    /// Like --ipv6, with a prefix other than fd77:6561:7665::/64, the same on all hosts; none for IPv4 only
     #[arg(long, value_name = "PREFIX", help_heading = "Addresses")]
     pub ipalloc_range6: Option<String>,
     /// Method by which the first peers divide the range: consensus[=COUNT], seed=MAC,... or observer
@@ -195,9 +195,9 @@ pub struct Config {
     /// Give new containers veth pairs even if the kernel supports the faster netkit (for Kata Containers, for example)
     #[arg(long, help_heading = "Data path")]
     pub no_netkit: bool,
-    /// Pass every VXLAN packet through this host's firewall and routing, which is slower than the direct way
+    /// Pass every VXLAN packet through this host's firewall and routing, which is slower than stack bypass
     #[arg(long, help_heading = "Data path")]
-    pub no_direct: bool,
+    pub no_stack_bypass: bool,
     /// Give packets between hosts the DSCP (priority) that containers have chosen for the packets inside
     #[arg(long, help_heading = "Data path")]
     pub copy_dscp: bool,

@@ -35,7 +35,7 @@ pub enum Fallback {
     LinkLocal,
     #[error("fastdp cannot encrypt: {error}")]
     CannotEncrypt { error: String },
-    #[error("another peer has the same address, so ESP has to go in UDP")]
+    #[error("another peer has the same address, so ESP needs NAT-T")]
     SharedAddress,
     #[error("the peer has sent no keys for ESP")]
     AwaitingKeys,
@@ -47,18 +47,18 @@ pub enum Fallback {
     SendFailed { address: IpAddr, error: String },
     #[error("{heartbeats}")]
     VxlanBlocked { heartbeats: HeartbeatProblem },
-    #[error("{heartbeats}; ESP (IP protocol 50) does not pass{}", if *.tries_udp { ", and is about to move into UDP" } else { "" })]
+    #[error("{heartbeats}; ESP (IP protocol 50) does not pass{}", if *.tries_udp { ", and is about to switch to NAT-T" } else { "" })]
     NativeEspBlocked {
         heartbeats: HeartbeatProblem,
         tries_udp: bool,
     },
     #[error(
-        "{heartbeats}; ESP passes neither as IP protocol 50 nor in UDP, or a host's own firewall drops the VXLAN inside it"
+        "{heartbeats}; neither native ESP nor NAT-T gets through, or a host's own firewall drops the VXLAN inside it"
     )]
     EspBlocked { heartbeats: HeartbeatProblem },
     #[error("UDP does not reach the peer, so frames go over TCP")]
     UdpBlocked,
-    #[error("the path to {address} is too narrow for an overlay MTU of {mtu}")]
+    #[error("the path to {address} cannot carry an overlay MTU of {mtu}")]
     MtuTooLarge { address: IpAddr, mtu: u32 },
     #[error("{symptom}; the path's MTU is being measured")]
     MeasuringMtu { symptom: Box<Self> },

@@ -51,7 +51,7 @@ pub enum Code {
     FirewallUnchecked,
     HalfEstablished,
     HostKeys,
-    HostTrouble,
+    HostProblem,
     IncompatibleVersion,
     Ipv6PrefixDiffers,
     Leftovers,

@@ -58,7 +58,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     if let Some(change) = &router.password_change {
         let finding = Finding::warning(
             Code::PasswordChange,
-            "the password of the network is being changed",
+            "the password of the cluster is being changed",
         );
         let finding =
             finding.why("the previous password remains valid until the change is finished on every host");

@@ -35,7 +35,7 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
             Finding::problem(Code::DataDamaged, why.clone())
                 .why("the data file holds the peer name of this host, its part of the address range, and the addresses in use")
                 .run("weave stop; restore the file from a backup or move it away, then: weave launch --resume. The host keeps its key or password")
-                .run("or, to start anew: weave reset --force, then weave join with a new token"),
+                .run("or, to start over: weave reset --force, then weave join with a new token"),
         );
     }
     found
@@ -86,9 +86,9 @@ fn check_with_report(report: &Report, facts: &HostFacts) -> Vec<Finding> {
                 .run("weave restart"),
         );
     }
-    for trouble in &process.trouble {
+    for problem in &process.problems {
         found.push(
-            Finding::warning(Code::HostTrouble, trouble.clone())
+            Finding::warning(Code::HostProblem, problem.clone())
                 .why("the daemon runs without this feature, and retries from time to time")
                 .run("weave status, to see whether the problem persists")
                 .run("fix the error above, or change the options with 'weave options set'"),
@@ -178,7 +178,7 @@ fn not_running(facts: &HostFacts) -> Finding {
     }
     if never_launched {
         return finding
-            .run("weave init, to create a network")
+            .run("weave init, to create a cluster")
             .run("or: weave join, with a token from 'weave invite' on another host");
     }
     finding.run("weave launch --resume")

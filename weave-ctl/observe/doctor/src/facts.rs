@@ -27,7 +27,7 @@ pub struct HostFacts {
     pub restarting: bool,
     /// Latest error that the daemon recorded.
     pub last_error: Option<String>,
-    /// Whether the host has data, options, a password or a key of a network.
+    /// Whether the host has data, options, a password or a key of a cluster.
     pub is_set_up: bool,
     /// State of the data file.
     pub data: Data,

@@ -37,8 +37,8 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
     if !facts.skipped.is_empty() {
         found.push(
             Finding::note(Code::StackSkipped, format!("containers' packets to and from other hosts skip {}", list(&facts.skipped)))
-                .why("they take the direct way, so only heartbeats and broadcasts are limited, logged or changed there")
-                .run("weave options set --no-direct, if all packets must pass there"),
+                .why("they bypass the host's network stack, so only heartbeats and broadcasts are limited, logged or changed there")
+                .run("weave options set --no-stack-bypass, if all packets must pass there"),
         );
     }
     if let Some(repairs) = report.and_then(|report| report.repairs.as_ref()) {
@@ -51,7 +51,7 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
             Finding::problem(Code::ContainerDetached, what)
                 .about([&lost.port])
                 .why("the container is cut off: its interface is down or gone, or has lost its address or its route")
-                .run(format!("ip link delete {}, after which weave makes the interface anew", lost.port))
+                .run(format!("ip link delete {}, after which weave recreates the interface", lost.port))
                 .temporary(),
         );
     }
@@ -214,11 +214,11 @@ fn kernel(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
 fn check_repairs(repairs: &Repairs, found: &mut Vec<Finding>) {
     /// Age in seconds after which a repair is not reported any more.
     const RECENT: u64 = 600;
-    if !repairs.trouble.is_empty() {
+    if !repairs.problems.is_empty() {
         found.push(
             Finding::problem(
                 Code::NotRepaired,
-                format!("the daemon cannot repair the network of this host: {}", repairs.trouble.join("; ")),
+                format!("the daemon cannot repair the network of this host: {}", repairs.problems.join("; ")),
             )
             .why("another program has changed or deleted parts of the network; containers may be disconnected until they are restored")
             .run("fix the error above; the daemon keeps trying")
@@ -269,7 +269,7 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
         let fast = report.fast_datapath.as_ref();
         let ovs = fast.and_then(|fast| fast.open_vswitch.as_ref());
         let fast = fast.is_some_and(|fast| fast.program.loaded);
-        let sleeve = matches!(&report.sleeve, Some(sleeve) if sleeve.trouble.is_none());
+        let sleeve = matches!(&report.sleeve, Some(sleeve) if sleeve.problem.is_none());
         let wanted = match ovs {
             Some(ovs) => vec![(true, ovs.datapath.as_str())],
             None => vec![(fast, vxlan.as_str()), (sleeve, TAP)],

@@ -39,12 +39,12 @@ pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
     let name = &router.nick_name;
     let mut lines = vec![match established.len() {
         0 if is_alone => format!("weave runs on {name}, the only host so far."),
-        0 => format!("weave runs on {name}, but has not joined a network. It keeps trying."),
+        0 => format!("weave runs on {name}, but has not joined a cluster. It keeps trying."),
         _ => format!("Joined: {name} is one of {} hosts.", router.peers.len()),
     }];
     for ((path, reason), hosts) in paths(&established) {
         lines.push(format!("  Path:       {path} to {}", list(&hosts)));
-        let hint = "'weave doctor' tells what to do if that lasts";
+        let hint = "'weave doctor' explains what to do if this persists";
         lines.extend(reason.map(|reason| format!("              because {reason}\n              {hint}")));
     }
     lines.push(format!("  Encryption: {}", encryption(report, &established)));
@@ -56,13 +56,13 @@ pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
     }
     lines.push(match established.len() {
         _ if !problems.is_empty() => "Next: 'weave doctor' checks again, and lists all problems.".to_owned(),
-        0 if report.network.is_some() => {
-            "Next: 'weave invite' prints a line with which another host joins.".to_owned()
+        0 if report.cluster.is_some() => {
+            "Next: 'weave invite' prints the command that adds another host.".to_owned()
         }
         0 if router.encryption => {
             "Next: on another host, run 'weave launch --password-file FILE ADDRESS_OF_THIS_HOST'.".to_owned()
         }
-        0 => "Next: everyone can join this network. For a closed one, run 'weave stop' and 'weave init'."
+        0 => "Next: anyone can join this cluster. To restrict access, run 'weave stop' and 'weave init'."
             .to_owned(),
         // The proxy runs only where Docker does.
         _ if report.plugin.is_some() && report.proxy.is_some() => {

@@ -85,7 +85,7 @@ pub fn findings(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
         ] {
             found.extend(check(&view));
             // All else follows from this, and its advice would be wrong.
-            if matches!(&report.network, Some(network) if network.shut_out.is_some()) {
+            if matches!(&report.cluster, Some(cluster) if cluster.shut_out.is_some()) {
                 break;
             }
         }
@@ -98,13 +98,13 @@ pub fn findings(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
 /// Returns the problems and warnings that `weave status` shows: the [`findings`] that need neither a look at the host
 /// nor a second check. So `doctor` cannot be content while `status` is not.
 #[must_use]
-pub fn troubles(report: &Report) -> Vec<String> {
+pub fn problems(report: &Report) -> Vec<String> {
     lasting_findings(report, HostFacts::default())
         .map(|finding| finding.what)
         .collect()
 }
 
-/// As [`troubles`], each with its ID and its first remedy. `known` has the facts that the caller knows.
+/// As [`problems`], each with its ID and its first remedy. `known` has the facts that the caller knows.
 pub fn lasting(report: &Report, known: HostFacts) -> impl Iterator<Item = (&'static str, String)> {
     lasting_findings(report, known).map(|finding| match finding.run.first() {
         Some(remedy) => (finding.id.into(), format!("{}. To do: {remedy}", finding.what)),

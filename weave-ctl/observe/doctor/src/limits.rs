@@ -39,7 +39,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     // Sleeve's table consists of parts, of which the first is full a little earlier.
     let (macs, most) = (report.router.macs.len(), MAX_MACS as usize / 20 * 19);
     let why = "packets to further ones go to all hosts";
-    let remedy = "find the container that makes them up: weave report";
+    let remedy = "find the container that generates them: weave report";
     limit("the MAC addresses", macs, most, why, remedy);
     let mut names = BTreeMap::<_, usize>::new();
     for entry in report.dns.iter().flat_map(|dns| &dns.entries) {

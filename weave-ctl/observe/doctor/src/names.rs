@@ -81,7 +81,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         found.push(if collision.resolves_itself {
             Finding::note(Code::NameCollision, what)
                 .why("the hosts are clones of each other; nothing needs to be done")
-        } else if view.report.network.is_some() {
+        } else if view.report.cluster.is_some() {
             Finding::problem(Code::NameCollision, what)
                 .run("weave hosts, on both, says which one is the clone")
         } else {

@@ -27,7 +27,7 @@ fn open_vswitch(fast: &FastDatapath) -> Vec<Finding> {
                 .run("permit BPF, or start containers without NET_RAW and NET_ADMIN: see docs/ovs.md"),
         );
     }
-    if let Some(why) = &ovs.trouble {
+    if let Some(why) = &ovs.problem {
         found.push(
             Finding::problem(
                 Code::OvsFlowsFailing,
@@ -75,7 +75,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         ),
         None => {}
     }
-    if let Some(why) = report.sleeve.as_ref().and_then(|sleeve| sleeve.trouble.as_ref()) {
+    if let Some(why) = report.sleeve.as_ref().and_then(|sleeve| sleeve.problem.as_ref()) {
         let what = format!("this host cannot use the fallback overlay, sleeve: {why}");
         found.push(
             Finding::warning(Code::NoSleeve, what)

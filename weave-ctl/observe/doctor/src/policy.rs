@@ -6,7 +6,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let Some(policy) = &view.report.policy else {
         return Vec::new();
     };
-    let failing = policy.trouble.iter().map(|why| {
+    let failing = policy.failure.iter().map(|why| {
         Finding::problem(Code::PolicyFailing, format!("this host cannot enforce network policy: {why}"))
             .why("running containers keep their earlier rules, or none; new containers that a policy selects are refused")
             .run("fix the error above, or run these containers on other hosts; weave tries again every 10 s")

@@ -104,7 +104,7 @@ fn with(changes: &[(&str, Value)], facts: &HostFacts) -> Vec<Finding> {
     let found = findings(Some(&report), facts);
     // Whatever the fault, `status` shows nothing that leaves `doctor` content.
     assert!(
-        troubles(&report).is_empty() || !text::is_healthy(&found),
+        problems(&report).is_empty() || !text::is_healthy(&found),
         "{found:?}"
     );
     found
@@ -217,7 +217,7 @@ fn cases() -> Vec<Case> {
          &["7 in the last minute (ttl): its TTL has expired"]),
         ("drops-rising", Note, vec![("/RisingDrops", json!([{"Overlay": "sleeve", "Reason": "busy", "Packets": 7}]))], &["(busy)"]),
         ("container-not-attached", Problem, vec![("/Notices", json!([{"NotAttached": "cannot attach a"}]))], &["cannot attach a"]),
-        ("not-repaired", Problem, vec![("/Repairs", json!({"Counts": {}, "SecondsAgo": 0, "Trouble": ["weave was gone: no"]}))],
+        ("not-repaired", Problem, vec![("/Repairs", json!({"Counts": {}, "SecondsAgo": 0, "Problems": ["weave was gone: no"]}))],
          &["weave was gone: no"]),
         ("allocation-pending", Problem, waiting, &["1 requests", "90 s", "c1 10.32.0.0/20"]),
         ("space-nearly-exhausted", Warning, free(100), &["300 of 3072"]),
@@ -228,7 +228,7 @@ fn cases() -> Vec<Case> {
             ("/IPAM/DefaultSubnetFree", json!(9))], &["9 of 254", "subnet 10.32.0.0/24"]),
         ("target-unresolved", Warning, vec![("/Router/Unresolved", json!({"two.test": "cannot resolve two.test"}))],
          &["cannot resolve two.test", "weave forget two.test"]),
-        ("host-trouble", Warning, vec![("/Process/Trouble", json!(["no memory"]))], &["no memory"]),
+        ("host-problem", Warning, vec![("/Process/Problems", json!(["no memory"]))], &["no memory"]),
         ("name-collision", Problem, vec![("/Router/Collisions", collision)],
          &["clone at 172.30.0.9:6783", "5 min ago"]),
         ("name-collision", Problem, failing("name-collision"), &["172.30.0.2"]),
@@ -266,21 +266,21 @@ fn cases() -> Vec<Case> {
         ("on-sleeve", Note, on_sleeve(Fallback::CannotEncrypt { error: "--no-esp".to_owned() }), &["h2"]),
         ("ovs-without-bpf", Warning, vec![("/FastDatapath/OpenVswitch", json!({"Datapath": "vxlan-6784"})),
             ("/FastDatapath/Program", json!({"Loaded": false, "Version": "no rights"}))], &["forge"]),
-        ("ovs-flows-failing", Problem, vec![("/FastDatapath/OpenVswitch", json!({"Datapath": "vxlan-6784", "Trouble": "no memory"}))],
+        ("ovs-flows-failing", Problem, vec![("/FastDatapath/OpenVswitch", json!({"Datapath": "vxlan-6784", "Problem": "no memory"}))],
          &["no memory"]),
         ("ovs-flows-full", Warning, vec![("/FastDatapath/OpenVswitch", json!({"Datapath": "vxlan-6784", "Flows": 7, "MaxFlows": 8}))],
          &["7 of at most 8"]),
         ("fast-path-off", Note, vec![("/FastDatapath/IsDisabled", json!(true)), ("/FastDatapath/Program/Loaded", json!(false))], &[]),
         ("no-fast-path", Warning, vec![("/FastDatapath/Program", json!({"Loaded": false, "Version": "no rights"}))],
          &["no rights"]),
-        ("no-sleeve", Warning, vec![("/Sleeve/Trouble", json!("no TAP"))], &["no TAP"]),
+        ("no-sleeve", Warning, vec![("/Sleeve/Problem", json!("no TAP"))], &["no TAP"]),
         ("connection-pending", Problem, pending, &["h2 (172.30.0.2:6783) for 100 s"]),
         ("target-unreachable", Warning, failing("refused"), &["172.30.0.2:6783 (next try in 12 s): any wording"]),
         ("target-is-ourselves", Note, failing("ourself"), &["weave forget 172.30.0.2"]),
         ("password-differs", Problem, failing("peer-has-no-password"), &["172.30.0.2"]),
         ("password-differs", Problem, failing("wrong-password"), &["WEAVE_PASSWORD"]),
-        ("not-a-member", Problem, vec![("/Network", json!({"Fingerprint": "", "Key": "", "Locked": true, "ShutOut": "this host was revoked", "Warnings": [], "Hosts": []}))], &["was revoked"]),
-        ("host-keys", Warning, vec![("/Network", json!({"Fingerprint": "", "Key": "", "Locked": true, "Warnings": ["no admin is left"], "Hosts": []}))], &["no admin"]),
+        ("not-a-member", Problem, vec![("/Cluster", json!({"Fingerprint": "", "Key": "", "Locked": true, "ShutOut": "this host was revoked", "Warnings": [], "Hosts": []}))], &["was revoked"]),
+        ("host-keys", Warning, vec![("/Cluster", json!({"Fingerprint": "", "Key": "", "Locked": true, "Warnings": ["no admin is left"], "Hosts": []}))], &["no admin"]),
         ("password-change", Warning, vec![("/Router/PasswordChange", json!(
             {"Begun": true, "Previous": ["b(h2)"], "Different": []}))], &["b(h2)", "'weave password change' there"]),
         ("connection-limit", Warning, failing("limit"), &["--conn-limit"]),

@@ -87,8 +87,8 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
     for peer in router.peers.iter().filter(|peer| peer.name != router.name) {
         if !via.contains_key(peer.name.as_str()) {
             cut_off.push((&peer.name, view.names.display(&peer.name)));
-        } else if let Some(distant) = router
-            .distant_peers
+        } else if let Some(indirect) = router
+            .indirect_peers
             .iter()
             .find(|one| one.name == peer.name && one.is_end_to_end)
         {
@@ -96,12 +96,12 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
                 format!(
                     "{} (through {}): {why}",
                     view.names.display(&peer.name),
-                    distant.relay
+                    indirect.relay
                 )
             };
-            match distant.mtu {
-                Some(_) => sealed.extend(distant.reason.iter().map(line)),
-                None => cut_off.extend(distant.reason.iter().map(|why| (&peer.name, line(why)))),
+            match indirect.mtu {
+                Some(_) => sealed.extend(indirect.reason.iter().map(line)),
+                None => cut_off.extend(indirect.reason.iter().map(|why| (&peer.name, line(why)))),
             }
         } else if !neighbours.contains(peer.name.as_str()) {
             let next_hop = via
@@ -136,7 +136,7 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
                 format!("this host is behind NAT: its neighbours see it at {seen}"),
             )
             .why(if router.encryption {
-                "traffic to hosts without a connection starts relayed, and goes directly if the routers allow it"
+                "traffic to hosts without a connection starts relayed, and becomes direct if hole punching succeeds"
             } else {
                 "traffic to hosts without a connection stays relayed, as direct paths need a password or host keys"
             }),
@@ -147,7 +147,7 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
             Finding::note(Code::Relayed, format!("traffic is relayed to {}", list(&sealed)))
                 .why("a relay cannot read the traffic, but slows it down, and must be running")
                 .run(format!(
-                    "for a lasting connection, allow or forward TCP and UDP {} to one of the two hosts",
+                    "for a permanent connection, allow or forward TCP and UDP {} to one of the two hosts",
                     router.port
                 )),
         );

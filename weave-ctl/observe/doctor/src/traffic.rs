@@ -40,7 +40,7 @@ fn dropped(drops: &RisingDrops) -> Option<Finding> {
             "find the container that sends from an address which it was not given: see docs/isolation.md"
         }
         "unknown_sender" | "unencrypted" | "wrong_source" | "forged" | "replay" => {
-            "find the machine that sends to weave's UDP ports: it is no peer, or its address is translated"
+            "find the machine that sends to weave's UDP ports: it is not a peer, or its address is translated"
         }
         "too_big" => "lower the MTU of the containers, or raise that of the network between the hosts",
         _ => "weave status connections, to see whether a peer is missing",

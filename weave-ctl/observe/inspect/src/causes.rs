@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 use weave_doctor::{Code, subjects_overlap};
 
-use crate::messages::{Finding, Host, Survey};
+use crate::messages::{ClusterView, Finding, Host};
 
 /// Longest chain of causes that is followed. Other hosts supply the links, which might form a cycle.
 const MAX_DEPTH: usize = 8;
@@ -23,7 +23,7 @@ pub struct Cause {
 
 type Reported<'a> = (&'a Host, &'a Finding);
 
-impl Survey {
+impl ClusterView {
     /// Returns each cause once, the worst first.
     #[must_use]
     pub fn causes(&self) -> Vec<Cause> {
@@ -90,7 +90,7 @@ mod tests {
 
     /// Returns the causes for hosts with one finding each: name, ID, and subjects.
     fn causes(hosts: &[(&str, &str, &str)]) -> Vec<String> {
-        let mut survey = Survey::default();
+        let mut view = ClusterView::default();
         for &(name, id, subjects) in hosts {
             let finding = Finding {
                 id: id.to_owned(),
@@ -98,7 +98,7 @@ mod tests {
                 subjects: subjects.split_whitespace().map(str::to_owned).collect(),
                 ..Finding::default()
             };
-            survey.hosts.push(Host {
+            view.hosts.push(Host {
                 name: name.to_owned(),
                 peer: name.to_owned(),
                 findings: vec![finding],
@@ -106,7 +106,7 @@ mod tests {
             });
         }
         let line = |cause: &Cause| format!("{} on {}", cause.finding.id, cause.hosts.join(" "));
-        survey.causes().iter().map(line).collect()
+        view.causes().iter().map(line).collect()
     }
 
     #[test]

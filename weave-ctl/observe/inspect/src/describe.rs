@@ -10,7 +10,7 @@ use weave_policy::world::World;
 
 use crate::messages::{Container, ContainerState, End, Host, Kind, Link, Silence, Silent};
 
-/// Describes this host, without its edges.
+/// Describes this host, without its aggregates.
 pub(crate) fn host(report: &Report, world: &World) -> Host {
     let (router, names) = (&report.router, dns_names(report));
     let mut containers = BTreeMap::<End, Vec<IpAddr>>::new();
@@ -31,7 +31,7 @@ pub(crate) fn host(report: &Report, world: &World) -> Host {
         .filter(|route| route.via != route.dest && route.dest != router.name)
         .filter(|route| {
             !router
-                .distant_peers
+                .indirect_peers
                 .iter()
                 .any(|peer| peer.name == route.dest && peer.address.is_some())
         });
@@ -61,7 +61,7 @@ pub(crate) fn host(report: &Report, world: &World) -> Host {
             .connections
             .iter()
             .filter_map(link)
-            .chain(router.distant_peers.iter().map(distant_link))
+            .chain(router.indirect_peers.iter().map(indirect_link))
             .collect(),
         relays: relayed
             .map(|route| (route.dest.clone(), route.via.clone()))
@@ -155,7 +155,7 @@ fn container(end: End, host: &str, mut addresses: Vec<IpAddr>, names: &Names<'_>
     }
 }
 
-fn distant_link(peer: &weave_api_types::DistantPeer) -> (String, Link) {
+fn indirect_link(peer: &weave_api_types::IndirectPeer) -> (String, Link) {
     let link = Link {
         path: if peer.address.is_some() {
             "sleeve"
@@ -180,7 +180,7 @@ fn link(connection: &Connection) -> Option<(String, Link)> {
     let path = match remote.overlay.as_str() {
         _ if connection.state != State::Established => "down",
         "sleeve" => "sleeve",
-        _ if connection.is_direct() => "direct",
+        _ if connection.bypasses_stack() => "bypass",
         _ => "stack",
     };
     let mut reason = text("reason");
@@ -191,7 +191,7 @@ fn link(connection: &Connection) -> Option<(String, Link)> {
         path: path.to_owned(),
         encrypted: connection.is_encrypted(),
         mtu: attrs.get("mtu").and_then(serde_json::Value::as_u64),
-        narrow: text("narrow"),
+        mtu_limited: text("mtu-limited"),
         round_trip_micros: remote.round_trip_micros,
         reason,
         is_weave_net: remote.implementation.is_none(),

@@ -1,15 +1,15 @@
-//! Edges of the last hour, with the names that their addresses had. No I/O.
+//! Aggregates of the last hour, with the names that their addresses had. No I/O.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use weave_policy::workload::Port;
 
-use crate::messages::{Edge, End, Kind};
+use crate::messages::{End, FlowAggregate, Kind};
 
-/// Time for which edges are kept, in seconds.
+/// Time for which aggregates are kept, in seconds.
 pub const KEPT: u64 = 3600;
-/// Maximum number of edges of one client, and of all.
-const MAX_EDGES: (usize, usize) = (1024, 8192);
+/// Maximum number of aggregates of one client, and of all.
+const MAX_AGGREGATES: (usize, usize) = (1024, 8192);
 /// Maximum number of names for which lost connections are counted.
 const MAX_LOSERS: usize = 64;
 
@@ -36,7 +36,7 @@ struct Record {
     near_miss: Option<String>,
 }
 
-/// Edges by their client, who alone loses some if it has too many. All outside addresses are one client.
+/// Aggregates by their client, who alone loses some if it has too many. All outside addresses are one client.
 #[derive(Default)]
 pub(crate) struct History {
     clients: BTreeMap<Option<End>, BTreeMap<Key, Record>>,
@@ -46,20 +46,20 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// Adds the counts of `edge` at the time `now`, in seconds. `samples`: packets seen after the start of a flow.
-    pub(crate) fn add(&mut self, now: u64, edge: Edge, samples: u32) {
-        let client = Some(edge.from.clone()).filter(|end| end.kind != Kind::Outside);
+    /// Adds the counts of `aggregate` at the time `now`, in seconds. `samples`: packets seen after the start of a flow.
+    pub(crate) fn add(&mut self, now: u64, aggregate: FlowAggregate, samples: u32) {
+        let client = Some(aggregate.from.clone()).filter(|end| end.kind != Kind::Outside);
         let key = Key {
-            from: edge.from,
-            to: edge.to,
-            port: edge.port,
-            denied: edge.denied,
-            at_client: edge.at_client,
+            from: aggregate.from,
+            to: aggregate.to,
+            port: aggregate.port,
+            denied: aggregate.denied,
+            at_client: aggregate.at_client,
         };
         let own = self.clients.get(&client);
         if !own.is_some_and(|own| own.contains_key(&key)) {
-            let is_full = own.is_some_and(|own| own.len() >= MAX_EDGES.0);
-            if is_full || self.len >= MAX_EDGES.1 {
+            let is_full = own.is_some_and(|own| own.len() >= MAX_AGGREGATES.0);
+            if is_full || self.len >= MAX_AGGREGATES.1 {
                 let largest = || self.clients.iter().max_by_key(|(_, all)| all.len())?.0.clone();
                 self.evict(now, &if is_full { client.clone() } else { largest() });
             }
@@ -67,26 +67,32 @@ impl History {
         }
         let record = self.clients.entry(client).or_default().entry(key).or_default();
         record.seen = now;
-        record.answered |= edge.answered;
+        record.answered |= aggregate.answered;
         record.probes = if samples > 0 {
             0
         } else {
-            record.probes + edge.probes
+            record.probes + aggregate.probes
         };
-        if edge.connections > 0 || edge.rule.is_some() {
-            record.rule = edge.rule;
-            record.is_audit = edge.is_audit;
-            record.near_miss = edge.near_miss;
+        if aggregate.connections > 0 || aggregate.rule.is_some() {
+            record.rule = aggregate.rule;
+            record.is_audit = aggregate.is_audit;
+            record.near_miss = aggregate.near_miss;
         }
         let minute = (now / 60) as u32;
-        let connections = u32::try_from(edge.connections).unwrap_or(u32::MAX);
+        let connections = u32::try_from(aggregate.connections).unwrap_or(u32::MAX);
         match record.minutes.back_mut().filter(|last| last.0 == minute) {
-            Some(last) => *last = (minute, last.1.saturating_add(connections), last.2 + edge.bytes),
-            None => record.minutes.push_back((minute, connections, edge.bytes)),
+            Some(last) => {
+                *last = (
+                    minute,
+                    last.1.saturating_add(connections),
+                    last.2 + aggregate.bytes,
+                )
+            }
+            None => record.minutes.push_back((minute, connections, aggregate.bytes)),
         }
     }
 
-    /// Removes the edge of a client that has been used least.
+    /// Removes the aggregate of a client that has been used least.
     fn evict(&mut self, now: u64, client: &Option<End>) {
         let Some(all) = self.clients.get_mut(client) else {
             return;
@@ -123,13 +129,13 @@ impl History {
         self.lost.retain(|_, (_, at)| *at + KEPT > now);
     }
 
-    /// Returns the edges that were used in the last `seconds`, with the counts of all minutes that this time touches, and a
+    /// Returns the aggregates that were used in the last `seconds`, with the counts of all minutes that this time touches, and a
     /// sentence for each container that had too many.
-    pub(crate) fn since(&self, now: u64, seconds: u64) -> (Vec<Edge>, Vec<String>) {
+    pub(crate) fn since(&self, now: u64, seconds: u64) -> (Vec<FlowAggregate>, Vec<String>) {
         let start = now.saturating_sub(seconds);
         let records = self.clients.values().flatten();
         let records = records.filter(|(_, record)| record.seen >= start);
-        let edges = records.map(|(key, record)| {
+        let aggregates = records.map(|(key, record)| {
             let Key {
                 from,
                 to,
@@ -139,7 +145,7 @@ impl History {
             } = key.clone();
             let minutes = || record.minutes.iter().filter(|one| u64::from(one.0) >= start / 60);
 
-            Edge {
+            FlowAggregate {
                 from,
                 to,
                 port,
@@ -159,7 +165,7 @@ impl History {
         let lost = lost.map(|(name, (count, _))| {
             format!("{count} connections from or to {name} are left out: too many addresses or ports")
         });
-        (edges.collect(), lost.collect())
+        (aggregates.collect(), lost.collect())
     }
 }
 
@@ -168,7 +174,7 @@ pub(crate) mod tests {
     use super::*;
 
     /// Returns one allowed TCP connection between containers of the namespace `shop`, whose service is their name up to `-`.
-    pub(crate) fn edge(from: &str, to: &str, number: u16) -> Edge {
+    pub(crate) fn aggregate(from: &str, to: &str, number: u16) -> FlowAggregate {
         let end = |name: &str| {
             let service = name.split('-').next().unwrap_or(name).to_owned();
             let selector = [("app".to_owned(), service.clone())].into();
@@ -181,7 +187,7 @@ pub(crate) mod tests {
                 address: None,
             }
         };
-        Edge {
+        FlowAggregate {
             is_audit: false,
             from: end(from),
             to: end(to),
@@ -202,14 +208,14 @@ pub(crate) mod tests {
     fn an_hour_is_kept_by_the_minute() {
         let mut history = History::default();
         for now in [0, 30, 600, 3000] {
-            history.add(now, edge("web", "db", 5432), 0);
+            history.add(now, aggregate("web", "db", 5432), 0);
         }
         let count = |history: &History, now, seconds| {
             history
                 .since(now, seconds)
                 .0
                 .iter()
-                .map(|edge| edge.connections)
+                .map(|aggregate| aggregate.connections)
                 .sum::<u64>()
         };
         assert_eq!(
@@ -223,19 +229,19 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn scanners_push_out_only_their_own_edges() {
+    fn scanners_push_out_only_their_own_aggregates() {
         let mut history = History::default();
-        history.add(0, edge("web", "db", 5432), 0);
+        history.add(0, aggregate("web", "db", 5432), 0);
         for (scanner, port) in (0..9).flat_map(|scanner| (1..1100).map(move |port| (scanner, port))) {
-            history.add(1, edge(&format!("scanner-{scanner}"), "db", port), 0);
+            history.add(1, aggregate(&format!("scanner-{scanner}"), "db", port), 0);
         }
-        history.add(2, edge("late", "db", 5432), 0);
-        let (edges, lost) = history.since(2, KEPT);
-        assert_eq!((edges.len(), lost.len()), (MAX_EDGES.1, 9));
+        history.add(2, aggregate("late", "db", 5432), 0);
+        let (aggregates, lost) = history.since(2, KEPT);
+        assert_eq!((aggregates.len(), lost.len()), (MAX_AGGREGATES.1, 9));
         assert!(
             ["web", "late"]
                 .iter()
-                .all(|name| edges.iter().any(|edge| edge.from.name == *name))
+                .all(|name| aggregates.iter().any(|aggregate| aggregate.from.name == *name))
         );
     }
 }

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use serde::Serialize;
 use weave_api_types::{Report, State};
 
-use crate::messages::{Silence, Survey};
+use crate::messages::{ClusterView, Silence};
 
 /// Version of a peer that announces none.
 const WEAVE_NET: &str = "Weave Net 2";
@@ -51,10 +51,10 @@ pub struct Row {
     pub down_seconds: Option<u64>,
 }
 
-/// Lists all hosts that a report names, sorted by name. `survey` adds the versions and round trips of those that are not
+/// Lists all hosts that a report names, sorted by name. `view` adds the versions and round trips of those that are not
 /// neighbours, and may be empty.
 #[must_use]
-pub fn list(report: &Report, survey: &Survey) -> Vec<Row> {
+pub fn list(report: &Report, view: &ClusterView) -> Vec<Row> {
     let mut known = BTreeMap::<&str, Row>::new();
     let mut rows = Vec::new();
     for entry in report.ipam.iter().flat_map(|ipam| &ipam.entries) {
@@ -69,7 +69,7 @@ pub fn list(report: &Report, survey: &Survey) -> Vec<Row> {
             .name
             .clone_from(&peer.nick_name);
     }
-    for host in report.network.iter().flat_map(|cluster| &cluster.hosts) {
+    for host in report.cluster.iter().flat_map(|cluster| &cluster.hosts) {
         let mut row = Row {
             name: host.nick_name.clone(),
             peer: Some(host.name.clone()),
@@ -93,7 +93,7 @@ pub fn list(report: &Report, survey: &Survey) -> Vec<Row> {
         if row.name.is_empty() {
             row.name = peer.to_owned();
         }
-        add_path(&mut row, peer, report, survey);
+        add_path(&mut row, peer, report, view);
         rows.push(row);
     }
     add_failed_attempts(&mut rows, report);
@@ -105,7 +105,7 @@ fn ip_of(address: &str) -> Option<IpAddr> {
     Some(address.parse::<SocketAddr>().ok()?.ip())
 }
 
-fn add_path(row: &mut Row, peer: &str, report: &Report, survey: &Survey) {
+fn add_path(row: &mut Row, peer: &str, report: &Report, view: &ClusterView) {
     let router = &report.router;
     if peer == router.name {
         row.path = Path::ThisHost;
@@ -115,9 +115,9 @@ fn add_path(row: &mut Row, peer: &str, report: &Report, survey: &Survey) {
     if router.peers.iter().any(|present| present.name == peer) {
         row.path = Path::Blocked;
     }
-    if let Some(host) = survey.hosts.iter().find(|host| host.peer == peer) {
+    if let Some(host) = view.hosts.iter().find(|host| host.peer == peer) {
         row.version = Some(host.version.clone());
-    } else if survey
+    } else if view
         .silent
         .iter()
         .any(|host| host.peer == peer && host.why == Silence::WeaveNet)
@@ -147,13 +147,13 @@ fn add_path(row: &mut Row, peer: &str, report: &Report, survey: &Survey) {
         .iter()
         .find(|route| route.dest == peer && route.via != peer);
     if let Some((_, relay)) = route.and_then(|route| neighbour(&route.via)) {
-        let answer = survey.hosts.iter().find(|host| host.peer == relay.name);
-        let onward = answer.and_then(|host| survey.round_trip(host, peer));
+        let answer = view.hosts.iter().find(|host| host.peer == relay.name);
+        let onward = answer.and_then(|host| view.round_trip(host, peer));
         row.path = Path::Relayed;
         row.via = Some(relay.nick_name.clone());
         row.round_trip_micros = onward.and_then(|onward| onward.checked_add(relay.round_trip_micros?));
     }
-    if let Some(indirect) = router.distant_peers.iter().find(|one| one.name == peer) {
+    if let Some(indirect) = router.indirect_peers.iter().find(|one| one.name == peer) {
         row.reason.clone_from(&indirect.reason);
         if let Some(address) = indirect.address {
             row.path = Path::Sleeve;
@@ -235,7 +235,7 @@ mod tests {
             entries,
             ..Ipam::default()
         });
-        let rows = list(&report, &Survey::default());
+        let rows = list(&report, &ClusterView::default());
         assert_eq!(
             Vec::from_iter(rows.iter().map(|row| row.path)),
             [Path::ThisHost, Path::Sleeve, Path::Relayed, Path::Down]

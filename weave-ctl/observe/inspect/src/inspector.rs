@@ -13,14 +13,14 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use weave_api_types::Report;
-use weave_node::mailbox::MAX_MESSAGE;
+use weave_node::unicast::MAX_MESSAGE;
 use weave_node::{Detail, Input, RequestError};
 use weave_node_handle::NodeHandle;
 use weave_policy::world::World;
 use weave_reconciler::HostHandle;
 use weave_types::name::PeerName;
 
-use crate::messages::{Finding, Host, Outcome, Request, RunProbe, Silence, Survey, Test, Wanted};
+use crate::messages::{ClusterView, Finding, Host, Outcome, Request, RunProbe, Silence, Test, Wanted};
 use crate::recorder::{Query, Recorder};
 use crate::{Attachment, describe, probe};
 
@@ -32,7 +32,7 @@ const SLOW_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_ANSWERING: usize = 8;
 /// Maximum length of a text from another host, in characters.
 const MAX_TEXT: usize = 1000;
-const NOT_ALLOWED: &str = "it answers this only on a network with a password, or after 'weave options set --allow-inspection' there";
+const NOT_ALLOWED: &str = "it answers this only in a cluster with a password, or after 'weave options set --allow-inspection' there";
 
 /// Source of the daemon's report.
 pub type Reporter = Arc<dyn Fn(Detail) -> BoxFuture<'static, Result<Report, RequestError>> + Send + Sync>;
@@ -80,7 +80,7 @@ struct Shared {
 }
 
 impl Inspector {
-    /// Returns the handle, and the task that records edges and answers other hosts.
+    /// Returns the handle, and the task that records aggregates and answers other hosts.
     pub fn new(
         node: &NodeHandle,
         host: &HostHandle,
@@ -114,8 +114,8 @@ impl Inspector {
     ///
     /// # Errors
     /// If the daemon is stopping.
-    pub async fn query_cluster(&self, wanted: Wanted) -> Result<Survey, RequestError> {
-        serde_json::from_value(self.run(Request::Survey(wanted)).await?).map_err(RequestError::internal)
+    pub async fn query_cluster(&self, wanted: Wanted) -> Result<ClusterView, RequestError> {
+        serde_json::from_value(self.run(Request::ClusterQuery(wanted)).await?).map_err(RequestError::internal)
     }
 
     /// Runs a probe on this host or another one.
@@ -129,7 +129,7 @@ impl Inspector {
     /// Returns the reply as a JSON value, in which all texts of other hosts have been made safe to print.
     async fn run(&self, request: Request) -> Result<Value, RequestError> {
         let reply = match &request {
-            Request::Survey(wanted) => serde_json::to_value(self.survey(*wanted).await?),
+            Request::ClusterQuery(wanted) => serde_json::to_value(self.gather_answers(*wanted).await?),
             Request::Probe(peer, _) => match peer.parse().map_err(RequestError::bad)? {
                 own if own == self.0.host.config().name => {
                     return self.answer(request, Asker::ThisHost).await;
@@ -146,11 +146,11 @@ impl Inspector {
         Ok(reply)
     }
 
-    async fn survey(&self, wanted: Wanted) -> Result<Survey, RequestError> {
+    async fn gather_answers(&self, wanted: Wanted) -> Result<ClusterView, RequestError> {
         let (report, world) = self.state().await?;
         let own = describe::host(&report, &world);
         let mut silent = describe::others(&report, &own);
-        let request = Request::Survey(wanted);
+        let request = Request::ClusterQuery(wanted);
         let deadline = if wanted.doctor { SLOW_TIMEOUT } else { TIMEOUT };
         let reachable = silent.iter().filter(|host| host.why == Silence::NoAnswer);
         let asked = reachable.map(async |other| {
@@ -186,7 +186,7 @@ impl Inspector {
                 container.host.clone_from(name);
             }
         }
-        Ok(Survey {
+        Ok(ClusterView {
             elsewhere: describe::elsewhere(&report, &world, &silent),
             domain: report.dns.map(|dns| dns.domain).unwrap_or_default(),
             hosts,
@@ -213,12 +213,12 @@ impl Inspector {
 
     async fn send(&self, to: PeerName, message: &Message) {
         let bytes = serde_json::to_vec(message).unwrap_or_default();
-        self.0.node.tell(Input::Mail(to, bytes)).await;
+        self.0.node.tell(Input::Unicast(to, bytes)).await;
     }
 
     async fn receive(&self) {
-        let (mut mail, mut answering) = (self.0.node.mail().await, JoinSet::new());
-        while let Some((from, bytes)) = mail.recv().await {
+        let (mut unicasts, mut answering) = (self.0.node.unicasts().await, JoinSet::new());
+        while let Some((from, bytes)) = unicasts.recv().await {
             while answering.try_join_next().is_some() {}
             match serde_json::from_slice(&bytes) {
                 Ok(Message::Answer(number, value)) => {
@@ -242,7 +242,7 @@ impl Inspector {
 
     async fn answer(&self, request: Request, asker: Asker) -> Result<Value, RequestError> {
         let answer = match request {
-            Request::Survey(wanted) => {
+            Request::ClusterQuery(wanted) => {
                 let (report, world) = self.state().await?;
                 let own = describe::host(&report, &world);
                 serde_json::to_value(shortened(self.complete(own, &report, wanted, asker).await?))
@@ -305,7 +305,7 @@ impl Inspector {
             return Ok(host);
         }
         let (answer, completed) = oneshot::channel();
-        let query = Query::Edges(wanted, Box::new(host), answer);
+        let query = Query::Aggregates(wanted, Box::new(host), answer);
         let _ = self.0.recorder.send(query).await;
         completed.await.map_err(|_| RequestError::Stopping)
     }
@@ -334,18 +334,18 @@ pub(crate) async fn world(node: &NodeHandle) -> Result<World, RequestError> {
     Ok(node.policy_view().await?.world)
 }
 
-/// Drops the least used edges until the description fits a message.
+/// Drops the least used aggregates until the description fits a message.
 fn shortened(mut host: Host) -> Host {
-    let all = host.edges.len();
-    host.edges
-        .sort_by_key(|edge| std::cmp::Reverse(edge.connections.saturating_add(edge.bytes)));
-    while !host.edges.is_empty()
+    let all = host.aggregates.len();
+    host.aggregates
+        .sort_by_key(|aggregate| std::cmp::Reverse(aggregate.connections.saturating_add(aggregate.bytes)));
+    while !host.aggregates.is_empty()
         && serde_json::to_vec(&host).is_ok_and(|bytes| bytes.len() > MAX_MESSAGE - MAX_TEXT)
     {
-        host.edges.truncate(host.edges.len() * 3 / 4);
+        host.aggregates.truncate(host.aggregates.len() * 3 / 4);
     }
-    let dropped = all - host.edges.len();
-    let gap = format!("its {dropped} least used edges do not fit the answer: ask on that host");
+    let dropped = all - host.aggregates.len();
+    let gap = format!("its {dropped} least used flows do not fit the answer: ask on that host");
     if dropped > 0 {
         host.gaps.push(gap);
     }
@@ -382,15 +382,17 @@ mod tests {
         let mut value = json!({"a": ["x\u{1b}[2J\n", {"\u{9b}": 1}], "b": "y".repeat(5000)});
         defuse(&mut value);
         assert_eq!(value, json!({"a": ["x[2J", {}], "b": "y".repeat(MAX_TEXT)}));
-        let edges = (0..8000)
-            .map(|port| crate::history::tests::edge("web", "db", port))
+        let aggregates = (0..8000)
+            .map(|port| crate::history::tests::aggregate("web", "db", port))
             .collect();
         let host = shortened(Host {
-            edges,
+            aggregates,
             ..Host::default()
         });
         assert!(
-            json!(host).to_string().len() < MAX_MESSAGE && host.edges.len() > 1000 && host.gaps.len() == 1
+            json!(host).to_string().len() < MAX_MESSAGE
+                && host.aggregates.len() > 1000
+                && host.gaps.len() == 1
         );
     }
 }

@@ -1,4 +1,4 @@
-//! The whole network as seen from one host (control.md 9).
+//! The whole cluster as seen from one host (control.md 9).
 //!
 //! ```text
 //! command ── /v1/inspect/… ──▶ Inspector ── mesh ──▶ Inspector of each host ── history, report, probe
@@ -8,13 +8,13 @@
 //! # Design
 //!
 //! ```text
-//! BPF: EDGES ──▶ recorder: names, an hour ──▶ inspector ◀── mesh ──▶ inspector ──▶ command: merge, print, draw
+//! BPF: AGGREGATES ──▶ recorder: names, an hour ──▶ inspector ◀── mesh ──▶ inspector ──▶ command: merge, print, draw
 //! ```
 //!
-//! The programs count at each container's port, beside network policy (`weave-ebpf/src/edges.rs`). An array of recent
+//! The programs count at each container's port, beside network policy (`weave-ebpf/src/aggregates.rs`). An array of recent
 //! flows keeps most packets from the hash map. A new connection wakes the recorder
 //! (`weave-ctl/observe/inspect/src/recorder.rs`), which names both ends while they exist. The node only carries
-//! questions and answers; a command gets the answers of all hosts, and joins the two ends of each edge
+//! questions and answers; a command gets the answers of all hosts, and joins the two ends of each aggregate
 //! (`weave-ctl/observe/inspect/src/merge.rs`). `weave map` is served by the command, so the daemon has no port for
 //! browsers.
 

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 
 use weave_policy::workload::Port;
 
-use crate::messages::{Container, Edge, End, Host, Kind, Link, Survey};
+use crate::messages::{ClusterView, Container, End, FlowAggregate, Host, Kind, Link};
 
-/// Client, server, port and verdict of an edge.
+/// Client, server, port and verdict of an aggregate.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {
     from: End,
@@ -16,7 +16,7 @@ pub struct Key {
     denied: bool,
 }
 
-impl Edge {
+impl FlowAggregate {
     #[must_use]
     pub fn key(&self) -> Key {
         Key {
@@ -41,15 +41,18 @@ impl Edge {
     }
 }
 
-/// Adds up the edges that are equal after `change`.
-pub fn summed(edges: impl IntoIterator<Item = Edge>, change: impl Fn(&End) -> End) -> BTreeMap<Key, Edge> {
-    let mut sums = BTreeMap::<Key, Edge>::new();
-    for mut edge in edges {
-        edge.from = change(&edge.from);
-        edge.to = change(&edge.to);
-        sums.entry(edge.key())
-            .and_modify(|sum| sum.add(&edge))
-            .or_insert(edge);
+/// Adds up the aggregates that are equal after `change`.
+pub fn summed(
+    aggregates: impl IntoIterator<Item = FlowAggregate>,
+    change: impl Fn(&End) -> End,
+) -> BTreeMap<Key, FlowAggregate> {
+    let mut sums = BTreeMap::<Key, FlowAggregate>::new();
+    for mut aggregate in aggregates {
+        aggregate.from = change(&aggregate.from);
+        aggregate.to = change(&aggregate.to);
+        sums.entry(aggregate.key())
+            .and_modify(|sum| sum.add(&aggregate))
+            .or_insert(aggregate);
     }
     sums
 }
@@ -57,7 +60,7 @@ pub fn summed(edges: impl IntoIterator<Item = Edge>, change: impl Fn(&End) -> En
 /// Step of a route: the host that sends, the peer name of the next, and the path between them if there is one.
 pub type Hop<'a> = (&'a Host, &'a str, Option<&'a Link>);
 
-impl Survey {
+impl ClusterView {
     /// Returns the containers of all hosts, also of silent ones.
     pub fn containers(&self) -> impl Iterator<Item = &Container> {
         let answered = self.hosts.iter().flat_map(|host| &host.containers);
@@ -84,17 +87,17 @@ impl Survey {
             .map_or(peer, |(_, name)| name)
     }
 
-    /// Returns each edge once. Both ends count it; the server's has the last word, and the client's covers what the server's has
+    /// Returns each aggregate once. Both ends count it; the server's has the last word, and the client's covers what the server's has
     /// not seen.
     #[must_use]
-    pub fn edges(&self) -> Vec<Edge> {
-        let all = self.hosts.iter().flat_map(|host| &host.edges).cloned();
-        let (sent, received): (Vec<_>, Vec<_>) = all.partition(|edge| edge.at_client);
+    pub fn aggregates(&self) -> Vec<FlowAggregate> {
+        let all = self.hosts.iter().flat_map(|host| &host.aggregates).cloned();
+        let (sent, received): (Vec<_>, Vec<_>) = all.partition(|aggregate| aggregate.at_client);
         let sent = summed(sent, End::clone);
         let mut merged = summed(received, End::clone);
         // Without a new connection the roles are a guess, which a server could provoke.
-        merged.retain(|key, edge| {
-            edge.connections > 0 || edge.from.kind != Kind::Container || sent.contains_key(key)
+        merged.retain(|key, aggregate| {
+            aggregate.connections > 0 || aggregate.from.kind != Kind::Container || sent.contains_key(key)
         });
         for (key, mut sent) in sent {
             let is_forbidden = !sent.denied && sent.rule.is_some() && !sent.is_audit;
@@ -123,7 +126,7 @@ impl Survey {
                 }
                 None if is_refused => {}
                 None if is_forbidden && !sent.answered => {
-                    merged.insert(denied_key, Edge { denied: true, ..sent });
+                    merged.insert(denied_key, FlowAggregate { denied: true, ..sent });
                 }
                 None => {
                     if is_forbidden {
@@ -137,8 +140,11 @@ impl Survey {
         merged.into_values().collect()
     }
 
-    /// Returns the edges with replicas folded, and with names for the addresses of other hosts and of Weave Net's containers.
-    pub fn folded(&self, edges: impl IntoIterator<Item = Edge>) -> BTreeMap<Key, Edge> {
+    /// Returns the aggregates with replicas folded, and with names for the addresses of other hosts and of Weave Net's containers.
+    pub fn folded(
+        &self,
+        aggregates: impl IntoIterator<Item = FlowAggregate>,
+    ) -> BTreeMap<Key, FlowAggregate> {
         let mut known = BTreeMap::<IpAddr, End>::new();
         for host in &self.hosts {
             let end = End::named(Kind::Host, &host.name);
@@ -147,7 +153,7 @@ impl Survey {
         for one in &self.elsewhere {
             known.extend(one.addresses.iter().map(|address| (*address, one.end.folded())));
         }
-        summed(edges, |end| match end.name.parse() {
+        summed(aggregates, |end| match end.name.parse() {
             Ok(address) if end.kind == Kind::Outside => known.get(&address).unwrap_or(end).clone(),
             _ => end.folded(),
         })
@@ -211,30 +217,32 @@ impl Survey {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::tests::edge;
+    use crate::history::tests::aggregate;
 
     #[test]
-    fn each_edge_is_counted_once_with_the_verdict_of_its_server() {
-        let one = |to, at_client, denied, connections| Edge {
+    fn each_aggregate_is_counted_once_with_the_verdict_of_its_server() {
+        let one = |to, at_client, denied, connections| FlowAggregate {
             at_client,
             denied,
             connections,
-            ..edge("web-1", to, 80)
+            ..aggregate("web-1", to, 80)
         };
         let sent = ["open", "closed", "silent"].map(|to| one(to, true, false, 5));
         let received = [one("open", false, false, 4), one("closed", false, true, 5)];
-        let hosts = [sent.to_vec(), received.to_vec()].map(|edges| Host {
-            edges,
+        let hosts = [sent.to_vec(), received.to_vec()].map(|aggregates| Host {
+            aggregates,
             ..Host::default()
         });
-        let survey = Survey {
+        let view = ClusterView {
             hosts: hosts.into(),
-            ..Survey::default()
+            ..ClusterView::default()
         };
-        let found = survey
-            .folded(survey.edges())
-            .into_values()
-            .map(|edge| format!("{} {} {} {}", edge.from, edge.to, edge.denied, edge.connections));
+        let found = view.folded(view.aggregates()).into_values().map(|aggregate| {
+            format!(
+                "{} {} {} {}",
+                aggregate.from, aggregate.to, aggregate.denied, aggregate.connections
+            )
+        });
         assert_eq!(
             Vec::from_iter(found),
             [
@@ -248,27 +256,27 @@ mod tests {
     #[test]
     fn the_documents_speak_for_a_silent_server_and_no_server_makes_up_a_client() {
         let rule = Some("blocked by NetworkPolicy a".to_owned());
-        let edges = vec![
-            Edge {
+        let aggregates = vec![
+            FlowAggregate {
                 at_client: true,
                 answered: false,
                 rule,
-                ..edge("web", "db", 22)
+                ..aggregate("web", "db", 22)
             },
-            Edge {
+            FlowAggregate {
                 connections: 0,
-                ..edge("db", "evil", 443)
+                ..aggregate("db", "evil", 443)
             },
         ];
         let hosts = vec![Host {
-            edges,
+            aggregates,
             ..Host::default()
         }];
-        let found = Survey {
+        let found = ClusterView {
             hosts,
-            ..Survey::default()
+            ..ClusterView::default()
         }
-        .edges();
+        .aggregates();
         assert!(
             matches!(&found[..], [only] if only.denied && only.port.number == 22),
             "{found:?}"

@@ -42,15 +42,16 @@ pub struct RunProbe {
     pub probe: Probe,
 }
 
-operation!(Wanted => Survey, Route::post("/v1/inspect/query", Access::Operator));
+operation!(Wanted => ClusterView, Route::post("/v1/inspect/query", Access::Operator));
 operation!(RunProbe => Outcome, Route::post("/v1/inspect/probe", Access::Operator));
 
 /// Question to another host.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Request {
-    /// Asks all hosts. The reply is a [`Survey`].
-    Survey(Wanted),
+    /// Asks all hosts. The reply is a [`ClusterView`].
+    #[serde(rename = "survey")]
+    ClusterQuery(Wanted),
     /// Asks the host with this peer name. The reply is an [`Outcome`].
     Probe(String, Probe),
 }
@@ -60,7 +61,7 @@ pub enum Request {
 #[serde(default)]
 #[schema(as = QueryCluster)]
 pub struct Wanted {
-    /// Edges of this many seconds.
+    /// Aggregates of this many seconds.
     pub flows: Option<u64>,
     /// Whether bytes are to be counted for the next seconds.
     pub watch: bool,
@@ -71,7 +72,7 @@ pub struct Wanted {
 }
 
 impl Wanted {
-    /// Asks for the edges of this many seconds.
+    /// Asks for the aggregates of this many seconds.
     #[must_use]
     pub fn flows(seconds: u64) -> Self {
         Self {
@@ -83,7 +84,7 @@ impl Wanted {
 
 /// Answers of all hosts.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
-pub struct Survey {
+pub struct ClusterView {
     /// Hosts that have answered, this one first.
     pub hosts: Vec<Host>,
     pub silent: Vec<Silent>,
@@ -118,12 +119,12 @@ impl fmt::Display for Silence {
             Self::Unreachable => "is not reachable",
             Self::NoConnection => "is not reachable, as this host has no connection to any other",
             Self::NoAnswer => "did not answer in time: its daemon hangs",
-            Self::WeaveNet => "runs Weave Net, which answers no questions",
+            Self::WeaveNet => "runs Weave Net, which does not support cluster queries",
         })
     }
 }
 
-/// The description of one host, as it answers a survey.
+/// The description of one host, as it answers a cluster query.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct Host {
@@ -144,13 +145,14 @@ pub struct Host {
     /// Next hop towards each peer that it reaches through another.
     pub relays: BTreeMap<String, String>,
     pub findings: Vec<Finding>,
-    pub edges: Vec<Edge>,
-    /// Time that `edges` cover, in seconds; `None` if the host has told none.
+    #[serde(rename = "edges")]
+    pub aggregates: Vec<FlowAggregate>,
+    /// Time that `aggregates` cover, in seconds; `None` if the host reported none.
     pub watched_seconds: Option<u64>,
-    /// Servers to which `weave service` leads clients whom the edges do not show.
+    /// Servers to which `weave service` leads clients whom the aggregates do not show.
     #[schema(value_type = Vec<String>)]
     pub exported: Vec<SocketAddr>,
-    /// Reasons why `edges` are missing or incomplete.
+    /// Reasons why `aggregates` are missing or incomplete.
     pub gaps: Vec<String>,
 }
 
@@ -158,13 +160,14 @@ pub struct Host {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct Link {
-    /// `direct` or `stack` on the fast path, `sleeve`, `relayed`, or `down`.
+    /// `bypass` or `stack` on the fast path, `sleeve`, `relayed`, or `down`.
     pub path: String,
     pub encrypted: bool,
     /// Length of the longest packet of a container, in bytes.
     pub mtu: Option<u64>,
     /// Reason why that is less than this host's MTU.
-    pub narrow: Option<String>,
+    #[serde(rename = "narrow")]
+    pub mtu_limited: Option<String>,
     pub round_trip_micros: Option<u64>,
     /// Reason why the path is not the fastest.
     pub reason: Option<String>,
@@ -244,7 +247,7 @@ pub enum ContainerState {
     Unknown,
 }
 
-/// End of an edge.
+/// End of an aggregate.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct End {
@@ -259,7 +262,7 @@ pub struct End {
     #[serde(skip_serializing_if = "Labels::is_empty")]
     #[schema(value_type = BTreeMap<String, String>)]
     pub selector: Labels,
-    /// Its address, in an edge whose end has no such labels.
+    /// Its address, in an aggregate whose end has no such labels.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::Ip>)]
     pub address: Option<IpAddr>,
@@ -354,7 +357,7 @@ impl fmt::Display for End {
 
 /// All traffic from a client to one port of a server that has one verdict.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct Edge {
+pub struct FlowAggregate {
     pub from: End,
     pub to: End,
     #[schema(value_type = ProtocolPort)]
@@ -364,9 +367,9 @@ pub struct Edge {
     pub at_client: bool,
     /// Number of attempts to connect.
     pub connections: u64,
-    /// Number of them that `weave ping` has made; 0 if the edge has had lasting traffic.
+    /// Number of them that `weave ping` has made; 0 if the aggregate has had lasting traffic.
     pub probes: u64,
-    /// Whether a TCP server has accepted any, or the edge has had lasting traffic.
+    /// Whether a TCP server has accepted any, or the aggregate has had lasting traffic.
     pub answered: bool,
     /// Length of the frames in both directions, while somebody watched.
     pub bytes: u64,
@@ -382,7 +385,7 @@ pub struct Edge {
     pub near_miss: Option<String>,
 }
 
-impl fmt::Display for Edge {
+impl fmt::Display for FlowAggregate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} -> {} {}", self.from, self.to, self.port)
     }
@@ -436,7 +439,7 @@ pub enum Outcome {
     Refused,
     /// No answer came. `bytes`: as above.
     Silence { bytes: u32 },
-    /// The kernel of the container has no way to the target.
+    /// The kernel of the container has no route to the target.
     Unreachable(String),
     #[schema(value_type = Vec<String>)]
     Listeners(Vec<SocketAddr>),

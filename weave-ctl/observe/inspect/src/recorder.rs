@@ -1,4 +1,4 @@
-//! The task that moves edges from the kernel into the [`History`], and gives them their names on the way.
+//! The task that moves aggregates from the kernel into the [`History`], and gives them their names on the way.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -9,19 +9,19 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
-use weave_common::edges::{EdgeCounts, EdgeKey};
+use weave_common::aggregates::{AggregateCounts, AggregateKey};
 use weave_common::{host_ip, ip_addr};
 use weave_node_handle::NodeHandle;
-use weave_overlay::edges::Edges;
+use weave_overlay::aggregates::Aggregates;
 use weave_policy::workload::Port;
 use weave_policy::world::World;
 use weave_policy::{Direction, explain};
 use weave_reconciler::Config;
 
 use crate::history::{History, KEPT};
-use crate::messages::{Edge, End, Host, Kind, Wanted};
+use crate::messages::{End, FlowAggregate, Host, Kind, Wanted};
 
-/// Interval of the readings while there are edges. A busy host waits longer, to keep them at a hundredth of its time.
+/// Interval of the readings while there are aggregates. A busy host waits longer, to keep them at a hundredth of its time.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Shortest pause between readings.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -32,16 +32,16 @@ const UNNAMED: (Duration, usize) = (Duration::from_secs(8), 4096);
 const NO_RULE: &str = "no rule denies it now; the policy has changed, or one end had just started and its labels were not known yet";
 
 pub(crate) enum Query {
-    /// Completes the description of this host with its edges.
-    Edges(Wanted, Box<Host>, oneshot::Sender<Host>),
+    /// Completes the description of this host with its aggregates.
+    Aggregates(Wanted, Box<Host>, oneshot::Sender<Host>),
     /// `weave ping` has connected from the port with this interface index.
     Probed(u32, IpAddr, Port),
 }
 
 /// Counts without names.
 struct Counted {
-    key: EdgeKey,
-    counts: EdgeCounts,
+    key: AggregateKey,
+    counts: AggregateCounts,
     is_probe: bool,
     at: Instant,
 }
@@ -78,7 +78,7 @@ impl<'a> Recorder<'a> {
             // The programs may be loaded later.
             let until = Instant::now() + 2 * INTERVAL;
             while let Ok(Some(query)) = timeout_at(until, queries.recv()).await {
-                if let Query::Edges(_, mut host, answer) = query {
+                if let Query::Aggregates(_, mut host, answer) = query {
                     host.gaps.push(format!("nothing is counted: {error:#}"));
                     let _ = answer.send(*host);
                 }
@@ -88,12 +88,12 @@ impl<'a> Recorder<'a> {
     }
 
     async fn follow(&mut self, queries: &mut mpsc::Receiver<Query>) -> anyhow::Result<Infallible> {
-        let mut edges = Edges::open(&self.config.paths.bpf_dir)?;
+        let mut aggregates = Aggregates::open(&self.config.paths.bpf_dir)?;
         // SAFETY: the descriptor is owned, and lives as long as the registration.
-        let news = unsafe { AsyncFd::register_with_interest(edges.news()?, Interest::READABLE) }
+        let news = unsafe { AsyncFd::register_with_interest(aggregates.news()?, Interest::READABLE) }
             .map_err(std::io::Error::from)?;
         // Nobody knows any more who had the addresses of what was counted before the start.
-        block_in_place(|| edges.read(false))?;
+        block_in_place(|| aggregates.read(false))?;
         let (mut watched_until, mut cost) = (Instant::now(), Duration::ZERO);
         loop {
             let woken = async {
@@ -103,7 +103,7 @@ impl<'a> Recorder<'a> {
                 }
                 std::io::Result::Ok(())
             };
-            let is_idle = edges.is_empty() && watched_until + INTERVAL < Instant::now();
+            let is_idle = aggregates.is_empty() && watched_until + INTERVAL < Instant::now();
             let query = tokio::select! {
                 Some(query) = queries.recv() => Some(query),
                 woken = woken => woken.map(|()| None)?,
@@ -111,31 +111,31 @@ impl<'a> Recorder<'a> {
             };
             let at = Instant::now();
             match query {
-                Some(Query::Edges(Wanted { watch: true, .. }, ..)) => watched_until = at + WATCH,
+                Some(Query::Aggregates(Wanted { watch: true, .. }, ..)) => watched_until = at + WATCH,
                 Some(Query::Probed(ifindex, to, Port { protocol, number })) => {
-                    let key = EdgeKey {
+                    let key = AggregateKey {
                         remote: host_ip(to),
                         ifindex,
                         port: number,
                         protocol,
-                        flags: EdgeKey::OUTBOUND,
+                        flags: AggregateKey::OUTBOUND,
                     };
                     self.unnamed.push(Counted {
                         key,
-                        counts: EdgeCounts::default(),
+                        counts: AggregateCounts::default(),
                         is_probe: true,
                         at,
                     });
                 }
                 _ => {}
             }
-            self.read(&mut edges, watched_until).await?;
+            self.read(&mut aggregates, watched_until).await?;
             cost = at.elapsed();
-            if let Some(Query::Edges(wanted, mut host, answer)) = query {
+            if let Some(Query::Aggregates(wanted, mut host, answer)) = query {
                 let now = self.started.elapsed().as_secs();
                 let seconds = wanted.flows.unwrap_or(0).min(KEPT);
-                let (edges, lost) = self.history.since(now, seconds);
-                host.edges = edges;
+                let (aggregates, lost) = self.history.since(now, seconds);
+                host.aggregates = aggregates;
                 host.watched_seconds = Some(seconds.min(now));
                 host.gaps.extend(lost);
                 let _ = answer.send(*host);
@@ -143,9 +143,9 @@ impl<'a> Recorder<'a> {
         }
     }
 
-    async fn read(&mut self, edges: &mut Edges, watched_until: Instant) -> anyhow::Result<()> {
+    async fn read(&mut self, aggregates: &mut Aggregates, watched_until: Instant) -> anyhow::Result<()> {
         let is_watched = Instant::now() < watched_until;
-        let (reading, at) = (block_in_place(|| edges.read(is_watched))?, Instant::now());
+        let (reading, at) = (block_in_place(|| aggregates.read(is_watched))?, Instant::now());
         let (now, mut all) = ((at - self.started).as_secs(), std::mem::take(&mut self.unnamed));
         self.history.expire(now);
         all.extend(reading.counted.into_iter().map(|(key, counts)| Counted {
@@ -165,7 +165,7 @@ impl<'a> Recorder<'a> {
         let range = self.config.range.map(|range| range.range());
         block_in_place(|| {
             for one in all {
-                let Some(edge) = self.named([&world, &earlier], &one) else {
+                let Some(aggregate) = self.named([&world, &earlier], &one) else {
                     continue;
                 };
                 let is_new = |end: &End| match (end.kind, end.address) {
@@ -176,13 +176,13 @@ impl<'a> Recorder<'a> {
                     (Kind::Outside, Some(IpAddr::V6(address))) => address.is_unique_local(),
                     _ => false,
                 };
-                if (is_new(&edge.from) || is_new(&edge.to))
+                if (is_new(&aggregate.from) || is_new(&aggregate.to))
                     && at < one.at + UNNAMED.0
                     && self.unnamed.len() < UNNAMED.1
                 {
                     self.unnamed.push(one);
                 } else {
-                    self.history.add(now, edge, one.counts.samples);
+                    self.history.add(now, aggregate, one.counts.samples);
                 }
             }
         });
@@ -198,12 +198,12 @@ impl<'a> Recorder<'a> {
         Ok(())
     }
 
-    /// Returns the edge of an entry; `None` if its target is a Kubernetes Service, whose pods count it themselves.
-    fn named(&self, worlds: [&World; 2], counted: &Counted) -> Option<Edge> {
+    /// Returns the aggregate of an entry; `None` if its target is a Kubernetes Service, whose pods count it themselves.
+    fn named(&self, worlds: [&World; 2], counted: &Counted) -> Option<FlowAggregate> {
         let Counted { key, counts, .. } = counted;
         let ([world, _], other) = (worlds, ip_addr(key.remote));
-        let at_client = key.flags & EdgeKey::OUTBOUND != 0;
-        let denied = key.flags & EdgeKey::DENIED != 0;
+        let at_client = key.flags & AggregateKey::OUTBOUND != 0;
+        let denied = key.flags & AggregateKey::DENIED != 0;
         let port = Port {
             protocol: key.protocol,
             number: key.port,
@@ -232,7 +232,7 @@ impl<'a> Recorder<'a> {
         let is_fitting = |ruling: &explain::Ruling| denied != ruling.is_audit();
         let why = own.and_then(|own| {
             if at_client {
-                // The server's objection counts if its host does not tell of the edge.
+                // The server's objection counts if its host does not tell of the aggregate.
                 objection(Direction::Egress, [own, other])
                     .filter(is_fitting)
                     .or_else(|| {
@@ -256,7 +256,7 @@ impl<'a> Recorder<'a> {
         } else {
             (remote, local)
         };
-        Some(Edge {
+        Some(FlowAggregate {
             from,
             to,
             port,

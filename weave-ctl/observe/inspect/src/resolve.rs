@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use weave_types::hostname::strip_domain;
 
-use crate::messages::{Container, End, Kind, Survey};
+use crate::messages::{ClusterView, Container, End, Kind};
 
 /// Shortest prefix of an ID that counts as a name.
 const SHORT_ID: usize = 12;
@@ -50,7 +50,7 @@ impl Container {
     }
 }
 
-impl Survey {
+impl ClusterView {
     fn without_domain<'a>(&self, text: &'a str) -> &'a str {
         strip_domain(text, &self.domain).unwrap_or(text.trim_end_matches('.'))
     }
@@ -142,17 +142,17 @@ mod tests {
             addresses: vec![[10, 32, 0, number].into()],
             ..Container::default()
         };
-        let survey = Survey {
+        let view = ClusterView {
             hosts: vec![Host {
                 name: "h1".to_owned(),
                 ..Host::default()
             }],
             elsewhere: vec![container("shop", 1), container("shop", 2), container("blog", 3)],
             domain: "example.internal.".to_owned(),
-            ..Survey::default()
+            ..ClusterView::default()
         };
         let resolve = |text, near| {
-            let found = survey.resolve(text, near)?;
+            let found = view.resolve(text, near)?;
             Ok(Vec::from_iter(found.into_iter().map(|one| one.end.name)).join(" "))
         };
         for (text, expected) in [
@@ -170,6 +170,6 @@ mod tests {
         assert_eq!(resolve("db", Some("blog")), Ok("db-3".to_owned()));
         assert!(matches!(resolve("db", None), Err(Unresolved::Ambiguous(_))));
         assert_eq!(resolve("22", None), Err(Unresolved::Unknown));
-        assert_eq!(survey.select("shop").len(), 2);
+        assert_eq!(view.select("shop").len(), 2);
     }
 }

@@ -1,4 +1,4 @@
-//! Network policies that allow exactly the edges that were seen. No I/O.
+//! Network policies that allow exactly the aggregates that were seen. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
@@ -11,32 +11,32 @@ use weave_policy::workload::{Labels, Port, Workload, has_ports, protocol_name};
 use weave_policy::world::{Holder, World};
 use weave_policy::{PolicyError, yaml};
 
-use crate::messages::{Edge, End, Kind};
+use crate::messages::{End, FlowAggregate, Kind};
 
 /// Result of [`suggest`].
 #[derive(Debug, Default, Serialize)]
 pub struct Suggestion {
     /// Documents in YAML, one for each service.
     pub documents: Vec<String>,
-    /// Number of observed edges that the documents were found to allow.
+    /// Number of observed aggregates that the documents were found to allow.
     pub checked: usize,
     /// Warnings about traffic that the documents do not cover.
     pub warnings: BTreeSet<String>,
-    /// Observed edges that the documents would deny.
+    /// Observed aggregates that the documents would deny.
     pub denied: Vec<String>,
 }
 
 /// Ports by the peer of a rule in YAML.
 type Rules = BTreeMap<String, BTreeSet<Port>>;
 
-/// Writes a NetworkPolicy for the service of each of `subjects`, and checks it against the allowed ones of `edges`. `exported`
+/// Writes a NetworkPolicy for the service of each of `subjects`, and checks it against the allowed ones of `aggregates`. `exported`
 /// are the ports that `weave service` opens to everybody.
 ///
 /// # Errors
 /// Fails if a name or label is not valid in a document.
 pub fn suggest<'a>(
     subjects: impl Iterator<Item = &'a End>,
-    edges: &[Edge],
+    aggregates: &[FlowAggregate],
     exported: &[(&End, u16)],
 ) -> Result<Suggestion, PolicyError> {
     let (mut result, mut services) = (Suggestion::default(), BTreeMap::<_, (&str, [Rules; 2])>::new());
@@ -52,7 +52,10 @@ pub fn suggest<'a>(
     }
     for (end, number) in exported {
         if let Some((_, [ingress, _])) = services.get_mut(&(&end.namespace, &end.selector)) {
-            let seen = edges.iter().filter(|edge| edge.to == **end).map(|edge| edge.port);
+            let seen = aggregates
+                .iter()
+                .filter(|aggregate| aggregate.to == **end)
+                .map(|aggregate| aggregate.port);
             let mut ports = BTreeSet::from_iter(seen.filter(|port| port.number == *number));
             ports.insert(Port {
                 protocol: TCP,
@@ -69,21 +72,29 @@ pub fn suggest<'a>(
         }
     }
     let mut covered = Vec::new();
-    for edge in edges.iter().filter(|edge| !edge.denied) {
+    for aggregate in aggregates.iter().filter(|aggregate| !aggregate.denied) {
         let mut is_covered = false;
-        let what = format!("{} -> {} {}", edge.from.folded(), edge.to.folded(), edge.port);
-        for (direction, own, other) in [(0, &edge.to, &edge.from), (1, &edge.from, &edge.to)] {
+        let what = format!(
+            "{} -> {} {}",
+            aggregate.from.folded(),
+            aggregate.to.folded(),
+            aggregate.port
+        );
+        for (direction, own, other) in [
+            (0, &aggregate.to, &aggregate.from),
+            (1, &aggregate.from, &aggregate.to),
+        ] {
             let Some((_, rules)) = services.get_mut(&(&own.namespace, &own.selector)) else {
                 continue;
             };
             let warning = match other.kind {
                 Kind::Host if direction == 1 => None,
-                _ if edge.probes > 0 && edge.probes >= edge.connections => {
+                _ if aggregate.probes > 0 && aggregate.probes >= aggregate.connections => {
                     Some(format!("{what} is not allowed: only 'weave ping' has used it"))
                 }
-                _ if edge.port.protocol == TCP && !edge.answered => Some(format!(
+                _ if aggregate.port.protocol == TCP && !aggregate.answered => Some(format!(
                     "connections of {} that no server has accepted are not allowed",
-                    edge.from.folded()
+                    aggregate.from.folded()
                 )),
                 _ if other.selector.is_empty() && other.address.is_none() => Some(format!(
                     "{what} is not allowed: one end was gone before it had a name"
@@ -92,15 +103,15 @@ pub fn suggest<'a>(
                     "{} has clients on its host, which need no rule; those that the host masquerades need an ipBlock",
                     own.folded()
                 )),
-                _ if !has_ports(edge.port.protocol) => {
+                _ if !has_ports(aggregate.port.protocol) => {
                     Some(format!("{what} is not allowed: a rule cannot name it"))
                 }
                 _ => {
                     let ports = rules[direction].entry(peer(own, other)).or_default();
-                    ports.insert(edge.port);
+                    ports.insert(aggregate.port);
                     is_covered = true;
                     match other.kind {
-                        _ if edge.rule.is_some() => Some(format!(
+                        _ if aggregate.rule.is_some() => Some(format!(
                             "{what} is allowed, although a policy in audit mode would deny it"
                         )),
                         _ if !other.selector.is_empty() => None,
@@ -116,7 +127,7 @@ pub fn suggest<'a>(
             };
             result.warnings.extend(warning);
         }
-        covered.extend(is_covered.then_some(edge));
+        covered.extend(is_covered.then_some(aggregate));
     }
     let mut taken = BTreeSet::new();
     for ((namespace, selector), (service, [ingress, egress])) in services {
@@ -181,12 +192,14 @@ fn section(name: &str, field: &str, rules: &Rules) -> String {
     }
 }
 
-/// Reads the documents back, and asks the evaluator of network policy about each edge.
-fn check(result: &mut Suggestion, edges: &[&Edge]) -> Result<(), PolicyError> {
+/// Reads the documents back, and asks the evaluator of network policy about each aggregate.
+fn check(result: &mut Suggestion, aggregates: &[&FlowAggregate]) -> Result<(), PolicyError> {
     let (mut world, mut addresses) = (World::default(), BTreeMap::<&End, IpAddr>::new());
     let documents = yaml::parse("the suggestion", &result.documents.join("---\n"))?;
     world.documents = documents.into_iter().map(Arc::new).collect();
-    let ends = edges.iter().flat_map(|edge| [&edge.from, &edge.to]);
+    let ends = aggregates
+        .iter()
+        .flat_map(|aggregate| [&aggregate.from, &aggregate.to]);
     for end in ends.filter(|end| !end.selector.is_empty()) {
         // Addresses from the block for discarded packets (RFC 6666) stand for the containers.
         let instance = addresses.len() as u64;
@@ -200,15 +213,15 @@ fn check(result: &mut Suggestion, edges: &[&Edge]) -> Result<(), PolicyError> {
         world.set_holder(&[address], Some(&Holder { workload, instance }));
     }
     let world = world.finish();
-    for edge in edges {
+    for aggregate in aggregates {
         let address = |end: &End| {
             let known = addresses.get(end).copied().or(end.address);
             known.unwrap_or(Ipv6Addr::UNSPECIFIED.into())
         };
-        if world.allows(address(&edge.from), address(&edge.to), edge.port) {
+        if world.allows(address(&aggregate.from), address(&aggregate.to), aggregate.port) {
             result.checked += 1;
         } else {
-            result.denied.push(edge.to_string())
+            result.denied.push(aggregate.to_string())
         }
     }
     Ok(())
@@ -218,39 +231,39 @@ fn check(result: &mut Suggestion, edges: &[&Edge]) -> Result<(), PolicyError> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::history::tests::edge;
+    use crate::history::tests::aggregate;
 
     #[test]
-    fn replicas_share_a_document_and_denied_edges_stay_denied() {
-        let mut edges = vec![
-            edge("web-1", "db", 5432),
-            edge("web-2", "db", 5432),
-            edge("web-1", "x", 443),
-            edge("prom", "db", 9187),
+    fn replicas_share_a_document_and_denied_aggregates_stay_denied() {
+        let mut aggregates = vec![
+            aggregate("web-1", "db", 5432),
+            aggregate("web-2", "db", 5432),
+            aggregate("web-1", "x", 443),
+            aggregate("prom", "db", 9187),
         ];
-        edges[2].to = End {
+        aggregates[2].to = End {
             address: Some([192, 0, 2, 1].into()),
             ..End::named(Kind::Outside, &"192.0.2.1")
         };
-        edges[3].from.namespace = "ops".to_owned();
-        edges.push(Edge {
+        aggregates[3].from.namespace = "ops".to_owned();
+        aggregates.push(FlowAggregate {
             denied: true,
-            ..edge("db", "web-1", 22)
+            ..aggregate("db", "web-1", 22)
         });
-        edges.extend([
-            Edge {
+        aggregates.extend([
+            FlowAggregate {
                 probes: 1,
-                ..edge("web-1", "db", 22)
+                ..aggregate("web-1", "db", 22)
             },
-            Edge {
+            FlowAggregate {
                 answered: false,
-                ..edge("web-2", "db", 22)
+                ..aggregate("web-2", "db", 22)
             },
         ]);
         let result = suggest(
-            [&edges[0].from, &edges[1].from, &edges[0].to].into_iter(),
-            &edges,
-            &[(&edges[0].from, 80)],
+            [&aggregates[0].from, &aggregates[1].from, &aggregates[0].to].into_iter(),
+            &aggregates,
+            &[(&aggregates[0].from, 80)],
         )
         .unwrap();
         assert_eq!(
@@ -270,7 +283,7 @@ mod tests {
             documents: result.documents,
             ..Suggestion::default()
         };
-        check(&mut strict, &[&edges[4], &edge("web-1", "db", 80)]).unwrap();
+        check(&mut strict, &[&aggregates[4], &aggregate("web-1", "db", 80)]).unwrap();
         assert_eq!(strict.denied.len(), 2);
     }
 }

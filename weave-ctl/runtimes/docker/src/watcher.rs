@@ -26,7 +26,7 @@ use crate::{DockerError, process};
 /// Maximum number of containers that are inspected at the same time.
 const MAX_CONCURRENT: usize = 16;
 /// Time for which `docker run` waits for an address to become free.
-pub(crate) const PATIENCE: Option<Duration> = Some(Duration::from_secs(60));
+pub(crate) const ADDRESS_TIMEOUT: Option<Duration> = Some(Duration::from_secs(60));
 /// Time that a turn may go on after a further event: it may wait for an address for a container that has ended.
 const OVERTIME: Duration = Duration::from_secs(1);
 /// First and longest delay before containers are tried again.
@@ -59,7 +59,7 @@ pub(crate) struct Watcher {
 
 /// Reason why a container's interfaces are not up to date.
 #[derive(Debug, thiserror::Error)]
-enum Trouble {
+enum UpdateError {
     #[error(transparent)]
     Interface(#[from] Error),
     #[error(transparent)]
@@ -235,39 +235,39 @@ impl Watcher {
             turn.outdated().await;
             tokio::time::sleep(OVERTIME).await;
         };
-        let trouble = tokio::select! {
+        let failure = tokio::select! {
             updated = self.update(&turn, &mut waiting) => updated.err(),
             () = overtime => return,
         };
         crate::notices::set(id, None);
-        let Some(trouble) = trouble else {
+        let Some(failure) = failure else {
             return turn.finish(None);
         };
-        let is_cancelled = matches!(&trouble, Trouble::Interface(error) if error.is_cancelled());
+        let is_cancelled = matches!(&failure, UpdateError::Interface(error) if error.is_cancelled());
         let is_interrupted =
-            is_cancelled || matches!(&trouble, Trouble::Interface(error) if error.is_stopping());
+            is_cancelled || matches!(&failure, UpdateError::Interface(error) if error.is_stopping());
         match (lookup::container_state(&self.docker, id).await, waiting) {
             // The container has ended, which explains the failure.
             (ContainerState::Stopped | ContainerState::Missing, _) => return turn.finish(None),
             (ContainerState::Running(pid), Some(waiting)) if pid != waiting => return turn.finish(None),
             (ContainerState::Running(pid), Some(_)) if turn.is_start && !is_interrupted => {
-                tracing::warn!(error = %trouble, container = %id, "cannot attach container");
+                tracing::warn!(error = %failure, container = %id, "cannot attach container");
                 self.kill(id, pid, turn.has_clients).await;
             }
             // The end of its previous run was reported late, and has cancelled the request.
             (ContainerState::Running(_), _) if is_cancelled => return,
             _ => {
                 tracing::warn!(
-                    error = %trouble,
+                    error = %failure,
                     container = %id,
                     "cannot attach container, trying again later"
                 );
-                let text = format!("cannot attach container {id:.12}: {trouble}");
+                let text = format!("cannot attach container {id:.12}: {failure}");
                 crate::notices::set(id, Some(weave_api_types::Notice::NotAttached(text)));
                 self.failed.lock().await.insert(id.clone());
             }
         }
-        turn.finish(Some(trouble.to_string()));
+        turn.finish(Some(failure.to_string()));
     }
 
     /// Kills a container that waits for an interface in vain. If a client is waiting for the result, Docker must not
@@ -288,7 +288,7 @@ impl Watcher {
     }
 
     /// Brings the interfaces of a container up to date. Sets `waiting` to its main process if that waits in `/w/w`.
-    async fn update(&self, turn: &Turn, waiting: &mut Option<u32>) -> Result<(), Trouble> {
+    async fn update(&self, turn: &Turn, waiting: &mut Option<u32>) -> Result<(), UpdateError> {
         let id = &turn.id;
         let control = self.endpoints.control();
         let permit = self.permits.acquire().await;
@@ -346,7 +346,7 @@ impl Watcher {
         found: &DockerContainer,
         opened: &Container,
         requested: Option<WeaveCidr>,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), UpdateError> {
         let slot = self.endpoints.lock(&found.id).await;
         let has_port = slot.port().await.map_err(Error::from)?.is_some();
         let is_kept =
@@ -367,7 +367,7 @@ impl Watcher {
         let words = requested.as_ref().map_or(Ok(Vec::new()), WeaveCidr::requests)?;
         let for_word = |position: usize, error: Error| match words.get(position) {
             Some((word, _)) if !error.is_stopping() && !error.is_cancelled() => {
-                Trouble::Word(WeaveCidrError {
+                UpdateError::Word(WeaveCidrError {
                     word: (*word).to_owned(),
                     reason: error.to_string(),
                 })
@@ -389,7 +389,7 @@ impl Watcher {
         }
         let request = Request {
             wanted: words.iter().map(|(_, wanted)| *wanted).collect(),
-            patience: if turn.has_clients { PATIENCE } else { None },
+            timeout: if turn.has_clients { ADDRESS_TIMEOUT } else { None },
             ..record.into()
         };
         match slot.attach(request).await {

@@ -36,7 +36,7 @@ const LABELS_LOST: &str =
 const NOT_DESCRIBED: &str =
     "Docker has not described its container; if it is not one of Docker's, attach it again with its --label";
 
-/// Wish for one address.
+/// Request for one address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = AddressRequest)]
 pub enum Wanted {
@@ -77,7 +77,7 @@ impl Wanted {
 /// Function that gives the routes for an interface with these addresses.
 type PlanRoutes = Box<dyn Fn(&[IpNetwork]) -> Vec<Route> + Send + Sync>;
 
-/// Wish for an interface.
+/// Request for an interface.
 #[derive(Default)]
 pub struct Request {
     /// Interface as it is to be. An existing one keeps its port, its addresses, and the labels and limits that are not
@@ -90,7 +90,7 @@ pub struct Request {
     /// Routes, if they depend on the addresses.
     pub routes: Option<PlanRoutes>,
     /// Time limit for the addresses.
-    pub patience: Option<Duration>,
+    pub timeout: Option<Duration>,
     /// Whether a user has asked. Names that the user has removed are then registered again.
     pub is_explicit: bool,
 }
@@ -245,7 +245,7 @@ impl Attaching {
         let mut record = request.record;
         let endpoints = Endpoints(state.clone());
         let addresses = tokio::select! {
-            taken = endpoints.within(request.patience, self.take_all(&mut record, &request.wanted)) => taken?,
+            taken = endpoints.within(request.timeout, self.take_all(&mut record, &request.wanted)) => taken?,
             () = cancelled => return Err(RequestError::Cancelled.into()),
         };
         if let Some(plan) = request.routes {

@@ -164,7 +164,7 @@ impl Slot {
         let host = self.state.control.host.clone();
         let fault = format!("{} had lost its interface", record.container.name);
         let request = Request {
-            patience: Some(GRACE),
+            timeout: Some(GRACE),
             ..record.into()
         };
         host.repairs()

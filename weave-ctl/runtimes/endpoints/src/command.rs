@@ -18,8 +18,8 @@ use crate::record::is_runtime_id;
 use crate::{Endpoints, Error, Record, Request, Runtime, Wanted};
 
 /// Warning about labels and limits of a container whose runtime makes a new interface for each run.
-const TEMPORARY: &str = "--label and --rate last only until the container restarts, because its runtime attaches it \
-                         anew. See docs/policy.md and docs/services.md for ways that last.";
+const TEMPORARY: &str = "--label and --rate last only until the container restarts, because its runtime reattaches \
+                         it. See docs/policy.md and docs/services.md for persistent alternatives.";
 
 /// Maximum number of names that `dns-add` gives to one container.
 const MAX_ADDED_NAMES: usize = 1024;

@@ -1,4 +1,4 @@
-//! Kubernetes (control.md 5.6): access to the API server, and the membership of a node in the network.
+//! Kubernetes (control.md 5.6): access to the API server, and the membership of a node in the cluster.
 //!
 //! [`settings`] reads the variables of the DaemonSet. [`startup`] decides how the daemon of a node starts, and
 //! [`agent`] runs beside the daemon. [`policy`] follows the objects that network policy needs. [`secret`] has the password.
@@ -10,7 +10,7 @@
 //! weave knows nothing of these rules, and relies on two facts instead.
 //!
 //! **Connection tracking sees every flow.** It translates replies back, and gives a flow another source port if a
-//! translated one would look the same. So each flow begins and ends on the bridge. A rule in nftables stamps packets
+//! translated one would look the same. So each flow begins and ends on the bridge. A rule in nftables marks packets
 //! that are tracked and not translated, and their flow then skips the bridge for a few seconds
 //! (`weave-ebpf/src/host_nat.rs`). A missing rule only makes traffic slower. Hosts outside Kubernetes do not load
 //! this code.

@@ -1,4 +1,4 @@
-//! The Secret in which the nodes share the password of the network (control.md 5.6). All nodes follow it, so a change reaches
+//! The Secret in which the nodes share the password of the cluster (control.md 5.6). All nodes follow it, so a change reaches
 //! them at one moment, however long a rollout takes.
 //!
 //! The manifest creates it empty. Nodes may only fill it: whoever can create a Secret can get the token of another account.

@@ -109,7 +109,7 @@ async fn share_password(
     list: &PeerList,
     local: LocalState,
 ) -> Result<Option<Shared>> {
-    // A node that has filled the Secret is listed only afterwards. So with peers and an empty one, the network has no password.
+    // A node that has filled the Secret is listed only afterwards. So with peers and an empty one, the cluster has no password.
     let is_new = list.is_new() && !local.has_data && !local.has_pods;
     let found = match source {
         Source::Options => return Ok(None),
@@ -136,7 +136,7 @@ async fn share_password(
         Found::Forbidden if !is_new => Ok(None),
         Found::Forbidden | Found::Missing if matches!(source, Source::Secret { saved: None }) => {
             bail!(
-                "cannot read the Secret {SECRET}, without which the network would be open: apply weave's manifest or chart"
+                "cannot read the Secret {SECRET}, without which the cluster would be open: apply weave's manifest or chart"
             )
         }
         Found::Forbidden | Found::Missing => Ok(None),

@@ -40,7 +40,7 @@ function services() {
     return nodes.get(id);
   };
   for (const container of data.containers) node(container).members.push(container);
-  for (const flow of data.edges) {
+  for (const flow of data.flows) {
     const from = node(flow.from), to = node(flow.to), id = from.id + to.id + flow.denied;
     if (!edges.has(id)) edges.set(id, { id, from, to, flows: [], title: `${from.title} → ${to.title}` });
     edges.get(id).flows.push(flow);
@@ -50,8 +50,8 @@ function services() {
     edge.tone = edge.flows[0].denied ? 'denied' : edge.flows.some(flow => flow.rule) ? 'audit' : bytes ? 'busy' : '';
     edge.label = `${ports.length > 2 ? count(ports.length, 'port') : ports.join(', ')} · ${rate(edge.flows)}`;
     edge.width = edge.tone === 'denied' ? 2.4 : 1.2 + Math.max(0, Math.log10(bytes + 1) - 2.5) * .6;
-    edge.isTrouble = edge.tone === 'denied' || edge.tone === 'audit';
-    edge.isQuiet = edges.size > 60 && edge.from.group !== edge.to.group && !edge.isTrouble;
+    edge.isProblem = edge.tone === 'denied' || edge.tone === 'audit';
+    edge.isQuiet = edges.size > 60 && edge.from.group !== edge.to.group && !edge.isProblem;
     edge.words = ports.join(' ') + ' ' + edge.tone;
     edge.details = panel => edge.flows.slice(0, 200).forEach(flow => {
       make(panel, 'h3', {}, [flow.port, ...[flow.from, flow.to].filter(end => end.kind !== 'container').map(end => end.name)].join(' · '));
@@ -74,14 +74,14 @@ function services() {
 }
 
 function hosts() {
-  const nodes = new Map(), edges = new Map(), rank = ['direct', 'stack', 'relayed', 'sleeve', 'down'];
+  const nodes = new Map(), edges = new Map(), rank = ['bypass', 'stack', 'relayed', 'sleeve', 'down'];
   const silence = { unreachable: 'not reachable', no_connection: 'not reachable', no_answer: 'no answer', weave_net: 'Weave Net' };
   for (const host of [...data.hosts, ...data.silent]) {
     const own = data.containers.filter(container => container.host === host.name), findings = host.findings ?? [];
     const tone = host.why ? (host.why === 'weave_net' ? 'warning' : 'down') : findings[0]?.severity ?? '';
     const share = host.why ? '' : `${(host.share * 100).toFixed(host.share < .1 ? 1 : 0)} %`;
     nodes.set(host.peer, {
-      id: host.peer, name: host.name, title: host.name, tone, share: host.share, host, isTrouble: !!tone,
+      id: host.peer, name: host.name, title: host.name, tone, share: host.share, host, isProblem: !!tone,
       sub: silence[host.why] ?? `${count(own.length, 'container')} · ${share}`,
       label: silence[host.why] ?? findings[0]?.what,
       words: own.map(container => container.name).join(' '),
@@ -107,8 +107,8 @@ function hosts() {
   for (const edge of edges.values()) {
     const worst = edge.ways.reduce((a, b) => rank.indexOf(b.path) > rank.indexOf(a.path) ? b : a);
     Object.assign(edge, { tone: worst.path, label: worst.label, words: worst.path });
-    edge.isTrouble = rank.indexOf(worst.path) > 1 && !edge.to.host.why;
-    edge.isQuiet = nodes.size > 6 && !edge.isTrouble;
+    edge.isProblem = rank.indexOf(worst.path) > 1 && !edge.to.host.why;
+    edge.isQuiet = nodes.size > 6 && !edge.isProblem;
     edge.width = edge.isQuiet ? (nodes.size > 20 ? .6 : 1.4) : 2.6;
     edge.details = panel => edge.ways.forEach(way => {
       make(panel, 'h3', {}, way.title);
@@ -231,17 +231,17 @@ function drawPanel(item) {
   if (item) {
     make(panel, 'h2', {}, item.title);
     item.details(panel);
-    return list(view === 'hosts' ? 'Links' : 'Edges', all.filter(edge => edge.from === item || edge.to === item).sort((a, b) => b.isTrouble - a.isTrouble));
+    return list(view === 'hosts' ? 'Links' : 'Edges', all.filter(edge => edge.from === item || edge.to === item).sort((a, b) => b.isProblem - a.isProblem));
   }
   make(panel, 'h2', {}, `${count(data.containers.length, 'container')} on ${count(data.hosts.length + data.silent.length, 'host')}`);
   if ($('search').value) return list('Found', all.filter(isFound));
-  list(view === 'hosts' ? 'Needs a look' : 'Denied, or marked by audit', all.filter(one => one.isTrouble));
+  list(view === 'hosts' ? 'Needs a look' : 'Denied, or marked by audit', all.filter(one => one.isProblem));
   if (view === 'services') list('Busiest', all.filter(one => one.tone === 'busy').sort((a, b) => Math.round(2 * b.width) - Math.round(2 * a.width)).slice(0, 6));
   if (data.gaps.length) make(panel, 'h3', {}, 'Not shown');
   data.gaps.forEach(gap => row(panel, 'warning', gap));
   if (view === 'hosts') {
     make(panel, 'h3', {}, 'Links');
-    for (const [paths, text] of [[['direct', 'stack'], 'on the fast path'], [['sleeve'], 'on sleeve'], [['relayed'], 'relayed'], [['down'], 'down']]) {
+    for (const [paths, text] of [[['bypass', 'stack'], 'on the fast path'], [['sleeve'], 'on sleeve'], [['relayed'], 'relayed'], [['down'], 'down']]) {
       row(panel, paths[0], `${[...graph.edges.values()].filter(edge => paths.includes(edge.tone)).length} ${text}`);
     }
   }
@@ -264,7 +264,7 @@ function draw() {
   const classes = one => [one.tone, one.isQuiet && 'quiet', one === item && 'chosen', lit && (lit.has(one) ? 'near' : isDimmed && 'dim')].filter(Boolean).join(' ');
   const clickable = (parent, kind, one) => {
     const element = make(parent, 'g', { class: `${kind} ${classes(one)}`, role: 'button', 'data-id': one.id, 'aria-label': one.title });
-    if (kind === 'node' || one.isTrouble) element.setAttribute('tabindex', 0);
+    if (kind === 'node' || one.isProblem) element.setAttribute('tabindex', 0);
     return element;
   };
   scene.replaceChildren();
@@ -275,7 +275,7 @@ function draw() {
     make(element, 'text', { x: group.x + PAD, y: group.y + TITLE + 2 }, cut(group.name, Math.floor(group.w / 11)));
   }
   const taken = [];
-  for (const edge of [...graph.edges.values()].sort((a, b) => a.isTrouble - b.isTrouble)) {
+  for (const edge of [...graph.edges.values()].sort((a, b) => a.isProblem - b.isProblem)) {
     if (edge.isQuiet && graph.edges.size > 3000 && !lit?.has(edge)) continue;
     const [a, b, c, d] = curve(edge), element = clickable(lines, 'edge', edge), path = `M${a.x} ${a.y}C${b.x} ${b.y} ${c.x} ${c.y} ${d.x} ${d.y}`;
     if (!edge.isQuiet || lit?.has(edge)) make(element, 'path', { class: 'hit', d: path });
@@ -284,7 +284,7 @@ function draw() {
     if (edge.isQuiet && !lit?.has(edge)) continue;
     const half = edge.label.length * 3.05 + 7;
     const isFree = p => taken.every(q => Math.abs(p.x - q.x) > half + q.half || Math.abs(p.y - q.y) > 19) && !touches(p, { x: half, y: 10 });
-    const spot = [.5, .62, .38, .74, .26].map(t => along([a, b, c, d], t)).find(isFree) ?? (edge.isTrouble || graph.nodes.size <= 40 ? along([a, b, c, d], .5) : null);
+    const spot = [.5, .62, .38, .74, .26].map(t => along([a, b, c, d], t)).find(isFree) ?? (edge.isProblem || graph.nodes.size <= 40 ? along([a, b, c, d], .5) : null);
     if (!spot) continue;
     taken.push({ ...spot, half });
     const label = make(labels, 'g', { class: `label ${classes(edge)}`, transform: `translate(${spot.x} ${spot.y})` });

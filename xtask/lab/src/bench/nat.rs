@@ -22,11 +22,11 @@ const PAIRS: [[Place; 2]; 7] = [
     [Place::Bare, Place::Bare],
     [Place::TwoRouters, Place::Bare],
     [Place::Filtering, Place::SameLan],
-    [Place::Filtering, Place::RandomPorts],
+    [Place::Filtering, Place::PortChanging],
     [Place::Filtering, Place::NoUdp],
 ];
 /// Time for which a pair may look for a direct path.
-const PATIENCE: Duration = Duration::from_secs(12);
+const TIMEOUT: Duration = Duration::from_secs(12);
 /// A path is direct if this many pings are answered while the relay receives less than one of them.
 const PINGS: usize = 5;
 const PING_BYTES: u64 = 1000;
@@ -116,7 +116,7 @@ fn nebula(lab: &Lab, internet: &Internet<'_>, has_relay: bool) -> Result<String>
         fs::write(format!("{files}.yml"), settings.to_string())?;
         let daemon = host.spawn(&[&rivals::program("nebula"), "-config", &format!("{files}.yml")])?;
         // A host without UDP never gets this far.
-        let _unreached = wait_for("the lighthouse", PATIENCE, || {
+        let _unreached = wait_for("the lighthouse", TIMEOUT, || {
             Ok(host
                 .exec(&["ping", "-c1", "-W1", "10.77.0.1"])?
                 .success()
@@ -147,7 +147,7 @@ fn measure(lab: &Lab, internet: &Internet<'_>, [from, to]: [&str; 2], address: I
     )?;
     let (pings, start) = (Background::start(&mut ping)?, Instant::now());
     let (mut window, mut direct) = ((0, received()?, start), None);
-    while direct.is_none() && start.elapsed() < PATIENCE {
+    while direct.is_none() && start.elapsed() < TIMEOUT {
         std::thread::sleep(Duration::from_millis(5));
         let now = (answered(&pings.printed()?).len(), received()?, Instant::now());
         if now.0 >= window.0 + PINGS {
@@ -169,10 +169,10 @@ fn measure(lab: &Lab, internet: &Internet<'_>, [from, to]: [&str; 2], address: I
     )?;
     internet.renumber(lab.host(2)?, 3)?;
     let (start, before) = (Instant::now(), answered(&pings.printed()?).len());
-    let back = wait_for_without_backoff("answers at the new address", PATIENCE, || {
+    let back = wait_for_without_backoff("answers at the new address", TIMEOUT, || {
         Ok((answered(&pings.printed()?).len() > before + PINGS).then(|| start.elapsed()))
     });
-    let gap = back.map_or(format!("over {} s", PATIENCE.as_secs()), |time| {
+    let gap = back.map_or(format!("over {} s", TIMEOUT.as_secs()), |time| {
         format!("{:.1} s", time.as_secs_f64())
     });
     Ok(format!("{path}; {rate:.2} Gb/s; {gap}"))

@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Hex<const N: usize>(pub [u8; N]);
 
-/// Public key of a host, or of a network's recovery key.
+/// Public key of a host, or of a cluster's recovery key.
 pub type PublicKey = Hex<32>;
 /// SHA-256 hash of a signed line.
 pub type Digest = Hex<32>;
@@ -81,12 +81,12 @@ pub enum Purpose {
     Roster,
     /// Record of network policy.
     Policy,
-    /// Request to be admitted while a network moves from a password to keys.
+    /// Request to be admitted while a cluster moves from a password to keys.
     Enrolment,
     /// Proof of a host's key on a connection that was made with a password.
     Connection,
     /// Message to a peer that is not a neighbour.
-    Distant,
+    Indirect,
 }
 
 impl Purpose {
@@ -96,7 +96,7 @@ impl Purpose {
             Self::Policy => "policy",
             Self::Enrolment => "enrolment",
             Self::Connection => "connection",
-            Self::Distant => "distant",
+            Self::Indirect => "distant",
         };
         format!("weave {name}\n{signed}")
     }

@@ -1,4 +1,4 @@
-//! The roster of a network with host keys: the signed records that admit and revoke hosts, and who is a member because of
+//! The roster of a cluster with host keys: the signed records that admit and revoke hosts, and who is a member because of
 //! them (wire.md 13). The result depends on the set of records alone, not on their order or on any clock.
 
 mod key;
@@ -23,7 +23,7 @@ const ROOM: usize = 8 << 20;
 /// Size of the roster from which admins confirm no records, and of one admin's records from which these count as a flood.
 const PLENTY: usize = ROOM / 8;
 /// Maximum size of the revocations that a handshake presents, in bytes.
-const MAX_VERDICTS: usize = 32 << 10;
+const MAX_ROOT_REVOCATIONS: usize = 32 << 10;
 /// Maximum number of admissions from the recovery key to a host.
 pub const MAX_CHAIN: usize = 64;
 /// Maximum number of rounds in which revocations of revokers are resolved. Those that are left open count.
@@ -40,8 +40,9 @@ pub struct Applicant {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", tag = "kind")]
 pub enum Statement {
-    /// Its signer is the recovery key of a new network.
-    Found,
+    /// Its signer is the recovery key of a new cluster.
+    #[serde(rename = "found")]
+    Create,
     /// Makes a key a member, and binds a peer name to it.
     Admit {
         key: PublicKey,
@@ -56,7 +57,7 @@ pub enum Statement {
     Seen { lines: BTreeSet<Digest> },
     /// Excludes a key. Of the lines that it has signed, only those in `keeps` still count.
     Revoke { key: PublicKey, keeps: BTreeSet<Digest> },
-    /// Ends the use of the password. `keeps` are the records of network policy that count without an authorised signature.
+    /// Disables the password. `keeps` are the records of network policy that count without an authorised signature.
     Lock { keeps: BTreeSet<Digest> },
 }
 
@@ -161,7 +162,7 @@ impl Host {
 #[allow(missing_docs, reason = "each variant is described by its text")]
 pub enum Refusal {
     #[error(
-        "this host is not a member of its network: run 'weave reset', and 'weave join' with a token of that network"
+        "this host is not a member of its cluster: run 'weave reset', and 'weave join' with a token of that cluster"
     )]
     NotMember,
     #[error("this host was revoked: run 'weave reset', and 'weave join' with a new token")]
@@ -173,7 +174,7 @@ pub enum Refusal {
     )]
     UsedToken,
     #[error(
-        "a host that has joined with the token was revoked, which has ended the token: get a new one with 'weave invite'"
+        "a host that joined with the token was revoked, which invalidated the token: get a new one with 'weave invite'"
     )]
     BurntToken,
     #[error("the token has expired: get a new one with 'weave invite'")]
@@ -220,7 +221,7 @@ impl Revocations {
     }
 }
 
-/// Records of a network, and what follows from them.
+/// Records of a cluster, and what follows from them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Vec<String>", into = "Vec<String>")]
 pub struct Roster {
@@ -251,40 +252,39 @@ impl TryFrom<Vec<String>> for Roster {
     type Error = &'static str;
 
     fn try_from(lines: Vec<String>) -> Result<Self, Self::Error> {
-        Self::decode(lines.iter().map(String::as_str))
-            .ok_or("the record of the network's foundation is missing")
+        Self::decode(lines.iter().map(String::as_str)).ok_or("the cluster's creation record is missing")
     }
 }
 
 impl Roster {
     /// Creates the roster of a locked cluster, with one admin. Returns `None` if the admin's nickname is invalid.
     #[must_use]
-    pub fn found(recovery: &SecretKey, admin: (PublicKey, Applicant)) -> Option<Self> {
+    pub fn create(recovery: &SecretKey, admin: (PublicKey, Applicant)) -> Option<Self> {
         let keeps = BTreeSet::new();
-        Self::found_with(recovery, admin, Some(Statement::Lock { keeps }))
+        Self::create_with(recovery, admin, Some(Statement::Lock { keeps }))
     }
 
-    /// Like [`Self::found`], for a running cluster whose other hosts have no keys yet.
+    /// Like [`Self::create`], for a running cluster whose other hosts have no keys yet.
     #[must_use]
-    pub fn found_unlocked(recovery: &SecretKey, admin: (PublicKey, Applicant)) -> Option<Self> {
-        Self::found_with(recovery, admin, None)
+    pub fn create_unlocked(recovery: &SecretKey, admin: (PublicKey, Applicant)) -> Option<Self> {
+        Self::create_with(recovery, admin, None)
     }
 
-    fn found_with(
+    fn create_with(
         recovery: &SecretKey,
         (key, host): (PublicKey, Applicant),
         lock: Option<Statement>,
     ) -> Option<Self> {
-        let mut statements = vec![Statement::Found, Statement::admit_admin(key, host)];
+        let mut statements = vec![Statement::Create, Statement::admit_admin(key, host)];
         statements.extend(lock);
         let lines = Vec::from_iter(statements.iter().map(|one| recovery.sign(Purpose::Roster, one)));
         Self::try_from(lines).ok().filter(|roster| roster.is_admin(key))
     }
 
-    /// Reads all records of a network. Returns `None` if the one of its foundation is missing.
+    /// Reads all records of a cluster. Returns `None` if its creation record is missing.
     pub fn decode<'a>(lines: impl Iterator<Item = &'a str>) -> Option<Self> {
         let records = Vec::from_iter(lines.filter_map(Record::decode).map(Arc::new));
-        let root = records.iter().find(|one| one.statement == Statement::Found)?.by;
+        let root = records.iter().find(|one| one.statement == Statement::Create)?.by;
         Some(Self::evaluate(root, &records))
     }
 
@@ -327,7 +327,7 @@ impl Roster {
 
     fn evaluate(root: PublicKey, records: &[Arc<Record>]) -> Self {
         let rooted = Self::counting(root, records, &Revocations::default()).into_iter();
-        let records = rooted.filter(|one| one.statement != Statement::Found || one.by == root);
+        let records = rooted.filter(|one| one.statement != Statement::Create || one.by == root);
         let records = BTreeMap::from_iter(records.map(|one| (gossip_key(&one.line), Arc::clone(one))));
         let sorted = Vec::from_iter(records.values().cloned());
         // In doubt a key is out.
@@ -350,14 +350,14 @@ impl Roster {
                     let host = hosts.entry(*key).or_insert(Host { name, nickname, role });
                     host.role = host.role.max(role);
                 }
-                // Nothing opens a network again, not even the revocation of the admin who has locked it.
+                // Nothing opens a cluster again, not even the revocation of the admin who has locked it.
                 Statement::Lock { keeps } => {
                     is_locked = true;
                     if counts {
                         kept_at_lock.extend(keeps.iter());
                     }
                 }
-                Statement::Found | Statement::Revoke { .. } | Statement::Seen { .. } => {}
+                Statement::Create | Statement::Revoke { .. } | Statement::Seen { .. } => {}
             }
         }
         let contested = revocations.of.keys().filter(|key| !sure.of.contains_key(key));
@@ -446,8 +446,8 @@ impl Roster {
 
     /// Returns the revocations that the recovery key has signed, as many as fit into a handshake.
     #[must_use]
-    pub fn verdicts(&self) -> Vec<String> {
-        let mut room = MAX_VERDICTS;
+    pub fn root_revocations(&self) -> Vec<String> {
+        let mut room = MAX_ROOT_REVOCATIONS;
         let all = self.revocations.of.values().flatten();
         all.filter(|one| one.by == self.root)
             .filter(|one| room.checked_sub(one.line.len()).map(|rest| room = rest).is_some())
@@ -480,7 +480,7 @@ impl Roster {
                     continue;
                 };
                 let is_known = by_others.contains(key) || is_met(host.name);
-                if !is_known || one.line.len() >= MAX_VERDICTS {
+                if !is_known || one.line.len() >= MAX_ROOT_REVOCATIONS {
                     continue;
                 }
                 let is_admission = matches!(one.statement, Statement::Admit { .. });
@@ -532,7 +532,7 @@ impl Roster {
         self.admins.contains(&signer) && self.revocations.spare(signer, line)
     }
 
-    /// Returns whether a record of network policy was in force when the network was locked.
+    /// Returns whether a record of network policy was in force when the cluster was locked.
     #[must_use]
     pub fn was_kept_at_lock(&self, line: Digest) -> bool {
         self.kept_at_lock.contains(&line)
@@ -576,7 +576,7 @@ impl Roster {
 
     /// Returns the peer names of former members that no member has now.
     #[must_use]
-    pub fn expelled(&self) -> BTreeSet<PeerName> {
+    pub fn evicted(&self) -> BTreeSet<PeerName> {
         &self.hosts.values().map(|host| host.name).collect() - &self.names()
     }
 
@@ -593,7 +593,7 @@ impl Roster {
     }
 }
 
-/// All that a host knows and saves of its network with host keys.
+/// All that a host knows and saves of its cluster with host keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Credentials {
     /// Key of this host.

@@ -1,4 +1,4 @@
-//! Settings that all hosts of a network share. They are all that a token can set on a joining host (wire.md 13.4).
+//! Settings that all hosts of a cluster share. They are all that a token can set on a joining host (wire.md 13.4).
 
 use std::fmt;
 

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::token::{Invitation, Token};
 use super::*;
 
-/// Number of the recovery key. Host 1 is the founder.
+/// Number of the recovery key. Host 1 is the creator.
 const ROOT: u8 = 0;
 
 fn secret(number: u8) -> SecretKey {
@@ -49,11 +49,11 @@ fn plus(roster: &Roster, lines: &[&String]) -> Roster {
         .unwrap_or(roster.clone())
 }
 
-/// Returns a network with the admins 1 and 2, and the members 3 and 4, which 1 and 2 have admitted.
-fn network() -> Roster {
-    let founded = Roster::found(&secret(ROOT), (key(1), host(1))).unwrap();
+/// Returns a cluster with the admins 1 and 2, and the members 3 and 4, which 1 and 2 have admitted.
+fn cluster() -> Roster {
+    let created = Roster::create(&secret(ROOT), (key(1), host(1))).unwrap();
     plus(
-        &founded,
+        &created,
         &[&admit(1, 2, true), &admit(1, 3, false), &admit(2, 4, false)],
     )
 }
@@ -64,7 +64,7 @@ fn members(roster: &Roster) -> Vec<u64> {
 
 #[test]
 fn only_admins_admit_and_revoke() {
-    let roster = network();
+    let roster = cluster();
     assert_eq!(members(&roster), [1, 2, 3, 4]);
     let promotion = admit(3, 3, true);
     for line in [
@@ -79,7 +79,7 @@ fn only_admins_admit_and_revoke() {
 
 #[test]
 fn a_revoked_admin_stays_listed_but_not_as_an_admin() {
-    let roster = plus(&network(), &[&revoke(&network(), 1, 2)]);
+    let roster = plus(&cluster(), &[&revoke(&cluster(), 1, 2)]);
     assert_eq!(roster.hosts()[&key(2)].role, Role::Revoked);
     assert_eq!(
         Vec::from_iter(roster.admins().map(|admin| &admin.nickname)),
@@ -95,9 +95,9 @@ fn a_nickname_that_is_too_long_or_controls_a_terminal_is_refused() {
         (longest, true),
         ("\x1b[2J".to_owned(), false),
     ] {
-        let founder = Applicant { nickname, ..host(1) };
+        let creator = Applicant { nickname, ..host(1) };
         assert_eq!(
-            Roster::found(&secret(ROOT), (key(1), founder)).is_some(),
+            Roster::create(&secret(ROOT), (key(1), creator)).is_some(),
             is_valid
         );
     }
@@ -126,7 +126,7 @@ fn a_changed_record_or_one_for_another_purpose_has_no_signer() {
 
 #[test]
 fn what_a_revoked_admin_signs_later_or_backdates_is_void() {
-    let before = network();
+    let before = cluster();
     let revocation = revoke(&before, 1, 2);
     let late = [
         admit(2, 8, true),
@@ -144,7 +144,7 @@ fn what_a_revoked_admin_signs_later_or_backdates_is_void() {
         ["host3"]
     );
     assert_eq!(
-        Vec::from_iter(after.expelled().iter().map(|name| name.as_u64())),
+        Vec::from_iter(after.evicted().iter().map(|name| name.as_u64())),
         [2, 8, 9]
     );
     // Another admission does not bring the key back either.
@@ -156,14 +156,14 @@ fn what_a_revoked_admin_signs_later_or_backdates_is_void() {
 
 #[test]
 fn a_revocation_outlasts_the_admin_who_has_signed_it() {
-    let roster = network();
+    let roster = cluster();
     let roster = plus(&roster, &[&revoke(&roster, 2, 3)]);
     assert_eq!(members(&plus(&roster, &[&revoke(&roster, 1, 2)])), [1, 4]);
 }
 
 #[test]
 fn the_recovery_key_makes_an_admin_when_two_have_revoked_each_other() {
-    let roster = network();
+    let roster = cluster();
     let roster = plus(&roster, &[&revoke(&roster, 1, 2), &revoke(&roster, 2, 1)]);
     assert_eq!(members(&roster), [3, 4]);
     let roster = plus(&roster, &[&admit(ROOT, 3, true), &admit(3, 5, false)]);
@@ -173,7 +173,7 @@ fn the_recovery_key_makes_an_admin_when_two_have_revoked_each_other() {
 
 #[test]
 fn an_admin_can_answer_its_revocation_unless_the_recovery_key_has_signed_it() {
-    let before = network();
+    let before = cluster();
     let revenge = [revoke(&before, 2, 1), revoke(&before, 2, 3), admit(2, 9, true)];
     let revenge = Vec::from_iter(&revenge);
     assert_eq!(
@@ -188,7 +188,7 @@ fn an_admin_can_answer_its_revocation_unless_the_recovery_key_has_signed_it() {
 
 #[test]
 fn a_host_proves_its_membership_to_one_that_has_never_heard_of_it() {
-    let old = network();
+    let old = cluster();
     let new = plus(&old, &[&admit(2, 5, true), &admit(5, 6, false)]);
     assert_eq!(old.check(key(6), &[]), Err(Refusal::NotMember));
     assert_eq!(old.check(key(7), &new.chain(key(6))), Err(Refusal::NotMember));
@@ -207,7 +207,7 @@ fn a_host_proves_its_membership_to_one_that_has_never_heard_of_it() {
 
 #[test]
 fn a_revoked_admin_cannot_fill_the_roster() {
-    let roster = network();
+    let roster = cluster();
     let mut roster = plus(&roster, &[&revoke(&roster, 1, 2)]);
     for number in 10..30 {
         let keeps = (0..8000_u32).map(|n| Hex::hash_of(&n.to_be_bytes())).collect();
@@ -242,7 +242,7 @@ fn revoking_an_admin_that_has_filled_the_roster_makes_room() {
         ]
     };
     let full = plus(
-        &network(),
+        &cluster(),
         &Vec::from_iter(&Vec::from_iter((10..25).flat_map(junk))),
     );
     assert_eq!(plus(&full, &Vec::from_iter(&junk(30))), full);
@@ -254,7 +254,7 @@ fn revoking_an_admin_that_has_filled_the_roster_makes_room() {
 
 #[test]
 fn an_admin_that_is_taken_over_cannot_undo_what_it_has_confirmed() {
-    let roster = network();
+    let roster = cluster();
     let roster = plus(&roster, &[&admit(1, 5, true), &revoke(&roster, 1, 3)]);
     let roster = plus(
         &roster,
@@ -291,7 +291,7 @@ fn the_roster_counts_the_uses_of_a_token_and_a_revocation_ends_it() {
         admin: false,
         token: Some(id),
     };
-    let roster = plus(&network(), &[&secret(1).sign(Purpose::Roster, &used)]);
+    let roster = plus(&cluster(), &[&secret(1).sign(Purpose::Roster, &used)]);
     assert_eq!(
         [1, 3].map(|uses| invitation(uses).check(0, &roster)),
         [Err(Refusal::UsedToken), Ok(2)]
@@ -304,7 +304,7 @@ fn the_roster_counts_the_uses_of_a_token_and_a_revocation_ends_it() {
 fn a_token_is_refused_unless_it_is_complete() {
     let hash = key(1).fingerprint();
     let token = |address: &str| Token {
-        network: hash,
+        cluster: hash,
         issuer: hash,
         secret: hash,
         addresses: vec![address.to_owned(), "[::1]:1".to_owned()],
@@ -351,7 +351,7 @@ fn ended_invitations_make_room_and_valid_ones_do_not() {
         is_admin: false,
     };
     let mut all = Vec::new();
-    let roster = network();
+    let roster = cluster();
     assert!((0..1000).all(|_| new(5).add_to(&mut all, 10, &roster)));
     let mut added = 0;
     for _ in 0..1000 {
@@ -370,7 +370,7 @@ proptest! {
     /// Hosts admit and revoke, each with what it has heard. In the end all hear everything, in any order.
     #[test]
     fn all_hosts_agree_and_the_revocations_of_a_member_hold(steps in prop::collection::vec((1..7_u8, 1..7_u8, 0..4_u8), 1..24)) {
-        let mut views = vec![network(); 7];
+        let mut views = vec![cluster(); 7];
         let mut revocations = Vec::new();
         for (by, other, kind) in steps {
             let view = &views[usize::from(by)];
@@ -385,8 +385,8 @@ proptest! {
             views[usize::from(by)] = plus(view, &Vec::from_iter(&lines));
         }
         let merge = |all: Roster, view: &Roster| plus(&all, &Vec::from_iter(&Vec::from(view.clone())));
-        let all = views.iter().fold(network(), merge);
-        prop_assert_eq!(&all, &views.iter().rev().fold(network(), merge));
+        let all = views.iter().fold(cluster(), merge);
+        prop_assert_eq!(&all, &views.iter().rev().fold(cluster(), merge));
         for (by, other) in revocations {
             prop_assert!(!all.is_admin(key(by)) || all.member(key(other)).is_none());
         }

@@ -18,8 +18,8 @@ const MAX_INVITATIONS: usize = 256;
 /// Everything that a host needs to join. It is never printed, except by [`Self::encode`].
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
-    /// Fingerprint of the network's recovery key.
-    pub network: Fingerprint,
+    /// Fingerprint of the cluster's recovery key.
+    pub cluster: Fingerprint,
     /// Fingerprint of the issuer's key. The [proof](Self::proof) is told to nobody else.
     pub issuer: Fingerprint,
     pub secret: Hex<16>,
@@ -31,7 +31,7 @@ pub struct Token {
 
 /// A text is not a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("this is not a complete token: copy all of what 'weave invite' has printed, from {TOKEN_PREFIX} on")]
+#[error("this is not a complete token: copy the whole token from 'weave invite', starting at {TOKEN_PREFIX}")]
 pub struct DamagedToken;
 
 impl Token {
@@ -58,7 +58,7 @@ impl Token {
     /// Returns the token as the text that `weave join` takes. It contains the secret.
     #[must_use]
     pub fn encode(&self) -> String {
-        let mut body = [self.network.0, self.issuer.0, self.secret.0].concat();
+        let mut body = [self.cluster.0, self.issuer.0, self.secret.0].concat();
         body.extend(self.addresses.join(",").bytes());
         body.extend(self.settings_text().bytes());
         let checksum = Hex::<3>::hash_of(&body).0;
@@ -70,7 +70,7 @@ impl Token {
             .decode(text.strip_prefix(TOKEN_PREFIX)?.as_bytes())
             .ok()?;
         let (checksum, body) = bytes.split_first_chunk::<3>()?;
-        let (network, rest) = body.split_first_chunk()?;
+        let (cluster, rest) = body.split_first_chunk()?;
         let (issuer, rest) = rest.split_first_chunk()?;
         let (secret, rest) = rest.split_first_chunk()?;
         let mut fields = str::from_utf8(rest).ok()?.split(' ');
@@ -81,7 +81,7 @@ impl Token {
         });
         let is_valid = addresses.len() <= MAX_ADDRESSES && addresses.iter().all(|one| is_address(one));
         (is_valid && Hex::hash_of(body).0 == *checksum).then_some(Self {
-            network: Hex(*network),
+            cluster: Hex(*cluster),
             issuer: Hex(*issuer),
             secret: Hex(*secret),
             addresses,

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::reconcile::wire::{Body, Packet};
-use crate::reconcile::{FEATURE, FEATURE_VALUE, Stamp, Stamps};
+use crate::reconcile::{FEATURE, FEATURE_VALUE, Version, Versions};
 
 #[test]
 fn a_new_neighbour_receives_the_full_state_and_others_an_update() {
@@ -206,11 +206,14 @@ fn news_from_many_neighbours_goes_on_together() {
 #[test]
 fn a_record_is_requested_again_when_its_connection_is_replaced() {
     let mut b = Fixture::new();
-    let stamps = Stamps::from([(7, Stamp { version: 3, tag: 0 })]);
+    let versions = Versions::from([(7, Version { number: 3, tag: 0 })]);
     let announcement = Packet {
         channel: "topology".to_owned(),
         scope: 0,
-        body: Body::Announce { origin: None, stamps },
+        body: Body::Announce {
+            origin: None,
+            versions,
+        },
     };
     for (conn, conn_uid) in [(1, 9), (2, 5)] {
         let mut handshake = Fixture::handshake(conn, 1, 1, conn_uid);

@@ -9,7 +9,7 @@ use weave_types::name::PeerName;
 
 use super::pending::{DigestSize, Listing, MAX_KEYS, PendingMessages};
 use super::wire::{Body, List, Packet};
-use super::{Stamp, Stamps, buckets_for, differing_buckets, digest, in_buckets, topology};
+use super::{Version, Versions, buckets_for, differing_buckets, digest, in_buckets, topology};
 use crate::ConnId;
 use crate::channel::{Channels, GossipData};
 use crate::core::{Call, Mesh};
@@ -27,7 +27,7 @@ const MAX_RECORDS_BYTES: usize = 256 << 10;
 /// Pending request for a record.
 #[derive(Debug)]
 pub(crate) struct Request {
-    stamp: Stamp,
+    version: Version,
     until: Now,
     /// Connection on which the record was requested.
     asked: ConnId,
@@ -96,26 +96,26 @@ fn rules(channels: &mut dyn Channels, channel: &str) -> Option<ChannelRules> {
 }
 
 impl Mesh {
-    fn stamps(&self, channels: &mut dyn Channels, channel: &str) -> Stamps {
+    fn versions(&self, channels: &mut dyn Channels, channel: &str) -> Versions {
         if channel == TOPOLOGY {
-            return topology::stamps(&self.peers);
+            return topology::versions(&self.peers);
         }
         let records = channels.get(channel).and_then(|c| c.reconcile());
-        records.map(|r| r.stamps()).unwrap_or_default()
+        records.map(|r| r.versions()).unwrap_or_default()
     }
 
-    fn stamp(&self, channels: &mut dyn Channels, channel: &str, key: u64) -> Option<Stamp> {
+    fn record_version(&self, channels: &mut dyn Channels, channel: &str, key: u64) -> Option<Version> {
         if channel == TOPOLOGY {
-            return topology::stamp(self.peers.get(PeerName::from_u64(key)?)?);
+            return topology::record_version(self.peers.get(PeerName::from_u64(key)?)?);
         }
-        channels.get(channel)?.reconcile()?.stamp(key)
+        channels.get(channel)?.reconcile()?.record_version(key)
     }
 
     fn records(
         &self,
         channels: &mut dyn Channels,
         channel: &str,
-        wanted: &mut Stamps,
+        wanted: &mut Versions,
         limit: usize,
     ) -> Vec<u8> {
         if channel == TOPOLOGY {
@@ -218,28 +218,28 @@ impl Mesh {
             return Some(Body::Request(std::mem::take(&mut pending.request)));
         }
         if let Some(Listing { buckets, mask, reply }) = pending.list.take() {
-            let stamps = self.stamps(channels, channel);
+            let versions = self.versions(channels, channel);
             return Some(Body::List(List {
                 buckets,
-                hashes: atomic.then(|| digest(&stamps, buckets)),
+                hashes: atomic.then(|| digest(&versions, buckets)),
                 mask,
                 reply,
-                stamps: in_buckets(&stamps, buckets, mask),
+                versions: in_buckets(&versions, buckets, mask),
             }));
         }
         if let Some((_, &origin)) = pending.announce.first_key_value() {
             let keys = pending.announce.extract_if(.., |_, other| *other == origin);
-            let known = |(key, _)| Some((key, self.stamp(channels, channel, key)?));
-            let stamps: Stamps = keys.filter_map(known).collect();
-            return (!stamps.is_empty()).then_some(Body::Announce { origin, stamps });
+            let known = |(key, _)| Some((key, self.record_version(channels, channel, key)?));
+            let versions: Versions = keys.filter_map(known).collect();
+            return (!versions.is_empty()).then_some(Body::Announce { origin, versions });
         }
         if let Some(size) = pending.digest.take() {
-            let stamps = self.stamps(channels, channel);
+            let versions = self.versions(channels, channel);
             let buckets = match size {
                 DigestSize::Short => 1,
-                DigestSize::Long => buckets_for(stamps.len()),
+                DigestSize::Long => buckets_for(versions.len()),
             };
-            let hashes = digest(&stamps, buckets);
+            let hashes = digest(&versions, buckets);
             return Some(Body::Digest { clock, hashes });
         }
         let payload = self.records(channels, channel, &mut pending.records, MAX_RECORDS_BYTES);
@@ -303,16 +303,16 @@ impl Mesh {
             }
             Body::List(list) => self.on_list(call, exchange, list),
             Body::Request(wanted) => {
-                let have = |(key, has): &(u64, Stamp)| {
-                    let ours = self.stamp(call.channels, &channel, *key);
+                let have = |(key, has): &(u64, Version)| {
+                    let ours = self.record_version(call.channels, &channel, *key);
                     ours.is_some_and(|ours| ours.is_newer_than(Some(*has), rules.max_version))
                 };
                 let records = wanted.into_iter().filter(have).collect();
                 self.queue_reconcile(conn, &channel, |pending| pending.records = records);
             }
-            Body::Announce { origin, stamps } => {
+            Body::Announce { origin, versions } => {
                 let origin = origin.filter(|o| *o != self.config.name);
-                self.request_newer(call, exchange, origin, stamps);
+                self.request_newer(call, exchange, origin, versions);
             }
             Body::Records(payload) => self.on_records(call, exchange, &payload),
             Body::Full => {}
@@ -321,12 +321,12 @@ impl Mesh {
 
     fn on_digest(&mut self, call: &mut Call<'_>, exchange: Exchange<'_>, theirs: &[u64]) {
         let Exchange { conn, channel, .. } = exchange;
-        let stamps = self.stamps(call.channels, channel);
+        let versions = self.versions(call.channels, channel);
         let buckets = theirs.len();
-        let mask = differing_buckets(theirs, &digest(&stamps, buckets));
+        let mask = differing_buckets(theirs, &digest(&versions, buckets));
         if mask == 0 {
             notify_up_to_date(call, channel, exchange.neighbour);
-        } else if buckets == 1 && buckets_for(stamps.len()) > 1 {
+        } else if buckets == 1 && buckets_for(versions.len()) > 1 {
             self.queue_reconcile(conn, channel, |pending| pending.digest = Some(DigestSize::Long));
         } else {
             self.queue_list(
@@ -340,7 +340,7 @@ impl Mesh {
         }
     }
 
-    /// Queues the list of the stamps in some buckets; see [`Listing`].
+    /// Queues the list of the versions in some buckets; see [`Listing`].
     fn queue_list(&mut self, exchange: Exchange<'_>, listing: Listing) {
         let list = Some(listing);
         self.queue_reconcile(exchange.conn, exchange.channel, |pending| pending.list = list);
@@ -350,7 +350,7 @@ impl Mesh {
     fn on_list(&mut self, call: &mut Call<'_>, exchange: Exchange<'_>, list: List) {
         let Exchange { conn, channel, .. } = exchange;
         let rules = exchange.rules;
-        let ours = self.stamps(call.channels, channel);
+        let ours = self.versions(call.channels, channel);
         let buckets = list.buckets;
         let mut mask = list.mask;
         if rules.atomic {
@@ -358,16 +358,16 @@ impl Mesh {
             let Some(hashes) = &list.hashes else { return };
             mask |= differing_buckets(hashes, &digest(&ours, buckets));
         }
-        let mut records = Stamps::new();
-        for (key, stamp) in in_buckets(&ours, buckets, mask) {
-            let has = list.stamps.get(&key).copied();
-            if stamp.is_newer_than(has, rules.max_version) {
+        let mut records = Versions::new();
+        for (key, version) in in_buckets(&ours, buckets, mask) {
+            let has = list.versions.get(&key).copied();
+            if version.is_newer_than(has, rules.max_version) {
                 records.insert(key, has.unwrap_or_default());
             }
         }
         if !rules.atomic {
             self.queue_reconcile(conn, channel, |pending| pending.records = records);
-            return self.request_newer(call, exchange, None, list.stamps);
+            return self.request_newer(call, exchange, None, list.versions);
         }
         if !records.is_empty() {
             let body = Body::Records(self.records(call.channels, channel, &mut records, usize::MAX));
@@ -386,9 +386,10 @@ impl Mesh {
                 self.statistics.counters.relays_dropped += 1;
             }
         }
-        let is_newer =
-            |(key, stamp): (&u64, &Stamp)| stamp.is_newer_than(ours.get(key).copied(), rules.max_version);
-        let has_newer = list.stamps.iter().any(is_newer);
+        let is_newer = |(key, version): (&u64, &Version)| {
+            version.is_newer_than(ours.get(key).copied(), rules.max_version)
+        };
+        let has_newer = list.versions.iter().any(is_newer);
         if !has_newer {
             notify_up_to_date(call, channel, exchange.neighbour);
         }
@@ -410,21 +411,21 @@ impl Mesh {
         call: &mut Call<'_>,
         exchange: Exchange<'_>,
         origin: Option<PeerName>,
-        stamps: Stamps,
+        versions: Versions,
     ) {
         let Exchange { conn, channel, .. } = exchange;
         let rules = exchange.rules;
         let mut wanted = BTreeMap::new();
-        for (key, stamp) in stamps {
-            let known = self.stamp(call.channels, channel, key);
-            if !stamp.is_newer_than(known, rules.max_version) {
+        for (key, version) in versions {
+            let known = self.record_version(call.channels, channel, key);
+            if !version.is_newer_than(known, rules.max_version) {
                 continue;
             }
             let entry = (Arc::clone(channel), key);
             if let Some(request) = self.requests.table.get_mut(&entry)
                 && request.until > call.now
                 && self.connections.contains(request.asked)
-                && !stamp.is_newer_than(Some(request.stamp), rules.max_version)
+                && !version.is_newer_than(Some(request.version), rules.max_version)
             {
                 if request.other.is_none_or(|other| other == request.asked) {
                     request.other = Some(conn);
@@ -436,7 +437,7 @@ impl Mesh {
                 continue;
             }
             let request = Request {
-                stamp,
+                version,
                 until: call.now + REQUEST_TIMEOUT,
                 asked: conn,
                 origin,
@@ -450,7 +451,7 @@ impl Mesh {
         }
         self.requests.check.get_or_insert(call.now + REQUEST_TIMEOUT);
         if rules.atomic {
-            let buckets = buckets_for(self.stamps(call.channels, channel).len());
+            let buckets = buckets_for(self.versions(call.channels, channel).len());
             let bits = wanted.keys().map(|key| 1 << super::bucket(*key, buckets));
             let mask = bits.fold(0, |mask, bit| mask | bit);
             self.queue_list(
@@ -481,7 +482,7 @@ impl Mesh {
                     channel: &channel,
                     rules,
                 };
-                self.request_newer(call, exchange, request.origin, [(key, request.stamp)].into());
+                self.request_newer(call, exchange, request.origin, [(key, request.version)].into());
             }
         }
         if let Some(next) = self.requests.table.values().map(|a| a.until).min() {
@@ -573,7 +574,7 @@ impl Mesh {
             }
         };
         let mut update = Vec::new();
-        let mut request = Stamps::new();
+        let mut request = Versions::new();
         for record in records {
             let name = record.peer.name;
             self.requests.table.remove(&(Arc::clone(channel), name.as_u64()));
@@ -584,7 +585,7 @@ impl Mesh {
                 Some(peer) => update.push(peer),
                 None if name != self.config.name => {
                     // The changes do not fit the known record: request the whole record.
-                    request.insert(name.as_u64(), Stamp::default());
+                    request.insert(name.as_u64(), Version::default());
                 }
                 None => {}
             }

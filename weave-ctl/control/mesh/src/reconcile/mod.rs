@@ -1,10 +1,10 @@
 //! Reconciliation of gossip state between neighbours: exchanges digests, lists and single records instead of
 //! the full state (wire.md 12.3).
 //!
-//! The state of a channel is a set of *records*, each with a key and a [`Stamp`]. Neighbours regularly send a
-//! digest of all stamps. If the digests differ, both peers narrow the difference down to buckets, exchange
-//! the stamps in these buckets, and send exactly the records that the other one lacks. A change is announced
-//! by its stamp, and the neighbour requests the record if it is newer. The crate's documentation has an overview.
+//! The state of a channel is a set of *records*, each with a key and a [`Version`]. Neighbours regularly send a
+//! digest of all versions. If the digests differ, both peers narrow the difference down to buckets, exchange
+//! the versions in these buckets, and send exactly the records that the other one lacks. A change is announced
+//! by its version, and the neighbour requests the record if it is newer. The crate's documentation has an overview.
 
 pub(super) mod exchange;
 pub(crate) mod history;
@@ -31,21 +31,21 @@ const PER_BUCKET: usize = 4;
 
 /// Version of a record.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Stamp {
+pub struct Version {
     /// Version number; compared with [`serial`].
-    pub version: u64,
-    /// Distinguishes different records with the same version; the channel decides which one is valid.
+    pub number: u64,
+    /// Distinguishes different records with the same number; the channel decides which one is valid.
     pub tag: u32,
 }
 
-impl Stamp {
+impl Version {
     /// Returns whether this version is newer than `known`, or equal with another tag. `last` is the highest possible
     /// version.
     #[must_use]
-    pub fn is_newer_than(self, known: Option<Stamp>, last: u64) -> bool {
-        // A request contains an empty stamp if the sender does not have the record.
-        let known = known.filter(|known| *known != Stamp::default());
-        known.is_none_or(|known| match serial::order(self.version, known.version, last) {
+    pub fn is_newer_than(self, known: Option<Version>, last: u64) -> bool {
+        // A request contains an empty version if the sender does not have the record.
+        let known = known.filter(|known| *known != Version::default());
+        known.is_none_or(|known| match serial::order(self.number, known.number, last) {
             Ordering::Greater => true,
             Ordering::Equal => self.tag != known.tag,
             Ordering::Less => false,
@@ -53,8 +53,8 @@ impl Stamp {
     }
 }
 
-/// Stamps of all records by key.
-pub type Stamps = BTreeMap<u64, Stamp>;
+/// Versions of all records by key.
+pub type Versions = BTreeMap<u64, Version>;
 
 /// Interface of a channel that can send single records instead of its full state.
 pub trait Reconcile {
@@ -68,15 +68,15 @@ pub trait Reconcile {
     /// Returns whether new records that did not arrive through a broadcast are forwarded to random
     /// neighbours. Otherwise they are broadcast, because all peers need them at once.
     fn forwards_by_gossip(&self) -> bool;
-    /// Stamps of all records.
-    fn stamps(&self) -> Stamps;
-    /// Stamp of one record.
-    fn stamp(&self, key: u64) -> Option<Stamp>;
+    /// Versions of all records.
+    fn versions(&self) -> Versions;
+    /// Version of one record.
+    fn record_version(&self, key: u64) -> Option<Version>;
     /// Takes the keys of the records changed since the last call, except by [`Self::apply`].
     fn changed(&mut self) -> BTreeSet<u64>;
     /// Encodes the requested records that exist. `wanted` contains the versions known to the neighbour.
     /// Records beyond about `limit` bytes stay in `wanted`, unless the channel is atomic.
-    fn records(&mut self, wanted: &mut Stamps, limit: usize) -> Vec<u8>;
+    fn records(&mut self, wanted: &mut Versions, limit: usize) -> Vec<u8>;
     /// Applies records received from a neighbour and returns the keys of those that were new. Returns `None`
     /// if the records contradict the local state; the neighbour's full state is then requested.
     fn apply(
@@ -127,11 +127,11 @@ fn buckets_for(records: usize) -> usize {
     (records / PER_BUCKET).next_power_of_two().clamp(1, MAX_BUCKETS)
 }
 
-/// Returns one checksum per bucket, which depends only on the stamps in it.
-fn digest<'a>(stamps: impl IntoIterator<Item = (&'a u64, &'a Stamp)>, buckets: usize) -> Vec<u64> {
+/// Returns one checksum per bucket, which depends only on the versions in it.
+fn digest<'a>(versions: impl IntoIterator<Item = (&'a u64, &'a Version)>, buckets: usize) -> Vec<u64> {
     let mut sums = vec![0_u64; buckets];
-    for (key, stamp) in stamps {
-        let number = mix(mix(mix(*key).wrapping_add(stamp.version)) ^ u64::from(stamp.tag));
+    for (key, version) in versions {
+        let number = mix(mix(mix(*key).wrapping_add(version.number)) ^ u64::from(version.tag));
         if let Some(sum) = sums.get_mut(bucket(*key, buckets)) {
             *sum = sum.wrapping_add(number);
         }
@@ -146,10 +146,10 @@ fn differing_buckets(a: &[u64], b: &[u64]) -> u64 {
         .fold(0, |mask, (n, _)| mask | 1 << n)
 }
 
-/// Returns the stamps in the buckets of a bit mask.
-fn in_buckets(stamps: &Stamps, buckets: usize, mask: u64) -> Stamps {
-    let chosen = stamps
+/// Returns the versions in the buckets of a bit mask.
+fn in_buckets(versions: &Versions, buckets: usize, mask: u64) -> Versions {
+    let chosen = versions
         .iter()
         .filter(|(key, _)| mask >> bucket(**key, buckets) & 1 == 1);
-    chosen.map(|(key, stamp)| (*key, *stamp)).collect()
+    chosen.map(|(key, version)| (*key, *version)).collect()
 }

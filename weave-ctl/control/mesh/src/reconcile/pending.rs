@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use weave_types::name::PeerName;
 
-use super::{MAX_BUCKETS, Stamps};
+use super::{MAX_BUCKETS, Versions};
 
 /// Maximum number of records requested or announced at a time.
 pub(crate) const MAX_KEYS: usize = 8192;
@@ -19,7 +19,7 @@ pub(crate) enum DigestSize {
     Long,
 }
 
-/// Buckets whose stamps are to be listed.
+/// Buckets whose versions are to be listed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Listing {
     /// Total number of buckets.
@@ -36,15 +36,15 @@ pub(crate) struct PendingMessages {
     /// Request the full state.
     pub(crate) full: bool,
     /// Request these records, with the version of each that this peer has.
-    pub(crate) request: Stamps,
-    /// Send a list of stamps.
+    pub(crate) request: Versions,
+    /// Send a list of versions.
     pub(crate) list: Option<Listing>,
     /// Announce these records, each along the broadcast tree of an originator or to this neighbour only.
     pub(crate) announce: BTreeMap<u64, Option<PeerName>>,
     /// Send a digest.
     pub(crate) digest: Option<DigestSize>,
     /// Send these records, given the version of each that the neighbour has.
-    pub(crate) records: Stamps,
+    pub(crate) records: Versions,
 }
 
 impl PendingMessages {
@@ -94,7 +94,7 @@ impl PendingMessages {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Stamp;
+    use super::super::Version;
     use super::*;
 
     #[test]
@@ -103,7 +103,7 @@ mod tests {
         let pending = |n: u64| PendingMessages {
             list: Some(listing(8, 1 << (n % 8), n > 0)),
             announce: (n..n + 5000).map(|key| (key, None)).collect(),
-            request: (n..n + 5000).map(|key| (key, Stamp::default())).collect(),
+            request: (n..n + 5000).map(|key| (key, Version::default())).collect(),
             digest: Some(DigestSize::Short),
             ..PendingMessages::default()
         };

@@ -12,7 +12,7 @@ use std::net::{SocketAddr, SocketAddrV4, SocketAddrV6};
 use weave_types::name::{PeerName, ShortId};
 
 use super::wire::{Reader, WireError, Writer};
-use super::{Stamp, Stamps, hash, mix};
+use super::{Version, Versions, hash, mix};
 use crate::peers::Peers;
 use crate::sanitize::printable;
 use crate::summary::{ConnectionSummary, PeerSummary};
@@ -47,26 +47,30 @@ pub(crate) struct Changes {
     pub(crate) gone: Vec<PeerName>,
 }
 
-/// Returns the stamp (version and tag) of a record; `None` for a placeholder, which the peer has not published itself.
+/// Returns the version (number and tag) of a record; `None` for a placeholder, which the peer has not published itself.
 #[must_use]
-pub(crate) fn stamp(peer: &PeerSummary) -> Option<Stamp> {
+pub(crate) fn record_version(peer: &PeerSummary) -> Option<Version> {
     let tag = mix(peer.uid.wrapping_mul(2) ^ (peer.uid >> 63) ^ u64::from(peer.short_id.is_some()));
     let is_state = peer.uid != 0 && (peer.version != 0 || !peer.connections.is_empty());
-    is_state.then_some(Stamp {
-        version: peer.version,
+    is_state.then_some(Version {
+        number: peer.version,
         tag: tag as u32,
     })
 }
 
-/// Returns the stamps of all peers.
+/// Returns the versions of all peers.
 #[must_use]
-pub(crate) fn stamps(peers: &Peers) -> Stamps {
-    Stamps::from_iter(peers.iter().filter_map(|p| Some((p.name.as_u64(), stamp(p)?))))
+pub(crate) fn versions(peers: &Peers) -> Versions {
+    Versions::from_iter(
+        peers
+            .iter()
+            .filter_map(|p| Some((p.name.as_u64(), record_version(p)?))),
+    )
 }
 
 /// Encodes topology records. See [`super::Reconcile::records`].
 #[must_use]
-pub(crate) fn records(peers: &Peers, wanted: &mut Stamps, limit: usize) -> Vec<u8> {
+pub(crate) fn records(peers: &Peers, wanted: &mut Versions, limit: usize) -> Vec<u8> {
     let mut out = Writer::default();
     while out.0.len() < limit
         && let Some((key, has)) = wanted.pop_first()
@@ -74,12 +78,14 @@ pub(crate) fn records(peers: &Peers, wanted: &mut Stamps, limit: usize) -> Vec<u
         let Some(peer) = PeerName::from_u64(key).and_then(|name| peers.get(name)) else {
             continue;
         };
-        let Some(ours) = stamp(peer) else { continue };
-        let can_send_changes = has.tag == ours.tag && has.version != 0 && has.version < ours.version;
+        let Some(ours) = record_version(peer) else {
+            continue;
+        };
+        let can_send_changes = has.tag == ours.tag && has.number != 0 && has.number < ours.number;
         let changed = if can_send_changes {
             peers
                 .history(peer.name)
-                .and_then(|h| h.since(peer.uid, has.version))
+                .and_then(|h| h.since(peer.uid, has.number))
         } else {
             None
         };
@@ -91,7 +97,7 @@ pub(crate) fn records(peers: &Peers, wanted: &mut Stamps, limit: usize) -> Vec<u
                 let given = changed.iter().filter_map(|name| links.get(name).copied());
                 let gone = changed.iter().filter(|name| !links.contains_key(name));
                 let changes = Changes {
-                    base: has.version,
+                    base: has.number,
                     hash: hash_links(&peer.connections),
                     gone: gone.copied().collect(),
                 };
@@ -332,8 +338,8 @@ mod tests {
             seen.sort_unstable();
             let mut requester = table();
             requester.apply(vec![states[seen[0]].clone()]);
-            let has = stamp(requester.get(name(1)).unwrap()).unwrap();
-            let payload = records(&sender, &mut Stamps::from([(1, has)]), 1000);
+            let has = record_version(requester.get(name(1)).unwrap()).unwrap();
+            let payload = records(&sender, &mut Versions::from([(1, has)]), 1000);
             requester.apply(vec![states[seen[1]].clone()]);
             let mut decoded = decode(&payload).unwrap();
             let record = decoded.pop().unwrap();
@@ -343,7 +349,7 @@ mod tests {
                 // Happens only if the requester has seen another process of the peer meanwhile.
                 prop_assert!(states[seen[0]].uid != states[seen[1]].uid);
             }
-            let payload = records(&sender, &mut Stamps::from([(1, Stamp::default())]), 1000);
+            let payload = records(&sender, &mut Versions::from([(1, Version::default())]), 1000);
             prop_assert_eq!(decode(&payload).unwrap(), [Record { peer: last.clone(), changes: None }]);
         }
 
@@ -355,7 +361,7 @@ mod tests {
             for state in states {
                 drop(sender.apply(vec![state]));
             }
-            bytes = records(&sender, &mut Stamps::from([(1, Stamp::default())]), 1000);
+            bytes = records(&sender, &mut Versions::from([(1, Version::default())]), 1000);
             let at = at.index(bytes.len());
             bytes[at] = byte;
             let _ = decode(&bytes);
@@ -380,13 +386,13 @@ mod tests {
         };
         let mut peers = table();
         peers.apply(vec![record.clone()]);
-        let before = stamp(&record).unwrap();
+        let before = record_version(&record).unwrap();
         record.version = 2;
         record.connections.remove(7);
         record.connections.push(link(100));
         peers.apply(vec![record.clone()]);
-        let mut whole = Stamps::from([(1, Stamp::default())]);
-        let mut changes = Stamps::from([(1, before)]);
+        let mut whole = Versions::from([(1, Version::default())]);
+        let mut changes = Versions::from([(1, before)]);
         let sizes = [&mut whole, &mut changes].map(|wanted| records(&peers, wanted, 1 << 20).len());
         assert!(sizes[0] > 1000 && sizes[1] < 100, "{sizes:?}");
     }
@@ -409,17 +415,17 @@ mod tests {
             connections: links.iter().copied().map(link).collect(),
         };
         let hex = |peers: &Peers, has| {
-            let mut wanted = Stamps::from([(0x0200_0000_0001, has)]);
+            let mut wanted = Versions::from([(0x0200_0000_0001, has)]);
             let bytes = records(peers, &mut wanted, 1000);
             bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
         };
-        let before = stamp(&peer(7, &[2])).unwrap();
+        let before = record_version(&peer(7, &[2])).unwrap();
         assert_eq!(before.tag, 0xe243_f502);
 
         let mut peers = table();
         peers.apply(vec![peer(7, &[2])]);
         assert_eq!(
-            hex(&peers, Stamp::default()),
+            hex(&peers, Version::default()),
             "0102000000000105686f737431112233445566778807012301020000000002070a0000021a7f"
         );
         let mut peers = table();

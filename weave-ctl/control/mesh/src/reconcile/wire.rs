@@ -3,26 +3,26 @@
 //! ```text
 //! version (1) | kind (1) | length of the channel's name (1) | name | scope (4) | body, depending on the kind:
 //! digest    clock of the sender in Unix seconds (8) | log2 of the number of buckets (1) | checksum of each bucket (8)
-//! list      log2 of the number of buckets (1) | flags (1) | [checksum of each bucket (8)] | listed buckets (8) | stamps
-//! request   stamps of the versions that the sender has, 0 and 0 for none
-//! announce  originator or 0 (6) | stamps
+//! list      log2 of the number of buckets (1) | flags (1) | [checksum of each bucket (8)] | listed buckets (8) | versions
+//! request   the versions that the sender has, 0 and 0 for none
+//! announce  originator or 0 (6) | versions
 //! records   records, encoded by the channel
 //! full      empty: the sender has another scope, or cannot reconcile now
 //! ```
-//! All numbers are big-endian. *Stamps* are encoded as their number, then for each in ascending order of keys: the
-//! difference to the previous key, the version (these three as LEB128), and the tag (4).
+//! All numbers are big-endian. *Versions* are encoded as their count, then for each in ascending order of keys: the
+//! difference to the previous key, the number (these three as LEB128), and the tag (4).
 
 use std::collections::BTreeMap;
 
 use weave_types::name::PeerName;
 
-use super::{MAX_BUCKETS, Stamp, Stamps};
+use super::{MAX_BUCKETS, Version, Versions};
 
 const VERSION: u8 = 1;
 const HASHES: u8 = 1;
 const REPLY: u8 = 2;
-/// Minimum size of a key with its stamp, in bytes.
-const MIN_STAMP_SIZE: usize = 6;
+/// Minimum size of a key with its version, in bytes.
+const MIN_VERSION_SIZE: usize = 6;
 
 /// Reconcile message.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,22 +37,22 @@ pub(crate) struct Packet {
 /// Content of a reconcile message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Body {
-    /// Checksums of the sender's stamps, one per bucket.
+    /// Checksums of the sender's versions, one per bucket.
     Digest {
         /// Clock of the sender, in Unix seconds.
         clock: i64,
         /// Checksums of the buckets.
         hashes: Vec<u64>,
     },
-    /// Stamps of the sender.
+    /// Versions of the sender.
     List(List),
     /// Request for records, with the version of each that the sender has.
-    Request(Stamps),
+    Request(Versions),
     /// Announcement of new records of the sender.
     Announce {
         /// Originator of the broadcast tree along which the announcement travels.
         origin: Option<PeerName>,
-        stamps: Stamps,
+        versions: Versions,
     },
     /// Records, encoded by the channel.
     Records(Vec<u8>),
@@ -60,7 +60,7 @@ pub(crate) enum Body {
     Full,
 }
 
-/// All stamps of the sender in the listed buckets.
+/// All versions of the sender in the listed buckets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct List {
     /// Total number of buckets.
@@ -71,7 +71,7 @@ pub(crate) struct List {
     pub(crate) mask: u64,
     /// True if the list answers another list: the receiver must not answer with a list again.
     pub(crate) reply: bool,
-    pub(crate) stamps: Stamps,
+    pub(crate) versions: Versions,
 }
 
 /// Error in a reconcile message, which is then skipped.
@@ -124,12 +124,12 @@ impl Packet {
                 out.0.push(hashes | if list.reply { REPLY } else { 0 });
                 out.hashes(list.hashes.as_deref().unwrap_or_default());
                 out.0.extend(list.mask.to_be_bytes());
-                out.stamps(&list.stamps);
+                out.versions(&list.versions);
             }
-            Body::Request(stamps) => out.stamps(stamps),
-            Body::Announce { origin, stamps } => {
+            Body::Request(versions) => out.versions(versions),
+            Body::Announce { origin, versions } => {
                 out.0.extend(origin.map_or([0; 6], PeerName::to_bytes));
-                out.stamps(stamps);
+                out.versions(versions);
             }
             Body::Records(payload) => out.0.extend(payload),
             Body::Full => {}
@@ -165,13 +165,13 @@ impl Packet {
                     hashes,
                     mask: u64::from_be_bytes(input.array()?),
                     reply: flags & REPLY != 0,
-                    stamps: input.stamps()?,
+                    versions: input.versions()?,
                 })
             }
-            3 => Body::Request(input.stamps()?),
+            3 => Body::Request(input.versions()?),
             4 => Body::Announce {
                 origin: PeerName::from_bytes(input.take(6)?),
-                stamps: input.stamps()?,
+                versions: input.versions()?,
             },
             5 => Body::Records(std::mem::take(&mut input.0).to_vec()),
             6 => Body::Full,
@@ -212,13 +212,13 @@ impl Writer {
         }
     }
 
-    fn stamps(&mut self, stamps: &Stamps) {
-        self.uint(stamps.len() as u64);
+    fn versions(&mut self, versions: &Versions) {
+        self.uint(versions.len() as u64);
         let mut before = 0;
-        for (key, stamp) in stamps {
+        for (key, version) in versions {
             self.uint(key - before);
-            self.uint(stamp.version);
-            self.0.extend(stamp.tag.to_be_bytes());
+            self.uint(version.number);
+            self.0.extend(version.tag.to_be_bytes());
             before = *key;
         }
     }
@@ -317,19 +317,19 @@ impl<'a> Reader<'a> {
         (0..count).map(|_| self.array().map(u64::from_be_bytes)).collect()
     }
 
-    fn stamps(&mut self) -> Result<Stamps, WireError> {
-        let mut stamps = BTreeMap::new();
+    fn versions(&mut self) -> Result<Versions, WireError> {
+        let mut versions = BTreeMap::new();
         let mut key = 0_u64;
-        for _ in 0..self.count(MIN_STAMP_SIZE)? {
+        for _ in 0..self.count(MIN_VERSION_SIZE)? {
             let step = self.uint()?;
             key = key.checked_add(step).ok_or(WireError::OutOfRange("key"))?;
-            let version = self.uint()?;
+            let number = self.uint()?;
             let tag = u32::from_be_bytes(self.array()?);
-            if stamps.insert(key, Stamp { version, tag }).is_some() {
+            if versions.insert(key, Version { number, tag }).is_some() {
                 return Err(WireError::OutOfRange("key"));
             }
         }
-        Ok(stamps)
+        Ok(versions)
     }
 }
 
@@ -340,34 +340,34 @@ mod tests {
 
     use super::*;
 
-    fn stamps() -> impl Strategy<Value = Stamps> {
+    fn versions() -> impl Strategy<Value = Versions> {
         let key = prop_oneof![0..20_u64, any::<u64>()];
-        let stamp = (prop_oneof![0..20_u64, any::<u64>()], any::<u32>());
-        let stamp = stamp.prop_map(|(version, tag)| Stamp { version, tag });
-        prop::collection::btree_map(key, stamp, 0..30)
+        let version = (prop_oneof![0..20_u64, any::<u64>()], any::<u32>());
+        let version = version.prop_map(|(number, tag)| Version { number, tag });
+        prop::collection::btree_map(key, version, 0..30)
     }
 
     fn body() -> impl Strategy<Value = Body> {
         let hashes = (0..7_u32).prop_flat_map(|log| prop::collection::vec(any::<u64>(), 1_usize << log));
-        let list = (hashes.clone(), any::<(bool, bool, u64)>(), stamps());
-        let list = list.prop_map(|(hashes, (with, reply, mask), stamps)| {
+        let list = (hashes.clone(), any::<(bool, bool, u64)>(), versions());
+        let list = list.prop_map(|(hashes, (with, reply, mask), versions)| {
             let buckets = hashes.len();
             Body::List(List {
                 buckets,
                 hashes: with.then_some(hashes),
                 mask,
                 reply,
-                stamps,
+                versions,
             })
         });
-        let announce = (0..1_u64 << 48, stamps());
+        let announce = (0..1_u64 << 48, versions());
         prop_oneof![
             (any::<i64>(), hashes).prop_map(|(clock, hashes)| Body::Digest { clock, hashes }),
             list,
-            stamps().prop_map(Body::Request),
-            announce.prop_map(|(origin, stamps)| {
+            versions().prop_map(Body::Request),
+            announce.prop_map(|(origin, versions)| {
                 let origin = PeerName::from_u64(origin);
-                Body::Announce { origin, stamps }
+                Body::Announce { origin, versions }
             }),
             prop::collection::vec(any::<u8>(), 0..99).prop_map(Body::Records),
             Just(Body::Full),
@@ -419,7 +419,7 @@ mod tests {
                 WireError::OutOfRange("number of buckets"),
             ),
             (head(1, &[0, 0, 0, 0, 0, 0, 0, 0, 0, 1]), WireError::Truncated),
-            // More stamps than the rest can contain: no memory is allocated for them.
+            // More versions than the rest can contain: no memory is allocated for them.
             (head(3, &[0xff, 0xff, 0xff, 0x7f, 0]), WireError::Truncated),
             (head(3, &[0xff; 11]), WireError::OutOfRange("number")),
             // The same key twice.
@@ -441,21 +441,21 @@ mod tests {
     fn vectors_of_the_specification() {
         let key = 0x0200_0000_0001;
         let tag = 0xe243_f502;
-        let stamps = Stamps::from([(key, Stamp { version: 7, tag })]);
+        let versions = Versions::from([(key, Version { number: 7, tag })]);
         let list = List {
             buckets: 1,
             hashes: None,
             mask: 1,
             reply: false,
-            stamps: stamps.clone(),
+            versions: versions.clone(),
         };
         let digest = Body::Digest {
             clock: 1_600_000_000,
-            hashes: super::super::digest(&stamps, 1),
+            hashes: super::super::digest(&versions, 1),
         };
         let announce = Body::Announce {
             origin: None,
-            stamps: stamps.clone(),
+            versions: versions.clone(),
         };
         for (body, expected) in [
             (digest, "000000005f5e1000005d07e7b6247645be"),
@@ -465,7 +465,7 @@ mod tests {
                                 07e243f502",
             ),
             (
-                Body::Request(Stamps::from([(key, Stamp::default())])),
+                Body::Request(Versions::from([(key, Version::default())])),
                 "018180808080400000000000",
             ),
             (announce, "0000000000000181808080804007e243f502"),

@@ -30,8 +30,8 @@ pub(crate) enum Waiting {
 /// Progress of the roster's effects.
 #[derive(Default)]
 pub(super) struct Effects {
-    /// Peer names that were expelled at the last change.
-    expelled: BTreeSet<PeerName>,
+    /// Peer names that were evicted at the last change.
+    evicted: BTreeSet<PeerName>,
     waiting: Vec<Waiting>,
     /// Whether the last save has failed, and is repeated with the next tick.
     has_failed: bool,
@@ -49,11 +49,11 @@ impl Node {
                 self.gossip.mesh.bind_name();
                 self.update_claim();
             }
-            self.greet();
+            self.publish_handshake_config();
             for conn in self.gossip.parts.trust.connections() {
                 self.prove_key(time, conn);
             }
-            self.expel(time);
+            self.evict(time);
             if self.gossip.parts.policy.set_credentials(time, credentials) {
                 self.gossip.handle(time, mesh::Input::Reconcile);
             }
@@ -78,11 +78,11 @@ impl Node {
     }
 
     /// Cuts off the peers that are not members.
-    fn expel(&mut self, time: Time) {
-        let Some(expelled) = self.gossip.parts.trust.locked().map(|roster| roster.expelled()) else {
+    fn evict(&mut self, time: Time) {
+        let Some(evicted) = self.gossip.parts.trust.locked().map(|roster| roster.evicted()) else {
             return;
         };
-        let mut new = &expelled - &self.effects.expelled;
+        let mut new = &evicted - &self.effects.evicted;
         for (conn, name, why) in self.gossip.parts.trust.unwelcome() {
             tracing::info!(peer = %name, error = %why, "disconnecting");
             self.close(time, conn, ConnectionError::other(why));
@@ -93,16 +93,16 @@ impl Node {
             let known = remembered.map(|peer| peer.addresses.clone()).unwrap_or_default();
             let targets = known.iter().flat_map(|at| self.gossip.mesh.direct_at(*at));
             let targets = Vec::from_iter(targets.map(str::to_owned));
-            if !targets.is_empty() && expelled.contains(&name) {
+            if !targets.is_empty() && evicted.contains(&name) {
                 self.saving.retarget(INTERNAL, TargetChange::Forget(targets));
             }
-            self.paths.expel(name, &known);
+            self.paths.evict(name, &known);
             self.gossip
                 .names(time, |names, out| names.channel().mark_departed(out, name));
         }
-        if self.effects.expelled != expelled {
-            self.effects.expelled.clone_from(&expelled);
-            self.gossip.handle(time, mesh::Input::Exclude(expelled));
+        if self.effects.evicted != evicted {
+            self.effects.evicted.clone_from(&evicted);
+            self.gossip.handle(time, mesh::Input::Exclude(evicted));
         }
     }
 
@@ -166,7 +166,7 @@ impl Node {
         self.gossip.parts.trust.is_unsaved |= self.effects.has_failed;
         self.gossip.trust(time, |trust, out| trust.enrol(out));
         let owners = self.gossip.owners();
-        let abandoned = &owners & &self.effects.expelled;
+        let abandoned = &owners & &self.effects.evicted;
         let is_heir = !abandoned.is_empty() && self.is_heir(&owners);
         self.effects.settled = if is_heir {
             self.effects.settled.saturating_add(1)
@@ -190,7 +190,7 @@ impl Node {
         let is_present = |peer: &&PeerName| self.mesh().peer(**peer).is_some();
         let mut others = members
             .union(owners)
-            .filter(|peer| !self.effects.expelled.contains(peer));
+            .filter(|peer| !self.effects.evicted.contains(peer));
         others.all(|peer| is_present(&peer) || self.mesh().has_left(*peer))
             && members.iter().find(is_present) == Some(&self.identity.name)
     }

@@ -140,7 +140,7 @@ impl Node {
                 if self.gossip.parts.trust.locked().is_some() =>
             {
                 Err(RequestError::bad(
-                    "this network uses host keys, and no password: 'weave revoke' excludes a host",
+                    "this cluster uses host keys, and no password: 'weave revoke' excludes a host",
                 ))
             }
             Request::ChangePassword(new) => self.change_password(time, id, new),
@@ -345,7 +345,7 @@ impl Node {
         let Some(passwords) = self.keyring.passwords().cloned() else {
             return When::Now(reply);
         };
-        self.greet();
+        self.publish_handshake_config();
         self.saving
             .start(Save::Passwords(passwords), Then::Tell(id, reply));
         When::Later

@@ -69,7 +69,7 @@ impl Policy {
         let report = report::Policy {
             documents: self.policies().count(),
             audited: self.policies().filter(|document| document.is_audit).count(),
-            trouble: self.last.result.first_error().cloned(),
+            failure: self.last.result.first_error().cloned(),
             problems,
             closed,
             errors: self.errors + self.channel.refused,

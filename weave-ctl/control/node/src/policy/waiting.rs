@@ -121,7 +121,7 @@ impl Policy {
             warnings.extend(result.too_large.contains(&ifindex).then(|| TOO_LARGE.to_owned()));
             let sources = port.map(|port| port.info.sender.as_ref().map(|sender| &sender.sources));
             if result.is_enabled && matches!(sources, Some(None | Some(Sources::Any))) {
-                warnings.push("the container's source addresses are not checked, so it can pose as others towards network policy".to_owned());
+                warnings.push("the container's source addresses are not checked, so it can impersonate other containers to evade network policy".to_owned());
             }
         } else if let Some(why) = result.first_error() {
             warnings.push(format!("this host cannot enforce network policy: {why}"));

@@ -1,4 +1,4 @@
-//! Commands about host keys: `init` on a running network, `invite`, `revoke`, `lock` and `recover`.
+//! Commands about host keys: `init` on a running cluster, `invite`, `revoke`, `lock` and `recover`.
 
 use std::collections::BTreeSet;
 
@@ -15,8 +15,8 @@ use weave_types::name::PeerName;
 use super::{HostKey, Trust};
 use crate::Reply;
 
-const NO_KEYS: &str = "this network has no host keys: see 'weave init --help'";
-const NOT_LOCKED: &str = "the password still lets everybody in who has it: run 'weave lock' first";
+const NO_KEYS: &str = "this cluster has no host keys: see 'weave init --help'";
+const NOT_LOCKED: &str = "anyone with the password can still join: run 'weave lock' first";
 const FULL: &str = "the roster is full; only the recovery key can add to it";
 
 /// Request about host keys (control.md 10).
@@ -24,7 +24,7 @@ const FULL: &str = "the roster is full; only the recovery key can add to it";
 #[serde(rename_all = "lowercase")]
 pub enum TrustRequest {
     /// Begins the move from the password to keys, with a new recovery key.
-    Found(SecretKey),
+    Create(SecretKey),
     /// Accepts the token whose secret has the fingerprint `id`, for `seconds`.
     Invite {
         id: Fingerprint,
@@ -40,7 +40,7 @@ pub enum TrustRequest {
         host: String,
         recovery: Option<SecretKey>,
     },
-    /// Ends the use of the password. `force`: although hosts are not enrolled.
+    /// Disables the password. `force`: although hosts are not enrolled.
     Lock {
         force: bool,
     },
@@ -80,8 +80,8 @@ fn find(roster: &Roster, text: &str) -> Result<PublicKey, String> {
 }
 
 fn check_recovery(roster: &Roster, key: &SecretKey) -> Result<(), String> {
-    let network = roster.root().fingerprint();
-    let wrong = || format!("this is not the recovery key of the network {network:.16}");
+    let cluster = roster.root().fingerprint();
+    let wrong = || format!("this is not the recovery key of the cluster {cluster:.16}");
     (key.public() == roster.root()).then_some(()).ok_or_else(wrong)
 }
 
@@ -112,15 +112,15 @@ impl Trust {
         around: &Surroundings<'_>,
         request: TrustRequest,
     ) -> Result<Reply, String> {
-        if let TrustRequest::Found(recovery) = &request {
-            return self.found(recovery);
+        if let TrustRequest::Create(recovery) = &request {
+            return self.create(recovery);
         }
         let ours = self.credentials().ok_or(NO_KEYS)?.clone();
         if let Some(why) = self.shut_out() {
             return Err(why);
         }
         match request {
-            TrustRequest::Found(_) => Ok(().into()),
+            TrustRequest::Create(_) => Ok(().into()),
             TrustRequest::Invite {
                 id,
                 uses,
@@ -177,20 +177,20 @@ impl Trust {
         }
     }
 
-    fn found(&mut self, recovery: &SecretKey) -> Result<Reply, String> {
+    fn create(&mut self, recovery: &SecretKey) -> Result<Reply, String> {
         let key = match &self.key {
             HostKey::Spare(key) => key.public(),
             HostKey::Saved(_) => {
-                return Err("this network has host keys already: see 'weave hosts'".to_owned());
+                return Err("this cluster has host keys already: see 'weave hosts'".to_owned());
             }
             HostKey::None => {
-                let why = "only a network with a password can move to host keys while it runs, and not in Kubernetes or with \
-                           --host-key=false. To found a new network, run 'weave stop' first";
+                let why = "only a cluster with a password can move to host keys while it runs, and not in Kubernetes or with \
+                           --host-key=false. To create a new cluster, run 'weave stop' first";
                 return Err(why.to_owned());
             }
         };
         let roster =
-            Roster::found_unlocked(recovery, (key, self.own.clone())).ok_or("the nickname is not valid")?;
+            Roster::create_unlocked(recovery, (key, self.own.clone())).ok_or("the nickname is not valid")?;
         self.unsent = self.replace(roster);
         Ok(().into())
     }
@@ -262,7 +262,7 @@ impl Trust {
         .into())
     }
 
-    /// Returns the peers that take part in the network, or own addresses in it, and have no key in the roster.
+    /// Returns the peers that take part in the cluster, or own addresses in it, and have no key in the roster.
     pub(super) fn not_enrolled(&self, around: &Surroundings<'_>) -> BTreeSet<PeerName> {
         let Some(ours) = self.credentials() else {
             return BTreeSet::new();

@@ -1,6 +1,6 @@
 //! The part of the report about host keys.
 
-use weave_api_types::hosts::{Host, Network};
+use weave_api_types::hosts::{Cluster, Host};
 use weave_membership::roster::{Refusal, Role};
 use weave_types::name::PeerName;
 
@@ -11,16 +11,16 @@ use crate::Detail;
 const CLONE: &str = "this host is a clone: another one has its key, and was there first. Run 'weave reset', and 'weave join' with a new token";
 
 impl Trust {
-    /// Returns the reason why this host takes no part in its network, with the remedy.
+    /// Returns the reason why this host takes no part in its cluster, with the remedy.
     pub(crate) fn shut_out(&self) -> Option<String> {
         match self.credentials()?.own()?.role {
             Role::Revoked => Some(Refusal::Revoked.to_string()),
-            Role::Void => Some("the admin who has invited this host was revoked: run 'weave reset', and 'weave join' with a new token".to_owned()),
+            Role::Void => Some("the admin who invited this host was revoked: run 'weave reset', and 'weave join' with a new token".to_owned()),
             Role::Member | Role::Admin => self.is_clone.then(|| CLONE.to_owned()),
         }
     }
 
-    pub(crate) fn report(&self, around: &Surroundings<'_>, detail: Detail) -> Option<Network> {
+    pub(crate) fn report(&self, around: &Surroundings<'_>, detail: Detail) -> Option<Cluster> {
         let ours = self.credentials()?;
         let mesh = around.mesh;
         let roster = &ours.roster;
@@ -52,16 +52,19 @@ impl Trust {
         hosts.sort_by(|a, b| a.nick_name.cmp(&b.nick_name));
 
         let mut warnings = Vec::from_iter(roster.spared().map(|host| {
-            format!("a revocation of {} is void, because its signer was revoked: revoke it again if it should be out", host.nickname)
+            format!(
+                "a revocation of {} is void, because its signer was revoked: revoke it again to exclude it",
+                host.nickname
+            )
         }));
         if !ours.is_locked() {
-            warnings.push("the password still lets everybody in who has it: run 'weave lock' on an admin when all hosts are enrolled".to_owned());
+            warnings.push("anyone with the password can still join: run 'weave lock' on an admin when all hosts are enrolled".to_owned());
         } else if roster.admins().next().is_none() {
             let advice =
                 "no admin is left: run 'weave recover' on a member, and then apply the policies again";
             warnings.push(advice.to_owned());
         }
-        Some(Network {
+        Some(Cluster {
             fingerprint: roster.root().fingerprint().to_string(),
             key: ours.key.public().to_string(),
             locked: ours.is_locked(),

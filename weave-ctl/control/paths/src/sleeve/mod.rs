@@ -2,8 +2,8 @@
 
 pub mod forwarder;
 pub mod headers;
+pub(crate) mod liveness;
 pub mod pmtu;
-pub(crate) mod proof;
 pub mod stream;
 
 use std::collections::{BTreeMap, HashMap};
@@ -65,16 +65,16 @@ impl Probe {
     }
 }
 
-/// Carrier of the frames of a connection. Special frames always go in UDP.
+/// Transport of the frames of a connection. Special frames always go in UDP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Carrier {
+pub enum Transport {
     Udp,
     /// The connection's TCP stream.
     Tcp,
-    /// Pieces, through the next hop in [`Tables::relays`].
+    /// Fragments, through the next hop in [`Tables::relays`].
     Relay,
-    /// Pieces in UDP, as a direct path to a distant peer does not carry packets of full size.
-    Narrow,
+    /// Fragments in UDP, as a direct path to an indirect peer does not carry full-size packets.
+    MtuLimited,
 }
 
 /// Event on a connection, reported by the worker threads to the daemon's event loop.
@@ -105,7 +105,7 @@ pub enum PathEvent {
         /// Path MTU as known to the kernel, in bytes of IP packet.
         path_mtu: u16,
     },
-    /// The kernel believes that the path is this narrow, perhaps because of a forged ICMP error. Tests decide.
+    /// The kernel believes that the path has this MTU, perhaps because of a forged ICMP error. Tests decide.
     MtuHint {
         /// Path MTU in bytes of IP packet.
         path_mtu: u16,
@@ -143,8 +143,8 @@ pub struct SleeveConnection {
     pub remote: PeerName,
     /// Encryption, or `None` for unencrypted packets.
     pub session: Option<Session>,
-    /// For a distant peer: what stands in place of the sender's name, in packets that are sent and in those that arrive.
-    pub labels: Option<(PeerName, PeerName)>,
+    /// For an indirect peer: the session IDs that replace the sender's name, in packets that are sent and in those that arrive.
+    pub session_ids: Option<(PeerName, PeerName)>,
     /// Unencrypted data is accepted from the neighbour's own IP address only (wire.md 12.14). Off for Weave
     /// Net 2, which may send packets without DF from another address.
     pub strict_source: bool,
@@ -161,7 +161,7 @@ pub struct PathState {
     pub remote: Option<SocketAddr>,
     /// Size limits.
     pub limits: Limits,
-    pub carrier: Carrier,
+    pub transport: Transport,
 }
 
 /// Next hop of a frame: the neighbour, and the overlay in use towards that neighbour.
@@ -197,7 +197,7 @@ pub struct Tables {
     pub known: std::collections::HashSet<PeerName>,
     /// Next hop by destination peer. Peers without a route are absent.
     pub unicast: HashMap<PeerName, NextHop>,
-    /// Connection to the neighbour that gets the pieces for each peer.
+    /// Connection to the neighbour that gets the fragments for each peer.
     pub relays: HashMap<PeerName, ConnId>,
     /// Broadcast trees by origin (wire.md 4.4), including the tree of this host. If the BPF programs are in
     /// use, they serve the next hops on the fast path: see `FrameSource`.

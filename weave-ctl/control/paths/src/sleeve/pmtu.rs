@@ -36,7 +36,7 @@ const VERIFY_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between tests of the MTU in use while frames use another path.
 const STANDBY_VERIFY_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// The same on a path that carries less than its route, and may become wider again.
-const NARROW_VERIFY_INTERVAL: Duration = Duration::from_secs(30);
+const MTU_LIMITED_VERIFY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Purpose of a test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -177,7 +177,7 @@ impl Search {
         self.test.is_some_and(is_lost)
     }
 
-    /// Handles an unproved claim that the path carries IP packets of at most `path_mtu` bytes. That size is used only if
+    /// Handles an unvalidated claim that the path carries IP packets of at most `path_mtu` bytes. That size is used only if
     /// its test overtakes several tests of the MTU in use.
     pub(crate) fn on_hint(&mut self, now: Now, path_mtu: u16) -> Option<u16> {
         let mtu = path_mtu.saturating_sub(self.headers.mtu_overhead()).max(MIN_MTU);
@@ -191,7 +191,7 @@ impl Search {
         }
     }
 
-    /// Handles the acknowledgement of a test. Sizes other than the one under test and the one in doubt are ignored.
+    /// Handles the acknowledgement of a test. Sizes other than the one under test and the suspect one are ignored.
     pub(crate) fn on_test_acknowledged(&mut self, now: Now, mtu: u16) -> Option<u16> {
         let test = self.test?;
         match test.purpose {
@@ -286,7 +286,7 @@ impl Search {
     fn interval(&self) -> Duration {
         match (self.standby, self.mtu < self.ceiling) {
             (false, _) => VERIFY_INTERVAL,
-            (true, true) => NARROW_VERIFY_INTERVAL,
+            (true, true) => MTU_LIMITED_VERIFY_INTERVAL,
             (true, false) => STANDBY_VERIFY_INTERVAL,
         }
     }
@@ -523,7 +523,7 @@ mod tests {
     fn a_path_that_has_become_wider_is_noticed() {
         let (mut search, mut now, _) = confirmed(1300, 1500);
         search.set_standby(now, true);
-        assert_eq!(search.next_deadline(), Some(now + NARROW_VERIFY_INTERVAL));
+        assert_eq!(search.next_deadline(), Some(now + MTU_LIMITED_VERIFY_INTERVAL));
         verify(&mut search, &mut now, 1500, 1500);
         assert_eq!(search.path_mtu(), Some(1500));
     }

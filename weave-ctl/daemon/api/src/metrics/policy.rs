@@ -18,7 +18,7 @@ pub(super) fn policy(page: &mut Page, policy: &Policy) {
     let help = "Number of network policies.";
     page.gauge("weave_policy_documents", help, policy.documents);
     let help = "1 while the kernel does not have the current rules.";
-    page.gauge("weave_policy_failing", help, u8::from(policy.trouble.is_some()));
+    page.gauge("weave_policy_failing", help, u8::from(policy.failure.is_some()));
     let help = "Entries in the kernel's map of rules.";
     page.gauge("weave_policy_rule_entries", help, usage.rule_entries);
     let help = "Entries in the fullest table of flows of any container.";

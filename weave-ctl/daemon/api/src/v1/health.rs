@@ -38,7 +38,7 @@ async fn ready(health: Health, _: CheckReady) -> Result<Done, Error> {
         is_starting.then(|| "weave is starting".to_owned()),
         health.joined.borrow().clone().err(),
         report.process.and_then(|process| process.disk_failure()),
-        report.policy.and_then(|policy| policy.trouble),
+        report.policy.and_then(|policy| policy.failure),
         cannot_allocate
             .then(|| "this host cannot allocate addresses yet: see 'weave status ipam'".to_owned()),
     ];

@@ -8,7 +8,7 @@ use weave_api_types::v1::{Done, Error};
 use weave_cni::execute::Cni;
 use weave_endpoints::Endpoints;
 use weave_inspect::Inspector;
-use weave_inspect::messages::{Outcome, RunProbe, Survey, Wanted};
+use weave_inspect::messages::{ClusterView, Outcome, RunProbe, Wanted};
 use weave_linux::expose::Masquerade;
 use weave_linux::gateway::Use;
 use weave_linux::service::{Kind, Service, Target};
@@ -116,7 +116,7 @@ async fn remove_service(host: Arc<Host>, request: RemoveService) -> Result<Done,
     Ok(Done {})
 }
 
-async fn query(host: Arc<Host>, wanted: Wanted) -> Result<Survey, Error> {
+async fn query(host: Arc<Host>, wanted: Wanted) -> Result<ClusterView, Error> {
     Ok(host.inspector.query_cluster(wanted).await?)
 }
 

@@ -84,7 +84,7 @@ pub(super) async fn list(host: Arc<Host>, _: ListPolicies) -> Result<PolicyList,
     };
     let documents = block_in_place(|| explain::list(&view.world, facts));
     let failure = report
-        .trouble
+        .failure
         .map(|why| format!("this host cannot enforce network policy: {why}"));
     Ok(PolicyList {
         documents,

@@ -1,4 +1,4 @@
-//! The standby process, which keeps the daemon's trouble away from the rest of the host (control.md 8.7).
+//! The standby process, which keeps the daemon's failures away from the rest of the host (control.md 8.7).
 //!
 //! It has a copy of each of the daemon's listening sockets, and passes them to the next daemon. While the daemon sends
 //! heartbeats it does nothing else, and no request passes through it. Without heartbeats, requests first queue in the

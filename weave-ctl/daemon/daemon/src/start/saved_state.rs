@@ -161,7 +161,7 @@ fn refuse_contradiction(options: &LaunchOptions, stored: &Stored) -> anyhow::Res
         ),
         None => (
             "--ipalloc-range",
-            "run 'weave reset --force' first, which removes this host and its containers from the network, and then 'weave init' or 'weave join'",
+            "run 'weave reset --force' first, which removes this host and its containers from the cluster, and then 'weave init' or 'weave join'",
         ),
     };
     let was_renamed = stored.identity.iter().any(|known| known.renamed.is_some());
@@ -337,7 +337,7 @@ impl InitialPeers {
                 replace: true,
             },
             restarts,
-            // A host with a key cannot join another network, and its user has never named a peer.
+            // A host with a key cannot join another cluster, and its user has never named a peer.
             forgets_peers: was_stopped && !resume && !has_lost_ring && !has_key,
             flags: flags.into_iter().filter(is_new).collect(),
         })

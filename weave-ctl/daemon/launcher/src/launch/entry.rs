@@ -50,7 +50,7 @@ impl StartArgs {
         }
         if flags.value("password-file").is_some() || flags.value("host-key").is_some() {
             bail!(
-                "--password-file and --host-key are for 'weave launch'. To move a network with a password to host keys, run 'weave init' while it runs."
+                "--password-file and --host-key are for 'weave launch'. To move a cluster with a password to host keys, run 'weave init' while it runs."
             );
         }
         if let Some(entry) = layers
@@ -96,8 +96,8 @@ fn check_unchanged(wanted: &Layers, env: &Env) -> Outcome {
 }
 
 /// Returns the cluster of the running daemon; `None` if that has no host keys.
-fn running_cluster(env: &Env) -> Result<Option<weave_api_types::hosts::Network>, Failure> {
-    let cluster = block_on(env.client().report())?.network;
+fn running_cluster(env: &Env) -> Result<Option<weave_api_types::hosts::Cluster>, Failure> {
+    let cluster = block_on(env.client().report())?.cluster;
     match cluster.as_ref().and_then(|cluster| cluster.shut_out.as_ref()) {
         Some(why) => Err(failure!("ERROR: {why}")),
         None => Ok(cluster),
@@ -131,8 +131,8 @@ pub fn init(start: StartArgs, env: &Env) -> Outcome {
     block_on(env.client().send(&request))?;
     print_recovery_key(&recovery);
     out(
-        "The network moves to host keys, with this host as its admin. The other hosts enrol by themselves.\n\
-         Next: 'weave hosts' shows who is left; then 'weave lock' ends the use of the password.\n",
+        "The cluster moves to host keys, with this host as its admin. The other hosts enrol automatically.\n\
+         Next: 'weave hosts' shows who is left; then 'weave lock' disables the password.\n",
     );
     Ok(())
 }
@@ -153,7 +153,7 @@ pub fn join(start: StartArgs, words: &[String], env: &Env) -> Outcome {
     }
     let cluster = running_cluster(env)?;
     if let Entry::Join(token) = &entry
-        && cluster.is_none_or(|cluster| cluster.fingerprint != token.network.to_string())
+        && cluster.is_none_or(|cluster| cluster.fingerprint != token.cluster.to_string())
     {
         let text = "weave is already running, in another cluster. 'weave status' shows it; to leave it, run 'weave reset', or 'weave stop' if it has no host keys.";
         return Err(Failure::new(RUNNING, text));
@@ -234,7 +234,7 @@ fn parse_invitation(text: &str) -> Result<Token, Failure> {
 
 fn print_recovery_key(key: &SecretKey) {
     out(&format!(
-        "Recovery key. It is shown only now; keep it secret, and away from the hosts:\n\n  {}\n\n\
+        "Recovery key. It is shown only once. Keep it secret, and store it outside the cluster:\n\n  {}\n\n\
          With it, 'weave recover' makes a new admin if all are lost.\n",
         recovery_text(key)
     ));
@@ -249,7 +249,7 @@ impl Entry {
             layer.set(setting.name(), &[setting.value()], Origin::Cluster)?;
         }
         if !layer.entries.is_empty() {
-            note(&format!("NOTE: this network uses {}", layer.describe()));
+            note(&format!("NOTE: this cluster uses {}", layer.describe()));
         }
         Ok(layer)
     }
@@ -264,7 +264,7 @@ impl Entry {
         match (self, own.zip(roster)) {
             // An earlier attempt has got this far.
             (Self::Join(token), Some((own, roster)))
-                if own.is_member() && roster.root().fingerprint() == token.network =>
+                if own.is_member() && roster.root().fingerprint() == token.cluster =>
             {
                 note("NOTE: this host is a member already, so the token is not used.");
                 return Ok(token.addresses.clone());
@@ -272,23 +272,23 @@ impl Entry {
             (Self::Rejoin, _) => return Ok(Vec::new()),
             (Self::Create, Some((own, _))) if own.role == Role::Admin => {
                 note(
-                    "NOTE: this host has founded its network already, so the recovery key that was printed then stays valid.",
+                    "NOTE: this host has already created its cluster, so the recovery key that was printed then stays valid.",
                 );
                 return Ok(Vec::new());
             }
             (_, Some((own, _))) => {
                 let state = if own.is_member() {
-                    "is a member of a network already: 'weave launch --resume' starts it"
+                    "is already a member of a cluster: 'weave launch --resume' starts it"
                 } else {
                     "was revoked"
                 };
                 bail!(
-                    "This host {state}. To begin anew, run 'weave reset --force', and then this command again."
+                    "This host {state}. To start over, run 'weave reset --force', and then this command again."
                 );
             }
             (Self::Create, None) if options.password.is_some() => {
                 bail!(
-                    "This host has a password. To move its network to host keys, run 'weave launch --resume' and then 'weave init'. To found a new one, \
+                    "This host has a password. To move its cluster to host keys, run 'weave launch --resume' and then 'weave init'. To create a new one, \
                      unset WEAVE_PASSWORD and run 'weave reset --force' first."
                 );
             }
@@ -306,7 +306,7 @@ impl Entry {
         };
         let Self::Join(token) = self else {
             let recovery = SecretKey::generate();
-            let roster = Roster::found(&recovery, (key.public(), host));
+            let roster = Roster::create(&recovery, (key.public(), host));
             save(roster.ok_or_else(|| Failure::error("The nickname is not valid."))?)?;
             print_recovery_key(&recovery);
             out(
@@ -314,7 +314,7 @@ impl Entry {
             );
             return Ok(Vec::new());
         };
-        progress("Asking the host that has issued the token...");
+        progress("Asking the host that issued the token...");
         let (roster, address) = block_on(redeem(token, &key, host, options))?;
         save(roster)?;
         Ok(vec![address])
@@ -341,7 +341,7 @@ async fn redeem(
     let attempts = addresses.map(|address| Box::pin(meet(address).map_err(failed)));
     let Ok(((issuer, address), _)) = select_ok(attempts).await else {
         bail!(
-            "Cannot reach the host that has issued the token, which stays valid:\n{}Check that weave runs there and that its firewall allows that TCP port. \
+            "Cannot reach the host that issued the token, which stays valid:\n{}Check that weave runs there and that its firewall allows that TCP port. \
              If it has another address from here, run 'weave invite --address ADDRESS' there.",
             errors.borrow().concat()
         );

@@ -21,7 +21,7 @@ pub struct Layers {
     pub(crate) given: Layer,
     /// Settings that Kubernetes, Docker or systemd passes at each start. One that is removed there must not come back.
     pub(crate) managed: Layer,
-    /// Whether the host has a key, so that its options alone never start an open network.
+    /// Whether the host has a key, so that its options alone never start an open cluster.
     pub(crate) has_key: bool,
     /// Content of the file with which an unattended start has failed. Only a command tries it again.
     pub(crate) failed_file: Option<Layer>,

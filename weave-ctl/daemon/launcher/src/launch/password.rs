@@ -141,14 +141,14 @@ pub(super) fn keep_beside_key(
         Some(false) if options.password.is_none() => Err(refusal("gives up its key, and has no password")),
         Some(false) => kept,
         _ if is_locked => Ok((is_given && !options.managed)
-            .then_some("NOTE: this network uses host keys; the password has no effect.")),
+            .then_some("NOTE: this cluster uses host keys; the password has no effect.")),
         _ => Ok(kept.unwrap_or_default()),
     }
 }
 
 fn refusal(why: &str) -> Failure {
     fatal(format!(
-        "this host {why}. Give the current password with --password-file or WEAVE_PASSWORD. If its network \
+        "this host {why}. Give the current password with --password-file or WEAVE_PASSWORD. If its cluster \
          has host keys, run 'weave join' with a new token. --no-password would let everyone join."
     ))
 }

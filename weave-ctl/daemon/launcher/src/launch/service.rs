@@ -1,4 +1,4 @@
-//! Starts that must not open a network: that of the systemd unit, which a boot triggers, and
+//! Starts that must not open a cluster: that of the systemd unit, which a boot triggers, and
 //! `launch --resume`.
 
 use std::path::Path;
@@ -9,10 +9,10 @@ use weave_daemon::lock::Lock;
 use super::flags::LaunchArgs;
 use crate::{Env, Failure};
 
-/// Exit status if there is no network to start (`EX_CONFIG` of sysexits.h). systemd does not retry after it.
+/// Exit status if there is no cluster to start (`EX_CONFIG` of sysexits.h). systemd does not retry after it.
 pub(super) const NOT_CONFIGURED: u8 = 78;
 
-/// Returns whether the unit has started this process without saying which network to start, or who may join it.
+/// Returns whether the unit has started this process without saying which cluster to start, or who may join it.
 pub(super) fn resumes(args: &LaunchArgs, env: &Env) -> bool {
     args.service && args.mode.peers.is_empty() && !args.decides_on_password(env)
 }
@@ -20,7 +20,7 @@ pub(super) fn resumes(args: &LaunchArgs, env: &Env) -> bool {
 pub(super) fn not_configured() -> Failure {
     Failure::new(
         NOT_CONFIGURED,
-        format!("This host has no network to resume. {FIRST_STEP}"),
+        format!("This host has no cluster to resume. {FIRST_STEP}"),
     )
 }
 

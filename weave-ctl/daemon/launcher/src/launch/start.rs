@@ -92,7 +92,7 @@ pub(super) fn run(mut args: LaunchArgs, env: &Env, given_words: &[String], entry
         }
         configured
             .notes
-            .push(format!("{}\nThe network starts nevertheless.", failure.text));
+            .push(format!("{}\nweave starts anyway.", failure.text));
     }
     // Other users can see a password in the arguments or the environment, so the process replaces itself by one that
     // reads it from a pipe.
@@ -183,7 +183,7 @@ fn check_first_launch(
     if !options.resume {
         return Ok(());
     }
-    // A user may resume the open network of Weave Net, which saved no options.
+    // A user may resume the open cluster of Weave Net, which saved no options.
     let may_be_open = args.mode.no_password
         || args.manager().is_some()
         || (!args.service
@@ -255,13 +255,13 @@ fn run_in_background(
     match ready.as_ref().map_err(|failure| failure.code) {
         Ok(()) | Err(RUNNING) => {}
         Err(_) if !replaces => starting.give_up(&env.paths),
-        // The host was in a network, so the start is repeated as after a crash. systemd does that by itself, and the
+        // The host was in a cluster, so the start is repeated as after a crash. systemd does that by itself, and the
         // supervisor does as soon as nobody waits for it.
         Err(_) if once || restarts_service => {}
         Err(_) => drop(start()),
     }
     if ready.is_err() && entry.is_some() {
-        note("This host has got its key. Fix the cause below, and run the same command again.");
+        note("This host now has its key. Fix the cause below, and run the same command again.");
     }
     ready?;
     configured.save(env);

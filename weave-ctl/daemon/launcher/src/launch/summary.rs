@@ -16,7 +16,7 @@ const LIMIT: Duration = Duration::from_secs(8);
 const STEADY: Duration = Duration::from_millis(1500);
 const POLL: Duration = Duration::from_millis(100);
 
-/// Returns whether the host has joined a network.
+/// Returns whether the host has joined a cluster.
 pub(super) async fn print(client: &Client, options: &LaunchOptions) -> Result<bool, Failure> {
     let has_peers = options.resume || !options.peers.is_empty();
     if has_peers {

@@ -56,7 +56,7 @@ async fn check(manifest: &Manifest, env: &Env) -> Outcome {
         bail!("the destination is the host on which the container runs");
     }
     if router.peers.iter().all(|peer| peer.name != manifest.source) {
-        bail!("the destination is not connected to this weave network; see 'weave hosts'");
+        bail!("the destination is not in this cluster; see 'weave hosts'");
     }
     podman(&["--version"]).await?;
     podman::check_criu().await?;

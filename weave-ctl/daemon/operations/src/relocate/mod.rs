@@ -1,6 +1,6 @@
 //! `weave move`: moves a running podman container to another host with its addresses and connections (docs/services.md).
 //!
-//! The checkpoint travels by SSH, because membership in the network must not be enough to run programs on a host.
+//! The checkpoint travels by SSH, because membership in the cluster must not be enough to run programs on a host.
 //!
 //! ```text
 //! weave move                                  weave move --receive

@@ -84,7 +84,7 @@ pub async fn ensure(
     Ok(true)
 }
 
-/// Returns whether the routing rule would divert no replies that must take another way. It would do so if the interface
+/// Returns whether the routing rule would divert no replies that must take another route. It would do so if the interface
 /// `index` has a router other than `gateway`, or, for UDP, if any route uses another interface.
 async fn is_conflict_free(
     guest: &Netlink,

@@ -1,12 +1,12 @@
 //! NAT rules of all services, in the nftables table `inet weave-services`, which is replaced in one transaction. The
 //! rules see only the first packet of a connection; connection tracking translates the others. The packets of
-//! clients get a stamp, by which [`crate::gateway`] admits them.
+//! clients get a priority mark, by which [`crate::gateway`] admits them.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 
-use weave_common::policy::stamp::{SERVICE, Text};
+use weave_common::policy::mark::{SERVICE, Text};
 
 use super::Protocol;
 use crate::firewall::nft;
@@ -54,7 +54,7 @@ struct Chains {
     input: String,
     postrouting: String,
     balancers: String,
-    stamps: String,
+    marks: String,
     sent: String,
 }
 
@@ -77,7 +77,7 @@ impl Chains {
         );
 
         let _ = writeln!(
-            self.stamps,
+            self.marks,
             "{translated} meta priority set {} return",
             Text(SERVICE)
         );
@@ -164,24 +164,24 @@ pub async fn apply(ns: &Netns, forwards: &[Forward]) -> Result<(), NetError> {
     let mut script = nft::delete_table(FAMILY, TABLE);
     let _ = write!(
         script,
-        "table {FAMILY} {TABLE} {{\n{}chain stamp {{\n{}}}\n",
-        chains.balancers, chains.stamps
+        "table {FAMILY} {TABLE} {{\n{}chain priority_mark {{\n{}}}\n",
+        chains.balancers, chains.marks
     );
-    let stamp = "ct status dnat ct direction original jump stamp\n".to_owned();
+    let mark = "ct status dnat ct direction original jump priority_mark\n".to_owned();
     // The relay takes a client with an address of this host for one of its processes.
     let service = Text(SERVICE);
     let borrowed = format!("meta priority {service} iifname != \"lo\" fib saddr type local drop\n");
     // IP_FREEBIND lets any user send from the IPv6 address of a container.
     let forged = format!("meta priority {service} meta skuid != 0 fib saddr type != local drop\n");
     // The first chain that translates a connection decides. These run just before those of iptables and `weave expose`.
-    let input = format!("{stamp}{borrowed}{}", chains.input);
-    let sent = format!("{stamp}{forged}{}", chains.sent);
+    let input = format!("{mark}{borrowed}{}", chains.input);
+    let sent = format!("{mark}{forged}{}", chains.sent);
     for (name, kind, hook, priority, rules) in [
         ("prerouting", "nat", "prerouting", -101, chains.prerouting),
         ("output", "nat", "output", -101, chains.output),
         ("postrouting", "nat", "postrouting", 99, chains.postrouting),
         ("input", "filter", "input", -2, input),
-        ("forward", "filter", "forward", -2, stamp.clone()),
+        ("forward", "filter", "forward", -2, mark.clone()),
         ("sent", "filter", "output", -2, sent),
     ] {
         let _ = writeln!(

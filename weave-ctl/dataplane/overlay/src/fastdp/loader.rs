@@ -17,7 +17,7 @@ use weave_common::{
 use weave_embedded::{BPF_OBJECT, DEBUG_BPF_OBJECT, File};
 
 use super::attach::Hook;
-use crate::edges;
+use crate::aggregates;
 use crate::policy::{self, pins};
 
 /// Whether the host translates connections between containers.
@@ -119,7 +119,7 @@ pub fn maps_dir(bpf_dir: &Path) -> PathBuf {
 
 /// Returns the path of a map's pin.
 pub(crate) fn pin_path(bpf_dir: &Path, name: &str) -> PathBuf {
-    let is_policy_map = name.starts_with(pins::SETTINGS) || edges::MAPS.contains(&name);
+    let is_policy_map = name.starts_with(pins::SETTINGS) || aggregates::MAPS.contains(&name);
     if is_policy_map {
         pins::dir(bpf_dir).join(name)
     } else {
@@ -132,7 +132,7 @@ pub(crate) fn pinned_maps() -> impl Iterator<Item = &'static str> {
     MAPS.iter()
         .map(|map| map.name)
         .chain(pins::MAPS)
-        .chain(edges::MAPS)
+        .chain(aggregates::MAPS)
 }
 
 /// Restores the missing pins of these maps, and returns their number.
@@ -237,7 +237,7 @@ pub(crate) fn load_policy(bpf_dir: &Path, host_nat: HostNat) -> Result<Ebpf, Loa
     for unused in MAPS.iter().filter(|map| map.key != 0 && map.name != "SOURCES") {
         loader.map_max_entries(unused.name, 1);
     }
-    for unused in ["TX_CACHE", "RX_CACHE", "DIRECT_FLOWS"] {
+    for unused in ["TX_CACHE", "RX_CACHE", "BYPASS_FLOWS"] {
         loader.map_max_entries(unused, 1);
     }
     // Filters of an earlier daemon keep their map, which may have another layout, until they are replaced.
@@ -260,7 +260,7 @@ fn load_hooks(
     if host_nat == HostNat::On {
         secret = RandomState::new().hash_one(0) as u32 | 1;
     } else {
-        loader.map_max_entries("DIRECT_FLOWS", 1);
+        loader.map_max_entries("BYPASS_FLOWS", 1);
     }
     loader.override_global("HOST_NAT", &secret, true);
     raise_memlock();

@@ -18,7 +18,7 @@ const SEND_BUFFER: usize = 4 << 20;
 /// Maximum number of sockets. A limit is needed, because peers decide which address of this host they connect to.
 const MAX_SOCKETS: usize = 64;
 
-/// Sockets that send heartbeats by the way of containers' frames.
+/// Sockets that send heartbeats on the same path as containers' frames.
 #[derive(Debug, Default)]
 pub struct Sender {
     /// Packet socket, which hands frames to the BPF programs.
@@ -40,14 +40,14 @@ impl Sender {
             .ok_or(io::ErrorKind::InvalidInput)?
             .copy_from_slice(hop.as_bytes());
         // The kernel adds headers only to what it takes for an IP packet.
-        let is_direct = frame.get(Heartbeat::KIND_OFFSET) == Some(&(Heartbeat::DIRECT as u8));
-        let protocol = if is_direct { libc::ETH_P_IP as u16 } else { 0 };
+        let bypasses_stack = frame.get(Heartbeat::KIND_OFFSET) == Some(&(Heartbeat::BYPASS as u8));
+        let protocol = if bypasses_stack { libc::ETH_P_IP as u16 } else { 0 };
         let socket = match &mut self.frames {
             Some(socket) => socket,
             none => {
                 // Protocol 0: the socket receives nothing.
                 let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), None)?;
-                // A smaller buffer only loses some heartbeats of a large network.
+                // A smaller buffer only loses some heartbeats of a large cluster.
                 let _ = setsockopt(&socket, SndBufForce, &SEND_BUFFER);
                 none.insert(socket)
             }

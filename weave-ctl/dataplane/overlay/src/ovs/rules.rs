@@ -313,7 +313,7 @@ impl Rules {
             } else if let Some(hop) = self.usable_next_hop(dst)
                 && hop.flags & NextHop::SLEEVE == 0
             {
-                let mtu = (hop.flags & NextHop::NARROW != 0).then_some(hop.mtu);
+                let mtu = (hop.flags & NextHop::MTU_LIMITED != 0).then_some(hop.mtu);
                 decision.tunnels.push(tunnel(hop, Peers { dst, src }, ttl, mtu));
             }
         }

@@ -17,7 +17,7 @@ use aya::Ebpf;
 use aya::programs::SchedClassifier;
 use weave_common::Source;
 use weave_common::policy::test_run::Mode;
-use weave_common::policy::{AddressIdentity, Direction, PortRules, TCP, Verdict, mac_word, stamp};
+use weave_common::policy::{AddressIdentity, Direction, PortRules, TCP, Verdict, mac_word, mark};
 use weave_policy::block::Block;
 use weave_policy::compile::Tables;
 
@@ -162,7 +162,7 @@ impl Enforcer {
             .filter_map(|(ifindex, port)| Some((*ifindex, port.source?)));
         self.sources.replace(&sources.collect())?;
         // A port keeps its entry whatever its rules are, so that no frame is deferred and then not recognised.
-        let senders = ports.iter().filter(|(ifindex, _)| **ifindex <= stamp::MAX_SENDER);
+        let senders = ports.iter().filter(|(ifindex, _)| **ifindex <= mark::MAX_SENDER);
         let senders = senders.filter_map(|(ifindex, port)| Some((mac_word(port.mac?), *ifindex)));
         self.senders.replace(&senders.collect())?;
         self.filters

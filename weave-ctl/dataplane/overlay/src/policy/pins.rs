@@ -62,7 +62,7 @@ pub fn flow_capacity() -> Result<u32, InvalidFlows> {
 /// Makes a loader use the pinned maps, and pin those that it creates.
 pub(crate) fn use_pinned_maps(loader: &mut EbpfLoader<'_>, bpf_dir: &Path) {
     let dir = dir(bpf_dir);
-    for name in MAPS.into_iter().chain(crate::edges::MAPS) {
+    for name in MAPS.into_iter().chain(crate::aggregates::MAPS) {
         loader.map_pin_path(name, dir.join(name));
     }
 }

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use aya::programs::{ProgramError, SchedClassifier, TestRun as _, TestRunOptions};
 use weave_common::policy::test_run::{self, Mode};
-use weave_common::policy::{FIRST_CLIENT_PORT, ICMP, ICMPV6, TCP, Verdict, stamp};
+use weave_common::policy::{FIRST_CLIENT_PORT, ICMP, ICMPV6, TCP, Verdict, mark};
 use weave_common::{host_ip, ip_bytes};
 use weave_policy::explain::Probe;
 
@@ -48,7 +48,7 @@ impl TestFrame {
         };
         let mut input = [[0; 4]; CB + 5];
         let mut output = [[0; 4]; CONTEXT_WORDS];
-        input[PRIORITY] = if self.is_from_host { stamp::TRUSTED } else { 0 }.to_ne_bytes();
+        input[PRIORITY] = if self.is_from_host { mark::TRUSTED } else { 0 }.to_ne_bytes();
         input[CB + test_run::PORT] = self.ifindex.to_ne_bytes();
         input[CB + test_run::MODE] = (self.mode as u32).to_ne_bytes();
         program.test_run(TestRunOptions {

@@ -16,7 +16,7 @@ const MAX_HEADERS: usize = 14 + 40 + 60;
 /// Maximum length of a coalesced IP packet, in bytes.
 const MAX_IP: usize = 65535;
 /// Maximum number of segments in a packet. The kernel accepts up to 1024 parts per write.
-const MAX_PIECES: usize = 128;
+const MAX_CHUNKS: usize = 128;
 /// Offset of the IP header: length of an Ethernet header, in bytes.
 const L3: usize = 14;
 
@@ -57,7 +57,7 @@ struct Flow {
     next_id: u16,
     tag: Option<u16>,
     /// Ranges of the payloads in the receive buffer.
-    pieces: Vec<Range<usize>>,
+    chunks: Vec<Range<usize>>,
     /// Range of the first frame, which is written as it is if no other segment follows.
     frame: Range<usize>,
     /// Length of all payloads, in bytes.
@@ -125,8 +125,8 @@ impl Coalescer {
         if self.flows.len() >= MAX_FLOWS {
             self.finish(0, buffer, sink);
         }
-        let pieces = self.spare.pop().unwrap_or_default();
-        self.flows.extend(Flow::new(frame, segment, range, tag, pieces));
+        let chunks = self.spare.pop().unwrap_or_default();
+        self.flows.extend(Flow::new(frame, segment, range, tag, chunks));
     }
 
     /// Writes all coalesced frames.
@@ -139,8 +139,8 @@ impl Coalescer {
     fn finish(&mut self, index: usize, buffer: &[u8], sink: &mut impl Sink) {
         let mut flow = self.flows.remove(index);
         flow.write(buffer, sink);
-        flow.pieces.clear();
-        self.spare.push(flow.pieces);
+        flow.chunks.clear();
+        self.spare.push(flow.chunks);
     }
 }
 
@@ -150,19 +150,19 @@ impl Flow {
         first: Segment,
         range: Range<usize>,
         tag: Option<u16>,
-        mut pieces: Vec<Range<usize>>,
+        mut chunks: Vec<Range<usize>>,
     ) -> Option<Self> {
         let mut head = [0; MAX_HEADERS];
         head.get_mut(..first.headers)?
             .copy_from_slice(frame.get(..first.headers)?);
         let start = range.start + first.headers;
-        pieces.push(start..start + first.payload);
+        chunks.push(start..start + first.payload);
         Some(Self {
             head,
             next: first.seq.wrapping_add(first.payload as u32),
             next_id: u16::from_be_bytes(*frame.get(L3 + 4..)?.first_chunk()?).wrapping_add(1),
             tag,
-            pieces,
+            chunks,
             frame: range,
             total: first.payload,
             push: false,
@@ -213,7 +213,7 @@ impl Flow {
 
     fn append(&mut self, segment: &Segment, range: Range<usize>) {
         let start = range.start + segment.headers;
-        self.pieces.push(start..start + segment.payload);
+        self.chunks.push(start..start + segment.payload);
         self.next = self.next.wrapping_add(segment.payload as u32);
         self.next_id = self.next_id.wrapping_add(1);
         self.total += segment.payload;
@@ -222,11 +222,11 @@ impl Flow {
 
     /// Returns whether no other segment can follow `last`.
     fn is_complete(&self, last: &Segment) -> bool {
-        last.push || last.payload < self.first.payload || self.pieces.len() >= MAX_PIECES
+        last.push || last.payload < self.first.payload || self.chunks.len() >= MAX_CHUNKS
     }
 
     fn write(&mut self, buffer: &[u8], sink: &mut impl Sink) {
-        if self.pieces.len() <= 1 {
+        if self.chunks.len() <= 1 {
             if let Some(frame) = buffer.get(self.frame.clone()) {
                 write_single(frame, DATA_VALID, self.tag, sink);
             }
@@ -274,15 +274,15 @@ impl Flow {
         }
         .bytes();
         let (macs, rest) = self.head.get(..headers)?.split_at_checked(12)?;
-        let mut parts = [IoSlice::new(&[]); MAX_PIECES + 4];
+        let mut parts = [IoSlice::new(&[]); MAX_CHUNKS + 4];
         let slices = [&vnet[..], macs, tag, rest].into_iter();
-        let slices = slices.chain(self.pieces.iter().filter_map(|piece| buffer.get(piece.clone())));
+        let slices = slices.chain(self.chunks.iter().filter_map(|chunk| buffer.get(chunk.clone())));
         let mut count = 0;
         for (part, slice) in parts.iter_mut().zip(slices) {
             *part = IoSlice::new(slice);
             count += 1;
         }
-        sink.write(parts.get(..count)?, self.pieces.len());
+        sink.write(parts.get(..count)?, self.chunks.len());
         Some(())
     }
 }

@@ -78,7 +78,7 @@ counters! {
     injected,
     /// TCP segments merged into a larger frame.
     coalesced,
-    /// Frames relayed between two other peers, including pieces that this host cannot read.
+    /// Frames relayed between two other peers, including fragments that this host cannot read.
     relayed,
     /// Frames sent in VXLAN: relayed frames, and frames too long for the fast path.
     relayed_vxlan,

@@ -78,7 +78,7 @@ pub struct Engine {
     ifindex: u32,
     /// Sockets of each worker, by queue of the TAP.
     sockets: Vec<Arc<Sockets>>,
-    /// Socket through which the kernel takes ESP in UDP, once a neighbour needs it.
+    /// Socket through which the kernel receives NAT-T packets, once a neighbour needs it.
     esp: Option<socket2::Socket>,
     published: Arc<SharedSnapshot>,
     macs: Arc<Macs>,
@@ -364,7 +364,11 @@ impl Engine {
         connection.shared.has_sent.store(false, Ordering::Relaxed);
         let own_name = self.context.own_name;
         let mut packet = Vec::new();
-        packet::start(&mut packet, connection.our_label(own_name), connection.sealed());
+        packet::start(
+            &mut packet,
+            connection.our_session_id(own_name),
+            connection.sealed(),
+        );
         append_special(&mut packet, own_name, connection.remote, special);
         if let Some(sealer) = &connection.shared.sealer {
             sealer

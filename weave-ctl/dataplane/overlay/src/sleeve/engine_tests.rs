@@ -142,7 +142,7 @@ impl Host {
                 aes_gcm: false,
             });
             let connection = SleeveConnection {
-                labels: None,
+                session_ids: None,
                 conn,
                 remote: remote.name,
                 session,
@@ -158,7 +158,7 @@ impl Host {
             host.engine.add(
                 connection,
                 PathState {
-                    carrier: crate::sleeve::Carrier::Udp,
+                    transport: crate::sleeve::Transport::Udp,
                     local,
                     remote,
                     limits,
@@ -387,7 +387,7 @@ async fn a_smaller_path_mtu_is_reported_to_daemon_and_containers() {
     for (host, local, remote) in [(&a, near, far), (&b, far, near)] {
         let remote = Some(SocketAddr::new(remote, PORT));
         let state = PathState {
-            carrier: crate::sleeve::Carrier::Udp,
+            transport: crate::sleeve::Transport::Udp,
             local,
             remote,
             limits,
@@ -515,14 +515,14 @@ async fn malformed_and_forged_datagrams_are_dropped() {
         fragmentation: false,
     };
     let state = PathState {
-        carrier: crate::sleeve::Carrier::Udp,
+        transport: crate::sleeve::Transport::Udp,
         local: Ipv4Addr::UNSPECIFIED.into(),
         remote: None,
         limits,
     };
     b.engine.add(
         SleeveConnection {
-            labels: None,
+            session_ids: None,
             conn: 9,
             remote: absent_peer,
             session,
@@ -579,7 +579,7 @@ async fn unencrypted_data_from_another_address_is_dropped() {
     a.assert_ping(&b, 56).await;
     a.ip("address add 192.0.1.7/24 dev v1").await;
     let state = |local| PathState {
-        carrier: crate::sleeve::Carrier::Udp,
+        transport: crate::sleeve::Transport::Udp,
         local,
         remote: Some(SocketAddr::from(([192, 0, 1, 2], PORT))),
         limits: Limits {

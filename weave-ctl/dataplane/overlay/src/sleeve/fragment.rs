@@ -113,12 +113,12 @@ fn ipv6(frame: &[u8], mtu: u16, scratch: &mut Vec<u8>, mut emit: impl FnMut(&[u8
     if segment == 0 || start + payload.len() > usize::from(u16::MAX) {
         return None;
     }
-    let pieces = payload.len().div_ceil(segment);
-    for (index, piece) in payload.chunks(segment).enumerate() {
-        let offset = (start + index * segment) | usize::from(index + 1 < pieces);
+    let fragments = payload.len().div_ceil(segment);
+    for (index, fragment) in payload.chunks(segment).enumerate() {
+        let offset = (start + index * segment) | usize::from(index + 1 < fragments);
         header[2..4].copy_from_slice(&(offset as u16).to_be_bytes());
         scratch.clear();
-        for part in [head, &header, piece] {
+        for part in [head, &header, fragment] {
             scratch.extend_from_slice(part);
         }
         let length = (scratch.len() - EXTENSIONS) as u16;
@@ -126,7 +126,7 @@ fn ipv6(frame: &[u8], mtu: u16, scratch: &mut Vec<u8>, mut emit: impl FnMut(&[u8
         scratch[next] = FRAGMENT_HEADER;
         emit(scratch);
     }
-    Some(pieces)
+    Some(fragments)
 }
 
 fn ipv4(frame: &[u8], mtu: u16, scratch: &mut Vec<u8>, mut emit: impl FnMut(&[u8])) -> usize {
@@ -142,11 +142,11 @@ fn ipv4(frame: &[u8], mtu: u16, scratch: &mut Vec<u8>, mut emit: impl FnMut(&[u8
     if segment == 0 || usize::from(start) * 8 + packet.payload.len() > usize::from(u16::MAX) {
         return 0;
     }
-    let pieces = packet.payload.len().div_ceil(segment).max(1);
-    for piece in 0..pieces {
-        let from = piece * segment;
+    let fragments = packet.payload.len().div_ceil(segment).max(1);
+    for index in 0..fragments {
+        let from = index * segment;
         let to = packet.payload.len().min(from + segment);
-        let more = if piece + 1 < pieces { MF } else { 0 };
+        let more = if index + 1 < fragments { MF } else { 0 };
         let fragment = (packet.fragment & !DF | more) + (from / 8) as u16;
         scratch.clear();
         scratch.extend_from_slice(&frame[..ETH_LEN + head]);
@@ -162,7 +162,7 @@ fn ipv4(frame: &[u8], mtu: u16, scratch: &mut Vec<u8>, mut emit: impl FnMut(&[u8
         ip[10..12].copy_from_slice(&sum.to_be_bytes());
         emit(scratch);
     }
-    pieces
+    fragments
 }
 
 /// Returns the Internet checksum (RFC 1071) of several parts. All except the last must have an even length.
@@ -199,12 +199,14 @@ pub(super) mod tests {
         frame
     }
 
-    fn pieces(frame: &[u8], mtu: u16) -> Vec<Vec<u8>> {
+    fn fragments(frame: &[u8], mtu: u16) -> Vec<Vec<u8>> {
         let mut scratch = vec![9; 3];
-        let mut pieces = Vec::new();
-        let count = split(frame, mtu, &mut scratch, |piece| pieces.push(piece.to_vec()));
-        assert_eq!(count, pieces.len());
-        pieces
+        let mut fragments = Vec::new();
+        let count = split(frame, mtu, &mut scratch, |fragment| {
+            fragments.push(fragment.to_vec())
+        });
+        assert_eq!(count, fragments.len());
+        fragments
     }
 
     /// Fragments of a packet by offset in bytes, each with its "more fragments" bit.
@@ -246,16 +248,20 @@ pub(super) mod tests {
     fn frames_that_cannot_be_fragmented() {
         let payload = [7; 2000];
         assert_eq!(
-            pieces(&frame(0, 0, &payload, 0), 27).len(),
+            fragments(&frame(0, 0, &payload, 0), 27).len(),
             0,
             "no room for 8 bytes"
         );
         assert_eq!(
-            pieces(&frame(0, OFFSET, &payload, 0), 1400).len(),
+            fragments(&frame(0, OFFSET, &payload, 0), 1400).len(),
             0,
             "offset too far"
         );
-        assert_eq!(pieces(&frame(0, 0, &payload, 0)[..1000], 600).len(), 0, "cut off");
+        assert_eq!(
+            fragments(&frame(0, 0, &payload, 0)[..1000], 600).len(),
+            0,
+            "cut off"
+        );
     }
 
     #[test]
@@ -268,22 +274,22 @@ pub(super) mod tests {
         ]
         .concat();
         whole.extend([17, 0, 1, 4, 0, 0, 0, 0].iter().chain(&payload));
-        let first = pieces(&whole, 1000);
+        let first = fragments(&whole, 1000);
         let mut parts = Parts::new();
-        for piece in first.iter().flat_map(|piece| pieces(piece, 600)) {
-            let number = |at: usize| usize::from(u16::from_be_bytes([piece[at], piece[at + 1]]));
-            assert!(piece.len() <= 614 && number(18) == piece.len() - 54);
+        for fragment in first.iter().flat_map(|fragment| fragments(fragment, 600)) {
+            let number = |at: usize| usize::from(u16::from_be_bytes([fragment[at], fragment[at + 1]]));
+            assert!(fragment.len() <= 614 && number(18) == fragment.len() - 54);
             assert_eq!(
-                (piece[20], piece[54], piece[62]),
+                (fragment[20], fragment[54], fragment[62]),
                 (0, 44, 17),
                 "the chain of headers"
             );
-            assert_eq!(piece[66..70], first[0][66..70], "the ID");
-            parts.insert(number(64) & !7, (piece[70..].to_vec(), number(64) & 1 != 0));
+            assert_eq!(fragment[66..70], first[0][66..70], "the ID");
+            parts.insert(number(64) & !7, (fragment[70..].to_vec(), number(64) & 1 != 0));
         }
         assert_eq!((parts.len(), assemble(&parts)), (3, Some(payload)));
-        assert_eq!(pieces(&whole[..1000], 600).len(), 0, "cut off");
-        assert_eq!(pieces(&whole, 63).len(), 0, "no room for 8 bytes");
+        assert_eq!(fragments(&whole[..1000], 600).len(), 0, "cut off");
+        assert_eq!(fragments(&whole, 63).len(), 0, "no room for 8 bytes");
     }
 
     proptest! {
@@ -297,16 +303,16 @@ pub(super) mod tests {
             let more = if more { MF } else { 0 };
             let original = frame(options * 4, offset | more, &payload, padding);
             let mut parts = Parts::new();
-            let pieces = pieces(&original, mtu);
-            for (i, piece) in pieces.iter().enumerate() {
-                let ip = parse(piece).unwrap();
-                prop_assert!(piece.len() <= usize::from(mtu) + 14);
+            let fragments = fragments(&original, mtu);
+            for (i, fragment) in fragments.iter().enumerate() {
+                let ip = parse(fragment).unwrap();
+                prop_assert!(fragment.len() <= usize::from(mtu) + 14);
                 prop_assert_eq!(checksum(&[ip.header]), 0);
-                prop_assert_eq!(&piece[..14], &original[..14]);
+                prop_assert_eq!(&fragment[..14], &original[..14]);
                 prop_assert_eq!(&ip.header[4..6], &[0xab, 0xcd]);
                 prop_assert_eq!(&ip.header[20..], &vec![1; options * 4]);
-                prop_assert_eq!(piece.len(), 14 + ip.header.len() + ip.payload.len(), "no padding");
-                let last = i + 1 == pieces.len();
+                prop_assert_eq!(fragment.len(), 14 + ip.header.len() + ip.payload.len(), "no padding");
+                let last = i + 1 == fragments.len();
                 prop_assert_eq!(ip.fragment & MF, if last { more } else { MF });
                 parts.insert(usize::from((ip.fragment & OFFSET) - offset) * 8, (ip.payload.to_vec(), !last));
             }

@@ -11,13 +11,13 @@ use super::coalesce::{Sink, write_single};
 use super::fragment::{self, Kind};
 use super::icmp::{self, IPV6_MIN_MTU};
 use super::packet::{Df, ETH_LEN};
-use super::pieces::Piece;
+use super::reassembly::Fragment;
 use super::segment::Frames;
 use super::send_queue::{PeerPair, ResolvedNextHop, SendQueue};
 use super::shared::ThreadContext;
 use super::snapshot::{Connection, Snapshot};
 use super::tap::Tap;
-use super::{Carrier, FrameSource, Limits, NextHop, PathEvent, ecn};
+use super::{FrameSource, Limits, NextHop, PathEvent, Transport, ecn};
 
 /// Why frames go to a next hop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,7 +69,7 @@ pub(crate) struct FrameSender {
     tap: Arc<Tap>,
     send_queue: SendQueue,
     scratch: Vec<u8>,
-    piece: Vec<u8>,
+    fragment: Vec<u8>,
 }
 
 /// Writes frames to the TAP.
@@ -96,7 +96,7 @@ impl FrameSender {
             tap,
             send_queue,
             scratch: Vec::new(),
-            piece: Vec::new(),
+            fragment: Vec::new(),
         }
     }
 
@@ -164,15 +164,15 @@ impl FrameSender {
                         class & !weave_common::ecn::MASK
                     };
                     self.report_traffic(connection);
-                    let resolved = match connection.state.carrier {
-                        Carrier::Udp | Carrier::Tcp => ResolvedNextHop::Sleeve(connection, class),
-                        Carrier::Narrow => ResolvedNextHop::Pieces(connection, connection),
-                        Carrier::Relay => {
+                    let resolved = match connection.state.transport {
+                        Transport::Udp | Transport::Tcp => ResolvedNextHop::Sleeve(connection, class),
+                        Transport::MtuLimited => ResolvedNextHop::Fragments(connection, connection),
+                        Transport::Relay => {
                             let Some(relay) = snapshot.relay(connection.remote) else {
                                 return self.context.counters.drop_no_route.count();
                             };
                             self.report_traffic(relay);
-                            ResolvedNextHop::Pieces(connection, relay)
+                            ResolvedNextHop::Fragments(connection, relay)
                         }
                     };
                     (resolved, connection.limits())
@@ -227,10 +227,16 @@ impl FrameSender {
         }
     }
 
-    /// Queues another peer's piece for a neighbour.
-    pub(crate) fn relay_piece(&mut self, next: &Arc<Connection>, peers: PeerPair, piece: Piece, data: &[u8]) {
+    /// Queues another peer's fragment for a neighbour.
+    pub(crate) fn relay_fragment(
+        &mut self,
+        next: &Arc<Connection>,
+        peers: PeerPair,
+        fragment: Fragment,
+        data: &[u8],
+    ) {
         self.report_traffic(next);
-        self.send_queue.push_pieces(next, peers, piece, data);
+        self.send_queue.push_fragments(next, peers, fragment, data);
     }
 
     /// Tells the daemon's loop of the first frame on a connection.
@@ -249,14 +255,14 @@ impl FrameSender {
         mtu: u16,
     ) {
         let send_queue = &mut self.send_queue;
-        let pieces = fragment::split(frame, mtu, &mut self.piece, |piece| {
-            if let Some(out) = send_queue.reserve(resolved, Df::Set, peers, piece.len())
-                && out.len() == piece.len()
+        let fragments = fragment::split(frame, mtu, &mut self.fragment, |fragment| {
+            if let Some(out) = send_queue.reserve(resolved, Df::Set, peers, fragment.len())
+                && out.len() == fragment.len()
             {
-                out.copy_from_slice(piece);
+                out.copy_from_slice(fragment);
             }
         });
-        match pieces {
+        match fragments {
             0 => self.context.counters.drop_too_big.count(),
             _ => self.context.counters.fragmented.count(),
         }
@@ -283,11 +289,12 @@ impl FrameSender {
                 self.report_too_big(snapshot, peers, frame, mtu)
             }
             Kind::Ipv4 { .. } | Kind::Ipv6 => {
-                let mut piece = std::mem::take(&mut self.piece);
-                let pieces =
-                    fragment::split(frame, mtu, &mut piece, |piece| write_single(piece, 0, tag, self));
-                self.piece = piece;
-                match pieces {
+                let mut fragment = std::mem::take(&mut self.fragment);
+                let fragments = fragment::split(frame, mtu, &mut fragment, |fragment| {
+                    write_single(fragment, 0, tag, self)
+                });
+                self.fragment = fragment;
+                match fragments {
                     0 => self.context.counters.drop_too_big.count(),
                     _ => self.context.counters.fragmented.count(),
                 }

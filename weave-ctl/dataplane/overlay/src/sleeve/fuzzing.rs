@@ -24,17 +24,17 @@ pub fn packet(data: &[u8]) {
             .iter()
             .all(|packet| packet.end <= data.len())
     );
-    let mut joiner = super::pieces::Joiner::default();
+    let mut reassembler = super::reassembly::Reassembler::default();
     let read: Vec<_> = packet::records(records).filter_map(Result::ok).collect();
     let mut written = Vec::new();
     for record in &read {
         let _ = packet::kind(record.frame);
-        if let Some((piece, data)) = super::pieces::Piece::parse(record.frame) {
-            assert!(record.frame.starts_with(&piece.header()));
+        if let Some((fragment, data)) = super::reassembly::Fragment::parse(record.frame) {
+            assert!(record.frame.starts_with(&fragment.header()));
             assert!(
-                joiner
-                    .add(record.src, piece, data)
-                    .is_none_or(|whole| whole.len() == usize::from(piece.total))
+                reassembler
+                    .add(record.src, fragment, data)
+                    .is_none_or(|whole| whole.len() == usize::from(fragment.total))
             );
         }
         assert_eq!(
@@ -151,9 +151,9 @@ pub fn frame(data: &[u8]) {
         fragment::Kind::Ipv4 { .. } => fragment::Kind::Ipv4 { df: false },
         other => other,
     };
-    fragment::split(frame, mtu, &mut scratch, |piece| {
-        assert!(piece.len() <= usize::from(mtu) + packet::ETH_LEN);
-        assert_eq!(fragment::kind(piece), kind);
+    fragment::split(frame, mtu, &mut scratch, |fragment| {
+        assert!(fragment.len() <= usize::from(mtu) + packet::ETH_LEN);
+        assert_eq!(fragment::kind(fragment), kind);
     });
     if let Some(answer) = icmp::too_big(frame, mtu) {
         assert!(answer.len() <= packet::ETH_LEN + usize::from(icmp::IPV6_MIN_MTU));

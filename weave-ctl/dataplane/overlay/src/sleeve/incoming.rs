@@ -18,7 +18,7 @@ use super::frame_sender::{Delivery, FrameSender};
 use super::macs::{Location, Macs, Spoofed};
 use super::outgoing::macs;
 use super::packet::{self, Kind, NAME_LEN, Record, SEALED_OVERHEAD};
-use super::pieces::{Joiner, Piece};
+use super::reassembly::{Fragment, Reassembler};
 use super::seal::OpenError;
 use super::segment::Frames;
 use super::send_queue::PeerPair;
@@ -39,21 +39,21 @@ pub(crate) struct Incoming {
     macs: Arc<Macs>,
     coalescer: Coalescer,
     batch: BatchCache,
-    joiner: Joiner,
-    /// Packets that have been put together from pieces in this batch, with their source peers.
-    joined: Vec<(PeerName, Range<usize>)>,
-    joined_bytes: Vec<u8>,
+    reassembler: Reassembler,
+    /// Packets that have been reassembled from fragments in this batch, with their source peers.
+    reassembled: Vec<(PeerName, Range<usize>)>,
+    reassembled_bytes: Vec<u8>,
 }
 
-/// Way by which a packet has come.
+/// Transport on which a packet arrived.
 #[derive(Clone, Copy)]
 enum Arrival {
     /// In UDP from this address, with this ECN field.
     Udp(SocketAddr, u8),
     /// On the TCP stream of this connection.
     Stream(ConnId),
-    /// In pieces that name this source peer.
-    Pieces(PeerName),
+    /// In fragments that name this source peer.
+    Fragments(PeerName),
 }
 
 /// Results of lookups, reused within one batch.
@@ -82,16 +82,16 @@ impl Incoming {
     /// Creates the state before the thread starts.
     #[must_use]
     pub(crate) fn new(sender: FrameSender, reader: SnapshotReader, macs: Arc<Macs>) -> Self {
-        let (coalescer, batch, joiner, joined, joined_bytes) = Default::default();
+        let (coalescer, batch, reassembler, reassembled, reassembled_bytes) = Default::default();
         Self {
             sender,
             reader,
             macs,
             coalescer,
             batch,
-            joiner,
-            joined,
-            joined_bytes,
+            reassembler,
+            reassembled,
+            reassembled_bytes,
         }
     }
 
@@ -154,14 +154,14 @@ impl Incoming {
 
     fn finish_batch(&mut self, snapshot: &Snapshot, buffer: &[u8]) {
         self.coalescer.flush(buffer, &mut self.sender);
-        if !self.joined.is_empty() {
-            let mut buffer = std::mem::take(&mut self.joined_bytes);
-            for (src, range) in std::mem::take(&mut self.joined) {
-                self.on_packet(snapshot, Arrival::Pieces(src), &mut buffer, range);
+        if !self.reassembled.is_empty() {
+            let mut buffer = std::mem::take(&mut self.reassembled_bytes);
+            for (src, range) in std::mem::take(&mut self.reassembled) {
+                self.on_packet(snapshot, Arrival::Fragments(src), &mut buffer, range);
             }
             self.coalescer.flush(&buffer, &mut self.sender);
             buffer.clear();
-            self.joined_bytes = buffer;
+            self.reassembled_bytes = buffer;
         }
         self.sender.flush();
     }
@@ -179,7 +179,7 @@ impl Incoming {
             .batch
             .connection
             .take()
-            .filter(|connection| connection.their_label() == name)
+            .filter(|connection| connection.their_session_id() == name)
         {
             Some(connection) => connection,
             None => match snapshot.by_peer.get(&name) {
@@ -190,7 +190,9 @@ impl Incoming {
         let (from, mark) = match arrival {
             Arrival::Udp(from, mark) => (Some(from), mark),
             Arrival::Stream(conn) if conn == connection.conn => (None, 0),
-            Arrival::Pieces(src) if src == connection.remote && connection.labels.is_some() => (None, 0),
+            Arrival::Fragments(src) if src == connection.remote && connection.session_ids.is_some() => {
+                (None, 0)
+            }
             _ => return counters.drop_unknown_sender.count(),
         };
         let mut trusted = true;
@@ -258,8 +260,8 @@ impl Incoming {
                 _ => counters.drop_special.count(),
             };
         }
-        // A distant peer is nobody's relay.
-        if connection.labels.is_some() && !is_between_ends {
+        // An indirect peer is nobody's relay.
+        if connection.session_ids.is_some() && !is_between_ends {
             return counters.drop_unknown_peer.count();
         }
         if !trusted {
@@ -287,10 +289,10 @@ impl Incoming {
                 tag
             }
         };
-        if let Some((piece, data)) = Piece::parse(frame) {
+        if let Some((fragment, data)) = Fragment::parse(frame) {
             match arrival {
-                Arrival::Pieces(_) => counters.drop_malformed.count(),
-                _ => self.on_piece(snapshot, connection, PeerPair { src, dst }, piece, data),
+                Arrival::Fragments(_) => counters.drop_malformed.count(),
+                _ => self.on_fragment(snapshot, connection, PeerPair { src, dst }, fragment, data),
             }
         } else if dst == context.own_name {
             self.deliver(snapshot, connection, src, tag, frame, buffer);
@@ -299,21 +301,22 @@ impl Incoming {
         }
     }
 
-    /// Adds a piece to its packet, or relays it. Pieces stay on sleeve, as only its threads can put them together.
-    fn on_piece(
+    /// Adds a fragment to its packet, or relays it. Fragments stay on sleeve, as only its threads can reassemble them.
+    fn on_fragment(
         &mut self,
         snapshot: &Snapshot,
         connection: &Connection,
         peers: PeerPair,
-        piece: Piece,
+        fragment: Fragment,
         data: &[u8],
     ) {
         let counters = &self.sender.context.counters;
         if peers.dst == self.sender.context.own_name {
-            if let Some(packet) = self.joiner.add(peers.src, piece, data) {
-                let start = self.joined_bytes.len();
-                self.joined_bytes.extend(packet);
-                self.joined.push((peers.src, start..self.joined_bytes.len()));
+            if let Some(packet) = self.reassembler.add(peers.src, fragment, data) {
+                let start = self.reassembled_bytes.len();
+                self.reassembled_bytes.extend(packet);
+                self.reassembled
+                    .push((peers.src, start..self.reassembled_bytes.len()));
             }
             return;
         }
@@ -322,7 +325,7 @@ impl Incoming {
             Some(next) if next.remote == connection.remote => counters.drop_returning.count(),
             Some(next) => {
                 counters.relayed.count();
-                self.sender.relay_piece(next, peers, piece, data);
+                self.sender.relay_fragment(next, peers, fragment, data);
             }
         }
     }

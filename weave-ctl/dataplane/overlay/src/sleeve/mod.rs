@@ -59,7 +59,7 @@ pub(crate) mod macs;
 mod offload_tests;
 mod outgoing;
 pub mod packet;
-mod pieces;
+mod reassembly;
 pub(crate) mod seal;
 mod segment;
 mod send_queue;
@@ -72,8 +72,8 @@ mod vxlan;
 
 pub use cipher::gcm::has_aes_instructions;
 pub use weave_paths::sleeve::{
-    Carrier, FloodTree, Limits, NextHop, PathEvent, PathState, Probe, Session, SleeveConnection,
-    SpecialFrame, Tables,
+    FloodTree, Limits, NextHop, PathEvent, PathState, Probe, Session, SleeveConnection, SpecialFrame, Tables,
+    Transport,
 };
 
 /// Destination MAC address of spanning tree frames.

@@ -12,18 +12,18 @@ use super::packet::{
     self, Df, ETH_LEN, MAX_PAYLOAD, NAME_LEN, NUMBER_LEN, RECORD_HEADER_LEN, SEALED_OVERHEAD,
     packet_overhead, record_header,
 };
-use super::pieces::Piece;
+use super::reassembly::Fragment;
 use super::shared::ThreadContext;
 use super::snapshot::{Connection, Origin};
 use super::socket::{MAX_SEGMENTS, Message, path_mtu};
-use super::{Carrier, NextHop, PathEvent};
+use super::{NextHop, PathEvent, Transport};
 
 /// Maximum number of frames in one packet.
 const MAX_FRAMES: u32 = 100;
 /// Maximum number of packet builders, one for each neighbour and path. Each has a buffer of 64 KB.
 const MAX_BUILDERS: usize = 32;
-/// Minimum number of bytes for which a piece is begun in the rest of a packet.
-const MIN_PIECE: usize = 32;
+/// Minimum number of bytes for which a fragment is begun in the rest of a packet.
+const MIN_FRAGMENT: usize = 32;
 
 /// Source and destination peer of a frame.
 #[derive(Clone, Copy)]
@@ -38,8 +38,8 @@ pub(crate) struct PeerPair {
 pub(crate) enum ResolvedNextHop<'a> {
     /// Sleeve packets on this connection, with this traffic class.
     Sleeve(&'a Arc<Connection>, u8),
-    /// Packets of the first connection, in pieces on the second.
-    Pieces(&'a Arc<Connection>, &'a Arc<Connection>),
+    /// Packets of the first connection, in fragments on the second.
+    Fragments(&'a Arc<Connection>, &'a Arc<Connection>),
     /// VXLAN packets with this VNI and traffic class.
     Vxlan(NextHop, u32, u8),
 }
@@ -50,7 +50,7 @@ pub(crate) struct SendQueue {
     builders: Vec<PacketBuilder>,
     spare: Vec<Vec<u8>>,
     vxlan: super::vxlan::VxlanOut,
-    /// Connections of the packet in `whole`, as in [`ResolvedNextHop::Pieces`]. It is cut up once its frame has been written.
+    /// Connections of the packet in `whole`, as in [`ResolvedNextHop::Fragments`]. It is cut up once its frame has been written.
     uncut: Option<(Arc<Connection>, Arc<Connection>)>,
     whole: Vec<u8>,
 }
@@ -122,13 +122,17 @@ impl SendQueue {
             ResolvedNextHop::Sleeve(connection, class) => {
                 self.reserve_frame(connection, df, *class, peers, len)
             }
-            ResolvedNextHop::Pieces(connection, next) => {
+            ResolvedNextHop::Fragments(connection, next) => {
                 self.cut();
                 let Ok(total) = u16::try_from(SEALED_OVERHEAD + RECORD_HEADER_LEN + len) else {
                     self.context.counters.drop_too_big.count();
                     return None;
                 };
-                packet::start(&mut self.whole, connection.our_label(self.context.own_name), true);
+                packet::start(
+                    &mut self.whole,
+                    connection.our_session_id(self.context.own_name),
+                    true,
+                );
                 self.whole.extend(record_header(peers.src, peers.dst, len as u16));
                 self.whole.resize(total.into(), 0);
                 self.uncut = Some((Arc::clone(connection), Arc::clone(next)));
@@ -142,7 +146,7 @@ impl SendQueue {
         }
     }
 
-    /// Encrypts the packet in `whole`, if there is one, and queues its pieces.
+    /// Encrypts the packet in `whole`, if there is one, and queues its fragments.
     fn cut(&mut self) {
         let Some((connection, next)) = self.uncut.take() else {
             return;
@@ -158,30 +162,30 @@ impl SendQueue {
             let id = whole
                 .first_chunk::<{ NAME_LEN + NUMBER_LEN }>()
                 .and_then(|head| head.last_chunk().copied());
-            let piece = Piece {
+            let fragment = Fragment {
                 id: id.map_or(0, u32::from_be_bytes),
                 offset: 0,
                 total: whole.len() as u16,
             };
-            self.push_pieces(
+            self.push_fragments(
                 &next,
                 PeerPair {
                     src: self.context.own_name,
                     dst: connection.remote,
                 },
-                piece,
+                fragment,
                 &whole,
             );
         }
         self.whole = whole;
     }
 
-    /// Queues data that begin at `piece`. They are cut so that they fill packets, of which one system call then sends many.
-    pub(crate) fn push_pieces(
+    /// Queues data that begin at `fragment`. They are cut so that they fill packets, of which one system call then sends many.
+    pub(crate) fn push_fragments(
         &mut self,
         next: &Arc<Connection>,
         peers: PeerPair,
-        mut piece: Piece,
+        mut fragment: Fragment,
         mut data: &[u8],
     ) {
         while !data.is_empty()
@@ -193,10 +197,10 @@ impl SendQueue {
                 usize::from(next.limits().max_payload).saturating_sub(used + RECORD_HEADER_LEN + ETH_LEN)
             };
             let rest = room(builder.buffer.len() - builder.start);
-            let room = if builder.frames > 0 && rest >= MIN_PIECE {
+            let room = if builder.frames > 0 && rest >= MIN_FRAGMENT {
                 rest
             } else {
-                room(packet_overhead(next.sealed())).max(MIN_PIECE)
+                room(packet_overhead(next.sealed())).max(MIN_FRAGMENT)
             };
             let (now, later) = data.split_at(room.min(data.len()));
             let Some((header, space)) = self
@@ -205,9 +209,9 @@ impl SendQueue {
             else {
                 return;
             };
-            *header = piece.header();
+            *header = fragment.header();
             space.copy_from_slice(now);
-            piece.offset += now.len() as u16;
+            fragment.offset += now.len() as u16;
             data = later;
         }
     }
@@ -217,7 +221,7 @@ impl SendQueue {
         if let Some(index) = self.builders.iter().position(same) {
             return Some(index);
         }
-        if connection.state.remote.is_none() && connection.state.carrier != Carrier::Tcp {
+        if connection.state.remote.is_none() && connection.state.transport != Transport::Tcp {
             self.context.counters.drop_no_contact.count();
             return None;
         }
@@ -262,7 +266,7 @@ impl SendQueue {
         let context = &self.context;
         let socket = context.socket(df);
         let can_send = |builder: &&mut PacketBuilder| {
-            builder.connection.state.carrier != Carrier::Tcp
+            builder.connection.state.transport != Transport::Tcp
                 && builder.df == df
                 && !builder.buffer.is_empty()
                 && (builder.finished <= 1 || socket.supports_gso())
@@ -345,7 +349,7 @@ impl PacketBuilder {
             }
             self.start = self.buffer.len();
             self.buffer
-                .extend_from_slice(&self.connection.our_label(context.own_name).to_bytes());
+                .extend_from_slice(&self.connection.our_session_id(context.own_name).to_bytes());
             self.buffer.resize(self.start + overhead, 0);
         }
         let header = record_header(peers.src, peers.dst, u16::try_from(len).ok()?);
@@ -415,7 +419,7 @@ fn transmit(
     segment: usize,
 ) {
     let count = packets.len().div_ceil(segment.max(1)) as u64;
-    if connection.state.carrier == Carrier::Tcp {
+    if connection.state.transport == Transport::Tcp {
         return if connection.shared.stream.push(packets.chunks(segment.max(1))) {
             connection.shared.traffic.record_sent(count, packets.len() as u64)
         } else {
@@ -484,7 +488,7 @@ fn watch_path_mtu(context: &ThreadContext, connection: &Connection) {
     let second = context.now().as_secs();
     let checked = &connection.shared.mtu_checked;
     if checked.load(Ordering::Relaxed) != second
-        && connection.state.carrier == Carrier::Udp
+        && connection.state.transport == Transport::Udp
         && checked.swap(second, Ordering::Relaxed) != second
         && let Some(remote) = connection.state.remote
         && let Ok(path_mtu) = path_mtu(connection.state.local, remote)

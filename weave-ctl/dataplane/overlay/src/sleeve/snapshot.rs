@@ -31,8 +31,8 @@ pub(crate) struct Connection {
     pub(crate) conn: ConnId,
     /// Name of the neighbour.
     pub remote: PeerName,
-    /// See [`SleeveConnection::labels`].
-    pub(crate) labels: Option<(PeerName, PeerName)>,
+    /// See [`SleeveConnection::session_ids`].
+    pub(crate) session_ids: Option<(PeerName, PeerName)>,
     /// Unencrypted data is accepted from the neighbour's own address only.
     pub(crate) strict_source: bool,
     /// The neighbour passes marks of congestion on to the frames.
@@ -75,7 +75,7 @@ impl Connection {
         Self {
             conn: connection.conn,
             remote: connection.remote,
-            labels: connection.labels,
+            session_ids: connection.session_ids,
             strict_source: connection.strict_source,
             ecn: connection.ecn,
             state,
@@ -92,13 +92,13 @@ impl Connection {
     }
 
     /// Returns the name with which packets from the peer begin.
-    pub(crate) fn their_label(&self) -> PeerName {
-        self.labels.map_or(self.remote, |(_, theirs)| theirs)
+    pub(crate) fn their_session_id(&self) -> PeerName {
+        self.session_ids.map_or(self.remote, |(_, theirs)| theirs)
     }
 
     /// Returns the name with which packets to the peer begin, given this host's name.
-    pub(crate) fn our_label(&self, own_name: PeerName) -> PeerName {
-        self.labels.map_or(own_name, |(ours, _)| ours)
+    pub(crate) fn our_session_id(&self, own_name: PeerName) -> PeerName {
+        self.session_ids.map_or(own_name, |(ours, _)| ours)
     }
 
     /// Size limits of the connection.
@@ -140,7 +140,7 @@ impl Connection {
 pub(crate) struct Snapshot {
     /// Connections by number.
     pub(crate) connections: HashMap<ConnId, Arc<Connection>>,
-    /// Connection on which the packets with each name or label are received: the newest.
+    /// Connection on which the packets with each name or session ID are received: the newest.
     pub(crate) by_peer: HashMap<PeerName, Arc<Connection>>,
     /// Forwarding tables.
     pub(crate) tables: Arc<Tables>,
@@ -149,7 +149,7 @@ pub(crate) struct Snapshot {
 }
 
 impl Snapshot {
-    /// Returns the connection to the neighbour that gets the pieces for a peer.
+    /// Returns the connection to the neighbour that gets the fragments for a peer.
     pub(crate) fn relay(&self, peer: PeerName) -> Option<&Arc<Connection>> {
         self.connections.get(self.tables.relays.get(&peer)?)
     }
@@ -158,7 +158,7 @@ impl Snapshot {
     pub(crate) fn add(&mut self, connection: Connection) {
         let connection = Arc::new(connection);
         self.by_peer
-            .insert(connection.their_label(), Arc::clone(&connection));
+            .insert(connection.their_session_id(), Arc::clone(&connection));
         self.connections.insert(connection.conn, connection);
     }
 
@@ -174,7 +174,7 @@ impl Snapshot {
         });
         if let Some(current) = self
             .by_peer
-            .get_mut(&connection.their_label())
+            .get_mut(&connection.their_session_id())
             .filter(|l| l.conn == conn)
         {
             *current = Arc::clone(connection);
@@ -188,10 +188,10 @@ impl Snapshot {
         };
         if self
             .by_peer
-            .get(&connection.their_label())
+            .get(&connection.their_session_id())
             .is_some_and(|known| known.conn == conn)
         {
-            self.by_peer.remove(&connection.their_label());
+            self.by_peer.remove(&connection.their_session_id());
         }
     }
 }

@@ -16,7 +16,7 @@ use nix::sys::socket::{
 use nix::{getsockopt_impl, sockopt_impl};
 use quinn_udp::{RecvMeta, UdpSocketState};
 use socket2::{Domain, Protocol, SockAddr, Socket as RawSocket, Type};
-use weave_paths::esp::IN_UDP;
+use weave_paths::esp::NAT_T_SPI_BITS;
 use weave_sockets::{Claim, Key};
 use weave_types::sockopt::{self, set};
 
@@ -98,8 +98,8 @@ impl DualSocket {
         Ok(Self { ipv4, ipv6, gso })
     }
 
-    /// Opens a further IPv4 socket on this port, after the `count` that share it, for ESP in UDP (RFC 3948). The kernel takes nearly
-    /// all that such a socket gets for ESP, so a filter gives it only what begins with [`IN_UDP`].
+    /// Opens a further IPv4 socket on this port, after the `count` that share it, for NAT-T (RFC 3948). The kernel takes nearly
+    /// all that such a socket gets for ESP, so a filter gives it only what begins with [`NAT_T_SPI_BITS`].
     pub(crate) fn open_for_esp(&self, count: u32) -> io::Result<RawSocket> {
         use libc::{BPF_A, BPF_ABS, BPF_ALU, BPF_JGE, BPF_JMP, BPF_K, BPF_LD, BPF_MOD, BPF_RET, BPF_W};
         /// Option `UDP_ENCAP`, and its value `UDP_ENCAP_ESPINUDP`.
@@ -108,7 +108,7 @@ impl DualSocket {
         // The result is the number of the socket. The end of the sender's name spreads the other packets.
         let mut program = [
             (BPF_LD | BPF_W | BPF_ABS, 0, 0),
-            (BPF_JMP | BPF_JGE | BPF_K, 1, IN_UDP),
+            (BPF_JMP | BPF_JGE | BPF_K, 1, NAT_T_SPI_BITS),
             (BPF_RET | BPF_K, 0, count),
             (BPF_LD | BPF_W | BPF_ABS, 0, 2),
             (BPF_ALU | BPF_MOD | BPF_K, 0, count),

@@ -35,7 +35,7 @@ fn ipv6_fixture(test: &str) -> Fixture {
     );
     for (via, remote_ip) in [(THEIR_ID, THEIR_IP), (OTHER_ID, OTHER_IP)] {
         let hop = NextHop {
-            flags: ipv4.flags | NextHop::NARROW | NextHop::IPV6,
+            flags: ipv4.flags | NextHop::MTU_LIMITED | NextHop::IPV6,
             via,
             remote_ip,
             local_ip: OUR_IP,

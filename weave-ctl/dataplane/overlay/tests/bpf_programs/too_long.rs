@@ -58,12 +58,12 @@ fn packets_too_long_for_the_path_get_an_icmp_error() {
 #[test]
 #[ignore = "needs root"]
 fn packets_exceeding_an_mtu_unknown_to_the_kernel_go_to_userspace() {
-    let mut fixture = Fixture::new("narrow");
+    let mut fixture = Fixture::new("lowmtu");
     fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
     fixture.set_local_mac(LOCAL_MAC, LO);
     let mut peers = fixture.maps.peers().unwrap();
     for hop in peers.values_mut() {
-        hop.flags |= NextHop::NARROW;
+        hop.flags |= NextHop::MTU_LIMITED;
         hop.mtu = 1000;
     }
     fixture.maps.sync_peers(&peers).unwrap();

@@ -73,7 +73,7 @@ pub struct Locked {
 impl fmt::Display for Locked {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !self.changed {
-            return writeln!(f, "The cluster is locked already.");
+            return writeln!(f, "The cluster is already locked.");
         }
         writeln!(
             f,
@@ -90,7 +90,7 @@ fn write_unreachable(f: &mut fmt::Formatter<'_>, hosts: &[String], what: &str) -
     let names = hosts.join(", ");
     writeln!(
         f,
-        "These hosts are unreachable, and accept {what} until they meet one that knows: {names}"
+        "These hosts are unreachable, and accept {what} until they connect to an up-to-date host: {names}"
     )
 }
 
@@ -152,7 +152,7 @@ impl fmt::Display for Revoked {
         for id in &self.ended_invitations {
             writeln!(
                 f,
-                "The token {id:.8}, with which it has joined, admits no more hosts."
+                "The token {id:.8}, which it joined with, admits no more hosts."
             )?;
         }
         write_unreachable(f, &self.unreachable, "it")
@@ -247,7 +247,7 @@ impl fmt::Display for PasswordFinished {
         if self.changed {
             writeln!(f, "The previous password is no longer accepted on this host.")
         } else {
-            writeln!(f, "No change of the password is under way on this host.")
+            writeln!(f, "No password change is in progress on this host.")
         }
     }
 }

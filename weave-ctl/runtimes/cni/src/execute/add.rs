@@ -26,7 +26,7 @@ use crate::routes;
 use crate::version::Version;
 
 /// Time limit for the allocation of an address, which waits until the address range is divided.
-const PATIENCE: Option<Duration> = Some(Duration::from_secs(20));
+const ADDRESS_TIMEOUT: Option<Duration> = Some(Duration::from_secs(20));
 /// Prefix length of an IPv6 address that the runtime requests without one.
 const IPV6_PREFIX: u8 = 64;
 /// Port of name servers; `resolv.conf` cannot name another one.
@@ -119,7 +119,7 @@ impl Cni {
             wanted,
             ns: Some(ns),
             routes: Some(Box::new(plan)),
-            patience: PATIENCE,
+            timeout: ADDRESS_TIMEOUT,
             ..record.into()
         });
         let record = attaching.await?.log();
@@ -254,7 +254,7 @@ impl Cni {
             }
             Ok(chosen)
         };
-        let taken = self.endpoints.within(PATIENCE, take).await;
+        let taken = self.endpoints.within(ADDRESS_TIMEOUT, take).await;
         if taken.is_err() {
             slot.detach(None).await?;
         }
@@ -298,7 +298,7 @@ impl Cni {
             Some(found) => found,
             None => {
                 let allocated = control.allocate(expose::OWNER, subnet, None, Lease::UntilReleased);
-                let allocated = self.endpoints.within(PATIENCE, allocated).await?;
+                let allocated = self.endpoints.within(ADDRESS_TIMEOUT, allocated).await?;
                 allocated.saved.await.map(|()| allocated.cidr)?
             }
         };

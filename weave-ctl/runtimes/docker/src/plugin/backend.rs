@@ -8,7 +8,7 @@ use weave_types::address::{Address, Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
 
 use super::{Refusal, successor};
-use crate::watcher::PATIENCE;
+use crate::watcher::ADDRESS_TIMEOUT;
 
 /// Source of addresses and interfaces.
 pub(crate) trait Backend: Clone + Send + Sync + 'static {
@@ -62,7 +62,9 @@ impl Backend for Endpoints {
 
     async fn claim(&self, cidr: Cidr) -> Result<(), Refusal> {
         let claimed = self.control().claim(ANONYMOUS, cidr, Lease::UntilReleased);
-        Ok(self.within(PATIENCE, claimed.map_err(Error::Claim)).await?)
+        Ok(self
+            .within(ADDRESS_TIMEOUT, claimed.map_err(Error::Claim))
+            .await?)
     }
 
     async fn allocate(&self, range: Cidr, docker: &str) -> Result<Cidr, Refusal> {
@@ -71,7 +73,7 @@ impl Backend for Endpoints {
             .control()
             .allocate(ANONYMOUS, range, preferred, Lease::UntilReleased);
         let saved = allocated.and_then(|allocated| allocated.saved.map_ok(move |()| allocated.cidr));
-        Ok(self.within(PATIENCE, saved).await?)
+        Ok(self.within(ADDRESS_TIMEOUT, saved).await?)
     }
 
     async fn release(&self, addr: Address) -> Result<(), Refusal> {

@@ -73,7 +73,7 @@ pub struct Running {
     plugin: Option<plugin::Running>,
 }
 
-/// Checks that Docker answers within a time limit. A slow start of Docker is no trouble that `weave status` should show.
+/// Checks that Docker answers within a time limit. A slow start of Docker is not a problem that `weave status` should show.
 async fn check_docker(api: &str, limit: Duration) -> Result<(), DockerError> {
     let answer = tokio::time::timeout(limit, crate::plugin::network::check(api)).await;
     answer.unwrap_or_else(|_| Err(DockerError::Refused("no answer".to_owned())))
@@ -215,7 +215,7 @@ impl Status {
         report
             .process
             .get_or_insert_default()
-            .trouble
+            .problems
             .extend(self.failure.clone());
         report.notices.extend(crate::notices::all());
     }

@@ -1,4 +1,4 @@
-//! Pieces: frames that carry parts of the encrypted packets of distant peers, so that these fit any path (wire.md 14.3).
+//! Fragments: frames that carry parts of the encrypted packets of indirect peers, so that these fit any path (wire.md 14.3).
 //!
 //! States of a packet: *incomplete* from offset 0 on, until it is *complete* and returned, or *discarded*
 //! because data arrived out of order or newer packets displaced it.
@@ -15,31 +15,31 @@ use super::packet::ETH_LEN;
 /// Maximum number of packets that one thread puts together at a time. A further one replaces the oldest.
 const MAX_INCOMPLETE: usize = 32;
 
-/// Header of a piece. It takes the place of an Ethernet header, with the source address zero that no container may use.
+/// Header of a fragment. It takes the place of an Ethernet header, with the source address zero that no container may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Piece {
+pub(crate) struct Fragment {
     /// Number that the sender has given the packet.
     pub(crate) id: u32,
-    /// Position of the piece in the packet, in bytes.
+    /// Position of the fragment in the packet, in bytes.
     pub(crate) offset: u16,
     /// Length of the packet, in bytes; not zero.
     pub(crate) total: u16,
 }
 
-impl Piece {
-    /// Splits a frame into header and data; `None` if it is not a piece.
+impl Fragment {
+    /// Splits a frame into header and data; `None` if it is not a fragment.
     pub(crate) fn parse(frame: &[u8]) -> Option<(Self, &[u8])> {
         let (&[a, b, c, d, e, f, 0, 0, 0, 0, 0, 0, g, h], data) = frame.split_first_chunk::<ETH_LEN>()?
         else {
             return None;
         };
-        let piece = Self {
+        let fragment = Self {
             id: u32::from_be_bytes([a, b, c, d]),
             offset: u16::from_be_bytes([e, f]),
             total: u16::from_be_bytes([g, h]),
         };
-        (usize::from(piece.offset) + data.len() <= piece.total.into() && !data.is_empty())
-            .then_some((piece, data))
+        (usize::from(fragment.offset) + data.len() <= fragment.total.into() && !data.is_empty())
+            .then_some((fragment, data))
     }
 
     pub(crate) fn header(self) -> [u8; ETH_LEN] {
@@ -50,31 +50,31 @@ impl Piece {
     }
 }
 
-/// Packets that one thread is putting together. Their pieces must arrive in order.
+/// Packets that one thread is reassembling. Their fragments must arrive in order.
 #[derive(Default)]
-pub(crate) struct Joiner(VecDeque<(PeerName, u32, Vec<u8>)>);
+pub(crate) struct Reassembler(VecDeque<(PeerName, u32, Vec<u8>)>);
 
-impl Joiner {
-    /// Adds a piece from the peer `src`, and returns the packet if that is complete.
-    pub(crate) fn add(&mut self, src: PeerName, piece: Piece, data: &[u8]) -> Option<Vec<u8>> {
+impl Reassembler {
+    /// Adds a fragment from the peer `src`, and returns the packet if that is complete.
+    pub(crate) fn add(&mut self, src: PeerName, fragment: Fragment, data: &[u8]) -> Option<Vec<u8>> {
         let earlier = self
             .0
             .iter()
-            .position(|(peer, id, _)| (*peer, *id) == (src, piece.id));
+            .position(|(peer, id, _)| (*peer, *id) == (src, fragment.id));
         let earlier = match earlier {
             Some(at) => self.0.remove(at),
             None => None,
         };
         let mut packet = earlier.map(|(.., packet)| packet).unwrap_or_default();
-        if packet.len() != usize::from(piece.offset) {
+        if packet.len() != usize::from(fragment.offset) {
             return None;
         }
         packet.extend_from_slice(data);
-        if packet.len() == usize::from(piece.total) {
+        if packet.len() == usize::from(fragment.total) {
             return Some(packet);
         }
         self.0.truncate(MAX_INCOMPLETE - 1);
-        self.0.push_front((src, piece.id, packet));
+        self.0.push_front((src, fragment.id, packet));
         None
     }
 }

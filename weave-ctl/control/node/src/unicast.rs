@@ -12,7 +12,7 @@ pub(crate) const CHANNEL: &str = "weave-ask";
 /// Maximum length of a message, in bytes.
 pub const MAX_MESSAGE: usize = 1 << 20;
 
-/// Treatment of broadcasts on the channel of a mailbox.
+/// Treatment of broadcasts on a unicast channel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Notices {
     /// They are passed on.
@@ -22,7 +22,7 @@ pub(crate) enum Notices {
 }
 
 /// Channel of messages to single peers, and of a notice to all.
-pub(crate) struct Mailbox {
+pub(crate) struct UnicastChannel {
     /// Messages that have arrived in this turn, with their senders.
     pub(crate) received: Vec<(PeerName, Vec<u8>)>,
     /// Time of the latest broadcast, which has no content.
@@ -31,7 +31,7 @@ pub(crate) struct Mailbox {
     max_message: usize,
 }
 
-impl Mailbox {
+impl UnicastChannel {
     pub(crate) fn new(max_message: usize, notices: Notices) -> Self {
         Self {
             received: Vec::new(),
@@ -44,7 +44,7 @@ impl Mailbox {
 
 type Relayed = Result<Option<GossipData>, Rejected>;
 
-impl Channel for Mailbox {
+impl Channel for UnicastChannel {
     fn limits(&self) -> Limits {
         Limits {
             message: self.max_message,

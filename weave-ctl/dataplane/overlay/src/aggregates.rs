@@ -1,4 +1,4 @@
-//! Reader of the maps in which the BPF programs count edges (control.md 9.2).
+//! Reader of the maps in which the BPF programs count aggregates (control.md 9.2).
 
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -6,46 +6,46 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use aya::maps::{Array, HashMap, MapData, RingBuf};
-use weave_common::edges::{ARMED, EdgeCounts, EdgeKey, EdgeQuota, WATCHED};
+use weave_common::aggregates::{ARMED, AggregateCounts, AggregateKey, AggregateQuota, WATCHED};
 
 use crate::fastdp::maps::open;
 
-const EDGES: &str = "EDGES";
-const QUOTAS: &str = "EDGE_QUOTAS";
-const FLAGS: &str = "EDGE_FLAGS";
-const EVENTS: &str = "EDGE_EVENTS";
+const AGGREGATES: &str = "AGGREGATES";
+const QUOTAS: &str = "AGGR_QUOTAS";
+const FLAGS: &str = "AGGR_FLAGS";
+const EVENTS: &str = "AGGR_EVENTS";
 /// Maps that the fast path and the filters of network policy share.
-pub(crate) const MAPS: [&str; 5] = [EDGES, QUOTAS, FLAGS, EVENTS, "EDGE_FLOWS"];
+pub(crate) const MAPS: [&str; 5] = [AGGREGATES, QUOTAS, FLAGS, EVENTS, "AGGR_FLOWS"];
 /// Time after which an unused entry is removed: normally, and if half of its quota is taken.
 const IDLE: (Duration, Duration) = (Duration::from_secs(120), Duration::from_secs(3));
 
-/// The programs' counts since the last [`Edges::read`].
+/// The programs' counts since the last [`Aggregates::read`].
 #[derive(Debug, Default)]
 pub struct Reading {
     /// Increase of each changed entry since the previous reading.
-    pub counted: Vec<(EdgeKey, EdgeCounts)>,
+    pub counted: Vec<(AggregateKey, AggregateCounts)>,
     /// Number of connections for which there was no room, with the interface index of their port.
     pub lost: Vec<(u32, u64)>,
 }
 
 /// Open maps.
-pub struct Edges {
-    edges: HashMap<MapData, EdgeKey, EdgeCounts>,
-    quotas: HashMap<MapData, u32, EdgeQuota>,
+pub struct Aggregates {
+    aggregates: HashMap<MapData, AggregateKey, AggregateCounts>,
+    quotas: HashMap<MapData, u32, AggregateQuota>,
     flags: Array<MapData, u32>,
     events: RingBuf<MapData>,
     /// Counts of the last reading, and the time of their last change.
-    known: BTreeMap<EdgeKey, (EdgeCounts, Instant)>,
+    known: BTreeMap<AggregateKey, (AggregateCounts, Instant)>,
 }
 
-impl Edges {
+impl Aggregates {
     /// Opens the pinned maps.
     ///
     /// # Errors
     /// Fails if the programs are not loaded. The other functions fail if the kernel refuses.
     pub fn open(bpf_dir: &Path) -> anyhow::Result<Self> {
         Ok(Self {
-            edges: open(bpf_dir, EDGES)?,
+            aggregates: open(bpf_dir, AGGREGATES)?,
             quotas: open(bpf_dir, QUOTAS)?,
             flags: open(bpf_dir, FLAGS)?,
             events: open(bpf_dir, EVENTS)?,
@@ -78,15 +78,15 @@ impl Edges {
         let now = Instant::now();
         let mut reading = Reading::default();
         let mut used = BTreeMap::<u32, u64>::new();
-        let quotas: BTreeMap<u32, EdgeQuota> = self.quotas.iter().flatten().collect();
+        let quotas: BTreeMap<u32, AggregateQuota> = self.quotas.iter().flatten().collect();
         let mut earlier = std::mem::take(&mut self.known);
-        for key in Vec::from_iter(self.edges.keys().flatten()) {
-            let Ok(counts) = self.edges.get(&key, 0) else {
+        for key in Vec::from_iter(self.aggregates.keys().flatten()) {
+            let Ok(counts) = self.aggregates.get(&key, 0) else {
                 continue;
             };
-            let (old, mut changed) = earlier.remove(&key).unwrap_or((EdgeCounts::default(), now));
+            let (old, mut changed) = earlier.remove(&key).unwrap_or((AggregateCounts::default(), now));
             if counts != old {
-                let added = EdgeCounts {
+                let added = AggregateCounts {
                     connections: counts.connections.saturating_sub(old.connections),
                     samples: counts.samples.wrapping_sub(old.samples),
                     accepted: counts.accepted.wrapping_sub(old.accepted),
@@ -102,14 +102,14 @@ impl Edges {
                 self.known.insert(key, (counts, changed));
                 *used.entry(key.quota()).or_default() += 1;
             } else {
-                self.edges.remove(&key)?;
+                self.aggregates.remove(&key)?;
             }
         }
         for (index, earlier) in quotas {
             let used = used.get(&index).copied().unwrap_or(0);
             if (earlier.used, earlier.lost) != (used, 0) {
                 let lost = self.quotas.get(&index, 0)?.lost;
-                self.quotas.insert(index, EdgeQuota { used, lost: 0 }, 0)?;
+                self.quotas.insert(index, AggregateQuota { used, lost: 0 }, 0)?;
                 reading.lost.extend((lost > 0).then_some((index >> 8, lost)));
             } else if used == 0 {
                 self.quotas.remove(&index)?;

@@ -13,7 +13,9 @@ use aya_ebpf::helpers::generated::bpf_jiffies64;
 use aya_ebpf::macros::btf_map;
 use aya_ebpf::programs::TcContext;
 use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
-use weave_common::edges::{ARMED, EdgeCounts, EdgeKey, EdgeQuota, MAX_EDGES, MAX_QUOTAS, WATCHED};
+use weave_common::aggregates::{
+    ARMED, AggregateCounts, AggregateKey, AggregateQuota, MAX_AGGREGATES, MAX_QUOTAS, WATCHED,
+};
 use weave_common::ipv4_mapped;
 use weave_common::policy::{Direction, FIRST_CLIENT_PORT, ICMP, ICMPV6, SCTP, TCP, UDP};
 
@@ -31,40 +33,41 @@ const SAMPLE: u32 = 1024;
 const SILENCE: u32 = 32 * SAMPLE;
 
 #[btf_map]
-pub static EDGES: HashMap<EdgeKey, EdgeCounts, { MAX_EDGES as usize }, ON_DEMAND> = HashMap::new();
+pub static AGGREGATES: HashMap<AggregateKey, AggregateCounts, { MAX_AGGREGATES as usize }, ON_DEMAND> =
+    HashMap::new();
 
 #[btf_map]
-pub static EDGE_QUOTAS: HashMap<u32, EdgeQuota, { MAX_QUOTAS as usize }, ON_DEMAND> = HashMap::new();
+pub static AGGR_QUOTAS: HashMap<u32, AggregateQuota, { MAX_QUOTAS as usize }, ON_DEMAND> = HashMap::new();
 
 /// [`WATCHED`] and [`ARMED`].
 #[btf_map]
-pub static EDGE_FLAGS: Array<u32, 2> = Array::new();
+pub static AGGR_FLAGS: Array<u32, 2> = Array::new();
 
 /// Wakes the daemon for a new connection, so that it finds the names before a container ends.
 #[btf_map]
-pub static EDGE_EVENTS: RingBuf<u32, 65536> = RingBuf::new();
+pub static AGGR_EVENTS: RingBuf<u32, 65536> = RingBuf::new();
 
 /// Recent flows, by their hash. The upper half of a value is more of the hash, the lower half the tick of the last sample.
 #[btf_map]
-pub static EDGE_FLOWS: Array<u64, { 1 << SLOT_BITS }> = Array::new();
+pub static AGGR_FLOWS: Array<u64, { 1 << SLOT_BITS }> = Array::new();
 
 /// Counts a frame that passes a container's port in a direction, or is denied there.
 #[inline(always)]
 pub fn count(ctx: &TcContext, port: u32, direction: Direction, is_denied: bool) {
     // SAFETY: a call within BPF, with the context of this program.
     core::hint::black_box(unsafe {
-        count_edge(ctx.skb.skb, port, direction as u32 | u32::from(is_denied) << 1)
+        count_aggregate(ctx.skb.skb, port, direction as u32 | u32::from(is_denied) << 1)
     });
 }
 
-/// `flags` are those of [`EdgeKey`], as if the frame's sender were the client. The function is global, so that the verifier
+/// `flags` are those of [`AggregateKey`], as if the frame's sender were the client. The function is global, so that the verifier
 /// checks it once.
 ///
 /// # Safety
 /// `skb` is the context of the running program.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub unsafe extern "C" fn count_edge(skb: *mut __sk_buff, port: u32, flags: u32) -> u32 {
+pub unsafe extern "C" fn count_aggregate(skb: *mut __sk_buff, port: u32, flags: u32) -> u32 {
     let ctx = TcContext::new(skb);
     (is_sampled(&ctx, port, flags as u8) != Some(true) && observe(&ctx, port, flags as u8).is_some()).into()
 }
@@ -80,7 +83,7 @@ fn is_sampled(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<bool> {
         return None;
     }
     // A later fragment has no ports, and is not counted whatever the result is.
-    let (remote, ports) = match flags & EdgeKey::OUTBOUND {
+    let (remote, ports) = match flags & AggregateKey::OUTBOUND {
         0 => (
             word::<u32, _>(frame, ETH_LEN + 12),
             word::<u32, _>(frame, PORTS).rotate_left(16),
@@ -91,7 +94,7 @@ fn is_sampled(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<bool> {
     Some(recent.age < SAMPLE && !is_watched()?)
 }
 
-/// Slot of a flow in `EDGE_FLOWS`.
+/// Slot of a flow in `AGGR_FLOWS`.
 struct Recent {
     slot: *mut u64,
     /// Value for a sample at this moment.
@@ -108,7 +111,7 @@ impl Recent {
         let rest = u64::from(ports) << 32
             | u64::from(ifindex << 10 | u32::from(protocol) << 2 | u32::from(flags >> 1));
         let hash = mix(mix(remote).rotate_left(32) ^ rest);
-        let slot = EDGE_FLOWS.get_ptr_mut((hash >> (64 - SLOT_BITS)) as u32)?;
+        let slot = AGGR_FLOWS.get_ptr_mut((hash >> (64 - SLOT_BITS)) as u32)?;
         // SAFETY: a plain helper call, and an aligned integer of a map, which all CPUs read and write as a whole.
         let (now, found) = unsafe { (bpf_jiffies64() as u32, slot.read_volatile()) };
         let renewed = hash >> 17 << 32 | u64::from(now);
@@ -124,12 +127,12 @@ impl Recent {
 #[inline(always)]
 fn is_watched() -> Option<bool> {
     // SAFETY: an aligned integer of a map.
-    Some(unsafe { EDGE_FLAGS.get_ptr(WATCHED)?.read_volatile() } != 0)
+    Some(unsafe { AGGR_FLAGS.get_ptr(WATCHED)?.read_volatile() } != 0)
 }
 
 #[inline(always)]
 fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
-    let is_sent = flags & EdgeKey::OUTBOUND != 0;
+    let is_sent = flags & AggregateKey::OUTBOUND != 0;
     let (protocol, remote, at) = match protocol(ctx) {
         ETH_P_IP => {
             let [first, fragment, third, source, destination] = read::<[u32; 5]>(ctx, ETH_LEN)?;
@@ -178,7 +181,7 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
     } else {
         0
     };
-    // A reset shows no use of an edge, and anybody can provoke one.
+    // A reset shows no use of an aggregate, and anybody can provoke one.
     if tcp & RST != 0 {
         return None;
     }
@@ -198,20 +201,20 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
         return None;
     }
     let is_syn = tcp & (SYN | ACK) == SYN;
-    // A flow without a handshake is new unless it answers a known edge. An echo reply is never new.
+    // A flow without a handshake is new unless it answers a known aggregate. An echo reply is never new.
     let mut is_new = is_syn || protocol != TCP && age >= SILENCE && (from != 0 || to == 0);
-    let mut key = EdgeKey {
+    let mut key = AggregateKey {
         remote,
         ifindex,
         port: to,
         protocol,
         flags,
     };
-    let mut counts = EDGES.get_ptr_mut(&key);
+    let mut counts = AGGREGATES.get_ptr_mut(&key);
     if counts.is_none() && !is_syn {
         key.port = from;
-        key.flags = flags ^ EdgeKey::OUTBOUND;
-        counts = EDGES.get_ptr_mut(&key);
+        key.flags = flags ^ AggregateKey::OUTBOUND;
+        counts = AGGREGATES.get_ptr_mut(&key);
         is_new &= counts.is_none();
         if is_new || to <= from {
             key.port = to;
@@ -222,8 +225,10 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
         Some(counts) => counts,
         // The flow may be older than the entries. Its server is taken to have the lower port, if either has a low one. Only
         // the container's own packets show that it takes part.
-        None if is_new || flags == EdgeKey::OUTBOUND && tcp & SYN == 0 && key.port < FIRST_CLIENT_PORT => {
-            add_edge(&key, is_new)?
+        None if is_new
+            || flags == AggregateKey::OUTBOUND && tcp & SYN == 0 && key.port < FIRST_CLIENT_PORT =>
+        {
+            add_aggregate(&key, is_new)?
         }
         None => return None,
     };
@@ -239,10 +244,10 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
         } else {
             (*counts).samples = (*counts).samples.wrapping_add(1);
         }
-        let armed = EDGE_FLAGS.get_ptr_mut(ARMED)?;
+        let armed = AGGR_FLAGS.get_ptr_mut(ARMED)?;
         if (is_new || (*counts).connections == 0 && (*counts).samples == 1) && armed.read_volatile() != 0 {
             armed.write_volatile(0);
-            let _ = EDGE_EVENTS.output(&ifindex, 0);
+            let _ = AGGR_EVENTS.output(&ifindex, 0);
         }
     }
     Some(())
@@ -250,29 +255,29 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
 
 /// Creates an entry, or counts a new connection as lost.
 #[inline(always)]
-fn add_edge(key: &EdgeKey, is_new: bool) -> Option<*mut EdgeCounts> {
+fn add_aggregate(key: &AggregateKey, is_new: bool) -> Option<*mut AggregateCounts> {
     let index = key.quota();
     let zeros = [0u64; 3];
-    let _ = EDGE_QUOTAS.insert(
+    let _ = AGGR_QUOTAS.insert(
         &index,
-        bytemuck::cast_ref::<_, EdgeQuota>(zeros.first_chunk::<2>()?),
+        bytemuck::cast_ref::<_, AggregateQuota>(zeros.first_chunk::<2>()?),
         BPF_NOEXIST.into(),
     );
-    let quota = EDGE_QUOTAS.get_ptr_mut(&index)?;
+    let quota = AGGR_QUOTAS.get_ptr_mut(&index)?;
     // SAFETY: the fields are integers of a map's value.
     unsafe {
         if (*quota).used < key.limit()
-            && EDGES
+            && AGGREGATES
                 .insert(
                     key,
-                    bytemuck::cast_ref::<_, EdgeCounts>(&zeros),
+                    bytemuck::cast_ref::<_, AggregateCounts>(&zeros),
                     BPF_NOEXIST.into(),
                 )
                 .is_ok()
         {
             add(&raw mut (*quota).used, 1);
         }
-        let counts = EDGES.get_ptr_mut(key);
+        let counts = AGGREGATES.get_ptr_mut(key);
         if counts.is_none() && is_new {
             add(&raw mut (*quota).lost, 1);
         }

@@ -1,4 +1,4 @@
-//! Proof that sleeve delivers, for as long as it carries frames. The tests are those of the path MTU, which every peer
+//! Liveness check of sleeve, for as long as it carries frames. The tests are those of the path MTU, which every peer
 //! acknowledges over TCP (wire.md 6.7). Pure state machine.
 //!
 //! # States
@@ -22,7 +22,7 @@ const MAX_UNANSWERED: u8 = 7;
 
 /// Tests of one path.
 #[derive(Debug, Default)]
-pub(crate) struct Proof {
+pub(crate) struct LivenessCheck {
     /// Length of the longest packet of a container on this path, in bytes.
     pub(crate) mtu: u16,
     unanswered: u8,
@@ -32,7 +32,7 @@ pub(crate) struct Proof {
     due: Option<Now>,
 }
 
-impl Proof {
+impl LivenessCheck {
     pub(crate) fn has_failed(&self) -> bool {
         self.unanswered >= MAX_UNANSWERED
     }
@@ -42,7 +42,7 @@ impl Proof {
         self.unanswered > MAX_UNANSWERED + 1
     }
 
-    /// Time at which [`Proof::tick`] is due.
+    /// Time at which [`LivenessCheck::tick`] is due.
     pub(crate) fn next_deadline(&self) -> Option<Now> {
         self.due
     }
@@ -52,8 +52,8 @@ impl Proof {
         self.due.get_or_insert(now);
     }
 
-    /// Takes the path for failed until a test has arrived: what has broken the fast path may have broken it too.
-    pub(crate) fn doubt(&mut self, now: Now) {
+    /// Treats the path as failed until a test has arrived: what has broken the fast path may have broken it too.
+    pub(crate) fn mark_suspect(&mut self, now: Now) {
         self.unanswered = MAX_UNANSWERED;
         self.due = Some(now);
     }
@@ -66,7 +66,7 @@ impl Proof {
     }
 
     /// Returns whether a test has been missed, so that a router may have given this host another address.
-    pub(crate) fn is_in_doubt(&self) -> bool {
+    pub(crate) fn is_suspect(&self) -> bool {
         self.unanswered > 1
     }
 
@@ -92,29 +92,29 @@ mod tests {
 
     #[test]
     fn a_path_is_tested_while_it_has_traffic_or_has_failed() {
-        let mut proof = Proof {
+        let mut liveness = LivenessCheck {
             mtu: 1400,
-            ..Proof::default()
+            ..LivenessCheck::default()
         };
-        let run = |proof: &mut Proof| {
-            let now = proof.next_deadline()?;
-            proof.tick(now, true).then_some(now)
+        let run = |liveness: &mut LivenessCheck| {
+            let now = liveness.next_deadline()?;
+            liveness.tick(now, true).then_some(now)
         };
-        assert_eq!(run(&mut proof), None);
-        proof.on_traffic(Now::ZERO);
+        assert_eq!(run(&mut liveness), None);
+        liveness.on_traffic(Now::ZERO);
         let mut last = None;
         for _ in 0..10 {
-            if let Some(now) = run(&mut proof)
-                && proof.has_failed()
+            if let Some(now) = run(&mut liveness)
+                && liveness.has_failed()
             {
                 last = Some(now);
                 break;
             }
         }
         assert_eq!(last, Some(Duration::from_millis(1800)));
-        proof.on_acknowledged(1399);
-        assert!(proof.has_failed() && run(&mut proof).is_some());
-        proof.on_acknowledged(1400);
-        assert!(!proof.has_failed() && run(&mut proof).is_none() && proof.next_deadline().is_none());
+        liveness.on_acknowledged(1399);
+        assert!(liveness.has_failed() && run(&mut liveness).is_some());
+        liveness.on_acknowledged(1400);
+        assert!(!liveness.has_failed() && run(&mut liveness).is_none() && liveness.next_deadline().is_none());
     }
 }

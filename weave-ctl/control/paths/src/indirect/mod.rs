@@ -1,5 +1,5 @@
-//! Paths to *distant peers*: those that the mesh reaches only through others (wire.md 14). Each has a *session*, whose key no
-//! relay knows. Its sleeve packets travel in pieces through the relays until a direct path has been proved. No I/O.
+//! Paths to *indirect peers*: those that the mesh reaches only through others (wire.md 14). Each has a *session*, whose key no
+//! relay knows. Its sleeve packets travel in fragments through the relays until a direct path has been validated. No I/O.
 //!
 //! # States
 //! A session is *offered* by one end and *answered* by the other. It becomes *current* when the answer or its
@@ -10,7 +10,7 @@
 //! - Of two offers that cross, that of the lower peer name counts.
 
 mod direct;
-pub(crate) mod locator;
+pub(crate) mod gatherer;
 pub mod message;
 mod session;
 #[cfg(test)]
@@ -29,8 +29,8 @@ use weave_types::Now;
 use weave_types::name::PeerName;
 
 use self::direct::{Action, Direct, Purpose};
-use self::locator::{Locator, Sighting};
-use self::message::{Message, Nat, Public, Terms};
+use self::gatherer::{CandidateGatherer, ReflexiveAddress};
+use self::message::{Message, Nat, Public, SessionParams};
 use self::session::{Role, Session};
 use crate::sleeve::{PathEvent, Probe};
 use crate::{PathCommand, PathOutput, SleeveCommand};
@@ -43,14 +43,14 @@ const LINGER: Duration = Duration::from_secs(30);
 const RETRY: Duration = Duration::from_millis(250);
 const MAX_DOUBLINGS: u32 = 5;
 /// Limit for probes to one IP address from which none is answered, whoever has named it.
-const UNPROVED: Rate = Rate {
+const UNVALIDATED: Rate = Rate {
     burst: 16,
     every: Duration::from_secs(4),
 };
 
-/// Path to a distant peer, for the report.
+/// Path to an indirect peer, for the report.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DistantStatus {
+pub struct IndirectStatus {
     /// Address of the direct path, or the reason why frames are relayed.
     pub direct: Result<SocketAddr, &'static str>,
     /// Overlay MTU of the pair, in bytes; `None` without a session.
@@ -70,19 +70,19 @@ struct Peer {
     offer: Option<KeyPair>,
     /// Time at which the offer or answer is repeated, and the number of repetitions so far.
     retry: Option<(Now, u32)>,
-    /// Time at which all this is forgotten; `None` while the peer is distant.
+    /// Time at which all this is forgotten; `None` while the peer is indirect.
     expires: Option<Now>,
     direct: Direct,
     /// Time under which the peer is listed in the queue of timers.
     deadline: Option<Now>,
 }
 
-/// Paths to all distant peers.
-pub(crate) struct Distant {
+/// Paths to all indirect peers.
+pub(crate) struct Indirect {
     name: PeerName,
-    /// Terms of this host, but for the key.
-    pub(crate) terms: Terms,
-    pub(crate) locator: Locator,
+    /// This host's session parameters, except for the key.
+    pub(crate) params: SessionParams,
+    pub(crate) gatherer: CandidateGatherer,
     secrets: SecretSource,
     peers: BTreeMap<PeerName, Peer>,
     /// Next deadline of each peer that has one.
@@ -90,35 +90,35 @@ pub(crate) struct Distant {
     sessions: BTreeMap<ConnId, PeerName>,
     last_session: ConnId,
     /// Probes without a reply, by destination.
-    unproved: BTreeMap<IpAddr, TokenBucket>,
+    unvalidated: BTreeMap<IpAddr, TokenBucket>,
     /// Whether a session has begun or ended, so that the tables have to be computed.
     pub(crate) is_changed: bool,
     pub(crate) out: Vec<PathOutput>,
 }
 
-impl Distant {
+impl Indirect {
     /// `secrets` provides keys and tokens. `is_hidden`: see [`Nat::Hidden`].
     pub(crate) fn new(config: &crate::Config, secrets: SecretSource, is_hidden: bool) -> Self {
         let mtu = u16::try_from(config.mtu.bytes()).unwrap_or(u16::MAX);
         Self {
             name: config.name,
-            terms: Terms {
+            params: SessionParams {
                 key: Hex([0; 32]),
                 uid: 0,
                 aes: config.has_aes,
                 mtu,
             },
-            locator: Locator {
+            gatherer: CandidateGatherer {
                 port: config.port,
                 is_hidden,
-                ..Locator::default()
+                ..CandidateGatherer::default()
             },
             secrets,
             peers: BTreeMap::new(),
             timers: BTreeSet::new(),
             sessions: BTreeMap::new(),
             last_session: FIRST_SESSION,
-            unproved: BTreeMap::new(),
+            unvalidated: BTreeMap::new(),
             is_changed: false,
             out: Vec::new(),
         }
@@ -143,7 +143,7 @@ impl Distant {
             .is_some_and(|session| session.theirs.uid == uid)
     }
 
-    pub(crate) fn status(&self, now: Now, name: PeerName) -> DistantStatus {
+    pub(crate) fn status(&self, now: Now, name: PeerName) -> IndirectStatus {
         let mtu = self.session(name).map(|(_, mtu)| mtu);
         let peer = if mtu.is_some() {
             self.peers.get(&name)
@@ -156,31 +156,35 @@ impl Distant {
                 .path()
                 .map(|path| path.address)
                 .ok_or(match direct.failure() {
-                    Some(theirs) => self.locator.nat().explain(theirs),
-                    None if self.locator.is_hidden => Nat::Hidden.explain(Nat::None),
-                    None if direct.is_active(now) => "a direct path is being sought",
-                    None => "no traffic; the first packet starts the search for a direct path",
+                    Some(theirs) => self.gatherer.nat().explain(theirs),
+                    None if self.gatherer.is_hidden => Nat::Hidden.explain(Nat::None),
+                    None if direct.is_active(now) => "hole punching is in progress",
+                    None => "no traffic; the first packet starts hole punching",
                 }),
         };
-        DistantStatus { direct, mtu }
+        IndirectStatus { direct, mtu }
     }
 
-    /// Replaces what the neighbours have found out. A new public address ends the pauses between searches.
-    pub(crate) fn set_sightings(&mut self, now: Now, sightings: Vec<Sighting>) {
-        let before = BTreeSet::from_iter(self.locator.translated().map(|seen| seen.ip()));
-        self.locator.sightings = sightings;
-        if self.locator.translated().any(|seen| !before.contains(&seen.ip())) {
+    /// Replaces what the neighbours have found out. A new public address ends the pauses between attempts.
+    pub(crate) fn set_reflexive_addresses(&mut self, now: Now, reflexive_addresses: Vec<ReflexiveAddress>) {
+        let before = BTreeSet::from_iter(self.gatherer.translated().map(|mapped| mapped.ip()));
+        self.gatherer.reflexive_addresses = reflexive_addresses;
+        if self
+            .gatherer
+            .translated()
+            .any(|mapped| !before.contains(&mapped.ip()))
+        {
             for name in Vec::from_iter(self.peers.keys().copied()) {
                 self.drive(now, name, |direct| direct.resume(now));
             }
         }
     }
 
-    /// Sets the distant peers, and offers a session to those without one.
-    pub(crate) fn set_peers(&mut self, now: Now, distant: &BTreeSet<PeerName>) {
-        for name in Vec::from_iter(self.peers.keys().chain(distant).copied()) {
+    /// Sets the indirect peers, and offers a session to those without one.
+    pub(crate) fn set_peers(&mut self, now: Now, indirect: &BTreeSet<PeerName>) {
+        for name in Vec::from_iter(self.peers.keys().chain(indirect).copied()) {
             let peer = self.peers.entry(name).or_insert_with(|| Peer::new(now, None));
-            peer.expires = (!distant.contains(&name)).then(|| peer.expires.unwrap_or(now + LINGER));
+            peer.expires = (!indirect.contains(&name)).then(|| peer.expires.unwrap_or(now + LINGER));
             if peer.expires.is_none() && peer.current.is_none() && peer.retry.is_none() {
                 self.offer(now, name, 0);
             }
@@ -250,7 +254,7 @@ impl Distant {
                 match &peer.answered {
                     Some(Session { ours, theirs, .. }) if count < MAX_DOUBLINGS => {
                         self.out
-                            .push(PathOutput::Mail(name, Message::Answer(theirs.key, *ours)));
+                            .push(PathOutput::Unicast(name, Message::Answer(theirs.key, *ours)));
                         peer.wait(now, count + 1);
                         self.schedule(name);
                     }
@@ -278,9 +282,9 @@ impl Distant {
             .offer
             .get_or_insert_with(|| KeyPair::generate(&mut self.secrets))
             .public());
-        self.out.push(PathOutput::Mail(
+        self.out.push(PathOutput::Unicast(
             name,
-            Message::Offer(Terms { key, ..self.terms }),
+            Message::Offer(SessionParams { key, ..self.params }),
         ));
         peer.wait(now, count);
         self.schedule(name);
@@ -311,8 +315,10 @@ impl Distant {
                 else {
                     return self.schedule(name);
                 };
-                self.out
-                    .push(PathOutput::Mail(name, Message::Answer(theirs.key, session.ours)));
+                self.out.push(PathOutput::Unicast(
+                    name,
+                    Message::Answer(theirs.key, session.ours),
+                ));
                 peer.offer = None;
                 peer.wait(now, 0);
                 let replaced = peer.answered.replace(session);
@@ -329,31 +335,31 @@ impl Distant {
                     .is_some_and(|peer| has_their(&peer.current, theirs.key))
                 {
                     self.out
-                        .push(PathOutput::Mail(name, Message::Confirm(theirs.key)));
+                        .push(PathOutput::Unicast(name, Message::Confirm(theirs.key)));
                 }
             }
             Message::Confirm(ours) => {
                 let session = peer.answered.take_if(|session| session.ours.key == ours);
                 self.adopt(now, name, session);
             }
-            Message::Candidates(turn, mut theirs) => {
-                theirs.addresses.retain(|one| self.locator.may_probe(one));
+            Message::Candidates(step, mut theirs) => {
+                theirs.addresses.retain(|one| self.gatherer.may_probe(one));
                 let actions = peer
                     .direct
-                    .on_candidates(now, turn, &theirs, || self.secrets.number());
+                    .on_candidates(now, step, &theirs, || self.secrets.number());
                 self.drive(now, name, |_| actions);
             }
         }
         self.schedule(name);
     }
 
-    /// Derives a session, from which sleeve then accepts packets. Returns `None` if the peer's terms are of no use.
-    fn open(&mut self, name: PeerName, pair: &KeyPair, theirs: Terms, role: Role) -> Option<Session> {
+    /// Derives a session, from which sleeve then accepts packets. Returns `None` if the peer's parameters are unusable.
+    fn open(&mut self, name: PeerName, pair: &KeyPair, theirs: SessionParams, role: Role) -> Option<Session> {
         let key = Hex(pair.public());
         self.last_session += 1;
         let session = Session {
             conn: self.last_session,
-            ours: Terms { key, ..self.terms },
+            ours: SessionParams { key, ..self.params },
             theirs,
         };
         let connection = session.connection(name, pair, role)?;
@@ -390,7 +396,7 @@ impl Distant {
 
     /// Handles an event of sleeve in a session.
     pub(crate) fn on_sleeve(&mut self, now: Now, conn: ConnId, event: PathEvent) {
-        if self.locator.is_hidden {
+        if self.gatherer.is_hidden {
             return;
         }
         let Some(&name) = self.sessions.get(&conn) else {
@@ -411,13 +417,13 @@ impl Distant {
                 self.drive(now, name, |direct| direct.on_probe(now, from, token));
             }
             PathEvent::Probe(Probe { token, .. }, _) => {
-                if let Some((proved, actions)) = self
+                if let Some((validated, actions)) = self
                     .peers
                     .get_mut(&name)
                     .and_then(|peer| peer.direct.on_reply(now, token))
                 {
                     // Many hosts may share this address, and only one that receives there knows the token.
-                    self.unproved.remove(&proved.ip());
+                    self.unvalidated.remove(&validated.ip());
                     self.drive(now, name, |_| actions);
                 }
             }
@@ -425,7 +431,7 @@ impl Distant {
         }
     }
 
-    /// Passes an event to the search for a direct path, and carries out its actions.
+    /// Passes an event to hole punching, and carries out its actions.
     fn drive(&mut self, now: Now, name: PeerName, event: impl FnOnce(&mut Direct) -> Vec<Action>) {
         let Some(peer) = self.peers.get_mut(&name) else {
             return;
@@ -442,31 +448,31 @@ impl Distant {
         };
         for action in actions {
             match action {
-                Action::Tell(turn) => {
-                    let message = Message::Candidates(turn, self.locator.location());
-                    self.out.push(PathOutput::Mail(name, message));
+                Action::Tell(step) => {
+                    let message = Message::Candidates(step, self.gatherer.candidates());
+                    self.out.push(PathOutput::Unicast(name, message));
                 }
                 Action::Changed => self.sleeve(SleeveCommand::Update(conn, state)),
-                Action::Probe(to, _, Purpose::Open | Purpose::Search)
-                    if !self.count_unproved(now, to.ip()) => {}
+                Action::Probe(to, _, Purpose::Open | Purpose::Punch)
+                    if !self.count_unvalidated(now, to.ip()) => {}
                 Action::Probe(to, token, purpose) => {
                     let probe = Probe::request(token, if purpose == Purpose::Measure { mtu } else { 0 });
-                    let ttl = (purpose == Purpose::Open).then(|| self.locator.low_ttl());
+                    let ttl = (purpose == Purpose::Open).then(|| self.gatherer.low_ttl());
                     self.sleeve(SleeveCommand::Probe(conn, to, probe, ttl));
                 }
             }
         }
     }
 
-    /// Counts a probe to an address that nobody has proved, and returns whether it may be sent.
-    fn count_unproved(&mut self, now: Now, to: IpAddr) -> bool {
-        if !self.unproved.contains_key(&to) {
-            self.unproved.retain(|_, bucket| !bucket.is_full(now));
+    /// Counts a probe to an address that is not validated, and returns whether it may be sent.
+    fn count_unvalidated(&mut self, now: Now, to: IpAddr) -> bool {
+        if !self.unvalidated.contains_key(&to) {
+            self.unvalidated.retain(|_, bucket| !bucket.is_full(now));
         }
-        self.unproved
+        self.unvalidated
             .entry(to)
             .or_insert(TokenBucket::new(now))
-            .take(now, UNPROVED)
+            .take(now, UNVALIDATED)
     }
 }
 

@@ -1,7 +1,7 @@
-//! Search for a direct path to one distant peer, and its upkeep (wire.md 14.4). Pure state machine.
+//! Hole punching for a direct path to one indirect peer, and its keepalives (wire.md 14.4). Pure state machine.
 //!
 //! # States
-//! The search is *idle* until there is traffic, *calling* until the peer sends its candidates, and then
+//! Hole punching is *idle* until there is traffic, *calling* until the peer sends its candidates, and then
 //! *probing* for `ROUNDS` rounds. It ends with a *validated* path, or is *paused*, for longer after each
 //! failure. A path is dropped after `MAX_UNANSWERED` missed probes, or after `IDLE` without traffic.
 //!
@@ -15,13 +15,13 @@ use std::time::Duration;
 use weave_mesh::token_bucket::{Rate, TokenBucket};
 use weave_types::Now;
 
-use super::message::{Location, Nat, Turn};
+use super::message::{Candidates, Nat, PunchStep};
 
 /// Maximum number of addresses that a host announces. Two more are learnt from its probes.
 pub(crate) const MAX_CANDIDATES: usize = 8;
-/// Number of probes to each candidate in one search.
+/// Number of probes to each candidate in one attempt.
 const ROUNDS: u8 = 4;
-/// Interval between probes in a search, and on a path that is in use or in doubt.
+/// Interval between probes in an attempt, and on a path that is in use or suspect.
 const QUICK: Duration = Duration::from_millis(300);
 /// Interval between probes on a path without traffic. Routers forget a mapping after 30 s or more.
 const KEEPALIVE: Duration = Duration::from_secs(10);
@@ -29,7 +29,7 @@ const KEEPALIVE: Duration = Duration::from_secs(10);
 const MAX_UNANSWERED: u8 = 4;
 /// Time without traffic after which a path is closed.
 const IDLE: Duration = Duration::from_secs(120);
-/// Pause after the first search that fails, and the longest one. A probe that arrives too early occupies the port in a Linux
+/// Pause after the first attempt that fails, and the longest one. A probe that arrives too early occupies the port in a Linux
 /// router for 30 s, and each further one would prolong that.
 const PAUSES: [Duration; 2] = [Duration::from_secs(35), Duration::from_secs(280)];
 /// Interval between calls that get no answer.
@@ -44,7 +44,7 @@ const MESSAGES: Rate = Rate {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Action {
     /// Send this host's candidates.
-    Tell(Turn),
+    Tell(PunchStep),
     /// Send a probe with this token.
     Probe(SocketAddr, u64, Purpose),
     /// [`Direct::path`] may have changed. The next frame has to be reported.
@@ -56,11 +56,11 @@ pub(crate) enum Action {
 pub(crate) enum Purpose {
     /// To open this host's routers; it has a low TTL.
     Open,
-    /// To test an address that the peer has not proved.
-    Search,
+    /// To test an address that is not validated yet.
+    Punch,
     /// To test the path in use.
     Keep,
-    /// To test whether that path carries packets of full size. The lowest bit of the token is set.
+    /// To test whether that path carries full-size packets. The lowest bit of the token is set.
     Measure,
 }
 
@@ -91,20 +91,20 @@ pub(crate) struct ValidatedPath {
     pub(crate) carries_full_size: bool,
 }
 
-/// State of the search.
+/// State of hole punching.
 #[derive(Debug)]
 pub(crate) struct Direct {
     /// The best come first.
     candidates: Vec<Candidate>,
     path: Option<Path>,
-    /// Remaining rounds of the search.
+    /// Remaining rounds of the attempt.
     rounds: u8,
     due: Option<Now>,
     /// Time of the latest frame or call.
     active_at: Option<Now>,
     /// Time before which this host does not call.
     paused_until: Now,
-    /// Number of searches in a row that have failed.
+    /// Number of attempts in a row that have failed.
     failures: u32,
     theirs: Option<Nat>,
     messages: TokenBucket,
@@ -125,7 +125,7 @@ impl Direct {
         }
     }
 
-    /// Returns the proved address, and whether packets of full size reach it.
+    /// Returns the validated address, and whether full-size packets reach it.
     pub(crate) fn path(&self) -> Option<ValidatedPath> {
         let path = self.path.as_ref()?;
         Some(ValidatedPath {
@@ -134,7 +134,7 @@ impl Direct {
         })
     }
 
-    /// Returns what the peer has said about its place, if the latest search has failed.
+    /// Returns the peer's kind of NAT, if the latest attempt has failed.
     pub(crate) fn failure(&self) -> Option<Nat> {
         if self.failures > 0 { self.theirs } else { None }
     }
@@ -151,7 +151,7 @@ impl Direct {
         self.due = Some(self.due.map_or(at, |due| due.min(at)));
     }
 
-    /// Allows a new search at once, because this host has another address.
+    /// Allows a new attempt at once, because this host has another address.
     pub(crate) fn resume(&mut self, now: Now) -> Vec<Action> {
         self.paused_until = now;
         self.failures = 0;
@@ -169,15 +169,15 @@ impl Direct {
         let calls = self.paused_until <= now;
         self.paused_until = if calls { now + RECALL } else { self.paused_until };
         self.wake(self.paused_until);
-        Vec::from_iter(calls.then_some(Action::Tell(Turn::Call)))
+        Vec::from_iter(calls.then_some(Action::Tell(PunchStep::Call)))
     }
 
     /// Handles the peer's candidates. `random` returns secret numbers.
     pub(crate) fn on_candidates(
         &mut self,
         now: Now,
-        turn: Turn,
-        theirs: &Location,
+        step: PunchStep,
+        theirs: &Candidates,
         mut random: impl FnMut() -> u64,
     ) -> Vec<Action> {
         if !self.messages.take(now, MESSAGES) {
@@ -193,20 +193,20 @@ impl Direct {
         }
         self.theirs = Some(theirs.nat);
         self.active_at = Some(now);
-        if turn == Turn::Call {
+        if step == PunchStep::Call {
             return self
                 .probes(Purpose::Open)
-                .chain([Action::Tell(Turn::Ready)])
+                .chain([Action::Tell(PunchStep::Ready)])
                 .collect();
         }
-        let is_searching = std::mem::replace(&mut self.rounds, ROUNDS) > 0;
+        let is_punching = std::mem::replace(&mut self.rounds, ROUNDS) > 0;
         self.wake(now + QUICK);
         let mut actions = Vec::new();
-        if !is_searching {
-            actions.extend(self.probes(Purpose::Search));
+        if !is_punching {
+            actions.extend(self.probes(Purpose::Punch));
         }
-        if turn == Turn::Ready {
-            actions.push(Action::Tell(Turn::Go));
+        if step == PunchStep::Ready {
+            actions.push(Action::Tell(PunchStep::Go));
         }
         actions
     }
@@ -220,7 +220,7 @@ impl Direct {
         better.map(move |one| Action::Probe(one.address, one.token, purpose))
     }
 
-    /// Returns the address in use, unless it is in doubt.
+    /// Returns the address in use, unless it is suspect.
     fn sound_path(&self) -> Option<SocketAddr> {
         self.path
             .as_ref()
@@ -242,10 +242,10 @@ impl Direct {
             self.candidates.truncate(MAX_CANDIDATES + 1);
             self.candidates.push(to);
         }
-        vec![Action::Probe(address, to.token, Purpose::Search)]
+        vec![Action::Probe(address, to.token, Purpose::Punch)]
     }
 
-    /// Handles a reply. Returns the address that it proves, and the actions.
+    /// Handles a reply. Returns the address that it validates, and the actions.
     pub(crate) fn on_reply(&mut self, now: Now, token: u64) -> Option<(SocketAddr, Vec<Action>)> {
         let before = self.path();
         if let Some(path) = self.path.as_mut().filter(|path| path.to.token == token & !1) {
@@ -297,7 +297,7 @@ impl Direct {
         }
         self.rounds = self.rounds.saturating_sub(1);
         if self.rounds > 0 {
-            actions.extend(self.probes(Purpose::Search));
+            actions.extend(self.probes(Purpose::Punch));
             self.wake(now + QUICK);
         }
         self.path

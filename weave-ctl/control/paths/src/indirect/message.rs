@@ -1,4 +1,4 @@
-//! Messages between distant peers (wire.md 14.2, 14.4). They travel as gossip unicasts, in JSON.
+//! Messages between indirect peers (wire.md 14.2, 14.4). They travel as gossip unicasts, in JSON.
 
 use std::net::SocketAddr;
 
@@ -8,23 +8,23 @@ use weave_membership::roster::Hex;
 /// Public X25519 key, made for one session.
 pub(crate) type Public = Hex<32>;
 
-/// Message to a distant peer.
+/// Message to an indirect peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Message {
     /// Proposes a session.
-    Offer(Terms),
+    Offer(SessionParams),
     /// Accepts the offer with this key. The sender can decrypt.
-    Answer(Public, Terms),
+    Answer(Public, SessionParams),
     /// Confirms the answer with this key. The sender can decrypt.
     Confirm(Public),
     /// Step towards a direct path.
-    Candidates(Turn, Location),
+    Candidates(PunchStep, Candidates),
 }
 
 /// One end's part of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Terms {
+pub struct SessionParams {
     pub key: Public,
     /// UID of the daemon. Its session is of no use once the topology has another.
     pub uid: u64,
@@ -37,7 +37,7 @@ pub struct Terms {
 /// Progress of the sender of [`Message::Candidates`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Turn {
+pub enum PunchStep {
     /// The sender has traffic, and has sent nothing yet.
     Call,
     /// The sender has opened its routers with packets that do not reach the receiver's.
@@ -48,7 +48,7 @@ pub enum Turn {
 
 /// The UDP addresses at which a host may be reached, and its kind of NAT.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Location {
+pub struct Candidates {
     /// Its own addresses, then those at which its neighbours see it; the best first.
     pub addresses: Vec<SocketAddr>,
     pub nat: Nat,
@@ -61,9 +61,11 @@ pub enum Nat {
     /// Neighbours see the host at its own addresses.
     None,
     /// Neighbours see the host at another address, with its own port.
-    SamePort,
+    #[serde(rename = "same-port")]
+    PortPreserving,
     /// Neighbours see the host at another address and port.
-    RandomPorts,
+    #[serde(rename = "random-ports")]
+    PortChanging,
     /// No neighbour gets the host's UDP packets.
     NoUdp,
     /// The host was launched with `--no-discovery`, and neither sends probes nor tells its addresses.
@@ -78,13 +80,9 @@ impl Nat {
             (_, Self::Hidden) => "the peer was launched with --no-discovery",
             (Self::NoUdp, _) => "UDP is blocked between this host and all its neighbours",
             (_, Self::NoUdp) => "UDP is blocked between the peer and all its neighbours",
-            (Self::RandomPorts, Self::RandomPorts) => "both hosts are behind NAT with random ports",
-            (Self::RandomPorts, _) => {
-                "this host is behind NAT with random ports, and the peer's side filters"
-            }
-            (_, Self::RandomPorts) => {
-                "the peer is behind NAT with random ports, and this host's side filters"
-            }
+            (Self::PortChanging, Self::PortChanging) => "both hosts are behind port-changing NAT",
+            (Self::PortChanging, _) => "this host is behind port-changing NAT, and the peer's side filters",
+            (_, Self::PortChanging) => "the peer is behind port-changing NAT, and this host's side filters",
             (Self::None, Self::None) => "no UDP passes between the hosts",
             _ => "no UDP passes the NAT between the hosts",
         }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use weave_mesh::channel::{ChannelContext, GossipData};
 use weave_mesh::reconcile::wire::{Reader, WireError, Writer};
-use weave_mesh::reconcile::{Reconcile, Stamp, Stamps};
+use weave_mesh::reconcile::{Reconcile, Version, Versions};
 use weave_mesh::sanitize::printable;
 use weave_types::name::PeerName;
 
@@ -40,21 +40,21 @@ impl Reconcile for Names {
         true
     }
 
-    fn stamps(&self) -> Stamps {
+    fn versions(&self) -> Versions {
         self.entries()
-            .map(|(id, state)| (id.key(), state.stamp()))
+            .map(|(id, state)| (id.key(), state.record_version()))
             .collect()
     }
 
-    fn stamp(&self, key: u64) -> Option<Stamp> {
-        self.state(self.id_of_key(key)?).map(State::stamp)
+    fn record_version(&self, key: u64) -> Option<Version> {
+        self.state(self.id_of_key(key)?).map(State::record_version)
     }
 
     fn changed(&mut self) -> BTreeSet<u64> {
         std::mem::take(&mut self.changed)
     }
 
-    fn records(&mut self, wanted: &mut Stamps, limit: usize) -> Vec<u8> {
+    fn records(&mut self, wanted: &mut Versions, limit: usize) -> Vec<u8> {
         let mut count = 0;
         let mut records = Writer::default();
         while records.0.len() < limit

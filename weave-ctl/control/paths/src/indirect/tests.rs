@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::message::{Location, Turn};
+use super::message::{Candidates, PunchStep};
 use super::*;
 use crate::mtu::Mtu;
 
@@ -14,7 +14,7 @@ fn address(number: usize) -> SocketAddr {
     SocketAddr::from(([192, 0, 2, number as u8 + 1], 6783))
 }
 
-fn host(number: usize, seed: u8) -> Distant {
+fn host(number: usize, seed: u8) -> Indirect {
     let config = crate::Config {
         name: name(number),
         port: 6783,
@@ -26,17 +26,17 @@ fn host(number: usize, seed: u8) -> Distant {
         mtu: Mtu::fixed(1412),
         inherited: BTreeMap::new(),
     };
-    let mut host = Distant::new(&config, SecretSource::simulated(seed.into()), false);
-    host.locator.addresses = vec![address(number).ip()];
+    let mut host = Indirect::new(&config, SecretSource::simulated(seed.into()), false);
+    host.gatherer.addresses = vec![address(number).ip()];
     host
 }
 
 /// Two hosts, with the messages and probes between them.
 struct Pair {
     now: Now,
-    hosts: [Distant; 2],
+    hosts: [Indirect; 2],
     /// Messages on their way, with their receivers.
-    mail: Vec<(usize, Message)>,
+    in_flight: Vec<(usize, Message)>,
     /// Destinations of the probes that have not reached a host.
     strays: Vec<SocketAddr>,
 }
@@ -46,7 +46,7 @@ impl Pair {
         let mut pair = Self {
             now: Now::ZERO,
             hosts: [host(0, 0), host(1, 1)],
-            mail: Vec::new(),
+            in_flight: Vec::new(),
             strays: Vec::new(),
         };
         pair.step(Duration::ZERO);
@@ -61,7 +61,7 @@ impl Pair {
             self.hosts[at].set_peers(self.now, &[name(1 - at)].into());
             for output in std::mem::take(&mut self.hosts[at].out) {
                 match output {
-                    PathOutput::Mail(_, message) => self.mail.push((1 - at, message)),
+                    PathOutput::Unicast(_, message) => self.in_flight.push((1 - at, message)),
                     PathOutput::Command(PathCommand::Sleeve(SleeveCommand::Probe(_, to, probe, _))) => {
                         let other = &mut self.hosts[1 - at];
                         match other.session(name(at)) {
@@ -83,7 +83,7 @@ impl Pair {
 
     fn run(&mut self, seconds: u32) {
         for _ in 0..seconds * 10 {
-            for one in std::mem::take(&mut self.mail) {
+            for one in std::mem::take(&mut self.in_flight) {
                 self.deliver(one);
             }
             self.step(Duration::from_millis(100));
@@ -115,7 +115,7 @@ fn traffic_opens_a_path_and_idleness_closes_it() {
     assert_eq!(pair.direct(), [Some(address(1)), Some(address(0))]);
     pair.run(60);
     assert_eq!(pair.direct(), [None; 2]);
-    assert_eq!(pair.hosts.each_ref().map(Distant::next_deadline), [None; 2]);
+    assert_eq!(pair.hosts.each_ref().map(Indirect::next_deadline), [None; 2]);
 }
 
 #[test]
@@ -143,8 +143,8 @@ fn a_member_cannot_aim_many_probes_at_an_address() {
         pair.deliver((
             0,
             Message::Candidates(
-                Turn::Go,
-                Location {
+                PunchStep::Go,
+                Candidates {
                     addresses,
                     nat: Nat::None,
                 },
@@ -173,8 +173,8 @@ fn addresses_that_a_member_has_named_are_forgotten() {
         pair.deliver((
             0,
             Message::Candidates(
-                Turn::Go,
-                Location {
+                PunchStep::Go,
+                Candidates {
                     addresses,
                     nat: Nat::None,
                 },
@@ -182,7 +182,7 @@ fn addresses_that_a_member_has_named_are_forgotten() {
         ));
         pair.run(1);
     }
-    assert!((8..200).contains(&pair.hosts[0].unproved.len()));
+    assert!((8..200).contains(&pair.hosts[0].unvalidated.len()));
 }
 
 proptest! {
@@ -193,15 +193,15 @@ proptest! {
     fn both_ends_agree_on_a_key_in_the_end(steps in prop::collection::vec((0..12_u8, 0..64_usize), 0..40)) {
         let mut pair = Pair::new();
         for (seed, (kind, pick)) in (2..).zip(steps) {
-            let at = (!pair.mail.is_empty()).then(|| pick % pair.mail.len());
+            let at = (!pair.in_flight.is_empty()).then(|| pick % pair.in_flight.len());
             match (kind, at) {
                 (0, _) => pair.hosts[pick % 2] = host(pick % 2, seed),
                 (1, _) => pair.hosts[pick % 2].renew(pair.now),
                 (2, _) => pair.step(Duration::from_millis(100 * pick as u64)),
-                (3 | 4, Some(at)) => drop(pair.mail.remove(at)),
-                (5 | 6, Some(at)) => pair.deliver(pair.mail[at].clone()),
+                (3 | 4, Some(at)) => drop(pair.in_flight.remove(at)),
+                (5 | 6, Some(at)) => pair.deliver(pair.in_flight[at].clone()),
                 (_, Some(at)) => {
-                    let message = pair.mail.remove(at);
+                    let message = pair.in_flight.remove(at);
                     pair.deliver(message);
                 }
                 _ => {}

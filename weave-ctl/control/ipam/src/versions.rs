@@ -1,7 +1,7 @@
 //! Reconciliation of the IPAM ring between neighbours ([`weave_mesh::reconcile`]): only entries that differ are
 //! sent.
 //!
-//! The key of an entry is its token (first address); its stamp, which neighbours compare, consists of version, owner
+//! The key of an entry is its token (first address); its record version, which neighbours compare, consists of its own version, owner
 //! and free count. A grant of addresses to another peer changes several entries, and a merge must never see only some
 //! of them. The records for a neighbour are therefore always all entries that the neighbour lacks or has in an older
 //! version, taken from one state of the ring and sent in one message. Merging these gives the same result as merging
@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weave_mesh::channel::ChannelContext;
 use weave_mesh::reconcile::wire::{Reader, WireError, Writer};
-use weave_mesh::reconcile::{Reconcile, Stamp, Stamps, hash, mix};
+use weave_mesh::reconcile::{Reconcile, Version, Versions, hash, mix};
 use weave_mesh::sanitize::printable;
 use weave_types::address::Address;
 use weave_types::name::PeerName;
@@ -28,24 +28,29 @@ use super::ring::{Entry, MAX_ENTRIES, Ring};
 /// Minimum encoded size of an entry and of an owner, in bytes.
 const MIN_ITEM_SIZE: usize = 7;
 
-/// Stamps of the entries announced to other peers.
+/// Versions of the entries announced to other peers.
 #[derive(Debug, Default)]
-pub(super) struct Announced(Stamps);
+pub(super) struct Announced(Versions);
 
-fn stamp(entry: &Entry) -> Stamp {
-    Stamp {
-        version: entry.version.into(),
+fn record_version(entry: &Entry) -> Version {
+    Version {
+        number: entry.version.into(),
         tag: mix(entry.peer.as_u64() << 16 ^ u64::from(entry.free)) as u32,
     }
 }
 
-fn ring_stamps(ring: &Ring) -> Stamps {
-    ring.entries.iter().map(|e| (e.token.into(), stamp(e))).collect()
+fn ring_versions(ring: &Ring) -> Versions {
+    ring.entries
+        .iter()
+        .map(|e| (e.token.into(), record_version(e)))
+        .collect()
 }
 
-/// Returns the keys whose stamps differ.
-fn changed_keys(before: &Stamps, after: &Stamps) -> BTreeSet<u64> {
-    let new = after.iter().filter(|(key, stamp)| before.get(key) != Some(stamp));
+/// Returns the keys whose versions differ.
+fn changed_keys(before: &Versions, after: &Versions) -> BTreeSet<u64> {
+    let new = after
+        .iter()
+        .filter(|(key, version)| before.get(key) != Some(version));
     new.map(|(key, _)| *key).collect()
 }
 
@@ -73,22 +78,22 @@ impl Reconcile for Allocator {
         false
     }
 
-    fn stamps(&self) -> Stamps {
-        ring_stamps(&self.ring)
+    fn versions(&self) -> Versions {
+        ring_versions(&self.ring)
     }
 
-    fn stamp(&self, key: u64) -> Option<Stamp> {
-        self.ring.entry(Address::try_from(key).ok()?).map(stamp)
+    fn record_version(&self, key: u64) -> Option<Version> {
+        self.ring.entry(Address::try_from(key).ok()?).map(record_version)
     }
 
     fn changed(&mut self) -> BTreeSet<u64> {
-        let now = ring_stamps(&self.ring);
+        let now = ring_versions(&self.ring);
         let changed = changed_keys(&self.gossip.announced.0, &now);
         self.gossip.announced.0 = now;
         changed
     }
 
-    fn records(&mut self, wanted: &mut Stamps, _: usize) -> Vec<u8> {
+    fn records(&mut self, wanted: &mut Versions, _: usize) -> Vec<u8> {
         let wanted = std::mem::take(wanted);
         let entries = self.ring.entries.iter().copied();
         let entries = Vec::from_iter(entries.filter(|e| wanted.contains_key(&e.token.into())));
@@ -117,15 +122,15 @@ impl Reconcile for Allocator {
         if self.try_merge(out, &theirs).is_err() {
             return None;
         }
-        let before = ring_stamps(&self.ring);
+        let before = ring_versions(&self.ring);
         self.learn_nicknames(nicknames);
         self.on_ring(out, &theirs);
         self.gossip.initial_sync.mark_synchronised(from);
         self.finish();
-        let changed = changed_keys(&before, &ring_stamps(&self.ring));
+        let changed = changed_keys(&before, &ring_versions(&self.ring));
         for key in &changed {
-            if let Some(stamp) = self.stamp(*key) {
-                self.gossip.announced.0.insert(*key, stamp);
+            if let Some(version) = self.record_version(*key) {
+                self.gossip.announced.0.insert(*key, version);
             }
         }
         Some(changed)
@@ -243,9 +248,10 @@ mod tests {
         }
     }
 
-    /// Returns the entries that a peer with the stamps `has` lacks.
-    fn delta(of: &Ring, has: &Stamps) -> Ring {
-        let lacks = |e: &&Entry| stamp(e).is_newer_than(has.get(&e.token.into()).copied(), u32::MAX.into());
+    /// Returns the entries that a peer with the versions `has` lacks.
+    fn delta(of: &Ring, has: &Versions) -> Ring {
+        let lacks =
+            |e: &&Entry| record_version(e).is_newer_than(has.get(&e.token.into()).copied(), u32::MAX.into());
         let entries: Vec<Entry> = of.entries.iter().filter(lacks).copied().collect();
         let (entries, _) = decode(&encode(&entries, &BTreeMap::new())).unwrap();
         Ring {
@@ -265,7 +271,7 @@ mod tests {
             }
             let requester = rng.random_range(0..PEERS);
             let responder = rng.random_range(0..PEERS);
-            let has = ring_stamps(&rings[requester]);
+            let has = ring_versions(&rings[requester]);
             let reply = delta(&rings[responder], &has);
             let everything = rings[responder].clone();
             for _ in 0..later {
@@ -315,6 +321,9 @@ mod tests {
             hex,
             "02000000000001036f6e650000000000020374776f020a20000000008080200a280000010364"
         );
-        assert_eq!(entries.map(|e| stamp(&e).tag), [0x8367_edb4, 0x1082_80fa]);
+        assert_eq!(
+            entries.map(|e| record_version(&e).tag),
+            [0x8367_edb4, 0x1082_80fa]
+        );
     }
 }

@@ -9,7 +9,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use weave_tests::endpoints::{
     Endpoint, attach_all, both_families, first_and_last, implied_ipv6, ping_size, wait_all_pings,
 };
-use weave_tests::lab::{Container, Host, Lab, Link, Narrow, Options, Plan, Underlay, Wiring, netns};
+use weave_tests::lab::{Container, Host, Lab, Link, MtuLimit, Options, Plan, Underlay, Wiring, netns};
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::traffic::bulk_tcp;
 
@@ -51,7 +51,7 @@ fn check_traffic(from: &Endpoint, to: &Endpoint) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_peer_behind_a_narrow_vpn_changes_no_container() {
+fn a_peer_behind_an_mtu_limited_vpn_changes_no_container() {
     Plan::mesh(3)
         .without_keys()
         .dual_stack()
@@ -69,7 +69,7 @@ fn a_peer_behind_a_narrow_vpn_changes_no_container() {
             }
             third.launch(&[&seed, &first.address().to_string()])?;
             let three = third.endpoint("c")?;
-            first.wait_connection_to(third, &[FAST, "narrow="])?;
+            first.wait_connection_to(third, &[FAST, "mtu-limited="])?;
             ensure!(mtu_of(&one.container)? == 1416, "a running container was changed");
             first.wait_connection_to(third, &[FAST, "mtu=1230"])?;
             first.wait_connection_to(second, &[FAST, "mtu=1416"])?;
@@ -93,7 +93,7 @@ fn silent_path(name: &str, options: Options, state: &[&str]) {
         .options(options);
     plan.test(name, |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
-        let _site = lab.site(&[second], Wiring::default().narrow(Narrow::Silent(1300)))?;
+        let _site = lab.site(&[second], Wiring::default().mtu_limit(MtuLimit::Silent(1300)))?;
         let _block = lab.drop_fragments()?;
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
@@ -106,13 +106,13 @@ fn silent_path(name: &str, options: Options, state: &[&str]) {
 
 #[test]
 #[ignore = "needs root"]
-fn ipv6_passes_a_silent_narrow_path_on_the_fast_path() {
+fn ipv6_passes_a_silent_mtu_limited_path_on_the_fast_path() {
     silent_path("silent", Options::new(), &[FAST, "mtu=1250"]);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn ipv6_passes_a_silent_narrow_path_on_sleeve() {
+fn ipv6_passes_a_silent_mtu_limited_path_on_sleeve() {
     let options = Options::new()
         .no_fastdp()
         .password("correct horse battery staple");
@@ -137,7 +137,7 @@ fn a_path_that_sends_icmp_errors_is_followed() {
                 .container
                 .spawn(&["ping", "-q", "-i", "0.2", &two.ip.to_string()])?;
             first.wait_connection_to(second, &[FAST, "mtu=1416"])?;
-            site.rewire(site.wiring().narrow(Narrow::WithIcmp(1300)))?;
+            site.rewire(site.wiring().mtu_limit(MtuLimit::WithIcmp(1300)))?;
             first.wait_connection_to(second, &[FAST, "mtu=1250"])?;
             second.wait_connection_to(first, &[FAST, "mtu=1250"])?;
             ensure!(mtu_of(&one.container)? == 1416, "a running container was changed");

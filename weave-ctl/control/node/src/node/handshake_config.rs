@@ -10,7 +10,7 @@ use weave_mesh::reconcile;
 use weave_paths::feature::IPV6_PREFIX;
 
 use super::{Node, Stage};
-use crate::{ConnectionCommand, Greeting, Output, Time};
+use crate::{ConnectionCommand, HandshakeConfig, Output, Time};
 
 impl Node {
     /// Updates the claim to the peer name in the mesh and in handshakes.
@@ -31,18 +31,20 @@ impl Node {
         };
         if self.claim.replace(claim) != Some(claim) {
             self.gossip.mesh.set_claim(claim);
-            self.greet();
+            self.publish_handshake_config();
         }
     }
 
     /// Outputs this host's part of future handshakes.
-    pub(super) fn greet(&mut self) {
-        self.connection(ConnectionCommand::Greeting(Box::new(self.greeting())));
+    pub(super) fn publish_handshake_config(&mut self) {
+        self.connection(ConnectionCommand::HandshakeConfig(Box::new(
+            self.handshake_config(),
+        )));
     }
 
-    /// Returns this host's part of handshakes, until [`ConnectionCommand::Greeting`] replaces it.
+    /// Returns this host's part of handshakes, until [`ConnectionCommand::HandshakeConfig`] replaces it.
     #[must_use]
-    pub fn greeting(&self) -> Greeting {
+    pub fn handshake_config(&self) -> HandshakeConfig {
         let implementation = format!("weave-ctl {}", weave_types::VERSION);
         let mut extra = BTreeMap::from([
             (reconcile::FEATURE.to_owned(), reconcile::FEATURE_VALUE.to_owned()),
@@ -65,7 +67,7 @@ impl Node {
             extra,
         };
         self.paths.features(&mut features);
-        Greeting {
+        HandshakeConfig {
             features,
             passwords: self.keyring.passwords().cloned(),
             credentials: self.gossip.parts.trust.credentials().cloned(),

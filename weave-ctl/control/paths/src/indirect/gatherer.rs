@@ -1,72 +1,72 @@
-//! Place of this host in the network: its own addresses, and those at which its neighbours see it (wire.md 14.4).
+//! Candidate gathering for NAT traversal: this host's own addresses, and its reflexive addresses (wire.md 14.4).
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use weave_types::socket_address::is_link_local;
 
 use super::direct::MAX_CANDIDATES;
-use super::message::{Location, Nat};
+use super::message::{Candidates, Nat};
 
 /// TTLs that a packet may have which opens this host's routers: it passes one, two or three of them.
 pub(crate) const LOW_TTLS: [u8; 3] = [2, 3, 4];
 /// Maximum number of candidates that are addresses of NAT routers.
 const MAX_TRANSLATED: usize = 2;
 
-/// A neighbour's observation of this host.
+/// This host's address as one neighbour sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Sighting {
+pub(crate) struct ReflexiveAddress {
     /// Address of this host in the connection.
     pub(crate) local: IpAddr,
     /// Source of this host's UDP packets when they arrive; `None` while they do not.
-    pub(crate) seen: Option<SocketAddr>,
+    pub(crate) mapped: Option<SocketAddr>,
     /// Number of routers on the way, if there are few.
     pub(crate) routers: Option<u8>,
 }
 
-/// All that this host knows about its place.
+/// Collects the addresses at which this host may be reachable.
 #[derive(Default)]
-pub(crate) struct Locator {
+pub(crate) struct CandidateGatherer {
     /// UDP port of sleeve.
     pub(super) port: u16,
     /// See [`Nat::Hidden`].
     pub(super) is_hidden: bool,
     /// Addresses of this host on interfaces that lead to other hosts.
     pub(crate) addresses: Vec<IpAddr>,
-    pub(super) sightings: Vec<Sighting>,
+    pub(super) reflexive_addresses: Vec<ReflexiveAddress>,
 }
 
-impl Locator {
+impl CandidateGatherer {
     /// Returns the addresses at which neighbours see this host through NAT.
     pub(crate) fn translated(&self) -> impl Iterator<Item = SocketAddr> {
-        let all = self.sightings.iter();
-        all.filter_map(|one| one.seen.filter(|seen| seen.ip() != one.local))
+        let all = self.reflexive_addresses.iter();
+        all.filter_map(|one| one.mapped.filter(|mapped| mapped.ip() != one.local))
     }
 
     fn own(&self) -> impl Iterator<Item = IpAddr> {
-        let in_use = self.sightings.iter().map(|one| one.local);
+        let in_use = self.reflexive_addresses.iter().map(|one| one.local);
         in_use.chain(self.addresses.iter().copied())
     }
 
     pub(super) fn nat(&self) -> Nat {
         match () {
             () if self.is_hidden => Nat::Hidden,
-            () if self.translated().any(|seen| seen.port() != self.port) => Nat::RandomPorts,
-            () if self.translated().next().is_some() => Nat::SamePort,
-            () if self.sightings.iter().any(|one| one.seen.is_some()) => Nat::None,
+            () if self.translated().any(|mapped| mapped.port() != self.port) => Nat::PortChanging,
+            () if self.translated().next().is_some() => Nat::PortPreserving,
+            () if self.reflexive_addresses.iter().any(|one| one.mapped.is_some()) => Nat::None,
             () => Nat::NoUdp,
         }
     }
 
-    /// Returns what this host tells a distant peer.
-    pub(super) fn location(&self) -> Location {
+    /// Returns what this host tells an indirect peer.
+    pub(super) fn candidates(&self) -> Candidates {
         let with_port = |ip| SocketAddr::new(ip, self.port);
         let mut addresses = distinct(self.own().map(with_port), MAX_CANDIDATES - MAX_TRANSLATED);
         addresses.sort_by_key(|address| !is_private(address.ip()));
         // A router that has changed the port only because another of its hosts uses it may keep it for the next destination.
-        let guesses = self.translated().map(|seen| with_port(seen.ip()));
+        let guesses = self.translated().map(|mapped| with_port(mapped.ip()));
         addresses.extend(distinct(self.translated().chain(guesses), MAX_TRANSLATED));
         addresses.retain(|_| !self.is_hidden);
-        Location {
+        Candidates {
             addresses,
             nat: self.nat(),
         }
@@ -80,7 +80,11 @@ impl Locator {
     /// Returns the TTL of a packet that passes this host's routers, but not the last one before a neighbour beyond them.
     pub(super) fn low_ttl(&self) -> u8 {
         let [lowest, .., highest] = LOW_TTLS;
-        let routers = self.sightings.iter().filter_map(|one| one.routers).min();
+        let routers = self
+            .reflexive_addresses
+            .iter()
+            .filter_map(|one| one.routers)
+            .min();
         routers.unwrap_or(highest).max(lowest)
     }
 }

@@ -1,4 +1,4 @@
-//! Session with a distant peer: a key that no relay knows, and the connection of sleeve that uses it (wire.md 14.2).
+//! Session with an indirect peer: a key that no relay knows, and the connection of sleeve that uses it (wire.md 14.2).
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -8,13 +8,13 @@ use weave_mesh::crypto::{KeyPair, Password, SessionKey};
 use weave_types::name::PeerName;
 
 use super::direct::ValidatedPath;
-use super::message::{Public, Terms};
+use super::message::{Public, SessionParams};
 use crate::mtu::MIN_MTU;
 use crate::sleeve::headers::Headers;
-use crate::sleeve::{self, Carrier, Limits, PathState, SleeveConnection};
+use crate::sleeve::{self, Limits, PathState, SleeveConnection, Transport};
 
 /// UDP payload that fits every path that carries IPv6, in bytes.
-const NARROW_PAYLOAD: u16 = 1232;
+const MTU_LIMITED_PAYLOAD: u16 = 1232;
 
 /// This host's part in the key exchange.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,20 +27,20 @@ pub(super) enum Role {
 
 pub(super) struct Session {
     pub(super) conn: ConnId,
-    pub(super) ours: Terms,
-    pub(super) theirs: Terms,
+    pub(super) ours: SessionParams,
+    pub(super) theirs: SessionParams,
 }
 
-/// Returns what stands in place of the sender's name in the packets of one direction.
-fn label(from: Public, to: Public) -> Option<PeerName> {
+/// Returns the session ID, which replaces the sender's name in the packets of one direction.
+fn session_id(from: Public, to: Public) -> Option<PeerName> {
     let mut hash = Hex::<6>::hash_of(&[from.0, to.0].concat()).0;
-    // No label may look like ESP.
+    // No session ID may look like ESP.
     hash[0] &= 0x7f;
     PeerName::from_bytes(&hash)
 }
 
 impl Session {
-    /// Derives the key. `pair` is that of [`Self::ours`]. Returns `None` if the peer's terms are of no use.
+    /// Derives the key. `pair` is that of [`Self::ours`]. Returns `None` if the peer's parameters are unusable.
     pub(super) fn connection(
         &self,
         remote: PeerName,
@@ -61,7 +61,10 @@ impl Session {
                 outbound: role == Role::Offerer,
                 aes_gcm: ours.aes && theirs.aes,
             }),
-            labels: Some((label(ours.key, theirs.key)?, label(theirs.key, ours.key)?)),
+            session_ids: Some((
+                session_id(ours.key, theirs.key)?,
+                session_id(theirs.key, ours.key)?,
+            )),
             strict_source: true,
             ecn: true,
         })
@@ -72,7 +75,7 @@ impl Session {
         self.ours.mtu.min(self.theirs.mtu)
     }
 
-    /// Returns what sleeve's threads need. Containers have the same MTU on every carrier.
+    /// Returns what sleeve's threads need. Containers have the same MTU on every transport.
     pub(super) fn state(&self, path: Option<ValidatedPath>) -> PathState {
         let headers = Headers {
             ipv6: path.is_some_and(|path| path.address.is_ipv6()),
@@ -81,10 +84,10 @@ impl Session {
         let full = self
             .mtu()
             .saturating_add(headers.mtu_overhead() - headers.ip_udp());
-        let (carrier, max_payload) = match path {
-            Some(path) if path.carries_full_size => (Carrier::Udp, full),
-            Some(_) => (Carrier::Narrow, full.min(NARROW_PAYLOAD)),
-            None => (Carrier::Relay, full),
+        let (transport, max_payload) = match path {
+            Some(path) if path.carries_full_size => (Transport::Udp, full),
+            Some(_) => (Transport::MtuLimited, full.min(MTU_LIMITED_PAYLOAD)),
+            None => (Transport::Relay, full),
         };
         PathState {
             local: if headers.ipv6 {
@@ -98,7 +101,7 @@ impl Session {
                 max_payload,
                 fragmentation: false,
             },
-            carrier,
+            transport,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The ways to a neighbour (docs/underlays.md): each is used only while heartbeats prove it, and never against the rules
+//! The transports to a neighbour (docs/underlays.md): each is used only while heartbeats validate it, and never against the rules
 //! of the host's owner.
 
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 use weave_tests::endpoints::{Endpoint, attach_all, first_and_last, wait_answers};
-use weave_tests::lab::{Host, Lab, Link, Narrow, Nat, Options, Place, Plan, Wiring};
+use weave_tests::lab::{Host, Lab, Link, MtuLimit, Nat, Options, Place, Plan, Wiring};
 use weave_tests::process::{Background, LIMIT, wait_for};
 use weave_tests::sleeve::PASSWORD;
 use weave_tests::wiretap::{Wiretap, secret_pings};
@@ -24,16 +24,20 @@ fn launch(lab: &Lab) -> Result<(Endpoint, Endpoint, Background)> {
     Ok((one.clone(), two.clone(), secret_pings(&one.container, two.ip)?))
 }
 
-/// Waits until a host sends its frames by this way of the fast path.
-fn wait_way(host: &Host, way: &str) -> Result<()> {
-    wait_for(&format!("the way {way} on {}", host.name()), LIMIT, || {
-        let connections = host.report()?.router.connections;
-        let mut ways = connections
-            .iter()
-            .filter_map(|one| one.attrs.as_ref()?.get("way"));
-        ensure!(ways.any(|found| found == way), "{connections:?}");
-        Ok(Some(()))
-    })
+/// Waits until a host sends its frames by this transport of the fast path.
+fn wait_transport(host: &Host, transport: &str) -> Result<()> {
+    wait_for(
+        &format!("the transport {transport} on {}", host.name()),
+        LIMIT,
+        || {
+            let connections = host.report()?.router.connections;
+            let mut transports = connections
+                .iter()
+                .filter_map(|one| one.attrs.as_ref()?.get("transport"));
+            ensure!(transports.any(|found| found == transport), "{connections:?}");
+            Ok(Some(()))
+        },
+    )
 }
 
 fn wait_doctor(host: &Host, part: &str) -> Result<()> {
@@ -54,7 +58,7 @@ fn the_firewall_of_either_host_is_obeyed() {
         let (_one, _two, pings) = launch(lab)?;
         first.wait_connection_to(second, &["established sleeve"])?;
         incoming.unblock()?;
-        wait_way(first, "direct")?;
+        wait_transport(first, "bypass")?;
         let _outgoing = first.drop_outgoing("udp dport 6784")?;
         second.wait_connection_to(first, &["established sleeve"])?;
         wait_answers(&pings, 5)?;
@@ -76,7 +80,7 @@ fn rules_for_the_source_address_select_the_uplink() {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let _site = lab.site(&[first], Wiring::default().two_uplinks())?;
         let (_one, _two, pings) = launch(lab)?;
-        wait_way(first, "direct")?;
+        wait_transport(first, "bypass")?;
         wait_answers(&pings, 5)?;
 
         let local = first.address();
@@ -90,7 +94,7 @@ fn rules_for_the_source_address_select_the_uplink() {
         first.sh(&format!(
             "ip rule del pref 9; ip rule add pref 9 from {local} fwmark 7 lookup 2"
         ))?;
-        wait_way(first, "direct")
+        wait_transport(first, "bypass")
     });
 }
 
@@ -100,7 +104,7 @@ fn the_stack_is_used_if_only_its_packets_arrive() {
     Plan::mesh(2).without_keys().dual_stack().test("translated", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let (_one, _two, pings) = launch(lab)?;
-        wait_way(first, "direct")?;
+        wait_transport(first, "bypass")?;
         // The network admits only packets that the first host's firewall has marked.
         let (ip, address) = (if first.address().is_ipv4() { "ip" } else { "ip6" }, first.address());
         first.sh(&format!(
@@ -113,11 +117,11 @@ fn the_stack_is_used_if_only_its_packets_arrive() {
         ))?;
         first.wait_connection_to(second, &["established fastdp", "do not reach the peer"])?;
         wait_answers(&pings, 5)?;
-        wait_way(second, "direct")?;
+        wait_transport(second, "bypass")?;
         second.sh("nft delete table netdev net")?;
-        wait_way(first, "direct")?;
-        first.weave(&["options", "set", "--no-direct"])?.ok()?;
-        first.wait_connection_to(second, &["established fastdp", "--no-direct"])?;
+        wait_transport(first, "bypass")?;
+        first.weave(&["options", "set", "--no-stack-bypass"])?.ok()?;
+        first.wait_connection_to(second, &["established fastdp", "--no-stack-bypass"])?;
         wait_answers(&pings, 5)
     });
 }
@@ -141,8 +145,8 @@ fn packets_that_an_ipsec_policy_covers_never_skip_the_stack() {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let (_one, _two, pings) = launch(lab)?;
         second.sh(&policies(second, first, "proto udp dport 53"))?;
-        wait_way(first, "direct")?;
-        wait_way(second, "direct")?;
+        wait_transport(first, "bypass")?;
+        wait_transport(second, "bypass")?;
         // A policy for marked packets may or may not apply.
         second.sh(&policies(second, first, "mark 9"))?;
         second.wait_connection_to(first, &["established fastdp", "IPsec policy"])?;
@@ -165,7 +169,7 @@ fn packets_that_an_ipsec_policy_covers_never_skip_the_stack() {
         second.sh(&policies(second, first, "proto udp dport 6784"))?;
         first.wait_connection_to(second, &["established sleeve"])?;
         second.sh("ip xfrm policy flush")?;
-        wait_way(second, "direct")
+        wait_transport(second, "bypass")
     });
 }
 
@@ -197,12 +201,12 @@ fn a_host_without_the_fast_path_notices_that_sleeve_fails() {
     Plan::mesh(2)
         .without_keys()
         .options(Options::new().no_fastdp())
-        .test("no-way", |lab: &Lab| {
+        .test("no-path", |lab: &Lab| {
             let (first, second) = (lab.host(1)?, lab.host(2)?);
             let (_one, _two, pings) = launch(lab)?;
             let (_streams, block) = (lab.block_streams()?, lab.block_one_way(first, second, 6783)?);
             first.wait_connection_to(second, &["pending", BROKEN])?;
-            second.wait_connection_to(first, &["pending", BROKEN, "the peer's packets"])?;
+            second.wait_connection_to(first, &["pending", BROKEN, "the peer's full-size packets"])?;
             block.unblock()?;
             second.wait_connection_to(first, &["established sleeve"])?;
             first.wait_connection_to(second, &["established sleeve"])?;
@@ -257,11 +261,11 @@ fn containers_reach_each_other_on_every_underlay() {
         let (one, two, _pings) = launch(lab)?;
         answer_multicast([&one, &two])?;
         for step in 0..8 {
-            let narrow = [
+            let mtu_limit = [
                 None,
                 None,
-                Some(Narrow::Silent(1400)),
-                Some(Narrow::WithIcmp(1400)),
+                Some(MtuLimit::Silent(1400)),
+                Some(MtuLimit::WithIcmp(1400)),
             ];
             let wiring = Wiring {
                 link: *[Link::Ethernet, Link::Tun, Link::Tap]
@@ -270,7 +274,7 @@ fn containers_reach_each_other_on_every_underlay() {
                 bridged: rng.random_bool(0.3),
                 two_uplinks: rng.random_bool(0.3),
                 nat: rng.random_bool(0.2).then_some(Nat::ForwardsPorts),
-                narrow: *narrow.choose(&mut rng).context("no limit")?,
+                mtu_limit: *mtu_limit.choose(&mut rng).context("no limit")?,
                 mtu: None,
             };
             let ports = *["9", "9", "6783", "6784", "6783-6784"]
@@ -300,7 +304,7 @@ fn containers_reach_each_other_on_every_underlay() {
 #[test]
 #[ignore = "needs root"]
 fn containers_reach_each_other_on_every_underlay_with_nat() {
-    use Place::{Bare, Filtering, NoUdp, Public, RandomPorts, TwoRouters};
+    use Place::{Bare, Filtering, NoUdp, PortChanging, Public, TwoRouters};
     let (seed, limit) = seed_and_limit();
     let plan = Plan::mesh(3)
         .without_keys()
@@ -314,7 +318,7 @@ fn containers_reach_each_other_on_every_underlay_with_nat() {
         answer_multicast([&one, &two])?;
         let _pings = secret_pings(&one.container, two.ip)?;
         lab.host(2)?.wait_connection_to(lab.host(3)?, &["path=direct"])?;
-        let mut kinds = [Filtering, Bare, RandomPorts, NoUdp];
+        let mut kinds = [Filtering, Bare, PortChanging, NoUdp];
         kinds.shuffle(&mut rng);
         for (step, kind) in (0..).zip(kinds) {
             let number = rng.random_range(2..=3);

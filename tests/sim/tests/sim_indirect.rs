@@ -71,7 +71,7 @@ fn relays_decrypt_only_while_an_older_host_is_there() {
 fn with_host_keys_a_relay_cannot_swap_keys() {
     for is_locked in [false, true] {
         let mut world = line(0);
-        for request in [TrustRequest::Found(Hex([7; 32]).into())]
+        for request in [TrustRequest::Create(Hex([7; 32]).into())]
             .into_iter()
             .chain(is_locked.then_some(TrustRequest::Lock { force: false }))
         {
@@ -79,12 +79,12 @@ fn with_host_keys_a_relay_cannot_swap_keys() {
             world.run(40);
         }
         wait_session(&mut world, Some(true));
-        let letter = json!({"from": name(2), "to": name(0), "message": {"offer": {"key": Hex([9; 32]), "uid": 1, "aes": true, "mtu": 1400}}});
+        let offer = json!({"from": name(2), "to": name(0), "message": {"offer": {"key": Hex([9; 32]), "uid": 1, "aes": true, "mtu": 1400}}});
         let payload = world.nodes[1]
             .saved_credentials()
             .unwrap()
             .key
-            .sign(Purpose::Distant, &letter)
+            .sign(Purpose::Indirect, &offer)
             .into();
         let envelope = Envelope {
             channel: "weave-distant".to_owned(),

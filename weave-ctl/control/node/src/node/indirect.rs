@@ -1,4 +1,4 @@
-//! Gossip channel `weave-distant` (wire.md 14.2, 14.5): messages between distant peers, and the notice that the network has
+//! Gossip channel `weave-distant` (wire.md 14.2, 14.5): messages between indirect peers, and the notice that the cluster has
 //! hosts which know nothing of them.
 
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use weave_membership::roster::Purpose;
-use weave_paths::distant::message::Message;
+use weave_paths::indirect::message::Message;
 use weave_types::Now;
 use weave_types::name::PeerName;
 
@@ -32,22 +32,22 @@ pub(super) enum Occasion {
 
 /// Message with both its ends, so that a signature holds for this pair only.
 #[derive(Serialize, Deserialize)]
-struct Letter {
+struct Envelope {
     from: PeerName,
     to: PeerName,
     message: Message,
 }
 
 impl Node {
-    pub(super) fn send_to_distant(&mut self, time: Time, to: PeerName, message: Message) {
-        let letter = Letter {
+    pub(super) fn send_to_indirect(&mut self, time: Time, to: PeerName, message: Message) {
+        let envelope = Envelope {
             from: self.identity.name,
             to,
             message,
         };
         let text = match self.gossip.parts.trust.credentials() {
-            Some(ours) => ours.key.sign(Purpose::Distant, &letter),
-            None => serde_json::to_string(&letter).unwrap_or_default(),
+            Some(ours) => ours.key.sign(Purpose::Indirect, &envelope),
+            None => serde_json::to_string(&envelope).unwrap_or_default(),
         };
         // Offers, answers and calls are repeated.
         self.gossip
@@ -55,28 +55,28 @@ impl Node {
     }
 
     /// Passes received messages to the paths, and tells these whether keys are end to end.
-    pub(super) fn serve_distant(&mut self, time: Time) {
+    pub(super) fn serve_indirect(&mut self, time: Time) {
         let parts = &mut self.gossip.parts;
         let roster = parts.trust.locked();
         let is_noticed = |at: Now| time.now < at + NOTICE_LIFETIME;
         let has_older_hosts =
-            parts.distant.notice_at.is_some_and(is_noticed) || self.paths.has_older_neighbour();
+            parts.indirect.notice_at.is_some_and(is_noticed) || self.paths.has_older_neighbour();
         self.paths
             .set_end_to_end(time.now, roster.is_some() || !has_older_hosts, roster.is_some());
-        for (from, bytes) in parts.distant.received.drain(..) {
+        for (from, bytes) in parts.indirect.received.drain(..) {
             let text = String::from_utf8_lossy(&bytes);
             let is_signed = |roster: &weave_membership::roster::Roster| {
-                Purpose::Distant
+                Purpose::Indirect
                     .signer(&text)
                     .and_then(|key| roster.member(key))
                     .is_some_and(|host| host.name == from)
             };
-            if let Ok(letter) = serde_json::from_str::<Letter>(&text)
-                && (letter.from, letter.to) == (from, self.identity.name)
+            if let Ok(envelope) = serde_json::from_str::<Envelope>(&text)
+                && (envelope.from, envelope.to) == (from, self.identity.name)
                 && self.gossip.mesh.peer(from).is_some()
                 && roster.is_none_or(is_signed)
             {
-                self.paths.on_message(time.now, from, letter.message);
+                self.paths.on_message(time.now, from, envelope.message);
             }
         }
     }
@@ -95,11 +95,11 @@ impl Node {
             && self
                 .gossip
                 .parts
-                .distant
+                .indirect
                 .notice_at
                 .is_none_or(|at| at + pause <= time.now)
         {
-            self.gossip.parts.distant.notice_at = Some(time.now);
+            self.gossip.parts.indirect.notice_at = Some(time.now);
             self.gossip
                 .with(time, CHANNEL, |_, out| out.broadcast(Arc::new(())));
         }

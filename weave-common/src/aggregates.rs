@@ -1,23 +1,23 @@
-//! Counters of who talks to whom (control.md 9.2). An *edge* is all traffic between a container and one address at one
+//! Counters of who talks to whom (control.md 9.2). A *flow aggregate* is all traffic between a container and one address at one
 //! server port. It has no client port, so any number of connections is one entry.
 
 use bytemuck::{Pod, Zeroable};
 
 use crate::Ipv6;
 
-/// Maximum number of entries of `EDGES`.
-pub const MAX_EDGES: u32 = 1 << 17;
-/// Maximum number of entries of `EDGE_QUOTAS`.
+/// Maximum number of entries of `AGGREGATES`.
+pub const MAX_AGGREGATES: u32 = 1 << 17;
+/// Maximum number of entries of `AGGR_QUOTAS`.
 pub const MAX_QUOTAS: u32 = 1 << 15;
-/// Index in `EDGE_FLAGS`: 1 while bytes are counted.
+/// Index in `AGGR_FLAGS`: 1 while bytes are counted.
 pub const WATCHED: u32 = 0;
-/// Index in `EDGE_FLAGS`: 1 if the next new connection has to wake the daemon.
+/// Index in `AGGR_FLAGS`: 1 if the next new connection has to wake the daemon.
 pub const ARMED: u32 = 1;
 
-/// Key of `EDGES`.
+/// Key of `AGGREGATES`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
-pub struct EdgeKey {
+pub struct AggregateKey {
     /// Address at the other end; IPv4-mapped for IPv4.
     pub remote: Ipv6,
     /// Interface index of the container's port.
@@ -26,17 +26,17 @@ pub struct EdgeKey {
     pub port: u16,
     /// Number of the IP protocol.
     pub protocol: u8,
-    /// [`EdgeKey::OUTBOUND`], [`EdgeKey::DENIED`].
+    /// [`AggregateKey::OUTBOUND`], [`AggregateKey::DENIED`].
     pub flags: u8,
 }
 
-impl EdgeKey {
+impl AggregateKey {
     /// The container is the client.
     pub const OUTBOUND: u8 = 1;
     /// Network policy has dropped the packets at this port.
     pub const DENIED: u8 = 2;
 
-    /// Returns the key of `EDGE_QUOTAS`, whose upper 24 bits are the interface index. A port has a quota for each role and
+    /// Returns the key of `AGGR_QUOTAS`, whose upper 24 bits are the interface index. A port has a quota for each role and
     /// verdict. As a server it has 64 of them, among which its clients are spread, so that one of them cannot fill all.
     #[must_use]
     #[inline(always)]
@@ -63,13 +63,13 @@ impl EdgeKey {
     }
 }
 
-/// Value of `EDGES`.
+/// Value of `AGGREGATES`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Pod, Zeroable)]
-pub struct EdgeCounts {
+pub struct AggregateCounts {
     /// Number of attempts to connect: TCP SYNs, and first packets of other flows.
     pub connections: u64,
-    /// Number of later packets that have shown the edge to be in use: at least one of each flow in ten seconds.
+    /// Number of later packets that have shown the aggregate to be in use: at least one of each flow in ten seconds.
     pub samples: u32,
     /// Number of TCP connections that the server has accepted. Simultaneous ones may count as one.
     pub accepted: u32,
@@ -77,14 +77,14 @@ pub struct EdgeCounts {
     pub bytes: u64,
 }
 
-/// Value of `EDGE_QUOTAS`.
+/// Value of `AGGR_QUOTAS`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Pod, Zeroable)]
-pub struct EdgeQuota {
-    /// Number of entries of `EDGES`. The daemon corrects it when it removes some.
+pub struct AggregateQuota {
+    /// Number of entries of `AGGREGATES`. The daemon corrects it when it removes some.
     pub used: u64,
     /// Number of connections for which there was no room, since the daemon has last looked.
     pub lost: u64,
 }
 
-crate::map_types!(EdgeKey, EdgeCounts, EdgeQuota);
+crate::map_types!(AggregateKey, AggregateCounts, AggregateQuota);
