@@ -274,7 +274,7 @@ impl World<Daemon> {
         match command {
             // No probe passes and no stream opens, so indirect peers stay relayed.
             SleeveCommand::Probe(..) | SleeveCommand::Dial(..) | SleeveCommand::Expect(..) => {}
-            SleeveCommand::Add(connection, _) if connection.labels.is_some() => {
+            SleeveCommand::Add(connection, _) if connection.session_ids.is_some() => {
                 path.sessions.insert(connection.conn, connection);
             }
             SleeveCommand::Update(conn, _) if path.sessions.contains_key(&conn) => {}

@@ -20,7 +20,7 @@ pub(crate) struct Sources<'a> {
     pub(crate) mesh: &'a Mesh,
     pub(crate) neighbours: &'a BTreeMap<ConnId, Neighbour>,
     /// Sessions with indirect peers; `None` unless keys are end to end.
-    pub(crate) indirect: Option<&'an Indirect>,
+    pub(crate) indirect: Option<&'a Indirect>,
     /// Overlay MTU, in bytes.
     pub(crate) mtu: u32,
 }

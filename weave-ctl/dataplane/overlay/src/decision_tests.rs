@@ -308,7 +308,7 @@ fn start_sleeve() -> engine::Engine {
     run("ip", "link set sleeve up");
     for peer in [2, 3] {
         let connection = sleeve::SleeveConnection {
-            labels: None,
+            session_ids: None,
             conn: peer.into(),
             remote: name(peer),
             session: None,

@@ -36,6 +36,9 @@ fn refuse_if(is_wrong: bool, value: impl Display, why: impl Display) -> Checked 
 }
 
 /// Checks a subnet of containers. It is on their link, so none of its addresses may have another meaning.
+///
+/// # Errors
+/// If it includes unspecified, loopback, multicast or IPv4-mapped addresses.
 pub fn subnet(given: IpNetwork) -> Checked {
     RESERVED.into_iter().try_for_each(|(block, what)| {
         let overlaps = |block: IpNetwork| block.contains(given.ip()) || given.contains(block.ip());
@@ -47,6 +50,9 @@ pub fn subnet(given: IpNetwork) -> Checked {
 }
 
 /// Checks a subnet from which addresses are allocated.
+///
+/// # Errors
+/// As [`subnet`], or if the prefix is longer than 30 bits.
 pub fn pool(given: Cidr) -> Checked {
     subnet(given.into())?;
     let why = "the subnet has no addresses to allocate; its prefix length must be at most 30";
@@ -54,6 +60,9 @@ pub fn pool(given: Cidr) -> Checked {
 }
 
 /// Checks an address, with the length of its subnet, for a container or for the bridge.
+///
+/// # Errors
+/// As [`subnet`], or if it is the subnet's IPv4 broadcast or IPv6 anycast address.
 pub fn interface_address(given: IpNetwork) -> Checked {
     subnet(given)?;
     destination(given.ip())?;
@@ -72,6 +81,9 @@ pub fn interface_address(given: IpNetwork) -> Checked {
 }
 
 /// Checks an address for a name in WeaveDNS. A name may stand for a multicast group, or for a loopback address.
+///
+/// # Errors
+/// If it is unspecified, or 255.255.255.255.
 pub fn destination(ip: IpAddr) -> Checked {
     let why = "nothing can be reached there; give the address of a host or container";
     let plain = ip.to_canonical();
@@ -79,6 +91,9 @@ pub fn destination(ip: IpAddr) -> Checked {
 }
 
 /// Checks the address of a peer or server, to which connections are made.
+///
+/// # Errors
+/// As [`destination`], or if it is a multicast address.
 pub fn server(ip: IpAddr) -> Checked {
     destination(ip)?;
     let why = "it is a multicast address; give the address of one host";
@@ -86,11 +101,17 @@ pub fn server(ip: IpAddr) -> Checked {
 }
 
 /// Checks an address of hosts where the unspecified one stands for all: to listen at, or the first of their subnet.
+///
+/// # Errors
+/// If it is a multicast address, or 255.255.255.255.
 pub fn host_or_all(ip: IpAddr) -> Checked {
     if ip.is_unspecified() { Ok(()) } else { server(ip) }
 }
 
 /// Checks a listen address, `[HOST]:PORT`. Other texts pass, such as the path of a socket.
+///
+/// # Errors
+/// As [`host_or_all`], or if the port is 0.
 pub fn listener(text: &str) -> Checked {
     let Some((host, port)) = text.trim().rsplit_once(':') else {
         return Ok(());
@@ -103,6 +124,9 @@ pub fn listener(text: &str) -> Checked {
 }
 
 /// Checks the MTU of a container's interface, in bytes; 0 stands for that of the bridge.
+///
+/// # Errors
+/// If it is neither 0 nor between 68 and 65535.
 pub fn mtu(bytes: u32) -> Checked {
     let why = "an Ethernet interface carries 68 to 65535 bytes";
     let is_valid = matches!(bytes, 0 | 68..=65535);
@@ -110,6 +134,9 @@ pub fn mtu(bytes: u32) -> Checked {
 }
 
 /// Checks the time after which something is repeated.
+///
+/// # Errors
+/// If it is zero.
 pub fn interval(time: std::time::Duration) -> Checked {
     refuse_if(time.is_zero(), "0s", "give a time above zero, such as 1h")
 }

@@ -50,7 +50,6 @@ operation!(RunProbe => Outcome, Route::post("/v1/inspect/probe", Access::Operato
 #[serde(rename_all = "snake_case")]
 pub enum Request {
     /// Asks all hosts. The reply is a [`ClusterView`].
-    #[serde(rename = "survey")]
     ClusterQuery(Wanted),
     /// Asks the host with this peer name. The reply is an [`Outcome`].
     Probe(String, Probe),
@@ -145,7 +144,6 @@ pub struct Host {
     /// Next hop towards each peer that it reaches through another.
     pub relays: BTreeMap<String, String>,
     pub findings: Vec<Finding>,
-    #[serde(rename = "edges")]
     pub aggregates: Vec<FlowAggregate>,
     /// Time that `aggregates` cover, in seconds; `None` if the host reported none.
     pub watched_seconds: Option<u64>,
@@ -166,7 +164,6 @@ pub struct Link {
     /// Length of the longest packet of a container, in bytes.
     pub mtu: Option<u64>,
     /// Reason why that is less than this host's MTU.
-    #[serde(rename = "narrow")]
     pub mtu_limited: Option<String>,
     pub round_trip_micros: Option<u64>,
     /// Reason why the path is not the fastest.

@@ -113,7 +113,7 @@ function hosts() {
     edge.details = panel => edge.ways.forEach(way => {
       make(panel, 'h3', {}, way.title);
       row(panel, way.path, way.label, way.link.encrypted ? 'encrypted' : way.link.path && way.path !== 'relayed' ? 'not encrypted' : '');
-      for (const why of [way.link.reason, way.link.narrow]) if (why) make(panel, 'p', {}, why);
+      for (const why of [way.link.reason, way.link.mtu_limited]) if (why) make(panel, 'p', {}, why);
     });
   }
   return { nodes, edges };
