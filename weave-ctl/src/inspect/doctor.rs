@@ -32,7 +32,8 @@ pub(crate) async fn doctor_all(format: Format, env: &Env) -> Outcome {
     };
     let view = query_cluster(&env.client(), wanted).await;
     let view = view.map_err(|failure| failure.with_code(2))?;
-    let (causes, gaps) = (view.causes(), view.gaps());
+    let causes = view.causes();
+    let gaps = view.gaps();
     let is_broken = |cause: &&Cause| cause.finding.severity() != Severity::Note;
     let broken = causes.iter().filter(is_broken).count();
     let is_complete = view.silent.iter().all(|host| host.why == Silence::WeaveNet)
@@ -57,7 +58,8 @@ pub(crate) async fn doctor_all(format: Format, env: &Env) -> Outcome {
             text += "\nNOT FULLY CHECKED\n";
         }
         text.extend(gaps.iter().map(|gap| wrapped("  ", gap)));
-        let (answered, all) = (view.hosts.len(), view.names().count());
+        let answered = view.hosts.len();
+        let all = view.names().count();
         let result = match broken {
             0 if is_complete => "nothing to repair",
             0 => "nothing found, but not everything could be checked",

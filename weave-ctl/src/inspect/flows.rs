@@ -165,7 +165,8 @@ async fn follow(args: &FlowsArgs, env: &Env) -> Outcome {
         let time = weave_types::calendar::log_time(std::time::SystemTime::now());
         let line = |aggregate: &FlowAggregate| {
             let lead = format!("{} {:<8} ", time.get(11..19).unwrap_or(&time), verdict(aggregate));
-            let (count, bytes) = (aggregate.connections, units::bytes(aggregate.bytes));
+            let count = aggregate.connections;
+            let bytes = units::bytes(aggregate.bytes);
             let plural = if count == 1 { "" } else { "s" };
             let text = format!("{aggregate}: {count} new connection{plural}, {bytes}");
             colour.paint(severity(aggregate), &wrapped(&lead, &text))

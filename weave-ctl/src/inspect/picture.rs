@@ -41,7 +41,8 @@ impl Watcher {
             ..Wanted::flows(u64::MAX)
         };
         let view = super::query_cluster(&self.client, wanted).await?;
-        let (now, aggregates) = (Instant::now(), summed(view.aggregates(), End::clone));
+        let now = Instant::now();
+        let aggregates = summed(view.aggregates(), End::clone);
         let earlier = self.earlier.replace((now, aggregates.clone()));
         let (then, earlier) = earlier.unwrap_or_else(|| (now, aggregates.clone()));
         let counts = |aggregate: Option<&FlowAggregate>| {
