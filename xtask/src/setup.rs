@@ -55,7 +55,7 @@ const TESTS: [(&str, &str); 13] = [
         "/usr/lib/python3/dist-packages/docker/__init__.py",
         "python3-docker",
     ),
-    ("/usr/share/python-wheels", "python3-venv"),
+    ("/var/lib/dpkg/info/python3-venv.list", "python3-venv"),
     ("go", "golang-go"),
     (
         "/usr/share/gocode/src/github.com/weaveworks/mesh/router.go",
