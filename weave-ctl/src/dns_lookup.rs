@@ -47,7 +47,8 @@ pub(super) async fn dns_lookup(args: DnsLookupArgs, env: &Env) -> Outcome {
     {
         let short = strip_domain(&args.name, &dns.domain).unwrap_or(args.name.trim_end_matches('.'));
         if let Some(full) = weave_doctor::ambiguous_names(&dns).get(&short.to_ascii_lowercase()) {
-            let (count, full) = (full.len(), full.join(", "));
+            let count = full.len();
+            let full = full.join(", ");
             note(&format!(
                 "{count} projects have the name {short}; ask for one of: {full}"
             ));

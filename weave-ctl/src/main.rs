@@ -266,7 +266,8 @@ fn parse(args: &[String]) -> Result<Command, Failure> {
             let rendered = e.render().to_string();
             let lines = rendered.lines().take_while(|line| !line.is_empty());
             let reason = Vec::from_iter(lines.map(str::trim)).join(" ");
-            let (reason, hint) = (reason.trim_start_matches("error: "), suggestion(Some(&e)));
+            let reason = reason.trim_start_matches("error: ");
+            let hint = suggestion(Some(&e));
             usage::error(&format!("{reason}\n{hint}\n"))
         }
     })

@@ -106,7 +106,8 @@ mod tests {
 
     #[test]
     fn shell_commands() {
-        let (a, b) = ("unix:///a", "tcp://b:1");
+        let a = "unix:///a";
+        let b = "tcp://b:1";
         assert_eq!(
             exports(a, b),
             "export DOCKER_HOST=unix:///a ORIG_DOCKER_HOST=tcp://b:1\n"

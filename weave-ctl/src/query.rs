@@ -14,8 +14,8 @@ const SERVICES: &str = "services";
 
 /// Show the state of this host's daemon
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:\n  weave status\n  weave status connections\n  \
-    weave status connections --watch\n  weave status ipam --json")]
+#[command(after_help = "Examples:\n  weave status\n  weave status dns\n  \
+    weave status --watch\n  weave status ipam --json")]
 pub(crate) struct StatusArgs {
     /// Page: dns, ipam, services, or Weave Net's targets, connections and peers; see also 'weave hosts' [default: a summary]
     page: Vec<String>,
@@ -78,7 +78,8 @@ pub(crate) struct VersionArgs {
 }
 
 pub(super) async fn status(args: &StatusArgs, env: &Env) -> Outcome {
-    let (client, terminal) = (env.client(), Terminal::from_process());
+    let client = env.client();
+    let terminal = Terminal::from_process();
     if let Some(every) = args.watch {
         return terminal::watch(terminal, every, async || {
             within(READ_TIMEOUT, page(args, &client, terminal)).await
@@ -89,7 +90,8 @@ pub(super) async fn status(args: &StatusArgs, env: &Env) -> Outcome {
     if text.is_err() && !terminal.is_terminal {
         out(&args.frame().repeat(2));
     }
-    text.map(|text| out(&text))
+    out(&text?);
+    Ok(())
 }
 
 impl StatusArgs {

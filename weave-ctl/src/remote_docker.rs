@@ -16,7 +16,10 @@ use super::{Env, Outcome};
 
 /// Refuses a command that is meant for another machine. `--local` selects this one.
 pub(super) fn check(env: &Env, command: &str) -> Outcome {
-    let Some((endpoint, setting)) = endpoint(env).filter(|_| !env.local) else {
+    if env.local {
+        return Ok(());
+    }
+    let Some((endpoint, setting)) = endpoint(env) else {
         return Ok(());
     };
     match host(&endpoint).filter(|host| is_other_machine(host)) {

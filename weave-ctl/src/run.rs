@@ -50,7 +50,7 @@ pub(crate) struct RunArgs {
 }
 
 pub(super) fn run(args: &RunArgs, env: &Env) -> Result<(), Failure> {
-    let command = docker_run(&args.args, args.without_dns)?;
+    let command = docker_run(args)?;
     let endpoint = block_on(proxy(env))?;
     let error = Command::new("docker")
         .args(command)
@@ -66,8 +66,10 @@ pub(super) fn run(args: &RunArgs, env: &Env) -> Result<(), Failure> {
 }
 
 /// Arguments for `docker`. Options of `weave run` are accepted before and after the addresses.
-fn docker_run(args: &[String], mut without_dns: bool) -> Result<Vec<String>, Failure> {
-    let (mut addresses, mut rest) = (Vec::new(), args);
+fn docker_run(args: &RunArgs) -> Result<Vec<String>, Failure> {
+    let mut addresses = Vec::new();
+    let mut without_dns = args.without_dns;
+    let mut rest = args.args.as_slice();
     loop {
         // The syntax is checked here; the proxy parses the addresses again.
         let (_, after) = address::leading(rest)?;
@@ -122,7 +124,7 @@ mod tests {
             let super::super::Command::Run(args) = parsed else {
                 panic!("{parsed:?}")
             };
-            docker_run(&args.args, args.without_dns)
+            docker_run(&args)
         };
         for (line, expected) in [
             (

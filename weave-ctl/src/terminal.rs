@@ -197,7 +197,8 @@ mod tests {
         let failing = watch(terminal, every, async || Err(Failure::new(1, "gone"))).await;
         assert_eq!(failing, Err(failure));
 
-        let (mut turn, seen) = (0, tokio::sync::Notify::new());
+        let mut turn = 0;
+        let seen = tokio::sync::Notify::new();
         let watching = watch(terminal, every, async || {
             turn += 1;
             match turn {

@@ -254,7 +254,8 @@ async fn commands_find_a_daemon_at_another_address() {
     let run_dir = control.run_dir.path();
     let _lock = weave_daemon::lock::Lock::acquire(run_dir).unwrap();
     let launched = |http_addr: &str| {
-        let (bridge, http_addr) = ("wv".to_owned(), Some(http_addr.to_owned()));
+        let bridge = "wv".to_owned();
+        let http_addr = Some(http_addr.to_owned());
         Launched { bridge, http_addr }.write(run_dir).unwrap();
     };
     let at = |http_addr: &str| {

@@ -32,7 +32,8 @@ pub(crate) async fn doctor_all(format: Format, env: &Env) -> Outcome {
     };
     let survey = survey(&env.client(), wanted).await;
     let survey = survey.map_err(|failure| failure.with_code(2))?;
-    let (causes, gaps) = (survey.causes(), survey.gaps());
+    let causes = survey.causes();
+    let gaps = survey.gaps();
     let is_broken = |cause: &&Cause| cause.finding.severity() != Severity::Note;
     let broken = causes.iter().filter(is_broken).count();
     let is_complete = survey.silent.iter().all(|host| host.why == Silence::WeaveNet)
@@ -58,7 +59,8 @@ pub(crate) async fn doctor_all(format: Format, env: &Env) -> Outcome {
             text += "\nNOT FULLY CHECKED\n";
         }
         text.extend(gaps.iter().map(|gap| wrapped("  ", gap)));
-        let (answered, all) = (survey.hosts.len(), survey.names().count());
+        let answered = survey.hosts.len();
+        let all = survey.names().count();
         let result = match broken {
             0 if is_complete => "nothing to repair",
             0 => "nothing found, but not everything could be checked",

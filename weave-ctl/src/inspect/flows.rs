@@ -163,7 +163,8 @@ async fn follow(args: &FlowsArgs, env: &Env) -> Outcome {
         let time = weave_types::calendar::log_time(std::time::SystemTime::now());
         let line = |edge: &Edge| {
             let lead = format!("{} {:<8} ", time.get(11..19).unwrap_or(&time), verdict(edge));
-            let (count, bytes) = (edge.connections, units::bytes(edge.bytes));
+            let count = edge.connections;
+            let bytes = units::bytes(edge.bytes);
             let plural = if count == 1 { "" } else { "s" };
             let text = format!("{edge}: {count} new connection{plural}, {bytes}");
             colour.paint(severity(edge), &wrapped(&lead, &text))

@@ -41,7 +41,8 @@ impl Watcher {
             ..Wanted::flows(u64::MAX)
         };
         let survey = super::survey(&self.client, wanted).await?;
-        let (now, edges) = (Instant::now(), summed(survey.edges(), End::clone));
+        let now = Instant::now();
+        let edges = summed(survey.edges(), End::clone);
         let earlier = self.earlier.replace((now, edges.clone()));
         let (then, earlier) = earlier.unwrap_or_else(|| (now, edges.clone()));
         let counts = |edge: Option<&Edge>| edge.map_or([0; 2], |edge| [edge.connections, edge.bytes]);

@@ -470,7 +470,8 @@ impl<'a> Ping<'a> {
     ) -> Result<(IpAddr, IpAddr), Fault> {
         let with_sources = |&target: &IpAddr| client.addresses.iter().map(move |own| (*own, target));
         let pairs = targets.iter().flat_map(with_sources);
-        let (mut routed, mut elsewhere) = (None, String::new());
+        let mut routed = None;
+        let mut elsewhere = String::new();
         for (own, target) in pairs.filter(|(own, target)| own.is_ipv4() == target.is_ipv4()) {
             match self.probe(host, own, Test::Route(target)).await? {
                 Probed::Route {
@@ -508,7 +509,8 @@ impl<'a> Ping<'a> {
     }
 
     async fn check(&self, source: IpAddr, target: IpAddr, port: Port) -> Result<ConnectionVerdict, Failure> {
-        let (from, to) = (source.to_string(), target.to_string());
+        let from = source.to_string();
+        let to = target.to_string();
         let port = port.into();
         let verdict = within(
             READ_TIMEOUT,

@@ -77,7 +77,8 @@ async fn show(
     mut watcher: Watcher,
     mut picture: Picture,
 ) -> std::io::Result<()> {
-    let (mut screen, mut terminated) = (Screen::default(), signal(SignalKind::terminate())?);
+    let mut screen = Screen::default();
+    let mut terminated = signal(SignalKind::terminate())?;
     loop {
         let mut next = std::pin::pin!(async {
             tokio::time::sleep(INTERVAL).await;
@@ -142,7 +143,8 @@ impl Screen {
         let host_rows = (hosts as u16).saturating_add(2).min(frame.area().height / 3);
         let [head, upper, lower, foot] =
             Layout::vertical([Length(1), Fill(1), Length(host_rows), Length(5)]).areas(frame.area());
-        let (answered, containers) = (survey.hosts.len(), survey.containers().count());
+        let answered = survey.hosts.len();
+        let containers = survey.containers().count();
         let title = format!(" weave top: {answered} of {hosts} hosts, {containers} containers");
         frame.render_widget(Line::from(title).reversed(), head);
         let kind = if self.only_denied { "denied " } else { "" };
@@ -208,7 +210,8 @@ impl Screen {
             (_, Some(host)) if self.focus == Focus::Hosts => {
                 details.extend(host.findings.iter().map(|finding| finding.what.clone()));
                 details.extend(host.links.iter().filter_map(|(peer, link)| {
-                    let (name, reason) = (survey.name_of(peer), link.reason.as_ref()?);
+                    let name = survey.name_of(peer);
+                    let reason = link.reason.as_ref()?;
                     Some(format!("to {name}: {}: {reason}", link.path))
                 }));
             }

@@ -53,13 +53,17 @@ pub fn duration(text: &str) -> Result<Duration, InvalidDuration> {
 }
 
 /// Parses a DNS time to live, in seconds: a plain number as in Weave Net, or a duration.
-pub(crate) fn ttl(text: &str) -> Result<u32, &'static str> {
-    let time = text.parse().ok().map(Duration::from_secs).or_else(|| parse(text));
-    let whole = time.filter(|time| time.subsec_nanos() == 0);
-    let seconds = whole.and_then(|time| i32::try_from(time.as_secs()).ok());
-    seconds
-        .map(i32::unsigned_abs)
-        .ok_or("give whole seconds from 0 to 2147483647, or a duration such as 5m")
+pub(crate) fn ttl(text: &str) -> Result<u32, String> {
+    let seconds = match parse(text) {
+        Some(time) if time.subsec_nanos() == 0 => i128::from(time.as_secs()),
+        _ => text
+            .parse()
+            .or(Err("give whole seconds, or a duration such as 5m"))?,
+    };
+    match i32::try_from(seconds) {
+        Ok(seconds @ 0..) => Ok(seconds.unsigned_abs()),
+        _ => Err(format!("{seconds} is not in 0..={}", i32::MAX)),
+    }
 }
 
 fn parse(text: &str) -> Option<Duration> {

@@ -22,7 +22,8 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     // Clocks are compared with their median. Of two middle values, the one closer to this host's clock is used, so in a
     // cluster of two the other host is reported.
     let middle = |at: usize| all.get(at).copied().unwrap_or_default();
-    let (low, high) = (middle((all.len() - 1) / 2), middle(all.len() / 2));
+    let low = middle((all.len() - 1) / 2);
+    let high = middle(all.len() / 2);
     let median = std::cmp::min_by_key(low, high, |offset| offset.unsigned_abs());
     let theirs = ipam.clock_skew.iter().map(|skew| {
         let name = view.names.or_display(&skew.nickname, &skew.peer);

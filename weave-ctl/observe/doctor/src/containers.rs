@@ -27,7 +27,9 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
 }
 
 fn refused_source(refusal: &Refusal) -> Finding {
-    let (container, address, mac) = (&refusal.container, refusal.address, &refusal.mac);
+    let container = &refusal.container;
+    let address = refusal.address;
+    let mac = &refusal.mac;
     let source = match (address, mac) {
         (Some(address), Some(mac)) => format!("{address} with the MAC address {mac}"),
         (Some(address), None) => address.to_string(),

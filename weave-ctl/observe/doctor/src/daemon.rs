@@ -43,7 +43,8 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
 
 fn check_with_report(report: &Report, facts: &HostFacts) -> Vec<Finding> {
     let mut found = Vec::new();
-    let (version, address) = (&report.version, &facts.address);
+    let version = &report.version;
+    let address = &facts.address;
     let Some(process) = &report.process else {
         let what = format!("the daemon at {address} is Weave Net {version}, not weave-ctl");
         let why = "its report has less information, so fewer checks are possible";
@@ -168,7 +169,8 @@ fn not_running(facts: &HostFacts) -> Finding {
     if never_launched {
         what.push_str(", and none has run here before");
     } else if let Some(bridge) = &facts.bridge {
-        let (name, ports) = (&facts.bridge_name, bridge.ports.len());
+        let name = &facts.bridge_name;
+        let ports = bridge.ports.len();
         what.push_str(&format!("; the bridge {name} has {ports} ports"));
     }
     what.push_str(&last_error(facts));

@@ -45,7 +45,8 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
         check_repairs(repairs, &mut found);
     }
     for lost in &facts.cut_off {
-        let (container, subnet) = (&lost.container, &lost.subnet);
+        let container = &lost.container;
+        let subnet = &lost.subnet;
         let what = format!("{container} has no route to its subnet {subnet}, or no address in it");
         found.push(
             Finding::problem(Code::ContainerDetached, what)
@@ -69,7 +70,9 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
         );
     }
     if let Some(disk) = facts.disk.as_ref().filter(|disk| disk.free < LOW_DISK) {
-        let (free, total, path) = (disk.free >> 20, disk.total >> 20, &disk.path);
+        let free = disk.free >> 20;
+        let total = disk.total >> 20;
+        let path = &disk.path;
         let what = format!("{free} MB of {total} MB are free on the disk that holds {path}");
         let finding = if disk.free < FULL_DISK {
             Finding::problem(Code::DiskFull, what)
@@ -158,7 +161,8 @@ fn port_rules(rules: &PortRules) -> Option<Finding> {
 
 /// Finding about a firewall that drops traffic of containers.
 fn firewall_drops(blocking: &BlockingChain) -> Finding {
-    let (chain, traffic) = (&blocking.chain, &blocking.traffic);
+    let chain = &blocking.chain;
+    let traffic = &blocking.traffic;
     let what = format!("the firewall's chain '{chain}' drops {traffic}");
     let why =
         "weave does not change firewall tables of other programs, and cannot accept packets that they drop";

@@ -10,7 +10,8 @@ use weave_names::names::{MAX_ENTRIES, MAX_PER_ORIGIN};
 use super::{Code, Finding, View};
 
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
-    let (report, mut found) = (view.report, Vec::new());
+    let report = view.report;
+    let mut found = Vec::new();
     let mut limit = |what: &str, used: usize, most: usize, why, remedy| {
         if used >= most && most > 0 {
             let text = format!("{what} have reached their limit: {used} of {most}");
@@ -37,7 +38,8 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         }
     }
     // Sleeve's table consists of parts, of which the first is full a little earlier.
-    let (macs, most) = (report.router.macs.len(), MAX_MACS as usize / 20 * 19);
+    let macs = report.router.macs.len();
+    let most = MAX_MACS as usize / 20 * 19;
     let why = "packets to further ones go to all hosts";
     let remedy = "find the container that makes them up: weave report";
     limit("the MAC addresses", macs, most, why, remedy);
@@ -47,11 +49,13 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     }
     let why = "further names are not resolved";
     let remedy = "remove names; deleted ones count for up to 30 minutes";
-    let (all, of_one) = (names.values().sum(), names.into_values().max().unwrap_or(0));
+    let all = names.values().sum();
+    let of_one = names.into_values().max().unwrap_or(0);
     limit("the names of WeaveDNS", all, MAX_ENTRIES, why, remedy);
     limit("the names of one host", of_one, MAX_PER_ORIGIN, why, remedy);
     let counted = report.policy.iter().flat_map(|policy| &policy.usage.denied);
-    let (what, most) = ("the counters of policy rules", MAX_COUNTED_RULES as usize - 3);
+    let what = "the counters of policy rules";
+    let most = MAX_COUNTED_RULES as usize - 3;
     let why = "further rules are enforced, but their denials are not counted";
     limit(what, counted.count(), most, why, "use fewer rules");
     found

@@ -101,7 +101,8 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         found.push(finding);
     }
     for (nick, names) in &view.names.shared {
-        let (count, names) = (names.len(), list(&Vec::from_iter(names.iter().cloned())));
+        let count = names.len();
+        let names = list(&Vec::from_iter(names.iter().cloned()));
         let what = format!("the nickname {nick} belongs to {count} peers: {names}");
         found.push(
             Finding::warning(Code::DuplicateNickname, what)

@@ -39,7 +39,8 @@ fn open_vswitch(fast: &FastDatapath) -> Vec<Finding> {
         );
     }
     if ovs.flows > ovs.max_flows / 4 * 3 {
-        let (flows, most) = (ovs.flows, ovs.max_flows);
+        let flows = ovs.flows;
+        let most = ovs.max_flows;
         let fill = format!("Open vSwitch has {flows} of at most {most} flows");
         found.push(
             Finding::warning(Code::OvsFlowsFull, fill)

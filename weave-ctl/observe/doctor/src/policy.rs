@@ -16,7 +16,8 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             .why("the rules in force may differ from those that you expect")
             .run("weave policy list")
     });
-    let (flows, capacity) = (policy.usage.flows, policy.usage.flow_capacity as usize);
+    let flows = policy.usage.flows;
+    let capacity = policy.usage.flow_capacity as usize;
     let full = (flows * 10 > capacity * 9).then(|| {
         Finding::note(Code::PolicyFlows, format!("a container has almost filled its table of flows for network policy: {flows} of {capacity} entries"))
             .why("late replies of or to this container may be dropped; other containers have tables of their own")

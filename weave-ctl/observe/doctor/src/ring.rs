@@ -61,7 +61,8 @@ fn conflicts(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
 /// Reports addresses that another peer took over while this host was away.
 fn lost_addresses(ipam: &Ipam, found: &mut Vec<Finding>) {
     for lost in &ipam.lost {
-        let (ident, address) = (&lost.ident, &lost.address);
+        let ident = &lost.ident;
+        let address = &lost.address;
         let owner = format!("{}({})", lost.peer, lost.nickname);
         let what = match lost.their_ident.as_str() {
             "" => format!("{address} of {ident} belongs to {owner} now, and is in use there"),
@@ -147,7 +148,8 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
     }
     for (name, (size, since)) in unreachable {
         let since = since.map(|s| format!(" for {}", seconds(s))).unwrap_or_default();
-        let (shown, percent) = (view.names.display(name), size as f64 * 100.0 / total as f64);
+        let shown = view.names.display(name);
+        let percent = size as f64 * 100.0 / total as f64;
         let what = format!(
             "{shown} has been unreachable{since}, and owns {size} addresses ({percent:.1}% of the range)"
         );
@@ -165,7 +167,8 @@ fn owner_count(ipam: &Ipam) -> usize {
 }
 
 fn consensus(paxos: &Paxos) -> Finding {
-    let (quorum, known) = (paxos.quorum, paxos.known_nodes);
+    let quorum = paxos.quorum;
+    let known = paxos.known_nodes;
     let undivided = "the address range is not divided yet";
     let finding = if !paxos.elector {
         let what = format!("{undivided}, and this host cannot divide it because it is an observer");

@@ -20,7 +20,9 @@ fn healthy() -> Value {
         json!({"Name": to, "NickName": nick, "Address": format!("172.30.0.{host}:6783"), "Outbound": true,
                "Established": true})
     };
-    let (to_one, to_two, to_three) = (link(ONE, "h1", 1), link(TWO, "h2", 2), link(THREE, "h3", 3));
+    let to_one = link(ONE, "h1", 1);
+    let to_two = link(TWO, "h2", 2);
+    let to_three = link(THREE, "h3", 3);
     let peer = |name: &str, nick: &str, id: u16, links: [&Value; 2]| json!({"Name": name, "NickName": nick, "UID": 7, "ShortID": id, "Version": 3, "Connections": links});
     let connection = |name: &str, nick: &str, host: u8| {
         json!({"Address": format!("172.30.0.{host}:6783"), "Outbound": true, "State": "established",

@@ -26,7 +26,8 @@ fn one_sided(view: &View<'_>, found: &mut Vec<Finding>) {
             let Some(other) = by_name.get(connection.name.as_str()) else {
                 continue;
             };
-            let (from, to) = (view.names.display(&peer.name), view.names.display(&other.name));
+            let from = view.names.display(&peer.name);
+            let to = view.names.display(&other.name);
             match (connection.established, link(other, &peer.name)) {
                 (_, None) => unconfirmed.push(format!("{from} reports a connection to {to}")),
                 (true, Some(false)) => half_established.push(format!("on {from}, but not yet on {to}")),
@@ -83,7 +84,9 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
         .iter()
         .map(|route| (route.dest.as_str(), route.via.as_str()))
         .collect();
-    let (mut relayed, mut sealed, mut cut_off) = (Vec::new(), Vec::new(), Vec::new());
+    let mut relayed = Vec::new();
+    let mut sealed = Vec::new();
+    let mut cut_off = Vec::new();
     for peer in router.peers.iter().filter(|peer| peer.name != router.name) {
         if !via.contains_key(peer.name.as_str()) {
             cut_off.push((&peer.name, view.names.display(&peer.name)));

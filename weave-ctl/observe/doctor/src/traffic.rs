@@ -21,7 +21,9 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
 }
 
 fn dropped(drops: &RisingDrops) -> Option<Finding> {
-    let (overlay, reason, packets) = (&drops.overlay, &drops.reason, drops.packets);
+    let overlay = &drops.overlay;
+    let reason = &drops.reason;
+    let packets = drops.packets;
     let mut known = Counters::NAMES.iter().zip(Counters::DESCRIPTIONS);
     let meaning = known.find(|(name, _)| name.strip_prefix("drop_") == Some(reason));
     let meaning = meaning

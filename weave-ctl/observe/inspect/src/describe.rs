@@ -12,7 +12,8 @@ use crate::messages::{Container, ContainerState, End, Host, Kind, Link, Silence,
 
 /// Describes this host, without its edges.
 pub(crate) fn host(report: &Report, world: &World) -> Host {
-    let (router, names) = (&report.router, dns_names(report));
+    let router = &report.router;
+    let names = dns_names(report);
     let mut containers = BTreeMap::<End, Vec<IpAddr>>::new();
     for port in world.ports.values() {
         let unnamed = || Some(End::named(Kind::Container, port.addresses.first()?));
@@ -175,7 +176,8 @@ fn distant_link(peer: &weave_api_types::DistantPeer) -> (String, Link) {
 }
 
 fn link(connection: &Connection) -> Option<(String, Link)> {
-    let (remote, attrs) = (connection.remote.as_ref()?, connection.attrs.as_ref()?);
+    let remote = connection.remote.as_ref()?;
+    let attrs = connection.attrs.as_ref()?;
     let text = |key: &str| Some(attrs.get(key)?.as_str()?.to_owned());
     let path = match remote.overlay.as_str() {
         _ if connection.state != State::Established => "down",
@@ -232,7 +234,8 @@ pub(crate) fn elsewhere(report: &Report, world: &World, silent: &[Silent]) -> Ve
     if silent.is_empty() {
         return Vec::new();
     }
-    let (names, mut found) = (dns_names(report), BTreeMap::<(End, &str), Vec<IpAddr>>::new());
+    let names = dns_names(report);
+    let mut found = BTreeMap::<(End, &str), Vec<IpAddr>>::new();
     let owner = |address: IpAddr| {
         let (IpAddr::V4(address), mut entries) = (address, report.ipam.as_ref()?.entries.iter()) else {
             return None;

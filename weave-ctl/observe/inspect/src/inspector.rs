@@ -92,7 +92,9 @@ impl Inspector {
         }: Settings,
     ) -> (Self, impl Future<Output = ()> + use<>) {
         let (recorder, queries) = mpsc::channel(MAX_ANSWERING);
-        let (node, host, waiting) = (node.clone(), host.clone(), Mutex::default());
+        let node = node.clone();
+        let host = host.clone();
+        let waiting = Mutex::default();
         let inspector = Self(Arc::new(Shared {
             node,
             host,
@@ -155,7 +157,8 @@ impl Inspector {
         let reachable = silent.iter().filter(|host| host.why == Silence::NoAnswer);
         let asked = reachable.map(async |other| {
             let host: Host = self.ask(other.peer.parse().ok()?, &request, deadline).await?;
-            let (peer, name) = (other.peer.clone(), other.name.clone());
+            let peer = other.peer.clone();
+            let name = other.name.clone();
             Some(Host { peer, name, ..host })
         });
         let (own, others) = tokio::join!(
@@ -201,7 +204,8 @@ impl Inspector {
         request: &Request,
         deadline: Duration,
     ) -> Option<T> {
-        let (number, (sender, answer)) = (rand::random(), oneshot::channel());
+        let number = rand::random();
+        let (sender, answer) = oneshot::channel();
         {
             let mut waiting = self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner);
             waiting.retain(|_, sender| !sender.is_closed());
@@ -217,7 +221,8 @@ impl Inspector {
     }
 
     async fn receive(&self) {
-        let (mut mail, mut answering) = (self.0.node.mail().await, JoinSet::new());
+        let mut mail = self.0.node.mail().await;
+        let mut answering = JoinSet::new();
         while let Some((from, bytes)) = mail.recv().await {
             while answering.try_join_next().is_some() {}
             match serde_json::from_slice(&bytes) {

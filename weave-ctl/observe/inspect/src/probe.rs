@@ -105,7 +105,8 @@ enum Size {
 /// Sends ICMP echo requests until one is answered (RFC 792, RFC 4443). A large one is as long as the kernel believes possible,
 /// so it shrinks if the path says "too big".
 fn echo(to: IpAddr, size: Size) -> io::Result<Outcome> {
-    let (target, id) = (SocketAddr::new(to, 0), rand::random::<[u8; 2]>());
+    let target = SocketAddr::new(to, 0);
+    let id = rand::random::<[u8; 2]>();
     let (protocol, [request, reply], header) = match to {
         IpAddr::V4(_) => (Protocol::ICMPV4, [8, 0], 20),
         IpAddr::V6(_) => (Protocol::ICMPV6, [128, 129], 40),
@@ -129,7 +130,8 @@ fn echo(to: IpAddr, size: Size) -> io::Result<Outcome> {
         packet[2..4].copy_from_slice(&(!((sum & 0xffff) + (sum >> 16)) as u16).to_be_bytes());
         packet.resize(bytes.saturating_sub(header).max(8) as usize, 0);
         let outcome = timed(|| {
-            let (until, mut answer) = (Instant::now() + ANSWER, [0; 32]);
+            let until = Instant::now() + ANSWER;
+            let mut answer = [0; 32];
             socket.send(&packet)?;
             // Only IPv4 passes its header on.
             let at = if to.is_ipv4() { 20 } else { 0 };
@@ -157,7 +159,8 @@ fn path_mtu(socket: &Socket, to: IpAddr) -> io::Result<u32> {
         IpAddr::V6(_) => (libc::IPPROTO_IPV6, libc::IPV6_MTU),
     };
     let fd = socket.as_raw_fd();
-    let (mut mtu, mut length) = (0u32, size_of::<u32>() as libc::socklen_t);
+    let mut mtu = 0u32;
+    let mut length = size_of::<u32>() as libc::socklen_t;
     // SAFETY: the descriptor is open, and `mtu` is writable for `length` bytes.
     match unsafe { libc::getsockopt(fd, level, name, (&raw mut mtu).cast(), &raw mut length) } {
         0 => Ok(mtu),
@@ -177,7 +180,8 @@ fn listeners(protocol: u8) -> Vec<SocketAddr> {
     let lines = files.flat_map(|file| io::BufReader::new(file).lines().map_while(Result::ok));
     let parse = |line: String| {
         let mut words = line.split_whitespace();
-        let ((address, port), found) = (words.nth(1)?.split_once(':')?, words.nth(1)?);
+        let (address, port) = words.nth(1)?.split_once(':')?;
+        let found = words.nth(1)?;
         // The address is printed as words in host byte order.
         let mut bytes = Vec::new();
         for at in (0..address.len()).step_by(8) {

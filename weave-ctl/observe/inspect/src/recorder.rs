@@ -94,7 +94,8 @@ impl<'a> Recorder<'a> {
             .map_err(std::io::Error::from)?;
         // Nobody knows any more who had the addresses of what was counted before the start.
         block_in_place(|| edges.read(false))?;
-        let (mut watched_until, mut cost) = (Instant::now(), Duration::ZERO);
+        let mut watched_until = Instant::now();
+        let mut cost = Duration::ZERO;
         loop {
             let woken = async {
                 sleep((100 * cost).clamp(PAUSE, INTERVAL)).await;
@@ -145,8 +146,10 @@ impl<'a> Recorder<'a> {
 
     async fn read(&mut self, edges: &mut Edges, watched_until: Instant) -> anyhow::Result<()> {
         let is_watched = Instant::now() < watched_until;
-        let (reading, at) = (block_in_place(|| edges.read(is_watched))?, Instant::now());
-        let (now, mut all) = ((at - self.started).as_secs(), std::mem::take(&mut self.unnamed));
+        let reading = block_in_place(|| edges.read(is_watched))?;
+        let at = Instant::now();
+        let now = (at - self.started).as_secs();
+        let mut all = std::mem::take(&mut self.unnamed);
         self.history.expire(now);
         all.extend(reading.counted.into_iter().map(|(key, counts)| Counted {
             key,
@@ -201,7 +204,8 @@ impl<'a> Recorder<'a> {
     /// Returns the edge of an entry; `None` if its target is a Kubernetes Service, whose pods count it themselves.
     fn named(&self, worlds: [&World; 2], counted: &Counted) -> Option<Edge> {
         let Counted { key, counts, .. } = counted;
-        let ([world, _], other) = (worlds, ip_addr(key.remote));
+        let [world, _] = worlds;
+        let other = ip_addr(key.remote);
         let at_client = key.flags & EdgeKey::OUTBOUND != 0;
         let denied = key.flags & EdgeKey::DENIED != 0;
         let port = Port {

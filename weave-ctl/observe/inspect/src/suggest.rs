@@ -39,7 +39,8 @@ pub fn suggest<'a>(
     edges: &[Edge],
     exported: &[(&End, u16)],
 ) -> Result<Suggestion, PolicyError> {
-    let (mut result, mut services) = (Suggestion::default(), BTreeMap::<_, (&str, [Rules; 2])>::new());
+    let mut result = Suggestion::default();
+    let mut services = BTreeMap::<_, (&str, [Rules; 2])>::new();
     for end in subjects {
         if end.selector.is_empty() {
             let warning = format!("{end} has no labels, so it gets no policy");
@@ -183,7 +184,8 @@ fn section(name: &str, field: &str, rules: &Rules) -> String {
 
 /// Reads the documents back, and asks the evaluator of network policy about each edge.
 fn check(result: &mut Suggestion, edges: &[&Edge]) -> Result<(), PolicyError> {
-    let (mut world, mut addresses) = (World::default(), BTreeMap::<&End, IpAddr>::new());
+    let mut world = World::default();
+    let mut addresses = BTreeMap::<&End, IpAddr>::new();
     let documents = yaml::parse("the suggestion", &result.documents.join("---\n"))?;
     world.documents = documents.into_iter().map(Arc::new).collect();
     let ends = edges.iter().flat_map(|edge| [&edge.from, &edge.to]);
