@@ -32,7 +32,7 @@ async fn list(endpoints: Endpoints, docker: String, wanted: Wanted) -> Vec<Attac
     };
     let records = timeout(
         TIMEOUT,
-        endpoints.records(|record| wanted.states || !record.port.is_empty()),
+        endpoints.records(|record| wanted.states || !record.is_stopped()),
     );
     let (records, paused, unhealthy) = tokio::join!(
         records,
@@ -45,7 +45,7 @@ async fn list(endpoints: Endpoints, docker: String, wanted: Wanted) -> Vec<Attac
     };
     let describe = |record: &Record| {
         let container = &record.container;
-        let state = if record.port.is_empty() {
+        let state = if record.is_stopped() {
             ContainerState::Stopped
         } else if paused.contains(&container.id) {
             ContainerState::Paused

@@ -231,6 +231,12 @@ pub(crate) fn identity(port: &Link) -> Option<Identity> {
 }
 
 impl Record {
+    /// Returns whether the container has stopped, and gets this interface again when Docker starts it.
+    #[must_use]
+    pub fn is_stopped(&self) -> bool {
+        self.port.is_empty() || self.runtime.follows_docker() && self.container.is_lost()
+    }
+
     /// Describes the first interface for a running container, of which only the namespace is known.
     ///
     /// # Errors
