@@ -98,6 +98,7 @@ fn build_tests(scope: Scope) -> Result<(Build, Vec<Test>)> {
     } else {
         build::embedded()?;
     }
+    nextest::clear_reports()?;
     let build = Build::new(&options, Arch::HOST)?;
     let mut tests = Vec::new();
     for binary in &build.binaries {
@@ -123,7 +124,14 @@ fn build_tests(scope: Scope) -> Result<(Build, Vec<Test>)> {
 fn run_tests(results: &mut Results, build: &Build, tests: Vec<Test>, report: &str) -> Result<()> {
     let probe = |requirement: Requirement| run_command(as_root("sh")?.args(["-c", &requirement.probe()]));
     let tests = results.runnable(tests, |requirement| probe(requirement).is_ok());
-    ensure!(!tests.is_empty(), "this machine can run none of these tests");
+    if tests.is_empty() {
+        // A run that tests nothing, or nothing as root for lack of sudo, must not pass.
+        ensure!(
+            !results.tests.is_empty() && probe(Requirement::Root).is_ok(),
+            "this machine can run none of these tests"
+        );
+        return Ok(());
+    }
     results.record(build.run(&tests, report)?, |index| {
         let again = build.run(
             &tests[index..=index],

@@ -126,7 +126,12 @@ impl Build {
 
         let saved = reports()?.join(format!("{report}.xml"));
         fs::rename(self.directory.join("default/junit.xml"), &saved).context("nextest has left no report")?;
-        read_report(&fs::read_to_string(saved)?, tests)
+        // nextest copies these from the output of a test, though XML forbids them.
+        let xml = fs::read_to_string(&saved)?.replace(['\u{fffe}', '\u{ffff}'], "");
+        // The file may belong to root.
+        fs::remove_file(&saved)?;
+        fs::write(&saved, &xml)?;
+        read_report(&xml, tests)
     }
 }
 
@@ -134,6 +139,11 @@ impl Drop for Build {
     fn drop(&mut self) {
         let _only_disk_space = fs::remove_dir_all(&self.directory);
     }
+}
+
+/// Deletes the reports of earlier runs.
+pub fn clear_reports() -> Result<()> {
+    Ok(fs::remove_dir_all(reports()?)?)
 }
 
 /// Returns the directory of the reports.
@@ -145,9 +155,7 @@ fn reports() -> Result<PathBuf> {
 
 /// Returns the result of each test, from a report in JUnit's format.
 fn read_report(xml: &str, tests: &[Test]) -> Result<Vec<Finished>> {
-    // nextest copies these from the output of a test, though XML forbids them.
-    let xml = xml.replace(['\u{fffe}', '\u{ffff}'], "");
-    let document = roxmltree::Document::parse(&xml)?;
+    let document = roxmltree::Document::parse(xml)?;
     let cases = document
         .descendants()
         .filter(|node| node.has_tag_name("testcase"));
@@ -163,7 +171,9 @@ fn read_report(xml: &str, tests: &[Test]) -> Result<Vec<Finished>> {
             .any(|child| matches!(child.tag_name().name(), "failure" | "error" | "skipped"));
         // nextest takes `exit(0)` in the middle of a test for success.
         let mut output = case.descendants().filter_map(|node| node.text());
-        let has_finished = output.any(|text| text.contains("test result: ok. 1 passed"));
+        let own_line = format!("test {} ", test.function);
+        let has_finished =
+            output.any(|text| text.contains(&own_line) && text.contains("test result: ok. 1 passed"));
         if !has_failed && !has_finished {
             println!("{} exited before its end", test.name());
         }

@@ -51,8 +51,14 @@ pub fn cargo_options(name: &str) -> Result<Vec<String>> {
         found = all.filter(|(_, target)| target.contains(&function)).collect();
     }
     ensure!(!found.is_empty(), "no crate, file or test is called {name}");
+    if found.iter().all(|(_, target)| target.is("test")) {
+        let mut options = vec!["--workspace".to_owned()];
+        for (_, target) in found {
+            options.extend(["--test".to_owned(), target.name.clone()]);
+        }
+        return Ok(options);
+    }
     let options: &[&str] = match found[..] {
-        [(_, target)] if target.is("test") => &["--workspace", "--test", &target.name],
         [(_, target)] if target.is("bin") => &["--workspace", "--bin", &target.name],
         // `--workspace` would build the tests of all libraries. These two packages have none, but select the same features.
         [(package, _)] => &[
