@@ -2,12 +2,38 @@
 
 use std::time::Duration;
 
-use anyhow::ensure;
-use weave_tests::lab::{Lab, Plan, target_dir};
+use anyhow::{Result, ensure};
+use serde_json::{Value, json};
+use weave_tests::lab::{Host, Lab, Plan, target_dir};
 use weave_tests::process;
 
 const CHECKS: &str = "not_a_server_error,status_code_conformance,content_type_conformance,\
                       response_schema_conformance,unsupported_method";
+
+/// Sends well-formed requests that no generator would find.
+fn check_absurd_requests(host: &Host, container: &str) -> Result<()> {
+    let post = |route: &str, body: Value| -> Result<Value> {
+        let curl = "curl -s --noproxy '*' --unix-socket $WEAVE_RUN_DIR/control.sock";
+        let response = host.sh(&format!("{curl} http://weave/v1/{route} -d '{body}'"))?;
+        Ok(serde_json::from_str(&response)?)
+    };
+    let response = post("host-addresses/remove", json!({"addresses": ["ff02::1/64"]}))?;
+    ensure!(response["code"] == "rejected", "{response}");
+
+    let found = post("endpoints/find", json!({"target": {"named": container}}))?;
+    let mut record = found["records"][0].clone();
+    ensure!(record.is_object(), "{found}");
+    host.weave(&["detach", container])?.ok()?;
+    record["port"] = json!("eth0");
+    record["addresses"] = json!([]);
+    let response = post(
+        "endpoints/attach",
+        json!({"record": record, "wanted": [{"Any": null}]}),
+    )?;
+    ensure!(response["code"] == "rejected", "{response}");
+    host.sh("ip link show eth0")?;
+    host.weave(&["attach", container])?.ok().map(drop)
+}
 
 #[test]
 #[ignore = "needs root, schemathesis"]
@@ -16,8 +42,10 @@ fn no_request_causes_a_server_error_or_a_response_outside_the_schema() {
         let host = lab.host(1)?;
         host.launch(&[])?;
         // The examples in the description name the addresses of these containers.
-        let _containers = [host.attached("c1")?, host.attached("c2")?];
+        let containers = [host.attached("c1")?, host.attached("c2")?];
         let pid = host.reported_pid()?;
+
+        check_absurd_requests(host, &containers[0].0.id())?;
 
         let python = target_dir().join("tools/schemathesis/bin/python");
         let mut command = host.command(&python.to_string_lossy())?;

@@ -216,6 +216,9 @@ impl Attaching {
             sources: record.chosen.sources.take().or(earlier.sources),
             ..earlier
         };
+        if !weave_linux::bridge::is_port(&record.port) {
+            return Err(Error::ForeignPort(record.port.clone()));
+        }
         check_name(&record.interface.name)?;
         usable::mtu(record.interface.mtu)?;
         // The address is chosen here, so that the record can be saved while the interface is made.

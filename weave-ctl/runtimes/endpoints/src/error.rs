@@ -85,6 +85,9 @@ pub enum Error {
     /// The number of records has reached its limit.
     #[error("the record of attached containers is full: remove stopped containers")]
     Full,
+    /// The record names an interface of the host that isn't one of weave's.
+    #[error("{0:?} cannot be a container's port: its name must start with vethwepl or vethwl")]
+    ForeignPort(String),
     /// The disk fails, so that addresses could not be released.
     #[error("the daemon cannot save changes now: {0}")]
     CannotSave(RequestError),

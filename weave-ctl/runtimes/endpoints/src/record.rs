@@ -303,7 +303,10 @@ impl Record {
 
     /// Returns whether a link is the port of this record, and not a later one with its name.
     pub(crate) fn has(&self, port: &Link) -> bool {
-        port.name == self.port && identity(port).is_none_or(|found| Some(found.mac) == self.interface.mac)
+        // Whatever a record says, weave never takes another program's interface for its own.
+        is_port(&port.name)
+            && port.name == self.port
+            && identity(port).is_none_or(|found| Some(found.mac) == self.interface.mac)
     }
 
     /// Returns whether a link is the port of this record under a name that weave has not given.

@@ -39,8 +39,10 @@ async fn ready(health: Health, _: CheckReady) -> Result<Done, Error> {
         health.joined.borrow().clone().err(),
         report.process.and_then(|process| process.disk_failure()),
         report.policy.and_then(|policy| policy.failure),
-        cannot_allocate
-            .then(|| "this host cannot allocate addresses yet: see 'weave status ipam'".to_owned()),
+        cannot_allocate.then(|| {
+            "this host cannot allocate addresses yet: run 'weave prime', or see 'weave status ipam'"
+                .to_owned()
+        }),
     ];
     match reasons.into_iter().flatten().next() {
         Some(why) => Err(ErrorCode::NotReady.error(why)),

@@ -77,6 +77,10 @@ async fn add_addresses(host: Arc<Host>, request: AddHostAddresses) -> Result<Don
 }
 
 async fn remove_addresses(host: Arc<Host>, request: RemoveHostAddresses) -> Result<Done, Error> {
+    // Other unusable addresses may be left from Weave Net, and can be removed.
+    for address in &request.addresses {
+        usable::server(address.ip()).map_err(rejected)?;
+    }
     host.kernel
         .hide(&request.addresses, request.purpose.map(purpose))
         .await?;
