@@ -36,7 +36,11 @@ fn hosts_are_set_up_from_files_twice_with_the_same_result() {
             second.config_file().with_file_name("token"),
             first.sh("weave-ctl invite --expires 7d")?,
         )?;
-        second.sh("weave-ctl join")?;
+        let both = second.sh("weave-ctl join & weave-ctl join && wait $!")?;
+        ensure!(both.matches("Nothing was changed").count() == 1, "{both}");
+        ensure!(option(first, "host-key")? == "true saved");
+        ensure!(option(first, "ipalloc-default-subnet")? == "10.40.0.0/16 default");
+        ensure!(option(first, "ipv6")? == "false default");
         ensure!(option(first, "ipalloc-range")? == "10.40.0.0/16 file");
         ensure!(option(second, "ipalloc-range")? == "10.40.0.0/16 cluster");
         ensure!(second.report()?.dns.unwrap_or_default().domain == "lab.");
@@ -79,6 +83,8 @@ fn a_mistake_in_the_file_leaves_the_daemon_alone_and_does_not_prevent_recovery()
         for mistake in [
             "nick-name = 'x'",
             "port = 0",
+            "log-level = 'verbose'",
+            "dns-domain = 'a b'",
             "trusted-subnets = 'lan'",
             "rekey-after = '0'",
             "ipalloc-range = '10.50.0.0/16'",
@@ -95,8 +101,20 @@ fn a_mistake_in_the_file_leaves_the_daemon_alone_and_does_not_prevent_recovery()
             ] {
                 let refusal = host.weave(command)?.fails_with(1)?;
                 ensure!(refusal.contains("config.toml:2: "), "{mistake}: {refusal}");
+                ensure!(
+                    !refusal.contains("logrus") && !refusal.contains("Unable to start"),
+                    "{refusal}"
+                );
             }
         }
+        fs::write(
+            host.config_file(),
+            "docker-api = 'unix:///none'\ntls = true\ntlscert = 'none'",
+        )?;
+        for command in [&["options", "check"][..], &["restart"]] {
+            ensure!(host.weave(command)?.fails_with(1)?.contains("tlscert"));
+        }
+        fs::write(host.config_file(), "dns-ttl = 6\nmtu =\n")?;
         ensure!(host.reported_pid()? == pid);
 
         let recovers_with = |problem: &str| {
@@ -117,6 +135,16 @@ fn a_mistake_in_the_file_leaves_the_daemon_alone_and_does_not_prevent_recovery()
         let _taken = netns::inside(host.netns(), || Ok(TcpListener::bind("127.0.0.1:7782")?))?;
         fs::write(host.config_file(), "status-addr = '127.0.0.1:7782'")?;
         recovers_with("it did not start with")?;
+        // A restart tries the file again, and falls back in the same way.
+        host.weave(&["restart"])?.fails_with(1)?;
+        wait_for("the last valid content", LIMIT, || {
+            let status = host.sh("weave-ctl status")?;
+            ensure!(
+                ttl(host)? == 5 && status.contains("it did not start with"),
+                "{status}"
+            );
+            Ok(Some(()))
+        })?;
 
         host.sh("echo 'dns-ttl = 6' >$WEAVE_CONFIG; chmod o+w $WEAVE_CONFIG")?;
         ensure!(host.weave(&["restart"])?.fails_with(1)?.contains("chmod go-w"));

@@ -133,6 +133,10 @@ fn a_terminal_gets_names_and_a_script_gets_the_output_of_weave_net() {
             &host.weave(&["status"])?.stderr,
             &["weave container is not present"],
         )?;
+        contains_all(
+            &host.weave(&["hosts"])?.stderr,
+            &["weave is not running on this host"],
+        )?;
 
         let engine = Engine::start(host)?;
         engine.launch(&[])?;

@@ -295,6 +295,10 @@ fn revoke(lab: &Lab, options: &[&str]) -> Result<()> {
     // The backup knows nothing of the revocation.
     victim.weave(&["launch", "--resume"])?.ok()?;
     wait_output(victim, "weave-ctl hosts", &["this host was revoked"])?;
+    let refusal = victim
+        .weave(&["join", "--token-file=/nonexistent"])?
+        .fails_with(1)?;
+    ensure!(refusal.contains("was revoked"), "{refusal}");
     tamper(victim, |credentials| {
         *credentials = serde_json::from_slice(&backup)?;
         Ok(())

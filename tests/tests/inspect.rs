@@ -97,6 +97,9 @@ fn ping_names_faults_of_containers() {
             wait_text(host, "ping h1 h3", &["hop h1 -> h2", "hop h3 -> h2", "OK"])?;
             host.weave(&["policy", "check", "default/client", "server.default:80"])?
                 .ok()?;
+            let unknown = host.weave(&["policy", "check", "nobody", "server:80", "--json"])?;
+            let printed: Value = serde_json::from_str(&unknown.stdout)?;
+            ensure!(unknown.code == 1 && printed["error"].is_string(), "{unknown}");
             wait_cause(host, "client nobody:80", "unknown-name", "nobody")?;
             wait_cause(host, "client server:82", "nothing-listens", "listens: 80")?;
             wait_cause(

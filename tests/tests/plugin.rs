@@ -122,7 +122,7 @@ fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
             "the address was allocated twice"
         );
 
-        let shown = two.host().at_terminal("weave-ctl stop")?.stdout;
+        let shown = process::run_at_terminal(two.command("script")?, "weave-ctl stop")?.ok()?;
         ensure!(shown.contains("  second"), "{shown}");
         two.launch(&[&one.host().address().to_string()])?;
         wait_resolved(lab.host(2)?, "first", &[first])?;

@@ -69,6 +69,10 @@ fn a_host_keeps_its_password_and_its_options() {
             "(second)",
         )?;
 
+        let shown = host.sh("weave-ctl options | tr -s ' '")?;
+        ensure!(shown.contains("weave-password saved on this host"), "{shown}");
+        ensure!(!shown.contains(PASSWORD));
+
         // Any other launch keeps the options that protect the host.
         check(relaunch(host, || Ok(()), &["--nickname=third"])?, "(third)")?;
         let saved = fs::read_to_string(data.join("weave-options.json"))?;

@@ -37,6 +37,7 @@ mod tests;
 mod usage;
 
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use clap::{CommandFactory as _, FromArgMatches as _};
 use weave_client::output::{self, note};
@@ -59,6 +60,9 @@ const REMOVED: [&str; 7] = [
 
 /// Name of `cni install` in Weave Net.
 const SETUP_CNI: &str = "setup-cni";
+
+/// Whether the command has written to standard output.
+static HAS_PRINTED: AtomicBool = AtomicBool::new(false);
 
 #[derive(Debug, clap::Parser)]
 #[command(
@@ -158,9 +162,25 @@ fn main() -> ExitCode {
     match run(&args, Env::from_process()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
+            print_json_error(&args, &failure);
             failure.print();
             ExitCode::from(failure.code)
         }
+    }
+}
+
+/// With `--json`, prints the error of a command that has no result, so that scripts always get JSON.
+fn print_json_error(args: &[String], failure: &Failure) {
+    // The arguments of `run` belong to another program.
+    let is_run = args
+        .iter()
+        .find(|arg| *arg != "--local")
+        .is_some_and(|name| name == "run");
+    let wants_json = !is_run && args.iter().any(|arg| arg == "--json");
+    let is_error = failure.code != 0 && !failure.text.is_empty();
+    if wants_json && is_error && !HAS_PRINTED.load(Ordering::Relaxed) {
+        let json = serde_json::json!({"error": failure.text.trim_end()});
+        out(&format!("{json:#}\n"));
     }
 }
 
@@ -190,6 +210,9 @@ fn run(args: &[String], mut env: Env) -> Outcome {
     env.local = args.first().is_some_and(|first| first == "--local");
     let args = if env.local { &args[1..] } else { args };
     let name = args.first().map(String::as_str);
+    if name.is_some_and(|name| usage::OWN.contains(&name)) {
+        output::mark_own_command();
+    }
     let is_running = || presence::is_running(&env.paths.run_dir);
     if name != Some("launch") && (!matches!(name, Some("init" | "join")) || is_running()) {
         env.follow_daemon();
@@ -244,6 +267,8 @@ fn parse(args: &[String]) -> Result<Command, Failure> {
     let takes_options = matches!(name, "launch" | "init" | "join");
     let args = if takes_options {
         normalised(args)
+    } else if name == "options" && args.get(1).is_some_and(|action| action == "set") {
+        [args[..2].to_vec(), options::with_dashes(&args[2..])].concat()
     } else {
         args.to_vec()
     };
@@ -343,5 +368,6 @@ pub(crate) fn out(text: &str) {
 fn try_out(text: &str) -> std::io::Result<()> {
     #[cfg(test)]
     tests::PRINTED.with_borrow_mut(|printed| printed.push_str(text));
+    HAS_PRINTED.fetch_or(!text.is_empty(), Ordering::Relaxed);
     output::try_out(text)
 }

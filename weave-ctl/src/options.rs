@@ -39,7 +39,7 @@ enum Action {
     /// Print a configuration file that describes every option
     Template,
     /// Override options of the file, with the flags of 'weave launch'
-    #[command(mut_args = |arg| arg.hide(true), arg_required_else_help = true, override_usage = "weave options set --NAME[=VALUE]...")]
+    #[command(mut_args = |arg| arg.hide(true), arg_required_else_help = true, override_usage = "weave options set [--]NAME[=VALUE]...")]
     Set(Flags),
     /// Remove overrides, so that the file or the default applies
     Unset {
@@ -54,6 +54,25 @@ impl OptionsArgs {
     pub(super) fn is_about_a_file(&self) -> bool {
         matches!(self.action, Some(Action::Check { .. } | Action::Template))
     }
+}
+
+/// Turns each `NAME[=VALUE]` among the arguments of `options set` into a flag.
+pub(super) fn with_dashes(words: &[String]) -> Vec<String> {
+    let command = <Flags as clap::Args>::augment_args(clap::Command::new("set"));
+    let takes_next_word = |word: &String| {
+        command.get_arguments().any(|arg| {
+            let is_long = arg.get_long().is_some_and(|long| *word == format!("--{long}"));
+            let is_short = arg.get_short().is_some_and(|short| *word == format!("-{short}"));
+            (is_long || is_short) && !arg.is_require_equals_set()
+        })
+    };
+    let mut flags: Vec<String> = Vec::new();
+    for word in words {
+        let is_name = word.starts_with(char::is_alphabetic) && !flags.last().is_some_and(takes_next_word);
+        let dashes = if is_name { "--" } else { "" };
+        flags.push(format!("{dashes}{word}"));
+    }
+    flags
 }
 
 pub(super) fn options(args: OptionsArgs, env: &Env) -> Outcome {
@@ -111,5 +130,20 @@ fn print_changes(changes: &Layer) {
         out("weave has restarted with the same values\n");
     } else {
         out(&format!("weave has restarted with {}\n", changes.describe()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn set_takes_names_without_dashes() {
+        for (given, expected) in [
+            ("conn-limit=60", "--conn-limit=60"),
+            ("ipv6 log-level debug", "--ipv6 --log-level debug"),
+            ("--nickname port=1 -H fd://a", "--nickname port=1 -H fd://a"),
+        ] {
+            let words = Vec::from_iter(given.split(' ').map(str::to_owned));
+            assert_eq!(super::with_dashes(&words).join(" "), expected);
+        }
     }
 }

@@ -1,5 +1,6 @@
 //! `weave policy`, and the labels of `weave attach` (control.md 6).
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, Read};
 use std::time::Duration;
@@ -7,8 +8,10 @@ use std::time::Duration;
 use serde_json::json;
 use weave_api_types::v1::Operation;
 use weave_api_types::v1::policy::{
-    ApplyPolicies, CheckConnection, DeletePolicies, ListDenials, ListPolicies, PolicyFile, ShowRules,
+    ApplyPolicies, CheckConnection, ConnectionVerdict, DeletePolicies, ListDenials, ListPolicies,
+    PolicyChange, PolicyFile, PolicyList, ShowRules,
 };
+use weave_doctor::Severity;
 use weave_policy::workload::{self, Labels, NAMESPACE_LABEL, Port};
 use weave_policy::yaml::MAX_FILE;
 
@@ -138,7 +141,10 @@ pub(super) async fn policy(args: PolicyArgs, env: &Env) -> Outcome {
         Action::List { format } => {
             let list = within(READ_TIMEOUT, client.send(&ListPolicies)).await?;
             warn(&list.warnings);
-            format.print(&json!(list), &list.text(Terminal::from_process().table_width()));
+            format.print(
+                &json!(list),
+                &list_text(&list, Terminal::from_process().table_width()),
+            );
         }
         Action::Show { container, format } => {
             let container = inspect::Resolver::new(env).address(container).await?;
@@ -149,23 +155,102 @@ pub(super) async fn policy(args: PolicyArgs, env: &Env) -> Outcome {
             to: (to, port),
             format,
         } => {
-            let (from, to) = inspect::Resolver::new(env).connection(from, to).await?;
-            let request = CheckConnection {
-                from,
-                to,
-                port: port.into(),
-            };
-            let verdict = within(READ_TIMEOUT, ask(&client, &request)).await?;
-            warn(&verdict.warnings);
-            format.show(&verdict);
-            if verdict.denied {
-                return Err(Failure::silent(DENIED));
-            }
+            let connections = inspect::Resolver::new(env).connections(&from, &to).await?;
+            within(READ_TIMEOUT, check(&client, connections, port, format)).await?;
         }
         Action::Suggest(args) => inspect::suggest(args, env).await?,
         Action::Watch { format } => watch(&client, format).await?,
     }
     Ok(())
+}
+
+/// Returns the table of documents, or a short paragraph for each if the table is wider than `width`.
+fn list_text(list: &PolicyList, width: usize) -> String {
+    let table = list.text(usize::MAX);
+    let mut rows = table.lines().skip(1).take(list.documents.len());
+    if rows.all(|row| row.chars().count() <= width) {
+        return table;
+    }
+    let mut text = String::new();
+    for listed in &list.documents {
+        let effect = listed.effect.as_ref().map(|effect| {
+            let mode = if effect.is_audit { "audit" } else { "enforce" };
+            let passed = if effect.is_audit { " (passed)" } else { "" };
+            format!(
+                "{mode}, containers: {}, denied here: {}{passed}, ",
+                effect.containers, effect.denied_packets
+            )
+        });
+        text += &format!("{}\n", listed.document);
+        text += &inspect::wrapped("  ", &(effect.unwrap_or_default() + &listed.source));
+    }
+    let notes = PolicyChange {
+        overridden: list.overridden.clone(),
+        ..PolicyChange::default()
+    };
+    format!("{text}{notes}")
+}
+
+/// Prints the verdicts on connections, and fails if any is denied.
+async fn check(client: &Client, connections: Vec<(String, String)>, port: Port, format: Format) -> Outcome {
+    let mut verdicts = Vec::new();
+    let mut warnings = BTreeSet::new();
+    for (from, to) in connections {
+        let request = CheckConnection {
+            from,
+            to,
+            port: port.into(),
+        };
+        let verdict = ask(client, &request).await?;
+        warnings.extend(verdict.warnings.iter().cloned());
+        verdicts.push(verdict);
+    }
+    warn(&Vec::from_iter(warnings));
+    let denied = verdicts.iter().find(|verdict| verdict.denied);
+    let mut json = json!(denied.or(verdicts.first()));
+    json["verdicts"] = json!(verdicts);
+    format.print(&json, &verdicts_text(&verdicts, Terminal::from_process()));
+    if denied.is_some() {
+        return Err(Failure::silent(DENIED));
+    }
+    Ok(())
+}
+
+/// Explains each distinct verdict once, denials last.
+fn verdicts_text(verdicts: &[ConnectionVerdict], terminal: Terminal) -> String {
+    let mut groups = BTreeMap::new();
+    for verdict in verdicts {
+        let rules = verdict
+            .sides
+            .iter()
+            .map(|side| (side.denied, side.is_overruled, &side.reason));
+        let key = (verdict.denied, Vec::from_iter(rules));
+        let (_, count) = groups.entry(key).or_insert((verdict, 0_usize));
+        *count += 1;
+    }
+    let mut text = String::new();
+    for (verdict, count) in groups.into_values() {
+        let mut lines = verdict.to_string();
+        if verdicts.len() > 1 {
+            lines += &format!("  This applies to {count} of {} connections.\n", verdicts.len());
+        }
+        if terminal.is_terminal {
+            lines = lines.lines().map(wrap_indented).collect();
+        }
+        let severity = if verdict.denied {
+            Severity::Problem
+        } else {
+            Severity::Note
+        };
+        text += &terminal.colour.paint(severity, &lines);
+    }
+    text
+}
+
+/// Wraps a line, and keeps its indentation.
+fn wrap_indented(line: &str) -> String {
+    let (indent, words) = line.split_at(line.len() - line.trim_start().len());
+    inspect::wrapped(indent, words)
 }
 
 fn read(names: Vec<String>) -> Result<Vec<PolicyFile>, Failure> {
@@ -242,5 +327,52 @@ impl LabelArgs {
         let namespace = self.namespace.clone();
         labels.extend(namespace.map(|name| (NAMESPACE_LABEL.to_owned(), name)));
         (!labels.is_empty()).then_some(labels)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weave_api_types::v1::policy::{DocumentName, ListedDocument};
+
+    use super::*;
+
+    #[test]
+    fn equal_verdicts_are_printed_once() {
+        let verdicts = [false, true, false].map(|denied| ConnectionVerdict {
+            denied,
+            from: "web".to_owned(),
+            to: "db".to_owned(),
+            port: "80/tcp".to_owned(),
+            sides: Vec::new(),
+            has_several_backends: false,
+            may_be_node_port: false,
+            warnings: Vec::new(),
+        });
+        let text = verdicts_text(&verdicts, Terminal::from_process());
+        assert_eq!(text.matches("allowed:").count(), 1);
+        assert!(text.contains("2 of 3") && text.contains("denied:"), "{text}");
+    }
+
+    #[test]
+    fn a_long_name_stays_beside_its_kind() {
+        let name = "n".repeat(50);
+        let listed = ListedDocument {
+            document: DocumentName {
+                kind: "NetworkPolicy".to_owned(),
+                name: name.clone(),
+            },
+            source: "applied on h1".to_owned(),
+            effect: None,
+        };
+        let list = PolicyList {
+            documents: vec![listed],
+            overridden: Vec::new(),
+            warnings: Vec::new(),
+        };
+        assert_eq!(
+            list_text(&list, 80),
+            format!("NetworkPolicy {name}\n  applied on h1\n")
+        );
+        assert!(list_text(&list, usize::MAX).starts_with("KIND"));
     }
 }

@@ -32,6 +32,11 @@ const WEAVE_NET: [&str; 12] = [
     "bridge-type",
     "docker-bridge-ip",
 ];
+/// Commands that Weave Net doesn't have.
+pub const OWN: &[&str] = &[
+    "doctor", "flows", "hosts", "init", "invite", "join", "lock", "logs", "ls", "map", "move", "options",
+    "password", "ping", "policy", "recover", "restart", "revoke", "service", "top",
+];
 /// Maximum length of a line, in characters.
 const WIDTH: usize = 80;
 

@@ -11,7 +11,9 @@ use crate::{Env, Outcome};
 /// List the containers on all hosts, with their state and addresses
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "The state is running, unhealthy, paused or stopped, or unknown if the host does not respond.\n\n\
+    after_help = "The state is running, unhealthy, paused or stopped, or unknown if the host does not respond.\n\
+    A stopped container is listed only if weave will attach it again. For those on a Docker network,\n\
+    as with Compose, use 'docker ps -a'.\n\n\
     Examples:\n  weave ls\n  weave ls shop/\n  weave ls --json | jq -r '.containers[].name'"
 )]
 pub(crate) struct LsArgs {

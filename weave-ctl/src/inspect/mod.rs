@@ -56,7 +56,7 @@ fn warn(gaps: impl IntoIterator<Item = String>) {
 }
 
 /// Returns `text` after `lead`, wrapped to the terminal's width with a hanging indent.
-fn wrapped(lead: &str, text: &str) -> String {
+pub(super) fn wrapped(lead: &str, text: &str) -> String {
     let width = Terminal::from_process().width;
     let indent = lead.chars().count();
     let mut lines = lead.to_owned();

@@ -12,6 +12,8 @@ use crate::{Env, Failure, container, note};
 
 /// Time limit for a lookup without which a command still works.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Largest number of pairs of replicas that are all checked.
+const MAX_PAIRS: usize = 256;
 
 /// Parses `NAME[:PORT[/PROTOCOL]]`.
 pub(crate) fn destination(text: &str) -> Result<(String, Option<Port>), Failure> {
@@ -58,30 +60,50 @@ impl<'a> Resolver<'a> {
     /// policy may still know it from a host that is down.
     pub(crate) async fn address(&mut self, text: String) -> Result<String, Failure> {
         let found = self.resolve(&text, None).await?;
-        Ok(found.addresses.first().map_or(text, IpAddr::to_string))
-    }
-
-    /// As [`Self::address`], for the two ends of a connection. The addresses are of one family if possible.
-    pub(crate) async fn connection(&mut self, from: String, to: String) -> Result<(String, String), Failure> {
-        let client = self.resolve(&from, None).await?;
-        let server = self.resolve(&to, Some(&client.end.namespace)).await?;
-        let choose = |own: &[IpAddr], others: &[IpAddr]| {
-            let fits = |address: &&IpAddr| others.iter().any(|other| other.is_ipv4() == address.is_ipv4());
-            own.iter().find(fits).or(own.first()).map(IpAddr::to_string)
+        let Some(first) = found.first() else {
+            return Ok(text);
         };
-        Ok((
-            choose(&client.addresses, &server.addresses).unwrap_or(from),
-            choose(&server.addresses, &client.addresses).unwrap_or(to),
-        ))
+        if found.len() > 1 {
+            note(&format!(
+                "NOTE: {text} has {} replicas; this is {}.",
+                found.len(),
+                first.end
+            ));
+        }
+        Ok(first.addresses.first().map_or(text, IpAddr::to_string))
     }
 
-    /// Returns the first replica that has a name. It has no addresses if the name is unknown.
-    async fn resolve(&mut self, text: &str, near: Option<&str>) -> Result<Container, Failure> {
+    /// As [`Self::address`], for the connections between the replicas of two names. The addresses of each are of one family if
+    /// possible.
+    pub(crate) async fn connections(
+        &mut self,
+        from: &str,
+        to: &str,
+    ) -> Result<Vec<(String, String)>, Failure> {
+        let clients = self.resolve(from, None).await?;
+        let near = clients.first().map(|client| client.end.namespace.as_str());
+        let servers = self.resolve(to, near).await?;
+        let choose = |own: &[IpAddr], others: &[IpAddr], name: &str| {
+            let fits = |address: &&IpAddr| others.iter().any(|other| other.is_ipv4() == address.is_ipv4());
+            let address = own.iter().find(fits).or(own.first());
+            address.map_or_else(|| name.to_owned(), IpAddr::to_string)
+        };
+        let ends = pairs(&clients, &servers).into_iter().map(|(client, server)| {
+            (
+                choose(&client.addresses, &server.addresses, from),
+                choose(&server.addresses, &client.addresses, to),
+            )
+        });
+        Ok(ends.collect())
+    }
+
+    /// Returns the replicas that have a name, or one container without addresses if the name is unknown.
+    async fn resolve(&mut self, text: &str, near: Option<&str>) -> Result<Vec<Container>, Failure> {
         if let Ok(address) = text.parse() {
-            return Ok(Container {
+            return Ok(vec![Container {
                 addresses: vec![address],
                 ..Container::default()
-            });
+            }]);
         }
         let view = match &mut self.view {
             Some(view) => view,
@@ -90,21 +112,13 @@ impl<'a> Resolver<'a> {
         let view = view.as_ref().map_err(Failure::clone)?;
         let found = match view.resolve(&canonical(text, view, self.env).await, near) {
             Ok(found) => found,
-            Err(Unresolved::Unknown) => return Ok(Container::default()),
+            Err(Unresolved::Unknown) => return Ok(vec![Container::default()]),
             Err(Unresolved::Ambiguous(names)) => bail!("{text} is ambiguous: write {}", names.join(" or ")),
         };
-        let first = found.first().cloned().unwrap_or_default();
-        if first.addresses.is_empty() {
-            bail!("{} has no known address on the weave network.", first.end);
+        if let Some(one) = found.iter().find(|one| one.addresses.is_empty()) {
+            bail!("{} has no known address on the weave network.", one.end);
         }
-        if found.len() > 1 {
-            note(&format!(
-                "NOTE: {text} has {} replicas; this is {}.",
-                found.len(),
-                first.end
-            ));
-        }
-        Ok(first)
+        Ok(found)
     }
 
     /// Returns the IDs of this host's containers that a name means; none if the daemon does not answer promptly.
@@ -125,8 +139,25 @@ impl<'a> Resolver<'a> {
     }
 }
 
+/// Returns all pairs. Beyond [`MAX_PAIRS`], each replica is paired only with the first of the other side.
+fn pairs<'a, T>(clients: &'a [T], servers: &'a [T]) -> Vec<(&'a T, &'a T)> {
+    let is_small = clients.len().saturating_mul(servers.len()) <= MAX_PAIRS;
+    let mut pairs = Vec::new();
+    for (index, client) in clients.iter().enumerate() {
+        let count = if is_small || index == 0 { servers.len() } else { 1 };
+        pairs.extend(servers.iter().take(count).map(|server| (client, server)));
+    }
+    pairs
+}
+
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn every_replica_is_paired() {
+        assert_eq!(super::pairs(&[0; 2], &[0; 3]).len(), 6);
+        assert_eq!(super::pairs(&[0; 100], &[0; 100]).len(), 199);
+    }
+
     #[test]
     fn a_colon_is_not_always_a_port() {
         for (text, name, port) in [

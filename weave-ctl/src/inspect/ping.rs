@@ -8,7 +8,8 @@ use serde_json::json;
 use weave_api_types::v1::policy::{CheckConnection, ConnectionVerdict};
 use weave_doctor::{Code, Severity};
 use weave_inspect::messages::{
-    ClusterView, Container, Host, Kind, Outcome as Probed, Probe, RunProbe, Silence, Test, Wanted,
+    ClusterView, Container, ContainerState, Host, Kind, Outcome as Probed, Probe, RunProbe, Silence, Test,
+    Wanted,
 };
 use weave_inspect::resolve::Unresolved;
 use weave_policy::workload::{Port, has_ports};
@@ -65,6 +66,7 @@ enum Cause {
     AmbiguousName,
     NotTried,
     HostDown,
+    Paused,
     WrongPassword,
     OtherSubnet,
     NoRoute,
@@ -162,7 +164,14 @@ struct Ping<'a> {
 
 pub(crate) async fn ping(args: PingArgs, env: &Env) -> Outcome {
     let client = env.client();
-    let view = query_cluster(&client, Wanted::default()).await?;
+    let wanted = Wanted {
+        states: true,
+        ..Wanted::default()
+    };
+    let mut view = query_cluster(&client, wanted).await?;
+    for host in &mut view.hosts {
+        host.containers.retain(|one| one.state != ContainerState::Stopped);
+    }
     let this_host = view.hosts.first().map(|host| format!("host:{}", host.peer));
     let from = names::canonical(&args.from.or(this_host).unwrap_or_default(), &view, env).await;
     let (to, port) = args.to;
@@ -283,6 +292,10 @@ impl<'a> Ping<'a> {
             .first()
             .map(|address| format!("{address}, which is not a known container"));
         self.step("to", server.map(describe).or(outside).unwrap_or_default());
+        ensure_not_paused(client)?;
+        if let Some(server) = server {
+            ensure_not_paused(server)?;
+        }
         let hosts = Vec::from_iter(
             [client]
                 .into_iter()
@@ -637,6 +650,16 @@ impl<'a> Ping<'a> {
     }
 }
 
+/// Probes cannot detect a paused container, because its kernel still accepts connections.
+fn ensure_not_paused(container: &Container) -> Result<(), Fault> {
+    let Container { end, host, state, .. } = container;
+    if *state != ContainerState::Paused {
+        return Ok(());
+    }
+    let run = format!("run 'docker unpause {}' on {host}", end.name);
+    Err(Fault::new(Cause::Paused, format!("{end} is paused"), [run]))
+}
+
 fn describe(container: &Container) -> String {
     if container.end.kind == Kind::Host {
         return container.end.to_string();
@@ -659,4 +682,17 @@ fn nothing_listens(name: &str, port: Port, listeners: Option<Vec<SocketAddr>>) -
     };
     let what = format!("{name} is reached, but nothing listens on {port}");
     Fault::new(Cause::NothingListens, what, [run])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_paused_container_does_not_work() {
+        let mut container = Container::default();
+        assert!(ensure_not_paused(&container).is_ok());
+        container.state = ContainerState::Paused;
+        assert!(ensure_not_paused(&container).is_err_and(|fault| fault.cause == Cause::Paused));
+    }
 }

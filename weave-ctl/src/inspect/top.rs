@@ -25,6 +25,7 @@ use crate::{Env, Failure, Outcome};
 
 /// Interval at which the keyboard is read.
 const KEYS: Duration = Duration::from_millis(40);
+const HOST_HEADINGS: [&str; 5] = ["HOST", "CONTAINERS", "RANGE", "FINDINGS", "PATHS"];
 
 /// Watch flows, hosts and paths live
 #[derive(Debug, clap::Args)]
@@ -140,7 +141,20 @@ impl Screen {
             (is_calm, -(bytes.max(1.0).log10() as i32))
         });
         let hosts = view.names().count();
-        let host_rows = (hosts as u16).saturating_add(2).min(frame.area().height / 3);
+        let silent_row = |host: &Silent| {
+            let severity = if host.why == Silence::WeaveNet {
+                Severity::Note
+            } else {
+                Severity::Problem
+            };
+            (
+                severity,
+                [&host.name, "-", "-", "-", &host.why.to_string()].map(str::to_owned),
+            )
+        };
+        let all_hosts = view.hosts.iter().map(|host| host_row(view, host));
+        let all_hosts = Vec::from_iter(all_hosts.chain(view.silent.iter().map(silent_row)));
+        let host_rows = hosts_height(frame.area().width, &all_hosts).min(frame.area().height / 3);
         let [head, upper, lower, foot] =
             Layout::vertical([Length(1), Fill(1), Length(host_rows), Length(5)]).areas(frame.area());
         let answered = view.hosts.len();
@@ -174,28 +188,9 @@ impl Screen {
             selected,
         );
 
-        let silent_row = |host: &Silent| {
-            let severity = if host.why == Silence::WeaveNet {
-                Severity::Note
-            } else {
-                Severity::Problem
-            };
-            (
-                severity,
-                [&host.name, "-", "-", "-", &host.why.to_string()].map(str::to_owned),
-            )
-        };
-        let all_hosts = view.hosts.iter().map(|host| host_row(view, host));
-        let all_hosts = all_hosts.chain(view.silent.iter().map(silent_row));
         self.host = self.host.min(hosts.saturating_sub(1));
         let selected = (self.focus == Focus::Hosts).then_some(self.host);
-        draw_table(
-            frame,
-            lower,
-            ["HOST", "CONTAINERS", "RANGE", "FINDINGS", "PATHS"],
-            all_hosts,
-            selected,
-        );
+        draw_table(frame, lower, HOST_HEADINGS, all_hosts.into_iter(), selected);
 
         let mut details = Vec::from_iter(self.problem.clone());
         match (flows.get(self.flow), view.hosts.get(self.host)) {
@@ -226,6 +221,13 @@ impl Screen {
         let details = Paragraph::new(details.join("\n")).wrap(Wrap { trim: true });
         frame.render_widget(details.block(Block::new().borders(Borders::TOP)), foot);
     }
+}
+
+/// Returns the number of lines of the table of hosts, with its border. A row with a long name takes two.
+fn hosts_height(width: u16, rows: &[(Severity, [String; 5])]) -> u16 {
+    let cells = rows.iter().map(|(_, cells)| cells.clone());
+    let text = table::layout(width.into(), HOST_HEADINGS, cells).concat();
+    u16::try_from(text.lines().count() + 1).unwrap_or(u16::MAX)
 }
 
 /// Draws a table with the layout and colours of the other commands.
@@ -271,4 +273,23 @@ fn host_row(view: &ClusterView, host: &Host) -> (Severity, [String; 5]) {
     ];
     let worst = host.findings.iter().map(|finding| finding.severity()).min();
     (worst.unwrap_or(Severity::Note), cells)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hosts_with_long_names_get_room() {
+        let cells = [
+            "ip-172-31-200-100.eu-west-1.compute.internal",
+            "1",
+            "33.3 %",
+            "0",
+            "2 sleeve, up to 1 ms",
+        ];
+        let rows = vec![(Severity::Note, cells.map(str::to_owned)); 3];
+        assert_eq!(hosts_height(200, &rows), 5);
+        assert_eq!(hosts_height(80, &rows), 8);
+    }
 }

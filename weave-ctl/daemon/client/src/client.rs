@@ -409,11 +409,11 @@ impl Client {
     fn explain(&self, e: &RequestError) -> String {
         match Lock::holder(&self.run_dir) {
             _ if matches!(e, RequestError::Impostor { .. }) => e.to_string(),
-            None if presence::is_restart_pending(&self.run_dir) => wording(
+            None if presence::is_restart_pending(&self.run_dir) => crate::output::shared_wording(
                 format!("weave container is restarting.\n({e}; 'weave doctor' shows the reason)"),
                 "weave has crashed and is about to start again. 'weave logs' shows why.".to_owned(),
             ),
-            None => wording(
+            None => crate::output::shared_wording(
                 format!(
                     "weave container is not present. Have you launched it?\n({e})\n{}",
                     how_to_start()

@@ -40,7 +40,7 @@ pub fn need_root() -> Outcome {
     if nix::unistd::geteuid().is_root() {
         return Ok(());
     }
-    Err(Failure::error(output::wording(
+    Err(Failure::error(output::shared_wording(
         "weave must be run as 'root' when run locally",
         "This command needs root: run it with sudo.",
     )))

@@ -4,6 +4,7 @@ use std::io::{self, IsTerminal as _, Write as _};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 static IS_READ_BY_PERSON: AtomicBool = AtomicBool::new(false);
+static IS_OWN_COMMAND: AtomicBool = AtomicBool::new(false);
 
 /// Words all further messages for a person if standard error is a terminal. Unit tests don't call this, so their results
 /// don't depend on where they run.
@@ -18,6 +19,20 @@ pub fn wording<T>(for_scripts: T, for_people: T) -> T {
         for_people
     } else {
         for_scripts
+    }
+}
+
+/// Records that Weave Net doesn't have the running command, so that none of its scripts reads the messages.
+pub fn mark_own_command() {
+    IS_OWN_COMMAND.store(true, Ordering::Relaxed);
+}
+
+/// Like [`wording`], for an error that Weave Net's commands share with ours. Ours never use Weave Net's text.
+pub fn shared_wording<T>(of_weave_net: T, ours: T) -> T {
+    if IS_OWN_COMMAND.load(Ordering::Relaxed) {
+        ours
+    } else {
+        wording(of_weave_net, ours)
     }
 }
 

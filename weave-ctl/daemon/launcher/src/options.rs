@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use serde_json::{Value, json};
 use weave_api_types::Report;
-use weave_config::{Layer, file};
+use weave_config::{Entry, Layer, Origin, file};
 use weave_daemon::options::LaunchOptions;
+use weave_daemon::{host_key, saved_password};
 use weave_docker::options::Run;
 
 use super::launch::layers::Layers;
@@ -20,7 +22,7 @@ const RECOVERY_POLL: Duration = Duration::from_millis(200);
 /// Time limit for one report of the daemon.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the configuration of the last start, or of the first one to come.
+/// Returns the configuration of the last start, or of the first one to come, including the defaults that are computed.
 ///
 /// # Errors
 /// If the user is not root, or the configuration can't be read.
@@ -30,7 +32,97 @@ pub fn effective(env: &Env) -> Result<Layer, Failure> {
         Some(layers) => layers,
         None => Layers::current(env)?,
     };
-    layers.effective()
+    let mut effective = layers.effective()?;
+    // An invalid configuration has no computed values, but the user must still be able to see it.
+    if let Ok(options) = launch::checked(&layers, env) {
+        add_computed_defaults(&mut effective, &options, report(env).as_ref());
+        add_saved(&mut effective, &options);
+    }
+    Ok(effective)
+}
+
+/// Gives a value to an option that nobody has set.
+fn fill(effective: &mut Layer, key: &str, value: Value, origin: Origin) {
+    if effective
+        .entries
+        .get(key)
+        .is_none_or(|entry| entry.origin == Origin::Default)
+    {
+        effective.entries.insert(key.to_owned(), Entry { value, origin });
+    }
+}
+
+/// Adds the defaults that depend on the host or on other options. Only a running daemon knows some of them.
+fn add_computed_defaults(effective: &mut Layer, options: &LaunchOptions, report: Option<&Report>) {
+    let path = |path: Option<&Path>| json!(path.map(Path::to_string_lossy));
+    let plugin = options.plugin.as_ref();
+    let tls = options.proxy.tls.as_ref();
+    let dns = report.and_then(|report| report.dns.as_ref());
+    let nickname = report.map_or(&options.nickname, |report| &report.router.nick_name);
+    let subnet = options.ipam.as_ref().map(|ipam| ipam.default_subnet.to_string());
+    let proxy_addresses = Vec::from_iter(options.proxy.places.iter().map(|(text, _)| text));
+    for (key, value) in [
+        ("data-dir", path(Some(options.paths.data_dir.as_path()))),
+        ("dns-listen-address", json!(dns.map(|dns| &dns.address))),
+        ("docker-api", json!(options.docker_api)),
+        ("ipalloc-default-subnet", json!(subnet)),
+        ("name", json!(report.map(|report| &report.router.name))),
+        ("nickname", json!(nickname)),
+        ("plugin", json!(plugin.is_some())),
+        (
+            "plugin-mesh-socket",
+            path(plugin.and_then(|plugin| plugin.mesh_socket.as_deref())),
+        ),
+        (
+            "plugin-socket",
+            path(plugin.and_then(|plugin| plugin.socket.as_deref())),
+        ),
+        ("proxy", json!(options.proxy.run != Run::Off)),
+        ("proxy-listen", json!(proxy_addresses)),
+        ("tls", json!(tls.is_some())),
+        ("tlscacert", path(tls.map(|tls| tls.ca.as_path()))),
+        ("tlscert", path(tls.map(|tls| tls.cert.as_path()))),
+        ("tlskey", path(tls.map(|tls| tls.key.as_path()))),
+        ("tlsverify", json!(tls.is_some_and(|tls| tls.verify))),
+    ] {
+        fill(effective, key, value, Origin::Default);
+    }
+    // Layers express `ipv6` as a prefix.
+    let prefix = effective.entries.get("ipalloc-range6");
+    let origin = prefix.map_or(Origin::Default, |entry| entry.origin.clone());
+    fill(effective, "ipv6", json!(options.ipv6().is_some()), origin);
+}
+
+/// Adds the key and the password that this host uses although no option names them.
+fn add_saved(effective: &mut Layer, options: &LaunchOptions) {
+    let directories = &options.saved_password.directories;
+    if let Ok(Some(credentials)) = host_key::load(directories) {
+        fill(effective, "host-key", json!(true), Origin::Saved);
+        if credentials.is_locked() {
+            return;
+        }
+    }
+    let mut copies = directories
+        .iter()
+        .map(|directory| directory.join(saved_password::CURRENT));
+    if let Some(copy) = copies.find(|copy| copy.exists()) {
+        fill(
+            effective,
+            "password-file",
+            json!(copy.to_string_lossy()),
+            Origin::Saved,
+        );
+    }
+}
+
+/// Returns the daemon's report; `None` if the daemon does not answer.
+fn report(env: &Env) -> Option<Report> {
+    let client = env.client().without_waiting();
+    block_on(async {
+        let report = tokio::time::timeout(REPORT_TIMEOUT, client.report()).await;
+        report.map_err(Failure::error)?
+    })
+    .ok()
 }
 
 /// Tells the user which parts of the configuration are not in effect.
@@ -98,7 +190,11 @@ pub fn check(path: Option<&Path>, env: &Env) -> Outcome {
         file: file::read(path)?,
         ..running.clone().unwrap_or_default()
     };
-    launch::checked(&wanted, env)?;
+    let options = launch::checked(&wanted, env)?;
+    // Other users can't read private keys.
+    if need_root().is_ok() {
+        launch::check_tls(&options.proxy, &options.docker_api)?;
+    }
     // A line that is overridden now counts again after `options unset`.
     let mut unshadowed = wanted.clone();
     unshadowed
@@ -181,12 +277,7 @@ fn working(env: &Env, options: &LaunchOptions) -> Option<BTreeSet<String>> {
     // The change may have moved the control address.
     let mut env = env.clone();
     env.follow_daemon();
-    let client = env.client().without_waiting();
-    let report: Report = block_on(async {
-        let report = tokio::time::timeout(REPORT_TIMEOUT, client.report()).await;
-        report.map_err(Failure::error)?
-    })
-    .ok()?;
+    let report = report(&env)?;
     // A host has a route only while the connections to it carry traffic.
     let routes = report.router.unicast_routes.iter();
     let others = routes.filter(|route| route.dest != report.router.name);

@@ -35,12 +35,15 @@ pub enum Origin {
     DockerPlugin,
     /// `WEAVE_ARGS` of the systemd unit.
     Systemd,
+    /// The key or the password that this host has kept from an earlier start.
+    Saved,
 }
 
 impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Default => f.write_str("default"),
+            Self::Saved => f.write_str("saved on this host"),
             Self::Cluster => f.write_str("cluster"),
             Self::File { path, line: 0 } => path.display().fmt(f),
             Self::File { path, line } => write!(f, "{}:{line}", path.display()),

@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use clap::{Arg, ArgAction, ArgMatches, Args as _, Command, FromArgMatches as _, ValueHint};
 use serde_json::{Map, Value};
 
-use crate::{Config, Problem};
+use crate::{Config, InvalidDuration, Problem};
 
 /// Lowest Jaro similarity at which a key is suggested, as in clap.
 const MIN_SIMILARITY: f64 = 0.7;
@@ -132,6 +132,9 @@ pub(crate) fn parse(key: &str, texts: &[String]) -> Result<Value, Problem> {
 fn hint(arg: &Arg, error: &clap::Error) -> String {
     if is_boolean(arg) {
         return "use true or false".to_owned();
+    }
+    if error.source().is_some_and(|cause| cause.is::<InvalidDuration>()) {
+        return "use a number with the unit ms, s, m, h or d, such as 90s or 7d".to_owned();
     }
     let choices = Vec::from_iter(
         arg.get_possible_values()

@@ -30,6 +30,7 @@ fn a_mistake_is_refused_with_its_line_and_a_suggestion() {
         ("port = 70000", "not in 1..=65534; the default is 6783"),
         ("no-dns = 'yes'", "use true or false"),
         ("log-format = 'xml'", "use text or json"),
+        ("reclaim-after = '1w'", "such as 90s or 7d"),
         ("[dns]", "no sections"),
         ("mtu = 1500", "duplicate key"),
         ("password = 'hunter2'", "set password-file"),

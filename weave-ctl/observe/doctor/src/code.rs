@@ -40,6 +40,7 @@ pub enum Code {
     DataDamaged,
     DataIncompatible,
     DiskFull,
+    DnsDomainDiffers,
     DnsPort,
     DockerNetwork,
     DropsRising,
@@ -150,11 +151,7 @@ impl Code {
             Self::TargetUnreachable | Self::PeerNotAnswering => {
                 &[Self::OwnerUnreachable, Self::AllOwnersUnreachable]
             }
-            Self::PeersLost => &[
-                Self::TargetUnreachable,
-                Self::OwnerUnreachable,
-                Self::AllOwnersUnreachable,
-            ],
+            Self::PeersLost => &[Self::TargetUnreachable],
             Self::NoRoute | Self::HalfEstablished => &[Self::PathBroken, Self::ConnectionPending],
             Self::PartialMesh => &[Self::ConnectionLimit],
             _ => &[],

@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use weave_api_types::{Attempt, Connection, State};
 use weave_types::connection::ErrorKind;
 
+use super::ring::{CHECK_THIS_HOST, REMOVE_IF_GONE};
 use super::{Code, Finding, Fix, View, list, seconds};
 
 /// Time in seconds after which a connection without a working overlay is reported.
@@ -88,8 +89,10 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         let lost = Finding::warning(Code::PeersLost, what)
             .why("this host has lost all its peers, and keeps trying to reach them");
         found.push(if unreached.is_empty() {
-            lost.run("check that weave runs on those hosts, and that this host can reach them over the network")
-                .run("weave connect ADDR, if they have new addresses; weave rmpeer NAME, if they will not return")
+            lost.run(CHECK_THIS_HOST)
+                .run("check that weave runs on those hosts, and that this host can reach them over the network")
+                .run("weave connect ADDR, if they have new addresses")
+                .run(REMOVE_IF_GONE)
         } else {
             lost.run("fix target-unreachable first: hosts behind NAT take no connections, and return with their relay")
         });

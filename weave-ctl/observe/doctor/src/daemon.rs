@@ -90,7 +90,7 @@ fn check_with_report(report: &Report, facts: &HostFacts) -> Vec<Finding> {
     for problem in &process.problems {
         found.push(
             Finding::warning(Code::HostProblem, problem.clone())
-                .why("the daemon runs without this feature, and retries from time to time")
+                .why("the daemon is running, but may not work as configured until this is fixed")
                 .run("weave status, to see whether the problem persists")
                 .run("fix the error above, or change the options with 'weave options set'"),
         );

@@ -46,6 +46,9 @@ pub struct Finding {
     pub(crate) run: Vec<String>,
     /// Peer names, addresses or interfaces that the finding is about; empty if it is about this host.
     pub(crate) subjects: Vec<String>,
+    /// Cause that several hosts can share although their subjects differ; otherwise empty.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(crate) shared_cause: String,
     /// Findings that explain this one, and have to be fixed first.
     pub(crate) follows_from: Vec<Code>,
     /// Repairs that `--fix` applies.
@@ -64,6 +67,7 @@ impl Finding {
             why: "",
             run: Vec::new(),
             subjects: Vec::new(),
+            shared_cause: String::new(),
             follows_from: Vec::new(),
             safe_fix: Vec::new(),
             temporary: false,
@@ -84,6 +88,10 @@ impl Finding {
 
     pub(super) fn why(self, why: &'static str) -> Self {
         Self { why, ..self }
+    }
+
+    pub(super) fn shared_cause(self, shared_cause: String) -> Self {
+        Self { shared_cause, ..self }
     }
 
     pub(super) fn about(mut self, subjects: impl IntoIterator<Item: ToString>) -> Self {

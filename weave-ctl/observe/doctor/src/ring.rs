@@ -12,6 +12,12 @@ use super::{Code, Finding, Fix, View, list, seconds};
 /// Advice for a host that should be reachable.
 const BRING_BACK: &str = "to bring a host back: start weave there, allow TCP connections to it in the firewalls, or give its new address to 'weave connect'";
 
+/// First advice for a host without any connection, which may itself be at fault.
+pub(super) const CHECK_THIS_HOST: &str = "check this host first: its network and firewall, 'host' and 'port' in 'weave options', and the errors in 'weave status connections'";
+/// Last advice for such a host. Removing a peer that still runs leads to duplicate addresses.
+pub(super) const REMOVE_IF_GONE: &str =
+    "only after you have confirmed that a host is gone for good: weave rmpeer NAME, on exactly one host";
+
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
     if let Some(ipam) = &view.report.ipam {
@@ -118,22 +124,26 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
         let name = view.names.argument(name);
         format!("weave rmpeer {name}, on exactly one host, if it will not return")
     };
+    let is_isolated = view.remotes().next().is_none();
     let total = ipam.range_num_ips.max(1);
     if unreachable.len() == owner_count(ipam) {
         let names: Vec<String> = unreachable.keys().map(|name| view.names.display(name)).collect();
         let names = list(&names);
         let what = format!("all addresses belong to peers that cannot be reached: {names}");
         let mut finding = Finding::problem(Code::AllOwnersUnreachable, what)
-            .why("no addresses can be allocated on this host")
-            .run("weave connect ADDRESS, if one of them is running");
-        for name in unreachable.keys() {
-            finding = finding.run(remove(name));
+            .why("no addresses can be allocated on this host");
+        let connect = "weave connect ADDRESS, if one of them is running";
+        if is_isolated {
+            finding = finding.run(CHECK_THIS_HOST).run(connect).run(REMOVE_IF_GONE);
+        } else {
+            finding = finding.run(connect);
+            finding.run.extend(unreachable.keys().copied().map(remove));
         }
         found.push(finding);
         return;
     }
-    // An isolated host cannot tell which of the others run, and must not advise their removal.
-    if unreachable.len() > 1 && view.remotes().next().is_none() {
+    // An isolated host cannot tell whether it or the others are at fault.
+    if is_isolated {
         let names = list(&Vec::from_iter(
             unreachable.keys().map(|name| view.names.display(name)),
         ));
@@ -141,9 +151,10 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
         return found.push(
             Finding::warning(Code::OwnerUnreachable, what)
                 .about(unreachable.keys())
-                .why("some of them may be running: hosts behind NAT reach each other only while one with an open port runs")
-                .run("weave status connections, which shows the hosts that this one dials")
-                .run(BRING_BACK),
+                .why("they may be running: the fault can be on this host, and hosts behind NAT reach each other only while one with an open port runs")
+                .run(CHECK_THIS_HOST)
+                .run(BRING_BACK)
+                .run(REMOVE_IF_GONE),
         );
     }
     for (name, (size, since)) in unreachable {

@@ -781,3 +781,21 @@ fn data_of_another_version_cannot_be_resumed() {
     assert!(text::for_people(&found, Colour::Off).contains("1 problem,"));
     assert!(!text::for_scripts(&found, None).unwrap().contains("--resume"));
 }
+
+#[test]
+fn an_isolated_host_suspects_itself_first() {
+    let mut lost = attempt("cannot assign requested address");
+    lost["Address"] = json!("172.30.0.9:6783");
+    let changes = [
+        ("/Router/Connections", json!([lost])),
+        ("/Router/Targets", json!([])),
+        ("/IPAM/Entries/1/IsKnownPeer", json!(false)),
+    ];
+    let found = with(&changes, &host());
+    for code in [Code::OwnerUnreachable, Code::PeersLost] {
+        let finding = found.iter().find(|finding| finding.id == code).unwrap();
+        assert_eq!(finding.run[0], ring::CHECK_THIS_HOST);
+        assert_eq!(finding.run.last().unwrap(), ring::REMOVE_IF_GONE);
+        assert!(finding.follows_from.is_empty(), "{finding:?}");
+    }
+}

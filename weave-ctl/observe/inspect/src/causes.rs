@@ -36,7 +36,15 @@ impl ClusterView {
                 let is_shared = !root.subjects.is_empty() || root.code().is_some_and(Code::is_cluster_wide);
                 let description = (!is_shared).then_some(&root.what);
                 let other_end = root.code().is_some_and(Code::is_mutual).then_some(&origin.peer);
-                let key = (root.severity(), &root.id, &root.subjects, other_end, description);
+                let subjects = root.shared_cause.is_empty().then_some(&root.subjects);
+                let key = (
+                    root.severity(),
+                    &root.id,
+                    &root.shared_cause,
+                    subjects,
+                    other_end,
+                    description,
+                );
                 let cause = causes.entry(key).or_insert_with(|| Cause {
                     finding: root.clone(),
                     hosts: vec![origin.name.clone()],
@@ -53,7 +61,38 @@ impl ClusterView {
                 }
             }
         }
-        causes.into_values().collect()
+        let mut causes = Vec::from_iter(causes.into_values().chain(self.differing_domains()));
+        causes.sort_by_key(|cause| cause.finding.severity());
+        causes
+    }
+
+    /// Compares the DNS domains of the hosts, which no host can do by itself.
+    fn differing_domains(&self) -> Option<Cause> {
+        let mut domains = BTreeMap::<String, Vec<String>>::new();
+        for host in self.hosts.iter().filter(|host| !host.domain.is_empty()) {
+            let domain = host.domain.trim_end_matches('.').to_ascii_lowercase();
+            domains.entry(domain).or_default().push(host.name.clone());
+        }
+        if domains.len() < 2 {
+            return None;
+        }
+        let groups = domains
+            .iter()
+            .map(|(domain, hosts)| format!("{domain} on {}", hosts.join(", ")));
+        let groups = Vec::from_iter(groups).join("; ");
+        let finding = Finding {
+            id: Code::DnsDomainDiffers.to_string(),
+            severity: "warning".to_owned(),
+            what: format!("the hosts have different DNS domains: {groups}"),
+            why: "containers cannot resolve the names in another host's domain".to_owned(),
+            run: vec!["weave options set --dns-domain DOMAIN, on the hosts that differ".to_owned()],
+            ..Finding::default()
+        };
+        Some(Cause {
+            finding,
+            hosts: domains.into_values().flatten().collect(),
+            effects: BTreeMap::new(),
+        })
     }
 
     /// Returns the finding that explains this one, on the same host or on the peer that it is about.
@@ -107,6 +146,41 @@ mod tests {
         }
         let line = |cause: &Cause| format!("{} on {}", cause.finding.id, cause.hosts.join(" "));
         view.causes().iter().map(line).collect()
+    }
+
+    #[test]
+    fn differing_domains_are_reported() {
+        let count = |domains: [&str; 3]| {
+            let hosts = domains.map(|domain| Host {
+                domain: domain.to_owned(),
+                ..Host::default()
+            });
+            let view = ClusterView {
+                hosts: hosts.into(),
+                ..ClusterView::default()
+            };
+            view.causes().len()
+        };
+        assert_eq!(count(["weave.local.", "Weave.Local.", ""]), 0);
+        assert_eq!(count(["weave.local.", "weave.local.", "other."]), 1);
+    }
+
+    #[test]
+    fn a_shared_cause_is_reported_once() {
+        let mut view = ClusterView::default();
+        for (subject, cause) in [("a", "no ESP"), ("b", "no ESP"), ("c", "not offered")] {
+            let finding = Finding {
+                id: Code::OnSleeve.to_string(),
+                subjects: vec![subject.to_owned()],
+                shared_cause: cause.to_owned(),
+                ..Finding::default()
+            };
+            view.hosts.push(Host {
+                findings: vec![finding],
+                ..Host::default()
+            });
+        }
+        assert_eq!(view.causes().len(), 2);
     }
 
     #[test]

@@ -44,6 +44,11 @@ pub(crate) fn host(report: &Report, world: &World) -> Host {
         name: router.nick_name.clone(),
         peer: router.name.clone(),
         version: report.version.clone(),
+        domain: report
+            .dns
+            .as_ref()
+            .map(|dns| dns.domain.clone())
+            .unwrap_or_default(),
         addresses: report
             .host_addresses
             .iter()
@@ -267,6 +272,11 @@ pub(crate) fn elsewhere(report: &Report, world: &World, silent: &[Silent]) -> Ve
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_silent_host_may_be_down() {
+        assert!(Silence::NoAnswer.to_string().contains("may be down"));
+    }
 
     #[test]
     fn only_current_addresses_are_listed() {

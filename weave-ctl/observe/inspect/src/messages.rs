@@ -117,7 +117,7 @@ impl fmt::Display for Silence {
         f.write_str(match self {
             Self::Unreachable => "is not reachable",
             Self::NoConnection => "is not reachable, as this host has no connection to any other",
-            Self::NoAnswer => "did not answer in time: its daemon hangs",
+            Self::NoAnswer => "did not answer in time: it may be down, cut off or overloaded",
             Self::WeaveNet => "runs Weave Net, which does not support cluster queries",
         })
     }
@@ -133,6 +133,8 @@ pub struct Host {
     pub peer: String,
     /// Version of its daemon.
     pub version: String,
+    /// Its WeaveDNS domain; empty if WeaveDNS is disabled.
+    pub domain: String,
     /// Its own addresses on the weave network.
     #[schema(value_type = Vec<schema::Ip>)]
     pub addresses: Vec<IpAddr>,
@@ -183,6 +185,8 @@ pub struct Finding {
     pub run: Vec<String>,
     /// Peer names, addresses or interfaces that it is about.
     pub subjects: Vec<String>,
+    /// Cause that several hosts can share although their subjects differ; otherwise empty.
+    pub shared_cause: String,
     /// IDs of the findings on the same host that explain it.
     pub follows_from: Vec<String>,
 }

@@ -11,6 +11,8 @@ use weave_types::hostname::Hostname;
 
 use super::options::{Invalid, invalid};
 
+/// Start of Weave Net's messages about these options.
+const CANNOT_START: &str = "Unable to start dns server";
 /// Values that replace unusable ones.
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(5);
 const RESOLV_CONF: &str = "/etc/resolv.conf";
@@ -20,16 +22,20 @@ pub(super) fn checked(config: &Config) -> Result<Option<DnsOptions>, Invalid> {
     if config.no_dns {
         return Ok(None);
     }
-    let failed = |key, why: String| invalid(&[key], format!("Unable to start dns server: {why}"));
+    let failed = |key, why: String| invalid(&[key], &why).in_weave_net(format!("{CANNOT_START}: {why}"));
+    let invalid_domain = |why: String| {
+        let reason = format!("{why}. Set dns-domain to a name such as weave.local.");
+        invalid(&["dns-domain"], reason).in_weave_net(format!("{CANNOT_START}: {why}"))
+    };
     let mut domain = config.dns_domain.clone();
     if !domain.ends_with('.') {
         domain.push('.');
     }
-    LocalDomain::new(&domain, config.dns_ttl).map_err(|e| failed("dns-domain", e.to_string()))?;
+    LocalDomain::new(&domain, config.dns_ttl).map_err(|e| invalid_domain(e.to_string()))?;
     // The domain is passed on in tokens, and by `dns-args` to the command line of Docker.
     domain
         .parse::<Hostname>()
-        .map_err(|e| failed("dns-domain", e.to_string()))?;
+        .map_err(|e| invalid_domain(e.to_string()))?;
     let listen = config
         .dns_listen_address
         .as_deref()

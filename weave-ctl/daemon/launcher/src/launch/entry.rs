@@ -1,5 +1,6 @@
 //! `weave init` and `weave join` (cli.md 4.18): a launch that first gives this host a key.
 
+use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::Path;
 
@@ -68,12 +69,19 @@ impl StartArgs {
         Ok(layers)
     }
 
-    fn launch(self, env: &Env, entry: &Entry) -> Outcome {
+    fn launch(self, env: &Env, entry: &Entry, lock: File) -> Outcome {
         let mut args = LaunchArgs::new(self.flags, self.foreground);
         // Without the token, only the saved peers lead to the cluster.
         args.mode.resume = matches!(entry, Entry::Rejoin);
-        super::start::run(args, env, &[], Some(entry))
+        super::start::run(args, env, &[], Some(entry), Some(lock))
     }
+}
+
+/// Waits for any other `init`, `join` or restart, so that the host gets only one key.
+fn wait_for_other_commands(env: &Env) -> Result<File, Failure> {
+    let run_dir = &env.paths.run_dir;
+    fs::create_dir_all(run_dir).map_err(|error| failure!("cannot create {}: {error}", run_dir.display()))?;
+    crate::restart::lock(env)
 }
 
 /// Fails unless the daemon runs with the configuration that is `wanted`.
@@ -97,6 +105,9 @@ fn check_unchanged(wanted: &Layers, env: &Env) -> Outcome {
 
 /// Returns the cluster of the running daemon; `None` if that has no host keys.
 fn running_cluster(env: &Env) -> Result<Option<weave_api_types::hosts::Cluster>, Failure> {
+    // The daemon may have started after this command, and at another address.
+    let mut env = env.clone();
+    env.follow_daemon();
     let cluster = block_on(env.client().report())?.cluster;
     match cluster.as_ref().and_then(|cluster| cluster.shut_out.as_ref()) {
         Some(why) => Err(failure!("ERROR: {why}")),
@@ -110,9 +121,10 @@ fn running_cluster(env: &Env) -> Result<Option<weave_api_types::hosts::Cluster>,
 /// If the options are invalid or differ from the running daemon's, the host belongs to another cluster, or the start fails.
 pub fn init(start: StartArgs, env: &Env) -> Outcome {
     need_root()?;
+    let lock = wait_for_other_commands(env)?;
     let layers = start.layers(env)?;
     if Lock::holder(&env.paths.run_dir).is_none() {
-        return start.launch(env, &Entry::Create);
+        return start.launch(env, &Entry::Create, lock);
     }
     check_unchanged(&layers, env)?;
     if let Some(cluster) = running_cluster(env)?
@@ -148,8 +160,12 @@ pub fn join(start: StartArgs, words: &[String], env: &Env) -> Outcome {
         Some(token) => Entry::Join(token),
         None => read_token(&layers, env)?,
     };
+    // The token is read first, so that a prompt does not block other commands.
+    let lock = wait_for_other_commands(env)?;
+    // Another `join` may have saved the cluster's settings meanwhile.
+    let layers = start.layers(env)?;
     if Lock::holder(&env.paths.run_dir).is_none() {
-        return start.launch(env, &entry);
+        return start.launch(env, &entry, lock);
     }
     let cluster = running_cluster(env)?;
     if let Entry::Join(token) = &entry
@@ -188,8 +204,14 @@ fn read_token(layers: &Layers, env: &Env) -> Result<Entry, Failure> {
     if let Some(file) = &file
         && is_missing_or_empty(file)
         && let Ok(Some(credentials)) = host_key::load(&layers.directories(&env.paths))
-        && credentials.own().is_some_and(|own| own.is_member())
+        && let Some(own) = credentials.own()
     {
+        if !own.is_member() {
+            bail!(
+                "This host was revoked. To join again, run 'weave reset --force', put a new token from 'weave invite' into {}, and repeat this command.",
+                file.display()
+            );
+        }
         note(&format!(
             "NOTE: there is no token in {}, so this host stays in its cluster.",
             file.display()

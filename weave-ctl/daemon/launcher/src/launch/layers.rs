@@ -23,7 +23,7 @@ pub struct Layers {
     pub(crate) managed: Layer,
     /// Whether the host has a key, so that its options alone never start an open cluster.
     pub(crate) has_key: bool,
-    /// Content of the file with which an unattended start has failed. Only a command tries it again.
+    /// Content of the file with which a restart or an unattended start has failed. Only a command tries it again.
     pub(crate) failed_file: Option<Layer>,
 }
 

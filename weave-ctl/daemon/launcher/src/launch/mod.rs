@@ -1,5 +1,6 @@
 //! `weave launch` (cli.md 4.3): options, checks, and the start of the daemon in the background or in the foreground.
 
+mod conflicts;
 mod dns;
 mod entry;
 mod flags;

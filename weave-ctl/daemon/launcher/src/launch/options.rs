@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use weave_client::output::shared_wording;
 use weave_config::{Config, Layer, NO_PREFIX, Origin, Resolved};
 use weave_daemon::options::{IpamOptions, LaunchOptions, PolicyOptions};
 use weave_daemon::saved_password::SavedPassword;
@@ -19,7 +20,7 @@ use weave_types::ipv6_range::Ipv6Range;
 use super::flags::LaunchArgs;
 use super::layers::Layers;
 use super::proxy::{docker_address, docker_daemons};
-use super::{dns, password, plugin, proxy, saved};
+use super::{conflicts, dns, password, plugin, proxy, saved};
 use crate::{Env, Failure};
 
 /// Longest value of `reclaim-after`: ten years.
@@ -27,7 +28,7 @@ const MAX_RECLAIM_AFTER: Duration = Duration::from_hours(10 * 365 * 24);
 
 /// Returns a failure. Scripts get the prefix that Weave Net's log gives to fatal errors.
 pub(super) fn fatal(text: impl std::fmt::Display) -> Failure {
-    failure!("{}{text}", weave_client::output::wording("FATA: ", "ERROR: "))
+    failure!("{}{text}", shared_wording("FATA: ", "ERROR: "))
 }
 
 /// Returns the options of one launch: the configuration, with its password and its peers.
@@ -60,6 +61,8 @@ pub(super) struct Invalid {
     /// Options that cause it, the likeliest culprit first.
     keys: Vec<&'static str>,
     reason: String,
+    /// Weave Net's text, if it differs. Scripts that pass flags may look for it.
+    weave_net_reason: Option<String>,
     /// Whether Weave Net's script reports this rather than its daemon, and so without the prefix of [`fatal`].
     is_from_script: bool,
 }
@@ -68,11 +71,19 @@ pub(super) fn invalid(keys: &[&'static str], reason: impl std::fmt::Display) -> 
     Invalid {
         keys: keys.to_vec(),
         reason: reason.to_string(),
+        weave_net_reason: None,
         is_from_script: false,
     }
 }
 
 impl Invalid {
+    pub(super) fn in_weave_net(self, reason: String) -> Self {
+        Self {
+            weave_net_reason: Some(reason),
+            ..self
+        }
+    }
+
     pub(super) fn without_prefix(self) -> Self {
         Self {
             is_from_script: true,
@@ -86,7 +97,10 @@ impl Invalid {
         match entries.find(|entry| matches!(entry.origin, Origin::File { .. })) {
             Some(entry) => failure!("{}: {}", entry.origin, self.reason),
             None if self.is_from_script => Failure::error(self.reason),
-            None => fatal(self.reason),
+            None => {
+                let original = self.weave_net_reason.as_ref().unwrap_or(&self.reason);
+                fatal(shared_wording(original, &self.reason))
+            }
         }
     }
 }
@@ -95,6 +109,7 @@ impl Invalid {
 pub(crate) fn checked(layers: &Layers, env: &Env) -> Result<LaunchOptions, Failure> {
     let Resolved { config, effective } = layers.resolve()?;
     let options = derive(config, &effective, env).map_err(|invalid| invalid.explain(&effective))?;
+    conflicts::check(&options, &effective).map_err(|invalid| invalid.explain(&effective))?;
     weave_overlay::policy::pins::flow_capacity().map_err(Failure::error)?;
     Ok(options)
 }
@@ -249,10 +264,9 @@ fn level(text: &str) -> Result<tracing::level_filters::LevelFilter, Invalid> {
         "warn" | "warning" => LevelFilter::WARN,
         "error" | "fatal" | "panic" => LevelFilter::ERROR,
         _ => {
-            return Err(invalid(
-                &["log-level"],
-                format!("not a valid logrus Level: \"{text}\". Use debug, info, warning or error."),
-            ));
+            let advice = "Use debug, info, warning or error.";
+            let error = invalid(&["log-level"], format!("unknown log level {text:?}. {advice}"));
+            return Err(error.in_weave_net(format!("not a valid logrus Level: \"{text}\". {advice}")));
         }
     })
 }

@@ -32,7 +32,7 @@ pub(super) struct Configured {
     pub(super) notes: Vec<String>,
     /// Reason why the file's last valid content is used.
     pub(super) file_error: Option<String>,
-    /// Previous content of the file, if this start is unattended and the first with the current one.
+    /// Previous content of the file, if this restart or unattended start is the first with the current one.
     replaced_file: Option<Layer>,
     /// Whether the process that has started this one saves the configuration.
     pub(super) is_saved_elsewhere: bool,
@@ -105,7 +105,11 @@ pub(super) fn configure(
     } else if args.service {
         this.reload_file(env);
     } else {
-        this.layers = with_current_file(&this.layers, env)?;
+        let current = with_current_file(&this.layers, env)?;
+        if args.replace && current.file != this.layers.file {
+            this.replaced_file = Some(this.layers.file.clone());
+        }
+        this.layers = current;
     }
     this.notes.extend(this.layers.overridden());
     Ok(this)
@@ -121,7 +125,12 @@ impl Configured {
         let saved = saved::read(&env.paths).ok().flatten();
         let saved =
             saved.filter(|saved| saved.given == this.layers.given && saved.cluster == this.layers.cluster);
-        if !env.config_file.exists() || file::load(&env.config_file).as_ref() != Ok(&this.layers.file) {
+        // After a restart that has failed, the plan itself has the content that doesn't work.
+        let has_failed = saved.as_ref().is_some_and(|saved| saved.failed_file.is_some());
+        if has_failed
+            || !env.config_file.exists()
+            || file::load(&env.config_file).as_ref() != Ok(&this.layers.file)
+        {
             if let Some(saved) = &saved {
                 this.layers.file.clone_from(&saved.file);
                 this.layers.failed_file.clone_from(&saved.failed_file);

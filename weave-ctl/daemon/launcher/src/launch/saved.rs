@@ -65,6 +65,17 @@ pub(crate) fn write(paths: &Paths, layers: &Layers) -> Result<(), Failure> {
     result
 }
 
+/// Lets the next start try the file again, even if an earlier one has failed with the same content.
+pub(crate) fn retry_file(paths: &Paths) {
+    if let Ok(Some(mut layers)) = read(paths)
+        && layers.failed_file.is_some()
+    {
+        layers.failed_file = None;
+        // A full disk must not prevent a start, and the copy in the run directory is enough.
+        let _ = write(paths, &layers);
+    }
+}
+
 /// Removes the saved options, the password and the key. The configuration file stays.
 pub(crate) fn forget(paths: &Paths) -> io::Result<()> {
     let directories = read(paths).ok().flatten().unwrap_or_default().directories(paths);

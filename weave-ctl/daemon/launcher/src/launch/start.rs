@@ -1,6 +1,7 @@
 //! Start of the daemon: checks, launch in the background or in the foreground, and the wait until the daemon is
 //! ready.
 
+use std::fs::File;
 use std::io::{self, IsTerminal as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -25,6 +26,7 @@ use super::password;
 use super::plan::{self, Configured, Plan};
 use super::proxy;
 use super::range::{self, Standing};
+use super::saved;
 use super::service;
 use super::spawn::{self, Starting};
 use super::summary;
@@ -51,7 +53,7 @@ const MESSAGE_AFTER: Duration = Duration::from_secs(1);
 /// If the options are invalid, a daemon already runs, or the new one doesn't start.
 pub fn launch(args: LaunchArgs, env: &Env, given_words: &[String]) -> Outcome {
     let is_daemon = args.is_daemon(env);
-    let launched = run(args, env, given_words, None);
+    let launched = run(args, env, given_words, None, None);
     if launched.is_err() && !is_daemon {
         restart::after_failed_launch(&env.paths);
     }
@@ -66,7 +68,14 @@ pub fn launch(args: LaunchArgs, env: &Env, given_words: &[String]) -> Outcome {
 }
 
 /// Checks the options, and starts the daemon. With `entry` the host gets a key, after all checks have passed.
-pub(super) fn run(mut args: LaunchArgs, env: &Env, given_words: &[String], entry: Option<&Entry>) -> Outcome {
+/// `command_lock` is held until other commands can find the daemon.
+pub(super) fn run(
+    mut args: LaunchArgs,
+    env: &Env,
+    given_words: &[String],
+    entry: Option<&Entry>,
+    command_lock: Option<File>,
+) -> Outcome {
     if args.has_token() {
         return Err(fatal("a token is not a peer: run 'weave join' with it."));
     }
@@ -87,7 +96,7 @@ pub(super) fn run(mut args: LaunchArgs, env: &Env, given_words: &[String], entry
     if !options.managed
         && let Err(failure) = proxy::check_tls(&options.proxy, &options.docker_api)
     {
-        if !options.resume {
+        if !options.resume || replaces {
             return Err(failure);
         }
         configured
@@ -161,7 +170,7 @@ pub(super) fn run(mut args: LaunchArgs, env: &Env, given_words: &[String], entry
         let peers = entry.enter(&options)?;
         options.peers.extend(peers);
     }
-    run_in_foreground(options, &configured, env)
+    run_in_foreground(options, &configured, env, command_lock)
 }
 
 /// Checks a launch that has found no saved configuration, which may have been lost.
@@ -249,9 +258,13 @@ fn run_in_background(
         };
         block_on(stop::before_restart(env, ended_by))?;
     }
+    saved::retry_file(&env.paths);
     let start = || spawn::start(&options, &plan, &env.paths, verb);
     let mut starting = start()?;
     let ready = block_on(wait_until_ready(&mut starting, &options, &client));
+    if ready.as_ref().is_err_and(|failure| failure.code != RUNNING) {
+        configured.record_failure(env);
+    }
     match ready.as_ref().map_err(|failure| failure.code) {
         Ok(()) | Err(RUNNING) => {}
         Err(_) if !replaces => starting.give_up(&env.paths),
@@ -327,7 +340,12 @@ fn already_running() -> Failure {
 }
 
 /// Runs the daemon in this process.
-fn run_in_foreground(options: LaunchOptions, configured: &Configured, env: &Env) -> Outcome {
+fn run_in_foreground(
+    options: LaunchOptions,
+    configured: &Configured,
+    env: &Env,
+    command_lock: Option<File>,
+) -> Outcome {
     let lock = Lock::acquire(&options.paths.run_dir).map_err(|e| match e {
         LockError::Held(_) => already_running(),
         LockError::File { .. } => Failure::error(e),
@@ -337,6 +355,7 @@ fn run_in_foreground(options: LaunchOptions, configured: &Configured, env: &Env)
         weave_daemon::check_options(&options).map_err(fatal)?;
         configured.save(env);
     }
+    drop(command_lock);
     if std::env::var_os(DETACHED).is_some() {
         // All paths are absolute by now, and the daemon must not keep a file system busy.
         let _ = std::env::set_current_dir("/");

@@ -511,6 +511,11 @@ fn an_invalid_value_in_the_file_is_reported_with_its_line() {
         "ipalloc-init = 'what'",
         "ipalloc-default-subnet = '10.32.0.0/24'",
         "reclaim-after = '1s'",
+        "status-addr = '127.0.0.1:6783'",
+        "metrics-addr = ':6784'",
+        "port = 6782",
+        "docker-api = 'foo://x'",
+        "mtu = 600\nipv6 = true",
         "rekey-after = '0'",
     ] {
         std::fs::write(&path, format!("ipalloc-range = '10.2.0.0/16'\n{mistake}")).unwrap();

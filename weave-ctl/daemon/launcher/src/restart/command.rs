@@ -10,7 +10,7 @@ use weave_client::client::NOT_RUNNING;
 use weave_client::output::progress;
 
 use super::{DETACHED, systemd};
-use crate::launch::{in_own_session, saved, with_current_file};
+use crate::launch::{check_tls, checked, in_own_session, saved, with_current_file};
 use crate::stop::EndedBy;
 use crate::{Env, Failure, Outcome, block_on, need_root, note, stop};
 
@@ -27,7 +27,8 @@ const OF_PARENT: [&str; 8] = [
 ];
 /// Number of log lines that are shown if the service does not start.
 const LOG_LINES: usize = 8;
-/// File in the run directory whose lock lets one restart or change of options happen at a time.
+/// File in the run directory whose lock lets one `init`, `join`, restart or change of options happen at a time.
+/// Only root can open it, and it is closed on exec.
 const LOCK: &str = "weave-restart.lock";
 
 /// Replaces the daemon by one with the current configuration.
@@ -40,12 +41,24 @@ pub fn restart(env: &Env) -> Outcome {
     if let Some(layers) = saved::read(&env.paths)? {
         let wanted = with_current_file(&layers, env)
             .map_err(|failure| failure!("{}\nThe daemon keeps running unchanged.", failure.text))?;
+        // For any other daemon, `launch` checks the certificates, in that daemon's environment.
+        if matches!(running, Running::Service) && wanted.file != layers.file {
+            let options = checked(&wanted, env)?;
+            check_tls(&options.proxy, &options.docker_api)?;
+        }
         wanted.warn_of_ignored_variables(env)?;
     }
-    running.replace(env, &lock)
+    running.replace(env, &lock)?;
+    if saved::read(&env.paths)?.is_some_and(|layers| layers.failed_file.is_some()) {
+        bail!(
+            "The daemon did not start with {}, and uses its last valid content. 'weave logs' shows why.",
+            env.config_file.display()
+        );
+    }
+    Ok(())
 }
 
-/// Waits until no other command restarts the daemon. Others wait until the returned file is closed.
+/// Waits until no other command starts or restarts the daemon. Others wait until the returned file is closed.
 pub(crate) fn lock(env: &Env) -> Result<fs::File, Failure> {
     need_root()?;
     let path = env.paths.run_dir.join(LOCK);
@@ -57,7 +70,7 @@ pub(crate) fn lock(env: &Env) -> Result<fs::File, Failure> {
     };
     let file = file.map_err(failed)?;
     if file.try_lock().is_err() {
-        note("Waiting for another restart to end...");
+        note("Waiting for another weave command to finish...");
         file.lock().map_err(failed)?;
     }
     Ok(file)
@@ -116,10 +129,12 @@ impl Running {
                     EndedBy::Signal
                 };
                 block_on(stop::before_restart(env, ended_by))?;
+                saved::retry_file(&env.paths);
                 systemd::restart().map_err(|_| {
                     let (_, log) = systemd::failure(LOG_LINES);
                     failure!(
-                        "{log}The daemon does not start; systemd keeps trying. Check /etc/default/weave."
+                        "{log}The daemon did not start; systemd keeps trying, with the last valid content of {}.",
+                        env.config_file.display()
                     )
                 })
             }

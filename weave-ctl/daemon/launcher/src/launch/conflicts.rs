@@ -1,0 +1,106 @@
+//! Values in the configuration file that are well-formed, but can't work. Flags alone are not refused: scripts for Weave Net
+//! expect the daemon's own warnings and errors.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
+
+use weave_config::{Layer, Mtu, Origin};
+use weave_daemon::options::{LaunchOptions, Run};
+use weave_docker::engine::Engine;
+use weave_docker::proxy::ListenAddress;
+use weave_linux::ipv6::MIN_MTU;
+
+use super::options::{Invalid, invalid};
+
+const ANY_ADDRESS: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
+
+/// Fails at the first conflict in which the file has a part.
+pub(super) fn check(options: &LaunchOptions, effective: &Layer) -> Result<(), Invalid> {
+    let is_in_file = |key: &str| {
+        let entry = effective.entries.get(key);
+        entry.is_some_and(|entry| matches!(entry.origin, Origin::File { .. }))
+    };
+    if is_in_file("docker-api") && Engine::parse(&options.docker_api).is_none() {
+        return Err(invalid(
+            &["docker-api"],
+            "docker-api must be a unix:// or tcp:// address",
+        ));
+    }
+    if (is_in_file("mtu") || is_in_file("ipalloc-range6"))
+        && options.ipv6().is_some()
+        && let Mtu::Bytes(bytes) = options.config.mtu
+        && u32::from(bytes) < MIN_MTU
+    {
+        let reason = format!("IPv6 needs an MTU of at least {MIN_MTU} bytes, but mtu is {bytes}");
+        return Err(invalid(&["mtu", "ipalloc-range6"], reason));
+    }
+    let all = listeners(options);
+    for (index, (key, listener)) in all.iter().enumerate() {
+        for (other_key, other) in all.iter().take(index) {
+            if listener.collides_with(other) && (is_in_file(key) || is_in_file(other_key)) {
+                let reason = format!("{key} and {other_key} use the same port or socket: change one of them");
+                return Err(invalid(&[*key, *other_key], reason));
+            }
+        }
+    }
+    Ok(())
+}
+
+enum Listener {
+    Tcp(SocketAddr),
+    Unix(PathBuf),
+}
+
+impl Listener {
+    /// Returns `None` for an empty address, and for a name that would have to be resolved.
+    fn parse(address: &str) -> Option<Self> {
+        if address.starts_with('/') {
+            return Some(Self::Unix(address.into()));
+        }
+        let (host, port) = address.rsplit_once(':')?;
+        let ip: IpAddr = match host {
+            "" => ANY_ADDRESS,
+            "localhost" => Ipv4Addr::LOCALHOST.into(),
+            _ => host.trim_matches(['[', ']']).parse().ok()?,
+        };
+        Some(Self::Tcp(SocketAddr::new(ip, port.parse().ok()?)))
+    }
+
+    fn collides_with(&self, other: &Self) -> bool {
+        let covers = |a: IpAddr, b: IpAddr| a == b || a == ANY_ADDRESS || (a.is_unspecified() && b.is_ipv4());
+        match (self, other) {
+            (Self::Tcp(a), Self::Tcp(b)) => {
+                a.port() == b.port() && (covers(a.ip(), b.ip()) || covers(b.ip(), a.ip()))
+            }
+            (Self::Unix(a), Self::Unix(b)) => a == b,
+            _ => false,
+        }
+    }
+}
+
+/// Returns the daemon's listeners, each with its option.
+fn listeners(options: &LaunchOptions) -> Vec<(&'static str, Listener)> {
+    let config = &options.config;
+    let mesh = SocketAddr::new(config.host.unwrap_or(ANY_ADDRESS), config.port);
+    let mut all = vec![("port", Listener::Tcp(mesh))];
+    for (key, list) in [
+        ("http-addr", &config.http_addr),
+        ("status-addr", &config.status_addr),
+        ("metrics-addr", &config.metrics_addr),
+    ] {
+        let parsed = list.split(',').map(str::trim).filter_map(Listener::parse);
+        all.extend(parsed.map(|listener| (key, listener)));
+    }
+    if let Some(address) = options.dns.as_ref().and_then(|dns| dns.listen) {
+        all.push(("dns-listen-address", Listener::Tcp(address.into())));
+    }
+    if options.proxy.run != Run::Off {
+        let parsed = options.proxy.places.iter().filter_map(|(_, place)| match place {
+            ListenAddress::Tcp(address) => Listener::parse(address),
+            ListenAddress::Unix(path) => Some(Listener::Unix(path.clone())),
+            ListenAddress::Inherited(_) => None,
+        });
+        all.extend(parsed.map(|listener| ("proxy-listen", listener)));
+    }
+    all
+}
