@@ -391,7 +391,7 @@ async fn disabled_components() {
 #[tokio::test]
 async fn a_failed_summary_is_two_empty_lines() {
     let health = for_tests::recorded(golden::report("04-three-dns.h1"));
-    health.status.is_ready.store(false, atomic::Ordering::SeqCst);
+    health.status.is_ready.store(false, Ordering::SeqCst);
     let control = control(control_router(start(bare_config()), health)).await;
     let early = run_in(&control, "status").await.unwrap_err();
     assert_eq!(early.code, 1);
