@@ -118,7 +118,7 @@ fn every_pair_passes_traffic_and_is_direct_where_that_is_possible() {
         says(
             &hosts[4],
             &["ping", &ends[4].ip.to_string(), &target],
-            "relayed, encrypted from end to end: both hosts are behind NAT",
+            "relayed, encrypted from end to end: both hosts are behind port-changing NAT",
         )
     });
 }

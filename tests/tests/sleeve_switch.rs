@@ -97,7 +97,7 @@ fn check_switch(
         let new_log = log.get(before..).context("the log was truncated")?;
         let mut peer_lines = new_log
             .lines()
-            .filter(|line| line.contains("because fastdp") && line.contains(&name));
+            .filter(|line| line.contains("fastdp is ") && line.contains(&name));
         ensure!(
             peer_lines.any(|line| line.contains("is not in use: ")),
             "the log of {} does not mention the change to sleeve:\n{new_log}",
