@@ -62,7 +62,8 @@ fn hosts_with_different_rings_stay_connected_and_merge() {
         // The conflict closes no connection and does not affect traffic.
         first.wait_connections(1, "established fastdp")?;
         one.wait_ping(other)?;
-        let closed = |host: &Host| host.log().contains(" closed: IP allocation");
+        let is_close = |line: &str| line.contains("connection closed") && line.contains("IP allocation");
+        let closed = |host: &Host| host.log().lines().any(is_close);
         ensure!(
             !closed(first) && !closed(second),
             "a connection was closed because of the conflict"
