@@ -334,6 +334,8 @@ pub fn rust_program(name: &str, version: &str) -> Result<PathBuf> {
         &format!("{name}@={version}"),
         "--root",
     ]);
+    // A build of the workspace may hold the lock on that directory.
+    command.env_remove("CARGO_TARGET_DIR");
     crate::shell::run(command.arg(&prefix).env("CARGO_PROFILE_DEV_DEBUG", "0"))?;
     Ok(prefix.join("bin").join(name))
 }

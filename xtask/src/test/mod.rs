@@ -9,8 +9,9 @@ mod selection;
 mod two_machines;
 
 use std::process::Command;
+use std::thread;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, anyhow, ensure};
 
 use crate::shell::{as_root, cargo, compile, root, run as run_command, stdout_of, target};
 use crate::vm::Arch;
@@ -44,8 +45,10 @@ pub fn run(scope: Scope) -> Results {
     let Some((build, tests)) = results.stage("Build", |_| build_tests(scope)) else {
         return results;
     };
+    let mut documentation = None;
     if scope == Scope::All {
-        results.stage("Documentation", |_| check_documentation());
+        results.stage("Examples in the documentation", |_| run_examples());
+        documentation = Some(thread::spawn(build_documentation));
         match audit::actionlint() {
             Ok(_) => results.stage("Licences and workflow", |_| audit::run()),
             Err(error) => results.stage(
@@ -79,6 +82,11 @@ pub fn run(scope: Scope) -> Results {
             setup::for_tests()?;
             setup_kubernetes::run(None)?;
             run_tests(results, &build, kubernetes, "kubernetes")
+        });
+    }
+    if let Some(job) = documentation {
+        results.stage("Rest of the documentation's build", |_| {
+            job.join().map_err(|_| anyhow!("a thread has panicked"))?
         });
     }
     results
@@ -147,13 +155,29 @@ fn check_format() -> Result<()> {
     run_command(cargo().args(["fmt", "--check", "--manifest-path=weave-ebpf/Cargo.toml"]))
 }
 
-/// Builds the documentation of the code, and runs its examples.
-fn check_documentation() -> Result<()> {
-    compile(
-        cargo()
-            .args(["doc", "--workspace", "--no-deps", "--locked", "--keep-going"])
-            .env("RUSTDOCFLAGS", "-Dwarnings"),
-    )?;
+/// Builds the documentation of the code in the processor time that the tests leave unused. Needs a thread of its own.
+fn build_documentation() -> Result<()> {
+    // SAFETY: nice touches no memory. On Linux it applies to this thread and its child processes.
+    unsafe { libc::nice(19) };
+    let mut command = cargo();
+    command.args([
+        "doc",
+        "--quiet",
+        "--workspace",
+        "--no-deps",
+        "--locked",
+        "--keep-going",
+    ]);
+    let output = command.env("RUSTDOCFLAGS", "-Dwarnings").output()?;
+    ensure!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    Ok(())
+}
+
+fn run_examples() -> Result<()> {
     stdout_of(cargo().args(["test", "--quiet", "--workspace", "--doc", "--locked"])).map(drop)
 }
 
