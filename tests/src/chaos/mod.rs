@@ -10,7 +10,7 @@
 //! leaked, and each lost ping must have a known cause. A failure prints its seed, the events, and the command to
 //! repeat the run.
 //!
-//! It also runs on README's set-up (`--only packaged`): the .deb, systemd, Docker, `init` and `join`. The daemon is
+//! The chaos test also runs on README's set-up (`--only packaged`): the .deb, systemd, Docker, `init` and `join`. The daemon is
 //! restarted, upgraded, killed, frozen, stopped, and kept from starting. nginx with `resolver`, an open connection to
 //! Redis and a kept UDP socket must recover each time. Only `stop` may cause a wrong DNS answer, and a container on
 //! Docker's bridge must answer every request.

@@ -27,7 +27,7 @@ const OWNER: Type = Type::Struct(
     &[("IsContainer", Type::Bool), ("Cidrs", Type::Slice(&CIDR))],
 );
 
-/// What a host shows of earlier runs of weave, apart from its store.
+/// Evidence that weave has run on this host before, apart from its store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum History {
     Fresh,

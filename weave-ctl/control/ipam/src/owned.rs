@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use serde::{Deserialize, Serialize};
 use weave_types::address::{Address, Cidr};
 
-/// What the ID that owns an address stands for.
+/// Kind of an address's owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OwnerKind {
     /// A container, whose addresses are released when Docker reports its death.

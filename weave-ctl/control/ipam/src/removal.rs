@@ -31,7 +31,7 @@ const RECENT_TAKEOVER_PERIOD: Duration = Duration::from_secs(60);
 /// Maximum number of announcements and takeovers remembered.
 const MAX_REMEMBERED: usize = 64;
 
-/// What to do if the peer to remove is still reachable.
+/// Behaviour of a peer removal if the peer is still reachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IfReachable {
     /// Fail with [`IpamError::StillConnected`].

@@ -48,9 +48,9 @@ const MAX_ATTEMPTS: usize = 128;
 /// Fate of a connection whose handshake has succeeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Admission {
-    /// It is part of the mesh.
+    /// The connection is part of the mesh.
     Admitted,
-    /// It is closed again.
+    /// The connection is closed.
     Refused,
 }
 
