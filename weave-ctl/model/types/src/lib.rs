@@ -8,6 +8,7 @@ pub mod file;
 pub mod hostname;
 pub mod ipv6_range;
 pub mod name;
+pub mod network;
 pub mod paths;
 pub mod socket_address;
 pub mod sockopt;

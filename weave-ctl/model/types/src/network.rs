@@ -1,0 +1,311 @@
+//! Named networks: groups of containers, on any hosts, that reach only each other (control.md 11).
+//!
+//! Each named network has a subnet of the [`pool`], and an interface is on the networks whose subnets contain its
+//! addresses. All other addresses are on the *default network*, `weave`.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::IpAddr;
+use std::str::FromStr;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::address::{Address, Cidr};
+use crate::ipv6_range::Ipv6Range;
+use crate::name::PeerName;
+
+/// Name of the default network, which no named network can have.
+pub const DEFAULT: &str = "weave";
+/// Maximum number of named networks in a cluster.
+pub const MAX_NETWORKS: usize = 4096;
+/// Maximum length of a name, in bytes.
+const MAX_NAME: usize = 128;
+
+/// Returns the addresses for named networks: the half of the allocation range that the default subnet is not in. `None`
+/// if the default subnet leaves no half free.
+#[must_use]
+pub fn pool(range: Cidr, default_subnet: Cidr) -> Option<Cidr> {
+    let is_free = |half: &Cidr| !half.range().overlaps(default_subnet.range());
+    halves(range)?.into_iter().rfind(is_free)
+}
+
+/// Returns the lower and the upper half of an allocation range; `None` if it is smaller than a /24.
+#[must_use]
+pub fn halves(range: Cidr) -> Option<[Cidr; 2]> {
+    if range.prefix_len > 24 {
+        return None;
+    }
+    let lower = Cidr {
+        addr: range.network().addr,
+        prefix_len: range.prefix_len + 1,
+    };
+    let upper = Cidr {
+        addr: lower.range().end,
+        ..lower
+    };
+    Some([lower, upper])
+}
+
+/// Name of a network, the same on all hosts. Letter case matters, as it does to Docker.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct NetworkName(Arc<str>);
+
+/// Text that is not a [`NetworkName`], with the reason.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0:?} cannot be the name of a network: {1}")]
+pub struct InvalidName(String, &'static str);
+
+impl NetworkName {
+    /// Returns the name as text.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl FromStr for NetworkName {
+    type Err = InvalidName;
+
+    fn from_str(text: &str) -> Result<Self, InvalidName> {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+        let reason = if !text.starts_with(|c: char| c.is_ascii_alphanumeric()) {
+            "it must begin with a letter or a digit"
+        } else if !text.chars().all(is_allowed) {
+            "it may have only letters, digits, '-', '_' and '.'"
+        } else if text.len() > MAX_NAME {
+            "it may have at most 128 characters"
+        } else if text == DEFAULT {
+            "that is the default network, which always exists"
+        } else {
+            return Ok(Self(text.into()));
+        };
+        Err(InvalidName(text.chars().take(MAX_NAME).collect(), reason))
+    }
+}
+
+impl TryFrom<String> for NetworkName {
+    type Error = InvalidName;
+
+    fn try_from(text: String) -> Result<Self, InvalidName> {
+        text.parse()
+    }
+}
+
+impl From<NetworkName> for String {
+    fn from(name: NetworkName) -> Self {
+        name.as_str().to_owned()
+    }
+}
+
+impl fmt::Display for NetworkName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.0)
+    }
+}
+
+/// Properties of a named network. They never change.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Network {
+    pub name: NetworkName,
+    pub subnet: Cidr,
+    /// Whether the network has no exit: its containers reach nothing outside the subnet through it.
+    pub internal: bool,
+}
+
+/// Network that a client wants to use. A property that is `None` is taken from the existing network; a new one gets a
+/// free subnet, and is not internal.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NetworkSpec {
+    pub name: NetworkName,
+    pub subnet: Option<Cidr>,
+    pub internal: Option<bool>,
+}
+
+impl From<NetworkName> for NetworkSpec {
+    fn from(name: NetworkName) -> Self {
+        Self {
+            name,
+            subnet: None,
+            internal: None,
+        }
+    }
+}
+
+/// Reason why a host keeps a network. A network exists while any host has a holder of it.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Holder {
+    /// `weave network create`, until `weave network rm`.
+    User,
+    /// A network of the host's Docker engine, with a key of up to 160 bytes by which the plugin knows it.
+    Docker(String),
+    /// Addresses that are allocated on the host. The daemon adds and removes this holder by itself. A client names it to
+    /// keep a new network for a minute, until it has allocated the first address.
+    Addresses,
+}
+
+/// Whether a network agrees with the others. Only hosts that could not reach each other create networks that disagree.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum State {
+    Active,
+    /// An older network has the same name. The containers still reach each other, but not those of the older network.
+    Superseded,
+    /// The subnet overlaps that of an older network. The containers are cut off, so that the two do not mix.
+    Blocked,
+}
+
+/// Host that uses a network.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct User {
+    pub peer: PeerName,
+    pub nickname: String,
+    pub holders: BTreeSet<Holder>,
+}
+
+/// Network with what the cluster knows about it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Entry {
+    pub network: Network,
+    pub state: State,
+    /// Time of creation by the creator's clock, in Unix seconds.
+    pub created: i64,
+    /// Hosts that use the network, including this one and those that are unreachable.
+    pub users: Vec<User>,
+    /// Holders on this host.
+    pub local: BTreeSet<Holder>,
+}
+
+/// Named networks of the cluster, as one host knows them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Networks {
+    pool: Option<Cidr>,
+    ipv6: Option<Ipv6Range>,
+    entries: Vec<Entry>,
+    /// Subnets of [`Self::in_force`] in ascending order, each with its position in `entries`.
+    subnets: Vec<(Cidr, usize)>,
+}
+
+impl Networks {
+    /// Creates the table. `ipv6` is the range of the IPv6 addresses that allocated addresses imply.
+    #[must_use]
+    pub fn new(pool: Option<Cidr>, ipv6: Option<Ipv6Range>, mut entries: Vec<Entry>) -> Self {
+        entries.sort_by(|a, b| a.network.cmp(&b.network));
+        let blocks_here = |entry: &&Entry| entry.state == State::Blocked && !entry.local.is_empty();
+        let blocked = Vec::from_iter(entries.iter().filter(blocks_here));
+        let mut subnets = Vec::new();
+        for (position, entry) in entries.iter().enumerate() {
+            let subnet = entry.network.subnet;
+            let is_hidden = blocked.iter().any(|own| own.network.subnet.range().overlaps(subnet.range()));
+            if blocks_here(&entry) || entry.state != State::Blocked && !is_hidden {
+                subnets.push((subnet, position));
+            }
+        }
+        subnets.sort_unstable();
+        Self {
+            pool,
+            ipv6,
+            entries,
+            subnets,
+        }
+    }
+
+    /// Returns the [`pool`] of this host.
+    #[must_use]
+    pub fn pool(&self) -> Option<Cidr> {
+        self.pool
+    }
+
+    /// Returns the range of the IPv6 addresses that allocated addresses imply.
+    #[must_use]
+    pub fn ipv6(&self) -> Option<Ipv6Range> {
+        self.ipv6
+    }
+
+    /// Returns all networks, sorted by name.
+    #[must_use]
+    pub fn all(&self) -> &[Entry] {
+        &self.entries
+    }
+
+    /// Returns the networks to which addresses belong on this host. Their subnets are disjoint: a [`State::Blocked`]
+    /// network is among them only if this host uses it, and then takes the place of those that it overlaps.
+    pub fn in_force(&self) -> impl Iterator<Item = &Entry> {
+        self.subnets.iter().filter_map(|(_, position)| self.entries.get(*position))
+    }
+
+    /// Returns the active network with this name.
+    #[must_use]
+    pub fn named(&self, name: &str) -> Option<&Entry> {
+        let is_it = |entry: &&Entry| entry.state == State::Active && entry.network.name.as_str() == name;
+        self.entries.iter().find(is_it)
+    }
+
+    /// Returns the network of an IPv4 address, or of an IPv6 address that one implies; `None` for the default network.
+    #[must_use]
+    pub fn at(&self, ip: IpAddr) -> Option<&Entry> {
+        let addr: Address = match ip {
+            IpAddr::V4(ip) => ip.into(),
+            IpAddr::V6(ip) => self.ipv6?.implied_by(ip)?,
+        };
+        let after = self.subnets.partition_point(|(subnet, _)| subnet.addr <= addr);
+        let (subnet, position) = self.subnets.get(after.checked_sub(1)?)?;
+        if !subnet.range().contains(addr) {
+            return None;
+        }
+        self.entries.get(*position)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(name: &str, subnet: &str, state: State, local: &[Holder]) -> Entry {
+        Entry {
+            network: Network {
+                name: name.parse().unwrap(),
+                subnet: subnet.parse().unwrap(),
+                internal: false,
+            },
+            state,
+            created: 0,
+            users: Vec::new(),
+            local: local.iter().cloned().collect(),
+        }
+    }
+
+    #[test]
+    fn the_pool_is_the_half_without_the_default_subnet() {
+        for (default_subnet, expected) in [
+            ("10.32.0.0/12", None),
+            ("10.32.0.0/13", Some("10.40.0.0/13")),
+            ("10.44.1.0/24", Some("10.32.0.0/13")),
+        ] {
+            let found = pool("10.32.0.0/12".parse().unwrap(), default_subnet.parse().unwrap());
+            assert_eq!(found.map(|pool| pool.to_string()).as_deref(), expected);
+        }
+    }
+
+    #[test]
+    fn invalid_names_are_refused() {
+        assert!("Shop_back-end.2".parse::<NetworkName>().is_ok());
+        for name in ["", "-a", "a b", "a#b", "weave", &"a".repeat(129)] {
+            assert!(name.parse::<NetworkName>().is_err(), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_blocked_network_is_in_force_only_on_its_own_hosts() {
+        for (local, expected) in [(&[][..], "old"), (&[Holder::Addresses][..], "new")] {
+            let old = entry("old", "10.40.0.0/22", State::Active, &[]);
+            let new = entry("new", "10.40.1.0/24", State::Blocked, local);
+            let networks = Networks::new(None, None, vec![old, new]);
+            let name_at = |ip: &str| Some(networks.at(ip.parse().unwrap())?.network.name.as_str());
+            assert_eq!(name_at("10.40.1.7"), Some(expected));
+            assert_eq!(name_at("10.40.4.0"), None);
+            assert_eq!(name_at("10.39.255.255"), None);
+        }
+    }
+}
