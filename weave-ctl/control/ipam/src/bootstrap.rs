@@ -138,6 +138,20 @@ impl Allocator {
         }
     }
 
+    /// Returns whether there is no ring, and a request for an address can be expected to create one without delay.
+    pub(super) fn can_create_ring(&self, out: &dyn ChannelContext) -> bool {
+        if self.bootstrap.paxos.is_none() || self.lifecycle.had_ring {
+            return false;
+        }
+        let known = out.membership();
+        let voters = known.peers.difference(&self.bootstrap.observers).count();
+        let is_stuck = self
+            .bootstrap
+            .since
+            .is_some_and(|since| out.now() > since + MAX_WAIT);
+        !is_stuck && !known.missing && voters >= self.expected_quorum(out)
+    }
+
     /// Proposes a ring as soon as the topology is complete. An observer asks other peers for their ring.
     pub(super) fn propose(&mut self, out: &mut dyn ChannelContext) {
         if self.awaits_cluster(out) || self.bootstrap.paxos.is_some() && !self.may_vote(out) {

@@ -90,6 +90,7 @@ impl Allocator {
             pending_seconds: self.pending.allocates_since.map(waited).filter(|s| *s > 0),
             reclaim_after_seconds: self.reclaim.after.map(|after| after.as_secs()),
             unconfirmed_heir: self.lifecycle.heir.map(|heir| self.full_name(heir)),
+            can_create_ring: self.can_create_ring(out),
             withheld: self.is_paused(),
             conflicts: self.report_conflicts(out.now()),
             lost: self.report_lost(out.now()),

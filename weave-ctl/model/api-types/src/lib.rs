@@ -442,6 +442,9 @@ pub struct Ipam {
     /// and others may take over its space.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub withheld: bool,
+    /// Whether the first request for an address would create the ring. Known only inside the daemon.
+    #[serde(skip)]
+    pub can_create_ring: bool,
     /// Peer that has not yet confirmed that it has the addresses of this host, which is leaving.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unconfirmed_heir: Option<String>,

@@ -198,6 +198,20 @@ async fn new_password_arrives_byte_for_byte() {
 }
 
 #[tokio::test]
+async fn a_host_that_can_create_the_ring_is_ready() {
+    for (hosts, status) in [(None, 200), (Some(3), ErrorCode::NotReady.status())] {
+        let mut config = config();
+        config.addresses.as_mut().unwrap().init = InitMode::Consensus(hosts);
+        let control = start(config);
+        let server = server(router(&control)).await;
+        let answer = ask(&server, "GET", "/v1/ready", "", "").await;
+        assert_eq!(answer.status, status, "{answer:?}");
+        // A ring would keep this host from joining another cluster.
+        assert!(report_of(&control).await.ipam.unwrap().entries.is_empty());
+    }
+}
+
+#[tokio::test]
 async fn errors_under_v1_are_json_with_a_code() {
     use ErrorCode::{Forbidden, InvalidRequest, MethodNotAllowed, NotFound, NotReady, Rejected, TooLarge};
     let server = server(router(&without_ring())).await;

@@ -33,15 +33,14 @@ async fn ready(health: Health, _: CheckReady) -> Result<Done, Error> {
     let is_starting = !health.status.is_ready.load(Ordering::Acquire);
     let cannot_allocate = report
         .ipam
-        .is_some_and(|ipam| ipam.withheld || ipam.entries.is_empty());
+        .is_some_and(|ipam| ipam.withheld || (ipam.entries.is_empty() && !ipam.can_create_ring));
     let reasons = [
         is_starting.then(|| "weave is starting".to_owned()),
         health.joined.borrow().clone().err(),
         report.process.and_then(|process| process.disk_failure()),
         report.policy.and_then(|policy| policy.failure),
         cannot_allocate.then(|| {
-            "this host cannot allocate addresses yet: run 'weave prime', or see 'weave status ipam'"
-                .to_owned()
+            "this host cannot allocate addresses yet: it waits for other hosts; see 'weave status'".to_owned()
         }),
     ];
     match reasons.into_iter().flatten().next() {
