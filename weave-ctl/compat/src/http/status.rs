@@ -16,7 +16,7 @@ use weave_node::{Detail, RequestError};
 use super::params::Params;
 use super::{RouteResult, bad_request};
 use crate::status::{Layout, Page};
-use crate::template::{self, TemplateError};
+use crate::template::{self, RenderError};
 
 /// Returns the daemon's report.
 pub type ReportSource = Arc<dyn Fn(Detail) -> BoxFuture<'static, Result<Report, RequestError>> + Send + Sync>;
@@ -82,7 +82,7 @@ async fn report(State(source): State<Status>, headers: HeaderMap, params: Params
     };
     Ok(match rendered {
         Ok(text) => reply::text(text),
-        Err(e @ (TemplateError::Parse { .. } | TemplateError::Lex { .. })) => reply::bad_request(e),
+        Err(e @ RenderError::Syntax { .. }) => reply::bad_request(e),
         Err(error) => {
             tracing::debug!(%error, "cannot render the report template");
             template_failed()

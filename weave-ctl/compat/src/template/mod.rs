@@ -9,10 +9,30 @@ mod tests;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use gotmpl::{MissingKey, Template, Value};
+use gotmpl::{MissingKey, Template, TemplateError, Value};
 use serde_json::value::RawValue;
 
-pub use gotmpl::TemplateError;
+/// Reason why a template cannot be rendered.
+#[derive(Debug, thiserror::Error)]
+pub enum RenderError {
+    /// The template is invalid. As in Weave Net, the text names the line but not the column.
+    #[error("template: format:{line}: {message}")]
+    Syntax { line: usize, message: String },
+    /// The template doesn't fit the report.
+    #[error(transparent)]
+    Execution(TemplateError),
+}
+
+impl From<TemplateError> for RenderError {
+    fn from(error: TemplateError) -> Self {
+        match error {
+            TemplateError::Parse { line, message, .. } | TemplateError::Lex { line, message, .. } => {
+                Self::Syntax { line, message }
+            }
+            other => Self::Execution(other),
+        }
+    }
+}
 
 /// Keys of the report whose `null` is a missing object. Any other `null` is an empty map or list.
 const POINTERS: [&str; 2] = ["Paxos", "sleeve"];
@@ -23,7 +43,7 @@ const MAPS: [&str; 2] = ["Attrs", "OverlayDiagnostics"];
 ///
 /// # Errors
 /// If the template is invalid, or cannot be executed on this report.
-pub fn render(format: &str, report: &str) -> Result<String, TemplateError> {
+pub fn render(format: &str, report: &str) -> Result<String, RenderError> {
     let mut sources = Sources::default();
     let data = sources
         .read("", report)
@@ -32,10 +52,10 @@ pub fn render(format: &str, report: &str) -> Result<String, TemplateError> {
     let template = template.missing_key(MissingKey::Error).parse(format)?;
     match template.execute_to_string(&data) {
         // Fields begin with a capital and must exist. The keys of maps, such as `.Attrs.encrypted`, may be missing.
-        Err(TemplateError::MissingKey { key }) if key.starts_with(char::is_lowercase) => {
-            template.missing_key(MissingKey::Invalid).execute_to_string(&data)
-        }
-        rendered => rendered,
+        Err(TemplateError::MissingKey { key }) if key.starts_with(char::is_lowercase) => Ok(template
+            .missing_key(MissingKey::Invalid)
+            .execute_to_string(&data)?),
+        rendered => Ok(rendered?),
     }
 }
 

@@ -160,9 +160,7 @@ async fn responses_match_weave_net() {
             None if form.is_empty() => String::new(),
             None => FORM.to_owned(),
         };
-        let mut ours = ask(&server, method, path, &headers, &form.join("&")).await;
-        // The error of a template also names the column.
-        ours.body = ours.body.replace("format:1:3:", "format:1:");
+        let ours = ask(&server, method, path, &headers, &form.join("&")).await;
         // Weave Net lists owners in random order.
         let [first, second] = [("c1", 1), ("x1", 2)]
             .map(|(id, host)| format!(r#"{{"containerid":"{id}","addrs":["10.32.0.{host}/12"]}}"#));
