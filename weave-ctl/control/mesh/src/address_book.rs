@@ -49,6 +49,9 @@ pub struct KnownPeer {
     pub addresses: Vec<SocketAddr>,
     /// Time at which the peer was last seen, in Unix seconds. While it is reachable, this is accurate to some hours.
     pub seen: i64,
+    /// Time at which the peer became unreachable, in Unix seconds. `None` while it is reachable, and if it left while
+    /// this daemon was not running.
+    pub lost: Option<i64>,
     /// True if this host had a connection with the peer; false if it is known only from other peers.
     pub(crate) met: bool,
     /// Permission to dial the peer.
@@ -145,8 +148,9 @@ impl AddressBook {
     /// Updates the time at which a peer was last seen.
     pub(crate) fn mark_seen(&mut self, name: PeerName, unix_now: i64) {
         if let Some(peer) = self.peers.get_mut(&name)
-            && unix_now.saturating_sub(peer.seen) > LAST_SEEN_RESOLUTION
+            && (peer.lost.is_some() || unix_now.saturating_sub(peer.seen) > LAST_SEEN_RESOLUTION)
         {
+            peer.lost = None;
             peer.seen = unix_now;
             self.changed = true;
         }
@@ -155,6 +159,7 @@ impl AddressBook {
     /// Records the time at which a peer has become unreachable.
     pub(crate) fn mark_lost(&mut self, name: PeerName, unix_now: i64) {
         if let Some(peer) = self.peers.get_mut(&name) {
+            peer.lost = Some(unix_now);
             peer.seen = unix_now;
             self.changed = true;
         }
@@ -185,6 +190,7 @@ impl AddressBook {
             nickname: String::new(),
             addresses: Vec::new(),
             seen: unix_now,
+            lost: None,
             met,
             standing: DialPermission::Wanted,
         });

@@ -121,3 +121,18 @@ fn connected_peers_replace_peers_known_from_others() {
     address_book.record_connection(name(5000), "", at("10.0.0.3:6783"), false, 200 + DAY);
     assert!(address_book.may_dial(name(5000)) && address_book.peers.len() == MAX_PEERS);
 }
+
+#[test]
+fn only_an_observed_loss_starts_a_downtime() {
+    let after_restart = |address_book: &mut AddressBook| {
+        let restored = AddressBook::restore(address_book.take_changed().unwrap());
+        restored.get(name(1)).unwrap().lost
+    };
+    let mut address_book = AddressBook::default();
+    address_book.record_connection(name(1), "h1", at("10.0.0.1:6783"), false, 100);
+    assert_eq!(after_restart(&mut address_book), None);
+    address_book.mark_lost(name(1), 200);
+    assert_eq!(after_restart(&mut address_book), Some(200));
+    address_book.record_connection(name(1), "h1", at("10.0.0.1:6783"), false, 210);
+    assert_eq!(after_restart(&mut address_book), None);
+}

@@ -85,6 +85,11 @@ pub fn list(report: &Report, view: &ClusterView) -> Vec<Row> {
             row.path = Path::Excluded;
             rows.push(row);
         } else {
+            // If the host left while this daemon was not running, the ring has counted since the daemon's start.
+            let in_ring = known.get(host.name.as_str()).and_then(|owner| owner.down_seconds);
+            if host.last_seen_seconds.is_none() {
+                row.down_seconds = in_ring;
+            }
             known.insert(&host.name, row);
         }
     }

@@ -36,7 +36,8 @@ impl Trust {
                 last_seen_seconds: if is_in && mesh.peer(name).is_some() {
                     Some(0)
                 } else {
-                    known.map(|peer| around.now.abs_diff(peer.seen).max(1))
+                    let lost = known.and_then(|peer| peer.lost);
+                    lost.map(|lost| around.now.saturating_sub(lost).max(1).unsigned_abs())
                 },
             }
         };
