@@ -7,7 +7,7 @@ use weave_api_types::{Attempt, Connection, State};
 use weave_types::connection::ErrorKind;
 
 use super::ring::{CHECK_THIS_HOST, REMOVE_IF_GONE};
-use super::{Code, Finding, Fix, View, list, seconds};
+use super::{Code, Finding, Fix, Severity, View, list, seconds};
 
 /// Time in seconds after which a connection without a working overlay is reported.
 const MAX_PENDING: u64 = 2;
@@ -86,7 +86,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     }
     if view.remotes().next().is_none() && !lost.is_empty() {
         let what = format!("no peer answers at its last address: {}", list(&lost));
-        let lost = Finding::warning(Code::PeersLost, what)
+        let lost = Finding::problem(Code::PeersLost, what)
             .why("this host has lost all its peers, and keeps trying to reach them");
         found.push(if unreached.is_empty() {
             lost.run(CHECK_THIS_HOST)
@@ -112,6 +112,13 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                 .temporary(),
         );
     }
+    // A target that has never answered may just not be set up yet.
+    let has_had_peers = !lost.is_empty() || unreached.keys().any(|(_, peer)| peer.is_some());
+    let severity = if has_had_peers && view.remotes().next().is_none() {
+        Severity::Problem
+    } else {
+        Severity::Warning
+    };
     for ((error, peer), targets) in unreached {
         let subjects = match peer {
             Some(peer) => vec![peer],
@@ -119,7 +126,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         };
         let shown = list(&Vec::from_iter(targets.values().cloned()));
         found.push(
-            Finding::warning(Code::TargetUnreachable, format!("{shown}: {error}"))
+            Finding::new(severity, Code::TargetUnreachable, format!("{shown}: {error}"))
                 .about(subjects)
                 .why("this host cannot connect to a peer that was given at its start or to 'weave connect'")
                 .run("start weave on that host, or allow TCP connections to it in the firewalls")

@@ -59,7 +59,7 @@ pub struct Finding {
 }
 
 impl Finding {
-    fn new(severity: Severity, id: Code, what: String) -> Self {
+    pub(super) fn new(severity: Severity, id: Code, what: String) -> Self {
         Self {
             id,
             severity,

@@ -149,7 +149,7 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
         ));
         let what = format!("this host has no connection, and so reaches none of {names}");
         return found.push(
-            Finding::warning(Code::OwnerUnreachable, what)
+            Finding::problem(Code::OwnerUnreachable, what)
                 .about(unreachable.keys())
                 .why("they may be running: the fault can be on this host, and hosts behind NAT reach each other only while one with an open port runs")
                 .run(CHECK_THIS_HOST)

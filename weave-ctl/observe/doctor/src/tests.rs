@@ -794,8 +794,20 @@ fn an_isolated_host_suspects_itself_first() {
     let found = with(&changes, &host());
     for code in [Code::OwnerUnreachable, Code::PeersLost] {
         let finding = found.iter().find(|finding| finding.id == code).unwrap();
+        assert_eq!(finding.severity, Severity::Problem);
         assert_eq!(finding.run[0], ring::CHECK_THIS_HOST);
         assert_eq!(finding.run.last().unwrap(), ring::REMOVE_IF_GONE);
         assert!(finding.follows_from.is_empty(), "{finding:?}");
+    }
+}
+
+#[test]
+fn losing_the_only_target_is_a_problem() {
+    for (peer, severity) in [(Some(TWO), Severity::Problem), (None, Severity::Warning)] {
+        let mut failed = attempt("no route to host");
+        failed["Attempt"]["Peer"] = json!(peer);
+        let found = with(&[("/Router/Connections", json!([failed]))], &host());
+        let target = found.iter().find(|finding| finding.id == Code::TargetUnreachable);
+        assert_eq!(target.unwrap().severity, severity);
     }
 }
