@@ -136,7 +136,11 @@ fn a_mistake_in_the_file_leaves_the_daemon_alone_and_does_not_prevent_recovery()
         fs::write(host.config_file(), "status-addr = '127.0.0.1:7782'")?;
         recovers_with("it did not start with")?;
         // A restart tries the file again, and falls back in the same way.
-        host.weave(&["restart"])?.fails_with(1)?;
+        let failure = host.weave(&["restart"])?.fails_with(1)?;
+        ensure!(
+            failure.contains("falls back to its last valid content"),
+            "{failure}"
+        );
         wait_for("the last valid content", LIMIT, || {
             let status = host.sh("weave-ctl status")?;
             ensure!(

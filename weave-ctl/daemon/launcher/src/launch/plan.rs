@@ -33,7 +33,7 @@ pub(super) struct Configured {
     /// Reason why the file's last valid content is used.
     pub(super) file_error: Option<String>,
     /// Previous content of the file, if this restart or unattended start is the first with the current one.
-    replaced_file: Option<Layer>,
+    pub(super) replaced_file: Option<Layer>,
     /// Whether the process that has started this one saves the configuration.
     pub(super) is_saved_elsewhere: bool,
 }

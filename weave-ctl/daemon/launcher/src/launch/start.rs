@@ -264,6 +264,12 @@ fn run_in_background(
     let ready = block_on(wait_until_ready(&mut starting, &options, &client));
     if ready.as_ref().is_err_and(|failure| failure.code != RUNNING) {
         configured.record_failure(env);
+        if configured.replaced_file.is_some() && !once {
+            let file = env.config_file.display();
+            note(&format!(
+                "The daemon did not start with {file}, and falls back to its last valid content."
+            ));
+        }
     }
     match ready.as_ref().map_err(|failure| failure.code) {
         Ok(()) | Err(RUNNING) => {}
