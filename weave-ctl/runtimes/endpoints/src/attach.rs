@@ -154,8 +154,10 @@ impl Slot {
             let result = async {
                 let attaching = Attaching::validate(self, &mut request.record, request.ns.take()).await?;
                 let attached = attaching.act(request, answer.closed()).await;
+                // A stopping node answers no request. The next daemon goes on from the saved record.
                 if attached.is_err()
                     && let Err(error) = attaching.undo().await
+                    && !error.is_stopping()
                 {
                     tracing::warn!(%error, interface = %attaching.slot.key, "cannot undo an attachment");
                 }
