@@ -57,6 +57,23 @@ pub fn load(path: &Path) -> Result<Layer, Error> {
     }
 }
 
+/// Checks that only root can change what `path` leads to, as [`load`] does.
+///
+/// # Errors
+/// If the path leads nowhere. [`ErrorKind::PermissionDenied`] names the part that another user can change.
+pub fn check_trusted(path: &Path) -> io::Result<()> {
+    // This refuses a loop of symbolic links.
+    path.metadata()?;
+    let Some(part) = find_untrusted(absolute(path).components().as_path())? else {
+        return Ok(());
+    };
+    let why = format!(
+        "a user other than root can change {}: run 'chown root' and 'chmod go-w' on it",
+        part.display()
+    );
+    Err(io::Error::new(ErrorKind::PermissionDenied, why))
+}
+
 /// Returns a file, directory or symbolic link through which a user other than root can change what `path` leads to.
 fn find_untrusted(path: &Path) -> io::Result<Option<PathBuf>> {
     // From the root down, so that nobody can replace a part after its check.

@@ -86,12 +86,9 @@ impl Layers {
         for (key, entry) in self.changes_since(running)?.entries {
             if key == "password-file"
                 && let Some(path) = entry.value.as_str()
-                && !password::is_lasting(path.as_ref())
+                && let Err(why) = password::check_lasting(path.as_ref())
             {
-                bail!(
-                    "{}: {path} is missing, is empty, or does not belong to root",
-                    entry.origin
-                );
+                bail!("{}: cannot read the password from {path}: {why}", entry.origin);
             }
             let is_implied = key == "host-key" && running.has_key && entry.value != false;
             if FIXED.contains(&key.as_str()) && !is_implied {

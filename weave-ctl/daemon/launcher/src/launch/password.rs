@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, PipeReader, Read as _, Write as _};
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use weave_client::env::PASSWORD;
@@ -68,34 +68,30 @@ fn configured(options: &LaunchOptions) -> Result<Option<Password>, Failure> {
     let Some(file) = &options.config.password_file else {
         return Ok(None);
     };
-    if !is_lasting(file) && options.saved_password.evidence().is_some() {
-        note(&format!(
-            "WARNING: {} is missing, is empty, or does not belong to root, so the saved password is used.",
-            file.display()
-        ));
+    if let Err(why) = check_lasting(file) {
+        let problem = format!("cannot read the password from {}: {why}", file.display());
+        if options.saved_password.evidence().is_none() {
+            return Err(fatal(problem));
+        }
+        note(&format!("WARNING: {problem}. The saved password is used."));
         return Ok(None);
     }
     let password = read(file, "password")?;
-    if !is_lasting(file) {
-        return Err(fatal(format!(
-            "{} must be a regular file that belongs to root.",
-            file.display()
-        )));
-    }
     check(&password)?;
     Ok(Some(password))
 }
 
-/// Returns whether a later launch may read its password from this file. Another user's file could have been put in the
-/// place of a deleted one.
-pub(super) fn is_lasting(path: &Path) -> bool {
+/// Checks that a later launch may read its password from this file. Another user who can replace it could choose the
+/// password.
+pub(super) fn check_lasting(path: &Path) -> io::Result<()> {
     let is_descriptor = [STDIN, "/dev/fd", "/proc"]
         .iter()
         .any(|start| path.starts_with(start));
-    let is_filled = path
-        .metadata()
-        .is_ok_and(|file| file.is_file() && file.len() > 0 && file.uid() == 0);
-    !is_descriptor && is_filled && path.symlink_metadata().is_ok_and(|link| link.uid() == 0)
+    let file = path.metadata()?;
+    if is_descriptor || !file.is_file() || file.len() == 0 {
+        return Err(io::Error::other("it is empty, or is not a regular file"));
+    }
+    weave_config::file::check_trusted(path)
 }
 
 /// Uses the saved password if none was given, or one that `password change` has replaced. Returns a message about this.
@@ -273,6 +269,16 @@ mod tests {
         assert!(exposed(&words("launch --password geheim")));
         assert!(exposed(&words("launch -password=geheim")));
         assert!(!exposed(&words("launch --password-file f")));
+    }
+
+    #[test]
+    fn a_file_that_others_can_replace_is_not_read_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("password");
+        std::fs::write(&file, "secret").unwrap();
+        std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o777)).unwrap();
+        let error = check_lasting(&file).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::PermissionDenied);
     }
 
     #[test]

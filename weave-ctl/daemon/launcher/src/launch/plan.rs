@@ -87,7 +87,7 @@ pub(super) fn configure(
     this.layers = this.previous.clone().unwrap_or_default();
     let password_file = this.layers.given.entries.get(PASSWORD_FILE);
     if args.decides_on_password(env)
-        || password_file.is_some_and(|file| !password::is_lasting(file.text().as_ref()))
+        || password_file.is_some_and(|file| password::check_lasting(file.text().as_ref()).is_err())
     {
         this.layers.given.entries.remove(PASSWORD_FILE);
     }
@@ -200,7 +200,7 @@ impl Configured {
     fn add(&mut self, given: Layer, manager: Option<Origin>) {
         self.layers.managed = Layer::default();
         for (key, mut entry) in given.entries {
-            if key == PASSWORD_FILE && !password::is_lasting(entry.text().as_ref()) {
+            if key == PASSWORD_FILE && password::check_lasting(entry.text().as_ref()).is_err() {
                 continue;
             }
             let layer = match &manager {

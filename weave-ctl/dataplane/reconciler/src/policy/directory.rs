@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tokio::task::spawn_blocking;
 use weave_config::POLICY_DIR;
+use weave_config::file::check_trusted;
 use weave_node::Input;
 use weave_node::policy::{Directory, PolicyInput};
 use weave_node_handle::NodeHandle;
@@ -60,6 +61,7 @@ fn list(dir: &Path) -> Listing {
         let why = format!("cannot read the policy directory {}: {error}", dir.display());
         (error.kind(), why)
     };
+    check_trusted(dir).map_err(failed)?;
     let entries = std::fs::read_dir(dir).map_err(failed)?;
     let mut files = BTreeMap::new();
     for entry in entries {
@@ -88,7 +90,8 @@ fn read(dir: &Path, listing: &Listing) -> Directory {
         let path = dir.join(name).display().to_string();
         let text = state
             .ok_or(io::Error::other("it is not a file"))
-            .and_then(|_| io::read_to_string(std::fs::File::open(&path)?.take(yaml::MAX_FILE as u64 + 1)));
+            .and_then(|_| check_trusted(path.as_ref()))
+            .and_then(|()| io::read_to_string(std::fs::File::open(&path)?.take(yaml::MAX_FILE as u64 + 1)));
         let documents = text
             .map_err(|error| format!("cannot read {path}: {error}"))
             .and_then(|text| {
@@ -108,5 +111,24 @@ fn read(dir: &Path, listing: &Listing) -> Directory {
         files: listing.is_ok().then_some(files),
         problems,
         missing,
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    #[test]
+    fn a_directory_that_others_can_replace_changes_nothing() {
+        let parent = tempfile::tempdir().unwrap();
+        let dir = parent.path().join("policy");
+        std::fs::create_dir(&dir).unwrap();
+        std::fs::set_permissions(parent.path(), PermissionsExt::from_mode(0o777)).unwrap();
+        let contents = read(&dir, &list(&dir));
+        assert!(contents.files.is_none());
+        assert!(contents.problems[0].contains("chmod go-w"));
     }
 }
