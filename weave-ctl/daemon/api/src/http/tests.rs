@@ -160,9 +160,7 @@ async fn responses_match_weave_net() {
             None if form.is_empty() => String::new(),
             None => FORM.to_owned(),
         };
-        let mut ours = ask(&server, method, path, &headers, &form.join("&")).await;
-        // The error of a template also names the column.
-        ours.body = ours.body.replace("format:1:3:", "format:1:");
+        let ours = ask(&server, method, path, &headers, &form.join("&")).await;
         // Weave Net lists owners in random order.
         let [first, second] = [("c1", 1), ("x1", 2)]
             .map(|(id, host)| format!(r#"{{"containerid":"{id}","addrs":["10.32.0.{host}/12"]}}"#));
@@ -194,6 +192,20 @@ async fn new_password_arrives_byte_for_byte() {
         assert_eq!(ask(&server, "POST", path, "", &body).await.status, status);
         let change = report_of(&control).await.router.password_change;
         assert_eq!(change.is_some(), is_changing, "{path} {body:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_host_that_can_create_the_ring_is_ready() {
+    for (hosts, status) in [(None, 200), (Some(3), ErrorCode::NotReady.status())] {
+        let mut config = config();
+        config.addresses.as_mut().unwrap().init = InitMode::Consensus(hosts);
+        let control = start(config);
+        let server = server(router(&control)).await;
+        let answer = ask(&server, "GET", "/v1/ready", "", "").await;
+        assert_eq!(answer.status, status, "{answer:?}");
+        // A ring would keep this host from joining another cluster.
+        assert!(report_of(&control).await.ipam.unwrap().entries.is_empty());
     }
 }
 
