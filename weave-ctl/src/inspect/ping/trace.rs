@@ -1,0 +1,625 @@
+//! Follows a connection from its name to its server, and stops at the first thing that fails.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Instant;
+
+use serde::Serialize;
+use tokio::sync::Mutex;
+use weave_api_types::v1::policy::{CheckConnection, ConnectionVerdict};
+use weave_doctor::Code;
+use weave_inspect::messages::{
+    ClusterView, Container, ContainerState, Host, Kind, Outcome as Probed, Probe, RunProbe, Silence, Test,
+    Wanted,
+};
+use weave_inspect::resolve::Unresolved;
+use weave_policy::workload::{Port, has_ports};
+
+use crate::Failure;
+use crate::client::Client;
+use crate::inspect::{TIMEOUT, call, latency, names, query_cluster};
+use crate::terminal::{READ_TIMEOUT, within};
+
+pub(super) const ECHO: Port = Port {
+    protocol: 1,
+    number: 0,
+};
+pub(super) const UDP: u8 = 17;
+
+/// Kind of a fault. Scripts rely on its name in kebab case.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Cause {
+    UnknownName,
+    AmbiguousName,
+    NotTried,
+    HostDown,
+    Paused,
+    WrongPassword,
+    OtherSubnet,
+    NoRoute,
+    EgressDenied,
+    IngressDenied,
+    UdpBlocked,
+    NothingListens,
+    Refused,
+    ForgedSource,
+    MtuLimitedPath,
+    NoAnswer,
+}
+
+/// First thing that fails.
+#[derive(Debug, Serialize)]
+pub(super) struct Fault {
+    pub(super) cause: Cause,
+    pub(super) what: String,
+    pub(super) run: Vec<String>,
+}
+
+impl Fault {
+    fn new(cause: Cause, what: String, run: impl IntoIterator<Item: ToString>) -> Self {
+        let run = run.into_iter().map(|step| step.to_string()).collect();
+        Self { cause, what, run }
+    }
+}
+
+impl From<Failure> for Fault {
+    fn from(failure: Failure) -> Self {
+        Self::new(Cause::NotTried, failure.text, None::<&str>)
+    }
+}
+
+/// Connection to test.
+pub(super) struct Pair {
+    client: Container,
+    /// `None` for an address that no known container or host has.
+    server: Option<Container>,
+    /// Addresses of the destination.
+    targets: Vec<IpAddr>,
+}
+
+/// Result of testing a [`Pair`].
+pub(super) struct Attempt {
+    /// Topic and text of each step that worked.
+    pub(super) steps: Vec<(&'static str, String)>,
+    pub(super) result: Result<String, Fault>,
+}
+
+/// View of the cluster after packets were lost, with the start of its query. All traces share it.
+#[derive(Default)]
+pub(super) struct LaterView(Mutex<Option<(Instant, Arc<ClusterView>)>>);
+
+impl LaterView {
+    /// Runs `query` unless another has started since `lost_at`. An older one may know nothing of the loss.
+    async fn since(&self, lost_at: Instant, query: impl Future<Output = ClusterView>) -> Arc<ClusterView> {
+        let mut latest = self.0.lock().await;
+        if let Some((started, view)) = &*latest
+            && *started >= lost_at
+        {
+            return Arc::clone(view);
+        }
+        let started = Instant::now();
+        let view = Arc::new(query.await);
+        *latest = Some((started, Arc::clone(&view)));
+        view
+    }
+}
+
+/// Test of one connection, with the steps that have worked so far.
+#[derive(Clone)]
+pub(super) struct Trace<'a> {
+    client: &'a Client,
+    view: &'a ClusterView,
+    later: &'a LaterView,
+    steps: Vec<(&'static str, String)>,
+}
+
+impl<'a> Trace<'a> {
+    pub(super) fn new(client: &'a Client, view: &'a ClusterView, later: &'a LaterView) -> Self {
+        Self {
+            client,
+            view,
+            later,
+            steps: Vec::new(),
+        }
+    }
+
+    fn step(&mut self, topic: &'static str, text: String) {
+        self.steps.push((topic, text));
+    }
+
+    /// Returns the connections to test: from the first source to every destination, and from every other source to the
+    /// first destination. That covers each replica without a quadratic number of probes.
+    pub(super) fn pairs(&self, from: &str, to: &str) -> Result<Vec<Pair>, Fault> {
+        let clients = self.find(from, None)?;
+        let found = self.find(to, clients.first().map(|one| one.end.namespace.as_str()));
+        let mut servers = match to.parse::<IpAddr>() {
+            Ok(address) => vec![(vec![address], found.unwrap_or_default().into_iter().next())],
+            Err(_) => found?
+                .into_iter()
+                .map(|one| (one.addresses.clone(), Some(one)))
+                .collect(),
+        };
+        let mut pairs = Vec::new();
+        for client in clients {
+            for (targets, server) in servers.iter().cloned() {
+                pairs.push(Pair {
+                    client: client.clone(),
+                    server,
+                    targets,
+                });
+            }
+            servers.truncate(1);
+        }
+        Ok(pairs)
+    }
+
+    pub(super) async fn attempt(mut self, pair: Pair, port: Port) -> Attempt {
+        let result = self.follow(&pair, port).await;
+        Attempt {
+            steps: self.steps,
+            result,
+        }
+    }
+
+    /// Checks the path between two hosts in both directions. Their heartbeats validate it continuously, so this needs no probe.
+    fn between_hosts(&mut self, first: &'a Host, other: &Container) -> Result<String, Fault> {
+        let view = self.view;
+        let last = self.host_of(other)?;
+        let peer = view.names().find(|(_, name)| *name == other.host);
+        let (peer, name) = peer.ok_or_else(|| names::unknown(&other.host))?;
+        self.hops_both_ways(first, peer, last)?;
+        let time = view
+            .round_trip(first, peer)
+            .map(|micros| format!(" in {}", latency(micros)));
+        Ok(format!(
+            "{} reaches {name}{}",
+            first.name,
+            time.unwrap_or_default()
+        ))
+    }
+
+    async fn follow(&mut self, pair: &Pair, port: Port) -> Result<String, Fault> {
+        let Pair {
+            client,
+            server,
+            targets,
+        } = pair;
+        let server = server.as_ref();
+        self.step("from", describe(client));
+        let first = self.host_of(client)?;
+        let first = first.ok_or_else(|| failure!("{} {}", client.host, Silence::WeaveNet))?;
+        let outside = targets
+            .first()
+            .map(|address| format!("{address}, which is not a known container"));
+        self.step("to", server.map(describe).or(outside).unwrap_or_default());
+        ensure_not_paused(client)?;
+        if let Some(server) = server {
+            ensure_not_paused(server)?;
+        }
+        let hosts = Vec::from_iter(
+            [client]
+                .into_iter()
+                .chain(server)
+                .filter(|one| one.end.kind == Kind::Host),
+        );
+        if let [_, other] = hosts[..]
+            && port == ECHO
+        {
+            return self.between_hosts(first, other);
+        }
+        if let Some(host) = hosts.iter().find(|host| host.addresses.is_empty()) {
+            self.host_of(host)?;
+            let what = format!("{} has no known address on the weave network", host.end);
+            let run = format!("run 'weave expose' on {}, or name a container instead", host.host);
+            return Err(Fault::new(Cause::NotTried, what, [run]));
+        }
+        // The kernel of a host forwards without its daemon, so only lost packets show that it is down.
+        let last = server.map(|one| self.host_of(one)).transpose();
+        let (last, down) = last.map_or_else(|fault| (None, Some(fault)), |host| (host.flatten(), None));
+        let (source, target) = self.route((first, client), targets, server).await?;
+        self.policy(source, target, port, server).await?;
+        let peer = server.and_then(|one| self.view.names().find(|(_, name)| *name == one.host));
+        match (&down, peer) {
+            (Some(fault), _) => self.step("path", format!("unknown: {}", fault.what)),
+            (None, Some((peer, _))) => self.hops(first, peer)?,
+            (None, None) => {}
+        }
+
+        let name = server.map_or_else(|| target.to_string(), |one| one.end.to_string());
+        let sent = self.probe(first, source, Test::Send { to: target, port }).await?;
+        if let Some(down) = down
+            && !matches!(sent, Probed::Answered { .. } | Probed::Refused)
+        {
+            return Err(down);
+        }
+        let mut listeners = None;
+        if let Some(host) = last
+            && has_ports(port.protocol)
+            && let Ok(Probed::Listeners(all)) = self.probe(host, target, Test::Listeners(port.protocol)).await
+        {
+            listeners = Some(all);
+        }
+        let serves =
+            |one: &SocketAddr| one.port() == port.number && (one.ip().is_unspecified() || one.ip() == target);
+        let listens = listeners.as_ref().map(|all| all.iter().any(serves));
+        // Policy has allowed `port` above.
+        let may_echo =
+            port == ECHO || matches!(self.check(source, target, ECHO).await, Ok(reply) if !reply.denied);
+        let echo = async || {
+            self.probe(
+                first,
+                source,
+                Test::Send {
+                    to: target,
+                    port: ECHO,
+                },
+            )
+            .await
+        };
+        let lost = async |what| Err(self.silence(what, [Some(first), last]).await);
+        let summary = match sent {
+            Probed::Answered { micros, .. } => format!("{name} answers on {port} in {}", latency(micros)),
+            Probed::Refused if listens == Some(true) => {
+                let what = format!("{name} listens on {port}, but refuses the connection");
+                let run = "check the firewall inside that container, and whether the server listens for this version of IP";
+                return Err(Fault::new(Cause::Refused, what, [run]));
+            }
+            Probed::Refused => return Err(nothing_listens(&name, port, listeners)),
+            Probed::Silence { .. } if port.protocol == UDP && listens == Some(false) => {
+                return Err(nothing_listens(&name, port, listeners));
+            }
+            Probed::Silence { .. } if port.protocol == UDP && listens == Some(true) => {
+                if may_echo && matches!(echo().await?, Probed::Silence { .. } | Probed::Unreachable(_)) {
+                    let what = format!("{name} listens on {port}, but answers neither that nor ICMP");
+                    return lost(what).await;
+                }
+                format!(
+                    "{name} listens on {port}, and weave lets it pass; whether the datagram has arrived is unknown, as it got no answer"
+                )
+            }
+            Probed::Unreachable(why) => return lost(format!("{name} cannot be reached: {why}")).await,
+            _ => return lost(format!("{name} does not answer on {port}")).await,
+        };
+        let size = match server {
+            _ if !may_echo => "large packets were not tried, because policy denies ICMP".to_owned(),
+            None => return Ok(summary),
+            Some(_) => match self.probe(first, source, Test::SendLarge(target)).await? {
+                Probed::Answered { bytes, .. } => format!("packets of {bytes} bytes arrive"),
+                Probed::Silence { bytes } if matches!(echo().await?, Probed::Answered { .. }) => {
+                    let what = format!(
+                        "small packets arrive, but those of {bytes} bytes are lost: the path MTU between the hosts is lower than weave has measured"
+                    );
+                    let run = "try again in half a minute, when weave has measured the path; if it stays, lower the MTU with 'weave options set --mtu'";
+                    return Err(Fault::new(Cause::MtuLimitedPath, what, [run]));
+                }
+                _ => "not tried, because it does not answer ICMP".to_owned(),
+            },
+        };
+        self.step("size", size);
+        Ok(summary)
+    }
+
+    /// Resolves a name, preferably in `namespace`.
+    fn find(&self, text: &str, namespace: Option<&str>) -> Result<Vec<Container>, Fault> {
+        match self.view.resolve(text, namespace) {
+            Ok(found) => Ok(found),
+            Err(Unresolved::Ambiguous(names)) => {
+                let what = format!("{text} is in several namespaces");
+                Err(Fault::new(
+                    Cause::AmbiguousName,
+                    what,
+                    [format!("write {}", names.join(" or "))],
+                ))
+            }
+            Err(Unresolved::Unknown) => {
+                let what = format!("no container or host is called {text}");
+                let mut fault = match self.refusal() {
+                    Some(refusal) => Fault {
+                        what: format!("{what}, but a host is missing from the cluster: {}", refusal.what),
+                        ..refusal
+                    },
+                    None => Fault::new(Cause::UnknownName, what, ["see 'weave ls' and 'weave hosts'"]),
+                };
+                fault
+                    .run
+                    .extend(self.view.gaps().iter().map(|gap| format!("it may be on {gap}")));
+                Err(fault)
+            }
+        }
+    }
+
+    /// Returns the finding of any host that another has a different password.
+    fn refusal(&self) -> Option<Fault> {
+        let mut findings = self.view.hosts.iter().flat_map(|host| &host.findings);
+        let finding = findings.find(|one| one.code() == Some(Code::PasswordDiffers))?;
+        Some(Fault::new(
+            Cause::WrongPassword,
+            finding.what.clone(),
+            &finding.run,
+        ))
+    }
+
+    /// Returns the host of a container; `None` if that runs Weave Net.
+    fn host_of(&self, container: &Container) -> Result<Option<&'a Host>, Fault> {
+        let has = |host: &&Host| host.name == container.host;
+        let silent = self.view.silent.iter().find(|host| host.name == container.host);
+        match (self.view.hosts.iter().find(has), silent) {
+            (None, Some(host)) if host.why != Silence::WeaveNet => {
+                let name = &host.name;
+                let what = format!("the host {name} {}", host.why);
+                let run = format!(
+                    "check that {name} is up and that TCP 6783 is open; then run 'weave doctor' there"
+                );
+                Err(match self.refusal() {
+                    Some(other) if host.why != Silence::NoAnswer => {
+                        Fault::new(other.cause, format!("{what}; {}", other.what), other.run)
+                    }
+                    _ => Fault::new(Cause::HostDown, what, [run]),
+                })
+            }
+            (host, _) => Ok(host),
+        }
+    }
+
+    async fn probe(&self, host: &Host, address: IpAddr, test: Test) -> Result<Probed, Fault> {
+        let request = RunProbe {
+            peer: host.peer.clone(),
+            probe: Probe { address, test },
+        };
+        match call(self.client, &request, TIMEOUT).await? {
+            Probed::Failed(why) => Err(Fault::new(
+                Cause::NotTried,
+                format!("{} has sent no packet: {why}", host.name),
+                [format!("run this command on {}", host.name)],
+            )),
+            outcome => Ok(outcome),
+        }
+    }
+
+    /// Returns the source and the first of `targets` for which the container has a route.
+    async fn route(
+        &mut self,
+        (host, client): (&Host, &Container),
+        targets: &[IpAddr],
+        server: Option<&Container>,
+    ) -> Result<(IpAddr, IpAddr), Fault> {
+        let with_sources = |&target: &IpAddr| client.addresses.iter().map(move |own| (*own, target));
+        let pairs = targets.iter().flat_map(with_sources);
+        let mut routed = None;
+        let mut elsewhere = String::new();
+        for (own, target) in pairs.filter(|(own, target)| own.is_ipv4() == target.is_ipv4()) {
+            match self.probe(host, own, Test::Route(target)).await? {
+                Probed::Route {
+                    is_weave, gateway, ..
+                } if is_weave => match gateway {
+                    None => return Ok((own, target)),
+                    Some(gateway) => routed = routed.or(Some((own, target, gateway))),
+                },
+                Probed::Route { device, .. } => elsewhere = format!(", and would send by {device}"),
+                _ => {}
+            }
+        }
+        if let Some((own, target, gateway)) = routed {
+            let echo = Test::Send {
+                to: target,
+                port: ECHO,
+            };
+            if server.is_none() || matches!(self.probe(host, own, echo).await, Ok(Probed::Answered { .. })) {
+                self.step("route", format!("through the gateway {gateway}"));
+                return Ok((own, target));
+            }
+        }
+        let client = &client.end;
+        Err(match server {
+            Some(server) => Fault::new(
+                Cause::OtherSubnet,
+                format!("{client} is in a different subnet from {}{elsewhere}", server.end),
+                ["attach both to one subnet: weave attach net:SUBNET CONTAINER"],
+            ),
+            None => {
+                let what = format!("{client} has no route to that address on the weave network{elsewhere}");
+                Fault::new(Cause::NoRoute, what, None::<&str>)
+            }
+        })
+    }
+
+    async fn check(&self, source: IpAddr, target: IpAddr, port: Port) -> Result<ConnectionVerdict, Failure> {
+        let from = source.to_string();
+        let to = target.to_string();
+        let port = port.into();
+        let verdict = within(
+            READ_TIMEOUT,
+            self.client.send(&CheckConnection { from, to, port }),
+        )
+        .await?;
+        crate::policy::warn(&verdict.warnings);
+        Ok(verdict)
+    }
+
+    async fn policy(
+        &mut self,
+        source: IpAddr,
+        target: IpAddr,
+        port: Port,
+        server: Option<&Container>,
+    ) -> Result<(), Fault> {
+        for side in self.check(source, target, port).await?.sides {
+            let near_miss = side.near_miss.as_ref().map(|miss| format!("near miss: {miss}"));
+            if side.denied {
+                let cause = if side.is_egress {
+                    Cause::EgressDenied
+                } else {
+                    Cause::IngressDenied
+                };
+                let advice = "add a rule; 'weave policy show CONTAINER' lists those in force";
+                return Err(Fault::new(
+                    cause,
+                    side.summary(),
+                    near_miss.as_deref().into_iter().chain([advice]),
+                ));
+            }
+            if server.is_some() || side.is_container {
+                self.step("policy", side.summary());
+            }
+            if let Some(near_miss) = near_miss {
+                self.step("policy", near_miss);
+            }
+        }
+        Ok(())
+    }
+
+    fn hops(&mut self, first: &'a Host, last: &'a str) -> Result<(), Fault> {
+        let view = self.view;
+        if first.peer == last {
+            self.step("path", format!("within the host {}", first.name));
+        }
+        if let Some(link) = first.links.get(last).filter(|link| link.path == "relayed") {
+            let secrecy = if link.encrypted {
+                ", encrypted from end to end"
+            } else {
+                ""
+            };
+            self.step(
+                "path",
+                format!("relayed{secrecy}: {}", link.reason.as_deref().unwrap_or_default()),
+            );
+        }
+        for (host, next, link) in view.route(first, last) {
+            let ends = format!("{} -> {}", host.name, view.name_of(next));
+            let reason = link.and_then(|link| link.reason.as_deref());
+            let Some(link) = link.filter(|link| link.path != "down") else {
+                let reason = reason.unwrap_or("UDP does not arrive");
+                let what = format!("{ends}: no packets of containers pass: {reason}");
+                let run = "allow UDP 6783 and 6784 between these hosts, in both directions; 'weave doctor --all' shows all paths";
+                return Err(Fault::new(Cause::UdpBlocked, what, [run]));
+            };
+            let mut text = match link.path.as_str() {
+                "sleeve" => format!("{ends}: sleeve"),
+                _ => format!("{ends}: fast path"),
+            };
+            text.extend(reason.map(|why| format!(" ({why})")));
+            text += if link.encrypted {
+                ", encrypted"
+            } else {
+                ", not encrypted"
+            };
+            if let Some(mtu) = link.mtu {
+                text += &format!(", MTU {mtu}");
+                text.extend(
+                    link.mtu_limited
+                        .iter()
+                        .map(|why| format!(" (MTU-limited: {why})")),
+                );
+            }
+            text.extend(link.round_trip_micros.map(|time| format!(", {}", latency(time))));
+            self.step("hop", text);
+        }
+        Ok(())
+    }
+
+    /// Checks the path to `peer`, and the way back if that host has answered as `last`.
+    fn hops_both_ways(
+        &mut self,
+        first: &'a Host,
+        peer: &'a str,
+        last: Option<&'a Host>,
+    ) -> Result<(), Fault> {
+        self.hops(first, peer)?;
+        if let Some(last) = last
+            && last.peer != first.peer
+        {
+            self.hops(last, &first.peer)?;
+        }
+        Ok(())
+    }
+
+    /// Explains lost packets by what the two hosts know now that they have seen them.
+    async fn silence(&self, what: String, ends: [Option<&Host>; 2]) -> Fault {
+        let query = async {
+            query_cluster(self.client, Wanted::default())
+                .await
+                .unwrap_or_default()
+        };
+        let again = self.later.since(Instant::now(), query).await;
+        let is_end = |host: &&Host| ends.iter().flatten().any(|end| end.peer == host.peer);
+        let hosts = Vec::from_iter(again.hosts.iter().filter(is_end));
+        if let [one, other] = hosts[..] {
+            let mut trace = Trace::new(self.client, &again, self.later);
+            if let Err(fault) = trace.hops_both_ways(one, &other.peer, Some(other)) {
+                return fault;
+            }
+        }
+        for host in hosts {
+            if let Some(one) = host
+                .findings
+                .iter()
+                .find(|one| one.code() == Some(Code::SourceRefused))
+            {
+                let what = format!("{what}; on {}, {}", host.name, one.what);
+                return Fault::new(Cause::ForgedSource, what, &one.run);
+            }
+        }
+        let run =
+            "check that the target exists and has no firewall of its own, then run 'weave doctor --all'";
+        Fault::new(Cause::NoAnswer, what, [run])
+    }
+}
+
+/// Probes cannot detect a paused container, because its kernel still accepts connections.
+fn ensure_not_paused(container: &Container) -> Result<(), Fault> {
+    let Container { end, host, state, .. } = container;
+    if *state != ContainerState::Paused {
+        return Ok(());
+    }
+    let run = format!("run 'docker unpause {}' on {host}", end.name);
+    Err(Fault::new(Cause::Paused, format!("{end} is paused"), [run]))
+}
+
+fn describe(container: &Container) -> String {
+    if container.end.kind == Kind::Host {
+        return container.end.to_string();
+    }
+    let address = container.addresses.first();
+    let address = address.map_or_else(String::new, IpAddr::to_string);
+    format!("{} on {}, {address}", container.end, container.host)
+}
+
+fn nothing_listens(name: &str, port: Port, listeners: Option<Vec<SocketAddr>>) -> Fault {
+    let mut all = listeners.unwrap_or_default();
+    let other = all.iter().find(|one| one.port() == port.number).copied();
+    all.retain(|one| !one.ip().is_loopback());
+    let ports = std::collections::BTreeSet::from_iter(all.iter().map(SocketAddr::port));
+    let ports = Vec::from_iter(ports.iter().take(10).map(u16::to_string)).join(", ");
+    let run = match other {
+        Some(address) => format!("the server listens only on {address}: make it listen on all addresses"),
+        None if ports.is_empty() => "start the server".to_owned(),
+        None => format!("start the server, or use a port on which it listens: {ports}"),
+    };
+    let what = format!("{name} is reached, but nothing listens on {port}");
+    Fault::new(Cause::NothingListens, what, [run])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_paused_container_does_not_work() {
+        let mut container = Container::default();
+        assert!(ensure_not_paused(&container).is_ok());
+        container.state = ContainerState::Paused;
+        assert!(ensure_not_paused(&container).is_err_and(|fault| fault.cause == Cause::Paused));
+    }
+
+    #[tokio::test]
+    async fn a_query_is_shared_only_by_earlier_losses() {
+        let later = LaterView::default();
+        let query = || std::future::ready(ClusterView::default());
+        let lost_at = Instant::now();
+        let first = later.since(lost_at, query()).await;
+        assert!(Arc::ptr_eq(&first, &later.since(lost_at, query()).await));
+        let afterwards = Instant::now() + std::time::Duration::from_secs(1);
+        assert!(!Arc::ptr_eq(&first, &later.since(afterwards, query()).await));
+    }
+}
