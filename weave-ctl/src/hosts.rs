@@ -6,13 +6,14 @@ use std::time::Duration;
 use weave_api_types::hosts::Cluster;
 use weave_api_types::v1::cluster::{ListInvitations, LockCluster};
 use weave_client::output::progress;
+use weave_client::within;
 use weave_config::duration;
 use weave_launcher::trust::{self, Invitation, Issued};
 use weave_types::units;
 
 use crate::client::Client;
 
-use crate::terminal::{Format, READ_TIMEOUT, within};
+use crate::terminal::{Format, READ_TIMEOUT};
 use crate::{Env, Failure, Outcome, out};
 
 /// Print a command that adds another host to the cluster

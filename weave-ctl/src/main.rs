@@ -41,11 +41,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use clap::{CommandFactory as _, FromArgMatches as _};
 use weave_client::output::{self, note};
+use weave_client::within;
 use weave_client::{Env, Failure, Outcome, advice, block_on, client, need_root, presence, suggestion};
 use weave_launcher::launch::{LaunchArgs, check_invitations, flag_error, normalised};
 use weave_operations::container;
 
-use crate::terminal::{BOOT_TIMEOUT, READ_TIMEOUT, within};
+use crate::terminal::{BOOT_TIMEOUT, READ_TIMEOUT};
 
 /// Commands that Weave Net 2.0 removed.
 const REMOVED: [&str; 7] = [

@@ -4,9 +4,10 @@ use std::path::PathBuf;
 
 use weave_api_types::password::PasswordChange;
 use weave_api_types::v1::cluster::FinishPassword;
+use weave_client::within;
 
 use super::{Env, Failure, Outcome, note, out};
-use crate::terminal::{Format, READ_TIMEOUT, within};
+use crate::terminal::{Format, READ_TIMEOUT};
 
 /// Change the password of a running cluster
 #[derive(Debug, clap::Args)]

@@ -11,12 +11,13 @@ use weave_api_types::v1::policy::{
     ApplyPolicies, CheckConnection, ConnectionVerdict, DeletePolicies, ListDenials, ListPolicies,
     PolicyChange, PolicyFile, PolicyList, ShowRules,
 };
+use weave_client::within;
 use weave_doctor::Severity;
 use weave_policy::workload::{self, Labels, NAMESPACE_LABEL, Port};
 use weave_policy::yaml::MAX_FILE;
 
 use super::client::Client;
-use super::terminal::{Format, READ_TIMEOUT, Terminal, with_progress, within};
+use super::terminal::{Format, READ_TIMEOUT, Terminal, with_progress};
 use super::{Env, Failure, Outcome, inspect, note, out, try_out};
 
 /// Exit status of `check` for a denied connection.

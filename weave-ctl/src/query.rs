@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use weave_api_types::v1::services::ListServices;
+use weave_client::within;
 use weave_compat::status::Page;
 
 use super::client::{Client, Reply, segment};
-use super::terminal::{self, Format, READ_TIMEOUT, Terminal, within};
+use super::terminal::{self, Format, READ_TIMEOUT, Terminal};
 use super::{Env, Failure, Outcome, out};
 
 /// The only status page that Weave Net does not have.

@@ -1,9 +1,10 @@
 //! `weave service`: forwards ports into, out of and through the weave network (docs/services.md).
 
 use weave_api_types::v1::services::ListServices;
+use weave_client::within;
 use weave_operations::service::{self, Definition};
 
-use crate::terminal::{Format, READ_TIMEOUT, within};
+use crate::terminal::{Format, READ_TIMEOUT};
 use crate::{Env, Outcome, out};
 
 /// Forward ports between containers and other networks

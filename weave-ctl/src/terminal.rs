@@ -109,20 +109,6 @@ pub async fn with_progress<T>(message: Option<&str>, request: impl Future<Output
     request.await
 }
 
-/// Runs a request that changes nothing, and abandons it after `limit`.
-pub async fn within<T>(
-    limit: Duration,
-    request: impl Future<Output = Result<T, Failure>>,
-) -> Result<T, Failure> {
-    match tokio::time::timeout(limit, request).await {
-        Ok(result) => result,
-        Err(_) => bail!(
-            "Timed out after {} s: the daemon or Docker is not responding. Run 'weave doctor'.",
-            limit.as_secs()
-        ),
-    }
-}
-
 /// Prints the page at an interval, until Ctrl-C or until standard output is closed. An error ends the command only at
 /// the first attempt. Later errors are printed instead of the page, because the daemon may be restarting.
 pub async fn watch(

@@ -1,13 +1,14 @@
 //! `weave hosts`: each host of the cluster, and how this one reaches it.
 
 use serde_json::json;
+use weave_client::within;
 use weave_doctor::Severity;
 use weave_inspect::hosts::{self, Path, Row};
 use weave_inspect::messages::{ClusterView, Wanted};
 use weave_types::units;
 
 use super::{latency, query_cluster};
-use crate::terminal::{Format, READ_TIMEOUT, Terminal, within};
+use crate::terminal::{Format, READ_TIMEOUT, Terminal};
 use crate::{Env, Outcome, note};
 
 /// List the hosts, with their path, round-trip time and version

@@ -21,10 +21,11 @@ pub(super) use names::{Resolver, destination};
 pub(super) use ping::{PingArgs, ping};
 pub(super) use top::{TopArgs, top};
 use weave_api_types::v1::{ErrorCode, Operation};
+use weave_client::within;
 use weave_inspect::messages::{ClusterView, Wanted};
 
 use super::client::Client;
-use super::terminal::{READ_TIMEOUT, Terminal, within};
+use super::terminal::{READ_TIMEOUT, Terminal};
 use super::{Failure, Outcome, note, out};
 
 /// Time limit for the daemon, which waits up to 20 s for the probes and checks of other hosts.

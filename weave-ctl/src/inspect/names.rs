@@ -3,11 +3,11 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use weave_client::within;
 use weave_inspect::messages::{ClusterView, Container, Wanted};
 use weave_inspect::resolve::Unresolved;
 use weave_policy::workload::Port;
 
-use crate::terminal::within;
 use crate::{Env, Failure, container, note};
 
 /// Time limit for a lookup without which a command still works.

@@ -13,6 +13,8 @@ pub mod peers;
 pub mod presence;
 pub mod systemctl;
 
+use std::time::Duration;
+
 pub use env::Env;
 pub use failure::{Failure, Outcome, suggestion};
 use output::note;
@@ -28,8 +30,25 @@ pub fn block_on<T>(future: impl Future<Output = Result<T, Failure>>) -> Result<T
         .map_err(|e| failure!("cannot start the runtime: {e}"))?;
     let result = runtime.block_on(future);
     // A blocked name lookup must not outlast the time limit of a command.
-    runtime.shutdown_timeout(std::time::Duration::from_secs(5));
+    runtime.shutdown_timeout(Duration::from_secs(5));
     result
+}
+
+/// Runs a request that changes nothing, and abandons it after `limit`.
+///
+/// # Errors
+/// The request's own, or if the limit is reached.
+pub async fn within<T>(
+    limit: Duration,
+    request: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    match tokio::time::timeout(limit, request).await {
+        Ok(result) => result,
+        Err(_) => bail!(
+            "Timed out after {} s: the daemon or Docker is not responding. Run 'weave doctor'.",
+            limit.as_secs()
+        ),
+    }
 }
 
 /// Fails unless the user is root.

@@ -8,7 +8,7 @@ use weave_types::usable::{self, Checked};
 
 use crate::options::LaunchOptions;
 
-/// Returns the flags whose values cannot work, each with the reason.
+/// Returns the keys of the options whose values cannot work, each with the reason.
 #[must_use]
 pub fn unusable_values(options: &LaunchOptions) -> Vec<(&'static str, String)> {
     let listeners = |list: &str| list.split(',').try_for_each(usable::listener);
@@ -24,20 +24,20 @@ pub fn unusable_values(options: &LaunchOptions) -> Vec<(&'static str, String)> {
     let places = options.proxy.places.iter();
     let mut proxy = places.map(|(text, _)| text.trim_start_matches("tcp://"));
     let all: [(_, Option<Checked>); 12] = [
-        ("--ipalloc-range", ipam.map(|ipam| usable::pool(ipam.range))),
-        ("--ipalloc-default-subnet", subnet.map(usable::pool)),
-        ("--ipalloc-range6", prefix.map(usable::subnet)),
-        ("--host", options.config.host.map(usable::host_or_all)),
-        ("--dns-listen-address", dns.map(|at| listeners(&at.to_string()))),
-        ("--http-addr", Some(listeners(&options.config.http_addr))),
-        ("--status-addr", Some(listeners(&options.config.status_addr))),
-        ("--metrics-addr", Some(listeners(&options.config.metrics_addr))),
-        ("-H", Some(proxy.try_for_each(usable::listener))),
-        ("--trusted-subnets", Some(hosts(&options.trusted_subnets))),
-        ("--peers-behind", Some(hosts(&options.peers_behind))),
-        ("--rekey-after", Some(usable::interval(options.key_lifetime.age))),
+        ("ipalloc-range", ipam.map(|ipam| usable::pool(ipam.range))),
+        ("ipalloc-default-subnet", subnet.map(usable::pool)),
+        ("ipalloc-range6", prefix.map(usable::subnet)),
+        ("host", options.config.host.map(usable::host_or_all)),
+        ("dns-listen-address", dns.map(|at| listeners(&at.to_string()))),
+        ("http-addr", Some(listeners(&options.config.http_addr))),
+        ("status-addr", Some(listeners(&options.config.status_addr))),
+        ("metrics-addr", Some(listeners(&options.config.metrics_addr))),
+        ("proxy-listen", Some(proxy.try_for_each(usable::listener))),
+        ("trusted-subnets", Some(hosts(&options.trusted_subnets))),
+        ("peers-behind", Some(hosts(&options.peers_behind))),
+        ("rekey-after", Some(usable::interval(options.key_lifetime.age))),
     ];
-    let message = |(flag, checked): (_, Option<Checked>)| Some((flag, checked?.err()?.to_string()));
+    let message = |(key, checked): (_, Option<Checked>)| Some((key, checked?.err()?.to_string()));
     all.into_iter().filter_map(message).collect()
 }
 

@@ -1,12 +1,12 @@
 //! Installs and removes the CNI plugin (control.md 5.1).
 
-use std::fs::{self, Permissions};
+use std::fs;
 use std::io;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use serde_json::json;
 use weave_cni::directories::{CONFIG, PORTMAP};
+use weave_types::file::replace_durably;
 
 use super::reset::remove;
 use super::{note, out};
@@ -90,13 +90,7 @@ fn replace(file: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let directory = file.parent().unwrap_or(Path::new("/"));
     fs::create_dir_all(directory).map_err(|error| failed("create", directory, &error))?;
     // Runtimes ignore files with unknown extensions, so they never read the temporary file.
-    let name = file.file_name().unwrap_or_default().to_string_lossy();
-    let new = directory.join(format!(".{name}.new"));
-    let written = fs::write(&new, content)
-        .and_then(|()| fs::set_permissions(&new, Permissions::from_mode(mode)))
-        .and_then(|()| fs::File::open(&new)?.sync_all())
-        .and_then(|()| fs::rename(&new, file));
-    written.map_err(|error| failed("write", file, &error))?;
+    replace_durably(file, content, mode).map_err(|error| failed("write", file, &error))?;
     out(&format!("{}\n", file.display()));
     Ok(())
 }

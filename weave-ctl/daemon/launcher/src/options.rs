@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use weave_api_types::Report;
+use weave_client::within;
 use weave_config::{Entry, Layer, Origin, file};
 use weave_daemon::options::LaunchOptions;
 use weave_daemon::{host_key, saved_password};
@@ -118,11 +119,7 @@ fn add_saved(effective: &mut Layer, options: &LaunchOptions) {
 /// Returns the daemon's report; `None` if the daemon does not answer.
 fn report(env: &Env) -> Option<Report> {
     let client = env.client().without_waiting();
-    block_on(async {
-        let report = tokio::time::timeout(REPORT_TIMEOUT, client.report()).await;
-        report.map_err(Failure::error)?
-    })
-    .ok()
+    block_on(within(REPORT_TIMEOUT, client.report())).ok()
 }
 
 /// Tells the user which parts of the configuration are not in effect.

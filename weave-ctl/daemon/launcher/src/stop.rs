@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use weave_client::env::proxy_addresses;
 use weave_client::output::wording;
 use weave_client::presence;
+use weave_client::within;
 use weave_daemon::exiting::is_exiting;
 use weave_daemon::lock::Lock;
 use weave_daemon::standby;
@@ -124,7 +125,7 @@ pub(super) async fn before_restart(env: &Env, ended_by: EndedBy) -> Outcome {
 /// return to the fast path, as all its connections begin on sleeve.
 async fn warn_of_sleeve(env: &Env) {
     let client = env.client().without_waiting();
-    while let Ok(Ok(report)) = tokio::time::timeout(REPORT_TIMEOUT, client.report()).await {
+    while let Ok(report) = within(REPORT_TIMEOUT, client.report()).await {
         let process = report.process.as_ref();
         let uptime = process.map_or(u64::MAX, |process| process.uptime_seconds);
         let is_settled = || joining::describe(&report, &HostFacts::default()).is_settled;

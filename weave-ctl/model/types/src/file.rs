@@ -1,7 +1,7 @@
 //! Reading and atomic replacement of small state files.
 
 use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::{fs, io};
 
@@ -31,8 +31,19 @@ pub fn replace_private(path: &Path, content: &[u8]) -> io::Result<()> {
     if fs::read(path).is_ok_and(|old| old == content) {
         return Ok(());
     }
-    let directory = path.parent().unwrap_or(Path::new("/"));
-    fs::create_dir_all(directory)?;
+    fs::create_dir_all(directory_of(path))?;
+    replace_durably(path, content, 0o600)
+}
+
+fn directory_of(path: &Path) -> &Path {
+    path.parent().unwrap_or(Path::new("/"))
+}
+
+/// Like [`replace`], for a file that must survive a power failure. It gets the permissions `mode`, whatever the umask.
+///
+/// # Errors
+/// Fails if the file cannot be written; the old file then remains.
+pub fn replace_durably(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let new = path.with_extension("new");
     // An old file may have wider permissions.
     let _ = fs::remove_file(&new);
@@ -42,7 +53,10 @@ pub fn replace_private(path: &Path, content: &[u8]) -> io::Result<()> {
         .mode(0o600)
         .open(&new)?;
     file.write_all(content)?;
+    file.set_permissions(fs::Permissions::from_mode(mode))?;
     file.sync_all()?;
+    // A program cannot be run while it is open for writing.
+    drop(file);
     fs::rename(new, path)?;
-    fs::File::open(directory)?.sync_all()
+    fs::File::open(directory_of(path))?.sync_all()
 }

@@ -7,6 +7,7 @@ use std::time::Instant;
 use serde::Serialize;
 use tokio::sync::Mutex;
 use weave_api_types::v1::policy::{CheckConnection, ConnectionVerdict};
+use weave_client::within;
 use weave_doctor::Code;
 use weave_inspect::messages::{
     ClusterView, Container, ContainerState, Host, Kind, Outcome as Probed, Probe, RunProbe, Silence, Test,
@@ -18,7 +19,7 @@ use weave_policy::workload::{Port, has_ports};
 use crate::Failure;
 use crate::client::Client;
 use crate::inspect::{TIMEOUT, call, latency, names, query_cluster};
-use crate::terminal::{READ_TIMEOUT, within};
+use crate::terminal::READ_TIMEOUT;
 
 pub(super) const ECHO: Port = Port {
     protocol: 1,

@@ -10,7 +10,7 @@ use weave_docker::engine::Engine;
 use weave_docker::proxy::ListenAddress;
 use weave_linux::ipv6::MIN_MTU;
 
-use super::options::{Invalid, invalid};
+use super::options::{Invalid, http_addresses, invalid, split_port};
 
 const ANY_ADDRESS: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 
@@ -57,13 +57,13 @@ impl Listener {
         if address.starts_with('/') {
             return Some(Self::Unix(address.into()));
         }
-        let (host, port) = address.rsplit_once(':')?;
+        let (host, port) = split_port(address)?;
         let ip: IpAddr = match host {
             "" => ANY_ADDRESS,
             "localhost" => Ipv4Addr::LOCALHOST.into(),
             _ => host.trim_matches(['[', ']']).parse().ok()?,
         };
-        Some(Self::Tcp(SocketAddr::new(ip, port.parse().ok()?)))
+        Some(Self::Tcp(SocketAddr::new(ip, port)))
     }
 
     fn collides_with(&self, other: &Self) -> bool {
@@ -83,13 +83,8 @@ fn listeners(options: &LaunchOptions) -> Vec<(&'static str, Listener)> {
     let config = &options.config;
     let mesh = SocketAddr::new(config.host.unwrap_or(ANY_ADDRESS), config.port);
     let mut all = vec![("port", Listener::Tcp(mesh))];
-    for (key, list) in [
-        ("http-addr", &config.http_addr),
-        ("status-addr", &config.status_addr),
-        ("metrics-addr", &config.metrics_addr),
-    ] {
-        let parsed = list.split(',').map(str::trim).filter_map(Listener::parse);
-        all.extend(parsed.map(|listener| (key, listener)));
+    for (key, address) in http_addresses(config) {
+        all.extend(Listener::parse(address).map(|listener| (key, listener)));
     }
     if let Some(address) = options.dns.as_ref().and_then(|dns| dns.listen) {
         all.push(("dns-listen-address", Listener::Tcp(address.into())));

@@ -206,36 +206,43 @@ fn derive(config: Config, effective: &Layer, env: &Env) -> Result<LaunchOptions,
         config: Arc::new(config),
     };
     match weave_daemon::unusable_values(&options).first() {
-        Some((flag, why)) => {
-            let key = match *flag {
-                "-H" => "proxy-listen",
-                long => long.trim_start_matches('-'),
+        Some((key, why)) => {
+            let flag = match *key {
+                "proxy-listen" => "-H".to_owned(),
+                long => format!("--{long}"),
             };
-            Err(invalid(&[key], format!("{flag}: {why}")))
+            Err(invalid(&[*key], format!("{flag}: {why}")))
         }
         None => Ok(options),
     }
 }
 
-/// Checks the syntax of the values that only the daemon uses.
-fn check_names(config: &Config) -> Result<(), Invalid> {
+/// Returns the listen addresses of the HTTP servers, each with its option.
+pub(super) fn http_addresses(config: &Config) -> Vec<(&'static str, &str)> {
+    let mut all = Vec::new();
     for (key, list) in [
         ("http-addr", &config.http_addr),
         ("status-addr", &config.status_addr),
         ("metrics-addr", &config.metrics_addr),
     ] {
-        for address in list.split(',').map(str::trim) {
-            let has_port = address
-                .rsplit_once(':')
-                .is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-            if !(address.is_empty() || address.starts_with('/') || has_port) {
-                return Err(invalid(
-                    &[key],
-                    format!(
-                        "--{key}: {address:?} is not a listen address: write ADDRESS:PORT, :PORT or /PATH"
-                    ),
-                ));
-            }
+        all.extend(list.split(',').map(|address| (key, address.trim())));
+    }
+    all
+}
+
+/// Splits `HOST:PORT`, in which the host may be empty.
+pub(super) fn split_port(address: &str) -> Option<(&str, u16)> {
+    let (host, port) = address.rsplit_once(':')?;
+    Some((host, port.parse().ok()?))
+}
+
+/// Checks the syntax of the values that only the daemon uses.
+fn check_names(config: &Config) -> Result<(), Invalid> {
+    for (key, address) in http_addresses(config) {
+        if !(address.is_empty() || address.starts_with('/') || split_port(address).is_some()) {
+            let reason =
+                format!("--{key}: {address:?} is not a listen address: write ADDRESS:PORT, :PORT or /PATH");
+            return Err(invalid(&[key], reason));
         }
     }
     let bridge = &config.weave_bridge;
