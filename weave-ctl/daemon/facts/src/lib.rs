@@ -31,6 +31,15 @@ async fn check(env: &Env) -> (Observations, Vec<Finding>) {
 /// Runs the checks. Findings that may be temporary are reported only if a second run finds them again.
 pub async fn checked_twice(env: &Env) -> (Observations, Vec<Finding>) {
     let (observations, findings) = check(env).await;
+    confirm(observations, findings, env).await
+}
+
+/// Runs the checks again if a finding may be temporary, and drops those that have gone.
+async fn confirm(
+    observations: Observations,
+    findings: Vec<Finding>,
+    env: &Env,
+) -> (Observations, Vec<Finding>) {
     if findings.iter().all(|finding| !finding.temporary) {
         return (observations, findings);
     }
@@ -45,9 +54,9 @@ pub async fn checked_twice(env: &Env) -> (Observations, Vec<Finding>) {
 pub async fn after_repairs(env: &Env) -> (Observations, Vec<Finding>) {
     for _ in 0..MAX_CHECKS {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let (_, findings) = check(env).await;
+        let (observations, findings) = check(env).await;
         if findings.iter().all(|finding| finding.safe_fix.is_empty()) {
-            break;
+            return confirm(observations, findings, env).await;
         }
     }
     checked_twice(env).await
