@@ -8,7 +8,8 @@ use std::fmt::Write as _;
 use weave_api_types::fastdp::drops;
 use weave_api_types::password::PasswordChange;
 use weave_api_types::{
-    Connection, Dns, DnsEntry, FastDatapath, Ipam, Repairs, Report, Router, Sleeve, State, VersionCheck,
+    Connection, Dns, DnsEntry, FastDatapath, Ipam, Repairs, Report, Router, Sleeve, State, Transport,
+    VersionCheck,
 };
 use weave_types::units;
 
@@ -358,9 +359,9 @@ fn reasons(c: &Connection) -> impl Iterator<Item = String> + '_ {
     REASONS.into_iter().filter_map(text)
 }
 
-/// Returns all attributes except `name` (the overlay) and those in [`REASONS`], as `key=value`.
-fn attributes(c: &Connection) -> impl Iterator<Item = String> + '_ {
-    let shown = |key: &str| key != "name" && !REASONS.contains(&key);
+/// Returns all attributes except `name` (the overlay) and those in [`REASONS`] or `hidden`, as `key=value`.
+fn attributes<'a>(c: &'a Connection, hidden: Option<&'a str>) -> impl Iterator<Item = String> + 'a {
+    let shown = move |key: &str| key != "name" && Some(key) != hidden && !REASONS.contains(&key);
     let attrs = c.attrs.iter().flatten().filter(move |(key, _)| shown(key));
     attrs.map(|(key, value)| match value.as_str() {
         Some(text) => format!("{key}={text}"),
@@ -389,7 +390,7 @@ fn connections_aligned(report: &Report) -> String {
     let infos = width(0, Layout::Aligned, with_attrs.map(|c| c.info.as_str()));
     let mut out = String::new();
     for c in connections {
-        let mut last: Vec<String> = attributes(c).collect();
+        let mut last: Vec<String> = attributes(c, None).collect();
         if let Some(remote) = &c.remote {
             let micros = remote.round_trip_micros.map(std::time::Duration::from_micros);
             last.extend(micros.map(|time| format!("rtt={}", units::latency(time))));
@@ -436,9 +437,7 @@ fn connections(report: &Report) -> String {
     let mut out = String::new();
     for c in &report.router.connections {
         // Scripts expect only Weave Net's attributes. A reason names any transport that is not the usual one.
-        let attrs: String = attributes(c)
-            .filter(|text| !text.starts_with("transport="))
-            .collect();
+        let attrs: String = attributes(c, Some(Transport::ATTRIBUTE)).collect();
         let arrow = arrow(c.outbound);
         let state = c.state.as_str();
         // Weave Net joins its attributes without a separator. The reasons are weave's own, so they can have a space.

@@ -6,20 +6,20 @@ use serde_json::json;
 use weave_doctor::Severity;
 use weave_doctor::text::HEADINGS;
 use weave_inspect::causes::Cause;
-use weave_inspect::messages::{ClusterView, Silence, Wanted};
+use weave_inspect::messages::{ClusterView, PathKind, Silence, Wanted};
 
 use super::{print_json, query_cluster, wrapped};
 use crate::terminal::{Format, Terminal};
 use crate::{Env, Failure, Outcome, out};
 
-/// Signs of the matrix, by the name of the path.
-const SIGNS: [(&str, char); 6] = [
-    ("self", '·'),
-    ("bypass", 'B'),
-    ("stack", 'K'),
-    ("sleeve", 's'),
-    ("relayed", 'r'),
-    ("down", 'X'),
+/// Signs of the matrix, by the kind of the path.
+const SIGNS: [(PathKind, char); 6] = [
+    (PathKind::SameHost, '·'),
+    (PathKind::Bypass, 'B'),
+    (PathKind::Stack, 'K'),
+    (PathKind::Sleeve, 's'),
+    (PathKind::Relayed, 'r'),
+    (PathKind::Down, 'X'),
 ];
 /// Maximum length of a host's name in the matrix, in characters.
 const NAME: usize = 24;
@@ -105,7 +105,7 @@ fn matrix(view: &ClusterView) -> String {
             let host = view.hosts.iter().find(|host| host.peer == *peer);
             let sign = |to| {
                 let path = host.map(|host| view.path(host, to));
-                let known = SIGNS.iter().find(|(name, _)| Some(*name) == path);
+                let known = SIGNS.iter().find(|(kind, _)| Some(*kind) == path);
                 known.map_or('?', |(_, sign)| *sign)
             };
             text.extend(block.iter().map(|(_, (to, _))| format!("{:>cell$}", sign(to))));

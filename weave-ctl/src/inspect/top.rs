@@ -256,9 +256,9 @@ fn draw_table<const N: usize>(
 }
 
 fn host_row(view: &ClusterView, host: &Host) -> (Severity, [String; 5]) {
-    let mut counts = BTreeMap::<&str, usize>::new();
+    let mut counts = BTreeMap::<String, usize>::new();
     for (peer, _) in view.names().filter(|(peer, _)| *peer != host.peer) {
-        *counts.entry(view.path(host, peer)).or_default() += 1;
+        *counts.entry(view.path(host, peer).to_string()).or_default() += 1;
     }
     let mut paths = Vec::from_iter(counts.iter().map(|(path, count)| format!("{count} {path}")));
     let round_trips = host.links.values().filter_map(|link| link.round_trip_micros);

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Value, json};
-use weave_api_types::{Attempt, Connection, FastDatapath, Process, Remote, Report, Router, State};
+use weave_api_types::{Attempt, Connection, FastDatapath, Process, Remote, Report, Router, State, Transport};
 use weave_ipam::allocator::CHANNEL;
 use weave_mesh::ConnId;
 use weave_mesh::channel_traffic::ChannelTraffic;
@@ -271,7 +271,13 @@ impl Sources<'_> {
         if reason.is_none() && path.name != FASTDP {
             reason = path.fallback.as_ref().map(ToString::to_string);
         }
-        let transport = |bypasses_stack| if bypasses_stack { "bypass" } else { "stack" };
+        let transport = path.bypasses_stack.map(|bypasses| {
+            if bypasses {
+                Transport::Bypass
+            } else {
+                Transport::Stack
+            }
+        });
         let password = self.keyring.password_of(conn);
         let attrs = [
             ("name", json!(path.name)),
@@ -279,7 +285,7 @@ impl Sources<'_> {
             ("mtu-limited", json!(path.mtu_limited)),
             ("encrypted", json!(path.sealed.filter(|sealed| *sealed))),
             ("reason", json!(reason)),
-            ("transport", json!(path.bypasses_stack.map(transport))),
+            (Transport::ATTRIBUTE, json!(transport.map(Transport::as_str))),
             ("password", json!(password.and_then(|how| how.as_str()))),
             ("conflict", json!(conflict.map(|conflict| &conflict.text))),
         ];

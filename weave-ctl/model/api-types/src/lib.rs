@@ -377,7 +377,7 @@ impl Connection {
     /// Returns whether frames skip this host's stack.
     #[must_use]
     pub fn bypasses_stack(&self) -> bool {
-        self.attr("transport") == Some("bypass")
+        self.attr(Transport::ATTRIBUTE) == Some(Transport::Bypass.as_str())
     }
 
     /// Returns the description of a failed attempt; `retry` is `None` if no further attempt follows.
@@ -385,6 +385,29 @@ impl Connection {
     pub fn failed_info(error: &str, retry: Option<std::time::SystemTime>) -> String {
         let retry = retry.map_or_else(|| "never".to_owned(), weave_types::calendar::with_zone);
         format!("{error}, retry: {retry}")
+    }
+}
+
+/// How frames on the fast path leave this host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Transport {
+    /// They skip the network stack.
+    Bypass,
+    /// They pass through it.
+    Stack,
+}
+
+impl Transport {
+    /// Key in [`Connection::attrs`].
+    pub const ATTRIBUTE: &str = "transport";
+
+    /// Returns the value of the attribute.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Bypass => "bypass",
+            Self::Stack => "stack",
+        }
     }
 }
 

@@ -8,7 +8,7 @@ use weave_doctor::HostFacts;
 use weave_policy::workload::Workload;
 use weave_policy::world::World;
 
-use crate::messages::{Container, ContainerState, End, Host, Kind, Link, Silence, Silent};
+use crate::messages::{Container, ContainerState, End, Host, Kind, Link, PathKind, Silence, Silent};
 
 /// Describes this host, without its aggregates.
 pub(crate) fn host(report: &Report, world: &World) -> Host {
@@ -164,11 +164,10 @@ fn container(end: End, host: &str, mut addresses: Vec<IpAddr>, names: &Names<'_>
 fn indirect_link(peer: &weave_api_types::IndirectPeer) -> (String, Link) {
     let link = Link {
         path: if peer.address.is_some() {
-            "sleeve"
+            PathKind::Sleeve
         } else {
-            "relayed"
-        }
-        .to_owned(),
+            PathKind::Relayed
+        },
         encrypted: peer.is_end_to_end,
         mtu: peer.mtu.map(u64::from),
         reason: peer
@@ -185,17 +184,17 @@ fn link(connection: &Connection) -> Option<(String, Link)> {
     let attrs = connection.attrs.as_ref()?;
     let text = |key: &str| Some(attrs.get(key)?.as_str()?.to_owned());
     let path = match remote.overlay.as_str() {
-        _ if connection.state != State::Established => "down",
-        "sleeve" => "sleeve",
-        _ if connection.bypasses_stack() => "bypass",
-        _ => "stack",
+        _ if connection.state != State::Established => PathKind::Down,
+        "sleeve" => PathKind::Sleeve,
+        _ if connection.bypasses_stack() => PathKind::Bypass,
+        _ => PathKind::Stack,
     };
     let mut reason = text("reason");
-    if reason.is_none() && path == "down" {
+    if reason.is_none() && path == PathKind::Down {
         reason = remote.fallback.as_ref().map(ToString::to_string);
     }
     let link = Link {
-        path: path.to_owned(),
+        path,
         encrypted: connection.is_encrypted(),
         mtu: attrs.get("mtu").and_then(serde_json::Value::as_u64),
         mtu_limited: text("mtu-limited"),

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use weave_policy::workload::Port;
 
-use crate::messages::{ClusterView, Container, End, FlowAggregate, Host, Kind, Link};
+use crate::messages::{ClusterView, Container, End, FlowAggregate, Host, Kind, Link, PathKind};
 
 /// Client, server, port and verdict of an aggregate.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -202,14 +202,14 @@ impl ClusterView {
         })
     }
 
-    /// Returns how a host reaches a peer: the [`Link::path`], `relayed`, or `self`.
+    /// Returns how a host reaches a peer.
     #[must_use]
-    pub fn path<'a>(&self, from: &'a Host, to: &str) -> &'a str {
+    pub fn path(&self, from: &Host, to: &str) -> PathKind {
         match from.links.get(to) {
-            _ if from.peer == to => "self",
-            _ if from.relays.contains_key(to) => "relayed",
-            Some(link) => &link.path,
-            None => "down",
+            _ if from.peer == to => PathKind::SameHost,
+            _ if from.relays.contains_key(to) => PathKind::Relayed,
+            Some(link) => link.path,
+            None => PathKind::Down,
         }
     }
 }

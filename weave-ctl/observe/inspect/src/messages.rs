@@ -156,12 +156,33 @@ pub struct Host {
     pub gaps: Vec<String>,
 }
 
+/// How the packets of containers get from a host to a peer.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema, strum::Display)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub enum PathKind {
+    /// The peer is the host itself. No link has this kind.
+    #[serde(rename = "self")]
+    #[strum(serialize = "self")]
+    SameHost,
+    /// Fast path that skips the host's network stack.
+    Bypass,
+    /// Fast path through the stack.
+    Stack,
+    Sleeve,
+    Relayed,
+    Down,
+    /// A kind that only a later version knows.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
 /// Path from a host to a peer.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct Link {
-    /// `bypass` or `stack` on the fast path, `sleeve`, `relayed`, or `down`.
-    pub path: String,
+    pub path: PathKind,
     pub encrypted: bool,
     /// Length of the longest packet of a container, in bytes.
     pub mtu: Option<u64>,

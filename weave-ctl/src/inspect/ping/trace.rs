@@ -10,8 +10,8 @@ use weave_api_types::v1::policy::{CheckConnection, ConnectionVerdict};
 use weave_client::within;
 use weave_doctor::Code;
 use weave_inspect::messages::{
-    ClusterView, Container, ContainerState, Host, Kind, Outcome as Probed, Probe, RunProbe, Silence, Test,
-    Wanted,
+    ClusterView, Container, ContainerState, Host, Kind, Outcome as Probed, PathKind, Probe, RunProbe,
+    Silence, Test, Wanted,
 };
 use weave_inspect::resolve::Unresolved;
 use weave_policy::workload::{Port, has_ports};
@@ -475,7 +475,11 @@ impl<'a> Trace<'a> {
         if first.peer == last {
             self.step("path", format!("within the host {}", first.name));
         }
-        if let Some(link) = first.links.get(last).filter(|link| link.path == "relayed") {
+        if let Some(link) = first
+            .links
+            .get(last)
+            .filter(|link| link.path == PathKind::Relayed)
+        {
             let secrecy = if link.encrypted {
                 ", encrypted from end to end"
             } else {
@@ -489,14 +493,14 @@ impl<'a> Trace<'a> {
         for (host, next, link) in view.route(first, last) {
             let ends = format!("{} -> {}", host.name, view.name_of(next));
             let reason = link.and_then(|link| link.reason.as_deref());
-            let Some(link) = link.filter(|link| link.path != "down") else {
+            let Some(link) = link.filter(|link| link.path != PathKind::Down) else {
                 let reason = reason.unwrap_or("UDP does not arrive");
                 let what = format!("{ends}: no packets of containers pass: {reason}");
                 let run = "allow UDP 6783 and 6784 between these hosts, in both directions; 'weave doctor --all' shows all paths";
                 return Err(Fault::new(Cause::UdpBlocked, what, [run]));
             };
-            let mut text = match link.path.as_str() {
-                "sleeve" => format!("{ends}: sleeve"),
+            let mut text = match link.path {
+                PathKind::Sleeve => format!("{ends}: sleeve"),
                 _ => format!("{ends}: fast path"),
             };
             text.extend(reason.map(|why| format!(" ({why})")));
