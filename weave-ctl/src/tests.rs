@@ -219,7 +219,7 @@ async fn exit_status_and_text_of_each_response() {
     };
     let first = refused.text.lines().next().unwrap();
     assert_eq!(first, "weave container is not present. Have you launched it?");
-    let _lock = weave_daemon::lock::Lock::acquire(run_dir.path()).unwrap();
+    let _lock = weave_linux::process::lock::Lock::acquire(run_dir.path()).unwrap();
     let refused = client::Client::new(&address, run_dir.path())
         .without_waiting()
         .call("GET", "/ring", &[])
@@ -235,7 +235,7 @@ async fn exit_status_and_text_of_each_response() {
 #[tokio::test]
 async fn commands_wait_for_a_starting_daemon() {
     let dir = tempfile::tempdir().unwrap();
-    let _lock = weave_daemon::lock::Lock::acquire(dir.path()).unwrap();
+    let _lock = weave_linux::process::lock::Lock::acquire(dir.path()).unwrap();
     let path = dir.path().join("s").to_str().unwrap().to_owned();
     let client = client::Client::new(&path, dir.path());
     let mut call = std::pin::pin!(client.call("GET", "/ipinfo/defaultsubnet", &[]));
@@ -252,7 +252,7 @@ async fn commands_wait_for_a_starting_daemon() {
 async fn commands_find_a_daemon_at_another_address() {
     let control = control(router_with(golden::report("04-three-dns.h1"))).await;
     let run_dir = control.run_dir.path();
-    let _lock = weave_daemon::lock::Lock::acquire(run_dir).unwrap();
+    let _lock = weave_linux::process::lock::Lock::acquire(run_dir).unwrap();
     let launched = |http_addr: &str| {
         let bridge = "wv".to_owned();
         let http_addr = Some(http_addr.to_owned());

@@ -111,6 +111,19 @@ fn no_crate_imports_what_it_must_not_know() -> Result<()> {
     Ok(())
 }
 
+/// That lets the two compile in parallel.
+#[test]
+fn the_client_does_not_depend_on_the_daemon() -> Result<()> {
+    let arguments = "tree --offline --locked --package weave-client --edges normal --prefix none";
+    let tree = stdout_of(cargo().args(arguments.split(' ')))?;
+    ensure!(tree.contains("weave-api-types "), "{tree}");
+    ensure!(
+        !tree.contains("weave-daemon "),
+        "weave-client depends on weave-daemon"
+    );
+    Ok(())
+}
+
 /// The node contains all other crates of the control plane.
 #[test]
 fn the_control_plane_has_no_library_for_io() -> Result<()> {

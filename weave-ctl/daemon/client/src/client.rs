@@ -15,8 +15,9 @@ use hyper::client::conn::http1;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderValue, RETRY_AFTER};
 use tokio::net::{TcpStream, UnixStream};
 use weave_api_types::v1::{self, Method, Operation, Route};
-use weave_daemon::lock::Lock;
 use weave_docker::http;
+use weave_linux::process::helper::STANDBY;
+use weave_linux::process::lock::Lock;
 use weave_types::stream::Stream;
 
 use super::advice::how_to_start;
@@ -300,10 +301,7 @@ impl Client {
             Err(io::Error::other(
                 "this command sends a secret, and needs the daemon's Unix socket: unset WEAVE_HTTP_ADDR, or set it to that socket",
             ))
-        } else if is_own
-            && Lock::holder(&self.run_dir).is_none()
-            && weave_daemon::standby::is_running(&self.run_dir)
-        {
+        } else if is_own && Lock::holder(&self.run_dir).is_none() && STANDBY.pid(&self.run_dir).is_some() {
             // The standby process keeps the port open for the next daemon.
             Err(io::Error::from_raw_os_error(libc::ECONNREFUSED))
         } else {

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use weave_daemon::helper_process::HelperProcess;
-use weave_daemon::{host_key, saved_password, standby};
+use weave_linux::process::helper::{HelperProcess, STANDBY};
+use weave_types::file_names;
 use weave_types::paths::Paths;
 
 use crate::systemctl;
@@ -25,7 +25,7 @@ pub fn is_restart_pending(run_dir: &Path) -> bool {
 pub fn has_data(paths: &Paths) -> bool {
     our_files(&paths.data_dir)
         .iter()
-        .any(|file| !standby::owns_file(file))
+        .any(|file| !is_standby_file(file))
 }
 
 /// Files of weave in a directory: data, log, lock and sockets all have names that begin with `weave`. The saved options and
@@ -39,13 +39,22 @@ pub fn our_files(dir: &Path) -> Vec<std::path::PathBuf> {
 
 /// Returns whether a file holds the options, the password or the key.
 pub fn is_saved_file(path: &Path) -> bool {
-    let mut names = saved_password::FILES
+    let mut names = file_names::PASSWORD_FILES
         .iter()
-        .chain([&OPTIONS_FILE, &host_key::FILE]);
+        .chain([&OPTIONS_FILE, &file_names::CREDENTIALS]);
+    names.any(|name| path.ends_with(name))
+}
+
+/// Returns whether a file in the data or run directory belongs to the standby process.
+#[must_use]
+pub fn is_standby_file(path: &Path) -> bool {
+    let mut names = [STANDBY.pid_file, file_names::STANDBY_SOCKET]
+        .into_iter()
+        .chain(weave_docker::service::standby::FILES);
     names.any(|name| path.ends_with(name))
 }
 
 /// Returns whether a daemon holds the lock, although it may not answer yet.
 pub fn is_running(run_dir: &Path) -> bool {
-    weave_daemon::lock::Lock::holder(run_dir).is_some()
+    weave_linux::process::lock::Lock::holder(run_dir).is_some()
 }

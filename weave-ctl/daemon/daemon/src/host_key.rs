@@ -9,13 +9,12 @@ use weave_membership::roster::{Credentials, SecretKey};
 use weave_node::{HostKey, PeerIdentity};
 use weave_store::Store;
 use weave_types::file::replace_private;
+use weave_types::file_names::CREDENTIALS;
 use weave_types::name::PeerName;
 use zeroize::Zeroizing;
 
 use crate::options::LaunchOptions;
 
-/// Name of the file.
-pub const FILE: &str = "weave-credentials.json";
 /// Flag in the store that is `yes` once this host has a key.
 pub(crate) const HAS_KEY: &str = "has-key";
 
@@ -24,7 +23,7 @@ pub(crate) const HAS_KEY: &str = "has-key";
 /// # Errors
 /// Fails if there are copies, but none can be read.
 pub fn load(directories: &[PathBuf]) -> anyhow::Result<Option<Credentials>> {
-    let files = directories.iter().map(|directory| directory.join(FILE));
+    let files = directories.iter().map(|directory| directory.join(CREDENTIALS));
     let copies = files.filter(|file| file.symlink_metadata().is_ok()).map(|file| {
         let read = fs::read(&file).and_then(|bytes| {
             // The parser's message could quote the key.
@@ -43,7 +42,7 @@ pub fn save(directories: &[PathBuf], credentials: &Credentials) -> anyhow::Resul
     let text = Zeroizing::new(serde_json::to_vec(credentials)?);
     let mut result = Ok(());
     for directory in directories {
-        let saved = replace_private(&directory.join(FILE), &text);
+        let saved = replace_private(&directory.join(CREDENTIALS), &text);
         result = result.and(saved.map_err(|error| anyhow::anyhow!("{}: {error}", directory.display())));
     }
     result
@@ -73,7 +72,7 @@ pub(crate) fn at_start(
     let directories = &options.saved_password.directories;
     let had_key = store.load()?.flags.get(HAS_KEY).is_some_and(|flag| flag == "yes");
     if options.host_key == Some(false) {
-        let files = directories.iter().map(|directory| directory.join(FILE));
+        let files = directories.iter().map(|directory| directory.join(CREDENTIALS));
         for file in files.filter(|file| file.exists()) {
             fs::remove_file(&file).with_context(|| format!("cannot remove {}", file.display()))?;
         }
@@ -95,7 +94,7 @@ pub(crate) fn at_start(
         },
         None if had_key || options.host_key == Some(true) => {
             bail!(
-                "the key of this host is lost: restore {FILE} in {}, or run 'weave reset --force' and join again",
+                "the key of this host is lost: restore {CREDENTIALS} in {}, or run 'weave reset --force' and join again",
                 options.paths.data_dir.display()
             )
         }

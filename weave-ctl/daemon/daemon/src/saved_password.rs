@@ -9,16 +9,7 @@ use sha2::{Digest as _, Sha256};
 use weave_membership::passwords::Passwords;
 use weave_mesh::crypto::Password;
 use weave_types::file::replace_private;
-
-/// File with the password and a newline.
-pub const CURRENT: &str = "weave-password";
-/// File with the previous password, while a change is under way.
-const PREVIOUS: &str = "weave-password-previous";
-/// File with the hashes of the passwords that `password change` has replaced, one in each line. It exists even if there
-/// are none, as evidence in case [`CURRENT`] is lost.
-const REPLACED: &str = "weave-password-replaced";
-/// Names of all files.
-pub const FILES: [&str; 3] = [CURRENT, PREVIOUS, REPLACED];
+use weave_types::file_names::{PASSWORD, PASSWORD_FILES, PREVIOUS_PASSWORD, REPLACED_PASSWORDS};
 
 /// Location of the saved password.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -33,8 +24,8 @@ impl SavedPassword {
     pub fn load(&self) -> Option<Passwords> {
         self.directories.iter().find_map(|directory| {
             Some(Passwords {
-                current: read(&directory.join(CURRENT))?,
-                previous: read(&directory.join(PREVIOUS)),
+                current: read(&directory.join(PASSWORD))?,
+                previous: read(&directory.join(PREVIOUS_PASSWORD)),
             })
         })
     }
@@ -60,7 +51,8 @@ impl SavedPassword {
     }
 
     fn replaced(&self) -> BTreeSet<String> {
-        let text = |directory: &PathBuf| fs::read_to_string(directory.join(REPLACED)).unwrap_or_default();
+        let text =
+            |directory: &PathBuf| fs::read_to_string(directory.join(REPLACED_PASSWORDS)).unwrap_or_default();
         let all: String = self.directories.iter().map(text).collect();
         all.lines().map(str::to_owned).collect()
     }
@@ -76,11 +68,11 @@ impl SavedPassword {
         let replaced: String = replaced.into_iter().map(|hash| hash + "\n").collect();
         let save_in = |directory: &Path| {
             match &passwords.previous {
-                Some(previous) => write(&directory.join(PREVIOUS), previous)?,
-                None => remove(&directory.join(PREVIOUS))?,
+                Some(previous) => write(&directory.join(PREVIOUS_PASSWORD), previous)?,
+                None => remove(&directory.join(PREVIOUS_PASSWORD))?,
             }
-            write(&directory.join(CURRENT), &passwords.current)?;
-            replace_private(&directory.join(REPLACED), replaced.as_bytes())
+            write(&directory.join(PASSWORD), &passwords.current)?;
+            replace_private(&directory.join(REPLACED_PASSWORDS), replaced.as_bytes())
         };
         let mut result = Ok(());
         for directory in &self.directories {
@@ -106,7 +98,7 @@ impl SavedPassword {
 
     fn files(&self) -> impl Iterator<Item = PathBuf> {
         let directories = self.directories.iter();
-        directories.flat_map(|directory| FILES.map(|name| directory.join(name)))
+        directories.flat_map(|directory| PASSWORD_FILES.map(|name| directory.join(name)))
     }
 }
 

@@ -10,7 +10,6 @@ use weave_api_types::{Connection, Report};
 use weave_client::client::{Client, RequestError};
 use weave_client::peers::resolve;
 use weave_client::presence;
-use weave_daemon::lock::Lock;
 use weave_daemon::store::{self, Store, StoreError};
 use weave_dns_server::server::PORT;
 use weave_doctor::HostFacts;
@@ -18,6 +17,7 @@ use weave_doctor::facts::{Answer, Bridge, CutOff, Data, Disk, PortRules, PortUse
 use weave_linux::bridge::{HOST_END, TAP};
 use weave_linux::firewall::{Traffic, blocking_chains, mesh_ports};
 use weave_linux::link::Link;
+use weave_linux::process::lock::Lock;
 use weave_linux::{Netlink, overlap, routes, time_limit, underlay};
 use weave_operations::container;
 use weave_overlay::fastdp::attach::{self, Hook};

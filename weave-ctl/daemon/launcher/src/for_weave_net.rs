@@ -4,9 +4,9 @@
 use std::path::{Path, PathBuf};
 
 use weave_compat::data::Export;
-use weave_daemon::lock::Lock;
 use weave_docker::{DockerError, copy_into, has_container};
 use weave_linux::migration::{self, WeaveNetMode};
+use weave_linux::process::lock::Lock;
 use weave_linux::{NetError, Netlink, pair};
 use weave_types::file::replace_private;
 use weave_types::paths::absolute;

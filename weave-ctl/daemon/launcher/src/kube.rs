@@ -6,14 +6,15 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use weave_client::presence;
-use weave_daemon::lock::Lock;
-use weave_daemon::saved_password::{self, SavedPassword};
+use weave_daemon::saved_password::SavedPassword;
 use weave_kube::api::Api;
 use weave_kube::secret::Shared;
 use weave_kube::settings::Settings;
 use weave_kube::startup::{self, LocalState, Source, Start};
 use weave_linux::Netlink;
 use weave_linux::bridge::is_port;
+use weave_linux::process::lock::Lock;
+use weave_types::file_names;
 use weave_types::paths::absolute;
 
 use super::launch::DEFAULT_RANGE;
@@ -78,7 +79,7 @@ fn last_secret(env: &Env) -> Option<Shared> {
 fn protect(settings: &Settings, source: &Source, shared: Option<Shared>, env: &mut Env) -> Vec<String> {
     let mut options = vec!["--follow-secret".to_owned()];
     let marker = env.paths.data_dir.join(UNENCRYPTED);
-    let has_saved = env.paths.data_dir.join(saved_password::CURRENT).exists();
+    let has_saved = env.paths.data_dir.join(file_names::PASSWORD).exists();
     let encrypts = match (source, &shared) {
         (Source::Options, _) => return Vec::new(),
         (Source::Given(_), _) => true,

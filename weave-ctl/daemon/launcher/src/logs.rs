@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use weave_client::systemctl;
-use weave_daemon::lock::Lock;
+use weave_linux::process::lock::Lock;
 
 use super::restart::systemd;
 use super::{Env, Failure};

@@ -8,9 +8,10 @@ use serde_json::{Value, json};
 use weave_api_types::Report;
 use weave_client::within;
 use weave_config::{Entry, Layer, Origin, file};
+use weave_daemon::host_key;
 use weave_daemon::options::LaunchOptions;
-use weave_daemon::{host_key, saved_password};
 use weave_docker::options::Run;
+use weave_types::file_names;
 
 use super::launch::layers::Layers;
 use super::launch::{Flags, saved};
@@ -105,7 +106,7 @@ fn add_saved(effective: &mut Layer, options: &LaunchOptions) {
     }
     let mut copies = directories
         .iter()
-        .map(|directory| directory.join(saved_password::CURRENT));
+        .map(|directory| directory.join(file_names::PASSWORD));
     if let Some(copy) = copies.find(|copy| copy.exists()) {
         fill(
             effective,

@@ -5,12 +5,12 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use weave_client::client::Client;
-use weave_client::presence::{has_data, our_files};
-use weave_daemon::lock::Lock;
+use weave_client::presence::{has_data, is_standby_file, our_files};
 use weave_daemon::standby;
 use weave_docker::plugin::network::KeepFor;
 use weave_docker::plugin::record::{PluginRecord, is_in_use};
 use weave_docker::wait_directories::WaitDirectories;
+use weave_linux::process::lock::Lock;
 use weave_linux::xfrm::Xfrm;
 use weave_linux::{NetError, Netlink, bridge, firewall, gateway, interconnect};
 use weave_overlay::fastdp::attach;
@@ -172,7 +172,7 @@ fn remove_files(paths: &Paths) {
     let has_standby = standby::is_running(&paths.run_dir);
     for dir in [&paths.data_dir, &paths.run_dir] {
         for file in our_files(dir) {
-            if has_standby && standby::owns_file(&file) {
+            if has_standby && is_standby_file(&file) {
                 continue;
             }
             warn_on_error(remove(&file));

@@ -10,8 +10,6 @@ use weave_client::env::proxy_addresses;
 use weave_client::output::wording;
 use weave_client::presence;
 use weave_client::within;
-use weave_daemon::exiting::is_exiting;
-use weave_daemon::lock::Lock;
 use weave_daemon::standby;
 use weave_docker::options::{MESH_SOCKET, SOCKET};
 use weave_docker::plugin::network::{self, Attached, KeepFor, NAME, NetworkLock, Removed};
@@ -19,6 +17,8 @@ use weave_docker::plugin::options::{FILE_NAME, Networks};
 use weave_docker::plugin::record::PluginRecord;
 use weave_docker::{DEFAULT_HOST, DockerError};
 use weave_doctor::{HostFacts, joining};
+use weave_linux::process::exiting::is_exiting;
+use weave_linux::process::lock::Lock;
 
 use super::for_weave_net::{self, Destination};
 

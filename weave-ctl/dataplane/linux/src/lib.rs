@@ -1,4 +1,5 @@
 //! Network configuration of the host and of containers: links, addresses, routes, firewall rules, network namespaces.
+//! The module [`process`] finds weave's own processes.
 //!
 //! Most functions take a [`netlink::Netlink`] or a [`netns::Netns`], which selects the network namespace. Those that
 //! access the network without such an argument use the namespace of the calling thread.
@@ -36,6 +37,7 @@ pub mod openvswitch;
 pub mod overlap;
 pub mod pair;
 pub mod plugin_pair;
+pub mod process;
 pub mod ps;
 pub mod range_change;
 pub mod raw_netlink;

@@ -5,6 +5,7 @@ pub mod calendar;
 pub mod connection;
 pub mod fallback;
 pub mod file;
+pub mod file_names;
 pub mod hostname;
 pub mod ipv6_range;
 pub mod name;

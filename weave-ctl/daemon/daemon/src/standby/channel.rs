@@ -17,9 +17,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use socket2::{Domain, SockAddr, Socket, Type};
 use weave_sockets::Key;
+use weave_types::file_names::STANDBY_SOCKET;
 
-/// Name of the socket in the run directory.
-pub(super) const FILE_NAME: &str = "weave-standby.sock";
 /// Timeout for a client's reads and writes.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum length of a message, in bytes. A message has at most one path.
@@ -84,7 +83,7 @@ impl FileId {
 
 /// Returns the path at which the standby process listens.
 pub(super) fn path(run_dir: &Path) -> PathBuf {
-    run_dir.join(FILE_NAME)
+    run_dir.join(STANDBY_SOCKET)
 }
 
 /// Opens the listening socket of the standby process.

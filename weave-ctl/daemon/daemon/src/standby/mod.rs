@@ -26,17 +26,12 @@ use std::time::{Duration, Instant};
 use channel::{Channel, Request};
 pub(crate) use link::Link;
 pub use process::run;
+use weave_linux::process::helper::STANDBY;
+use weave_linux::process::lock::Lock;
 use weave_types::paths::Paths;
-
-use crate::helper_process::HelperProcess;
-use crate::lock::Lock;
 
 /// Hidden subcommand that runs the standby process.
 pub const COMMAND: &str = "standby";
-const STANDBY: HelperProcess = HelperProcess {
-    process: c"weave-standby",
-    pid_file: "weave-standby.pid",
-};
 /// Timeout for a new standby process to listen.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -56,15 +51,6 @@ pub fn pid(run_dir: &Path) -> Option<i32> {
 /// Ends the standby process, if there is one. Docker's calls to weave get no answer afterwards.
 pub fn end(run_dir: &Path) {
     STANDBY.end(run_dir);
-}
-
-/// Returns whether a file in the data or run directory belongs to the standby process.
-#[must_use]
-pub fn owns_file(path: &Path) -> bool {
-    let mut names = [STANDBY.pid_file, channel::FILE_NAME]
-        .into_iter()
-        .chain(weave_docker::service::standby::FILES);
-    names.any(|name| path.ends_with(name))
 }
 
 /// Returns whether Docker has networks of weave's drivers, and may call them at any time.

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use weave_client::presence::OPTIONS_FILE;
-use weave_daemon::host_key;
 use weave_daemon::saved_password::SavedPassword;
 use weave_types::file::replace_private;
+use weave_types::file_names;
 use weave_types::paths::absolute;
 
 use super::layers::Layers;
@@ -80,7 +80,7 @@ pub(crate) fn retry_file(paths: &Paths) {
 pub(crate) fn forget(paths: &Paths) -> io::Result<()> {
     let directories = read(paths).ok().flatten().unwrap_or_default().directories(paths);
     for directory in &directories {
-        for name in [OPTIONS_FILE, host_key::FILE] {
+        for name in [OPTIONS_FILE, file_names::CREDENTIALS] {
             crate::reset::remove(&directory.join(name))?;
         }
     }

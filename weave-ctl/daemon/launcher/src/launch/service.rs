@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use weave_client::advice::FIRST_STEP;
-use weave_daemon::lock::Lock;
+use weave_linux::process::lock::Lock;
 
 use super::flags::LaunchArgs;
 use crate::{Env, Failure};

@@ -8,10 +8,11 @@ use std::process::{Child, Command, Stdio};
 
 use weave_client::env::PASSWORD;
 use weave_client::systemctl;
-use weave_daemon::lock::Lock;
 use weave_daemon::options::LaunchOptions;
-use weave_daemon::saved_password::{self, SavedPassword};
+use weave_daemon::saved_password::SavedPassword;
 use weave_docker::tls::CERT_PATH_VARIABLE;
+use weave_linux::process::lock::Lock;
+use weave_types::file_names;
 use weave_types::paths::absolute;
 
 use super::password;
@@ -194,7 +195,7 @@ fn restartable_args(options: &LaunchOptions, plan: &str, directory: &Path) -> Re
         let directories = vec![directory.to_owned()];
         let saved = SavedPassword { directories }.save(&passwords);
         saved.map_err(|e| failed("save the password", &e))?;
-        let file = directory.join(saved_password::CURRENT);
+        let file = directory.join(file_names::PASSWORD);
         all.extend(["--password-file".to_owned(), file.display().to_string()]);
     }
     all.push(plan.to_owned());

@@ -13,11 +13,11 @@ use weave_client::client::Client;
 use weave_client::output::wording;
 use weave_client::peers::warn_unresolved;
 use weave_client::presence;
-use weave_daemon::lock::{Lock, LockError};
 use weave_daemon::options::LaunchOptions;
 use weave_daemon::{absent_addresses, absent_resolv_conf, host_key, store};
 use weave_linux::Netlink;
 use weave_linux::firewall::blocking_chains;
+use weave_linux::process::lock::{Lock, LockError};
 
 use super::entry::Entry;
 use super::flags::LaunchArgs;

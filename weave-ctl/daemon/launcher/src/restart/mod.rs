@@ -33,7 +33,7 @@ pub(super) fn cancel(paths: &Paths, at_boot: AtBoot) -> bool {
     if standby::is_needed_by_docker(paths) {
         systemd::keep_standby();
         standby::expect_no_daemon(paths);
-    } else if weave_daemon::lock::Lock::holder(&paths.run_dir).is_none() {
+    } else if weave_linux::process::lock::Lock::holder(&paths.run_dir).is_none() {
         end_standby(&paths.run_dir);
     }
     was_restarting || supervised

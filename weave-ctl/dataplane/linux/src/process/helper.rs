@@ -13,6 +13,12 @@ use nix::unistd::Pid;
 /// Time that a process has to end after each signal.
 const SIGNAL_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The standby process (control.md 8.7).
+pub const STANDBY: HelperProcess = HelperProcess {
+    process: c"weave-standby",
+    pid_file: "weave-standby.pid",
+};
+
 /// Kind of auxiliary process. A host runs at most one of each kind.
 pub struct HelperProcess {
     /// Process name, at most 15 bytes.
@@ -43,7 +49,7 @@ impl HelperProcess {
     }
 
     /// Returns the content of the PID file, which a crash leaves behind.
-    pub(crate) fn recorded_pid(&self, run_dir: &Path) -> Option<i32> {
+    pub fn recorded_pid(&self, run_dir: &Path) -> Option<i32> {
         let text = fs::read_to_string(run_dir.join(self.pid_file)).ok()?;
         text.trim().parse().ok()
     }
@@ -52,7 +58,7 @@ impl HelperProcess {
         let name = fs::read(format!("/proc/{pid}/comm"));
         // An ended process keeps its name until it is reaped, but has no command line.
         let is_alive = fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty())
-            || crate::exiting::is_exiting(pid);
+            || super::exiting::is_exiting(pid);
         is_alive && name.is_ok_and(|name| name.trim_ascii_end() == self.process.to_bytes())
     }
 

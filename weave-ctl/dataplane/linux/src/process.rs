@@ -1,0 +1,5 @@
+//! Finds weave's own processes on this host, for both the daemon and its clients.
+
+pub mod exiting;
+pub mod helper;
+pub mod lock;
