@@ -275,6 +275,10 @@ fn docker_starts_although_weave_cannot() {
             docker(&systemd, &[&run[..], &SLEEP].concat())?.ok()?;
         }
         systemd.sh("docker run -d --restart=always --stop-signal=KILL --net=container:weave --name=sidecar box sleep 100000")?;
+        for name in ["kept", "stopped"] {
+            systemd.sh(&format!("docker run -d --restart=unless-stopped --stop-signal=KILL --net=weave --name={name} box sleep 100000"))?;
+        }
+        systemd.sh("docker stop stopped")?;
         let running = || systemd.sh("docker ps --format '{{.Names}}' | sort | xargs");
 
         // The units stop and start as in a reboot, in which the data files are damaged.
@@ -282,12 +286,15 @@ fn docker_starts_although_weave_cannot() {
         systemd.sh("cd /var/lib/weave; cp weave.redb backup; truncate -s 1000 weave.redb; test -e weave-networks.json; echo damaged >weave-networks.json")?;
         systemd.sh("systemctl start --no-block weave; systemctl start docker")?;
         ensure!(running()? == "bridge\n", "{}", running()?);
+        // For Docker, a refused start doesn't undo `docker stop`.
+        ensure!(!docker(&systemd, &["start", "stopped"])?.success());
 
         // Once weave runs, it starts the containers that Docker has given up on. A hung standby process doesn't prevent that.
         systemd.sh("kill -STOP $(cat /run/weave/weave-standby.pid); cd /var/lib/weave; mv backup weave.redb")?;
         wait_for("all containers to run", LIMIT, || {
-            Ok((running()? == "bridge sidecar weave\n").then_some(()))
+            Ok((running()? == "bridge kept sidecar weave\n").then_some(()))
         })?;
+        systemd.sh("docker rm --force kept stopped")?;
 
         // Without a daemon, systemd replaces a hung standby process.
         systemd.weave(&["stop"])?.ok()?;

@@ -91,14 +91,17 @@ impl Backlog {
 }
 
 /// Starts the containers with a restart policy that are down only because the daemon was unavailable. Docker tries
-/// such a container once, at boot or after its crash, and then leaves it stopped.
+/// such a container once, at boot or after its crash, and then leaves it stopped until Docker's next start.
+///
+/// Only what Docker would start then is started. `docker stop` on a container that is already down cannot count: it
+/// causes no event, and changes none of Docker's records.
 #[derive(Default)]
 pub(crate) struct Restarter {
     /// Number of attempts, by container ID. A failed attempt replaces the error by which the container was found.
     attempts: BTreeMap<String, u32>,
 }
 
-/// Container with a restart policy whose last start has failed.
+/// Container whose last start has failed, and that Docker would start again.
 struct Failed {
     id: String,
     name: String,
@@ -165,9 +168,9 @@ async fn list_failed(host: &str) -> Result<Vec<Failed>, DockerError> {
                 .and_then(Value::as_str)
                 .unwrap_or_default()
         };
-        let has_policy = !matches!(field("/HostConfig/RestartPolicy/Name"), "" | "no");
         let error = field("/State/Error");
-        if has_policy && field("/State/Status") == "exited" && !error.is_empty() {
+        let has_failed = field("/State/Status") == "exited" && !error.is_empty();
+        if has_failed && docker_would_start(&details).await {
             failed.push(Failed {
                 id: container.id,
                 name: container.name,
@@ -182,10 +185,85 @@ async fn list_failed(host: &str) -> Result<Vec<Failed>, DockerError> {
     Ok(failed)
 }
 
+/// Returns whether Docker, at its own next start, would start a failed container. `details`: as from `docker inspect`.
+async fn docker_would_start(details: &Value) -> bool {
+    let policy = &details["HostConfig"]["RestartPolicy"];
+    match policy["Name"].as_str() {
+        Some("always") => true,
+        // A failed start never leaves the exit code 0.
+        Some("on-failure") => {
+            let limit = policy["MaximumRetryCount"].as_u64().unwrap_or_default();
+            let restarts = details["RestartCount"].as_u64().unwrap_or_default();
+            limit == 0 || restarts < limit
+        }
+        Some("unless-stopped") => match was_stopped_by_user(details).await {
+            Ok(was_stopped) => !was_stopped,
+            Err(error) => {
+                let name = details["Name"].as_str().unwrap_or_default();
+                tracing::warn!(
+                    %error,
+                    container = %name,
+                    "cannot tell whether a user stopped this container; run 'docker start' if it should run"
+                );
+                false
+            }
+        },
+        _ => false,
+    }
+}
+
+/// Reads the flag behind `unless-stopped` from Docker's own record of the container, because the API doesn't show it.
+async fn was_stopped_by_user(details: &Value) -> io::Result<bool> {
+    // A sidecar has the hostname file of its parent, so only the directory of all containers is taken from the path.
+    let hostname = Path::new(details["HostnamePath"].as_str().unwrap_or_default());
+    let containers = hostname.ancestors().nth(2).ok_or(io::ErrorKind::NotFound)?;
+    let id = details["Id"].as_str().unwrap_or_default();
+    let bytes = tokio::fs::read(containers.join(id).join("config.v2.json")).await?;
+    let record: Value = serde_json::from_slice(&bytes)?;
+    let flag = record["HasBeenManuallyStopped"].as_bool();
+    flag.ok_or_else(|| io::Error::other("Docker's record of the container has an unknown format"))
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+
+    #[tokio::test]
+    async fn only_what_docker_would_start_is_started() {
+        let dir = tempfile::tempdir().unwrap();
+        for (id, flag) in [
+            ("stopped", Some(true)),
+            ("crashed", Some(false)),
+            ("unknown", None),
+        ] {
+            let record = json!({ "HasBeenManuallyStopped": flag });
+            let own = dir.path().join(id);
+            std::fs::create_dir(&own).unwrap();
+            std::fs::write(own.join("config.v2.json"), record.to_string()).unwrap();
+        }
+        for (policy, limit, id, expected) in [
+            ("no", 0, "crashed", false),
+            ("always", 0, "stopped", true),
+            ("on-failure", 0, "crashed", true),
+            ("on-failure", 1, "crashed", false),
+            ("on-failure", 2, "crashed", true),
+            ("unless-stopped", 0, "crashed", true),
+            ("unless-stopped", 0, "stopped", false),
+            ("unless-stopped", 0, "unknown", false),
+            ("unless-stopped", 0, "missing", false),
+        ] {
+            let details = json!({
+                "Id": id,
+                "HostnamePath": dir.path().join("parent/hostname"),
+                "RestartCount": 1,
+                "HostConfig": { "RestartPolicy": { "Name": policy, "MaximumRetryCount": limit } },
+            });
+            assert_eq!(docker_would_start(&details).await, expected, "{details}");
+        }
+    }
 
     #[tokio::test]
     async fn removals_are_taken_once_and_in_order() {
