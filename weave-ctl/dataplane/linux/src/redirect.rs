@@ -184,39 +184,71 @@ fn batch(from: SocketAddrV4, to: SocketAddrV4, except: Ipv4Addr) -> Vec<u8> {
 /// Returns the messages that create or replace the table [`SERVFAIL`]. Responses to `except` stay as they are.
 fn servfail_table(server: Ipv4Addr, except: Ipv4Addr) -> Vec<u8> {
     use kernel::{EQUAL, NETWORK_HEADER, NOT_EQUAL, TRANSPORT_HEADER};
-    /// Offset of the byte with the response code, from the start of the UDP header (RFC 1035, 4.1.1).
-    const RCODE: u32 = 11;
+    let create = libc::NLM_F_CREATE as u16;
+    let rule_for = |protocol: i32, rest: &[Vec<u8>]| {
+        let is_response = [
+            load(NETWORK_HEADER, 12, 4),
+            compare(EQUAL, &server.octets()),
+            load(NETWORK_HEADER, 16, 4),
+            compare(NOT_EQUAL, &except.octets()),
+            load(NETWORK_HEADER, 9, 1),
+            compare(EQUAL, &[protocol as u8]),
+        ];
+        let expressions = [&is_response[..], rest].concat();
+        command(kernel::NEW_RULE, create, &rule(SERVFAIL, &expressions))
+    };
+    let mut all = vec![
+        command(kernel::NEW_TABLE, create, &[text(1, SERVFAIL)]),
+        command(kernel::NEW_CHAIN, create, &chain(SERVFAIL, "filter", RAW)),
+        command(kernel::DELETE_RULE, 0, &[text(1, SERVFAIL), text(2, CHAIN)]),
+        rule_for(libc::IPPROTO_UDP, &replace_nxdomain(8)),
+    ];
+    // Docker sends each response over TCP with one write, behind two bytes of length. Linux 5.12 has no offsets from the
+    // start of the data, so each length of the TCP header gets a rule.
+    for words in 5..=15_u8 {
+        let start = u32::from(words) * 4 + 2;
+        let mut expressions = vec![
+            load(TRANSPORT_HEADER, 12, 1),
+            mask(0xf0),
+            compare(EQUAL, &[words << 4]),
+            // The number of questions tells a DNS header from the rest of a long response.
+            load(TRANSPORT_HEADER, start + 4, 2),
+            compare(EQUAL, &[0, 1]),
+        ];
+        expressions.extend(replace_nxdomain(start));
+        all.push(rule_for(libc::IPPROTO_TCP, &expressions));
+    }
+    all.concat()
+}
+
+/// Encodes the expressions that turn NXDOMAIN into SERVFAIL in a DNS message, which begins `start` bytes after the start of
+/// the transport header.
+fn replace_nxdomain(start: u32) -> [Vec<u8>; 5] {
+    use kernel::{EQUAL, TRANSPORT_HEADER};
     const NXDOMAIN: u8 = 3;
     /// With the flag "recursion available".
     const SERVER_FAILURE: u8 = 0x82;
-    let mut low_bits = numbers(&[(1, 1), (2, 1), (3, 1)]);
-    low_bits.push(nested(4, &[attribute(1, &[0x0f])]));
-    low_bits.push(nested(5, &[attribute(1, &[0])]));
-    let expressions = [
-        load(NETWORK_HEADER, 12, 4),
-        compare(EQUAL, &server.octets()),
-        load(NETWORK_HEADER, 16, 4),
-        compare(NOT_EQUAL, &except.octets()),
-        load(NETWORK_HEADER, 9, 1),
-        compare(EQUAL, &[libc::IPPROTO_UDP as u8]),
-        load(TRANSPORT_HEADER, RCODE, 1),
-        expression("bitwise", &low_bits),
+    // RFC 1035, 4.1.1.
+    let rcode = start + 3;
+    [
+        load(TRANSPORT_HEADER, rcode, 1),
+        mask(0x0f),
         compare(EQUAL, &[NXDOMAIN]),
         set(1, &[SERVER_FAILURE]),
         // Stores register 1. The loopback interface neither computes nor checks the checksum.
         expression(
             "payload",
-            &numbers(&[(5, 1), (2, TRANSPORT_HEADER), (3, RCODE), (4, 1)]),
+            &numbers(&[(5, 1), (2, TRANSPORT_HEADER), (3, rcode), (4, 1)]),
         ),
-    ];
-    let create = libc::NLM_F_CREATE as u16;
-    [
-        command(kernel::NEW_TABLE, create, &[text(1, SERVFAIL)]),
-        command(kernel::NEW_CHAIN, create, &chain(SERVFAIL, "filter", RAW)),
-        command(kernel::DELETE_RULE, 0, &[text(1, SERVFAIL), text(2, CHAIN)]),
-        command(kernel::NEW_RULE, create, &rule(SERVFAIL, &expressions)),
     ]
-    .concat()
+}
+
+/// Encodes an expression that keeps only these bits of the byte in register 1.
+fn mask(bits: u8) -> Vec<u8> {
+    let mut attributes = numbers(&[(1, 1), (2, 1), (3, 1)]);
+    attributes.push(nested(4, &[attribute(1, &[bits])]));
+    attributes.push(nested(5, &[attribute(1, &[0])]));
+    expression("bitwise", &attributes)
 }
 
 /// Encodes a message about an object of the family IPv4.
@@ -285,7 +317,8 @@ fn set(register: u32, value: &[u8]) -> Vec<u8> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use std::net::UdpSocket;
+    use std::io::{Read as _, Write as _};
+    use std::net::{TcpListener, TcpStream, UdpSocket};
     use std::time::Duration;
 
     use super::*;
@@ -314,6 +347,17 @@ mod tests {
         address
     }
 
+    /// Sends a DNS header with this response code from `server` over TCP, and returns the code that arrives.
+    fn code_over_tcp(server: SocketAddrV4, code: u8) -> u8 {
+        let listener = TcpListener::bind(server).unwrap();
+        let mut client = TcpStream::connect(server).unwrap();
+        client.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        let mut frame = [0, 12, 0, 7, 0x81, 0x80 | code, 0, 1, 0, 0, 0, 0, 0, 0];
+        listener.accept().unwrap().0.write_all(&frame).unwrap();
+        client.read_exact(&mut frame).unwrap();
+        frame[5] & 0x0f
+    }
+
     /// The low bits of the fourth byte are the response code: 3 in a `c`.
     #[tokio::test]
     #[ignore = "needs root"]
@@ -326,10 +370,16 @@ mod tests {
             let begin = || Redirect::begin(theirs, ours, *ours.ip()).unwrap();
             drop(begin());
             assert_eq!(query("127.0.0.1", theirs), String::from_utf8_lossy(b"...\x82"));
+            for timestamps in ["1", "0"] {
+                std::fs::write("/proc/sys/net/ipv4/tcp_timestamps", timestamps).unwrap();
+                assert_eq!(code_over_tcp(theirs, 3), 2);
+                assert_eq!(code_over_tcp(theirs, 0), 0);
+            }
             let redirect = begin();
             assert_eq!(query("127.0.0.1", theirs), "ourc");
             assert_eq!(query("127.0.0.12", theirs), "...c");
             redirect.end(theirs).unwrap();
+            assert_eq!(code_over_tcp(theirs, 3), 3);
             assert_eq!(query("127.0.0.1", theirs), "...c");
         })
         .await
