@@ -126,6 +126,17 @@ fn wait_finding(engine: &Engine<'_>, text: &str) -> Result<()> {
     })
 }
 
+/// Waits until a name of the cluster fails with a temporary error at the address of Docker's bridge.
+fn wait_standby_answer(host: &Host) -> Result<()> {
+    wait_for("an answer from the standby process", LIMIT, || {
+        for transport in ["+notcp", "+tcp"] {
+            let answer = host.sh(&format!("dig +tries=1 {transport} @{GATEWAY} db.weave.local"))?;
+            ensure!(answer.contains("status: SERVFAIL"), "{answer}");
+        }
+        Ok(Some(()))
+    })
+}
+
 #[test]
 #[ignore = "needs root"]
 fn port_53_stays_free_after_init_and_conflicts_are_named() {
@@ -187,6 +198,13 @@ fn port_53_stays_free_after_init_and_conflicts_are_named() {
         host.sh("docker stop pihole; nft delete table ip weave-dns")?;
         wait_answer(host.netns(), GATEWAY)?;
 
+        // The standby process answers as long as containers depend on the port, also after its own crash.
+        weave(&["stop"])?;
+        wait_standby_answer(host)?;
+        host.sh("kill -KILL $(cat $WEAVE_RUN_DIR/weave-standby.pid)")?;
+        wait_standby_answer(host)?;
+        host.sh("docker kill args later")?;
+
         // Whoever takes the port of a stopped daemon gets no query, and does not keep the next one from answering.
         weave(&["stop"])?;
         let _squatter = wait_for("the port", LIMIT, || {
@@ -197,7 +215,10 @@ fn port_53_stays_free_after_init_and_conflicts_are_named() {
         weave(&["launch", "--resume"])?;
         wait_answer(host.netns(), GATEWAY)?;
         wait_finding(&world.engine, "6753")?;
+        host.sh("docker start args")?;
         weave(&["reset"])?;
+        let bound = host.sh("ss -Hltun 'sport = 53'")?;
+        ensure!(bound.is_empty(), "{bound}");
         ensure!(!host.sh("nft list tables")?.contains("weave"));
         Ok(())
     });

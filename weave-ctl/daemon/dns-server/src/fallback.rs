@@ -31,11 +31,11 @@ use super::upstream::DOCKER_DNS;
 use super::wire::{HEADER, RCODE, rcode};
 
 /// Maximum number of unanswered queries, or of TCP connections, of one container.
-const MAX_PENDING: usize = 256;
+pub(crate) const MAX_PENDING: usize = 256;
 /// Maximum number of those that wait for the daemon. Further ones are dropped, which leaves room for outside names.
 const MAX_WAITING: usize = 192;
 /// How long a server may take to answer, and a TCP client to send or receive.
-const TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum length of a datagram, in bytes.
 const MAX_DATAGRAM: usize = 4096;
 
@@ -187,7 +187,7 @@ impl Relay {
     }
 }
 
-fn has_single_label(query: &[u8]) -> bool {
+pub(crate) fn has_single_label(query: &[u8]) -> bool {
     let after_first = query
         .get(HEADER)
         .and_then(|length| query.get(HEADER + 1 + usize::from(*length)));
@@ -195,13 +195,13 @@ fn has_single_label(query: &[u8]) -> bool {
 }
 
 /// Reads a message with its length prefix (RFC 1035, 4.2.2).
-async fn read_frame(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
+pub(crate) async fn read_frame(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     let mut message = vec![0; stream.read_u16().await?.into()];
     stream.read_exact(&mut message).await?;
     Ok(message)
 }
 
-async fn write_frame(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
+pub(crate) async fn write_frame(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
     let length = u16::try_from(message.len()).map_err(io::Error::other)?;
     stream.write_all(&[&length.to_be_bytes(), message].concat()).await
 }

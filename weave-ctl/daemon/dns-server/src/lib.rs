@@ -40,6 +40,7 @@ pub mod fallback;
 #[doc(hidden)]
 pub mod fuzzing;
 mod held;
+pub mod host_fallback;
 mod other_servers;
 mod quota;
 mod resolv;

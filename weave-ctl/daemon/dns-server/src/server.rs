@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener as StdListener, UdpSocket};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -16,6 +17,7 @@ use weave_types::sockopt;
 use super::answer::{Access, Client, LocalDomain};
 use super::counters::{Counters, Counts};
 use super::held::MAX_HELD;
+use super::host_fallback::Settings;
 use super::quota::Quota;
 use super::udp::Responder;
 use super::upstream::{IN_CONTAINER_ADDRESS, ServerSource, Upstream, lock};
@@ -35,7 +37,7 @@ const MAX_PENDING: usize = 256;
 const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Addresses to listen on, over UDP and TCP.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Listen {
     /// This address. The start fails if the address is in use.
     At(SocketAddrV4),
@@ -49,8 +51,23 @@ pub enum Listen {
 
 impl Listen {
     /// Returns whether the firewall brings queries for port 53 to the sockets at this address.
-    fn redirects_to(self, address: SocketAddrV4) -> bool {
+    pub(crate) fn redirects_to(self, address: SocketAddrV4) -> bool {
         self == Self::Redirected && address.port() == REDIRECTED_PORT && !address.ip().is_loopback()
+    }
+
+    /// Keeps a server that listens at these addresses from sending queries to itself.
+    pub(crate) fn exclude_from(self, upstream: &Upstream, addresses: impl Iterator<Item = SocketAddrV4>) {
+        let mut own = Vec::new();
+        let mut redirected = Vec::new();
+        for address in addresses {
+            if self.redirects_to(address) {
+                redirected.push(*address.ip());
+            } else if address.port() != REDIRECTED_PORT {
+                own.push(IpAddr::V4(*address.ip()));
+            }
+        }
+        upstream.set_own_addresses(own);
+        upstream.set_redirected_addresses(redirected);
     }
 }
 
@@ -116,6 +133,13 @@ pub(crate) struct Shared {
     networks: RwLock<ClientNetworks>,
     listen: Listen,
     listeners: Mutex<Listeners>,
+    observer: OnceLock<Observer>,
+}
+
+/// Receiver of the settings for a fallback.
+struct Observer {
+    config: Config,
+    notify: Box<dyn Fn(Settings) + Send + Sync>,
 }
 
 /// Listeners of a server.
@@ -134,7 +158,7 @@ struct Listeners {
 pub(crate) type Subnet = (Ipv4Addr, Ipv4Addr);
 
 /// Networks that decide, by a client's address, which names the client may resolve.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct ClientNetworks {
     /// Addresses of the weave bridge.
     bridge: Vec<Subnet>,
@@ -336,7 +360,7 @@ impl Handle {
             open: matches!(self.0.listen, Listen::At(_)),
         };
         let port = match self.0.listen {
-            Listen::At(_) => return,
+            Listen::At(_) => return self.notify_observer(),
             Listen::Follow(port) => port,
             Listen::Redirected => {
                 wanted.insert(Ipv4Addr::LOCALHOST);
@@ -348,6 +372,37 @@ impl Handle {
             listener.stop().await;
         }
         self.0.start_listeners(wanted, port);
+        self.notify_observer();
+    }
+
+    /// Has `notify` called with the settings for a fallback after each [`Handle::set_addresses`]. `config` is the one with
+    /// which the server was started. Only the first call has an effect.
+    pub fn observe(&self, config: Config, notify: impl Fn(Settings) + Send + Sync + 'static) {
+        self.0.observer.get_or_init(|| Observer {
+            config,
+            notify: Box::new(notify),
+        });
+    }
+
+    fn notify_observer(&self) {
+        let Some(Observer { config, notify }) = self.0.observer.get() else {
+            return;
+        };
+        let addresses = self.addresses();
+        if lock(&self.0.listeners).closed {
+            return;
+        }
+        let networks = self.0.networks().clone();
+        let resolv_conf = config.resolv_conf.as_ref();
+        notify(Settings {
+            domain: config.local.domain.clone(),
+            listen: config.listen,
+            addresses,
+            networks,
+            resolv_conf: resolv_conf.and_then(|path| std::path::absolute(path).ok()),
+            upstream_port: config.upstream_port,
+            timeout: config.fallback_timeout,
+        });
     }
 }
 
@@ -396,18 +451,8 @@ impl Shared {
                 Err(_) => {}
             }
         }
-        // The server must not send queries to itself.
-        let mut own = Vec::new();
-        let mut redirected = Vec::new();
-        for (ip, listener) in &listeners.all {
-            if self.listen.redirects_to(listener.address) {
-                redirected.push(*ip);
-            } else if listener.address.port() != REDIRECTED_PORT {
-                own.push(IpAddr::V4(*ip));
-            }
-        }
-        self.upstream.set_own_addresses(own);
-        self.upstream.set_redirected_addresses(redirected);
+        let addresses = listeners.all.values().map(|listener| listener.address);
+        self.listen.exclude_from(&self.upstream, addresses);
     }
 }
 
@@ -598,6 +643,7 @@ impl Server {
             }),
             listen,
             listeners: Mutex::default(),
+            observer: OnceLock::new(),
         });
         Self(Handle(shared))
     }

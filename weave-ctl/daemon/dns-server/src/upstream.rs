@@ -197,7 +197,7 @@ impl Upstream {
 
     /// Returns the first conclusive response (see [`is_conclusive`]), or else the first error response, or `None` if no
     /// server answers in time.
-    async fn query_servers(&self, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
+    pub(crate) async fn query_servers(&self, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let (servers, first_gap) = self.order();
         let count = servers.len();
         let mut order = servers.iter().cycle().copied();

@@ -80,6 +80,7 @@ pub async fn reset(settings: &Settings, env: &Env) -> Outcome {
     }
     stop::stop_daemon(paths, STOP_TIMEOUT).await?;
     drop(network_lock);
+    super::restart::free_dns_port(paths);
     // In a container, no process outlives this command.
     if standby::is_needed_by_docker(paths) && !env.foreground {
         note(

@@ -89,6 +89,9 @@ pub async fn stop(purpose: Purpose<'_>, env: &Env) -> Outcome {
         }
     };
     drop(network_lock);
+    if matches!(purpose, Purpose::WeaveNet { .. } | Purpose::Uninstall) {
+        restart::free_dns_port(&env.paths);
+    }
     if purpose == Purpose::Uninstall {
         restart::end_standby(&env.paths.run_dir);
     }

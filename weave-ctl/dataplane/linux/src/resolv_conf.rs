@@ -1,7 +1,7 @@
 //! Adds WeaveDNS to the `resolv.conf` of a container, and removes it again (control.md 2.5).
 //!
 //! WeaveDNS becomes the first nameserver and its domain the first search domain, before the existing ones. While the
-//! daemon does not run, the resolver uses the next nameserver immediately, because the port of WeaveDNS is closed.
+//! daemon does not run, the resolver uses the next nameserver as soon as WeaveDNS is closed or fails a query.
 //! Added lines are marked and replaced lines become comments, so that the change can be undone.
 
 use std::fmt::Write as _;

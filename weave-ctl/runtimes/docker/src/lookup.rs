@@ -118,7 +118,7 @@ pub(crate) async fn with_image(
 }
 
 /// Inspects a container. The name becomes part of a URL, so characters that Docker does not allow in names are refused.
-async fn inspect_alone(host: &str, name_or_id: &str) -> Result<DockerContainer, DockerError> {
+pub(crate) async fn inspect_alone(host: &str, name_or_id: &str) -> Result<DockerContainer, DockerError> {
     let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_.".contains(&b);
     if name_or_id.bytes().all(|b| b == b'.') || !name_or_id.bytes().all(plain) {
         return Err(DockerError::NotFound("no such container".to_owned()));

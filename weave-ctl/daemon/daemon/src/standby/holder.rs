@@ -16,10 +16,13 @@ use nix::sys::stat::fstat;
 use socket2::SockRef;
 use tokio::sync::oneshot;
 use weave_dns_server::fallback;
+use weave_dns_server::host_fallback::{self, Settings};
 use weave_docker::service::standby as docker;
 use weave_sockets::{DnsPart, Key, SocketFile};
+use weave_types::paths::Paths;
 
 use super::descriptor_store;
+use super::host_dns::{Record, keeps_dns_port};
 use super::schedule::{Daemon, Duty};
 
 /// Maximum number of waiting connections that are closed in one step, so that a flood doesn't delay other duties.
@@ -49,14 +52,16 @@ struct Held {
 pub(super) struct Holder {
     pub(super) daemon: Daemon,
     pub(super) data_dir: PathBuf,
+    run_dir: PathBuf,
     sockets: BTreeMap<Key, Held>,
 }
 
 impl Holder {
-    pub(super) fn new(data_dir: PathBuf) -> Self {
+    pub(super) fn new(paths: &Paths) -> Self {
         Self {
             daemon: Daemon::EXPECTED,
-            data_dir,
+            data_dir: paths.data_dir.clone(),
+            run_dir: paths.run_dir.clone(),
             sockets: BTreeMap::new(),
         }
     }
@@ -141,20 +146,44 @@ impl Holder {
         self.advance(Duration::ZERO);
     }
 
-    /// Returns whether neither a daemon nor Docker will need this process again.
+    /// Returns whether neither a daemon, nor Docker, nor a container will need this process again.
     pub(super) fn is_finished(&self) -> bool {
-        self.daemon == Daemon::Stopped && !docker::has_networks(&self.data_dir)
+        self.daemon == Daemon::Stopped
+            && !docker::has_networks(&self.data_dir)
+            && !keeps_dns_port(&self.run_dir)
+    }
+
+    /// Opens the host's DNS sockets if they were lost with an earlier process. The next tick repeats a failed attempt.
+    fn reopen(&mut self, dns: &Settings) {
+        for key in dns.keys() {
+            if !self.sockets.contains_key(&key)
+                && let Ok(socket) = dns.bind(&key)
+            {
+                self.hold(key, socket, Creator::Weave);
+            }
+        }
     }
 
     /// Lets time pass, and carries out the duty for each socket.
     pub(super) fn advance(&mut self, elapsed: Duration) {
         self.daemon.advance(elapsed);
+        let host_dns = Record::read(&self.run_dir).map(|record| record.settings);
+        if let Some(dns) = &host_dns
+            && !self.daemon.is_connected()
+        {
+            self.reopen(dns);
+        }
         let mut obsolete = Vec::new();
         for (key, held) in &mut self.sockets {
             held.unserved += elapsed;
-            match self.daemon.duty(key, held.unserved) {
+            let dns = host_dns.as_ref().filter(|dns| dns.keys().contains(key));
+            let duty = match dns {
+                Some(_) => self.daemon.host_dns_duty(held.unserved),
+                None => self.daemon.duty(key, held.unserved),
+            };
+            match duty {
                 Duty::Hold => held.responder = None,
-                Duty::Answer => held.answer(key, self.daemon, &self.data_dir),
+                Duty::Answer => held.answer(key, self.daemon, &self.data_dir, dns),
                 Duty::Close => obsolete.push(key.clone()),
             }
         }
@@ -172,8 +201,8 @@ impl Held {
         }
     }
 
-    fn answer(&mut self, key: &Key, daemon: Daemon, data_dir: &Path) {
-        if matches!(key, Key::Tcp(_) | Key::Unix(_)) {
+    fn answer(&mut self, key: &Key, daemon: Daemon, data_dir: &Path, dns: Option<&Settings>) {
+        if dns.is_none() && matches!(key, Key::Tcp(_) | Key::Unix(_)) {
             return self.refuse_connections();
         }
         if self.responder.as_ref().is_some_and(|stop| !stop.is_closed()) {
@@ -186,6 +215,7 @@ impl Held {
             Arc::clone(&self.socket),
             daemon,
             data_dir.to_owned(),
+            dns.cloned(),
             stopped,
         );
         tokio::spawn(async {
@@ -210,10 +240,14 @@ async fn respond(
     socket: Arc<OwnedFd>,
     daemon: Daemon,
     data_dir: PathBuf,
+    dns: Option<Settings>,
     stopped: oneshot::Receiver<()>,
 ) -> io::Result<()> {
     let socket = socket.try_clone()?;
     let stopped = stopped.map(drop);
+    if let Some(settings) = dns {
+        return host_fallback::serve(&key, socket, settings, stopped).await;
+    }
     match key {
         Key::Plugin { path, has_ipam } => {
             docker::serve(socket.into(), &path, has_ipam, &data_dir, stopped).await

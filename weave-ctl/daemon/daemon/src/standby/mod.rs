@@ -12,6 +12,7 @@
 mod channel;
 mod descriptor_store;
 mod holder;
+pub(crate) mod host_dns;
 mod link;
 mod process;
 mod schedule;
@@ -24,6 +25,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use channel::{Channel, Request};
+pub use host_dns::{keeps_dns_port, release_dns_port};
 pub(crate) use link::Link;
 pub use process::run;
 use weave_types::paths::Paths;
@@ -74,13 +76,14 @@ pub fn is_needed_by_docker(paths: &Paths) -> bool {
 }
 
 /// Tells the standby process that no daemon follows, and waits until it has freed the host's ports. The process stays
-/// only if Docker needs it, and is started in that case if it's missing. Does nothing while a daemon runs.
+/// only if Docker or the DNS of its containers needs it, and is started in that case if it's missing.
+/// Does nothing while a daemon runs.
 pub fn expect_no_daemon(paths: &Paths) {
     if Lock::holder(&paths.run_dir).is_some() {
         return;
     }
     let mut channel = Channel::connect(&paths.run_dir);
-    if channel.is_err() && is_needed_by_docker(paths) {
+    if channel.is_err() && (is_needed_by_docker(paths) || keeps_dns_port(&paths.run_dir)) {
         channel = start(paths);
     }
     if let Ok(channel) = channel {

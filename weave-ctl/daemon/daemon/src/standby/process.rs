@@ -1,4 +1,5 @@
-//! Main function of the standby process. One thread talks to the daemon; the other keeps time and answers requests.
+//! Main function of the standby process. One thread talks to the daemon; one keeps time and answers requests;
+//! one asks Docker whether containers still need the host's DNS port.
 
 use std::io;
 use std::path::Path;
@@ -7,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use socket2::{SockRef, Socket};
+use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing::level_filters::LevelFilter;
 use weave_docker::service::standby as docker;
@@ -16,9 +18,13 @@ use super::channel::{self, Channel, FileId, Reply, Request};
 use super::holder::{Creator, Holder};
 use super::schedule::Daemon;
 use super::spare::{self, Spare};
-use super::{STANDBY, descriptor_store};
+use super::{STANDBY, descriptor_store, host_dns};
 
 const TICK: Duration = Duration::from_millis(500);
+/// Interval between checks for containers that use the host's DNS port while the daemon is stopped.
+const DNS_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Number of checks in a row without such a container after which the port is freed. A container may just be restarting.
+const MAX_IDLE_CHECKS: u32 = 6;
 
 struct Standby {
     paths: Paths,
@@ -77,8 +83,11 @@ pub fn run(paths: Paths, plugin_dir: &Path) -> anyhow::Result<()> {
     let handle = runtime.handle().clone();
     std::thread::Builder::new().spawn(move || {
         let _context = handle.enter();
-        acceptor.accept(&listener);
+        acceptor.accept(&listener, &handle);
     })?;
+    let watcher = Arc::clone(&standby);
+    let handle = runtime.handle().clone();
+    std::thread::Builder::new().spawn(move || watcher.watch_dns_clients(&handle))?;
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
     runtime.block_on(async {
         // Without its socket file no daemon can find this process, which would then block that daemon's ports.
@@ -95,7 +104,7 @@ pub fn run(paths: Paths, plugin_dir: &Path) -> anyhow::Result<()> {
 
 /// Collects the sockets from systemd, and opens those that Docker needs even if no daemon ever starts.
 fn initial_sockets(paths: &Paths, plugin_dir: &Path) -> io::Result<Holder> {
-    let mut holder = Holder::new(paths.data_dir.clone());
+    let mut holder = Holder::new(paths);
     let passed = descriptor_store::take_passed()?;
     for socket in passed.activated {
         if let Some(path) = SockRef::from(&socket).local_addr()?.as_pathname() {
@@ -154,8 +163,28 @@ impl Standby {
         std::process::exit(0)
     }
 
+    /// Frees the DNS port of a stopped daemon after the last container that uses it has ended.
+    fn watch_dns_clients(&self, runtime: &Handle) {
+        let run_dir = &self.paths.run_dir;
+        let mut idle_checks = 0_u32;
+        loop {
+            std::thread::sleep(DNS_CHECK_INTERVAL);
+            let is_stopped = lock(&self.holder).daemon == Daemon::Stopped;
+            if !is_stopped || host_dns::has_clients(run_dir, runtime) {
+                idle_checks = 0;
+                continue;
+            }
+            idle_checks = idle_checks.saturating_add(1);
+            // The lock keeps a new daemon from connecting and writing its record meanwhile.
+            let holder = lock(&self.holder);
+            if idle_checks >= MAX_IDLE_CHECKS && holder.daemon == Daemon::Stopped {
+                host_dns::release_dns_port(run_dir);
+            }
+        }
+    }
+
     /// Serves one connection at a time, so that the end of a daemon is handled before the start of the next.
-    fn accept(&self, listener: &Socket) {
+    fn accept(&self, listener: &Socket, runtime: &Handle) {
         loop {
             let Ok((socket, _)) = listener.accept() else {
                 std::thread::sleep(TICK);
@@ -164,6 +193,9 @@ impl Standby {
             let channel = Channel(socket);
             let mut expects_restart = true;
             while self.handle_request(&channel, &mut expects_restart).is_ok() {}
+            if !expects_restart && !host_dns::has_clients(&self.paths.run_dir, runtime) {
+                host_dns::release_dns_port(&self.paths.run_dir);
+            }
             let mut holder = lock(&self.holder);
             holder.disconnect(if expects_restart {
                 Daemon::EXPECTED

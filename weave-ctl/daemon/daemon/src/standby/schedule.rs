@@ -65,6 +65,16 @@ impl Daemon {
         }
     }
 
+    /// Like [`Daemon::duty`], for a DNS socket of the host that containers may depend on. Queries for names of the cluster
+    /// fail once they are read, so they stay queued for as long as resolvers wait.
+    pub(super) fn host_dns_duty(self, unserved: Duration) -> Duty {
+        if self == Self::Stopped || unserved >= CLIENT_DELAY {
+            Duty::Answer
+        } else {
+            Duty::Hold
+        }
+    }
+
     /// Returns the duty for a socket that no daemon has served for the time `unserved`.
     pub(super) fn duty(self, key: &Key, unserved: Duration) -> Duty {
         let is_stopped = self == Self::Stopped;
@@ -98,6 +108,15 @@ mod tests {
             assert_eq!(daemon.duty(&key, Duration::from_millis(4500)), Duty::Answer);
         }
         assert_eq!(Daemon::EXPECTED.duty(&key, Duration::from_secs(3)), Duty::Hold);
+    }
+
+    #[test]
+    fn the_hosts_dns_waits_for_a_restart_but_not_for_a_stopped_daemon() {
+        for daemon in [Daemon::EXPECTED, Daemon::Connected] {
+            assert_eq!(daemon.host_dns_duty(DNS_DELAY), Duty::Hold);
+            assert_eq!(daemon.host_dns_duty(CLIENT_DELAY), Duty::Answer);
+        }
+        assert_eq!(Daemon::Stopped.host_dns_duty(Duration::ZERO), Duty::Answer);
     }
 
     #[test]

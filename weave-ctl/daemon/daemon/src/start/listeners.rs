@@ -21,6 +21,7 @@ use weave_sockets::{Claim, Key, ports};
 use weave_transport as transport;
 
 use crate::options::LaunchOptions;
+use crate::standby::host_dns::{Record, release_dns_port};
 
 /// Interval between attempts to get a port that another user occupies.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -176,6 +177,10 @@ impl Listeners {
 
 /// Starts the DNS server, unless WeaveDNS is disabled. The host tells it the addresses that containers can reach.
 pub(super) fn start_dns(options: &LaunchOptions, node: &NodeHandle) -> anyhow::Result<Option<Server>> {
+    let has_fallback = options.dns.is_some() && options.standby && !options.docker_api.is_empty();
+    if !has_fallback {
+        release_dns_port(&options.paths.run_dir);
+    }
     let Some(dns) = &options.dns else { return Ok(None) };
     let config = Config {
         local: LocalDomain::new(&dns.domain, dns.ttl)?,
@@ -191,8 +196,17 @@ pub(super) fn start_dns(options: &LaunchOptions, node: &NodeHandle) -> anyhow::R
     // Queries may arrive before the node runs.
     node.zone().write().gaps = weave_names::gaps::Gaps::Everything;
     node.zone().write().awaits_docker = !options.docker_api.is_empty();
-    let started = Server::start(config, node.zone().clone());
-    started.map(Some).context("Unable to start dns server")
+    let started = Server::start(config.clone(), node.zone().clone());
+    let server = started.context("Unable to start dns server")?;
+    if has_fallback {
+        let docker = options.docker_api.clone();
+        let run_dir = options.paths.run_dir.clone();
+        server.handle().observe(config, move |settings| {
+            let docker = docker.clone();
+            Record { docker, settings }.write(&run_dir);
+        });
+    }
+    Ok(Some(server))
 }
 
 /// Keeps WeaveDNS from binding port 53, unless the user has chosen its address. For hosts with a key, which need not behave

@@ -34,9 +34,23 @@ pub(super) fn cancel(paths: &Paths, at_boot: AtBoot) -> bool {
         systemd::keep_standby();
         standby::expect_no_daemon(paths);
     } else if weave_daemon::lock::Lock::holder(&paths.run_dir).is_none() {
-        end_standby(&paths.run_dir);
+        if standby::keeps_dns_port(&paths.run_dir) {
+            // The standby process then releases the port, unless containers use it.
+            standby::expect_no_daemon(paths);
+        }
+        if !standby::keeps_dns_port(&paths.run_dir) {
+            end_standby(&paths.run_dir);
+        }
     }
     was_restarting || supervised
+}
+
+/// Frees the DNS port of the stopped daemon, even if containers still use it.
+pub(super) fn free_dns_port(paths: &Paths) {
+    if standby::keeps_dns_port(&paths.run_dir) {
+        standby::release_dns_port(&paths.run_dir);
+        cancel(paths, AtBoot::Disable);
+    }
 }
 
 /// Ends the standby process, and keeps it from starting at boot.

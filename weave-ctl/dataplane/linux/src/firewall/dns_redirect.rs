@@ -6,7 +6,7 @@
 //! socket to the server of its first query.
 //!
 //! The rules know the sockets of WeaveDNS by `IP_TRANSPARENT`, which no ordinary user can set. So they need no addresses,
-//! and divert nothing while the daemon is stopped.
+//! and divert nothing once those sockets are closed.
 
 use super::{Traffic, nft};
 use crate::{NetError, Netns};

@@ -1,6 +1,7 @@
 //! What the standby process does for Docker while the daemon doesn't answer (control.md 4.9, 8.7).
 
 use std::io;
+use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixListener;
 use std::path::Path;
@@ -9,6 +10,7 @@ use std::sync::Arc;
 use weave_http::Listener;
 use weave_sockets::Key;
 
+use crate::lookup::{self, Selection};
 use crate::options::{MESH_SOCKET, SOCKET};
 use crate::plugin::backlog::{Backlog, REFUSED, REMOVALS};
 use crate::plugin::container_dns::ContainerDns;
@@ -26,6 +28,34 @@ pub const FILES: [&str; 3] = [FILE_NAME, REMOVALS, REFUSED];
 pub fn has_networks(data_dir: &Path) -> bool {
     let text = std::fs::read(data_dir.join(FILE_NAME));
     text.is_ok_and(|text| text != b"{}")
+}
+
+/// Returns whether a running container of the engine at `host` was started with a `--dns` that `is_wanted` accepts. An
+/// engine that can't be reached has none.
+pub async fn uses_nameserver(host: &str, is_wanted: impl Fn(Ipv4Addr) -> bool) -> bool {
+    // A request would make systemd start an engine that the user has stopped.
+    if !is_engine_running() {
+        return false;
+    }
+    for id in lookup::list(host, Selection::Running).await.unwrap_or_default() {
+        if let Ok(container) = lookup::inspect_alone(host, &id).await
+            && container
+                .dns
+                .iter()
+                .any(|server| server.parse::<Ipv4Addr>().is_ok_and(&is_wanted))
+        {
+            return true;
+        }
+    }
+    false
+}
+
+fn is_engine_running() -> bool {
+    let mut processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    processes.any(|process| {
+        let name = std::fs::read(process.path().join("comm"));
+        name.is_ok_and(|name| name.starts_with(b"dockerd"))
+    })
 }
 
 /// Returns the key of a driver's socket that has its default name.

@@ -1,0 +1,61 @@
+//! Record of the DNS server at the host's addresses, which containers of the proxy and of `weave dns-args` use.
+//!
+//! The daemon writes the record. As long as it exists, the standby process keeps the server's sockets and answers on them
+//! in the daemon's place. It's removed when the daemon is stopped and no running container has that nameserver.
+
+use std::path::Path;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::runtime::Handle;
+use weave_dns_server::host_fallback::Settings;
+use weave_docker::service::standby as docker;
+use weave_types::file;
+
+/// File name in the run directory.
+const FILE_NAME: &str = "weave-dns.json";
+/// Timeout for Docker's answers. A daemon that stops waits for them.
+const DOCKER_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Record {
+    /// Address of the Docker engine.
+    pub(crate) docker: String,
+    pub(crate) settings: Settings,
+}
+
+impl Record {
+    pub(super) fn read(run_dir: &Path) -> Option<Self> {
+        file::read_json(&run_dir.join(FILE_NAME))
+    }
+
+    pub(crate) fn write(&self, run_dir: &Path) {
+        let text = serde_json::to_vec(self).map_err(std::io::Error::from);
+        if let Err(error) = text.and_then(|text| file::replace(&run_dir.join(FILE_NAME), text)) {
+            tracing::warn!(%error, "cannot save the DNS settings for the standby process");
+        }
+    }
+}
+
+/// Returns whether the standby process keeps the host's DNS port for containers.
+#[must_use]
+pub fn keeps_dns_port(run_dir: &Path) -> bool {
+    Record::read(run_dir).is_some()
+}
+
+/// Lets the standby process close the host's DNS port like the other ports, even if containers use it.
+pub fn release_dns_port(run_dir: &Path) {
+    // The file may not exist.
+    let _ = std::fs::remove_file(run_dir.join(FILE_NAME));
+}
+
+/// Returns whether a running container has the recorded nameserver. If Docker is too slow to tell, one may have. Blocks,
+/// while another thread drives the runtime.
+pub(super) fn has_clients(run_dir: &Path, runtime: &Handle) -> bool {
+    let Some(record) = Record::read(run_dir) else {
+        return false;
+    };
+    let search = docker::uses_nameserver(&record.docker, |ip| record.settings.is_reached_at(ip));
+    let found = runtime.block_on(async { tokio::time::timeout(DOCKER_TIMEOUT, search).await });
+    found.unwrap_or(true)
+}

@@ -1,0 +1,277 @@
+//! DNS at the host's addresses while the daemon doesn't answer (control.md 8.7).
+//!
+//! Outside names go to the daemon's upstream servers, for the same clients. Names that only the daemon can know fail with
+//! SERVFAIL, which resolvers treat as temporary.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::io::Interest;
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use weave_sockets::Key;
+use weave_types::sockopt;
+
+use super::answer::{Access, put_servfail};
+use super::batch::{self, Batch};
+use super::fallback::{MAX_PENDING, TIMEOUT, has_single_label, read_frame, write_frame};
+use super::quota::{Quota, Slot};
+use super::server::{ClientNetworks, Listen};
+use super::upstream::{ServerSource, Upstream};
+use super::wire::{QR, Query, RCODE, Transport, rcode};
+use super::{tcp, udp};
+
+/// End of the names of reverse lookups, in wire format.
+const REVERSE: &[u8] = b"\x04arpa\0";
+
+/// What another process needs to answer in a server's place.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Settings {
+    /// Lower-cased local domain in wire format.
+    pub(crate) domain: Box<[u8]>,
+    pub(crate) listen: Listen,
+    pub(crate) addresses: Vec<SocketAddrV4>,
+    pub(crate) networks: ClientNetworks,
+    pub(crate) resolv_conf: Option<PathBuf>,
+    pub(crate) upstream_port: u16,
+    pub(crate) timeout: Duration,
+}
+
+impl Settings {
+    /// Returns the keys of the server's sockets.
+    #[must_use]
+    pub fn keys(&self) -> Vec<Key> {
+        self.addresses.iter().copied().flat_map(keys_at).collect()
+    }
+
+    /// Returns whether a container with this nameserver may depend on the server.
+    #[must_use]
+    pub fn is_reached_at(&self, nameserver: Ipv4Addr) -> bool {
+        let listens_at = |ip| self.addresses.iter().any(|address| *address.ip() == ip);
+        let is_nearby = self.networks.client(Transport::Udp, nameserver, None).access == Access::Full;
+        listens_at(nameserver) || listens_at(Ipv4Addr::UNSPECIFIED) && is_nearby
+    }
+
+    /// Opens one of the server's sockets again.
+    ///
+    /// # Errors
+    /// If the key is not one of [`Settings::keys`], or its port is in use.
+    pub fn bind(&self, key: &Key) -> io::Result<OwnedFd> {
+        let found = self
+            .addresses
+            .iter()
+            .find(|address| keys_at(**address).contains(key));
+        let address = *found.ok_or(io::ErrorKind::InvalidInput)?;
+        let socket = match key {
+            Key::Tcp(_) => OwnedFd::from(tcp::bind(address)?),
+            _ => OwnedFd::from(udp::bind(address)?),
+        };
+        if self.listen.redirects_to(address) {
+            sockopt::set(&socket, libc::IPPROTO_IP, libc::IP_TRANSPARENT, 1)?;
+        }
+        Ok(socket)
+    }
+}
+
+fn keys_at(address: SocketAddrV4) -> [Key; 2] {
+    [Key::Tcp(address.into()), Key::Udp(address.into(), 0)]
+}
+
+/// Answers on one of the server's sockets until `stop` completes.
+///
+/// # Errors
+/// If the socket fails.
+pub async fn serve(
+    key: &Key,
+    socket: OwnedFd,
+    settings: Settings,
+    stop: impl Future<Output = ()>,
+) -> io::Result<()> {
+    let source = ServerSource::File(settings.resolv_conf.clone(), settings.upstream_port);
+    let upstream = Upstream::new(source, settings.timeout);
+    settings
+        .listen
+        .exclude_from(&upstream, settings.addresses.iter().copied());
+    let forwarder = Arc::new(Forwarder {
+        settings,
+        upstream,
+        pending: Quota::new(MAX_PENDING),
+    });
+    let serving = async {
+        match key {
+            Key::Tcp(_) => forwarder.serve_tcp(socket.into()).await,
+            _ => forwarder.serve_udp(socket.into()).await,
+        }
+    };
+    tokio::select! {
+        biased;
+        () = stop => Ok(()),
+        failed = serving => failed,
+    }
+}
+
+struct Forwarder {
+    settings: Settings,
+    upstream: Upstream,
+    /// Quota of unanswered datagrams, or of connections.
+    pending: Arc<Quota>,
+}
+
+impl Forwarder {
+    async fn serve_udp(self: Arc<Self>, socket: std::net::UdpSocket) -> io::Result<()> {
+        socket.set_nonblocking(true)?;
+        let socket = Arc::new(UdpSocket::from_std(socket)?);
+        let mut received = Batch::default();
+        let mut jobs = JoinSet::new();
+        loop {
+            socket
+                .async_io(Interest::READABLE, || received.receive(&*socket))
+                .await?;
+            while jobs.try_join_next().is_some() {}
+            for (endpoints, query) in received.queries() {
+                let Some(slot) = self.admit(*endpoints.client.ip(), Transport::Udp) else {
+                    continue;
+                };
+                let forwarder = Arc::clone(&self);
+                let socket = Arc::clone(&socket);
+                let query = query.to_vec();
+                jobs.spawn(async move {
+                    if let Some(response) = forwarder.resolve(&query, Transport::Udp).await {
+                        batch::send(&*socket, &[endpoints], &[response]);
+                    }
+                    drop(slot);
+                });
+            }
+            // A flood must not keep this thread from answering Docker.
+            tokio::task::yield_now().await;
+        }
+    }
+
+    async fn serve_tcp(self: Arc<Self>, listener: std::net::TcpListener) -> io::Result<()> {
+        let listener = TcpListener::from_std(listener)?;
+        let mut jobs = JoinSet::new();
+        loop {
+            let (stream, from) = listener.accept().await?;
+            while jobs.try_join_next().is_some() {}
+            if let IpAddr::V4(client) = from.ip()
+                && let Some(slot) = self.admit(client, Transport::Tcp)
+            {
+                jobs.spawn(Arc::clone(&self).serve_connection(stream, slot));
+            }
+        }
+    }
+
+    async fn serve_connection(self: Arc<Self>, mut client: TcpStream, _slot: Slot) -> io::Result<()> {
+        loop {
+            let query = timeout(TIMEOUT, read_frame(&mut client)).await??;
+            let Some(response) = self.resolve(&query, Transport::Tcp).await else {
+                return Ok(());
+            };
+            timeout(TIMEOUT, write_frame(&mut client, &response)).await??;
+        }
+    }
+
+    /// Returns a slot, unless the client may not resolve outside names or has used its share.
+    fn admit(&self, client: Ipv4Addr, transport: Transport) -> Option<Slot> {
+        match self.settings.networks.client(transport, client, None).access {
+            Access::Full => self.pending.acquire(client),
+            Access::Local | Access::Denied => None,
+        }
+    }
+
+    /// Returns the response, or `None` if the message is not a query.
+    async fn resolve(&self, message: &[u8], transport: Transport) -> Option<Vec<u8>> {
+        let query = Query::read(message).ok()?;
+        if query.header.flags & QR != 0 {
+            return None;
+        }
+        let name = query.question?.name.to_ascii_lowercase();
+        let mut failure = Vec::new();
+        put_servfail(message, &mut failure);
+        if has_single_label(message) || name.ends_with(&self.settings.domain) {
+            return Some(failure);
+        }
+        let Some(mut response) = self.upstream.query_servers(message, transport).await else {
+            return Some(failure);
+        };
+        // Any address may have a name in the cluster.
+        if name.ends_with(REVERSE) && u16::from(*response.get(3)?) & RCODE != rcode::OK {
+            return Some(failure);
+        }
+        response
+            .get_mut(..2)?
+            .copy_from_slice(&query.header.id.to_be_bytes());
+        Some(response)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    /// Starts an upstream server that knows only the names that begin with `www`. Returns its port.
+    async fn start_upstream() -> u16 {
+        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let port = socket.local_addr().unwrap().port();
+        tokio::spawn(async move {
+            let mut message = [0; 512];
+            while let Ok((length, client)) = socket.recv_from(&mut message).await {
+                message[2] = 0x81;
+                message[3] = if message[13..].starts_with(b"www") {
+                    0x80
+                } else {
+                    0x83
+                };
+                socket.send_to(&message[..length], client).await.unwrap();
+            }
+        });
+        port
+    }
+
+    #[tokio::test]
+    async fn outside_names_resolve_and_names_of_the_cluster_are_never_denied() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), "nameserver 127.0.0.1\n").unwrap();
+        let address: SocketAddrV4 = "127.0.0.2:0".parse().unwrap();
+        let settings = Settings {
+            domain: weave_names::zone::wire("weave.local.").unwrap(),
+            listen: Listen::At(address),
+            addresses: vec![address],
+            networks: ClientNetworks::default(),
+            resolv_conf: Some(file.path().to_owned()),
+            upstream_port: start_upstream().await,
+            timeout: Duration::from_secs(60),
+        };
+        assert!(settings.is_reached_at(*address.ip()));
+        assert!(!settings.is_reached_at(Ipv4Addr::new(192, 0, 2, 1)));
+        let key = Key::Udp(address.into(), 0);
+        let socket = std::net::UdpSocket::from(settings.bind(&key).unwrap());
+        let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        client.connect(socket.local_addr().unwrap()).await.unwrap();
+        tokio::spawn(async move { serve(&key, socket.into(), settings, std::future::pending()).await });
+        for (name, expected) in [
+            ("www.example.", rcode::OK),
+            ("missing.example.", rcode::NXDOMAIN),
+            ("www.", rcode::SERVFAIL),
+            ("db.Weave.local.", rcode::SERVFAIL),
+            ("1.0.32.10.in-addr.arpa.", rcode::SERVFAIL),
+        ] {
+            let mut query = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0".to_vec();
+            query.extend_from_slice(&weave_names::zone::wire(name).unwrap());
+            query.extend_from_slice(&[0, 1, 0, 1]);
+            client.send(&query).await.unwrap();
+            let mut response = [0; 512];
+            let received = timeout(Duration::from_secs(60), client.recv(&mut response)).await;
+            received.unwrap().unwrap();
+            assert_eq!(response[..2], query[..2], "{name}");
+            assert_eq!(u16::from(response[3]) & RCODE, expected, "{name}");
+        }
+    }
+}
