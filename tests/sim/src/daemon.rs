@@ -57,6 +57,8 @@ pub struct Launch {
 /// Daemon of a simulated host, with the parts of the host that outlive it.
 pub struct Daemon {
     pub(crate) launch: Launch,
+    /// Default subnet at the next launch. It is the whole range at first, which leaves no pool for named networks.
+    pub default_subnet: Cidr,
     /// State of the latest process; `None` before the first launch.
     memory: Option<Memory>,
     disk: Disk,
@@ -205,6 +207,7 @@ impl World<Daemon> {
         let mut world = Self::empty(settings);
         for node in 0..world.settings.peers {
             world.add_host(Daemon {
+                default_subnet: launch(node).range,
                 launch: launch(node),
                 memory: None,
                 disk: Disk::default(),
@@ -265,7 +268,7 @@ impl World<Daemon> {
             }),
             addresses: Some(AddressConfig {
                 range: launch.range,
-                default_subnet: launch.range,
+                default_subnet: host.default_subnet,
                 init: launch.init.clone(),
                 reclaim_after: None,
             }),
@@ -398,6 +401,7 @@ impl World<Daemon> {
             Output::Path(command) => self.command_data_path(node, command),
             Output::Policy(command) => self.command_policy(node, command),
             Output::Zone(update) => update.apply(&mut self.nodes[node].zone().write()),
+            Output::Networks(networks) => self.nodes[node].zone().write().networks = networks,
             Output::Save(save) => self.start_save(node, save),
             Output::Answer(id, result) => self.on_answer(node, id, result),
             Output::FindAttached => {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use weave_ipam::ring::Entry;
 use weave_node::RequestId;
 use weave_types::Now;
-use weave_types::address::Address;
+use weave_types::address::{Address, Cidr};
 
 /// Request of a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -15,6 +15,10 @@ pub enum ClientRequest {
     Allocate(String),
     /// Allocate an address without waiting for the disk. [`Self::Confirm`] follows.
     AllocateEarly(String),
+    /// Allocate an address of this subnet for this ID. It may be refused.
+    AllocateIn(String, Cidr),
+    /// Execute this request about a named network. It may be refused.
+    Network(weave_networks::Request),
     /// Wait until this address of this ID is saved.
     Confirm(String, Address),
     /// Claim this address for this ID.
@@ -46,9 +50,11 @@ impl ClientRequest {
     /// Returns the ID that is to get an address.
     fn new_owner(&self) -> Option<&str> {
         match self {
-            Self::Allocate(id) | Self::AllocateEarly(id) | Self::Confirm(id, _) | Self::Claim(id, _) => {
-                Some(id)
-            }
+            Self::Allocate(id)
+            | Self::AllocateIn(id, _)
+            | Self::AllocateEarly(id)
+            | Self::Confirm(id, _)
+            | Self::Claim(id, _) => Some(id),
             _ => None,
         }
     }
@@ -88,6 +94,8 @@ pub struct Ledger {
     pub granted: u64,
     /// Number of refused claims.
     pub refused: u64,
+    /// Reasons of the refused requests about named networks.
+    pub network_refusals: Vec<String>,
     /// Number of admitted containers.
     pub admitted: u64,
     /// Longest time until an answer.

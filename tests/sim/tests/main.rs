@@ -12,5 +12,6 @@ mod sim_indirect;
 mod sim_mesh;
 mod sim_multicast;
 mod sim_names;
+mod sim_networks;
 mod sim_restart;
 mod sim_roster;

@@ -39,16 +39,18 @@ impl World<Daemon> {
             addr,
             ..self.nodes[node].launch.range
         };
-        let allocate = |owner, early| Request::Allocate {
+        let allocate = |owner, subnet, early| Request::Allocate {
             owner,
-            subnet: None,
+            subnet,
             preferred: None,
             is_container: true,
             early,
         };
         let request = match request {
-            ClientRequest::Allocate(owner) => allocate(owner, false),
-            ClientRequest::AllocateEarly(owner) => allocate(owner, true),
+            ClientRequest::Allocate(owner) => allocate(owner, None, false),
+            ClientRequest::AllocateIn(owner, subnet) => allocate(owner, Some(subnet), false),
+            ClientRequest::Network(request) => Request::Network(request),
+            ClientRequest::AllocateEarly(owner) => allocate(owner, None, true),
             ClientRequest::Confirm(owner, addr) => Request::Confirm {
                 owner,
                 cidr: cidr(addr),
@@ -125,7 +127,15 @@ impl World<Daemon> {
             (_, Err(RequestError::Cancelled)) => {}
             // The client has released the owner's addresses meanwhile, so it uses none of them.
             (_, _) if pending.is_withdrawn => {}
-            (ClientRequest::Allocate(owner), Ok(Reply::Address(Cidr { addr, .. })))
+            (ClientRequest::Network(_), Ok(_)) => {}
+            (
+                ClientRequest::Network(_) | ClientRequest::AllocateIn(..),
+                Err(RequestError::BadRequest(why)),
+            ) => self.ledger.network_refusals.push(why),
+            (
+                ClientRequest::Allocate(owner) | ClientRequest::AllocateIn(owner, _),
+                Ok(Reply::Address(Cidr { addr, .. })),
+            )
             | (ClientRequest::Claim(owner, addr) | ClientRequest::Confirm(owner, addr), Ok(_)) => {
                 self.ledger.grant(node, owner, addr)?;
             }

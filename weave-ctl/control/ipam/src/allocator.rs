@@ -87,6 +87,8 @@ pub struct Allocator {
     /// Automatic takeovers (`--reclaim-after`).
     pub(super) reclaim: Reclaim,
     pub(super) saved: Saved,
+    /// Half of the allocation range without named networks, while the other half has some.
+    pub(super) default_half: Option<Cidr>,
 }
 
 /// Restrictions on what the allocator may change.
@@ -130,6 +132,7 @@ impl Allocator {
             removals: Removals::default(),
             reclaim: Reclaim::default(),
             saved: Saved::default(),
+            default_half: None,
             config,
         };
         let voter = persisted.and_then(|p| allocator.restore(p));

@@ -33,6 +33,10 @@ impl InitialSync {
         }
     }
 
+    pub(crate) fn is_done(&self) -> bool {
+        self.done
+    }
+
     /// Returns when [`Allocator::check_initial_sync`] is due.
     pub(crate) fn next_deadline(&self) -> Option<Now> {
         self.next_check

@@ -55,6 +55,7 @@ mod initial_sync;
 mod merge;
 pub mod message;
 pub mod mode;
+mod networks;
 pub mod operations;
 mod orphans;
 mod outbox;

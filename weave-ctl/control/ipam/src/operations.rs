@@ -268,7 +268,8 @@ impl Allocator {
         if self.is_paused() || self.awaits_claims() {
             return None;
         }
-        let hosts = subnet.host_range();
+        let source = self.source_of(*subnet);
+        let hosts = source.host_range();
         let claim = |addr: &Address| hosts.contains(*addr) && self.space.claim(*addr).is_ok();
         let preferred = allocate.preferred.filter(claim);
         let unspared = preferred.or_else(|| self.take_unspared(hosts));
@@ -278,8 +279,8 @@ impl Allocator {
             return Some(Reply::Allocated(cidr));
         }
         if requested.insert(*subnet) {
-            let donors = self.ring.peers_with_space(range, &mut self.rng);
-            let request = Unicast::SpaceRequest(range);
+            let donors = self.ring.peers_with_space(source.range(), &mut self.rng);
+            let request = Unicast::SpaceRequest(source.range());
             for donor in donors {
                 if self.send(out, donor, &request).is_ok() {
                     break;

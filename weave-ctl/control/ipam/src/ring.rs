@@ -176,6 +176,24 @@ impl Ring {
         wrapped.into_iter().chain(rest)
     }
 
+    /// Returns the parts of `range` that each entry covers, ascending. `range` must lie within the ring.
+    pub fn within(&self, range: Range) -> impl Iterator<Item = (Range, &Entry)> {
+        let first = self
+            .index_covering(range.start)
+            .and_then(|index| self.entries.get(index));
+        let later = self
+            .entries
+            .iter()
+            .skip(self.entries.partition_point(|e| e.token <= range.start));
+        let inner = later.take_while(move |e| e.token < range.end);
+        let tokens = inner.clone().map(|e| e.token);
+        let starts = std::iter::once(range.start).chain(tokens.clone());
+        let parts = starts
+            .zip(tokens.chain([range.end]))
+            .map(|(start, end)| span(start, end));
+        parts.zip(first.into_iter().chain(inner))
+    }
+
     /// Returns the ranges of `peer`, ascending: one for each entry, two if it wraps around.
     #[must_use]
     pub(crate) fn owned_ranges(&self, peer: PeerName) -> Vec<Range> {

@@ -14,6 +14,7 @@ use weave_paths::{PathCommand, PathInput};
 use weave_types::Now;
 use weave_types::address::Cidr;
 use weave_types::name::PeerName;
+use weave_types::network::Networks;
 
 use crate::multicast::{Filters, Groups};
 use crate::names::ZoneUpdate;
@@ -114,6 +115,8 @@ pub enum Output {
     Policy(PolicyOutput),
     /// Changes what the DNS server answers.
     Zone(ZoneUpdate),
+    /// The named networks have changed.
+    Networks(Arc<Networks>),
     /// Writes to the disk. Saves are carried out in order, and each is answered by [`Input::Saved`].
     Save(Save),
     Answer(RequestId, Result<Reply, RequestError>),

@@ -15,6 +15,7 @@ mod connections;
 mod handshake_config;
 pub(crate) mod indirect;
 mod members;
+mod networks;
 mod requests;
 
 use std::net::SocketAddr;
@@ -29,6 +30,7 @@ use weave_membership::roster::Applicant;
 use weave_mesh::core::{self as mesh, Mesh};
 use weave_mesh::message::Message;
 use weave_mesh::name_claim::Claim;
+use weave_networks::Registry;
 use weave_paths::heartbeat_timing::next_multiple;
 use weave_paths::{KernelCommand, NewConnection, PathCommand, PathOutput, Paths, SleeveCommand};
 use weave_types::Now;
@@ -198,6 +200,7 @@ impl Node {
         let nickname = config.nickname.clone();
         let parts = Parts {
             addresses,
+            networks: networks::restore(time, &config, &saved)?,
             takeovers: Default::default(),
             names: domain.map(|domain| NameTable::new(name, domain, config.ipv6, remote)),
             policy: Policy::restore(time, (name, uid), config.policy, &saved)?,
@@ -238,6 +241,7 @@ impl Node {
             next_tick: time.now + TICK,
             save_peers_at: time.now,
         };
+        node.output_networks();
         node.update_claim();
         node.announce_own_ranges();
         node.retarget(time, targets);
@@ -291,6 +295,7 @@ impl Node {
                 .names
                 .as_ref()
                 .and_then(|names| names.remote.next_deadline()),
+            self.networks_deadline(),
             self.paths.next_deadline(),
             self.saving.next_deadline(),
         ];
@@ -365,6 +370,7 @@ impl Node {
             self.run_timers(time);
             self.follow_roster(time);
             self.gossip.relay_takeovers(time);
+            self.poll_networks(time);
             self.settle(time);
             self.serve_indirect(time);
             self.paths.flush(time.now, &mut self.gossip.mesh);
@@ -450,6 +456,7 @@ impl Node {
         self.announce_own_ranges();
         self.gossip.names(time, |names, out| names.channel().tick(out));
         self.gossip.multicast(time, Multicast::tick);
+        self.gossip.with_networks(time, Registry::tick);
         self.tick_roster(time);
         self.give_notice(time, Occasion::Tick);
         self.update_claim();
@@ -551,6 +558,9 @@ impl Node {
             mesh::Output::RoutesChanged => {
                 self.paths.topology_changed();
                 self.gossip.parts.policy.topology_changed();
+                if let Some(networks) = &mut self.gossip.parts.networks {
+                    networks.topology_changed(time.now);
+                }
                 self.gossip.parts.multicast.topology_changed();
                 let reachable = self.gossip.mesh.unicast_routes().map(|(peer, _)| peer).collect();
                 self.gossip
@@ -597,6 +607,9 @@ impl Node {
 
     fn stop(&mut self, time: Time, will_restart: bool) {
         let mut open = self.gossip.parts.policy.take_waiting();
+        if let Some(networks) = &mut self.gossip.parts.networks {
+            open.extend(networks.take_waiting());
+        }
         if let Stage::Starting { delayed, .. } = std::mem::replace(&mut self.stage, Stage::Stopped) {
             open.extend(delayed.into_iter().map(|(id, _)| id));
         }

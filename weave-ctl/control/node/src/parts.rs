@@ -11,8 +11,10 @@ use weave_mesh::core::{Input, Mesh, Output};
 use weave_mesh::message::Message;
 use weave_mesh::outgoing::has_local_state;
 use weave_names::names;
+use weave_networks::Registry;
 use weave_policy::gossip as policy;
 use weave_types::name::PeerName;
+use weave_types::network::Networks;
 
 use crate::Time;
 use crate::addresses::Addresses;
@@ -27,6 +29,8 @@ use crate::unicast::{self, UnicastChannel};
 pub(crate) struct Parts {
     /// `None` if address allocation is disabled.
     pub(crate) addresses: Option<Addresses>,
+    /// `None` if address allocation is disabled.
+    pub(crate) networks: Option<Registry>,
     /// Messages about takeovers of address space.
     pub(crate) takeovers: TakeoverChannel,
     /// `None` if WeaveDNS is disabled.
@@ -44,6 +48,7 @@ impl Channels for Parts {
         // A host without address allocation uses the takeover channel to say that it leaves.
         let mut names = Vec::from_iter(self.addresses.is_some().then_some(allocator::CHANNEL));
         names.push(takeover_channel::CHANNEL);
+        names.extend(self.networks.is_some().then_some(weave_networks::CHANNEL));
         names.extend(self.names.is_some().then_some(names::CHANNEL));
         names.extend([policy::CHANNEL, multicast::CHANNEL]);
         names.extend([unicast::CHANNEL, indirect::CHANNEL]);
@@ -56,6 +61,7 @@ impl Channels for Parts {
             (allocator::CHANNEL, Some(addresses), _) => Some(addresses.allocator_mut()),
             (takeover_channel::CHANNEL, ..) => Some(&mut self.takeovers),
             (names::CHANNEL, _, Some(names)) => Some(names.channel()),
+            (weave_networks::CHANNEL, ..) => self.networks.as_mut().map(Registry::channel),
             (policy::CHANNEL, ..) => Some(self.policy.channel()),
             (multicast::CHANNEL, ..) => Some(&mut self.multicast),
             (unicast::CHANNEL, ..) => Some(&mut self.unicast),
@@ -156,6 +162,25 @@ impl Gossip {
         self.with(time, names::CHANNEL, |parts, out| {
             Some(act(parts.names.as_mut()?, out))
         })
+    }
+
+    /// Returns the named networks.
+    pub(crate) fn networks(&self) -> Arc<Networks> {
+        let registry = self.parts.networks.as_ref();
+        registry.map_or_else(Arc::default, |registry| Arc::clone(registry.table()))
+    }
+
+    /// Lends named networks their channel, unless address allocation is disabled.
+    pub(crate) fn with_networks(
+        &mut self,
+        time: Time,
+        act: impl FnOnce(&mut Registry, &mut dyn ChannelContext),
+    ) {
+        self.with(time, weave_networks::CHANNEL, |parts, out| {
+            if let Some(networks) = &mut parts.networks {
+                act(networks, out);
+            }
+        });
     }
 
     /// Lends multicast its channel.

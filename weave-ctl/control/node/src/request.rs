@@ -17,6 +17,7 @@ use weave_names::entry::{Id, Scope, State};
 use weave_names::names::Filter;
 use weave_policy::records::Endpoint;
 use weave_types::address::{Address, Cidr};
+use weave_types::network::Network;
 
 use crate::policy::{PolicyRequest, PolicyView};
 use crate::{Detail, NodeReport, TrustRequest};
@@ -79,6 +80,9 @@ pub enum Request {
         peer: String,
         force: bool,
     },
+    /// Request about a named network: [`Reply::Network`] for a hold. The answer does not wait for the disk;
+    /// [`Request::Flush`] does.
+    Network(weave_networks::Request),
     /// Adds peers to dial.
     Connect(Targets),
     /// Stops dialling peers, given as the user wrote them.
@@ -240,7 +244,9 @@ replies! {
     Owners(Vec<(String, Vec<Cidr>)>),
     Adopted(Adopted),
     /// Number of addresses that were taken over; `None` without address allocation.
-    Removed(Option<u32>),    PasswordProgress(PasswordProgress),
+    Removed(Option<u32>),
+    Network(Network),
+    PasswordProgress(PasswordProgress),
 PasswordFinished(PasswordFinished),
 Invitations(InvitationList),
 Revoked(Revoked),

@@ -178,6 +178,7 @@ impl Daemon {
             }
             Output::Policy(command) => self.paths.enforce(command),
             Output::Zone(update) => self.inbox.update_zone(update),
+            Output::Networks(networks) => self.inbox.update_networks(networks),
             Output::Save(save) => self.saver.save(save),
             Output::Answer(id, mut result) => {
                 if let Ok(Reply::Report(report)) = &mut result {

@@ -10,6 +10,7 @@ use weave_names::zone::SharedZone;
 use weave_node::names::ZoneUpdate;
 use weave_node::{Input, Reply, Request, RequestError, RequestId};
 use weave_types::name::PeerName;
+use weave_types::network::Networks;
 
 pub mod peer_names;
 mod requests;
@@ -40,6 +41,7 @@ pub struct NodeHandle {
     next_request: Arc<AtomicU64>,
     unicasts: Arc<Mutex<mpsc::Receiver<Unicast>>>,
     zone: Zone,
+    networks: watch::Sender<Arc<Networks>>,
 }
 
 /// Receiving end of the queue, with the clients that wait for an answer.
@@ -48,6 +50,7 @@ pub struct Inbox {
     waiting: HashMap<RequestId, Answer>,
     unicasts: mpsc::Sender<Unicast>,
     zone: Zone,
+    networks: watch::Sender<Arc<Networks>>,
 }
 
 /// Answers of the DNS server, and the signal of their changes.
@@ -62,10 +65,12 @@ struct Zone {
 pub fn channel() -> (NodeHandle, Inbox) {
     let (sender, queue) = mpsc::channel(CAPACITY);
     let zone = Zone::default();
+    let networks = watch::Sender::default();
     let (unicasts, unicast_receiver) = mpsc::channel(MAX_UNICASTS);
     let handle = NodeHandle {
         queue: sender,
         zone: zone.clone(),
+        networks: networks.clone(),
         unicasts: Arc::new(Mutex::new(unicast_receiver)),
         next_request: Arc::new(AtomicU64::new(1)),
     };
@@ -74,6 +79,7 @@ pub fn channel() -> (NodeHandle, Inbox) {
         waiting: HashMap::new(),
         unicasts,
         zone,
+        networks,
     };
     (handle, inbox)
 }
@@ -104,6 +110,13 @@ impl Inbox {
     pub fn update_zone(&self, update: ZoneUpdate) {
         update.apply(&mut self.zone.answers.write());
         self.zone.changes.send_replace(());
+    }
+
+    /// Replaces the table of named networks.
+    pub fn update_networks(&self, networks: Arc<Networks>) {
+        self.zone.answers.write().networks = Arc::clone(&networks);
+        self.zone.changes.send_replace(());
+        self.networks.send_replace(networks);
     }
 
     /// Passes on the message of another peer, unless too many wait.
@@ -151,6 +164,18 @@ impl NodeHandle {
     #[must_use]
     pub fn zone_changes(&self) -> watch::Receiver<()> {
         self.zone.changes.subscribe()
+    }
+
+    /// Returns the named networks. The table is empty until the loop's first turn; [`Self::started`] waits for that.
+    #[must_use]
+    pub fn networks(&self) -> Arc<Networks> {
+        Arc::clone(&self.networks.borrow())
+    }
+
+    /// Returns a receiver that is notified after each change of [`Self::networks`].
+    #[must_use]
+    pub fn network_changes(&self) -> watch::Receiver<Arc<Networks>> {
+        self.networks.subscribe()
     }
 
     /// Returns the queue of other peers' messages to the [unicast channel](weave_node::unicast), which has one reader at a time.

@@ -19,9 +19,10 @@ use weave_node::{Detail, NodeReport, Request, RequestError, Targets, TrustReques
 use weave_policy::document::{Document, DocumentId};
 use weave_policy::records::Endpoint;
 use weave_types::address::{Address, Cidr};
+use weave_types::network::{Holder, Network, NetworkName, NetworkSpec};
 
-use crate::NodeHandle;
 use crate::peer_names::ParsedPeers;
+use crate::{NodeHandle, Replied};
 
 /// Options of [`NodeHandle::allocate`].
 #[derive(Debug, Clone, Copy, Default)]
@@ -93,6 +94,38 @@ impl NodeHandle {
     /// If the daemon is stopping.
     pub async fn started(&self) -> Result<(), RequestError> {
         self.ask(Request::Started).await
+    }
+
+    /// Finds or creates a named network, and keeps it for the holder. Waits for other hosts for at most 15 s.
+    ///
+    /// # Errors
+    /// If the network exists with other properties, no subnet can be had, or the disk fails.
+    pub async fn hold_network(&self, spec: NetworkSpec, holder: Holder) -> Result<Network, RequestError> {
+        self.change_networks(weave_networks::Request::Hold(spec, holder))
+            .await
+    }
+
+    /// Takes a holder from the networks that it keeps, if any.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub async fn release_network(&self, holder: Holder) -> Result<(), RequestError> {
+        self.change_networks(weave_networks::Request::Release(holder))
+            .await
+    }
+
+    /// Removes a named network from all hosts.
+    ///
+    /// # Errors
+    /// If the network does not exist or is in use, one of its hosts does not respond, or the disk fails.
+    pub async fn remove_network(&self, name: NetworkName) -> Result<(), RequestError> {
+        self.change_networks(weave_networks::Request::Remove(name)).await
+    }
+
+    async fn change_networks<T: Replied>(&self, request: weave_networks::Request) -> Result<T, RequestError> {
+        let reply = self.ask_with_retry(|| Request::Network(request.clone())).await?;
+        self.ask::<()>(Request::Flush).await?;
+        Ok(reply)
     }
 
     /// Allocates an address, waiting until one is available.

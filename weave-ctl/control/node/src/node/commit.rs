@@ -35,6 +35,9 @@ impl Node {
         };
         if changes.is_some() {
             self.gossip.parts.policy.ring_changed();
+            if let Some(networks) = &mut self.gossip.parts.networks {
+                networks.addresses_changed(time.now);
+            }
         }
         // A paused allocator changes nothing by itself: these changes came from other peers.
         if is_paused && let Some(changes) = changes.take() {

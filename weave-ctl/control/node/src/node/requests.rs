@@ -12,6 +12,7 @@ use weave_mesh::crypto::Password;
 use weave_mesh::summary::PeerSummary;
 use weave_names::entry::Scope;
 use weave_names::names::Filter;
+use weave_networks::{check_allocation, check_claim};
 use weave_types::address::{Address, Cidr};
 use weave_types::connection::ConnectionError;
 
@@ -60,6 +61,9 @@ impl Node {
         if let Some(addresses) = &mut self.gossip.parts.addresses {
             addresses.cancel(id);
         }
+        if let Some(networks) = &mut self.gossip.parts.networks {
+            networks.cancel(id);
+        }
         self.gossip.parts.policy.cancel(id);
     }
 
@@ -72,6 +76,9 @@ impl Node {
                 is_container,
                 early,
             } => {
+                if let Some((subnet, addresses)) = subnet.zip(self.config.addresses.as_ref()) {
+                    check_allocation(&self.networks(), addresses.range, subnet).map_err(RequestError::bad)?;
+                }
                 let timing = if early {
                     Timing::BeforeSave
                 } else {
@@ -92,6 +99,7 @@ impl Node {
                 is_owned.then_some(()).ok_or(IpamError::NotSaved)
             }),
             Request::Claim { owner, cidr, options } => {
+                check_claim(&self.networks(), cidr).map_err(RequestError::bad)?;
                 self.ask_allocator(time, id, Timing::AfterSave, |allocator, out| {
                     allocator.claim(out, id, &owner, cidr, options)
                 })
@@ -126,6 +134,7 @@ impl Node {
             Request::Adopt(peer) => self.ask_allocator(time, id, Timing::AfterSave, |allocator, out| {
                 allocator.adopt(out, id, peer.as_deref())
             }),
+            Request::Network(request) => self.ask_networks(time, id, request).map(|()| When::Later),
             Request::Depart => self.depart(time),
             Request::RemovePeer { peer, force } => self.remove_peer(time, id, &peer, force),
             Request::Connect(targets) => Ok(self.queue_targets(id, TargetChange::Connect(targets))),

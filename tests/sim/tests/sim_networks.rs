@@ -1,0 +1,299 @@
+//! Simulation of named networks (control.md 11). The ledger fails any run in which an address is given twice.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use rand::RngExt as _;
+use weave_ipam::mode::InitMode;
+use weave_networks::Request;
+use weave_sim::{ClientRequest, Daemon, Launch, Settings, World, name};
+use weave_types::address::Cidr;
+use weave_types::network::{Holder, Network, NetworkSpec, State, halves};
+
+const RANGE: &str = "10.32.0.0/12";
+/// Range with only 16 slots, in which the hashes of names collide all the time.
+const SMALL_RANGE: &str = "10.32.0.0/19";
+
+struct Cluster(World<Daemon>);
+
+impl Cluster {
+    /// Starts a cluster whose first host owns all addresses at first.
+    fn new(seed: u64, peers: usize, range: &str) -> Self {
+        let range: Cidr = range.parse().unwrap();
+        let settings = Settings {
+            seed,
+            peers,
+            discovery: true,
+            conn_limit: 0,
+            same_short_id: false,
+        };
+        let mut world = World::with_daemons(settings, |_| Launch {
+            range,
+            init: InitMode::Seed(vec![name(0)]),
+            has_password: false,
+            has_fast_path: true,
+        });
+        for node in 0..peers {
+            world.nodes[node].default_subnet = halves(range).unwrap()[0];
+            world.launch(node, &[usize::from(node == 0)]);
+        }
+        world.run(15);
+        Self(world)
+    }
+
+    fn ask(&mut self, node: usize, request: Request) {
+        self.0.send_request(node, ClientRequest::Network(request));
+    }
+
+    fn create(&mut self, node: usize, name: &str, subnet: Option<&str>) {
+        let spec = NetworkSpec {
+            name: name.parse().unwrap(),
+            subnet: subnet.map(|subnet| subnet.parse().unwrap()),
+            internal: None,
+        };
+        self.ask(node, Request::Hold(spec, Holder::User));
+    }
+
+    fn remove(&mut self, node: usize, name: &str) {
+        self.ask(node, Request::Remove(name.parse().unwrap()));
+    }
+
+    /// Allocates an address on a network, for a container that is called like the network.
+    fn attach(&mut self, node: usize, name: &str) {
+        let subnet = self.0.nodes[node]
+            .node()
+            .networks()
+            .named(name)
+            .unwrap()
+            .network
+            .subnet;
+        self.0
+            .send_request(node, ClientRequest::AllocateIn(name.to_owned(), subnet));
+    }
+
+    fn detach(&mut self, node: usize, name: &str) {
+        self.0.send_request(node, ClientRequest::Release(name.to_owned()));
+    }
+
+    /// Waits for all answers, and returns the refusals among them.
+    fn refusals(&mut self) -> String {
+        self.0
+            .run_until("all answers", 20, |world| world.ledger.all_answered());
+        std::mem::take(&mut self.0.ledger.network_refusals).join("\n")
+    }
+
+    #[track_caller]
+    fn succeed(&mut self) {
+        assert_eq!(self.refusals(), "", "{}", self.0.replay);
+    }
+
+    /// Waits until all running hosts have the same table, and returns it.
+    fn agree(&mut self) -> Vec<(Network, State)> {
+        self.0.run(2);
+        let hosts = self.0.running_nodes();
+        self.0.run_until("one table", 1200, |world| {
+            world.converged()?;
+            let other = hosts
+                .iter()
+                .find(|node| table(world, **node) != table(world, hosts[0]));
+            other.map_or(Ok(()), |node| Err(format!("peer {node} differs")))
+        });
+        table(&self.0, hosts[0])
+    }
+
+    fn conflicts(&mut self) -> Vec<(String, State)> {
+        let conflicts = self
+            .agree()
+            .into_iter()
+            .filter(|(_, state)| *state != State::Active);
+        conflicts
+            .map(|(network, state)| (network.name.to_string(), state))
+            .collect()
+    }
+}
+
+fn table(world: &World<Daemon>, node: usize) -> Vec<(Network, State)> {
+    let networks = world.nodes[node].node().networks();
+    networks
+        .all()
+        .iter()
+        .map(|entry| (entry.network.clone(), entry.state))
+        .collect()
+}
+
+#[test]
+fn names_that_all_hosts_create_at_once_get_one_subnet_each() {
+    for seed in 0..40 {
+        let mut cluster = Cluster::new(seed, 3, SMALL_RANGE);
+        for node in 0..3 {
+            for number in 0..12 {
+                cluster.create(node, &format!("n{seed}-{}", (number + 4 * node) % 12), None);
+            }
+        }
+        cluster.succeed();
+        assert_eq!(cluster.conflicts(), [], "seed {seed}");
+        assert_eq!(cluster.agree().len(), 12);
+    }
+}
+
+#[test]
+fn the_last_host_uses_old_networks_and_creates_new_ones() {
+    for seed in 0..12 {
+        let mut cluster = Cluster::new(seed, 4, RANGE);
+        cluster.create(0, "old", None);
+        let before = cluster.agree();
+        let survivor = 1 + seed as usize % 3;
+        for node in 0..4 {
+            cluster.0.crash(node);
+        }
+        cluster.0.launch(survivor, &[0]);
+        assert_eq!(table(&cluster.0, survivor), before);
+        cluster.create(survivor, "new", None);
+        cluster.succeed();
+        cluster.attach(survivor, "old");
+        cluster.attach(survivor, "new");
+        cluster
+            .0
+            .send_request(survivor, ClientRequest::Allocate("default".to_owned()));
+        cluster.succeed();
+    }
+}
+
+#[test]
+fn a_name_from_both_sides_of_a_partition_is_one_network_once_its_containers_are_recreated() {
+    for seed in 0..10 {
+        let mut cluster = Cluster::new(seed, 4, RANGE);
+        cluster.0.partition(|node| node / 2);
+        for node in [0, 2] {
+            for name in ["both", &format!("only{node}")] {
+                cluster.create(node, name, None);
+                cluster.succeed();
+                cluster.attach(node, name);
+                cluster.succeed();
+            }
+        }
+        cluster.0.partition(|_| 0);
+        assert_eq!(cluster.conflicts(), [("both".to_owned(), State::Superseded)]);
+        cluster.detach(2, "both");
+        cluster.attach(2, "both");
+        cluster.succeed();
+        assert_eq!(cluster.conflicts(), []);
+    }
+}
+
+#[test]
+fn subnets_never_overlap_whatever_hosts_do_in_partitions() {
+    for seed in 0..20 {
+        let mut cluster = Cluster::new(seed, 4, "10.32.0.0/16");
+        for _ in 0..150 {
+            let world = &mut cluster.0;
+            let node = world.rng.random_range(0..4);
+            let name = format!("n{}", world.rng.random_range(0..20));
+            let sides: u8 = world.rng.random();
+            let pause = Duration::from_millis(world.rng.random_range(0..2000));
+            match world.rng.random_range(0..12) {
+                0 => world.partition(|node| usize::from(sides >> node & 1)),
+                1 => {
+                    world.crash(node);
+                    world.launch(node, &[(node + 1) % 4]);
+                }
+                2..4 => cluster.remove(node, &name),
+                4..6 => cluster.detach(node, &name),
+                _ if world.nodes[node].node().networks().named(&name).is_some() => {
+                    cluster.attach(node, &name)
+                }
+                _ => cluster.create(node, &name, None),
+            }
+            cluster.0.run_for(pause);
+        }
+        cluster.0.partition(|_| 0);
+        let conflicts = cluster.conflicts();
+        assert!(
+            conflicts.iter().all(|(_, state)| *state == State::Superseded),
+            "seed {seed}: {conflicts:?}"
+        );
+    }
+}
+
+#[test]
+fn subnets_return_to_the_pool() {
+    let mut cluster = Cluster::new(1, 3, SMALL_RANGE);
+    for number in 0..17 {
+        cluster.create(number % 2, &format!("n{number}"), None);
+        cluster.0.run(1);
+    }
+    assert!(cluster.refusals().contains("no free subnet"));
+    cluster.attach(1, "n0");
+    cluster.agree();
+    cluster.remove(2, "n0");
+    assert!(cluster.refusals().contains("host1 has containers"));
+    cluster.detach(1, "n0");
+    cluster.remove(2, "n0");
+    cluster.succeed();
+    cluster.create(2, "n16", None);
+    cluster.succeed();
+
+    cluster.0.crash(1);
+    assert_eq!(
+        cluster.agree().len(),
+        16,
+        "the networks of an unreachable host remain"
+    );
+    cluster.0.send_request(0, ClientRequest::Remove(1));
+    cluster.succeed();
+    assert_eq!(cluster.agree().len(), 8);
+}
+
+#[test]
+fn a_given_subnet_is_used_or_refused_with_the_reason() {
+    let mut cluster = Cluster::new(1, 3, RANGE);
+    cluster.create(1, "given", Some("10.47.1.0/24"));
+    cluster.0.send_request(
+        1,
+        ClientRequest::AllocateIn("cidr".to_owned(), "10.46.0.0/16".parse().unwrap()),
+    );
+    cluster.succeed();
+    assert_eq!(cluster.agree()[0].0.subnet.to_string(), "10.47.1.0/24");
+    cluster.0.crash(0);
+    for (name, subnet, reason) in [
+        (
+            "given",
+            "10.47.2.0/24",
+            "already exists with the subnet 10.47.1.0/24",
+        ),
+        ("other", "10.47.0.0/22", "overlaps 10.47.1.0/24"),
+        ("other", "10.46.1.0/24", "WEAVE_CIDR"),
+        ("other", "172.28.0.0/16", "outside 10.40.0.0/13"),
+        ("other", "10.47.8.1/24", "host bits"),
+        ("other", "10.47.8.0/24", "does not respond"),
+    ] {
+        cluster.create(2, name, Some(subnet));
+        let refusal = cluster.refusals();
+        assert!(refusal.contains(reason), "{subnet}: {refusal}");
+    }
+    cluster.0.send_request(
+        2,
+        ClientRequest::AllocateIn("wide".to_owned(), "10.47.0.0/16".parse().unwrap()),
+    );
+    assert!(cluster.refusals().contains("the network given"));
+}
+
+#[test]
+fn two_hundred_networks_have_addresses_on_every_host() {
+    let mut cluster = Cluster::new(1, 3, RANGE);
+    let names = Vec::from_iter((0..200).map(|number| format!("n{number}")));
+    for (number, name) in names.iter().enumerate() {
+        cluster.create(number % 3, name, None);
+    }
+    cluster.succeed();
+    cluster.0.run(10);
+    let subnets = BTreeSet::from_iter(cluster.agree().into_iter().map(|(network, _)| network.subnet));
+    assert_eq!(subnets.len(), 200);
+    cluster.0.partition(|node| node);
+    for name in &names {
+        for node in 0..3 {
+            cluster.attach(node, name);
+        }
+    }
+    cluster.succeed();
+}

@@ -1,0 +1,69 @@
+//! What named networks need from the allocator (control.md 11).
+
+use weave_mesh::channel::ChannelContext;
+use weave_types::address::{Cidr, Range};
+use weave_types::name::PeerName;
+use weave_types::network;
+
+use super::allocator::Allocator;
+use super::message::Unicast;
+use super::mode::InitMode;
+use super::ring::Ring;
+
+impl Allocator {
+    /// Starts the creation of the first ring, or the comparison of a saved one with the neighbours'. Has to be repeated
+    /// until [`Self::current_ring`] returns it.
+    pub fn prepare_ring(&mut self, out: &mut dyn ChannelContext) {
+        if self.current_ring().is_none() && self.is_synchronised(out) {
+            self.start_bootstrap(out);
+            self.retry_pending(out);
+            self.finish();
+        }
+    }
+
+    /// Returns the ring, if it exists and the neighbours' changes to it have arrived.
+    #[must_use]
+    pub fn current_ring(&self) -> Option<&Ring> {
+        (self.has_ring() && self.gossip.initial_sync.is_done()).then_some(&self.ring)
+    }
+
+    /// Returns the addresses that are recorded on this host, or that a claim waits for.
+    pub fn addresses_in_use(&self) -> impl Iterator<Item = Cidr> {
+        let claimed = self.pending.claims.iter().map(|claim| claim.cidr);
+        let lost = self.orphans.lost.values().map(|lost| lost.cidr);
+        self.owned
+            .addresses()
+            .map(|(_, cidr)| cidr)
+            .chain(claimed)
+            .chain(lost)
+    }
+
+    /// Returns whether this host can allocate an address in `range` without asking another.
+    #[must_use]
+    pub fn has_free(&self, range: Range) -> bool {
+        self.space.count_free(range) > 0
+    }
+
+    /// Asks a host for about half of its free space in `range`, ahead of need. An observer stays without space until it has
+    /// a container.
+    pub fn request_reserve(&mut self, out: &mut dyn ChannelContext, donor: PeerName, range: Range) {
+        let is_observer = self.config.mode == InitMode::Observer && !self.ring.owns(self.config.name);
+        let is_frozen = self.lifecycle.stopping || self.lifecycle.read_only;
+        if !is_observer && !is_frozen && !self.in_conflict(donor) {
+            // The caller asks again.
+            let _ = self.send(out, donor, &Unicast::SpaceRequest(range));
+        }
+    }
+
+    /// Sets the half of the allocation range that has named networks. Subnets that span both halves get no addresses there.
+    pub fn set_network_half(&mut self, half: Option<Cidr>) {
+        self.default_half = half.and_then(|half| network::pool(self.config.allocation_range, half));
+    }
+
+    /// Returns the part of a subnet from which its addresses are allocated.
+    pub(super) fn source_of(&self, subnet: Cidr) -> Cidr {
+        self.default_half
+            .filter(|half| subnet.prefix_len < half.prefix_len)
+            .unwrap_or(subnet)
+    }
+}

@@ -1,0 +1,108 @@
+//! Decides the proposals for subnets in this host's slots (control.md 11.3).
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use weave_mesh::channel::ChannelContext;
+use weave_types::Now;
+use weave_types::name::PeerName;
+use weave_types::network::{Entry, MAX_NETWORKS, Network, Networks};
+
+use crate::channel::Definition;
+use crate::registry::View;
+
+/// Time for which a grant stands in for the record of its host.
+const GRANT_TIME: Duration = Duration::from_secs(60);
+
+/// Answer to a proposal.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Verdict {
+    /// The name stands for this network: the proposed one, or an earlier one.
+    Use(Definition),
+    /// The subnet is not free.
+    Taken,
+    /// The rings of the two hosts differ, or the arbiter is not ready.
+    Retry,
+}
+
+/// Network that was granted to a host, and is in no record yet.
+struct Grant {
+    definition: Definition,
+    host: PeerName,
+    until: Now,
+}
+
+/// Recent grants of this host.
+#[derive(Default)]
+pub(crate) struct Arbiter {
+    grants: Vec<Grant>,
+}
+
+impl Arbiter {
+    /// Forgets the grants that have expired, or have reached the table.
+    pub(crate) fn expire(&mut self, now: Now, table: &Networks) {
+        let is_listed = |grant: &Grant| {
+            table
+                .all()
+                .iter()
+                .any(|entry| entry.network == grant.definition.network)
+        };
+        self.grants.retain(|grant| now < grant.until && !is_listed(grant));
+    }
+
+    pub(crate) fn decide(
+        &mut self,
+        out: &dyn ChannelContext,
+        view: &View<'_>,
+        host: PeerName,
+        network: &Network,
+    ) -> Verdict {
+        if let Some(entry) = view.table.named(network.name.as_str()) {
+            // The host has just removed its network, and its record is on the way.
+            if entry.users.iter().all(|user| user.peer == host) {
+                return Verdict::Retry;
+            }
+            return Verdict::Use(entry.into());
+        }
+        let has_name = |grant: &Grant| grant.definition.network.name == network.name;
+        self.grants
+            .retain(|grant| !(grant.host == host && has_name(grant)));
+        if let Some(grant) = self.grants.iter().find(|grant| has_name(grant)) {
+            return Verdict::Use(grant.definition.clone());
+        }
+        if view.arbiter(network.subnet) != Some(view.own) || self.grants.len() >= MAX_NETWORKS {
+            return Verdict::Retry;
+        }
+        let overlaps = |grant: &Grant| {
+            grant
+                .definition
+                .network
+                .subnet
+                .range()
+                .overlaps(network.subnet.range())
+        };
+        if view.taken.overlaps(network.subnet) || self.grants.iter().any(overlaps) {
+            return Verdict::Taken;
+        }
+        let definition = Definition {
+            created: out.unix_now(),
+            network: network.clone(),
+        };
+        self.grants.push(Grant {
+            definition: definition.clone(),
+            host,
+            until: out.now() + GRANT_TIME,
+        });
+        Verdict::Use(definition)
+    }
+}
+
+impl From<&Entry> for Definition {
+    fn from(entry: &Entry) -> Self {
+        Self {
+            created: entry.created,
+            network: entry.network.clone(),
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! Refusals, and the checks of a request against an existing network.
+
+use weave_types::address::Cidr;
+use weave_types::network::{Entry, MAX_NETWORKS, Network, NetworkName, NetworkSpec, Networks, State, halves};
+
+/// Reason why a request about a network is refused. Users see the text.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NetworkError {
+    /// The default subnet fills this allocation range.
+    #[error("the default network has all addresses of {range}, which leaves none for named networks; {advice}", range = .0, advice = pool_advice(*.0))]
+    NoPool(Cidr),
+    #[error(
+        "{subnet} is outside {pool}, the addresses for named networks; choose a subnet in there, or omit it"
+    )]
+    OutsidePool { subnet: Cidr, pool: Cidr },
+    #[error("{0} is not a subnet: clear its host bits, and use a prefix of at most 30 bits")]
+    InvalidSubnet(Cidr),
+    #[error("{subnet} overlaps {}, the subnet of the network {}; use that network, or another subnet", .network.subnet, .network.name)]
+    Overlap { subnet: Cidr, network: Network },
+    #[error("{0} is already in use, for example through WEAVE_CIDR; choose another subnet, or omit it")]
+    Occupied(Cidr),
+    #[error("the network {} already exists with the subnet {}; use that subnet, or another name", .0.name, .0.subnet)]
+    OtherSubnet(Network),
+    #[error("the network {} already exists, and is {}; create it the same way on all hosts, or use another name", .0.name, if .0.internal { "internal" } else { "not internal" })]
+    OtherKind(Network),
+    #[error("the network {} on this host is blocked, because an older network overlaps its subnet {}; 'weave doctor' lists what to recreate", .0.name, .0.subnet)]
+    Blocked(Network),
+    #[error(
+        "addresses of {0} belong to a host that does not respond; omit the subnet to get a free one, or see 'weave status ipam'"
+    )]
+    Unconfirmed(Cidr),
+    #[error(
+        "the reachable hosts have no free subnet in {0}; remove unused networks ('weave network ls'), or see 'weave status ipam'"
+    )]
+    Exhausted(Cidr),
+    #[error("the hosts have not agreed on their addresses yet; run 'weave doctor' to see why")]
+    NoRing,
+    #[error(
+        "there are too many networks, or requests for them (the limit is {MAX_NETWORKS}); remove unused ones"
+    )]
+    TooMany,
+    #[error("there is no network {0}; 'weave network ls' lists them")]
+    Unknown(NetworkName),
+    /// `users` says what each host has on the network.
+    #[error("the network {name} is in use: {}; remove those first", .users.join(", "))]
+    InUse { name: NetworkName, users: Vec<String> },
+    #[error("the network {name} remains until these hosts respond: {}; repeat the command then, or see 'weave rmpeer --help'", .hosts.join(", "))]
+    NotRemoved { name: NetworkName, hosts: Vec<String> },
+}
+
+fn pool_advice(range: Cidr) -> String {
+    match halves(range) {
+        Some([lower, _]) => format!("run 'weave options set --ipalloc-default-subnet {lower}' on every host"),
+        None => "they need an --ipalloc-range of at least 256 addresses".to_owned(),
+    }
+}
+
+/// Checks that an existing network has the properties that a client asks for.
+pub(crate) fn check_spec(spec: &NetworkSpec, network: &Network) -> Result<(), NetworkError> {
+    if spec.subnet.is_some_and(|subnet| subnet != network.subnet) {
+        return Err(NetworkError::OtherSubnet(network.clone()));
+    }
+    if spec.internal.is_some_and(|internal| internal != network.internal) {
+        return Err(NetworkError::OtherKind(network.clone()));
+    }
+    Ok(())
+}
+
+/// Checks that an address from `subnet` cannot put its owner on a network by accident. `range` is the allocation range.
+///
+/// # Errors
+/// If the subnet overlaps a blocked network, or contains a network and more.
+pub fn check_allocation(networks: &Networks, range: Cidr, subnet: Cidr) -> Result<(), NetworkError> {
+    // The allocator serves these from the half without networks.
+    if subnet.prefix_len <= range.prefix_len {
+        return Ok(());
+    }
+    let overlaps = |entry: &&Entry| entry.network.subnet.range().overlaps(subnet.range());
+    networks
+        .in_force()
+        .find(overlaps)
+        .map_or(Ok(()), |entry| check_member(entry, subnet))
+}
+
+/// Same as [`check_allocation`], for a given address.
+///
+/// # Errors
+/// If the address is on a blocked network, or its prefix is shorter than that of its network.
+pub fn check_claim(networks: &Networks, cidr: Cidr) -> Result<(), NetworkError> {
+    networks
+        .at(cidr.ip())
+        .map_or(Ok(()), |entry| check_member(entry, cidr))
+}
+
+fn check_member(entry: &Entry, subnet: Cidr) -> Result<(), NetworkError> {
+    let network = entry.network.clone();
+    if entry.state == State::Blocked {
+        return Err(NetworkError::Blocked(network));
+    }
+    if subnet.prefix_len < network.subnet.prefix_len {
+        return Err(NetworkError::Overlap { subnet, network });
+    }
+    Ok(())
+}

@@ -1,0 +1,152 @@
+//! The networks that this host uses, and why.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use weave_types::Now;
+use weave_types::address::Cidr;
+use weave_types::network::{Holder, MAX_NETWORKS, Network, NetworkName, NetworkSpec, Networks, State};
+
+use crate::channel::{Definition, Use};
+use crate::error::{NetworkError, check_spec};
+
+/// Time for which a client can keep a network before it has an address in it.
+const LEASE: Duration = Duration::from_secs(60);
+/// The same if the host already has addresses there, and so gets another one at once.
+const SHORT_LEASE: Duration = Duration::from_secs(1);
+
+/// Uses of this host. Their subnets are disjoint.
+pub(crate) struct Holds {
+    uses: BTreeMap<Network, Use>,
+    /// Time until which a network keeps [`Holder::Addresses`] without an address.
+    leases: BTreeMap<Network, Now>,
+}
+
+impl Holds {
+    pub(crate) fn new(uses: &[Use]) -> Self {
+        let by_network = |used: &Use| (used.definition.network.clone(), used.clone());
+        Self {
+            uses: uses.iter().map(by_network).collect(),
+            leases: BTreeMap::new(),
+        }
+    }
+
+    pub(crate) fn uses(&self) -> Vec<Use> {
+        self.uses.values().cloned().collect()
+    }
+
+    /// Returns the end of the first lease.
+    pub(crate) fn next_deadline(&self) -> Option<Now> {
+        self.leases.values().min().copied()
+    }
+
+    /// Returns the network that a Docker network already has. It cannot change its subnet, even if that is superseded.
+    pub(crate) fn pinned(&self, spec: &NetworkSpec, holder: &Holder) -> Option<Definition> {
+        let is_fixed = matches!(holder, Holder::Docker(_)) || spec.subnet.is_some();
+        let is_it = |used: &&Use| {
+            let network = &used.definition.network;
+            is_fixed
+                && network.name == spec.name
+                && used.holders.contains(holder)
+                && check_spec(spec, network).is_ok()
+        };
+        self.uses.values().find(is_it).map(|used| used.definition.clone())
+    }
+
+    /// Adds a client's holder to a network, and takes it from other networks with that name.
+    pub(crate) fn hold(
+        &mut self,
+        now: Now,
+        definition: Definition,
+        holder: &Holder,
+    ) -> Result<(), NetworkError> {
+        let network = definition.network.clone();
+        self.add(definition, holder.clone())?;
+        if *holder == Holder::Addresses {
+            self.leases.insert(network, now + LEASE);
+        } else {
+            self.release(holder, |other| other.name == network.name && *other != network);
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, definition: Definition, holder: Holder) -> Result<(), NetworkError> {
+        if let Some(used) = self.uses.get_mut(&definition.network) {
+            used.holders.insert(holder);
+            return Ok(());
+        }
+        let range = definition.network.subnet.range();
+        if let Some(own) = self.uses.keys().find(|own| own.subnet.range().overlaps(range)) {
+            return Err(NetworkError::Blocked(own.clone()));
+        }
+        if self.uses.len() >= MAX_NETWORKS {
+            return Err(NetworkError::TooMany);
+        }
+        let holders = BTreeSet::from([holder]);
+        self.uses
+            .insert(definition.network.clone(), Use { definition, holders });
+        Ok(())
+    }
+
+    /// Takes a holder from the selected networks.
+    pub(crate) fn release(&mut self, holder: &Holder, is_selected: impl Fn(&Network) -> bool) {
+        for (network, used) in &mut self.uses {
+            if is_selected(network) {
+                used.holders.remove(holder);
+            }
+        }
+        self.uses.retain(|_, used| !used.holders.is_empty());
+    }
+
+    /// Carries out `weave network rm` on this host.
+    pub(crate) fn remove(&mut self, name: &NetworkName) {
+        self.release(&Holder::User, |network| network.name == *name);
+    }
+
+    /// Holds exactly the networks in which this host has addresses, and those with a lease. Returns the other addresses.
+    pub(crate) fn follow_addresses(
+        &mut self,
+        now: Now,
+        table: &Networks,
+        addresses: impl Iterator<Item = Cidr>,
+    ) -> Vec<Cidr> {
+        let mut inhabited = BTreeMap::new();
+        let mut others = Vec::new();
+        for cidr in addresses {
+            match table.at(cidr.ip()) {
+                Some(entry) => drop(inhabited.insert(&entry.network, entry)),
+                None => others.push(cidr),
+            }
+        }
+        for (network, entry) in &inhabited {
+            if let Some(until) = self.leases.get_mut(*network) {
+                *until = (now + SHORT_LEASE).min(*until);
+            }
+            // The table has room for the network, and no other one of this host overlaps it.
+            let _ = self.add(Definition::from(*entry), Holder::Addresses);
+        }
+        self.leases.retain(|_, until| now < *until);
+        let leased = BTreeSet::from_iter(self.leases.keys().cloned());
+        self.release(&Holder::Addresses, |network| {
+            !inhabited.contains_key(network) && !leased.contains(network)
+        });
+        others
+    }
+
+    /// Moves [`Holder::User`] from superseded networks to the older ones, so that the former end with their containers.
+    pub(crate) fn follow_winners(&mut self, now: Now, table: &Networks) {
+        for entry in table.all() {
+            if entry.state != State::Active
+                && self
+                    .uses
+                    .get(&entry.network)
+                    .is_some_and(|used| used.holders.contains(&Holder::User))
+                && let Some(winner) = table.named(entry.network.name.as_str())
+            {
+                self.remove(&entry.network.name);
+                // If the two overlap, the other hosts keep the name.
+                let _ = self.hold(now, winner.into(), &Holder::User);
+            }
+        }
+    }
+}

@@ -1,0 +1,31 @@
+//! Named networks: gives each name one subnet on all hosts, without a central store (control.md 11). Performs no I/O.
+//!
+//! # Design
+//!
+//! **A network exists while a host uses it.** Each host gossips one record with the networks that it uses (`channel.rs`),
+//! and all hosts derive the same table from the records (`table.rs`). Nothing is ever deleted by a message.
+//!
+//! **The address ring decides.** A name's hash selects a slot of the pool (`pool.rs`), and the host that owns the slot's
+//! first address is its *arbiter* (`arbiter.rs`). Hosts that create one name at the same time therefore ask the same
+//! arbiter. Slots of unreachable hosts are skipped, so the sides of a partition choose different ones. Addresses come
+//! from the ring as always, and so are never used twice.
+//!
+//! **No host is needed.** Each host keeps a few slots, and some addresses of the networks, in reserve (`reserve.rs`).
+//!
+//! **The older network wins** if two meet after a partition. Containers are never renumbered: the table marks the
+//! younger network until they have been recreated.
+
+mod arbiter;
+mod channel;
+mod error;
+mod holds;
+mod pool;
+mod registry;
+mod requests;
+mod reserve;
+mod table;
+
+pub use channel::{CHANNEL, Record};
+pub use error::{NetworkError, check_allocation, check_claim};
+pub use registry::{Config, Registry};
+pub use requests::{Answer, Request};

@@ -1,0 +1,103 @@
+//! The pool, divided into equal *slots*: the subnets that networks get unless the user gives one.
+
+use std::collections::BTreeMap;
+
+use weave_mesh::reconcile::{hash, mix};
+use weave_types::address::{Address, Cidr};
+use weave_types::network::NetworkName;
+
+/// Returns whether `subnet` has no host bits, has usable addresses, and lies within `outer`.
+pub(crate) fn is_subnet_of(subnet: Cidr, outer: Cidr) -> bool {
+    subnet == subnet.network()
+        && (outer.prefix_len..=30).contains(&subnet.prefix_len)
+        && outer.range().contains(subnet.addr)
+}
+
+/// Addresses for named networks.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Pool(pub(crate) Cidr);
+
+impl Pool {
+    /// Returns the prefix length of a slot. A pool has 512 slots, or as few as 8 to keep them from getting smaller than a /24.
+    pub(crate) fn slot_len(self) -> u8 {
+        24.clamp(self.0.prefix_len + 3, self.0.prefix_len + 9)
+    }
+
+    /// Returns the slot in which an address lies.
+    pub(crate) fn slot_at(self, addr: Address) -> Cidr {
+        let prefix_len = self.slot_len();
+        Cidr { addr, prefix_len }.network()
+    }
+
+    /// Returns the parts of the pool with this prefix length, ascending.
+    pub(crate) fn parts(self, prefix_len: u8) -> impl Iterator<Item = Cidr> {
+        let all = self.0.range();
+        let starts = (all.start..all.end).step_by(1 << (32 - prefix_len));
+        starts.map(move |addr| Cidr { addr, prefix_len })
+    }
+
+    /// Returns all slots, in the order in which every host tries them for this name.
+    pub(crate) fn slots_for(self, name: &NetworkName) -> Vec<Cidr> {
+        let seed = hash(name.as_str().as_bytes());
+        let mut slots = Vec::from_iter(self.parts(self.slot_len()));
+        slots.sort_by_cached_key(|slot| mix(seed ^ u64::from(slot.addr)));
+        slots
+    }
+}
+
+/// Union of subnets, as the end of each outermost one by its start.
+#[derive(Debug, Default)]
+pub(crate) struct Subnets(BTreeMap<Address, Address>);
+
+impl Subnets {
+    pub(crate) fn overlaps(&self, subnet: Cidr) -> bool {
+        let range = subnet.range();
+        let last = self.0.range(..range.end).next_back();
+        last.is_some_and(|(_, end)| *end > range.start)
+    }
+
+    /// Adds a subnet that overlaps none of the others.
+    pub(crate) fn insert(&mut self, subnet: Cidr) {
+        let range = subnet.range();
+        self.0.insert(range.start, range.end);
+    }
+}
+
+impl FromIterator<Cidr> for Subnets {
+    fn from_iter<I: IntoIterator<Item = Cidr>>(subnets: I) -> Self {
+        // Two subnets overlap only if one contains the other, so the larger ones go first.
+        let mut sorted = Vec::from_iter(subnets);
+        sorted.sort_by_key(|subnet| subnet.prefix_len);
+        let mut union = Self::default();
+        for subnet in sorted {
+            if !union.overlaps(subnet) {
+                union.insert(subnet);
+            }
+        }
+        union
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_pools_have_fewer_slots() {
+        for (pool, count, prefix_len) in [
+            ("10.40.0.0/13", 512, 22),
+            ("10.0.128.0/17", 128, 24),
+            ("10.0.0.128/25", 8, 28),
+        ] {
+            let slots = Pool(pool.parse().unwrap()).slots_for(&"shop".parse().unwrap());
+            assert_eq!((slots.len(), slots[0].prefix_len), (count, prefix_len), "{pool}");
+        }
+    }
+
+    #[test]
+    fn a_nested_subnet_does_not_hide_the_outer_one() {
+        let subnets = Subnets::from_iter(["10.40.1.0/24", "10.40.0.0/16"].map(|text| text.parse().unwrap()));
+        assert!(subnets.overlaps("10.40.8.0/22".parse().unwrap()));
+        assert!(!subnets.overlaps("10.41.0.0/22".parse().unwrap()));
+    }
+}

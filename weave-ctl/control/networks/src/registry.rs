@@ -1,0 +1,349 @@
+//! Composition of the parts, and their interface to the node.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use weave_ipam::allocator::Allocator;
+use weave_ipam::operations::RequestId;
+use weave_ipam::ring::Ring;
+use weave_mesh::channel::{Channel, ChannelContext};
+use weave_types::Now;
+use weave_types::address::Cidr;
+use weave_types::ipv6_range::Ipv6Range;
+use weave_types::name::PeerName;
+use weave_types::network::{self, Holder, MAX_NETWORKS, Networks, State};
+
+use crate::arbiter::Arbiter;
+use crate::channel::{Message, Record, Records};
+use crate::holds::Holds;
+use crate::pool::{Pool, Subnets, is_subnet_of};
+use crate::requests::{Answer, RETRY_INTERVAL, Request, Requests};
+use crate::reserve::Reserve;
+use crate::{NetworkError, table};
+
+/// Time after a change of the topology in which no network is created, because its record may be on the way.
+const SETTLE_TIME: Duration = Duration::from_millis(500);
+
+/// Settings of a [`Registry`].
+#[derive(Clone, Debug)]
+pub struct Config {
+    pub name: PeerName,
+    pub nickname: String,
+    /// Allocation range.
+    pub range: Cidr,
+    pub default_subnet: Cidr,
+    pub ipv6: Option<Ipv6Range>,
+}
+
+impl Config {
+    fn pool(&self) -> Option<Cidr> {
+        network::pool(self.range, self.default_subnet)
+    }
+
+    /// Returns the addresses that networks may have. A host without a pool still keeps the others' networks apart.
+    fn bounds(&self) -> Option<Cidr> {
+        let upper_half = || network::halves(self.range).map(|[_, upper]| upper);
+        self.pool().or_else(upper_half)
+    }
+}
+
+/// What the parts may read while they decide.
+pub(crate) struct View<'a> {
+    pub(crate) own: PeerName,
+    pub(crate) range: Cidr,
+    pub(crate) pool: Option<Pool>,
+    pub(crate) table: Arc<Networks>,
+    /// Subnets that new networks must avoid.
+    pub(crate) taken: Arc<Subnets>,
+    /// `None` until the ring exists and is up to date.
+    pub(crate) ring: Option<&'a Ring>,
+    /// Whether the records of new neighbours have had time to arrive.
+    pub(crate) is_settled: bool,
+}
+
+impl View<'_> {
+    /// Returns the host that decides about a subnet of the pool.
+    pub(crate) fn arbiter(&self, subnet: Cidr) -> Option<PeerName> {
+        let pool = self.pool.filter(|pool| is_subnet_of(subnet, pool.0))?;
+        self.ring?.owner(pool.slot_at(subnet.addr).addr)
+    }
+
+    /// Returns the arbiter of a subnet and the owners of its addresses, possibly more than once.
+    pub(crate) fn owners(&self, subnet: Cidr) -> impl Iterator<Item = PeerName> {
+        let parts = self
+            .ring
+            .into_iter()
+            .flat_map(move |ring| ring.within(subnet.range()));
+        parts.map(|(_, entry)| entry.peer).chain(self.arbiter(subnet))
+    }
+}
+
+/// Named networks of one host. Events only leave notes; [`Self::poll`] does the work once for all of them.
+pub struct Registry {
+    config: Config,
+    records: Records,
+    holds: Holds,
+    requests: Requests,
+    arbiter: Arbiter,
+    reserve: Reserve,
+    table: Arc<Networks>,
+    taken: Arc<Subnets>,
+    /// Whether [`Self::take_table`] has yet to return the table.
+    is_table_new: bool,
+    unsaved: BTreeSet<PeerName>,
+    settled_at: Now,
+    poll_at: Option<Now>,
+}
+
+impl Registry {
+    /// Creates the registry from the records that [`Self::take_unsaved`] has returned.
+    #[must_use]
+    pub fn new(now: Now, config: Config, saved: Vec<Record>) -> Self {
+        let records = Records::new(config.name, config.nickname.clone(), saved);
+        let mut registry = Self {
+            holds: Holds::new(&records.own().uses),
+            records,
+            config,
+            requests: Requests::default(),
+            arbiter: Arbiter::default(),
+            reserve: Reserve::default(),
+            table: Arc::default(),
+            taken: Arc::default(),
+            is_table_new: true,
+            unsaved: BTreeSet::new(),
+            settled_at: now,
+            poll_at: Some(now),
+        };
+        registry.rebuild_table();
+        registry
+    }
+
+    /// Returns the gossip channel.
+    pub fn channel(&mut self) -> &mut dyn Channel {
+        &mut self.records
+    }
+
+    /// Returns the networks of the cluster.
+    #[must_use]
+    pub fn table(&self) -> &Arc<Networks> {
+        &self.table
+    }
+
+    /// Returns the table at the first call, and whenever it has changed.
+    pub fn take_table(&mut self) -> Option<Arc<Networks>> {
+        std::mem::take(&mut self.is_table_new).then(|| Arc::clone(&self.table))
+    }
+
+    /// Returns the half of the allocation range that has networks; `None` while there are none.
+    #[must_use]
+    pub fn used_half(&self) -> Option<Cidr> {
+        self.table.all().first().and(self.config.bounds())
+    }
+
+    /// Returns the records to save, with `None` for those to remove.
+    pub fn take_unsaved(&mut self) -> Vec<(PeerName, Option<Record>)> {
+        let hosts = std::mem::take(&mut self.unsaved).into_iter();
+        hosts
+            .map(|peer| (peer, self.records.get(peer).cloned()))
+            .collect()
+    }
+
+    /// Starts a request, whose result [`Self::take_answers`] returns.
+    ///
+    /// # Errors
+    /// If a network that is to be removed does not exist.
+    pub fn request(&mut self, now: Now, id: RequestId, request: Request) -> Result<(), NetworkError> {
+        if let Request::Remove(name) = &request
+            && self.table.all().iter().all(|entry| entry.network.name != *name)
+        {
+            return Err(NetworkError::Unknown(name.clone()));
+        }
+        self.requests.add(now, id, request);
+        self.poll_at = Some(now);
+        Ok(())
+    }
+
+    /// Forgets a request whose client has gone.
+    pub fn cancel(&mut self, id: RequestId) {
+        self.requests.cancel(id);
+    }
+
+    /// Returns whether a request waits, for which the address ring has to be created.
+    #[must_use]
+    pub fn has_requests(&self) -> bool {
+        !self.requests.is_empty()
+    }
+
+    /// Gives up the requests that wait, and returns them.
+    pub fn take_waiting(&mut self) -> Vec<RequestId> {
+        self.requests.take_waiting()
+    }
+
+    /// Returns the results since the last call. The table already has their effects.
+    pub fn take_answers(&mut self) -> Vec<(RequestId, Answer)> {
+        self.requests.take_answers()
+    }
+
+    /// Notes a change of the ring, or of this host's addresses. Many changes in a row share one poll.
+    pub fn addresses_changed(&mut self, now: Now) {
+        let soon = now + Duration::from_millis(20);
+        self.poll_at = Some(self.poll_at.map_or(soon, |at| at.min(soon)));
+    }
+
+    /// Notes a change of the routes.
+    pub fn topology_changed(&mut self, now: Now) {
+        self.settled_at = now + SETTLE_TIME;
+        self.requests.forget_silent();
+        self.addresses_changed(now);
+    }
+
+    /// Runs the periodic tasks. Must be called every few seconds.
+    pub fn tick(&mut self, out: &mut dyn ChannelContext) {
+        self.records.tick(out);
+        self.poll_at = Some(out.now());
+    }
+
+    /// Returns the time at which [`Self::poll`] is due. It may have passed.
+    #[must_use]
+    pub fn next_deadline(&self) -> Option<Now> {
+        if self.records.has_news() {
+            return Some(Now::ZERO);
+        }
+        self.poll_at
+    }
+
+    /// Brings this host's record and the table up to date, and serves requests and proposals. Returns the space to ask
+    /// for, each as the donor and a subnet.
+    pub fn poll(&mut self, out: &mut dyn ChannelContext, allocator: &Allocator) -> Vec<(PeerName, Cidr)> {
+        let now = out.now();
+        self.records.set_owners(out, allocator.ring().owners());
+        self.recover(now, allocator);
+        // Messages of this host to itself are handled in the next round.
+        loop {
+            self.update_table(now);
+            self.publish(out, allocator);
+            self.update_table(now);
+            self.serve(out, allocator);
+            self.publish(out, allocator);
+            if !self.records.has_news() {
+                break;
+            }
+        }
+        let retry_at = self.has_requests().then_some(now + RETRY_INTERVAL);
+        self.poll_at = retry_at.into_iter().chain(self.holds.next_deadline()).min();
+        let view = self.view(now, allocator);
+        self.reserve.plan(out, &view, allocator)
+    }
+
+    fn view<'a>(&self, now: Now, allocator: &'a Allocator) -> View<'a> {
+        View {
+            own: self.config.name,
+            range: self.config.range,
+            pool: self.config.pool().map(Pool),
+            table: Arc::clone(&self.table),
+            taken: Arc::clone(&self.taken),
+            ring: allocator.current_ring(),
+            is_settled: self.settled_at <= now,
+        }
+    }
+
+    /// Takes back the networks of containers that have outlived this host's data.
+    fn recover(&mut self, now: Now, allocator: &Allocator) {
+        for used in self.records.take_recovered().into_iter().take(MAX_NETWORKS) {
+            let subnet = used.definition.network.subnet;
+            let is_valid = self
+                .config
+                .bounds()
+                .is_some_and(|bounds| is_subnet_of(subnet, bounds));
+            if is_valid && allocator.addresses_in_use().any(|cidr| cidr.network() == subnet) {
+                // A network that this host knows itself takes precedence.
+                let _ = self.holds.hold(now, used.definition, &Holder::Addresses);
+            }
+        }
+    }
+
+    fn serve(&mut self, out: &mut dyn ChannelContext, allocator: &Allocator) {
+        let view = self.view(out.now(), allocator);
+        for (from, message) in self.records.take_messages() {
+            match message {
+                Message::Propose(network) => {
+                    let verdict = self.arbiter.decide(out, &view, from, &network);
+                    self.records.send(out, from, Message::Decide(network, verdict));
+                }
+                Message::Decide(network, verdict) => {
+                    self.requests.on_verdict(out.now(), from, &network, &verdict)
+                }
+                Message::Remove(name) => self.holds.remove(&name),
+            }
+        }
+        for (to, message) in self.requests.advance(out, &view, &mut self.holds) {
+            self.records.send(out, to, message);
+        }
+    }
+
+    /// Makes this host's record match its holders and addresses.
+    fn publish(&mut self, out: &mut dyn ChannelContext, allocator: &Allocator) {
+        let now = out.now();
+        self.holds.follow_winners(now, &self.table);
+        let others = self
+            .holds
+            .follow_addresses(now, &self.table, allocator.addresses_in_use());
+        let mut occupied = BTreeSet::new();
+        // Clusters without networks gossip nothing.
+        if let Some(pool) = self.config.pool().or(self.used_half()) {
+            for cidr in others.into_iter().filter(|cidr| pool.range().contains(cidr.addr)) {
+                // A container from before the default subnet was made smaller has the whole range as its subnet.
+                let spans_pool = cidr.prefix_len < pool.prefix_len;
+                occupied.insert(if spans_pool {
+                    Pool(pool).slot_at(cidr.addr)
+                } else {
+                    cidr.network()
+                });
+            }
+        }
+        self.records.set_own(out, self.holds.uses(), occupied);
+    }
+
+    fn update_table(&mut self, now: Now) {
+        let changed = self.records.take_changed();
+        if !changed.is_empty() {
+            self.unsaved.extend(changed);
+            self.rebuild_table();
+        }
+        self.arbiter.expire(now, &self.table);
+    }
+
+    fn rebuild_table(&mut self) {
+        let entries = table::entries(self.records.all(), self.config.bounds(), self.config.name);
+        let subnets = entries.iter().map(|entry| entry.network.subnet);
+        let occupied = self.records.all().flat_map(|record| &record.occupied);
+        self.taken = Arc::new(subnets.chain(occupied.copied()).collect());
+        let table = Networks::new(self.config.pool(), self.config.ipv6, entries);
+        if table != *self.table {
+            log_new_conflicts(&self.table, &table);
+            self.table = Arc::new(table);
+            self.is_table_new = true;
+        }
+    }
+}
+
+fn log_new_conflicts(old: &Networks, new: &Networks) {
+    for entry in new
+        .all()
+        .iter()
+        .filter(|entry| entry.state != State::Active && !entry.local.is_empty())
+    {
+        if !old
+            .all()
+            .iter()
+            .any(|known| known.network == entry.network && known.state == entry.state)
+        {
+            tracing::warn!(
+                network = %entry.network.name,
+                subnet = %entry.network.subnet,
+                "a network conflicts with an older one; 'weave doctor' lists the containers to recreate"
+            );
+        }
+    }
+}

@@ -1,0 +1,349 @@
+//! Requests of this host's clients that may have to wait for other hosts (control.md 11.3, 11.5).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use weave_ipam::operations::RequestId;
+use weave_mesh::channel::ChannelContext;
+use weave_types::Now;
+use weave_types::address::Cidr;
+use weave_types::name::PeerName;
+use weave_types::network::{Holder, MAX_NETWORKS, Network, NetworkName, NetworkSpec, User};
+
+use crate::arbiter::Verdict;
+use crate::channel::{Definition, Message};
+use crate::error::{NetworkError, check_spec};
+use crate::holds::Holds;
+use crate::pool::{Pool, is_subnet_of};
+use crate::registry::View;
+
+/// Interval at which a request repeats its message.
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// Time after which an arbiter that has not decided is passed over. It may have crashed, or run Weave Net.
+const ARBITER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time for which later requests pass over that arbiter too.
+const SILENT_TIME: Duration = Duration::from_secs(60);
+/// Time limit of a creation.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time limit of a removal. A network that seems to be in use also waits, as its last container may just have ended.
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Request about a network.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Request {
+    /// Finds or creates a network, and adds the holder.
+    Hold(NetworkSpec, Holder),
+    /// Takes a holder from all networks of this host.
+    Release(Holder),
+    /// Ends a network on all hosts, unless it is in use.
+    Remove(NetworkName),
+}
+
+/// Result of a [`Request`], with the network for [`Request::Hold`].
+pub type Answer = Result<Option<Network>, NetworkError>;
+
+/// Next step of a request.
+enum Step {
+    Wait,
+    Send(Vec<(PeerName, Message)>),
+    Done(Option<Network>),
+}
+
+/// Request without an answer.
+struct Pending {
+    request: Request,
+    since: Now,
+    /// Earliest time of the next message.
+    send_at: Now,
+    search: Search,
+}
+
+/// Progress in finding a subnet.
+#[derive(Default)]
+struct Search {
+    proposal: Option<Proposal>,
+    /// Subnets that their arbiters have refused.
+    refused: BTreeSet<Cidr>,
+    /// Whether an arbiter has timed out. This host's slots then come first, so that the request ends soon.
+    prefers_own: bool,
+    granted: Option<Definition>,
+}
+
+/// Network that waits for a verdict.
+struct Proposal {
+    network: Network,
+    arbiter: PeerName,
+    since: Now,
+}
+
+/// Requests of this host.
+#[derive(Default)]
+pub(crate) struct Requests {
+    pending: BTreeMap<RequestId, Pending>,
+    /// Arbiters that have timed out, each with the time until which it is passed over.
+    silent: BTreeMap<PeerName, Now>,
+    answers: Vec<(RequestId, Answer)>,
+}
+
+impl Requests {
+    pub(crate) fn add(&mut self, now: Now, id: RequestId, request: Request) {
+        if self.pending.len() >= MAX_NETWORKS {
+            return self.answers.push((id, Err(NetworkError::TooMany)));
+        }
+        let pending = Pending {
+            request,
+            since: now,
+            send_at: now,
+            search: Search::default(),
+        };
+        self.pending.insert(id, pending);
+    }
+
+    pub(crate) fn cancel(&mut self, id: RequestId) {
+        self.pending.remove(&id);
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.pending.is_empty()
+    }
+
+    pub(crate) fn take_waiting(&mut self) -> Vec<RequestId> {
+        std::mem::take(&mut self.pending).into_keys().collect()
+    }
+
+    pub(crate) fn take_answers(&mut self) -> Vec<(RequestId, Answer)> {
+        std::mem::take(&mut self.answers)
+    }
+
+    /// Gives all arbiters another chance.
+    pub(crate) fn forget_silent(&mut self) {
+        self.silent.clear();
+    }
+
+    pub(crate) fn on_verdict(&mut self, now: Now, from: PeerName, proposed: &Network, verdict: &Verdict) {
+        for Pending { search, send_at, .. } in self.pending.values_mut() {
+            let is_answered = |open: &Proposal| open.arbiter == from && open.network == *proposed;
+            if !search.proposal.as_ref().is_some_and(is_answered) {
+                continue;
+            }
+            match verdict {
+                Verdict::Use(definition) if definition.network.name == proposed.name => {
+                    search.granted = Some(definition.clone());
+                }
+                Verdict::Taken => {
+                    search.refused.insert(proposed.subnet);
+                    search.proposal = None;
+                    *send_at = now;
+                }
+                Verdict::Use(_) | Verdict::Retry => {}
+            }
+        }
+    }
+
+    /// Takes each request one step further, and returns the messages to send.
+    pub(crate) fn advance(
+        &mut self,
+        out: &dyn ChannelContext,
+        view: &View<'_>,
+        holds: &mut Holds,
+    ) -> Vec<(PeerName, Message)> {
+        let now = out.now();
+        self.silent.retain(|_, until| now < *until);
+        let mut messages = Vec::new();
+        for (id, mut pending) in std::mem::take(&mut self.pending) {
+            if let Some(arbiter) = pending.search.take_overdue(now) {
+                self.silent.insert(arbiter, now + SILENT_TIME);
+            }
+            let responds = |peer| peer == view.own || out.is_known(peer) && !self.silent.contains_key(&peer);
+            match pending.step(now, view, &responds, holds) {
+                Err(error) => self.answers.push((id, Err(error))),
+                Ok(Step::Done(network)) => self.answers.push((id, Ok(network))),
+                Ok(Step::Send(new)) => {
+                    messages.extend(new);
+                    pending.send_at = now + RETRY_INTERVAL;
+                    self.pending.insert(id, pending);
+                }
+                Ok(Step::Wait) => drop(self.pending.insert(id, pending)),
+            }
+        }
+        messages
+    }
+}
+
+/// Tells whether a host can be expected to answer.
+type Responds<'a> = &'a dyn Fn(PeerName) -> bool;
+
+impl Pending {
+    fn step(
+        &mut self,
+        now: Now,
+        view: &View<'_>,
+        responds: Responds<'_>,
+        holds: &mut Holds,
+    ) -> Result<Step, NetworkError> {
+        match self.request.clone() {
+            Request::Release(holder) => {
+                holds.release(&holder, |_| true);
+                Ok(Step::Done(None))
+            }
+            Request::Remove(name) => self.remove(now, view, name),
+            Request::Hold(spec, holder) => {
+                let Some(definition) = holds
+                    .pinned(&spec, &holder)
+                    .or_else(|| self.find(view, &spec.name))
+                else {
+                    return self.create(now, view, responds, &spec);
+                };
+                let network = definition.network.clone();
+                check_spec(&spec, &network)?;
+                holds.hold(now, definition, &holder)?;
+                Ok(Step::Done(Some(network)))
+            }
+        }
+    }
+
+    /// Returns the network that a name stands for, from the table or from an arbiter.
+    fn find(&self, view: &View<'_>, name: &NetworkName) -> Option<Definition> {
+        let Pool(pool) = view.pool?;
+        if let Some(entry) = view.table.named(name.as_str()) {
+            return Some(entry.into());
+        }
+        let granted = self.search.granted.clone();
+        granted.filter(|granted| is_subnet_of(granted.network.subnet, pool))
+    }
+
+    fn create(
+        &mut self,
+        now: Now,
+        view: &View<'_>,
+        responds: Responds<'_>,
+        spec: &NetworkSpec,
+    ) -> Result<Step, NetworkError> {
+        let pool = view.pool.ok_or(NetworkError::NoPool(view.range))?;
+        if let Some(subnet) = spec.subnet {
+            check_given(view, pool, subnet)?;
+        }
+        if view.table.all().len() >= MAX_NETWORKS {
+            return Err(NetworkError::TooMany);
+        }
+        if now >= self.since + CREATE_TIMEOUT {
+            return Err(view
+                .ring
+                .map_or(NetworkError::NoRing, |_| NetworkError::Exhausted(pool.0)));
+        }
+        let awaits_records = !view.is_settled && now < self.since + ARBITER_TIMEOUT;
+        if view.ring.is_none() || awaits_records || now < self.send_at {
+            return Ok(Step::Wait);
+        }
+        let subnet = match spec.subnet {
+            Some(subnet) if self.search.refused.contains(&subnet) => {
+                return Err(NetworkError::Occupied(subnet));
+            }
+            Some(subnet) if view.owners(subnet).all(responds) => subnet,
+            Some(subnet) => return Err(NetworkError::Unconfirmed(subnet)),
+            None => self.search.choose(view, pool, responds, &spec.name)?,
+        };
+        let arbiter = view.arbiter(subnet).ok_or(NetworkError::NoRing)?;
+        let network = Network {
+            name: spec.name.clone(),
+            subnet,
+            internal: spec.internal.unwrap_or_default(),
+        };
+        let earlier = self
+            .search
+            .proposal
+            .take()
+            .filter(|earlier| earlier.arbiter == arbiter);
+        self.search.proposal = Some(Proposal {
+            network: network.clone(),
+            arbiter,
+            since: earlier.map_or(now, |earlier| earlier.since),
+        });
+        Ok(Step::Send(vec![(arbiter, Message::Propose(network))]))
+    }
+
+    fn remove(&self, now: Now, view: &View<'_>, name: NetworkName) -> Result<Step, NetworkError> {
+        let entries = view.table.all().iter().filter(|entry| entry.network.name == name);
+        let hosts = Vec::from_iter(entries.flat_map(|entry| &entry.users));
+        let users = Vec::from_iter(hosts.iter().copied().filter_map(describe_use));
+        let is_overdue = now >= self.since + REMOVE_TIMEOUT;
+        if hosts.is_empty() {
+            Ok(Step::Done(None))
+        } else if is_overdue && users.is_empty() {
+            let hosts = hosts.iter().map(|host| host.nickname.clone()).collect();
+            Err(NetworkError::NotRemoved { name, hosts })
+        } else if is_overdue {
+            Err(NetworkError::InUse { name, users })
+        } else if now < self.send_at || !users.is_empty() {
+            Ok(Step::Wait)
+        } else {
+            let messages = hosts
+                .iter()
+                .map(|host| (host.peer, Message::Remove(name.clone())));
+            Ok(Step::Send(messages.collect()))
+        }
+    }
+}
+
+impl Search {
+    /// Ends a proposal that has timed out, and returns its arbiter.
+    fn take_overdue(&mut self, now: Now) -> Option<PeerName> {
+        let proposal = self
+            .proposal
+            .take_if(|open| now >= open.since + ARBITER_TIMEOUT)?;
+        self.prefers_own = true;
+        Some(proposal.arbiter)
+    }
+
+    /// Returns the first free slot for a name whose arbiter responds.
+    fn choose(
+        &self,
+        view: &View<'_>,
+        pool: Pool,
+        responds: Responds<'_>,
+        name: &NetworkName,
+    ) -> Result<Cidr, NetworkError> {
+        let mut slots = pool.slots_for(name);
+        slots.retain(|slot| !view.taken.overlaps(*slot) && !self.refused.contains(slot));
+        slots.retain(|slot| view.arbiter(*slot).is_some_and(responds));
+        let rank = |slot: &Cidr| {
+            // An unreachable host with addresses in the slot may have returned to the network that had it last.
+            let is_doubtful = !view.owners(*slot).all(responds);
+            let is_slow = self.prefers_own && view.arbiter(*slot) != Some(view.own);
+            (is_doubtful, is_slow)
+        };
+        slots
+            .into_iter()
+            .min_by_key(rank)
+            .ok_or(NetworkError::Exhausted(pool.0))
+    }
+}
+
+/// Checks the subnet that the user has given for a new network.
+fn check_given(view: &View<'_>, Pool(pool): Pool, subnet: Cidr) -> Result<(), NetworkError> {
+    if !is_subnet_of(subnet, subnet) {
+        return Err(NetworkError::InvalidSubnet(subnet));
+    }
+    if !is_subnet_of(subnet, pool) {
+        return Err(NetworkError::OutsidePool { subnet, pool });
+    }
+    let mut networks = view.table.all().iter().map(|entry| &entry.network);
+    if let Some(network) = networks.find(|network| network.subnet.range().overlaps(subnet.range())) {
+        let network = network.clone();
+        return Err(NetworkError::Overlap { subnet, network });
+    }
+    if view.taken.overlaps(subnet) {
+        return Err(NetworkError::Occupied(subnet));
+    }
+    Ok(())
+}
+
+/// Returns what keeps `weave network rm` from ending a host's use.
+fn describe_use(host: &User) -> Option<String> {
+    let what = match host.holders.last()? {
+        Holder::User => return None,
+        Holder::Docker(_) => "a Docker network",
+        Holder::Addresses => "containers or an exposed address",
+    };
+    Some(format!("{} has {what}", host.nickname))
+}

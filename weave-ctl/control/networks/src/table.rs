@@ -1,0 +1,108 @@
+//! Derives the networks of the cluster from the hosts' records (control.md 11.2).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weave_mesh::sanitize;
+use weave_types::address::Cidr;
+use weave_types::name::PeerName;
+use weave_types::network::{Entry, MAX_NETWORKS, Network, State, User};
+
+use crate::channel::Record;
+use crate::pool::{Subnets, is_subnet_of};
+
+/// Returns the networks within `bounds` that the records name. `own` is this host.
+pub(crate) fn entries<'a>(
+    records: impl Iterator<Item = &'a Record>,
+    bounds: Option<Cidr>,
+    own: PeerName,
+) -> Vec<Entry> {
+    let mut entries: BTreeMap<&Network, Entry> = BTreeMap::new();
+    for record in records {
+        for used in &record.uses {
+            let network = &used.definition.network;
+            let entry = entries.entry(network).or_insert_with(|| Entry {
+                network: network.clone(),
+                state: State::Active,
+                created: i64::MAX,
+                users: Vec::new(),
+                local: BTreeSet::new(),
+            });
+            entry.created = entry.created.min(used.definition.created);
+            entry.users.push(User {
+                peer: record.peer,
+                nickname: sanitize::printable(record.nickname.as_bytes()).into_owned(),
+                holders: used.holders.clone(),
+            });
+            if record.peer == own {
+                entry.local.clone_from(&used.holders);
+            }
+        }
+    }
+    let mut entries = Vec::from_iter(entries.into_values());
+    // This host's networks stay apart whatever its options or other hosts say.
+    entries.retain(|entry| {
+        !entry.local.is_empty() || bounds.is_some_and(|bounds| is_subnet_of(entry.network.subnet, bounds))
+    });
+    entries.sort_by_key(|entry| entry.created);
+    mark_conflicts(&mut entries);
+    entries.sort_by_key(|entry| entry.local.is_empty());
+    entries.truncate(MAX_NETWORKS);
+    entries
+}
+
+/// Marks each network that disagrees with one before it.
+fn mark_conflicts(entries: &mut [Entry]) {
+    let mut subnets = Subnets::default();
+    let mut names = BTreeSet::new();
+    for entry in entries {
+        if subnets.overlaps(entry.network.subnet) {
+            entry.state = State::Blocked;
+            continue;
+        }
+        subnets.insert(entry.network.subnet);
+        if !names.insert(entry.network.name.clone()) {
+            entry.state = State::Superseded;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn record(host: u8, created: i64, name: &str, subnet: &str) -> Record {
+        let network = json!({"name": name, "subnet": subnet, "internal": false});
+        let uses = json!([{"created": created, "network": network, "holders": ["user"]}]);
+        let peer = format!("00:00:00:00:00:{host:02x}");
+        serde_json::from_value(
+            json!({"peer": peer, "nickname": "", "version": 1, "uses": uses, "occupied": []}),
+        )
+        .unwrap()
+    }
+
+    #[test]
+    fn the_older_network_keeps_its_name_and_its_subnet() {
+        let records = [
+            record(1, 9, "shop", "10.40.0.0/22"),
+            record(2, 1, "shop", "10.40.0.0/22"),
+            record(3, 2, "shop", "10.40.4.0/22"),
+            record(4, 3, "wiki", "10.40.1.0/24"),
+            record(5, 4, "wiki", "10.40.8.0/22"),
+            record(6, 0, "takes-the-default-network", "10.32.0.0/13"),
+            record(7, 0, "has-host-bits", "10.40.0.1/22"),
+        ];
+        let entries = entries(records.iter(), "10.40.0.0/13".parse().ok(), records[0].peer);
+        let states = Vec::from_iter(entries.iter().map(|entry| (entry.state, entry.users.len())));
+        assert_eq!(
+            states,
+            [
+                (State::Active, 2),
+                (State::Superseded, 1),
+                (State::Blocked, 1),
+                (State::Active, 1)
+            ]
+        );
+    }
+}

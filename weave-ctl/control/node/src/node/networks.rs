@@ -1,0 +1,116 @@
+//! Connects named networks to the allocator, the disk and the clients.
+
+use std::sync::Arc;
+
+use weave_networks::{CHANNEL, Config, Record, Registry, Request};
+use weave_types::network::Networks;
+
+use super::Node;
+use crate::{InvalidValue, Output, Reply, RequestError, RequestId, Saved, Time};
+
+/// Beginning of the keys of saved records. The peer name follows.
+const PREFIX: &str = "network-record/";
+
+/// Creates the registry of a host; `None` if address allocation is disabled.
+pub(super) fn restore(
+    time: Time,
+    config: &super::Config,
+    saved: &Saved,
+) -> Result<Option<Registry>, InvalidValue> {
+    let Some(addresses) = &config.addresses else {
+        return Ok(None);
+    };
+    let settings = Config {
+        name: config.paths.name,
+        nickname: config.nickname.clone(),
+        range: addresses.range,
+        default_subnet: addresses.default_subnet,
+        ipv6: config.ipv6,
+    };
+    let records = saved.prefixed::<Record>(PREFIX)?.into_values().collect();
+    Ok(Some(Registry::new(time.now, settings, records)))
+}
+
+impl Node {
+    /// Returns the named networks.
+    #[must_use]
+    pub fn networks(&self) -> Arc<Networks> {
+        self.gossip.networks()
+    }
+
+    pub(super) fn ask_networks(
+        &mut self,
+        time: Time,
+        id: RequestId,
+        request: Request,
+    ) -> Result<(), RequestError> {
+        self.saving.check()?;
+        match (&mut self.gossip.parts.networks, request) {
+            (Some(registry), request) => registry.request(time.now, id, request).map_err(RequestError::bad),
+            (None, Request::Release(_)) => {
+                self.answer_all([id], Ok(()));
+                Ok(())
+            }
+            (None, _) => Err(RequestError::bad(
+                "named networks need IP address allocation, which is disabled",
+            )),
+        }
+    }
+
+    /// Returns when [`Self::poll_networks`] is due. Until the start is complete, the attached containers are unknown.
+    pub(super) fn networks_deadline(&self) -> Option<weave_types::Now> {
+        if !matches!(self.stage, super::Stage::Running) {
+            return None;
+        }
+        self.gossip.parts.networks.as_ref()?.next_deadline()
+    }
+
+    pub(super) fn poll_networks(&mut self, time: Time) {
+        if self.networks_deadline().is_none_or(|at| time.now < at) {
+            return;
+        }
+        if self.wants_ring() {
+            self.gossip
+                .with_allocator(time, |allocator, out| allocator.prepare_ring(out));
+        }
+        let wanted = self.gossip.with(time, CHANNEL, |parts, out| {
+            let allocator = parts.addresses.as_ref()?.allocator();
+            Some(parts.networks.as_mut()?.poll(out, allocator))
+        });
+        for (donor, subnet) in wanted.unwrap_or_default() {
+            self.gossip.with_allocator(time, |allocator, out| {
+                allocator.request_reserve(out, donor, subnet.range())
+            });
+        }
+        self.output_networks();
+    }
+
+    /// Returns whether networks need an up-to-date ring. With host keys it is created as soon as there are two hosts, as
+    /// either may be alone when it gets its first container. Other clusters wait until all their hosts are there.
+    fn wants_ring(&self) -> bool {
+        let Some((registry, allocator)) = self.gossip.parts.networks.as_ref().zip(self.allocator()) else {
+            return false;
+        };
+        let has_joined = self.gossip.parts.trust.locked().is_some() && self.mesh().peers().nth(1).is_some();
+        registry.table().pool().is_some() && (has_joined || allocator.has_ring() || registry.has_requests())
+    }
+
+    /// Outputs the changes of the registry. The table goes before the answers, so that their clients find it changed.
+    pub(super) fn output_networks(&mut self) {
+        let parts = &mut self.gossip.parts;
+        let Some((registry, addresses)) = parts.networks.as_mut().zip(parts.addresses.as_mut()) else {
+            return;
+        };
+        addresses.allocator_mut().set_network_half(registry.used_half());
+        self.out.extend(registry.take_table().map(Output::Networks));
+        for (peer, record) in registry.take_unsaved() {
+            let value = record.and_then(|record| serde_json::to_value(record).ok());
+            self.saving.update([(format!("{PREFIX}{peer}"), value)]);
+        }
+        for (id, answer) in registry.take_answers() {
+            let reply = answer.map(|network| network.map_or(Reply::Done(()), Reply::Network));
+            self.out
+                .push(Output::Answer(id, reply.map_err(RequestError::bad)));
+        }
+    }
+}
