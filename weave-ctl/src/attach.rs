@@ -1,6 +1,6 @@
 //! `weave attach` and `weave detach` (cli.md 4.8, 4.9).
 
-use weave_operations::address::{self, Requested};
+use weave_operations::address::{self, Requested, Wanted};
 use weave_operations::attach::{self, Settings};
 use weave_types::sources::Sources;
 
@@ -11,12 +11,12 @@ use crate::{Env, Failure, Outcome, out};
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Addresses come first: [ip:]CIDR for a specific address, net:CIDR or net:default for any free address in a subnet. \
-    A subnet isolates containers only if it is outside the default subnet: see 'weave launch --ipalloc-default-subnet'.\n\n\
+    To isolate containers, use a named network: see 'weave network create'.\n\n\
     A Docker container whose host name has a domain (docker run --hostname web.weave.local) is added to WeaveDNS. \
     It uses WeaveDNS as its nameserver if it was started with 'docker run $(weave dns-args)' or attached with --with-dns. \
     A Docker container is attached again automatically when it restarts. \
     Without addresses, a container that its runtime has attached keeps its interface, and gets only --rate and --allow-source.\n\n\
-    Examples:\n  weave attach web\n  weave attach net:10.40.1.0/24 10.3.0.1/24 web\n  weave attach netns:blue\n  \
+    Examples:\n  weave attach web\n  weave attach --network shop web\n  weave attach net:10.40.1.0/24 10.3.0.1/24 web\n  weave attach netns:blue\n  \
     weave attach --namespace shop --label app=db netns:db\n  \
     weave attach --rewrite-hosts --add-host db:10.0.0.7 web\n  weave attach --rate 100mbit --burst 1mb web\n  \
         weave attach --allow-source 10.47.255.10 keepalived"
@@ -25,6 +25,9 @@ pub(crate) struct AttachArgs {
     /// Addresses, then the container: name or ID, Compose service, NAMESPACE/POD, netns:NAME, netns:/PATH or pid:N
     #[arg(required = true, value_name = "ADDR ... CONTAINER")]
     args: Vec<String>,
+    /// Join this network; 'weave' is the default network; may be repeated
+    #[arg(long, value_name = "NAME", value_parser = Wanted::on_network)]
+    network: Vec<Wanted>,
     /// Do not route multicast (224.0.0.0/4) through the interface
     #[arg(long)]
     no_multicast_route: bool,
@@ -66,6 +69,9 @@ pub(crate) struct DetachArgs {
     /// Addresses as in 'weave attach', then the container
     #[arg(required = true, value_name = "ADDR ... CONTAINER")]
     args: Vec<String>,
+    /// Leave this network; 'weave' is the default network; may be repeated
+    #[arg(long, value_name = "NAME", value_parser = Wanted::on_network)]
+    network: Vec<Wanted>,
 }
 
 /// Returns the addresses that are given, and the container.
@@ -83,7 +89,8 @@ fn split(args: &[String]) -> Result<(Requested, &str), Failure> {
 
 pub(super) async fn attach(args: AttachArgs, env: &Env) -> Outcome {
     need_root()?;
-    let (wanted, container) = split(&args.args)?;
+    let (mut wanted, container) = split(&args.args)?;
+    wanted.extend(args.network);
     let settings = Settings {
         multicast_route: !args.no_multicast_route,
         dns: !args.without_dns,
@@ -103,7 +110,8 @@ pub(super) async fn attach(args: AttachArgs, env: &Env) -> Outcome {
 
 pub(super) async fn detach(args: DetachArgs, env: &Env) -> Outcome {
     need_root()?;
-    let (wanted, container) = split(&args.args)?;
+    let (mut wanted, container) = split(&args.args)?;
+    wanted.extend(args.network);
     let addresses = attach::detach(container, wanted, env).await?;
     out(&address::line(&addresses));
     Ok(())

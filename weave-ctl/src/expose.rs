@@ -1,6 +1,6 @@
 //! `weave expose` and `weave hide` (cli.md 4.10).
 
-use weave_operations::address::{self, Requested};
+use weave_operations::address::{self, Requested, Wanted};
 use weave_operations::expose::{self, Access};
 
 use crate::{Env, Failure, Outcome, out};
@@ -9,7 +9,7 @@ use crate::{Env, Failure, Outcome, out};
 #[derive(Debug, clap::Args)]
 #[command(
     disable_help_flag = true,
-    override_usage = "weave expose [ADDR ...] [-h FQDN] [--without-masquerade | --for-services]",
+    override_usage = "weave expose [ADDR ...] [--network NAME] [-h FQDN] [--without-masquerade | --for-services]",
     after_help = "Traffic between containers and other networks can then be routed through this host, which masquerades \
     it behind its own address. Forwarding must be enabled: sysctl net.ipv4.ip_forward=1. Every machine with a route \
     to this host then reaches every port of the subnet's containers; 'weave service export' opens a single port.\n\n\
@@ -20,6 +20,9 @@ pub(crate) struct ExposeArgs {
     /// Addresses as in 'weave attach'
     #[arg(value_name = "ADDR")]
     addresses: Vec<String>,
+    /// Take an address on this network; 'weave' is the default network; may be repeated
+    #[arg(long, value_name = "NAME", value_parser = Wanted::on_network)]
+    network: Vec<Wanted>,
     /// Name for the addresses in WeaveDNS
     #[arg(short = 'h', value_name = "FQDN")]
     name: Option<String>,
@@ -41,12 +44,18 @@ pub(crate) struct HideArgs {
     /// Addresses as in 'weave expose'
     #[arg(value_name = "ADDR")]
     addresses: Vec<String>,
+    /// Remove the addresses on this network; 'weave' is the default network; may be repeated
+    #[arg(long, value_name = "NAME", value_parser = Wanted::on_network)]
+    network: Vec<Wanted>,
 }
 
-/// Parses the arguments, all of which must be addresses.
-fn addresses(args: &[String]) -> Result<Requested, Failure> {
+/// Parses the arguments, all of which must be addresses, and adds the values of `--network`.
+fn addresses(args: &[String], networks: Requested) -> Result<Requested, Failure> {
+    if args.is_empty() && !networks.is_empty() {
+        return Ok(networks);
+    }
     match address::leading(args)? {
-        (addresses, []) => Ok(addresses),
+        (addresses, []) => Ok([addresses, networks].concat()),
         (_, rest @ [left, ..]) => Err(crate::usage::error(&address::unexpected_arguments(
             rest,
             &format!("'{left}' is not an address"),
@@ -55,7 +64,7 @@ fn addresses(args: &[String]) -> Result<Requested, Failure> {
 }
 
 pub(super) async fn expose(args: ExposeArgs, env: &Env) -> Outcome {
-    let wanted = addresses(&args.addresses)?;
+    let wanted = addresses(&args.addresses, args.network)?;
     let access = if args.for_services {
         Access::ServicesOnly
     } else if args.without_masquerade {
@@ -69,7 +78,7 @@ pub(super) async fn expose(args: ExposeArgs, env: &Env) -> Outcome {
 }
 
 pub(super) async fn hide(args: HideArgs, env: &Env) -> Outcome {
-    let hidden = expose::hide(addresses(&args.addresses)?, env).await?;
+    let hidden = expose::hide(addresses(&args.addresses, args.network)?, env).await?;
     out(&address::line(&hidden));
     Ok(())
 }

@@ -20,7 +20,7 @@ const CIDR_VARIABLE: &str = "WEAVE_CIDR";
 #[derive(Debug, clap::Args)]
 #[command(
     disable_help_flag = true,
-    after_help = "Addresses are given as in 'weave attach'. All other arguments are passed to 'docker run --detach'; with \
+    after_help = "Addresses are given as in 'weave attach', and a named network as network:NAME. All other arguments are passed to 'docker run --detach'; with \
     --detach=false the container runs in the foreground. Its command starts once the container has its \
     addresses, which are also added to its hosts file and to WeaveDNS.\n\n\
     Examples:\n  weave run --name c1 busybox top\n  C=$(weave run net:10.40.1.0/24 -ti ubuntu) && docker attach $C\n  \
@@ -131,6 +131,7 @@ mod tests {
                 "-d --name c1 busybox top",
                 "--env=WEAVE_CIDR= -d --name c1 busybox top",
             ),
+            ("network:shop box", "--env=WEAVE_CIDR=network:shop box"),
             ("10.2.1.1/24 -t -i box", "--env=WEAVE_CIDR=10.2.1.1/24 -t -i box"),
             (
                 "--with-dns 10.2.1.1/24 -h a box",

@@ -203,13 +203,6 @@ impl Dice {
                 AttachMethod::Cni,
             ])?
         };
-        // CNI takes no address in a second subnet, but uses the one that the host has as the gateway.
-        if method == AttachMethod::Cni
-            && this.subnets[subnet].address.is_none()
-            && this.subnets[1 - subnet].address.is_some()
-        {
-            return None;
-        }
         let in_both = matches!(method, AttachMethod::Command | AttachMethod::Proxy) && self.random.chance(20);
         self.containers_drawn += 1;
         Some(Change::Attach(Container {

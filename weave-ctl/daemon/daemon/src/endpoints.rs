@@ -65,6 +65,7 @@ impl Containers {
     pub(crate) async fn start(self) -> anyhow::Result<(Running, JoinSet<()>)> {
         let mut tasks = JoinSet::new();
         tasks.spawn(self.endpoints.clone().run());
+        tasks.spawn(self.cni.clone().collect_gateways());
         tasks.spawn(self.cni.detach_pending());
         Ok((self.docker.start(self.endpoints, self.dns).await?, tasks))
     }

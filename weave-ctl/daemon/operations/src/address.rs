@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use weave_endpoints::Wanted;
+pub use weave_endpoints::Wanted;
 use weave_types::address::IpNetwork;
 
 use super::Failure;
@@ -29,12 +29,13 @@ pub fn leading(args: &[String]) -> Result<(Requested, &[String]), Failure> {
 }
 
 /// Returns whether the text has the form of an address argument: four groups of one to three digits, `/`, one or two
-/// digits, or an IPv6 address, `/` and up to three digits, optionally after `ip:` or `net:`; or `net:default`.
+/// digits, or an IPv6 address, `/` and up to three digits, optionally after `ip:` or `net:`; or `net:default`, or `network:NAME`.
 fn is_address(text: &str) -> bool {
     let digits =
         |t: &str, max_len: usize| (1..=max_len).contains(&t.len()) && t.bytes().all(|b| b.is_ascii_digit());
     let cidr = without_kind(text);
     text == "net:default"
+        || text.starts_with("network:")
         || cidr.split_once('/').is_some_and(|(addr, len)| {
             let ipv4 = addr.split('.').count() == 4 && addr.split('.').all(|group| digits(group, 3));
             digits(len, 2) && ipv4 || digits(len, 3) && addr.parse::<Ipv6Addr>().is_ok()
@@ -81,6 +82,11 @@ mod tests {
         let net = |t: &str| Wanted::Any(Some(t.parse().unwrap()));
         for (args, addresses, left) in [
             ("c", vec![Wanted::Any(None)], "c"),
+            (
+                "network:weave network:shop c",
+                vec![Wanted::Any(None), Wanted::Network("shop".parse().unwrap())],
+                "c",
+            ),
             ("net:default c", vec![Wanted::Any(None)], "c"),
             (
                 "10.0.0.1/8 ip:10.0.0.2/8 c",

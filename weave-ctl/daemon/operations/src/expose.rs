@@ -9,6 +9,7 @@ use weave_types::address::{IpNetwork, ipv4};
 
 use super::names::Names;
 use super::owner::Owner;
+use super::subnets::Subnets;
 use super::{Env, Failure, need_root, note};
 
 fn owner(env: &Env) -> Owner {
@@ -107,6 +108,12 @@ pub async fn hide(wanted: Vec<Wanted>, env: &Env) -> Result<Vec<IpNetwork>, Fail
             Wanted::Any(subnet) => {
                 let owned = owner.lookup(subnet).await?;
                 addrs.extend(owned.into_iter().map(IpNetwork::from));
+            }
+            Wanted::Network(name) => {
+                for subnet in Subnets::read(&env.client()).await?.all(&name)? {
+                    let owned = owner.lookup(Some(subnet)).await?;
+                    addrs.extend(owned.into_iter().map(IpNetwork::from));
+                }
             }
             Wanted::Exact(cidr) => {
                 // What Weave Net has accepted can be removed.

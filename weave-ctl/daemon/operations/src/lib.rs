@@ -18,6 +18,7 @@ mod owner;
 pub mod ps;
 pub mod relocate;
 pub mod service;
+mod subnets;
 
 use weave_client::output::{note, out};
 use weave_client::{Env, Failure, Outcome, need_root};

@@ -6,6 +6,7 @@ use weave_endpoints::Wanted;
 use weave_linux::{Netlink, ipv6, overlap};
 use weave_types::address::{Cidr, IpNetwork, ipv4};
 
+use super::subnets::Subnets;
 use super::{Failure, Outcome, note};
 
 /// Response of `GET /ip`: the owners of addresses on this host.
@@ -74,6 +75,10 @@ impl Owner {
             for wanted in wanted {
                 addresses.push(match *wanted {
                     Wanted::Any(subnet) => self.allocate(subnet).await?.into(),
+                    Wanted::Network(ref name) => {
+                        let subnet = Subnets::read(&self.client).await?.active(name)?;
+                        self.allocate(Some(subnet)).await?.into()
+                    }
                     Wanted::Exact(address) => {
                         let checked = range.map_or(Ok(()), |range| range.check_given(address));
                         checked.map_err(Failure::error)?;

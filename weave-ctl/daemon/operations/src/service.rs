@@ -14,6 +14,7 @@ use weave_linux::{Netlink, bridge};
 use weave_types::address::{Cidr, IpNetwork, ipv4};
 
 use super::names::Names;
+use super::subnets::Subnets;
 use super::{Env, Failure, Outcome, expose, need_root, note};
 
 /// A service to add.
@@ -126,13 +127,17 @@ async fn change(
     // This fails with the usual message if the daemon is not running.
     let before = client.report().await?;
     let access = expose::Access::ServicesOnly;
+    let named = Subnets::read(&client).await?;
     let sent = async {
-        // The addresses that the host has for other reasons must outlast these reasons.
+        // The addresses that the host has for other reasons must outlast these reasons. But they must not keep a
+        // named network in existence that the service has nothing to do with.
         for one in &before.host_addresses {
-            let address = parse(&one.address)?;
-            client.send(&expose::request(vec![address], access)).await?;
+            let address: IpNetwork = parse(&one.address)?;
+            if !named.contains(address.ip()) {
+                client.send(&expose::request(vec![address], access)).await?;
+            }
         }
-        let missing = missing_subnets(&targets, env).await?;
+        let missing = missing_subnets(&targets, &named, env).await?;
         let added = expose::add(&missing, access, None, env).await?;
         client.send(request).await.map(|_| added)
     };
@@ -158,12 +163,14 @@ async fn change(
 }
 
 /// Returns the subnets in which this host still needs an address: one for each local target with which it shares no
-/// subnet, or the default subnet if the host would otherwise have no address.
-async fn missing_subnets(targets: &[Target], env: &Env) -> Result<Vec<Wanted>, Failure> {
+/// subnet, or the default subnet if the host would otherwise have no address. Addresses on named networks don't
+/// count, as they may be gateways, which go with their containers.
+async fn missing_subnets(targets: &[Target], named: &Subnets, env: &Env) -> Result<Vec<Wanted>, Failure> {
     let nl = Netlink::current().await?;
     let name = &env.bridge;
     let (_, exposed) = bridge::exposed(&nl, name).await?;
     let mut present: Vec<Cidr> = exposed.iter().map(|cidr| cidr.network()).collect();
+    present.retain(|subnet| !named.contains(subnet.ip()));
     let mut missing = Vec::new();
     for target in targets {
         let records = crate::container::records(&target.host, env).await?;

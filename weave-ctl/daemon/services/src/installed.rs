@@ -15,6 +15,7 @@ use weave_linux::service::conntrack::{self, Flow};
 use weave_linux::service::rules::{self, Forward, Frontend};
 use weave_linux::service::{self, Kind, Protocol, Service, reply_route};
 use weave_linux::{NetError, Netlink, ipv6, underlay};
+use weave_node_handle::NodeHandle;
 use weave_policy::explain::Forwarded;
 use weave_reconciler::policy::Enforced;
 use weave_reconciler::{HostHandle, TrafficRules};
@@ -37,6 +38,7 @@ struct ReplyRoute {
 /// State of all services in the kernel.
 pub(super) struct Installed {
     nl: Netlink,
+    node: NodeHandle,
     traffic_rules: TrafficRules,
     policy: Enforced,
     bridge: String,
@@ -57,10 +59,11 @@ pub(super) struct Installed {
 }
 
 impl Installed {
-    pub(super) fn new(host: &HostHandle) -> Self {
+    pub(super) fn new(node: &NodeHandle, host: &HostHandle) -> Self {
         let range: Vec<IpNetwork> = host.config().range.into_iter().map(Into::into).collect();
         Self {
             nl: host.netlink().clone(),
+            node: node.clone(),
             traffic_rules: host.traffic_rules().clone(),
             policy: host.policy().enforced().clone(),
             bridge: host.config().options.weave_bridge.clone(),
@@ -89,13 +92,27 @@ impl Installed {
         changed.is_some()
     }
 
+    /// Returns whether an address is on an internal network.
+    fn is_internal(&self, ip: IpAddr) -> bool {
+        self.node
+            .networks()
+            .at(ip)
+            .is_some_and(|entry| entry.network.internal)
+    }
+
     pub(super) async fn read_host(&mut self) -> Result<HostState, NetError> {
+        if self.node.started().await.is_err() {
+            // The daemon is stopping, and may not know the networks. The rules must stay as they are.
+            return std::future::pending().await;
+        }
         self.links = self.nl.links().await?;
         let named = |(index, ip): (u32, IpAddr)| {
             let link = self.links.iter().find(|link| link.index == index)?;
             Some((link.name.clone(), ip))
         };
-        let addresses = underlay::addresses(&self.nl).await?;
+        let mut addresses = underlay::addresses(&self.nl).await?;
+        // A service that listened there would be an exit.
+        addresses.retain(|(_, ip)| !self.is_internal(*ip));
         Ok(HostState {
             bridge: self.bridge.clone(),
             addresses: addresses.into_iter().filter_map(named).collect(),
@@ -133,21 +150,33 @@ impl Installed {
     async fn route(&mut self, service: &Service, host: &HostState, target: SocketAddr) -> Route {
         let frontends = host.frontends(&service.listen);
         if frontends.iter().any(|(address, _)| *address == target) {
-            return Route::Unusable("the target is the service itself");
+            return Route::Unusable("the target is the service itself".to_owned());
         }
         let path = underlay::path_to(&self.nl, target.ip()).await;
         self.sources
             .extend(path.iter().map(|path| (target.ip(), path.source)));
+        let networks = self.node.networks();
+        if let Some(entry) = networks.at(target.ip())
+            && !path
+                .as_ref()
+                .is_ok_and(|path| networks.at(path.source) == Some(entry))
+        {
+            let name = &entry.network.name;
+            return Route::Unusable(format!(
+                "this host has no address on its network: run 'weave expose --for-services --network {name}'"
+            ));
+        }
         match path {
             Ok(path) if path.local => Route::Local,
             Ok(path) if path.device == self.bridge => {
                 Route::Overlay(self.route_replies(service, target).await)
             }
             _ if self.ranges.iter().any(|range| range.contains(target.ip())) => Route::Unusable(
-                "this host has no address in its subnet: run 'weave expose --for-services net:SUBNET'",
+                "this host has no address in its subnet: run 'weave expose --for-services net:SUBNET'"
+                    .to_owned(),
             ),
             Ok(_) => Route::External,
-            Err(_) => Route::Unusable("no route"),
+            Err(_) => Route::Unusable("no route".to_owned()),
         }
     }
 
@@ -157,7 +186,8 @@ impl Installed {
         let has_target = |link: &&Link| addresses(link).is_some_and(|all| all.contains(&target.ip()));
         let port = self.links.iter().find(has_target);
         let mut routed = Vec::new();
-        if service.kind == Kind::Import || service.masquerade {
+        // An internal network drops replies to addresses outside its subnet.
+        if service.kind == Kind::Import || service.masquerade || self.is_internal(target.ip()) {
             return routed;
         }
         let Some(port) = port else {

@@ -79,7 +79,7 @@ impl Services {
         let worker = Worker {
             services: Vec::new(),
             resolver: Arc::new(Resolver::new(node.clone(), host.clone(), endpoints, domain)),
-            installed: Installed::new(host),
+            installed: Installed::new(node, host),
             host: host.clone(),
             store: Arc::clone(store),
             status: watch::Sender::default(),

@@ -75,7 +75,7 @@ pub(super) enum Route {
     /// Through another interface.
     External,
     /// The address cannot be used, for this reason.
-    Unusable(&'static str),
+    Unusable(String),
 }
 
 /// Decisions for one service.
@@ -161,7 +161,7 @@ impl Planner<'_> {
 
     fn failure(&self, target: SocketAddr, protocol: Protocol) -> Option<String> {
         match self.routes.get(&target)? {
-            Route::Unusable(why) => Some((*why).to_owned()),
+            Route::Unusable(why) => Some(why.clone()),
             _ => Some(self.findings.health.get(&target)?.failure(protocol)?.to_string()),
         }
     }

@@ -7,6 +7,10 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
+use weave_types::address::Cidr;
+use weave_types::network::{self, Network, NetworkName, NetworkSpec};
+
+use crate::error::{CniError, Code};
 
 /// Configuration of one plugin, with the fields that runtimes add to it.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
@@ -15,6 +19,10 @@ pub struct Config {
     pub(crate) cni_version: Option<String>,
     /// Name of the network.
     pub(crate) name: Option<String>,
+    /// Named network of weave that containers join, instead of the default network.
+    pub(crate) network: Option<String>,
+    /// Whether the named network has no exit.
+    pub(crate) internal: Option<bool>,
     /// MTU of the container's interface, in bytes; 0 or nothing for the MTU of the bridge.
     pub mtu: Option<u32>,
     /// Whether a container can reach itself through the address of a service.
@@ -37,6 +45,41 @@ pub struct Config {
 }
 
 impl Config {
+    /// Returns `ipam.subnet`.
+    pub(crate) fn subnet(&self) -> Result<Option<Cidr>, CniError> {
+        let text = self.ipam.as_ref().and_then(|ipam| ipam.subnet.as_deref());
+        let subnet = text.filter(|text| !text.is_empty()).map(Cidr::parse_subnet);
+        subnet
+            .transpose()
+            .map_err(|error| Code::Config.error(format!("ipam.subnet: {error}")))
+    }
+
+    /// Returns the named network that containers join; `None` for the default network.
+    pub(crate) fn network_spec(&self) -> Result<Option<NetworkSpec>, CniError> {
+        match self.network.as_deref() {
+            None | Some(network::DEFAULT) if self.internal == Some(true) => {
+                Err(Code::Config.error("only a named network can be internal: add the option \"network\""))
+            }
+            None | Some(network::DEFAULT) => Ok(None),
+            Some(name) => Ok(Some(NetworkSpec {
+                name: name
+                    .parse::<NetworkName>()
+                    .map_err(|error| Code::Config.error(error))?,
+                subnet: self.subnet()?,
+                internal: self.internal,
+            })),
+        }
+    }
+
+    /// Takes the subnet of a named network. An internal one has no default route.
+    pub(crate) fn adapt_to(&mut self, network: &Network) {
+        let ipam = self.ipam.get_or_insert_default();
+        ipam.subnet = Some(network.subnet.to_string());
+        if network.internal {
+            ipam.routes = Some(Vec::new());
+        }
+    }
+
     /// Returns the attachments that GC must keep; `None` if the runtime has sent no list.
     #[must_use]
     pub fn valid_attachments(&self) -> Option<&[ValidAttachment]> {

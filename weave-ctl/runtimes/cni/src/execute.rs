@@ -1,6 +1,7 @@
 //! Executes the calls of runtimes (control.md 5): translates each into a request about an interface, and its result back.
 
 mod add;
+mod networks;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, RwLock};
 use weave_endpoints::{Endpoints, Namespace, Record, Runtime};
 use weave_linux::{Netns, parse_mac, ps, routes};
 use weave_types::address::ipv4;
@@ -35,8 +36,10 @@ pub struct Cni {
     /// Directory with the detach requests that the plugin saved while the daemon was not running. Locked while they are
     /// executed.
     saved: Arc<Mutex<PathBuf>>,
-    /// Held while the bridge gets its first address.
+    /// Held while the bridge gets an address.
     exposing: Arc<Mutex<()>>,
+    /// Shared by all running ADDs, whose gateways have no containers yet, and must not be removed.
+    adding: Arc<RwLock<()>>,
 }
 
 /// Failed call.
@@ -55,6 +58,7 @@ impl Cni {
             endpoints,
             saved: Arc::new(Mutex::new(saved)),
             exposing: Arc::default(),
+            adding: Arc::default(),
         }
     }
 

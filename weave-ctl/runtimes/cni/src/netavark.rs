@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
+use weave_types::network::{DEFAULT, NetworkName};
 
 use super::call::Call;
 use super::config::{Config, Ipam};
@@ -18,6 +19,8 @@ use super::version::Version;
 const API_VERSION: &str = "1.0.0";
 /// Beginning of the options that give a label to all containers of a network.
 const LABEL: &str = "label.";
+/// Option with the network of weave that the containers of a podman network join.
+const NETWORK: &str = "network";
 
 /// Call from netavark.
 #[derive(Debug, Clone, PartialEq)]
@@ -98,11 +101,31 @@ fn create(input: &[u8]) -> Result<String, CniError> {
             "a network of weave has one subnet at most, of IPv4; containers get IPv6 addresses with it";
         return Err(Code::Config.error(text));
     }
+    let options = complete_options(serde_json::from_slice(input).map_err(|e| decode_error(&e))?)?;
+    network.insert("options".to_owned(), json!(options));
     // Otherwise podman chooses the addresses, and the same ones on every host.
     network.insert("ipam_options".to_owned(), json!({"driver": "none"}));
     // Podman's name server does not serve networks of plugins; `setup` names WeaveDNS instead.
     network.insert("dns_enabled".to_owned(), false.into());
     Ok(to_pretty_json(&network.into()))
+}
+
+/// Returns the options of a new network, which name its network of weave. By default that has the same name. A network
+/// with labels is only podman's way to label containers for network policy, so they stay on the default network.
+fn complete_options(network: Network) -> Result<BTreeMap<String, String>, CniError> {
+    let mut options = network.options.unwrap_or_default();
+    let has_labels = options.keys().any(|key| key.starts_with(LABEL));
+    let implied = if has_labels {
+        DEFAULT.to_owned()
+    } else {
+        network.name
+    };
+    let name = options.entry(NETWORK.to_owned()).or_insert(implied);
+    if name.as_str() != DEFAULT {
+        name.parse::<NetworkName>()
+            .map_err(|error| Code::Config.error(error))?;
+    }
+    Ok(options)
 }
 
 fn request(call: &Call<'_>, command: Command) -> Result<Request, CniError> {
@@ -121,8 +144,14 @@ fn request(call: &Call<'_>, command: Command) -> Result<Request, CniError> {
         routes: is_internal.then(Vec::new),
         ..Ipam::default()
     };
-    let options = input.network.options.into_iter().flatten();
-    let labels = options.filter_map(|(key, value)| Some((key.strip_prefix(LABEL)?.to_owned(), value)));
+    let options = input.network.options.unwrap_or_default();
+    let network = options
+        .get(NETWORK)
+        .filter(|name| name.as_str() != DEFAULT)
+        .cloned();
+    let labels = options
+        .into_iter()
+        .filter_map(|(key, value)| Some((key.strip_prefix(LABEL)?.to_owned(), value)));
     let chosen = |ip| ChosenAddress { ip, prefix: None };
     let addresses = input.network_options.static_ips.into_iter().flatten();
     Ok(Request {
@@ -141,6 +170,8 @@ fn request(call: &Call<'_>, command: Command) -> Result<Request, CniError> {
         version: Version::V1_1_0,
         config: Config {
             ipam: Some(ipam),
+            internal: network.is_some().then_some(is_internal),
+            network,
             ..Config::with_labels(labels)
         },
     })
@@ -219,6 +250,28 @@ mod tests {
         ));
         assert!(parse_command("create", r#"{"subnets": [{}, {}]}"#).is_err());
         assert!(parse_command("setup", "{}").is_err() && parse_command("dance", "").is_err());
+    }
+
+    #[test]
+    fn a_network_of_podman_is_the_named_network_with_its_name() {
+        for (name, options, expected) in [
+            ("shop", json!(null), Some("shop")),
+            ("weave", json!(null), None),
+            ("more", json!({"network": "weave"}), None),
+            ("db", json!({"label.app": "db"}), None),
+            ("db", json!({"label.app": "db", "network": "shop"}), Some("shop")),
+        ] {
+            let given = json!({"name": name, "internal": true, "options": options});
+            let created = create(given.to_string().as_bytes()).unwrap();
+            let mut input: Value = serde_json::from_str(SETUP).unwrap();
+            input["network"] = serde_json::from_str(&created).unwrap();
+            let Ok(NetavarkCall::Request(request)) = parse_command("setup", &input.to_string()) else {
+                unreachable!("no request")
+            };
+            let spec = request.config.network_spec().unwrap();
+            assert_eq!(spec.as_ref().map(|spec| spec.name.as_str()), expected, "{given}");
+            assert!(spec.is_none_or(|spec| spec.internal == Some(true)));
+        }
     }
 
     #[test]

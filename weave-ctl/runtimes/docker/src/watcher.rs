@@ -388,7 +388,8 @@ impl Watcher {
             record.options.dns |= self.proxy.dns && found.wants_dns();
         }
         let request = Request {
-            wanted: words.iter().map(|(_, wanted)| *wanted).collect(),
+            wanted: words.iter().map(|(_, wanted)| wanted.clone()).collect(),
+            is_from_image: found.inherits_addresses(),
             timeout: if turn.has_clients { ADDRESS_TIMEOUT } else { None },
             ..record.into()
         };

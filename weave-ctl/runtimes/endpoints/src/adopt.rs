@@ -196,6 +196,7 @@ impl State {
         let is_given = |cidr: &IpNetwork| cidr.is_ipv4() || !implied.contains(cidr);
         let given = inside.addresses().into_iter().filter(is_given);
         record.addresses = given.map(Assigned::given).collect();
+        record.note_networks(&self.control.node.networks());
         interface.name = inside.ifname;
         if inside.mtu < self.nl.link(&self.settings.bridge).await?.mtu {
             interface.mtu = inside.mtu;

@@ -20,11 +20,12 @@ use weave_node_handle::IfRemoved;
 use weave_policy::records::Endpoint;
 use weave_types::address::{self, Address, Cidr, CidrError, IpNetwork, ipv4};
 use weave_types::name::local_unicast;
+use weave_types::network::{self, Holder, InvalidName, NetworkName, NetworkSpec};
 use weave_types::sources::Sources;
 use weave_types::usable;
 
 use crate::control::Pending;
-use crate::{Assigned, Choices, Endpoints, Error, Record, Runtime, Slot, State, locked};
+use crate::{Assigned, Choices, Endpoints, Error, Record, Runtime, Slot, State, check_network, locked};
 use weave_node::RequestError;
 use weave_node::policy::Labelling;
 
@@ -37,7 +38,7 @@ const NOT_DESCRIBED: &str =
     "Docker has not described its container; if it is not one of Docker's, attach it again with its --label";
 
 /// Request for one address.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = AddressRequest)]
 pub enum Wanted {
     /// This address.
@@ -46,13 +47,30 @@ pub enum Wanted {
     /// Any address of this subnet, or of the default subnet.
     #[schema(value_type = Option<schema::Network>)]
     Any(Option<Cidr>),
+    /// Any address of this named network, which must exist.
+    #[schema(value_type = String)]
+    Network(NetworkName),
+}
+
+/// Text that is not a [`Wanted`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidRequest {
+    /// The address or subnet is invalid.
+    #[error(transparent)]
+    Address(#[from] CidrError),
+    /// The name of the network is invalid.
+    #[error(transparent)]
+    Network(#[from] InvalidName),
 }
 
 impl std::str::FromStr for Wanted {
-    type Err = CidrError;
+    type Err = InvalidRequest;
 
-    /// Parses `[ip:]CIDR`, `net:CIDR` or `net:default` (cli.md 3.1).
-    fn from_str(text: &str) -> Result<Self, CidrError> {
+    /// Parses `[ip:]CIDR`, `net:CIDR`, `net:default` or `network:NAME` (cli.md 3.1).
+    fn from_str(text: &str) -> Result<Self, InvalidRequest> {
+        if let Some(name) = text.strip_prefix("network:") {
+            return Ok(Self::on_network(name)?);
+        }
         Ok(match text.strip_prefix("net:") {
             Some("default") => Self::Any(None),
             Some(subnet) => Self::Any(Some(Cidr::parse_subnet(subnet)?)),
@@ -62,14 +80,26 @@ impl std::str::FromStr for Wanted {
 }
 
 impl Wanted {
+    /// Returns the request for any address of a network; `weave` is the default network.
+    ///
+    /// # Errors
+    /// If no network can have this name.
+    pub fn on_network(name: &str) -> Result<Self, InvalidName> {
+        if name == network::DEFAULT {
+            return Ok(Self::Any(None));
+        }
+        name.parse().map(Self::Network)
+    }
+
     /// Checks that an interface can work with such an address.
     ///
     /// # Errors
     /// The reason why not.
-    pub fn check(self) -> usable::Checked {
-        match self {
+    pub fn check(&self) -> usable::Checked {
+        match *self {
             Self::Exact(address) => usable::interface_address(address),
             Self::Any(subnet) => subnet.map_or(Ok(()), usable::pool),
+            Self::Network(_) => Ok(()),
         }
     }
 }
@@ -93,6 +123,8 @@ pub struct Request {
     pub timeout: Option<Duration>,
     /// Whether a user has asked. Names that the user has removed are then registered again.
     pub is_explicit: bool,
+    /// Whether `wanted` may come from the container's image, which must not choose a named network.
+    pub is_from_image: bool,
 }
 
 impl From<Record> for Request {
@@ -199,6 +231,7 @@ impl Attaching {
             record.options.bandwidth = record.options.bandwidth.or(same.options.bandwidth);
             record.addresses.clone_from(&same.addresses);
             record.inherited.clone_from(&same.inherited);
+            record.network_names.clone_from(&same.network_names);
         } else {
             port = None;
             // What the user has chosen for a Docker container holds for its next run.
@@ -245,12 +278,16 @@ impl Attaching {
     }
 
     /// Makes the changes. `cancelled` completes when nobody waits for the result any more.
-    async fn act(&self, request: Request, cancelled: impl Future<Output = ()>) -> Result<Attached, Error> {
+    async fn act(
+        &self,
+        mut request: Request,
+        cancelled: impl Future<Output = ()>,
+    ) -> Result<Attached, Error> {
         let state = &self.slot.state;
-        let mut record = request.record;
+        let mut record = std::mem::take(&mut request.record);
         let endpoints = Endpoints(state.clone());
         let addresses = tokio::select! {
-            taken = endpoints.within(request.timeout, self.take_all(&mut record, &request.wanted)) => taken?,
+            taken = endpoints.within(request.timeout, self.take_all(&mut record, &request)) => taken?,
             () = cancelled => return Err(RequestError::Cancelled.into()),
         };
         if let Some(plan) = request.routes {
@@ -274,7 +311,9 @@ impl Attaching {
         state.succeed(&record).await;
         notes.extend(self.register(&record, request.is_explicit).await);
         let shared = state.not_isolated(&addresses).into_iter();
-        notes.extend(shared.map(|text| format!("{text}: see --ipalloc-default-subnet in docs/isolation.md")));
+        notes.extend(shared.map(|text| {
+            format!("{text}: use a named network ('weave network create'); see docs/isolation.md")
+        }));
         if let Some(ns) = &self.ns
             && record.options.nameserver
         {
@@ -288,30 +327,28 @@ impl Attaching {
     }
 
     /// Gets the wanted addresses, and those that a new interface inherits. Returns the former.
-    async fn take_all(&self, record: &mut Record, wanted: &[Wanted]) -> Result<Vec<IpNetwork>, Error> {
+    async fn take_all(&self, record: &mut Record, request: &Request) -> Result<Vec<IpNetwork>, Error> {
         let inherited = match self.port {
             None => std::mem::take(&mut record.addresses),
             Some(_) => Vec::new(),
         };
+        if self.port.is_none() {
+            record.network_names.clear();
+        }
+        let outdated = self.release_outdated(record).await?;
         let mut addresses = Vec::new();
-        for (position, wanted) in wanted.iter().enumerate() {
-            let taken = self.take(record, *wanted).await.map_err(Box::new);
+        for (position, wanted) in request.wanted.iter().enumerate() {
+            let taken = self.fulfil(record, wanted, request).await.map_err(Box::new);
             let taken = taken.map_err(|source| Error::Address { position, source })?;
-            record.assign(taken);
-            addresses.push(taken.cidr);
+            if !matches!(wanted, Wanted::Network(_)) || !addresses.contains(&taken.cidr) {
+                addresses.push(taken.cidr);
+            }
         }
         for address in inherited {
-            let subnet = ipv4(&[address.cidr]).next().map(Cidr::network);
-            match self.claim(record, address.cidr).await {
-                Ok(()) => record.assign(address),
-                Err(error) if error.is_temporary() || error.is_cancelled() => return Err(error),
-                Err(_) if address.allocated => record.assign(self.take(record, Wanted::Any(subnet)).await?),
-                Err(error) => tracing::warn!(
-                    %error,
-                    container = %record.container.name,
-                    address = %address.cidr,
-                    "a container cannot have its address again"
-                ),
+            if outdated.contains(&address.cidr) {
+                self.replace(record, address.cidr).await?;
+            } else {
+                self.take_again(record, address).await?;
             }
         }
         // Docker tells its plugin the container only after the address.
@@ -323,6 +360,130 @@ impl Attaching {
             return Err(NetError::NotAttached.into());
         }
         Ok(addresses)
+    }
+
+    /// Returns the named network that the earlier record has an address for.
+    fn earlier_network(&self, address: IpNetwork) -> Option<NetworkName> {
+        self.before.as_ref()?.network_of(address).cloned()
+    }
+
+    /// Before an interface is made anew, releases the earlier addresses that no longer lead to their networks, and
+    /// returns them. A runtime that knows the addresses keeps them.
+    async fn release_outdated(&self, record: &Record) -> Result<Vec<IpNetwork>, Error> {
+        let Some(before) = &self.before else {
+            return Ok(Vec::new());
+        };
+        if self.port.is_some() || record.runtime.owns_interface() {
+            return Ok(Vec::new());
+        }
+        let networks = self.slot.state.control.node.networks();
+        let mut outdated = before.networks();
+        outdated.retain(|address| before.is_outdated(*address, &networks));
+        if outdated.is_empty() {
+            return Ok(outdated);
+        }
+        for address in &outdated {
+            // The network may end with this address. If it has no successor, the request for a new address says so.
+            if let Some(name) = before.network_of(*address) {
+                let _ = self.subnet_of(name).await;
+            }
+        }
+        self.slot.unplug(before, None).await?;
+        self.slot.release(Some(before), Some(outdated.clone())).await?;
+        Ok(outdated)
+    }
+
+    /// Returns the subnet of the active network with this name. One that has lost its subnet to another network gets a
+    /// new one.
+    async fn subnet_of(&self, name: &NetworkName) -> Result<Cidr, Error> {
+        let node = &self.slot.state.control.node;
+        let networks = node.networks();
+        if let Some(active) = networks.named(name.as_str()) {
+            return Ok(active.network.subnet);
+        }
+        let blocked = networks.all().iter().find(|entry| entry.network.name == *name);
+        let blocked = blocked.ok_or_else(|| Error::NoNetwork(name.clone()))?;
+        let spec = NetworkSpec {
+            internal: Some(blocked.network.internal),
+            ..NetworkSpec::from(name.clone())
+        };
+        Ok(node.hold_network(spec, Holder::Addresses).await?.subnet)
+    }
+
+    /// Adds an address to the record, if it is on the network that was meant.
+    fn assign(
+        &self,
+        record: &mut Record,
+        address: Assigned,
+        meant: Option<NetworkName>,
+    ) -> Result<(), Error> {
+        let ip = address.cidr.ip();
+        check_network(&self.slot.state.control.node.networks(), ip, meant.as_ref())?;
+        record.assign(address);
+        record.network_names.extend(meant.map(|name| (ip, name)));
+        Ok(())
+    }
+
+    /// Gives the record one wanted address. A request that weave repeats for a container means the same network as it
+    /// did the first time.
+    async fn fulfil(
+        &self,
+        record: &mut Record,
+        wanted: &Wanted,
+        request: &Request,
+    ) -> Result<Assigned, Error> {
+        let networks = self.slot.state.control.node.networks();
+        let is_repeated = !request.is_explicit && record.runtime.follows_docker();
+        let earlier = match &self.before {
+            Some(before) if is_repeated => before.fulfilling(wanted).first().copied(),
+            _ => None,
+        };
+        let meant = match earlier {
+            // A running container stays where it is.
+            Some(own) if self.port.is_some() && record.is_outdated(own.cidr, &networks) => return Ok(own),
+            Some(own) => self.earlier_network(own.cidr),
+            None if request.is_from_image && wanted.may_be_named(&networks) => {
+                return Err(Error::NetworkOfImage);
+            }
+            None => wanted.network(&networks),
+        };
+        let taken = self.take(record, wanted).await?;
+        self.assign(record, taken, meant)?;
+        Ok(taken)
+    }
+
+    /// Gives a new interface an address of the earlier one, or another one of the subnet if weave had chosen it.
+    async fn take_again(&self, record: &mut Record, address: Assigned) -> Result<(), Error> {
+        let subnet = ipv4(&[address.cidr]).next().map(Cidr::network);
+        let taken = match self.claim(record, address.cidr).await {
+            Ok(()) => address,
+            Err(error) if error.is_temporary() || error.is_cancelled() => return Err(error),
+            Err(_) if address.allocated => self.take(record, &Wanted::Any(subnet)).await?,
+            Err(error) => {
+                tracing::warn!(
+                    %error,
+                    container = %record.container.name,
+                    address = %address.cidr,
+                    "a container cannot have its address again"
+                );
+                return Ok(());
+            }
+        };
+        self.assign(record, taken, self.earlier_network(address.cidr))
+    }
+
+    /// Gives a new interface an address on the named network that an outdated address was given for.
+    async fn replace(&self, record: &mut Record, outdated: IpNetwork) -> Result<(), Error> {
+        let Some(name) = self.earlier_network(outdated) else {
+            tracing::warn!(
+                container = %record.container.name,
+                address = %outdated,
+                "a container cannot have its address again, which now belongs to a named network"
+            );
+            return Ok(());
+        };
+        let taken = self.take(record, &Wanted::Network(name.clone())).await?;
+        self.assign(record, taken, Some(name))
     }
 
     /// Returns the address in a subnet of the container that this one replaces.
@@ -349,20 +510,22 @@ impl Attaching {
                     cidr: cidr.into(),
                     allocated: true,
                 });
+                record.note_networks(&node.networks());
             }
         }
         Ok(())
     }
 
     /// Claims or allocates one address. An earlier address of the container is preferred to a new one.
-    async fn take(&self, record: &Record, wanted: Wanted) -> Result<Assigned, Error> {
+    async fn take(&self, record: &Record, wanted: &Wanted) -> Result<Assigned, Error> {
         let state = &self.slot.state;
         // A running container keeps what Weave Net has given it.
-        if !matches!(wanted, Wanted::Exact(cidr) if record.networks().contains(&cidr)) {
+        if !matches!(wanted, Wanted::Exact(cidr) if record.networks().contains(cidr)) {
             wanted.check()?;
         }
         let subnet = match wanted {
-            Wanted::Exact(cidr) => return self.claim(record, cidr).await.map(|()| Assigned::given(cidr)),
+            Wanted::Exact(cidr) => return self.claim(record, *cidr).await.map(|()| Assigned::given(*cidr)),
+            Wanted::Network(name) => self.subnet_of(name).await?,
             Wanted::Any(subnet) => {
                 let default = state.settings.default_subnet.ok_or(Error::NoAllocation)?;
                 subnet.unwrap_or(default)

@@ -51,7 +51,7 @@ pub struct Attach {
 /// Request of `weave detach`.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Detach {
-    /// Container. One that does not run loses all its addresses.
+    /// Container. One that does not run loses all its addresses, unless `wanted` names a network.
     pub target: Target,
     /// Addresses that the user has given.
     pub wanted: Vec<Wanted>,
@@ -240,6 +240,7 @@ impl Endpoints {
         for request in requests.into_iter().rev() {
             let slot = self.lock(request.record.key()).await;
             let before = slot.record();
+            let wanted = request.wanted.clone();
             let attached = match slot.attach(request).await {
                 Ok(attached) => attached,
                 Err(error) => {
@@ -254,6 +255,9 @@ impl Endpoints {
             };
             done.extend(before);
             changed.notes.extend(attached.notes);
+            changed
+                .notes
+                .extend(self.leave_outdated(&attached.record, &wanted).await);
             if attached.addresses.is_empty() {
                 changed.addresses.extend(attached.record.networks())
             } else {
@@ -261,6 +265,25 @@ impl Endpoints {
             }
         }
         Ok(changed)
+    }
+
+    /// Removes the addresses on superseded or blocked networks whose successors an interface has just joined. Returns
+    /// warnings.
+    async fn leave_outdated(&self, record: &Record, wanted: &[Wanted]) -> Vec<String> {
+        let networks = self.control().node.networks();
+        let mut outdated = Vec::new();
+        for one in wanted {
+            if matches!(one, Wanted::Network(_)) {
+                outdated.extend(record.fulfilling(one).iter().map(|own| own.cidr));
+            }
+        }
+        outdated.retain(|address| record.is_outdated(*address, &networks));
+        if outdated.is_empty() {
+            return Vec::new();
+        }
+        let detached = self.lock(record.key()).await.detach(Some(outdated)).await;
+        detached
+            .unwrap_or_else(|error| vec![format!("cannot remove the container's earlier address: {error}")])
     }
 
     /// Executes `weave dns-add`, or takes added names out of the records for `weave dns-remove`. Returns whether the
@@ -348,7 +371,8 @@ impl Endpoints {
             // The container would be disconnected, but keep its addresses.
             control.check_disk().map_err(Error::CannotSave)?;
         }
-        if !matches!(target, Target::Running(_)) {
+        let is_by_name = wanted.iter().any(|one| matches!(one, Wanted::Network(_)));
+        if !matches!(target, Target::Running(_)) && !is_by_name {
             let owned = || owned.into_iter().map(IpNetwork::from).collect();
             let addresses = own.map_or_else(owned, Record::networks);
             let notes = slot.detach(None).await?;
@@ -371,6 +395,13 @@ impl Endpoints {
                     return Err(NetError::NotAttached.into());
                 }
                 Wanted::Exact(address) => addresses.push(address),
+                Wanted::Network(ref name) => {
+                    let found = own.map(|own| own.fulfilling(&wanted)).unwrap_or_default();
+                    if found.is_empty() && control.node.networks().named(name.as_str()).is_none() {
+                        return Err(Error::NoNetwork(name.clone()));
+                    }
+                    addresses.extend(found.iter().map(|own| own.cidr));
+                }
                 Wanted::Any(subnet) => {
                     let default = self.settings().default_subnet.ok_or(Error::NoAllocation)?;
                     let range = subnet.unwrap_or(default).range();

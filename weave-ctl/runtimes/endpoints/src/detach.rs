@@ -30,6 +30,7 @@ impl Slot {
         let stays =
             |own: IpNetwork| matches!(&gone, Some(gone) if gone.iter().all(|one| one.ip() != own.ip()));
         after.addresses.retain(|own| stays(own.cidr));
+        after.network_names.retain(|ip, _| stays(IpNetwork::from(*ip)));
         let after = Some(after).filter(|after| !after.addresses.is_empty());
         self.unplug(&before, after.as_ref()).await?;
         if after.is_none() && before.runtime.owns_interface() {

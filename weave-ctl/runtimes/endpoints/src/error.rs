@@ -1,11 +1,13 @@
 //! Errors of attaching and detaching. Their texts are for the user.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use weave_api_types::v1::{self, ErrorCode};
 use weave_linux::NetError;
 use weave_linux::bandwidth::InvalidLimit;
 use weave_types::ipv6_range::ImpliedAddress;
+use weave_types::network::NetworkName;
 
 use weave_node::RequestError;
 
@@ -38,6 +40,26 @@ pub enum Error {
     /// An image has chosen an address that this user has.
     #[error("the image asks for an address that {0} has: choose another one with '-e WEAVE_CIDR=…'")]
     InUse(&'static str),
+    /// An image has asked for a named network, or for addresses of their pool.
+    #[error(
+        "an image cannot choose a named network, or addresses of their pool: give '-e WEAVE_CIDR=…' with a value that differs from the image's"
+    )]
+    NetworkOfImage,
+    /// No network has this name.
+    #[error("there is no network {0}: create it with 'weave network create {0}'")]
+    NoNetwork(NetworkName),
+    /// An address would put a container on a network that nobody has chosen for it.
+    #[error(
+        "{ip} is on the network {found}, not on {meant}: choose another address or subnet; see 'weave network ls'"
+    )]
+    OtherNetwork {
+        /// Requested address.
+        ip: IpAddr,
+        /// Network that the address is on.
+        found: String,
+        /// Network that was chosen for the container.
+        meant: String,
+    },
     /// The daemon allocates no addresses.
     #[error("IP address allocation must be enabled to use 'net:'")]
     NoAllocation,

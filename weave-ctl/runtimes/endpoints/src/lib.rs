@@ -33,6 +33,7 @@ mod detach;
 mod error;
 mod files;
 mod namespace;
+mod networks;
 mod past;
 mod record;
 
@@ -40,11 +41,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-pub use attach::{Attached, Request, Wanted};
+pub use attach::{Attached, InvalidRequest, Request, Wanted};
 use control::ControlPlane;
 pub use error::Error;
 pub use files::Files;
 pub use namespace::Namespace;
+pub use networks::check_network;
 pub use record::{Assigned, Choices, Container, Options, Record, Runtime};
 use serde_json::Value;
 use tokio::sync::{Notify, OwnedMutexGuard, watch};

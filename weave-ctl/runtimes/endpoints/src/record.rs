@@ -1,6 +1,6 @@
 //! Record of one interface of a container. No I/O.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
@@ -16,6 +16,7 @@ use weave_names::entry::Scope;
 use weave_policy::records::Endpoint;
 use weave_policy::workload::{Labels, Workload};
 use weave_types::address::IpNetwork;
+use weave_types::network::NetworkName;
 use weave_types::sources::Sources;
 
 use crate::control::Lease;
@@ -46,6 +47,9 @@ pub struct Record {
     pub interface: Interface,
     /// Addresses, without the IPv6 addresses that they imply.
     pub addresses: Vec<Assigned>,
+    /// Named network that each address was given for. Addresses on the default network have no entry.
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
+    pub network_names: BTreeMap<IpAddr, NetworkName>,
     /// Choices of the user.
     #[serde(flatten)]
     pub options: Options,

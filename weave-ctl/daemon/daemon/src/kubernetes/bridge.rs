@@ -55,6 +55,9 @@ fn parse(words: &[String]) -> Result<(Vec<Wanted>, Masquerade)> {
 
 async fn acquire(wanted: Wanted, node: &NodeHandle, host: &HostHandle) -> Result<IpNetwork> {
     match wanted {
+        Wanted::Network(name) => {
+            anyhow::bail!("WEAVE_EXPOSE_IP takes no named network: run 'weave expose --network {name}'")
+        }
         Wanted::Any(subnet) => {
             let allocation = Allocation {
                 subnet,

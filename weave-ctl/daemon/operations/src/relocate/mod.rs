@@ -26,13 +26,16 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
-use weave_endpoints::{Record, Runtime};
+use weave_endpoints::{Record, Runtime, Wanted};
 use weave_linux::bandwidth::Limits;
+use weave_linux::restore_guard;
 use weave_types::address::{Cidr, ipv4};
 
 pub use self::destination::receive;
 use self::podman::podman;
 use crate::names::Names;
+use crate::owner::Owner;
+use crate::subnets::Subnets;
 use crate::{Env, Failure, note};
 
 /// Line with which the destination accepts a container.
@@ -77,8 +80,33 @@ pub async fn send(name: &str, host: &str, login: &Login, env: &Env) -> Result<Ve
     }
     let manifest = describe(name, env).await?;
     podman::check_criu().await?;
+    // A named network ends with its last address, and the container has none while it travels.
+    let named = Subnets::read(&env.client()).await?;
+    let on_named = manifest.addresses.iter().filter(|cidr| named.contains(cidr.ip()));
+    let wanted = Vec::from_iter(on_named.map(|cidr| Wanted::Any(Some(cidr.network()))));
+    let placeholder = Owner::new(
+        env.client(),
+        &restore_guard::owner(&format!("{}-network", manifest.id)),
+    );
+    let moving = async |held| hand_over(&manifest, name, host, login, env).await.map(|()| held);
+    let held = placeholder.take(&wanted, &env.bridge, moving).await?;
+    for cidr in ipv4(&held) {
+        // The daemon ends a reservation that is left over.
+        let _ = placeholder.free(cidr).await;
+    }
+    Ok(manifest.addresses)
+}
+
+/// Saves a container, and restores it on `host`, or here if that fails.
+async fn hand_over(
+    manifest: &Manifest,
+    name: &str,
+    host: &str,
+    login: &Login,
+    env: &Env,
+) -> Result<(), Failure> {
     note(&format!("Checking {host} ..."));
-    let session = offer(login, host, &manifest).await;
+    let session = offer(login, host, manifest).await;
     let session = session.map_err(|e| failure!("cannot move {name} to {host}: {e}; nothing was changed"))?;
 
     let archive = Archive::create(env)?;
@@ -101,7 +129,7 @@ pub async fn send(name: &str, host: &str, login: &Login, env: &Env) -> Result<Ve
         Err(failure) => Err(io::Error::other(failure.text)),
     };
     if let Err(error) = moved {
-        let state = match destination::restore(&manifest, &[&manifest.id], async { Ok(()) }, env).await {
+        let state = match destination::restore(manifest, &[&manifest.id], async { Ok(()) }, env).await {
             Ok(()) => "The container continues on this host.".to_owned(),
             Err(failure) => format!(
                 "{}\nUnless the container runs on {host}, resume it here: podman container restore {} {name}",
@@ -117,7 +145,7 @@ pub async fn send(name: &str, host: &str, login: &Login, env: &Env) -> Result<Ve
             failure.text
         ));
     }
-    Ok(manifest.addresses)
+    Ok(())
 }
 
 async fn describe(name: &str, env: &Env) -> Result<Manifest, Failure> {

@@ -5,8 +5,11 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::time::Duration;
 
+use serde_json::json;
 use weave_endpoints::control::Lease;
-use weave_endpoints::{Container, Error, Namespace, Options, Record, Runtime, Slot, Wanted, qualify};
+use weave_endpoints::{
+    Container, Error, Namespace, Options, Record, Runtime, Slot, Wanted, check_network, qualify,
+};
 use weave_linux::bandwidth::{Limit, Limits};
 use weave_linux::expose::Masquerade;
 use weave_linux::gateway::Use;
@@ -14,6 +17,7 @@ use weave_linux::{Netns, attach, expose, ipv6, mac_text, parse_mac, restore_guar
 use weave_policy::records::Endpoint;
 use weave_policy::workload::check_name;
 use weave_types::address::{Cidr, IpNetwork, ipv4};
+use weave_types::network::NetworkName;
 use weave_types::sources;
 use weave_types::usable;
 
@@ -48,21 +52,68 @@ fn check_values(ipam: Option<&Ipam>, subnet: Option<Cidr>, chosen: &[IpNetwork])
 }
 
 impl Cni {
-    /// Allocates addresses for a container and attaches it.
+    /// Attaches a container to the network of its configuration.
     pub(super) async fn add(&self, request: &Request, root: &Path) -> Result<AddResult, CniError> {
+        let _keeps_gateways = self.adding.read().await;
+        let Some(network) = self.hold_network(request).await? else {
+            return self.attach(request, None, root).await;
+        };
+        let mut request = request.clone();
+        request.config.adapt_to(&network);
+        let mut result = self.attach(&request, Some(&network.name), root).await?;
+        // The author of the configuration cannot know the address of the gateway.
+        if request.config.dns.is_none()
+            && routes::needs_gateway(request.config.ipam.as_ref())
+            && let Some((server, domain)) = self.nameserver(&result)
+        {
+            result.dns.insert("nameservers".to_owned(), json!([server]));
+            result.dns.insert("search".to_owned(), json!([domain]));
+        }
+        Ok(result)
+    }
+
+    /// Returns the pool of named networks, if it is only a part of `subnet`.
+    fn pool_within(&self, subnet: Cidr) -> Option<Cidr> {
+        let pool = self.endpoints.control().node.networks().pool();
+        pool.filter(|pool| subnet.prefix_len < pool.prefix_len && subnet.range().contains(pool.addr))
+    }
+
+    /// Checks that neither the subnet nor a chosen address leads to another network than the configured one.
+    fn check_membership(
+        &self,
+        subnet: Cidr,
+        chosen: &[IpNetwork],
+        network: Option<&NetworkName>,
+    ) -> Result<(), CniError> {
+        let networks = self.endpoints.control().node.networks();
+        // A subnet that spans the pool is served from the default subnet.
+        let spanned = self.pool_within(subnet);
+        let mut all = Vec::from_iter(chosen.iter().map(IpNetwork::ip));
+        if spanned.is_none() {
+            all.push(subnet.ip());
+        }
+        for ip in all {
+            check_network(&networks, ip, network).map_err(|why| invalid(why.to_string()))?;
+        }
+        Ok(())
+    }
+
+    /// Allocates addresses for a container and attaches it.
+    async fn attach(
+        &self,
+        request: &Request,
+        network: Option<&NetworkName>,
+        root: &Path,
+    ) -> Result<AddResult, CniError> {
         let settings = self.endpoints.settings();
         let ipam = request.config.ipam.as_ref();
         let disabled = || Code::Other.error("address allocation is disabled (launch --ipalloc-range=\"\")");
         let default = settings.default_subnet.ok_or_else(disabled)?;
-        let subnet = match ipam.and_then(|ipam| ipam.subnet.as_deref()) {
-            None | Some("") => default,
-            Some(text) => {
-                Cidr::parse_subnet(text).map_err(|error| invalid(format!("ipam.subnet: {error}")))?
-            }
-        };
+        let subnet = request.config.subnet()?.unwrap_or(default);
         let chosen = self.chosen_addresses(request, subnet)?;
         check_values(ipam, Some(subnet).filter(|own| *own != default), &chosen)
             .map_err(|why| invalid(why.to_string()))?;
+        self.check_membership(subnet, &chosen, network)?;
         let mtu = request.config.mtu.unwrap_or(0);
         let range = if ipv6::is_mtu_sufficient(mtu) {
             settings.ipv6
@@ -97,7 +148,7 @@ impl Cni {
         }
         // The bridge gets its address before the container does, so that the gateway is the same on every start.
         if routes::needs_gateway(ipam) {
-            gateways = self.bridge_addresses(subnet).await?;
+            gateways = self.bridge_addresses(subnet, network).await?;
         }
         let mut wanted = Vec::from_iter(chosen.into_iter().map(Wanted::Exact));
         if wanted.is_empty() {
@@ -153,6 +204,11 @@ impl Cni {
             return Ok(Vec::new());
         }
         let chosen: Vec<IpNetwork> = complete(&annotated?)?;
+        // A named network may later be created around an address of the pool.
+        let subnet = match self.pool_within(subnet) {
+            Some(_) => self.endpoints.settings().default_subnet.unwrap_or(subnet),
+            None => subnet,
+        };
         let is_inside = |ip: &IpAddr| matches!(*ip, IpAddr::V4(ip) if subnet.range().contains(ip.into()));
         match chosen.iter().map(IpNetwork::ip).find(|ip| !is_inside(ip)) {
             Some(outside) => Err(invalid(format!("{ANNOTATION}: {outside} is outside {subnet}"))),
@@ -287,14 +343,24 @@ impl Cni {
         IpNetwork::new(ip, prefix).map_err(|error| invalid(error.to_string()))
     }
 
-    /// Returns an address of the bridge, preferably in the subnet of a container, and the IPv6 address that it implies.
+    /// Returns an address of the bridge that serves the subnet of a container, and the IPv6 address that it implies.
     /// Allocates an address if the bridge has none, and makes it a gateway.
-    async fn bridge_addresses(&self, subnet: Cidr) -> Result<Vec<IpAddr>, Error> {
+    async fn bridge_addresses(
+        &self,
+        subnet: Cidr,
+        network: Option<&NetworkName>,
+    ) -> Result<Vec<IpAddr>, Error> {
         let control = self.endpoints.control();
         let _exposing = self.exposing.lock().await;
-        let inside =
-            ipv4(&control.host.addresses(Use::Service)).find(|cidr| subnet.range().contains(cidr.addr));
-        let cidr = match inside.or(ipv4(&control.host.addresses(Use::Gateway)).next()) {
+        let networks = control.node.networks();
+        let on_network = |purpose| {
+            let mut all = Vec::from_iter(ipv4(&control.host.addresses(purpose)));
+            all.retain(|cidr| check_network(&networks, cidr.ip(), network).is_ok());
+            all.into_iter()
+        };
+        let inside = on_network(Use::Service).find(|cidr| subnet.range().contains(cidr.addr));
+        let around = on_network(Use::Gateway).find(|cidr| cidr.range().contains(subnet.addr));
+        let cidr = match inside.or(around) {
             Some(found) => found,
             None => {
                 let allocated = control.allocate(expose::OWNER, subnet, None, Lease::UntilReleased);

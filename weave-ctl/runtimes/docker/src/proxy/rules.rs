@@ -1,7 +1,7 @@
 //! Decides from `WEAVE_CIDR` whether a container is attached, and with which addresses (control.md 4.3, cli.md 3.2).
 
-use weave_endpoints::Wanted;
-use weave_types::address::{self, Cidr, CidrError};
+use weave_endpoints::{InvalidRequest, Wanted};
+use weave_types::address::Cidr;
 
 /// Environment variable with the requested addresses.
 pub(crate) const VARIABLE: &str = "WEAVE_CIDR=";
@@ -47,7 +47,7 @@ impl WeaveCidr {
     pub fn requests(&self) -> Result<Vec<(&str, Wanted)>, WeaveCidrError> {
         let mut requests = Vec::new();
         for word in &self.0 {
-            let invalid = |error: CidrError| WeaveCidrError {
+            let invalid = |error: InvalidRequest| WeaveCidrError {
                 word: word.clone(),
                 reason: error.to_string(),
             };
@@ -95,11 +95,11 @@ pub fn wants_dns(env: &[String]) -> bool {
 }
 
 /// Parses a word of `WEAVE_CIDR`. Clears the host bits of a subnet.
-fn parse_word(word: &str) -> Result<Wanted, CidrError> {
+fn parse_word(word: &str) -> Result<Wanted, InvalidRequest> {
     match word.strip_prefix("net:") {
         _ if word == DEFAULT => Ok(Wanted::Any(None)),
         Some(subnet) => Ok(Wanted::Any(Some(subnet.parse::<Cidr>()?.network()))),
-        None => address::parse(word.strip_prefix("ip:").unwrap_or(word)).map(Wanted::Exact),
+        None => word.parse(),
     }
 }
 
