@@ -82,7 +82,7 @@ impl Arbiter {
                 .range()
                 .overlaps(network.subnet.range())
         };
-        if view.taken.overlaps(network.subnet) || self.grants.iter().any(overlaps) {
+        if !view.is_available(network.subnet) || self.grants.iter().any(overlaps) {
             return Verdict::Taken;
         }
         let definition = Definition {

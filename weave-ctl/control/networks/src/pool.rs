@@ -56,6 +56,11 @@ impl Subnets {
         last.is_some_and(|(_, end)| *end > range.start)
     }
 
+    /// Returns whether this is one of the outermost subnets.
+    pub(crate) fn has(&self, subnet: Cidr) -> bool {
+        self.0.get(&subnet.addr) == Some(&subnet.range().end)
+    }
+
     /// Adds a subnet that overlaps none of the others.
     pub(crate) fn insert(&mut self, subnet: Cidr) {
         let range = subnet.range();

@@ -12,7 +12,7 @@ use weave_types::Now;
 use weave_types::address::Cidr;
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
-use weave_types::network::{self, Holder, MAX_NETWORKS, Networks, State};
+use weave_types::network::{self, Holder, MAX_NETWORKS, Network, Networks, State};
 
 use crate::arbiter::Arbiter;
 use crate::channel::{Message, Record, Records};
@@ -67,6 +67,17 @@ impl View<'_> {
     pub(crate) fn arbiter(&self, subnet: Cidr) -> Option<PeerName> {
         let pool = self.pool.filter(|pool| is_subnet_of(subnet, pool.0))?;
         self.ring?.owner(pool.slot_at(subnet.addr).addr)
+    }
+
+    /// Returns a network whose subnet overlaps this one.
+    pub(crate) fn overlapping(&self, subnet: Cidr) -> Option<&Network> {
+        let mut networks = self.table.all().iter().map(|entry| &entry.network);
+        networks.find(|network| network.subnet.range().overlaps(subnet.range()))
+    }
+
+    /// Returns whether a subnet is free, or has containers but no network. The latter happens after a loss of data.
+    pub(crate) fn is_available(&self, subnet: Cidr) -> bool {
+        !self.taken.overlaps(subnet) || self.taken.has(subnet) && self.overlapping(subnet).is_none()
     }
 
     /// Returns the arbiter of a subnet and the owners of its addresses, possibly more than once.
@@ -296,7 +307,7 @@ impl Registry {
                 // A container from before the default subnet was made smaller has the whole range as its subnet.
                 let spans_pool = cidr.prefix_len < pool.prefix_len;
                 occupied.insert(if spans_pool {
-                    Pool(pool).slot_at(cidr.addr)
+                    Cidr { prefix_len: 32, ..cidr }
                 } else {
                     cidr.network()
                 });

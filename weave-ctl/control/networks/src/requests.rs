@@ -222,6 +222,8 @@ impl Pending {
         let pool = view.pool.ok_or(NetworkError::NoPool(view.range))?;
         if let Some(subnet) = spec.subnet {
             check_given(view, pool, subnet)?;
+// Only Docker can tell that the containers in a subnet were on this network.
+if view.taken.has(subnet) && !matches!(self.request, Request::Hold(_, Holder::Docker(_))) { return Err(NetworkError::Occupied(subnet)); }
         }
         if view.table.all().len() >= MAX_NETWORKS {
             return Err(NetworkError::TooMany);
@@ -327,12 +329,11 @@ fn check_given(view: &View<'_>, Pool(pool): Pool, subnet: Cidr) -> Result<(), Ne
     if !is_subnet_of(subnet, pool) {
         return Err(NetworkError::OutsidePool { subnet, pool });
     }
-    let mut networks = view.table.all().iter().map(|entry| &entry.network);
-    if let Some(network) = networks.find(|network| network.subnet.range().overlaps(subnet.range())) {
+if let Some(network) = view.overlapping(subnet) {
         let network = network.clone();
         return Err(NetworkError::Overlap { subnet, network });
     }
-    if view.taken.overlaps(subnet) {
+    if !view.is_available(subnet) {
         return Err(NetworkError::Occupied(subnet));
     }
     Ok(())
