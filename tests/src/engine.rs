@@ -8,7 +8,7 @@ use std::fmt::Display;
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpStream};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::Command;
@@ -16,13 +16,15 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 
 use crate::certificates::Certificates;
-use crate::lab::{Host, netns};
+use crate::lab::{Host, netns, target_dir};
 use crate::process::{self, Background, LIMIT, Output, wait_for};
 
 /// Name of Docker's bridge.
 pub const BRIDGE: &str = "docker0";
 /// Address of Docker's bridge.
 pub const GATEWAY: &str = "172.17.0.1";
+/// Names the Debian suite whose engine runs instead of the installed one. `cargo xtask test` unpacks it.
+const ENGINE_VARIABLE: &str = "WEAVE_LAB_DOCKER";
 /// Script that runs runc after removing the capability CAP_SYS_RESOURCE from the container's configuration. Docker
 /// gives it to privileged containers, but the lab itself may not have it.
 pub(crate) const RUNTIME: &str = r#"#!/bin/sh
@@ -59,6 +61,7 @@ directory=$1 group=$2
 shift 2
 # dockerd runs itself again for each container, and would spend a third of that time collecting garbage.
 export GOGC=400
+PATH=${ENGINE_PATH:+$ENGINE_PATH:}$PATH
 exec dockerd --host "unix://$directory/docker.sock" --data-root "$directory/data" --exec-root "$directory/exec" \
     --pidfile "$directory/pid" --exec-opt native.cgroupdriver=cgroupfs --cgroup-parent "/$group" \
     --add-runtime "lab=$directory/runtime" --default-runtime lab "$@"
@@ -189,6 +192,14 @@ impl<'a> Engine<'a> {
         let mut command = self.command("sh")?;
         command.args(["-c", DOCKERD, "sh", &directory, self.host.netns()]);
         command.args(extra_args);
+        if let Ok(suite) = std::env::var(ENGINE_VARIABLE) {
+            let programs = target_dir().join(format!("tools/docker-{suite}/usr/sbin"));
+            ensure!(
+                programs.exists(),
+                "needs Docker from Debian {suite}: cargo xtask test"
+            );
+            command.env("ENGINE_PATH", programs);
+        }
         let dockerd = Background::start(&mut command)?;
         let up = wait_for("the Docker engine", LIMIT, || {
             // The client takes much more processor time than this check.
@@ -251,6 +262,18 @@ impl<'a> Engine<'a> {
     /// Returns the host on which the engine runs.
     pub fn host(&self) -> &'a Host {
         self.host
+    }
+
+    /// Makes `docker compose` work on the engine's host. The test must declare that it needs `Compose 2`.
+    ///
+    /// # Errors
+    /// If Compose 2 is missing.
+    pub fn install_compose(&self) -> Result<()> {
+        let program = target_dir().join("tools/compose/bin/docker-compose");
+        ensure!(program.exists(), "needs Compose 2: cargo xtask test");
+        let plugins = directory(self.host)?.join("client/cli-plugins");
+        fs::create_dir_all(&plugins)?;
+        Ok(symlink(program, plugins.join("docker-compose"))?)
     }
 
     fn import(&self) -> Result<()> {
@@ -329,11 +352,12 @@ impl<'a> Engine<'a> {
         let pid = self
             .docker(&["inspect", "--format={{.State.Pid}}", container])?
             .ok()?;
-        Ok(format!(
-            "/proc/{}/root/proc/{}/ns/net",
-            self.init.pid(),
-            pid.trim()
-        ))
+        Ok(self.netns_of_process(pid.trim()))
+    }
+
+    /// Returns the file of the network namespace of a process, by its ID in the engine's PID namespace.
+    pub fn netns_of_process(&self, pid: impl Display) -> String {
+        format!("/proc/{}/root/proc/{pid}/ns/net", self.init.pid())
     }
 
     /// Attaches a container and returns its address.

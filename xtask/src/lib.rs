@@ -8,6 +8,7 @@ pub mod build;
 mod cnitool;
 mod cross;
 pub mod dist;
+mod docker;
 pub mod ebpf;
 pub mod fuzz;
 mod schemathesis;

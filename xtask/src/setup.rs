@@ -41,7 +41,7 @@ pub const DOCKER: [(&str, &str); 4] = [
     ("busybox", "busybox-static"),
 ];
 /// Programs that single tests need.
-const TESTS: [(&str, &str); 13] = [
+const TESTS: [(&str, &str); 15] = [
     ("chromium", "chromium"),
     ("firewalld", "firewalld"),
     ("/lib/systemd/systemd", "systemd"),
@@ -49,6 +49,8 @@ const TESTS: [(&str, &str); 13] = [
     ("docker-compose", "docker-compose"),
     ("keepalived", "keepalived"),
     ("nginx", "nginx"),
+    ("caddy", "caddy"),
+    ("haproxy", "haproxy"),
     ("redis-server", "redis-server"),
     ("podman", "podman"),
     (
@@ -74,11 +76,13 @@ pub const CNI: [(&str, &str); 3] = [
 /// Programs that only measurements need, installed by `cargo xtask setup --bench`.
 pub const BENCH: [(&str, &str); 2] = [("dnsperf", "dnsperf"), ("dnsmasq", "dnsmasq-base")];
 /// Services contained in these packages. They stay disabled, as the user has not asked for them.
-const SERVICES: [(&str, &[&str]); 6] = [
+const SERVICES: [(&str, &[&str]); 8] = [
     ("docker.io", &["docker.service", "docker.socket"]),
     ("containerd", &["containerd.service"]),
     ("firewalld", &["firewalld.service"]),
     ("nginx", &["nginx.service"]),
+    ("caddy", &["caddy.service"]),
+    ("haproxy", &["haproxy.service"]),
     ("redis-server", &["redis-server.service"]),
     (
         "podman",
@@ -184,11 +188,16 @@ fn rust_component(component: &str, subcommand: &str) -> Result<()> {
 pub fn for_tests() -> Result<()> {
     run(Detail::Changes)?;
     install_test_packages();
-    for install in [crate::cnitool::build, crate::schemathesis::install] {
+    for install in [
+        crate::cnitool::build,
+        crate::schemathesis::install,
+        crate::docker::install_compose,
+    ] {
         if let Err(error) = install() {
             println!("  left out: {error:#}");
         }
     }
+    crate::docker::unpack_engine()?;
     mount_bpf_file_system()
 }
 

@@ -271,6 +271,10 @@ impl Host {
                 "DOCKER_HOST",
                 format!("unix://{}", self.state.join("docker/docker.sock").display()),
             );
+        let docker_config = self.state.join("docker/client");
+        if docker_config.exists() {
+            command.env("DOCKER_CONFIG", docker_config);
+        }
         netns::enter(&mut command, &self.netns)?;
         Ok(command)
     }

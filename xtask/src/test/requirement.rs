@@ -21,6 +21,7 @@ pub enum Requirement {
     Kubernetes,
     Helm,
     Cnitool,
+    Compose2,
     Criu,
     Dpkg,
     LegacyIptables,
@@ -30,7 +31,7 @@ pub enum Requirement {
 }
 
 impl Requirement {
-    const ALL: [Self; 13] = [
+    const ALL: [Self; 14] = [
         Self::Root,
         Self::Esp,
         Self::Netkit,
@@ -38,6 +39,7 @@ impl Requirement {
         Self::Kubernetes,
         Self::Helm,
         Self::Cnitool,
+        Self::Compose2,
         Self::Criu,
         Self::Dpkg,
         Self::LegacyIptables,
@@ -69,6 +71,7 @@ impl Requirement {
             Self::Kubernetes => "Kubernetes",
             Self::Helm => "Helm",
             Self::Cnitool => "cnitool",
+            Self::Compose2 => "Compose 2",
             Self::Criu => "CRIU",
             Self::Dpkg => "dpkg",
             Self::LegacyIptables => "iptables-legacy",
@@ -98,6 +101,7 @@ impl Requirement {
             Self::Kubernetes => &built("kubernetes"),
             Self::Helm => &built("kubernetes/helm"),
             Self::Cnitool => &built("tools/cnitool"),
+            Self::Compose2 => &built(crate::docker::COMPOSE),
             Self::Schemathesis => &built("tools/schemathesis/bin/schemathesis"),
             Self::Criu => "criu check",
             Self::Dpkg => "test -e /var/lib/dpkg/status",
@@ -115,6 +119,7 @@ impl Requirement {
             Self::Kubernetes => "cargo xtask test --kubernetes",
             Self::Helm => "cargo xtask setup --kubernetes=conda-forge",
             Self::Schemathesis => "cargo xtask test, with access to PyPI",
+            Self::Compose2 => "cargo xtask test, with micromamba installed",
             Self::Criu => "install a version that supports this kernel",
             Self::LegacyIptables => "use a kernel with CONFIG_IP_NF_IPTABLES_LEGACY",
             Self::Cnitool | Self::Dpkg | Self::MeshLibrary | Self::Podman4 => "run the tests on Debian 12",
