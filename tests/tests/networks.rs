@@ -1,0 +1,4 @@
+//! Named networks.
+
+mod oracle;
+mod reverse_proxy;

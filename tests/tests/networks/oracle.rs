@@ -1,0 +1,184 @@
+//! Docker as the specification: random Compose projects run on one engine with bridges, and spread over a cluster.
+//! Each container must resolve and reach the same in both.
+
+mod dns;
+mod matrix;
+mod scenario;
+
+use std::collections::BTreeSet;
+use std::net::{TcpListener, UdpSocket};
+use std::time::Duration;
+use std::{fs, thread};
+
+use anyhow::{Context, Result, ensure};
+use weave_tests::compose::{create_cluster, in_parallel, in_project, start_engines, write_file};
+use weave_tests::engine::{Engine, directory};
+use weave_tests::lab::{Host, Plan, Underlay, netns};
+use weave_tests::process::{Fatal, wait_for};
+
+use matrix::{Deployment, OUTSIDE_PORT};
+use scenario::{HOSTS, PREFIX, Scenario};
+
+/// Selects other seeds: numbers and ranges, such as `7,20-29`.
+const SEEDS_VARIABLE: &str = "WEAVE_COMPOSE_SEEDS";
+const DEFAULT_SEEDS: &str = "1-3";
+/// Seeds that run at the same time and share the restarts. Each has up to seven networks, and Docker's default address
+/// pools have room for 29 bridges here.
+const BATCH: usize = 4;
+/// Time that probes get for an answer. It doubles with each repetition, as the machine may be busy.
+const FIRST_WINDOW: Duration = Duration::from_millis(400);
+const LONGEST_WINDOW: Duration = Duration::from_secs(5);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+fn seeds() -> Result<BTreeSet<u64>> {
+    let text = std::env::var(SEEDS_VARIABLE).unwrap_or_else(|_| DEFAULT_SEEDS.to_owned());
+    let mut seeds = BTreeSet::new();
+    for part in text.split(',') {
+        let (first, last) = part.split_once('-').unwrap_or((part, part));
+        seeds.extend(first.parse::<u64>()?..=last.parse::<u64>()?);
+    }
+    ensure!(!seeds.is_empty(), "{text} contains no seed");
+    Ok(seeds)
+}
+
+/// Starts a TCP server on `outside`, and a DNS server that becomes the upstream server of all engines' hosts.
+fn serve_outside(outside: &Host, engines: &[Engine<'_>]) -> Result<()> {
+    let address = outside.ipv4()?;
+    let listener = netns::inside(outside.netns(), || {
+        Ok(TcpListener::bind((address, OUTSIDE_PORT))?)
+    })?;
+    thread::spawn(move || listener.incoming().for_each(drop));
+    let socket = netns::inside(outside.netns(), || Ok(UdpSocket::bind((address, 53))?))?;
+    dns::serve(socket, address);
+    for engine in engines {
+        let file = directory(engine.host())?.join("resolv.conf");
+        fs::write(&file, format!("nameserver {address}\n"))?;
+        engine.sh(&format!("mount --bind '{}' /etc/resolv.conf", file.display()))?;
+    }
+    Ok(())
+}
+
+fn start_on_bridges(engine: &Engine<'_>, scenario: &Scenario) -> Result<()> {
+    engine.docker(&["network", "create", &scenario.external])?.ok()?;
+    for project in &scenario.projects {
+        write_file(engine, &project.name, "compose.yaml", &project.to_string())?;
+        in_project(engine, &project.name, "docker compose up -d")?;
+    }
+    Ok(())
+}
+
+fn start_on_weave(engine: &Engine<'_>, host: usize, scenario: &Scenario) -> Result<()> {
+    let external = &scenario.external;
+    engine.sh(&format!(
+        "docker network create -d weavemesh --ipam-driver weavemesh {external}"
+    ))?;
+    for project in &scenario.projects {
+        if let Some(command) = project.command_on(host) {
+            write_file(engine, &project.name, "compose.yaml", &project.to_string())?;
+            in_project(engine, &project.name, "weave-ctl compose setup")?;
+            in_project(engine, &project.name, &command)?;
+        }
+    }
+    Ok(())
+}
+
+/// Starts the scenarios on all engines at once. The engine after those of the cluster uses bridges.
+fn start(engines: &[Engine<'_>], batch: &[Scenario]) -> Result<()> {
+    in_parallel(engines.iter().enumerate(), |(host, engine)| {
+        for scenario in batch {
+            let started = if host < HOSTS {
+                start_on_weave(engine, host, scenario)
+            } else {
+                start_on_bridges(engine, scenario)
+            };
+            started.with_context(|| format!("cannot start on h{}:\n{scenario}", host + 1))?;
+        }
+        Ok(())
+    })?;
+    Ok(())
+}
+
+fn remove_projects(engine: &Engine<'_>) -> Result<()> {
+    engine.sh("docker ps --all --quiet | xargs -r docker rm --force")?;
+    engine.sh(&format!(
+        "docker network ls --quiet --filter name={PREFIX} | xargs -r docker network rm"
+    ))?;
+    Ok(())
+}
+
+/// Waits until both deployments agree. Names may take a moment to spread, but a leak between networks fails at once.
+fn wait_agreement(bridges: &Deployment, weave: &Deployment, scenario: &Scenario) -> Result<()> {
+    let mut next_window = FIRST_WINDOW;
+    wait_for("weave to agree with Docker's bridges", SETTLE_TIMEOUT, || {
+        let window = next_window;
+        next_window = LONGEST_WINDOW.min(2 * window);
+        let measured = in_parallel(
+            [("on bridges", bridges), ("on weave", weave)],
+            |(place, deployment)| deployment.measure(scenario, window).context(place),
+        )?;
+        let mut diff = String::new();
+        let mut has_leak = false;
+        for fact in measured[0].symmetric_difference(&measured[1]) {
+            if measured[0].contains(fact) {
+                diff += &format!("\nonly on bridges: {}", fact.text);
+            } else {
+                diff += &format!("\nonly on weave:   {}", fact.text);
+                has_leak |= fact.crosses_networks;
+            }
+        }
+        ensure!(!has_leak, Fatal(format!("networks are not isolated:{diff}")));
+        ensure!(diff.is_empty(), "the matrices differ:{diff}");
+        Ok(Some(()))
+    })
+}
+
+/// Compares the running scenarios, and again after each kind of restart.
+fn check(engines: &mut [Engine<'_>], batch: &[Scenario], outside: &Host) -> Result<()> {
+    let (cluster, reference) = engines.split_at_mut(HOSTS);
+    let bridges = Deployment::find(reference, batch, outside.ipv4()?)?;
+    let compare = |cluster: &[Engine<'_>], stage: &'static str| -> Result<()> {
+        let weave = Deployment::find(cluster, batch, outside.ipv4()?).context(stage)?;
+        for scenario in batch {
+            wait_agreement(&bridges, &weave, scenario)
+                .with_context(|| format!("{SEEDS_VARIABLE}={} fails {stage}:\n{scenario}", scenario.seed))?;
+        }
+        Ok(())
+    };
+    compare(cluster, "after the start")?;
+
+    in_parallel(cluster.iter_mut(), |engine| {
+        engine.stop_dockerd()?;
+        engine.start_dockerd()
+    })?;
+    compare(cluster, "after a restart of Docker")?;
+
+    // All are down at once, so none can learn from another what it has failed to save.
+    for engine in cluster.iter() {
+        engine.host().kill_daemon()?;
+    }
+    in_parallel(cluster.iter(), |engine| {
+        engine.weave(&["launch", "--resume"])?.ok()
+    })?;
+    compare(cluster, "after a restart of weave")
+}
+
+#[test]
+#[ignore = "needs root, Compose 2"]
+fn compose_projects_behave_as_on_one_engine() {
+    // The lab's firewall would accept traffic between the bridges, whatever Docker's own rules say.
+    let plan = Plan::mesh(HOSTS as u8 + 2).without_firewall();
+    plan.underlay(Underlay::Ipv4).test("oracle", |lab| {
+        let seeds = seeds().with_context(|| format!("{SEEDS_VARIABLE} must look like 7,20-29"))?;
+        let scenarios = Vec::from_iter(seeds.into_iter().map(Scenario::generate));
+        let (outside, hosts) = lab.hosts().split_last().context("no host")?;
+        let mut engines = start_engines(hosts)?;
+        serve_outside(outside, &engines)?;
+        create_cluster(&engines[..HOSTS])?;
+        for batch in scenarios.chunks(BATCH) {
+            in_parallel(&engines, remove_projects)?;
+            start(&engines, batch)?;
+            check(&mut engines, batch, outside)?;
+        }
+        Ok(())
+    });
+}

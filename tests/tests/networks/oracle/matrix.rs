@@ -1,0 +1,224 @@
+//! Measures who resolves which name and who reaches whom, in terms that do not depend on addresses or hosts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+use socket2::{Domain, Socket, Type};
+use weave_tests::compose::in_parallel;
+use weave_tests::engine::Engine;
+use weave_tests::lab::netns;
+use weave_tests::process::{LIMIT, wait_for};
+
+use super::dns;
+use super::scenario::Scenario;
+
+/// Port of the server outside the cluster.
+pub const OUTSIDE_PORT: u16 = 80;
+/// Each container listens on a port of its own from here on, so an address that two of them have confuses nothing.
+const FIRST_PORT: u16 = 20_000;
+
+/// Something that a container has observed.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub struct Fact {
+    pub text: String,
+    /// It concerns a network that the container is not on.
+    pub crosses_networks: bool,
+}
+
+struct Container {
+    /// Project, service and number of the replica, counted over all hosts.
+    name: String,
+    project: String,
+    netns: String,
+    port: u16,
+    /// Names of its networks, by its address on them.
+    networks: BTreeMap<Ipv4Addr, String>,
+    /// Also those that Docker does not list, such as that of the interface towards the outside.
+    addresses: Vec<Ipv4Addr>,
+}
+
+impl Container {
+    /// Reads an element of the output of `docker inspect`.
+    fn new(engine: &Engine<'_>, details: &Value, earlier: &[Self]) -> Result<Self> {
+        let labels = &details["Config"]["Labels"];
+        let project = labels["com.docker.compose.project"]
+            .as_str()
+            .context("no project")?;
+        let service = labels["com.docker.compose.service"]
+            .as_str()
+            .context("no service")?;
+        let prefix = format!("{project}/{service}#");
+        let replicas = earlier.iter().filter(|other| other.name.starts_with(&prefix));
+        let netns = engine.netns_of_process(&details["State"]["Pid"]);
+        let mut networks = BTreeMap::new();
+        let endpoints = details["NetworkSettings"]["Networks"].as_object();
+        for (network, endpoint) in endpoints.context("no networks")? {
+            let address = endpoint["IPAddress"].as_str().context("no address")?;
+            networks.insert(address.parse()?, network.clone());
+        }
+        let listed = netns::ip(&["-n", &netns, "-4", "-brief", "address", "show", "scope", "global"])?;
+        let addresses = listed.split([' ', '/']).filter_map(|word| word.parse().ok());
+        Ok(Self {
+            name: format!("{prefix}{}", replicas.count() + 1),
+            project: project.to_owned(),
+            netns,
+            port: FIRST_PORT + u16::try_from(earlier.len())?,
+            networks,
+            addresses: addresses.collect(),
+        })
+    }
+
+    fn is_on(&self, network: &str) -> bool {
+        self.networks.values().any(|own| own == network)
+    }
+
+    fn observes(&self, what: &str) -> Fact {
+        Fact {
+            text: format!("{} {what}", self.name),
+            crosses_networks: false,
+        }
+    }
+
+    /// Returns a fact about one address of `other`.
+    fn observes_at(&self, what: &str, other: &Self, address: Ipv4Addr) -> Fact {
+        let network = other
+            .networks
+            .get(&address)
+            .map_or("an unlisted address", String::as_str);
+        Fact {
+            text: format!("{} {what} {} on {network}", self.name, other.name),
+            crosses_networks: !self.is_on(network),
+        }
+    }
+
+    /// Returns the addresses of `other` to try. An unlisted one has no counterpart on bridges, so it matters only if
+    /// the two must not reach each other at all.
+    fn targets_at(&self, other: &Self) -> Vec<Ipv4Addr> {
+        if other.networks.values().any(|network| self.is_on(network)) {
+            other.networks.keys().copied().collect()
+        } else {
+            other.addresses.clone()
+        }
+    }
+}
+
+/// The running containers of some engines.
+pub struct Deployment {
+    containers: Vec<Container>,
+    outside: Ipv4Addr,
+}
+
+impl Deployment {
+    /// Waits until all containers of the scenarios run.
+    pub fn find(engines: &[Engine<'_>], scenarios: &[Scenario], outside: Ipv4Addr) -> Result<Self> {
+        let count: usize = scenarios.iter().map(Scenario::container_count).sum();
+        wait_for(&format!("{count} containers to run"), LIMIT, || {
+            let mut containers = Vec::new();
+            for engine in engines {
+                let script = "docker ps --format '{{.Names}}' | sort | xargs -r docker container inspect --format '{{json .}}'";
+                for line in engine.sh(script)?.lines() {
+                    let details: Value = serde_json::from_str(line)?;
+                    let container = Container::new(engine, &details, &containers)?;
+                    containers.push(container);
+                }
+            }
+            let names = Vec::from_iter(containers.iter().map(|container| container.name.clone()));
+            ensure!(names.len() == count, "these run: {names:?}");
+            Ok(Some(Self { containers, outside }))
+        })
+    }
+
+    /// Returns all that the containers of a scenario resolve and reach within `window`.
+    pub fn measure(&self, scenario: &Scenario, window: Duration) -> Result<BTreeSet<Fact>> {
+        let mut members = Vec::from_iter(&self.containers);
+        members.retain(|member| {
+            scenario
+                .projects
+                .iter()
+                .any(|project| project.name == member.project)
+        });
+        let mut names = Vec::from_iter(scenario.names());
+        names.push(dns::OUTSIDE_NAME.to_owned());
+        // The kernel completes the handshakes, so nothing needs to accept them.
+        let _listeners = in_parallel(&members, |member| {
+            netns::inside(&member.netns, || Ok(TcpListener::bind(("0.0.0.0", member.port))?))
+        })?;
+        let rows = in_parallel(&members, |member| {
+            netns::inside(&member.netns, || self.probe(member, &members, &names, window))
+        })?;
+        Ok(rows.into_iter().flatten().collect())
+    }
+
+    /// Sends all probes of a container at once, from its network namespace.
+    fn probe(
+        &self,
+        asker: &Container,
+        members: &[&Container],
+        names: &[String],
+        window: Duration,
+    ) -> Result<Vec<Fact>> {
+        let resolver = dns::ask(names)?;
+        let exit = connect(self.outside, OUTSIDE_PORT)?;
+        let mut attempts = Vec::new();
+        for other in members {
+            for address in asker.targets_at(other) {
+                attempts.push((
+                    connect(address, other.port)?,
+                    asker.observes_at("reaches", other, address),
+                ));
+            }
+        }
+        // A dropped packet causes no event to wait for.
+        thread::sleep(window);
+        attempts.retain(|(socket, _)| socket.peer_addr().is_ok());
+        let mut facts = Vec::from_iter(attempts.into_iter().map(|(_, fact)| fact));
+        let has_exit = exit.peer_addr().is_ok();
+        if has_exit {
+            facts.push(asker.observes("reaches the outside"));
+        }
+        let responses = dns::responses(&resolver)?;
+        // Also keeps two broken measurements from agreeing.
+        ensure!(
+            responses.values().any(|found| !found.is_empty()),
+            "{} does not even resolve its own name",
+            asker.name
+        );
+        for (index, name) in names.iter().enumerate() {
+            let response = responses.get(&index);
+            // Older engines forward unknown names even from internal networks, and wait in vain.
+            ensure!(
+                response.is_some() || !has_exit,
+                "{} gets no response for {name}",
+                asker.name
+            );
+            for address in response.into_iter().flatten() {
+                facts.push(self.describe_answer(asker, name, *address));
+            }
+        }
+        Ok(facts)
+    }
+
+    fn describe_answer(&self, asker: &Container, name: &str, address: Ipv4Addr) -> Fact {
+        let what = format!("resolves {name} to");
+        match self
+            .containers
+            .iter()
+            .find(|other| other.networks.contains_key(&address))
+        {
+            Some(owner) => asker.observes_at(&what, owner, address),
+            None => asker.observes(&format!("{what} {address}")),
+        }
+    }
+}
+
+/// Begins a TCP connection. The socket has a peer address once that is established.
+fn connect(address: Ipv4Addr, port: u16) -> Result<Socket> {
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+    socket.set_nonblocking(true)?;
+    let _in_progress_or_unreachable = socket.connect(&SocketAddr::from((address, port)).into());
+    Ok(socket)
+}
