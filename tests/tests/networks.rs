@@ -1,3 +1,7 @@
 //! Named networks (control.md 11).
 
 mod attach;
+//! Named networks.
+
+mod oracle;
+mod reverse_proxy;
