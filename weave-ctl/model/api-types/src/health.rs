@@ -144,6 +144,8 @@ pub enum Notice {
     NotAttached(String),
     /// Docker's network `weave` is missing, or not as the options say.
     DockerNetwork(String),
+    /// Another network of Docker has to be created anew.
+    FaultyNetwork(String),
     /// A subnet overlaps the default subnet.
     NotIsolated(String),
     /// The Docker API proxy has left a container alone, because it is on a network of Docker.

@@ -44,6 +44,7 @@ pub enum Code {
     DnsPort,
     DockerNetwork,
     DropsRising,
+    DuplicateAddress,
     DuplicateNickname,
     FastPathOff,
     FencedOff,

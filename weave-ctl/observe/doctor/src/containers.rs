@@ -23,7 +23,36 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             .why("the containers of each project get their own; everybody else gets no answer")
             .run(format!("outside these projects, use one of: {}", list(full)))
     }));
+    found.extend(duplicate_addresses(view));
     found
+}
+
+/// Finds addresses that containers of several hosts have, as happens when Docker allocates them.
+fn duplicate_addresses(view: &View<'_>) -> Vec<Finding> {
+    let mut users: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
+    for entry in view.report.dns.iter().flat_map(|dns| &dns.entries) {
+        // An entry has this name only if a container on its own host has the address.
+        if let Some(container) = &entry.container_name
+            && entry.tombstone == 0
+        {
+            let host = view.names.display(&entry.origin);
+            users
+                .entry(&entry.address)
+                .or_default()
+                .insert(format!("{container} on {host}"));
+        }
+    }
+    users.retain(|_, containers| containers.len() > 1);
+    let finding = |(address, containers): (&str, BTreeSet<String>)| {
+        let what = format!(
+            "{} have the same address {address}",
+            list(&Vec::from_iter(containers))
+        );
+        Finding::problem(Code::DuplicateAddress, what)
+.why("connections to the address reach either container")
+.run("create their Docker network with --ipam-driver weavemesh, or with a different --ip-range on each host")
+    };
+    users.into_iter().take(MAX_NAMES).map(finding).collect()
 }
 
 fn refused_source(refusal: &Refusal) -> Finding {

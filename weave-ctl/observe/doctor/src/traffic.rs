@@ -64,6 +64,8 @@ fn noticed(notice: &Notice) -> Finding {
         Notice::DockerNetwork(text) => Finding::warning(Code::DockerNetwork, text)
             .why("containers with --net=weave may not reach those of other hosts")
             .run("if the network exists, stop its containers and run 'docker network rm weave'; the daemon creates it again"),
+        Notice::FaultyNetwork(text) => Finding::warning(Code::DockerNetwork, text)
+            .run("remove the network with 'docker compose down' or 'docker network rm', and create it again"),
         Notice::NotAttached(text) => Finding::problem(Code::ContainerNotAttached, text)
             .why("the container runs without its interface, its names or its labels")
             .run("fix the error above; the daemon keeps trying"),
