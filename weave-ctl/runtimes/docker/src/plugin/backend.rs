@@ -1,11 +1,16 @@
 //! Addresses and interfaces for the plugins: from the daemon, or from the standby process.
 
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+
 use futures_util::TryFutureExt as _;
 use weave_endpoints::control::{ANONYMOUS, Lease};
 use weave_endpoints::{Endpoints, Error, Record, Request, Runtime, Wanted};
 use weave_linux::{Mac, plugin_pair};
+use weave_node::{Detail, RequestError};
 use weave_types::address::{Address, Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
+use weave_types::network::{Holder, Network, NetworkSpec, Networks};
 
 use super::{Refusal, successor};
 use crate::watcher::ADDRESS_TIMEOUT;
@@ -22,6 +27,31 @@ pub(crate) trait Backend: Clone + Send + Sync + 'static {
     /// Returns the range of the IPv6 addresses that the allocated addresses imply; `None` for IPv4 only.
     fn ipv6_range(&self) -> Option<Ipv6Range> {
         None
+    }
+
+    /// Returns the named networks of the cluster.
+    fn networks(&self) -> Arc<Networks> {
+        Arc::default()
+    }
+
+    /// Finds or creates a named network, and holds it for Docker. The holder's key is the network's name.
+    fn hold(&self, _: NetworkSpec) -> impl Future<Output = Result<Network, Refusal>> + Send {
+        std::future::ready(Err(Refusal::NotRunning))
+    }
+
+    /// Undoes [`Self::hold`] for the network with this name.
+    fn release_network(&self, _: &str) -> impl Future<Output = Result<(), Refusal>> + Send {
+        std::future::ready(Err(Refusal::NotRunning))
+    }
+
+    /// Returns whether a subnet has containers, on any host, other than those of this plugin.
+    fn is_shared(&self, _: Cidr) -> impl Future<Output = Result<bool, Refusal>> + Send {
+        std::future::ready(Ok(false))
+    }
+
+    /// Returns whether an interface or another owner on this host has an address. [`Self::claim`] checks only other hosts.
+    fn is_in_use(&self, _: Address) -> impl Future<Output = Result<bool, Refusal>> + Send {
+        std::future::ready(Ok(false))
     }
 
     /// Claims a specific address.
@@ -51,6 +81,14 @@ pub(crate) trait Backend: Clone + Send + Sync + 'static {
     fn delete_endpoint(&self, id: &str) -> impl Future<Output = Result<(), Error>> + Send;
 }
 
+/// Returns the addresses of the plugin's interfaces.
+async fn plugin_addresses(endpoints: &Endpoints) -> Vec<IpAddr> {
+    let is_attached = |record: &Record| record.runtime == Runtime::Plugin && !record.port.is_empty();
+    let records = endpoints.records(is_attached).await.into_iter();
+    let addresses = records.flat_map(|record| [record.networks(), record.inherited].concat());
+    addresses.map(|address| address.ip()).collect()
+}
+
 impl Backend for Endpoints {
     fn default_subnet(&self) -> Option<Cidr> {
         self.settings().default_subnet
@@ -58,6 +96,53 @@ impl Backend for Endpoints {
 
     fn ipv6_range(&self) -> Option<Ipv6Range> {
         self.settings().ipv6
+    }
+
+    fn networks(&self) -> Arc<Networks> {
+        self.control().node.networks()
+    }
+
+    async fn hold(&self, spec: NetworkSpec) -> Result<Network, Refusal> {
+        let holder = Holder::Docker(spec.name.to_string());
+        match self.control().node.hold_network(spec, holder).await {
+            Err(RequestError::Stopping) => Err(Refusal::NotRunning),
+            held => held.map_err(Refusal::Named),
+        }
+    }
+
+    async fn release_network(&self, name: &str) -> Result<(), Refusal> {
+        let released = self
+            .control()
+            .node
+            .release_network(Holder::Docker(name.to_owned()));
+        released.await.map_err(Refusal::Named)
+    }
+
+    async fn is_shared(&self, subnet: Cidr) -> Result<bool, Refusal> {
+        let own = plugin_addresses(self).await;
+        let report = self
+            .control()
+            .node
+            .report(Detail::All)
+            .await
+            .map_err(Error::from)?;
+        let subnet = IpNetwork::from(subnet);
+        Ok(report
+            .holders
+            .keys()
+            .any(|ip| subnet.contains(*ip) && !own.contains(ip)))
+    }
+
+    async fn is_in_use(&self, addr: Address) -> Result<bool, Refusal> {
+        let ip = IpAddr::V4(Ipv4Addr::from(addr));
+        if plugin_addresses(self).await.contains(&ip) {
+            return Ok(true);
+        }
+        // An anonymous address without an interface is left over from a crash of Docker.
+        let anonymous = ip.to_string();
+        let owners = self.control().owners().await.map_err(Error::from)?;
+        let mut others = owners.iter().filter(|(owner, _)| *owner != anonymous);
+        Ok(others.any(|(_, owned)| owned.iter().any(|cidr| cidr.addr == addr)))
     }
 
     async fn claim(&self, cidr: Cidr) -> Result<(), Refusal> {

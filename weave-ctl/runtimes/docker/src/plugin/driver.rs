@@ -3,10 +3,8 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use serde_json::{Value, json};
-use weave_api_types::Notice;
 use weave_linux::{Mac, mac_text, plugin_pair};
 use weave_types::address::{IpNetwork, ipv4, network};
 use weave_types::usable;
@@ -15,14 +13,11 @@ use super::Refusal;
 use super::backend::Backend;
 use super::backlog::{Backlog, Removal};
 use super::container_dns::ContainerDns;
-use super::network;
-use super::options::{self, Networks};
+use super::ipam::Promised;
+use super::named::Changes;
+use super::options::{self, Kind, Known, Networks};
+use super::routes::MulticastRoutes;
 use super::server::Request;
-use crate::DockerError;
-
-/// Time limit for Docker to describe a network that was created before this daemon started. Docker waits for the
-/// response meanwhile.
-const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Network driver, as registered at Docker.
 #[derive(Clone, Debug)]
@@ -110,6 +105,9 @@ pub struct Plugin<B> {
     pub v2_multicast: Option<bool>,
     /// WeaveDNS inside the containers.
     pub container_dns: ContainerDns,
+    pub(crate) changes: Changes,
+    pub(crate) promised: Promised,
+    pub(crate) multicast_routes: MulticastRoutes,
 }
 
 impl<B: Backend> Plugin<B> {
@@ -122,6 +120,7 @@ impl<B: Backend> Plugin<B> {
             match removal {
                 Removal::Endpoint(id) => self.delete_endpoint(&id).await,
                 Removal::Address(address) => {
+                    self.promised.remove(address.into());
                     if let Err(error) = self.backend.release(address.into()).await {
                         tracing::info!(
                             %error,
@@ -138,7 +137,7 @@ impl<B: Backend> Plugin<B> {
     pub(super) fn create_network(&self, request: &Request) -> Result<(), Refusal> {
         // Docker sends this request for each network on each node to a managed plugin.
         let multicast = match self.v2_multicast {
-            Some(multicast) => multicast,
+            Some(multicast) => Some(multicast),
             None => options::multicast_of_request(request.options.as_ref())?,
         };
         let subnets = request.ipv4_data.iter().chain(&request.ipv6_data).flatten();
@@ -146,14 +145,31 @@ impl<B: Backend> Plugin<B> {
         let subnets = subnets.filter(|subnet| subnet.address_space != "null");
         let subnets = Vec::from_iter(subnets.filter_map(|subnet| network(&subnet.pool)));
         subnets.iter().copied().try_for_each(usable::subnet)?;
-        let shared =
-            ipv4(&subnets).find_map(|subnet| usable::not_isolated(subnet, self.backend.default_subnet()?));
-        if let Some(text) = &shared {
-            tracing::warn!(error = %text, "new Docker network");
+        let mut known = Known {
+            multicast,
+            internal: request.option("com.docker.network.internal") == Some(&Value::Bool(true)),
+            ..Known::default()
+        };
+        for subnet in request
+            .ipv4_data
+            .iter()
+            .flatten()
+            .filter(|subnet| subnet.address_space != "null")
+        {
+            known.add_subnet(&subnet.pool, &subnet.gateway, &subnet.aux_addresses);
+            known.kind = match subnet.address_space.as_str() {
+                "weavelocal" | "weaveglobal" => known.kind_in(self.backend.networks().pool()),
+                "LocalDefault" if self.can_look_up() => Kind::Unchecked,
+                _ => Kind::Foreign,
+            };
         }
-        crate::notices::set(&request.network_id, shared.map(Notice::NotIsolated));
-        self.networks.add(&request.network_id, multicast);
-        Ok(())
+        if known.is_named() && subnets.iter().any(IpNetwork::is_ipv6) {
+            return Err(Refusal::NamedIpv6);
+        }
+        if known.is_named() && subnets.len() > 1 {
+            return Err(Refusal::SeveralSubnets);
+        }
+        self.add_network(&request.network_id, known)
     }
 
     /// Handles `CreateEndpoint`. The answer has the addresses that Docker has not chosen itself; it refuses others.
@@ -165,6 +181,8 @@ impl<B: Backend> Plugin<B> {
         };
         let given_addrs = [&interface.address, &interface.address_ipv6];
         let addrs: Vec<IpNetwork> = given_addrs.into_iter().filter_map(|text| network(text)).collect();
+        let cidrs = Vec::from_iter(ipv4(&addrs));
+        self.check_endpoint(&request.network_id, &cidrs).await?;
         let range = if interface.address_ipv6.is_empty() {
             self.backend.ipv6_range()
         } else {
@@ -174,12 +192,16 @@ impl<B: Backend> Plugin<B> {
         let implied = implied.map(|address| address.to_string()).unwrap_or_default();
         let port = plugin_pair::port(&request.endpoint_id);
         let mac = self.backend.create_port(port, given, &addrs).await?;
+        for address in &addrs {
+            self.promised.remove(address.ip());
+        }
         let mac = given.map_or_else(|| mac_text(mac), |_| String::new());
         Ok(json!({"Err": "", "Interface": {"Address": "", "AddressIPv6": implied, "MacAddress": mac}}))
     }
 
     /// Handles `DeleteEndpoint`.
     pub(super) async fn delete_endpoint(&self, id: &str) {
+        self.multicast_routes.remove(id).await;
         if let Err(error) = self.backend.delete_endpoint(id).await {
             tracing::warn!(%error, endpoint = id, "cannot remove the interface of a Docker endpoint");
         }
@@ -191,7 +213,12 @@ impl<B: Backend> Plugin<B> {
     pub(super) async fn join(&self, request: &Request) -> Result<Value, Refusal> {
         // Type 1: directly connected, without a gateway.
         let routes = json!([{"Destination": "224.0.0.0/4", "RouteType": 1, "NextHop": ""}]);
-        let routes = self.multicast(&request.network_id).await?.then_some(routes);
+        let has_route = self.multicast(&request.network_id).await?
+            && self
+                .multicast_routes
+                .assign(&request.endpoint_id, &request.sandbox_key)
+                .await;
+        let routes = has_route.then_some(routes);
         self.container_dns
             .join(&request.endpoint_id, &request.sandbox_key);
         let name = plugin_pair::guest_end(&plugin_pair::port(&request.endpoint_id));
@@ -206,18 +233,19 @@ impl<B: Backend> Plugin<B> {
     }
 
     /// Returns whether a network has a multicast route. Docker is asked about an unknown one.
-    async fn multicast(&self, network: &str) -> Result<bool, DockerError> {
-        if let Some(known) = self.v2_multicast.or_else(|| self.networks.multicast(network)) {
-            return Ok(known);
+    async fn multicast(&self, network: &str) -> Result<bool, Refusal> {
+        if let Some(multicast) = self.v2_multicast {
+            return Ok(multicast);
         }
-        if self.docker.is_empty() {
-            return Err(DockerError::Refused("Docker cannot be asked".to_owned()));
+        if self.networks.get(network).is_none() {
+            match self.look_up().await {
+                Ok(()) | Err(Refusal::Undescribed) => {}
+                Err(refusal) => return Err(refusal),
+            }
         }
-        let asked = network::multicast(&self.docker, network, &self.drivers);
         // Docker is silent while it starts. A needless route does less harm than a container that stays down.
-        let multicast = tokio::time::timeout(TIMEOUT, asked).await.unwrap_or(Ok(true))?;
-        self.networks.add(network, multicast);
-        Ok(multicast)
+        let known = self.networks.get(network);
+        Ok(known.is_none_or(|known| known.multicast.unwrap_or(known.held.is_some())))
     }
 }
 

@@ -3,15 +3,47 @@
 //! The allocator knows only IPv4 addresses. In an IPv6 pool (`docker network create --ipv6`), an allocated IPv4 address
 //! stands for the IPv6 address at the same offset, so that no two hosts use the same one.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use weave_types::address::{Address, Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
 
 use super::Refusal;
 use super::backend::Backend;
+use super::driver::Plugin;
+use super::options;
 use super::server::Request;
+
+/// Time within which Docker creates the endpoint for an address that it has asked for.
+const UNTIL_ENDPOINT: Duration = Duration::from_secs(60);
+
+/// Addresses that Docker has asked for, but that no interface has yet.
+#[derive(Default)]
+pub(crate) struct Promised(Mutex<BTreeMap<IpAddr, Instant>>);
+
+impl Promised {
+    fn current(&self) -> MutexGuard<'_, BTreeMap<IpAddr, Instant>> {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|_, since| since.elapsed() < UNTIL_ENDPOINT);
+        all
+    }
+
+    /// Adds an address. Returns whether it is new.
+    fn add(&self, ip: IpAddr) -> bool {
+        let mut all = self.current();
+        let is_new = !all.contains_key(&ip);
+        all.entry(ip).or_insert_with(Instant::now);
+        is_new
+    }
+
+    pub(super) fn remove(&self, ip: IpAddr) {
+        self.current().remove(&ip);
+    }
+}
 
 /// Addresses of a Docker network. Its text is the ID by which Docker refers to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,12 +51,15 @@ pub(super) enum Pool {
     /// Subnet, and the range within it to allocate from.
     V4(Cidr, Cidr),
     V6(Ipv6Range),
+    /// Stands for the subnet of a named network. This gateway, with the prefix length that Docker shows, identifies it.
+    Placeholder(Cidr),
 }
 
 impl fmt::Display for Pool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::V4(subnet, range) => write!(f, "weave-{subnet}-{range}"),
+            Self::Placeholder(gateway) => write!(f, "weavenamed-{gateway}"),
             Self::V6(range) => write!(f, "weave6-{}-{}", range.range(), range.prefix()),
         }
     }
@@ -62,15 +97,25 @@ impl Pool {
             // The only pool before Weave Net 1.2.
             ["weavepool"] => Some(Self::V4(default, default)),
             ["weave", subnet, range] => Some(Self::V4(subnet.parse().ok()?, range.parse().ok()?)),
+            ["weavenamed", gateway] => gateway.parse().ok().map(Self::Placeholder),
             ["weave6", range, prefix] => Ipv6Range::new(range.parse().ok()?, prefix).ok().map(Self::V6),
             _ => None,
         };
         parse().ok_or_else(|| Refusal::Pool(id.to_owned()))
     }
 
-    /// Returns the subnet. Docker gets it in place of a gateway, so that it allocates no address for one.
+    /// Returns what Docker gets as the gateway, so that it allocates no address for one.
+    pub(super) fn gateway(self) -> IpNetwork {
+        match self {
+            Self::Placeholder(gateway) => gateway.into(),
+            _ => self.subnet(),
+        }
+    }
+
+    /// Returns the subnet that Docker shows.
     pub(super) fn subnet(self) -> IpNetwork {
         match self {
+            Self::Placeholder(gateway) => gateway.network().into(),
             Self::V4(subnet, _) => subnet.into(),
             Self::V6(range) => IpNetwork::V6(range.prefix()),
         }
@@ -79,7 +124,7 @@ impl Pool {
     /// Returns the allocator's address for an address of the pool; `None` if it has none.
     fn to_allocator(self, ip: IpAddr) -> Option<Address> {
         match (self, ip) {
-            (Self::V4(..), IpAddr::V4(ip)) => Some(ip.into()),
+            (Self::V4(..) | Self::Placeholder(_), IpAddr::V4(ip)) => Some(ip.into()),
             (Self::V6(range), IpAddr::V6(ip)) => range.implied_by(ip),
             _ => None,
         }
@@ -90,23 +135,24 @@ impl Pool {
         let within = |subnet| Cidr { addr, ..subnet };
         match self {
             Self::V4(subnet, _) => Some(within(subnet).into()),
+            Self::Placeholder(_) => None,
             Self::V6(range) => range.implied(within(range.range())).map(IpNetwork::V6),
         }
     }
 
-    /// Handles `RequestAddress`: claims the address `wanted`, or allocates one if that is empty. `docker` is the
-    /// address of the engine.
-    pub(super) async fn take(
+    /// Claims the address `wanted`, or else allocates one. `docker` is the address of the engine.
+    async fn take(
         self,
         backend: &impl Backend,
-        wanted: &str,
+        wanted: Option<IpAddr>,
         docker: &str,
     ) -> Result<IpNetwork, Refusal> {
         let (subnet, range, docker) = match self {
             Self::V4(subnet, range) => (subnet, range, docker),
+            Self::Placeholder(_) => return Err(Refusal::Undescribed),
             Self::V6(range) => (range.range(), range.range(), ""),
         };
-        let addr = match parse_address(wanted)? {
+        let addr = match wanted {
             Some(ip) => {
                 let last = self.to_docker(subnet.range().end - 1).unwrap_or(self.subnet());
                 let addr = self.to_allocator(ip).ok_or(Refusal::Beyond(ip, last.ip()))?;
@@ -118,13 +164,109 @@ impl Pool {
             .ok_or_else(|| Refusal::Pool(self.to_string()))
     }
 
-    /// Handles `ReleaseAddress`. The subnet's own address stands for the gateway, and was never allocated.
-    pub(super) async fn release(self, backend: &impl Backend, address: &str) -> Result<(), Refusal> {
-        let released = parse_address(address)?.filter(|ip| *ip != self.subnet().ip());
-        match released.and_then(|ip| self.to_allocator(ip)) {
+    async fn release(self, backend: &impl Backend, ip: IpAddr) -> Result<(), Refusal> {
+        match self.to_allocator(ip) {
             Some(addr) => backend.release(addr).await,
             None => Ok(()),
         }
+    }
+}
+
+impl<B: Backend> Plugin<B> {
+    /// Handles `RequestAddress`.
+    pub(super) async fn request_address(&self, pool: Pool, wanted: &str) -> Result<IpNetwork, Refusal> {
+        if B::STANDBY {
+            return Err(Refusal::NotRunning);
+        }
+        let wanted = parse_address(wanted)?;
+        // Each host asks for the same gateway and auxiliary addresses, so they are avoided instead of claimed.
+        if let Some(IpAddr::V4(ip)) = wanted
+            && self.is_creating(pool)
+        {
+            return pool.to_docker(ip.into()).ok_or(Refusal::Outside(ip.into()));
+        }
+        let resolved = self.resolve(pool).await?;
+        let reserved = self.reserved(pool);
+        let Some(ip) = wanted else {
+            return self.allocate(resolved, &reserved).await;
+        };
+        if reserved.contains(&ip) || !self.promised.add(ip) {
+            return Err(Refusal::InUse(ip));
+        }
+        let claimed = self.claim(resolved, ip).await;
+        if claimed.is_err() {
+            self.promised.remove(ip);
+        }
+        claimed
+    }
+
+    /// Holds the named network of a pool, if it has one. Returns the pool with the true subnet.
+    async fn resolve(&self, pool: Pool) -> Result<Pool, Refusal> {
+        let is_placeholder = matches!(pool, Pool::Placeholder(_));
+        let is_named = match (pool, self.backend.networks().pool()) {
+            (Pool::V4(subnet, _), Some(all)) => options::includes(all, subnet),
+            _ => is_placeholder,
+        };
+        if is_named && self.networks.with_pool(pool).is_empty() {
+            let found = self.look_up().await;
+            if is_placeholder {
+                found?;
+            }
+        }
+        // If several Docker networks have this pool, `CreateEndpoint` refuses those that have no right to it.
+        let mut outcome = Ok(pool);
+        for id in self.networks.with_pool(pool).into_keys() {
+            match self.settle(&id).await {
+                Ok(Some(subnet)) if is_placeholder => return Ok(Pool::V4(subnet, subnet)),
+                Ok(_) => return Ok(pool),
+                Err(refusal) => outcome = Err(refusal),
+            }
+        }
+        outcome
+    }
+
+    /// Returns the addresses of a pool that no container may get, and that were never allocated.
+    fn reserved(&self, pool: Pool) -> BTreeSet<IpAddr> {
+        let networks = self.networks.with_pool(pool).into_values();
+        let reserved = networks.flat_map(|known| known.reserved);
+        reserved.map(|addr| IpAddr::V4(addr.into())).collect()
+    }
+
+    async fn claim(&self, pool: Pool, ip: IpAddr) -> Result<IpNetwork, Refusal> {
+        if let IpAddr::V4(v4) = ip
+            && self.backend.is_in_use(v4.into()).await?
+        {
+            return Err(Refusal::InUse(ip));
+        }
+        pool.take(&self.backend, Some(ip), &self.docker).await
+    }
+
+    async fn allocate(&self, pool: Pool, reserved: &BTreeSet<IpAddr>) -> Result<IpNetwork, Refusal> {
+        let mut skipped = Vec::new();
+        let taken = loop {
+            match pool.take(&self.backend, None, &self.docker).await {
+                Ok(address) if reserved.contains(&address.ip()) => skipped.push(address.ip()),
+                // The allocator doesn't know that another request is about to claim this one.
+                Ok(address) if !self.promised.add(address.ip()) => {}
+                taken => break taken,
+            }
+        };
+        for ip in skipped {
+            pool.release(&self.backend, ip).await?;
+        }
+        taken
+    }
+
+    /// Handles `ReleaseAddress`.
+    pub(super) async fn release_address(&self, pool: Pool, address: &str) -> Result<(), Refusal> {
+        let Some(ip) = parse_address(address)? else {
+            return Ok(());
+        };
+        if ip == pool.gateway().ip() || self.is_creating(pool) || self.reserved(pool).contains(&ip) {
+            return Ok(());
+        }
+        self.promised.remove(ip);
+        pool.release(&self.backend, ip).await
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! `server` decodes requests and encodes responses; `driver` implements the network driver, `ipam` the IPAM
 //! driver. `container_dns` answers the DNS queries of containers.
+//! `named` ties Docker's networks to named networks, with the help of Docker's `listing`.
 //! [`network`] manages the Docker network `weave`. [`options`] and [`record`] are state files. `standby` answers
 //! Docker while the daemon does not, and leaves it a `backlog`.
 
@@ -10,9 +11,12 @@ pub(crate) mod backlog;
 pub(crate) mod container_dns;
 pub(crate) mod driver;
 pub(crate) mod ipam;
+mod listing;
+mod named;
 pub mod network;
 pub mod options;
 pub mod record;
+mod routes;
 pub(crate) mod server;
 pub(crate) mod standby;
 mod successor;
@@ -22,6 +26,7 @@ use std::net::IpAddr;
 use weave_node::RequestError;
 use weave_types::address::CidrError;
 use weave_types::ipv6_range::PrefixError;
+use weave_types::network::{InvalidName, Network};
 
 /// Code in the refusals whose cause is that the daemon is unavailable. Docker saves only the text of an error.
 const UNAVAILABLE_CODE: &str = "[weave-unavailable]";
@@ -33,6 +38,45 @@ pub(crate) enum Refusal {
     NotRunning,
     #[error("weave did not respond in time; run 'weave doctor' to see why {UNAVAILABLE_CODE}")]
     TimedOut,
+    #[error(
+        "Docker has not told weave the name of this network yet; check that its driver is weavemesh, and try again {UNAVAILABLE_CODE}"
+    )]
+    Undescribed,
+    /// Name of the Docker network.
+    #[error(
+        "Docker's own allocator would give the same addresses on each host. Remove the network, and run\n  \
+         docker network create --driver weavemesh --ipam-driver weavemesh {0}\n\
+         or give it these lines in the Compose file:\n  driver: weavemesh\n  ipam: {{driver: weavemesh}}\n\
+         To plan the addresses yourself, give --subnet, and either --ip-range or no --gateway"
+    )]
+    DockerAllocator(String),
+    #[error("the subnet {} belongs to the network {}: create this Docker network anew, with another subnet or none", .0.subnet, .0.name)]
+    Overlap(Network),
+    #[error("{0} is outside the network's subnet, which 'weave network ls' shows")]
+    Outside(IpAddr),
+    #[error("the network {} has internal={}: --internal and --ipam-opt internal=true go together, on all hosts", .0.name, .0.internal)]
+    Internal(Network),
+    #[error("the IPAM option {0} must be true or false, not {1:?}")]
+    NotBoolean(&'static str, String),
+    #[error(
+        "a named network has no IPv6 subnet of its own: omit --ipv6 or enable_ipv6. If weave runs with --ipv6, each \
+         container gets an IPv6 address anyway"
+    )]
+    NamedIpv6,
+    #[error("a named network has one subnet: give --subnet at most once")]
+    SeveralSubnets,
+    #[error(
+        "Docker accepts no subnet for this network, because a route or nameserver of this host overlaps weave's \
+         allocation range: remove that (see 'ip route'), or give --subnet"
+    )]
+    Routed,
+    #[error("the address {0} is already in use: choose another one")]
+    InUse(IpAddr),
+    #[error(transparent)]
+    Name(#[from] InvalidName),
+    /// The cluster has refused a named network.
+    #[error(transparent)]
+    Named(RequestError),
     #[error("IP address allocation is disabled")]
     NoAllocation,
     #[error("Not supported: creating an interface from within CreateEndpoint")]

@@ -16,7 +16,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use weave_types::address::{Cidr, IpNetwork};
 
-use super::options::{self, MULTICAST};
+use super::options::MULTICAST;
 use crate::client::{self, DockerError};
 
 /// Name of the network.
@@ -42,7 +42,6 @@ struct Network {
     id: String,
     name: String,
     driver: String,
-    options: Option<BTreeMap<String, String>>,
     labels: Option<BTreeMap<String, String>>,
     /// Running containers by their IDs.
     containers: Option<BTreeMap<String, Value>>,
@@ -108,23 +107,6 @@ fn network_id(endpoint: &Value) -> Option<&str> {
 /// The reason why not.
 pub async fn check(host: &str) -> Result<(), DockerError> {
     client::get::<Value>(host, "/version").await.map(drop)
-}
-
-/// Asks the engine at `host` whether a network has a multicast route.
-///
-/// # Errors
-/// Fails if Docker does not know the network, or the network belongs to another driver.
-pub(crate) async fn multicast(host: &str, id: &str, weave_drivers: &[String]) -> Result<bool, DockerError> {
-    if id.is_empty() || !id.bytes().all(|b| b.is_ascii_alphanumeric()) {
-        return Err(DockerError::NotFound(format!("no such network: {id}")));
-    }
-    let network: Network = client::get(host, &format!("/networks/{id}")).await?;
-    if !weave_drivers.contains(&network.driver) {
-        return Err(DockerError::Refused(format!("its driver is {}", network.driver)));
-    }
-    let all = network.options.iter().flatten();
-    options::multicast_of_options(all.map(|(name, value)| (name.as_str(), value.clone())))
-        .map_err(|error| DockerError::Refused(error.to_string()))
 }
 
 async fn find(host: &str) -> Result<Option<Network>, DockerError> {

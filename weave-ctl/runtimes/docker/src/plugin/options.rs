@@ -1,11 +1,21 @@
 //! Options of the Docker networks, saved in a file. While Docker itself is starting, it starts containers before it
 //! answers API requests, so the daemon cannot always ask Docker for the options.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Instant;
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tokio::sync::watch;
+use weave_types::address::{Address, Cidr};
+use weave_types::network::NetworkSpec;
+
+use super::Refusal;
+use super::ipam::Pool;
+use super::server::Request;
 
 /// File name in the data directory.
 pub const FILE_NAME: &str = "weave-networks.json";
@@ -13,11 +23,119 @@ pub const FILE_NAME: &str = "weave-networks.json";
 pub(crate) const MULTICAST: &str = "works.weave.multicast";
 /// Key under which Docker passes the options of `docker network create`.
 const GENERIC: &str = "com.docker.network.generic";
+/// IPAM option with the name of a named network.
+pub(super) const NAME: &str = "name";
+/// IPAM option that says whether that network is internal.
+const INTERNAL: &str = "internal";
 
-/// Networks by ID; true if the network has a multicast route.
+/// Source of a Docker network's addresses.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Kind {
+    /// weave allocates them, in the default network.
+    Default,
+    /// weave allocates them, in a subnet of the pool of named networks.
+    InPool,
+    /// weave allocates them, in a named network whose subnet Docker doesn't know.
+    Placeholder,
+    /// Another allocator does, in a subnet that the user or a swarm has planned.
+    #[default]
+    Foreign,
+    /// Docker allocates them, in a subnet that it would also choose on other hosts.
+    Duplicating,
+    /// Either [`Self::Foreign`] or [`Self::Duplicating`]; Docker's API has yet to tell.
+    Unchecked,
+}
+
+/// Docker network with a driver of weave.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Known {
+    pub(super) kind: Kind,
+    /// IPAM option [`NAME`], or else Docker's name, once that is known.
+    pub(super) name: Option<String>,
+    pub(super) internal: bool,
+    /// Option [`MULTICAST`].
+    pub(super) multicast: Option<bool>,
+    /// IPv4 subnets, as Docker shows them.
+    pub(super) subnets: Vec<Cidr>,
+    pub(super) gateway: Option<Address>,
+    /// Gateway and auxiliary addresses.
+    pub(super) reserved: BTreeSet<Address>,
+    /// Subnet of the named network, once this host has held it.
+    pub(super) held: Option<Cidr>,
+    /// Time of `CreateNetwork`, if this process has answered it.
+    #[serde(skip)]
+    pub(super) created: Option<Instant>,
+}
+
+impl Known {
+    /// Adds a subnet, if it is one of IPv4. `auxiliary` has addresses by name.
+    pub(super) fn add_subnet(&mut self, subnet: &str, gateway: &str, auxiliary: &Value) {
+        let Ok(subnet) = subnet.parse() else { return };
+        self.subnets.push(subnet);
+        self.gateway = address(gateway);
+        self.reserved.extend(self.gateway);
+        let auxiliary = auxiliary.as_object().into_iter().flatten();
+        self.reserved
+            .extend(auxiliary.filter_map(|(_, value)| address(value.as_str()?)));
+    }
+
+    /// Returns the kind of a network with weave's IPAM driver. `pool` is that of named networks.
+    pub(super) fn kind_in(&self, pool: Option<Cidr>) -> Kind {
+        let Some(pool) = pool else { return Kind::Default };
+        let has_gateway = self.gateway.is_some_and(|gateway| gateway != pool.addr);
+        match self.subnets.iter().find(|subnet| includes(pool, **subnet)) {
+            Some(subnet) if has_gateway && (*subnet == pool || subnet.prefix_len == 32) => Kind::Placeholder,
+            Some(_) => Kind::InPool,
+            None => Kind::Default,
+        }
+    }
+
+    /// Returns whether the network is meant to be a named network.
+    pub(super) fn is_named(&self) -> bool {
+        matches!(self.kind, Kind::InPool | Kind::Placeholder)
+    }
+
+    /// Returns whether no container can start on the network until Docker has described it.
+    pub(super) fn needs_lookup(&self) -> bool {
+        self.name.is_none() && (self.is_named() || self.kind == Kind::Unchecked)
+    }
+
+    /// Adds what only Docker's API tells.
+    pub(super) fn complete(&mut self, described: Self) {
+        self.name = described.name;
+        if self.kind == Kind::Unchecked {
+            self.kind = described.kind;
+        }
+    }
+
+    /// Returns whether the network is meant to be a named network, and has this pool.
+    pub(super) fn has_pool(&self, pool: Pool) -> bool {
+        match pool {
+            Pool::Placeholder(gateway) => {
+                self.kind == Kind::Placeholder && self.gateway == Some(gateway.addr)
+            }
+            Pool::V4(subnet, _) => self.kind == Kind::InPool && self.subnets.contains(&subnet),
+            Pool::V6(_) => false,
+        }
+    }
+}
+
+/// Returns whether all addresses of `inner` are in `outer`.
+pub(super) fn includes(outer: Cidr, inner: Cidr) -> bool {
+    outer.prefix_len <= inner.prefix_len && outer.range().contains(inner.addr)
+}
+
+/// Parses an IPv4 address, to which Docker may append a prefix length.
+pub(super) fn address(text: &str) -> Option<Address> {
+    let ip: Ipv4Addr = text.split('/').next()?.parse().ok()?;
+    Some(ip.into())
+}
+
+/// Docker networks by ID.
 #[derive(Debug, Default)]
 pub struct Networks {
-    networks: watch::Sender<BTreeMap<String, bool>>,
+    networks: watch::Sender<BTreeMap<String, Known>>,
+    removals: AtomicUsize,
     file: Option<PathBuf>,
 }
 
@@ -27,14 +145,35 @@ impl Networks {
     pub fn load(file: PathBuf) -> Self {
         Self {
             networks: watch::Sender::new(weave_types::file::read_json(&file).unwrap_or_default()),
+            removals: AtomicUsize::new(0),
             file: Some(file),
         }
     }
 
-    /// Returns whether a network has a multicast route, or `None` for an unknown network.
-    #[must_use]
-    pub(crate) fn multicast(&self, id: &str) -> Option<bool> {
-        self.networks.borrow().get(id).copied()
+    pub(super) fn get(&self, id: &str) -> Option<Known> {
+        self.networks.borrow().get(id).cloned()
+    }
+
+    pub(super) fn all(&self) -> BTreeMap<String, Known> {
+        self.networks.borrow().clone()
+    }
+
+    /// Returns the networks for which [`Known::has_pool`] holds.
+    pub(super) fn with_pool(&self, pool: Pool) -> BTreeMap<String, Known> {
+        let mut all = self.all();
+        all.retain(|_, known| known.has_pool(pool));
+        all
+    }
+
+    /// Returns whether a network stands for the named network `name`.
+    pub(super) fn has_named(&self, name: &str) -> bool {
+        let is_it = |known: &Known| known.is_named() && known.name.as_deref() == Some(name);
+        self.networks.borrow().values().any(is_it)
+    }
+
+    /// Returns how often [`Self::remove`] has been called.
+    pub(super) fn removals(&self) -> usize {
+        self.removals.load(Ordering::SeqCst)
     }
 
     /// Returns the IDs of all networks.
@@ -43,20 +182,36 @@ impl Networks {
         self.networks.borrow().keys().cloned().collect()
     }
 
-    /// Adds a network.
-    pub(crate) fn add(&self, id: &str, multicast: bool) {
-        self.update(|networks| networks.insert(id.to_owned(), multicast) != Some(multicast));
+    /// Adds a network, unless it is known.
+    pub(super) fn add(&self, id: &str, known: Known) {
+        self.update(|networks| {
+            networks.entry(id.to_owned()).or_insert(known);
+        });
     }
 
-    /// Removes a network.
-    pub(crate) fn remove(&self, id: &str) {
-        self.update(|networks| networks.remove(id).is_some());
+    /// Changes a network, if it is known.
+    pub(super) fn change(&self, id: &str, change: impl FnOnce(&mut Known)) {
+        self.update(|networks| {
+            if let Some(known) = networks.get_mut(id) {
+                change(known);
+            }
+        });
     }
 
-    fn update(&self, act: impl FnOnce(&mut BTreeMap<String, bool>) -> bool) {
+    /// Removes a network, and returns it.
+    pub(super) fn remove(&self, id: &str) -> Option<Known> {
+        self.removals.fetch_add(1, Ordering::SeqCst);
+        let mut removed = None;
+        self.update(|networks| removed = networks.remove(id));
+        removed
+    }
+
+    fn update(&self, act: impl FnOnce(&mut BTreeMap<String, Known>)) {
         // The file is written under the lock, so that the last change is the last to be saved.
         self.networks.send_modify(|networks| {
-            if act(networks)
+            let before = networks.clone();
+            act(networks);
+            if *networks != before
                 && let Some(file) = &self.file
                 && let Err(error) = weave_types::file::replace(file, json!(networks).to_string())
             {
@@ -77,7 +232,9 @@ pub(crate) struct InvalidOption {
 ///
 /// # Errors
 /// Fails if the value is not a boolean.
-pub(crate) fn multicast_of_request(options: Option<&Map<String, Value>>) -> Result<bool, InvalidOption> {
+pub(crate) fn multicast_of_request(
+    options: Option<&Map<String, Value>>,
+) -> Result<Option<bool>, InvalidOption> {
     let generic = options.and_then(|options| options.get(GENERIC)?.as_object());
     let generic = generic.into_iter().flatten();
     multicast_of_options(generic.map(|(name, value)| {
@@ -92,15 +249,29 @@ pub(crate) fn multicast_of_request(options: Option<&Map<String, Value>>) -> Resu
 /// Fails if the value is not a boolean.
 pub(crate) fn multicast_of_options<'a>(
     options: impl Iterator<Item = (&'a str, String)>,
-) -> Result<bool, InvalidOption> {
-    let mut multicast = false;
+) -> Result<Option<bool>, InvalidOption> {
+    let mut multicast = None;
     for (name, value) in options {
         match name {
-            MULTICAST => multicast = boolean(&value).ok_or(InvalidOption { value })?,
+            MULTICAST => multicast = Some(boolean(&value).ok_or(InvalidOption { value })?),
             _ => tracing::warn!(option = name, "ignoring an unknown option of a Docker network"),
         }
     }
     Ok(multicast)
+}
+
+/// Reads the named network from the IPAM options of a `RequestPool` request.
+pub(super) fn spec_of_request(request: &Request) -> Result<Option<NetworkSpec>, Refusal> {
+    let Some(name) = request.option(NAME).and_then(Value::as_str) else {
+        return Ok(None);
+    };
+    let parse = |text: &str| boolean(text).ok_or_else(|| Refusal::NotBoolean(INTERNAL, text.to_owned()));
+    let internal = request.option(INTERNAL).and_then(Value::as_str);
+    Ok(Some(NetworkSpec {
+        name: name.parse()?,
+        subnet: None,
+        internal: internal.map(parse).transpose()?,
+    }))
 }
 
 /// Parses a boolean like Go's `strconv.ParseBool`. An empty value counts as true.
@@ -114,14 +285,14 @@ mod tests {
 
     use super::*;
 
-    fn read(value: &Value) -> Result<bool, String> {
+    fn read(value: &Value) -> Result<Option<bool>, String> {
         multicast_of_request(value.as_object()).map_err(|e| e.to_string())
     }
 
     #[test]
     fn multicast_option_is_parsed() {
-        assert_eq!(multicast_of_request(None), Ok(false));
-        assert_eq!(read(&json!({"other": 1})), Ok(false));
+        assert_eq!(multicast_of_request(None), Ok(None));
+        assert_eq!(read(&json!({"other": 1})), Ok(None));
         for (text, expected) in [
             ("", true),
             ("true", true),
@@ -130,14 +301,14 @@ mod tests {
             ("false", false),
         ] {
             let options = json!({GENERIC: {MULTICAST: text, "else": "x"}});
-            assert_eq!(read(&options), Ok(expected), "{text:?}");
+            assert_eq!(read(&options), Ok(Some(expected)), "{text:?}");
         }
         let error = "unrecognized value \"maybe\" for option works.weave.multicast";
         assert_eq!(
             read(&json!({GENERIC: {MULTICAST: "maybe"}})),
             Err(error.to_owned())
         );
-        assert_eq!(read(&json!({GENERIC: null})), Ok(false));
+        assert_eq!(read(&json!({GENERIC: null})), Ok(None));
     }
 
     #[test]
@@ -145,13 +316,18 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join(FILE_NAME);
         let networks = Networks::load(file.clone());
-        networks.add("a", true);
-        networks.add("b", false);
+        let known = Known {
+            multicast: Some(true),
+            held: "10.40.0.0/22".parse().ok(),
+            ..Known::default()
+        };
+        networks.add("a", known.clone());
+        networks.add("b", Known::default());
         networks.remove("b");
         networks.remove("c");
         let again = Networks::load(file.clone());
-        assert_eq!((again.multicast("a"), again.multicast("b")), (Some(true), None));
+        assert_eq!((again.get("a"), again.get("b")), (Some(known), None));
         std::fs::write(&file, "nonsense").unwrap();
-        assert_eq!(Networks::load(file).multicast("a"), None);
+        assert_eq!(Networks::load(file).get("a"), None);
     }
 }

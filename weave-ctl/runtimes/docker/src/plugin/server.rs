@@ -53,12 +53,21 @@ pub(super) struct Request {
     pub(super) address: String,
 }
 
+impl Request {
+    pub(super) fn option(&self, name: &str) -> Option<&Value> {
+        self.options.as_ref()?.get(name)
+    }
+}
+
 /// Subnet of a network.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct Subnet {
     pub(super) address_space: String,
     pub(super) pool: String,
+    pub(super) gateway: String,
+    /// Addresses by name.
+    pub(super) aux_addresses: Value,
 }
 
 /// Addresses of an endpoint; IP addresses have their prefix length.
@@ -86,7 +95,10 @@ pub fn router<B: Backend>(
             Ok(None) => (StatusCode::NOT_FOUND, "404 page not found\n").into_response(),
             Err(error @ Refusal::Json(_)) => (StatusCode::BAD_REQUEST, format!("{error}\n")).into_response(),
             Err(refusal) => {
-                if matches!(refusal, Refusal::NotRunning | Refusal::TimedOut) {
+                if matches!(
+                    refusal,
+                    Refusal::NotRunning | Refusal::TimedOut | Refusal::Undescribed
+                ) {
                     plugin.backlog.add_refusal();
                 }
                 let why = refusal.to_string();
@@ -135,7 +147,7 @@ async fn call_in_time<B: Backend>(
         Ok(Ok(result)) => result,
         _ if matches!(
             name,
-            "Leave" | "DeleteEndpoint" | "DeleteNetwork" | "ReleaseAddress"
+            "Leave" | "DeleteEndpoint" | "DeleteNetwork" | "ReleaseAddress" | "ReleasePool"
         ) =>
         {
             Ok(Some(json!({})))
@@ -162,12 +174,7 @@ async fn call<B: Backend>(
             "GetCapabilities" => json!({"Err": "", "Scope": driver.scope.as_str(), "ConnectivityScope": ""}),
             "CreateNetwork" | "CreateEndpoint" | "Join" if B::STANDBY => return Err(Refusal::NotRunning),
             "CreateNetwork" => plugin.create_network(&request()?).map(done)?,
-            "DeleteNetwork" => {
-                let id = request()?.network_id;
-                crate::notices::set(&id, None);
-                plugin.networks.remove(&id);
-                json!({})
-            }
+            "DeleteNetwork" => plugin.delete_network(&request()?.network_id).map(done).await,
             "AllocateNetwork" => json!({"Err": "", "Options": request()?.options}),
             "FreeNetwork" => Value::Null,
             "CreateEndpoint" => plugin.create_endpoint(&request()?).await?,
@@ -190,16 +197,17 @@ async fn call<B: Backend>(
                 json!({"Error": "", "LocalDefaultAddressSpace": "weavelocal", "GlobalDefaultAddressSpace": "weaveglobal"})
             }
             "RequestPool" => {
-                let pool = Pool::from_request(&request()?, default()?, backend.ipv6_range())?;
+                let pool = plugin.request_pool(&request()?).await?;
                 let id = pool.to_string();
                 let subnet = pool.subnet().to_string();
-                json!({"Error": "", "PoolID": id, "Pool": subnet, "Data": {"com.docker.network.gateway": subnet}})
+                let gateway = pool.gateway().to_string();
+                json!({"Error": "", "PoolID": id, "Pool": subnet, "Data": {"com.docker.network.gateway": gateway}})
             }
-            "ReleasePool" => json!({}),
+            "ReleasePool" => plugin.release_pool(&request()?.pool_id).map(done).await,
             "RequestAddress" => {
                 let Request { pool_id, address, .. } = request()?;
                 let pool = Pool::from_id(&pool_id, default()?)?;
-                let taken = pool.take(backend, &address, &plugin.docker).await?;
+                let taken = plugin.request_address(pool, &address).await?;
                 json!({"Error": "", "Address": taken.to_string(), "Data": null})
             }
             // Docker returns, without a pool, the IPv6 address that `CreateEndpoint` has offered. That was never allocated.
@@ -207,7 +215,7 @@ async fn call<B: Backend>(
             "ReleaseAddress" => {
                 let Request { pool_id, address, .. } = request()?;
                 let pool = Pool::from_id(&pool_id, default()?)?;
-                pool.release(backend, &address).await.map(done)?
+                plugin.release_address(pool, &address).await.map(done)?
             }
             _ => return Ok(None),
         },

@@ -138,6 +138,9 @@ pub(super) async fn start(
         docker: settings.api.clone(),
         drivers: vec![driver_name(options.socket.as_deref()), mesh.clone()],
         networks: Networks::load(paths.data_dir.join(FILE_NAME)),
+        changes: Default::default(),
+        promised: Default::default(),
+        multicast_routes: Default::default(),
         v2_multicast: options.v2_multicast,
         container_dns,
     });
@@ -168,6 +171,13 @@ pub(super) async fn start(
     };
     if let Err(error) = record.write(&paths.run_dir) {
         tracing::warn!(%error, "cannot write the record of plugin sockets, which 'weave reset' needs");
+    }
+    if plugin.can_look_up() {
+        let plugin = plugin.clone();
+        tasks.spawn(until(
+            stopped(stop),
+            async move { plugin.follow_networks().await },
+        ));
     }
     // A full or broken disk may have kept the standby process from recording a refusal.
     let may_have_refused = super::standby::has_networks(&paths.data_dir);

@@ -70,6 +70,9 @@ pub async fn serve(
             docker: String::new(),
             drivers: Vec::new(),
             networks: Networks::load(data_dir.join(FILE_NAME)),
+            changes: Default::default(),
+            promised: Default::default(),
+            multicast_routes: Default::default(),
             v2_multicast: None,
             container_dns: ContainerDns::default(),
         })

@@ -10,6 +10,7 @@ use http_body_util::BodyExt;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use weave_types::address::{Address, Cidr};
+use weave_types::network::{Network, NetworkSpec};
 
 use super::*;
 use crate::plugin::backlog::Backlog;
@@ -34,6 +35,20 @@ impl RecordingBackend {
 impl Backend for RecordingBackend {
     fn default_subnet(&self) -> Option<Cidr> {
         Some("10.32.0.0/12".parse().unwrap())
+    }
+
+    async fn hold(&self, spec: NetworkSpec) -> Result<Network, Refusal> {
+        self.record(format!("hold {}", spec.name));
+        Ok(Network {
+            name: spec.name,
+            subnet: spec.subnet.unwrap(),
+            internal: false,
+        })
+    }
+
+    async fn release_network(&self, name: &str) -> Result<(), Refusal> {
+        self.record(format!("release {name}"));
+        Ok(())
     }
 
     async fn claim(&self, cidr: Cidr) -> Result<(), Refusal> {
@@ -63,6 +78,9 @@ fn plugin(backend: RecordingBackend) -> impl Fn() -> Arc<Plugin<RecordingBackend
         docker: String::new(),
         drivers: vec!["weave".to_owned(), "weavemesh".to_owned()],
         networks: Networks::default(),
+        changes: Default::default(),
+        promised: Default::default(),
+        multicast_routes: Default::default(),
         v2_multicast: None,
         container_dns: ContainerDns::default(),
     });
@@ -191,6 +209,8 @@ async fn addresses_are_claimed_allocated_and_released() {
     assert!(status == 200 && given.contains("/16\",\"Data\":null"), "{given}");
     // A claimed address has the prefix length of the whole subnet.
     assert_eq!(backend.calls(), ["claim 10.32.7.9/16", "allocate 10.32.7.0/24"]);
+    let (_, twice) = send_request(&router, "/IpamDriver.RequestAddress", &request("10.32.7.9")).await;
+    assert!(twice.contains("already in use"), "{twice}");
     let error = send_request(&router, "/IpamDriver.ReleaseAddress", &request("10.32.7.9")).await;
     let expected = r#"{"Err":"IP address allocation is disabled"}"#;
     assert_eq!(error, (500, expected.to_owned()));
@@ -275,4 +295,25 @@ async fn a_driver_without_ipam_has_no_ipam_calls() {
     let request = HttpRequest::get("/Plugin.Activate").body(Body::empty()).unwrap();
     let response = TowerToHyperService::new(router).call(request).await.unwrap();
     assert_eq!(response.status().as_u16(), 404);
+}
+
+#[tokio::test]
+async fn a_failed_creation_leaves_no_holder_and_no_address() {
+    let backend = RecordingBackend::default();
+    let router = router(
+        plugin(backend.clone()),
+        Driver::at("weavemesh.sock".as_ref(), true),
+    );
+    let pool = r#"{"Pool":"10.40.0.0/24","Options":{"name":"shop"}}"#;
+    let gateway = r#"{"PoolID":"weave-10.40.0.0/24-10.40.0.0/24","Address":"10.40.0.1"}"#;
+    for (call, body) in [
+        ("RequestPool", pool),
+        ("RequestAddress", gateway),
+        ("ReleaseAddress", gateway),
+        ("ReleasePool", gateway),
+    ] {
+        let (status, text) = send_request(&router, &format!("/IpamDriver.{call}"), body).await;
+        assert_eq!(status, 200, "{call}: {text}");
+    }
+    assert_eq!(backend.calls(), ["hold shop", "release shop"]);
 }

@@ -1,0 +1,114 @@
+//! Docker networks as named networks (control.md 4.9).
+
+use anyhow::{Result, ensure};
+use weave_tests::engine::Engine;
+use weave_tests::lab::{Lab, Plan};
+use weave_tests::process::{LIMIT, wait_for};
+
+const CREATE: &str = "docker network create --driver=weavemesh --ipam-driver=weavemesh";
+const OPTIONS: [&str; 2] = [
+    "--ipalloc-default-subnet=10.32.0.0/13",
+    "--ipalloc-init=consensus=2",
+];
+
+fn refuses(engine: &Engine, command: &str, reason: &str) -> Result<()> {
+    let printed = engine.host().sh(&format!("! {command} 2>&1"))?;
+    ensure!(printed.contains(reason), "{command}: {printed}");
+    Ok(())
+}
+
+fn wait_printed(engine: &Engine, command: &[&str], is_expected: impl Fn(&str) -> bool) -> Result<()> {
+    wait_for("the expected output", LIMIT, || {
+        let printed = engine.weave(command)?.stdout;
+        ensure!(is_expected(&printed), "{command:?}: {printed}");
+        Ok(Some(()))
+    })
+}
+
+fn address(engine: &Engine, container: &str, network: &str) -> Result<String> {
+    let format = format!("--format={{{{.NetworkSettings.Networks.{network}.IPAddress}}}}");
+    Ok(engine
+        .docker(&["inspect", &format, container])?
+        .ok()?
+        .trim()
+        .to_owned())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn docker_networks_are_named_networks() {
+    Plan::mesh(2).without_keys().test("netplugin", |lab: &Lab| {
+        let one = Engine::start(lab.host(1)?)?;
+        let two = Engine::start(lab.host(2)?)?;
+        one.launch(&OPTIONS)?;
+        let peer = one.host().address().to_string();
+        let launch_two = || two.launch(&[OPTIONS[0], OPTIONS[1], &peer]);
+        launch_two()?;
+        let back = "--internal --subnet=10.41.0.0/24 --gateway=10.41.0.1 --aux-address=a=10.41.0.2";
+        one.host().sh(&format!(
+            "{CREATE} {back} --ipam-opt name=back --ipam-opt internal=true back && {CREATE} front"
+        ))?;
+        wait_printed(&two, &["network", "ls"], |listed| listed.contains("front"))?;
+        two.host().sh(&format!(
+            "{CREATE} {back} back && {CREATE} --ipam-opt name=front front && {CREATE} spare"
+        ))?;
+
+        one.run("web", "front")?;
+        one.host().sh("docker network connect back web")?;
+        ensure!(!["10.41.0.1", "10.41.0.2"].contains(&address(&one, "web", "back")?.as_str()));
+        two.run_with("box", &["--net=back", "--name=db", "--ip=10.41.0.77"])?;
+        two.run("client", "front")?;
+        one.wait_ping("web", "10.41.0.77")?;
+        two.wait_ping("client", address(&one, "web", "front")?)?;
+        let routes = two.host().sh("docker exec db ip route")?;
+        ensure!(
+            routes.contains("224.0.0.0/4") && !routes.contains("default"),
+            "{routes}"
+        );
+
+        for engine in [&two, &one] {
+            refuses(
+                engine,
+                "docker run --rm --net=back --ip=10.41.0.77 box true",
+                "10.41.0.77",
+            )?;
+        }
+        refuses(
+            &one,
+            &format!("{CREATE} --ipam-opt name=back open"),
+            "internal=true",
+        )?;
+        refuses(
+            &one,
+            &format!("{CREATE} --ipv6 --subnet=fd00:2::/64 six"),
+            "omit --ipv6",
+        )?;
+        refuses(
+            &one,
+            "docker network create -d weave --subnet=10.41.0.0/25 over",
+            "the network back",
+        )?;
+        one.host().sh("docker network create -d weave plain")?;
+        refuses(
+            &one,
+            "docker run --rm --net=plain box true",
+            "--ipam-driver weavemesh plain",
+        )?;
+        for engine in [&one, &two] {
+            engine
+                .host()
+                .sh("docker network create -d weave --internal --subnet=10.9.0.0/24 planned")?;
+            engine.run("twin", "planned")?;
+        }
+        wait_printed(&one, &["doctor"], |found| found.contains("duplicate-address"))?;
+
+        // A network that Docker removes while the daemon is away is released.
+        wait_printed(&one, &["network", "ls"], |listed| listed.contains("spare"))?;
+        two.host().kill_daemon()?;
+        two.host().sh("docker network rm spare")?;
+        launch_two()?;
+        wait_printed(&one, &["network", "ls"], |listed| {
+            listed.contains("front") && !listed.contains("spare")
+        })
+    });
+}

@@ -1,0 +1,162 @@
+//! Docker's list of networks, which has what Docker doesn't tell its plugins.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use serde_json::Value;
+use weave_api_types::Notice;
+use weave_types::address::Cidr;
+
+use super::options::{self, Kind, Known, NAME};
+use crate::client::{self, DockerError};
+
+/// Docker network through which containers of plugins reach the outside.
+pub(super) const GATEWAY_BRIDGE: &str = "docker_gwbridge";
+/// Blocks from which Docker takes subnets by default, each with the prefix length of those.
+const BUILT_IN_POOLS: [(&str, u64); 2] = [("172.16.0.0/12", 16), ("192.168.0.0/16", 20)];
+
+/// Network in the list.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct Listed {
+    pub(super) id: String,
+    name: String,
+    driver: String,
+    scope: String,
+    internal: bool,
+    options: Option<BTreeMap<String, String>>,
+    #[serde(rename = "IPAM")]
+    ipam: Value,
+}
+
+/// Returns all networks of the engine at `host`.
+pub(super) async fn list(host: &str) -> Result<Vec<Listed>, DockerError> {
+    client::get(host, "/networks").await
+}
+
+fn cidr(value: &Value) -> Option<Cidr> {
+    value.as_str()?.parse().ok()
+}
+
+/// Returns whether Docker has chosen the subnet of an IPAM configuration. `info` is the engine's description of itself.
+/// Docker doesn't say so, but a new network shows a gateway only then, or if the user has given both.
+fn is_automatic(config: &Value, info: &Value) -> bool {
+    let Some(subnet) = cidr(&config["Subnet"]) else {
+        return false;
+    };
+    let gateway = config["Gateway"].as_str().and_then(options::address);
+    if gateway != subnet.addr.checked_add(1) || cidr(&config["IPRange"]).is_some() {
+        return false;
+    }
+    let is_from = |base: Option<Cidr>, size: Option<u64>| {
+        size == Some(u64::from(subnet.prefix_len)) && base.is_some_and(|base| options::includes(base, subnet))
+    };
+    match info["DefaultAddressPools"].as_array() {
+        Some(pools) if !pools.is_empty() => pools
+            .iter()
+            .any(|pool| is_from(cidr(&pool["Base"]), pool["Size"].as_u64())),
+        _ => BUILT_IN_POOLS
+            .iter()
+            .any(|(base, size)| is_from(base.parse().ok(), Some(*size))),
+    }
+}
+
+impl Listed {
+    /// Returns whether the network has one of these drivers.
+    pub(super) fn is_of(&self, drivers: &[String]) -> bool {
+        !self.driver.is_empty() && drivers.contains(&self.driver)
+    }
+
+    fn configs(&self) -> &[Value] {
+        self.ipam["Config"]
+            .as_array()
+            .map(Vec::as_slice)
+            .unwrap_or_default()
+    }
+
+    /// Returns the record of the network. `drivers` are those of weave, and `pool` is that of named networks.
+    pub(super) async fn describe(
+        &self,
+        host: &str,
+        drivers: &[String],
+        pool: Option<Cidr>,
+    ) -> Result<Known, DockerError> {
+        let mut known = self.properties();
+        let allocator = self.ipam["Driver"].as_str().unwrap_or_default();
+        if matches!(allocator, "" | "default") {
+            let info: Value = client::get(host, "/info").await?;
+            if self.scope == "local" && self.configs().iter().any(|config| is_automatic(config, &info)) {
+                known.kind = Kind::Duplicating;
+            }
+        } else if drivers.iter().any(|driver| driver == allocator) {
+            known.kind = known.kind_in(pool);
+        }
+        if known.kind == Kind::InPool && self.ipam["Options"][NAME].is_string() {
+            known.held = known.subnets.first().copied();
+        }
+        Ok(known)
+    }
+
+    fn properties(&self) -> Known {
+        let given = self.options.iter().flatten();
+        let multicast =
+            options::multicast_of_options(given.map(|(name, value)| (name.as_str(), value.clone())));
+        let mut known = Known {
+            name: Some(
+                self.ipam["Options"][NAME]
+                    .as_str()
+                    .unwrap_or(&self.name)
+                    .to_owned(),
+            ),
+            internal: self.internal,
+            multicast: multicast.unwrap_or_default(),
+            ..Known::default()
+        };
+        for config in self.configs() {
+            let text = |key: &str| config[key].as_str().unwrap_or_default();
+            known.add_subnet(text("Subnet"), text("Gateway"), &config["AuxiliaryAddresses"]);
+        }
+        known
+    }
+
+    /// Returns the subnet in which the running containers of the network have their addresses.
+    pub(super) async fn subnet_in_use(&self, host: &str) -> Result<Option<Cidr>, DockerError> {
+        let network: Value = client::get(host, &format!("/networks/{}", self.id)).await?;
+        let mut containers = network["Containers"].as_object().into_iter().flatten();
+        let address = containers.find_map(|(_, container)| cidr(&container["IPv4Address"]));
+        Ok(address.map(Cidr::network))
+    }
+
+    /// Returns a warning if this is a gateway bridge that connects its containers. The one that Docker creates doesn't.
+    pub(super) fn open_gateway(&self) -> Option<Notice> {
+        const ICC: &str = "com.docker.network.bridge.enable_icc";
+        let connects = self
+            .options
+            .as_ref()
+            .and_then(|options| weave_types::boolean(options.get(ICC)?));
+        (self.name == GATEWAY_BRIDGE && connects != Some(false)).then(|| {
+            Notice::FaultyNetwork(format!(
+                "containers of different networks reach each other through {GATEWAY_BRIDGE}, which lacks the option {ICC}=false"
+            ))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn subnets_that_docker_has_chosen_are_recognised() {
+        let built_in = json!({"Subnet": "172.18.0.0/16", "Gateway": "172.18.0.1"});
+        let other = json!({"Subnet": "10.9.1.0/24", "Gateway": "10.9.1.1"});
+        let configured = json!({"DefaultAddressPools": [{"Base": "10.9.0.0/16", "Size": 24}]});
+        assert!(is_automatic(&built_in, &json!({})));
+        assert!(is_automatic(&other, &configured));
+        assert!(!is_automatic(&built_in, &configured));
+        assert!(!is_automatic(&other, &json!({})));
+        assert!(!is_automatic(&json!({"Subnet": "172.18.0.0/16"}), &json!({})));
+    }
+}

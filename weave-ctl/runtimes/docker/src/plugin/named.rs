@@ -1,0 +1,446 @@
+//! Docker networks as named networks (control.md 4.9).
+//!
+//! Docker doesn't tell a plugin the name of a network. Unless an IPAM option has it, the network gets a placeholder for a
+//! pool, and the name comes from Docker's API later. This host holds a named network as long as a Docker network or an
+//! [`Offer`] has its name.
+
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher as _, RandomState};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use tokio::sync::Notify;
+use weave_api_types::Notice;
+use weave_types::address::{Address, Cidr};
+use weave_types::network::{self, Entry, Holder, Network, NetworkSpec, Networks};
+use weave_types::usable;
+
+use super::backend::Backend;
+use super::driver::Plugin;
+use super::ipam::Pool;
+use super::options::{self, Kind, Known};
+use super::server::Request;
+use super::{Refusal, listing, routes};
+use crate::{DockerError, notices};
+
+/// Time within which Docker finishes the creation of a network.
+const CREATION: Duration = Duration::from_secs(30);
+/// Maximum number of offers. Docker asks without end for another pool while it dislikes the answer.
+const MAX_OFFERS: usize = 128;
+/// Number of addresses that are tried as the gateway of a placeholder.
+const MAX_DRAWS: u32 = 1000;
+/// Time limit for Docker's list of networks, while Docker waits for the plugin.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval at which the networks are compared with Docker's list.
+const INTERVAL: Duration = Duration::from_secs(30);
+/// Delay of that comparison after `CreateNetwork`. Docker lists a network only after the call.
+const SOON: Duration = Duration::from_millis(300);
+
+/// Pool that Docker has got for a network which it has yet to create.
+struct Offer {
+    pool: Pool,
+    /// Network that the IPAM option has named.
+    network: Option<Network>,
+    made: Instant,
+}
+
+/// Changes of named networks that are in progress.
+#[derive(Default)]
+pub(crate) struct Changes {
+    offers: Mutex<Vec<Offer>>,
+    /// Keeps a release from coming between a hold and its record.
+    holding: tokio::sync::Mutex<()>,
+    created: Notify,
+}
+
+impl Changes {
+    fn offers(&self) -> MutexGuard<'_, Vec<Offer>> {
+        let mut offers = self.offers.lock().unwrap_or_else(PoisonError::into_inner);
+        offers.retain(|offer| offer.made.elapsed() < CREATION);
+        offers
+    }
+}
+
+/// Returns a named network whose subnet overlaps `subnet`.
+fn overlapping(table: &Networks, subnet: Cidr) -> Option<&Network> {
+    let mut all = table.all().iter().map(|entry| &entry.network);
+    all.find(|network| network.subnet.range().overlaps(subnet.range()))
+}
+
+/// Checks that none of the subnets has an address of a named network.
+fn check_disjoint(table: &Networks, subnets: &[Cidr]) -> Result<(), Refusal> {
+    let found = subnets.iter().find_map(|subnet| overlapping(table, *subnet));
+    found.map_or(Ok(()), |network| Err(Refusal::Overlap(network.clone())))
+}
+
+/// Returns a placeholder that overlaps none of the `routes`, and whose gateway isn't `taken`. The gateway is random, so that
+/// it also differs from those that were lost with the data directory.
+fn placeholder(pool: Cidr, routes: &[Cidr], taken: &BTreeSet<Address>) -> Option<Pool> {
+    let is_routed = |subnet: Cidr| routes.iter().any(|route| route.range().overlaps(subnet.range()));
+    let prefix_len = if is_routed(pool) { 32 } else { pool.prefix_len };
+    let hosts = pool.host_range();
+    let random = RandomState::new();
+    let mut gateways = (0..MAX_DRAWS).map(|draw| Cidr {
+        addr: hosts.start + random.hash_one(draw) as u32 % hosts.size(),
+        prefix_len,
+    });
+    let free = gateways.find(|gateway| !taken.contains(&gateway.addr) && !is_routed(gateway.network()));
+    free.map(Pool::Placeholder)
+}
+
+impl<B: Backend> Plugin<B> {
+    /// Handles `RequestPool`.
+    pub(super) async fn request_pool(&self, request: &Request) -> Result<Pool, Refusal> {
+        let default = self.backend.default_subnet().ok_or(Refusal::NoAllocation)?;
+        let spec = options::spec_of_request(request)?;
+        if request.v6 && spec.is_some() {
+            return Err(Refusal::NamedIpv6);
+        }
+        let asked = Pool::from_request(request, default, self.backend.ipv6_range())?;
+        let Pool::V4(subnet, _) = asked else {
+            return Ok(asked);
+        };
+        let given = (!request.pool.is_empty()).then_some(subnet);
+        if let Some(spec) = spec {
+            let _holding = self.changes.holding.lock().await;
+            let network = self
+                .backend
+                .hold(NetworkSpec {
+                    subnet: given,
+                    ..spec
+                })
+                .await?;
+            return self.offer(given.and(Some(asked)), Some(network));
+        }
+        match self.backend.networks().pool() {
+            Some(_) if given.is_none() => self.offer(None, None),
+            Some(pool) if options::includes(pool, subnet) => self.offer(Some(asked), None),
+            _ => Ok(asked),
+        }
+    }
+
+    /// Records an offer of the pool that the user has given, or else of one that Docker will accept.
+    fn offer(&self, given: Option<Pool>, network: Option<Network>) -> Result<Pool, Refusal> {
+        let mut offers = self.changes.offers();
+        if offers.len() >= MAX_OFFERS {
+            return Err(Refusal::Routed);
+        }
+        let pool = given.or_else(|| self.choose_pool(network.as_ref(), &offers));
+        let pool = pool.ok_or(Refusal::Routed)?;
+        offers.push(Offer {
+            pool,
+            network,
+            made: Instant::now(),
+        });
+        Ok(pool)
+    }
+
+    fn choose_pool(&self, network: Option<&Network>, offers: &[Offer]) -> Option<Pool> {
+        let routes = routes::on_link();
+        if let Some(Network { subnet, .. }) = network
+            && !routes.iter().any(|route| route.range().overlaps(subnet.range()))
+        {
+            return Some(Pool::V4(*subnet, *subnet));
+        }
+        let mut taken = BTreeSet::from_iter(self.networks.all().values().filter_map(|known| known.gateway));
+        for offer in offers {
+            if let Pool::Placeholder(gateway) = offer.pool {
+                taken.insert(gateway.addr);
+            }
+        }
+        placeholder(self.backend.networks().pool()?, &routes, &taken)
+    }
+
+    /// Returns whether Docker is creating the first network with this pool.
+    pub(super) fn is_creating(&self, pool: Pool) -> bool {
+        let is_offered = self.changes.offers().iter().any(|offer| offer.pool == pool);
+        is_offered && self.networks.with_pool(pool).is_empty()
+    }
+
+    /// Handles `ReleasePool`, which ends an offer if the creation has failed.
+    pub(super) async fn release_pool(&self, id: &str) {
+        let withdrawn = self
+            .changes
+            .offers()
+            .extract_if(.., |offer| offer.pool.to_string() == id)
+            .next();
+        if let Some(network) = withdrawn.and_then(|offer| offer.network) {
+            self.release_unused(network.name.as_str()).await;
+        }
+    }
+
+    /// Checks a new Docker network, and saves it.
+    pub(super) fn add_network(&self, id: &str, mut known: Known) -> Result<(), Refusal> {
+        if matches!(known.kind, Kind::Unchecked | Kind::Foreign) {
+            check_disjoint(&self.backend.networks(), &known.subnets)?;
+        }
+        let mut offers = self.changes.offers();
+        if let Some(position) = offers.iter().rposition(|offer| known.has_pool(offer.pool)) {
+            if let Some(network) = &offers[position].network {
+                if network.internal != known.internal {
+                    return Err(Refusal::Internal(network.clone()));
+                }
+                known.name = Some(network.name.to_string());
+                known.held = Some(network.subnet);
+            }
+            offers.remove(position);
+        }
+        let notice = self.not_isolated(&known);
+        if let Some(Notice::NotIsolated(text)) = &notice {
+            tracing::warn!(error = %text, "new Docker network");
+        }
+        notices::set(id, notice);
+        known.created = Some(Instant::now());
+        self.networks.add(id, known);
+        self.changes.created.notify_one();
+        Ok(())
+    }
+
+    /// Handles `DeleteNetwork`.
+    pub(super) async fn delete_network(&self, id: &str) {
+        notices::set(id, None);
+        if let Some(Known {
+            name: Some(name),
+            held: Some(_),
+            ..
+        }) = self.networks.remove(id)
+        {
+            self.release_unused(&name).await;
+        }
+    }
+
+    /// Releases a named network, unless a Docker network or an offer needs it.
+    async fn release_unused(&self, name: &str) {
+        let _holding = self.changes.holding.lock().await;
+        let has_it = |offer: &Offer| {
+            offer
+                .network
+                .as_ref()
+                .is_some_and(|network| network.name.as_str() == name)
+        };
+        let is_offered = self.changes.offers().iter().any(has_it);
+        if is_offered || self.networks.has_named(name) {
+            return;
+        }
+        if let Err(error) = self.backend.release_network(name).await {
+            tracing::info!(%error, network = name, "cannot release a network yet");
+        }
+    }
+
+    /// Returns the subnet of the named network that a Docker network stands for, and makes sure that this host holds it.
+    /// Returns `None` for a part of the default network.
+    pub(super) async fn settle(&self, id: &str) -> Result<Option<Cidr>, Refusal> {
+        if self.networks.get(id).is_some_and(|known| known.needs_lookup()) {
+            self.look_up().await?;
+        }
+        let Some(known) = self.networks.get(id) else {
+            return Ok(None);
+        };
+        match known.kind {
+            Kind::Default | Kind::Foreign => Ok(None),
+            Kind::Unchecked => Err(Refusal::Undescribed),
+            Kind::Duplicating => Err(Refusal::DockerAllocator(known.name.unwrap_or_default())),
+            Kind::Placeholder => self.hold(id, &known, known.held).await,
+            Kind::InPool => self.hold(id, &known, known.subnets.first().copied()).await,
+        }
+    }
+
+    async fn hold(&self, id: &str, known: &Known, subnet: Option<Cidr>) -> Result<Option<Cidr>, Refusal> {
+        let name = known.name.clone().ok_or(Refusal::Undescribed)?;
+        let spec = NetworkSpec {
+            name: name.parse()?,
+            subnet,
+            internal: Some(known.internal),
+        };
+        let table = self.backend.networks();
+        let holder = Holder::Docker(name.clone());
+        let is_held =
+            |entry: &Entry| Some(entry.network.subnet) == known.held && entry.local.contains(&holder);
+        if table.all().iter().any(is_held) {
+            return Ok(known.held);
+        }
+        // As with Weave Net, a Docker network may share its subnet with containers that have `WEAVE_CIDR`.
+        if let Some(subnet) = subnet
+            && known.held.is_none()
+            && table.named(&name).is_none()
+            && overlapping(&table, subnet).is_none()
+            && self.backend.is_shared(subnet).await?
+        {
+            return Ok(None);
+        }
+        let _holding = self.changes.holding.lock().await;
+        if self.networks.get(id).is_none() {
+            return Err(Refusal::Undescribed);
+        }
+        let subnet = self.backend.hold(spec).await?.subnet;
+        self.networks.change(id, |known| known.held = Some(subnet));
+        Ok(Some(subnet))
+    }
+
+    /// Checks that these addresses put an endpoint on the network that its Docker network stands for, and on no other.
+    pub(super) async fn check_endpoint(&self, id: &str, addresses: &[Cidr]) -> Result<(), Refusal> {
+        let pool = self.backend.networks().pool();
+        let is_in_pool = pool.is_some_and(|pool| addresses.iter().any(|own| options::includes(pool, *own)));
+        if is_in_pool && self.can_look_up() && self.networks.get(id).is_none() {
+            self.look_up().await?;
+        }
+        let expected = self.settle(id).await?;
+        let table = self.backend.networks();
+        for address in addresses {
+            match table.at(address.ip()) {
+                Some(entry) if Some(entry.network.subnet) != expected => {
+                    return Err(Refusal::Overlap(entry.network.clone()));
+                }
+                None if expected.is_some() => return Err(Refusal::Outside(address.ip())),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether Docker's API is at the plugin's disposal.
+    pub(crate) fn can_look_up(&self) -> bool {
+        !self.docker.is_empty() && self.v2_multicast.is_none()
+    }
+
+    /// Reads Docker's list of networks during a call from Docker, which is silent while it starts.
+    pub(super) async fn look_up(&self) -> Result<(), Refusal> {
+        if !self.can_look_up() {
+            return Err(DockerError::Refused("Docker cannot be asked".to_owned()).into());
+        }
+        match tokio::time::timeout(LOOKUP_TIMEOUT, self.learn()).await {
+            Err(_) | Ok(Err(DockerError::Unreachable(_))) => Err(Refusal::Undescribed),
+            Ok(learnt) => Ok(learnt.map(drop)?),
+        }
+    }
+
+    /// Completes the saved networks from Docker's list. Returns the IDs in the list.
+    async fn learn(&self) -> Result<BTreeSet<String>, DockerError> {
+        let removals = self.networks.removals();
+        let pool = self.backend.networks().pool();
+        let listed = listing::list(&self.docker).await?;
+        let open_gateway = listed.iter().find_map(listing::Listed::open_gateway);
+        notices::set(listing::GATEWAY_BRIDGE, pool.and(open_gateway));
+        for one in &listed {
+            let saved = self.networks.get(&one.id);
+            if !one.is_of(&self.drivers) || saved.as_ref().is_some_and(|known| known.name.is_some()) {
+                continue;
+            }
+            let mut described = one.describe(&self.docker, &self.drivers, pool).await?;
+            if saved.is_some() {
+                self.networks.change(&one.id, |known| known.complete(described));
+                continue;
+            }
+            match described.kind {
+                Kind::Placeholder => described.held = one.subnet_in_use(&self.docker).await?,
+                // Once Docker has restarted, a given subnet looks like one that it has chosen.
+                Kind::Duplicating => described.kind = Kind::Foreign,
+                _ => {}
+            }
+            // Otherwise the network may be unknown because Docker has just deleted it.
+            if self.networks.removals() == removals {
+                self.networks.add(&one.id, described);
+            }
+        }
+        Ok(listed.into_iter().map(|one| one.id).collect())
+    }
+
+    /// Keeps the holders of this host in step with Docker's networks. Never returns.
+    pub(crate) async fn follow_networks(&self) {
+        loop {
+            let asked = Instant::now();
+            // This comes first, as it must not wait for Docker.
+            self.settle_all().await;
+            let before = self.networks.all();
+            if let Ok(Ok(listed)) = tokio::time::timeout(INTERVAL / 2, self.learn()).await {
+                for (id, known) in &before {
+                    if !listed.contains(id) && !is_new(known, asked) {
+                        self.delete_network(id).await;
+                    }
+                }
+                self.settle_all().await;
+                self.release_all_unused().await;
+            }
+            let is_awaited = |known: &Known| known.name.is_none() && is_new(known, asked);
+            if !self.networks.all().values().any(is_awaited) {
+                let _ = tokio::time::timeout(INTERVAL, self.changes.created.notified()).await;
+            }
+            tokio::time::sleep(SOON).await;
+        }
+    }
+
+    /// Holds the networks whose names are known, and tells `doctor` which ones are at fault.
+    async fn settle_all(&self) {
+        for (id, known) in self.networks.all() {
+            let Some(name) = &known.name else { continue };
+            let checked = match known.kind {
+                Kind::Foreign => check_disjoint(&self.backend.networks(), &known.subnets),
+                _ => self.settle(&id).await.map(drop),
+            };
+            let notice = match checked {
+                _ if self.networks.get(&id).is_none() => None,
+                Ok(()) => self.not_isolated(&known),
+                Err(why) => Some(Notice::FaultyNetwork(format!(
+                    "containers cannot start on Docker's network {name}: {why}"
+                ))),
+            };
+            notices::set(&id, notice);
+        }
+    }
+
+    async fn release_all_unused(&self) {
+        let table = self.backend.networks();
+        for entry in table.all() {
+            for holder in &entry.local {
+                if let Holder::Docker(name) = holder {
+                    self.release_unused(name).await;
+                }
+            }
+        }
+    }
+
+    /// Returns a warning if a Docker network other than `weave` has addresses of the default subnet.
+    fn not_isolated(&self, known: &Known) -> Option<Notice> {
+        let default = self.backend.default_subnet()?;
+        let text = match known.name.as_deref() {
+            Some(network::DEFAULT) => return None,
+            Some(name) if known.subnets.contains(&default) => {
+                format!(
+                    "Docker's network {name} is not isolated, because it has the default subnet {default}"
+                )
+            }
+            _ => known
+                .subnets
+                .iter()
+                .find_map(|subnet| usable::not_isolated(*subnet, default))?,
+        };
+        Some(Notice::NotIsolated(text))
+    }
+}
+
+/// Returns whether Docker may still be creating a network, so that its list lacks it.
+fn is_new(known: &Known, now: Instant) -> bool {
+    known
+        .created
+        .is_some_and(|created| now.saturating_duration_since(created) < CREATION)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn placeholders_avoid_routes_and_each_other() {
+        let cidr = |text: &str| text.parse::<Cidr>().unwrap();
+        let pool = cidr("10.40.0.0/30");
+        let taken = BTreeSet::from([pool.addr + 1]);
+        let expected = |text| Some(Pool::Placeholder(cidr(text)));
+        assert_eq!(placeholder(pool, &[], &taken), expected("10.40.0.2/30"));
+        assert_eq!(
+            placeholder(pool, &[cidr("10.40.0.2/31")], &BTreeSet::new()),
+            expected("10.40.0.1/32")
+        );
+        assert_eq!(placeholder(pool, &[cidr("10.0.0.0/8")], &taken), None);
+    }
+}
