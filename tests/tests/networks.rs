@@ -5,3 +5,4 @@ mod attach;
 
 mod oracle;
 mod reverse_proxy;
+mod plugin;
