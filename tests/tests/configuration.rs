@@ -39,7 +39,9 @@ fn hosts_are_set_up_from_files_twice_with_the_same_result() {
         let both = second.sh("weave-ctl join & weave-ctl join && wait $!")?;
         ensure!(both.matches("Nothing was changed").count() == 1, "{both}");
         ensure!(option(first, "host-key")? == "true saved");
-        ensure!(option(first, "ipalloc-default-subnet")? == "10.40.0.0/16 default");
+        for host in [first, second] {
+            ensure!(option(host, "ipalloc-default-subnet")? == "10.40.0.0/17 cluster");
+        }
         ensure!(option(first, "ipv6")? == "false default");
         ensure!(option(first, "ipalloc-range")? == "10.40.0.0/16 file");
         ensure!(option(second, "ipalloc-range")? == "10.40.0.0/16 cluster");

@@ -19,7 +19,7 @@ use crate::{Config, NO_PREFIX, VARIABLES, schema};
 #[serde(tag = "source", rename_all = "kebab-case")]
 pub enum Origin {
     Default,
-    /// The host that issued this host's token.
+    /// `weave init`, or the host that issued this host's token.
     Cluster,
     /// `line` counts from 1; 0 stands for the whole file.
     File {

@@ -121,8 +121,8 @@ pub struct Config {
     /// Range of the containers' addresses, the same on all hosts; empty to disable allocation
     #[arg(long, value_name = "CIDR", alias = "iprange", default_value = DEFAULT_RANGE, help_heading = "Addresses")]
     pub ipalloc_range: String,
-    /// Subnet for containers that do not ask for another one. Only subnets outside it are isolated, so leave room for
-    /// them, for example with 10.32.0.0/13 [default: the whole range]
+    /// Subnet for containers that do not ask for another one. Named networks need the other half of the range
+    /// [default: the lower half after 'weave init', otherwise the whole range]
     #[arg(long, value_name = "CIDR", help_heading = "Addresses")]
     pub ipalloc_default_subnet: Option<String>,
     /// Give containers IPv6 addresses as well; the same on all hosts

@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 use weave_config::{Config, FIXED, Layer, Origin, Resolved, file};
 use weave_daemon::saved_password::SavedPassword;
 use weave_membership::roster::setting::Setting;
+use weave_types::address::Cidr;
+use weave_types::network;
 
 use super::{password, saved};
 use crate::{Env, Failure, Outcome, Paths, note};
@@ -13,7 +15,7 @@ use crate::{Env, Failure, Outcome, Paths, note};
 /// Everything that configures a host. Each layer overrides those before it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layers {
-    /// Settings of the cluster, from the token with which this host has joined.
+    /// Settings of the cluster, from `init` or from the token with which this host has joined.
     pub(crate) cluster: Layer,
     /// The configuration file.
     pub(crate) file: Layer,
@@ -139,11 +141,51 @@ impl Layers {
         Ok(())
     }
 
+    /// Leaves the upper half of a new cluster's range to named networks, unless a default subnet is given.
+    pub(super) fn reserve_pool(&mut self) -> Outcome {
+        let config = self.config()?;
+        if config.ipalloc_default_subnet.is_none()
+            && let Ok(range) = Cidr::parse_subnet(&config.ipalloc_range)
+            && let Some([lower, _]) = network::halves(range)
+        {
+            self.cluster
+                .set("ipalloc-default-subnet", &[lower.to_string()], Origin::Cluster)?;
+        }
+        Ok(())
+    }
+
     /// Returns the settings that an invitation passes on.
     pub(crate) fn shared(&self) -> Result<Vec<Setting>, Failure> {
         let entries = self.effective()?.entries.into_iter();
         let chosen = entries.filter(|(_, entry)| entry.origin != Origin::Default);
         let settings = chosen.filter_map(|(key, entry)| Setting::parse(&key, &entry.text()));
         Ok(settings.collect())
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_cluster_passes_on_the_lower_half_as_its_default_subnet() {
+        for (key, value, expected) in [
+            ("nickname", "one", Some("10.32.0.0/13")),
+            ("ipalloc-range", "10.2.0.0/16", Some("10.2.0.0/17")),
+            ("ipalloc-range", "10.2.0.0/25", None),
+            ("ipalloc-range", "", None),
+            ("ipalloc-default-subnet", "10.32.0.0/12", Some("10.32.0.0/12")),
+        ] {
+            let mut layers = Layers::default();
+            layers
+                .given
+                .set(key, &[value.to_owned()], Origin::CommandLine)
+                .unwrap();
+            layers.reserve_pool().unwrap();
+            let shared = layers.shared().unwrap();
+            let subnet = shared.iter().find(|one| matches!(one, Setting::DefaultSubnet(_)));
+            assert_eq!(subnet.map(Setting::value).as_deref(), expected, "{key}={value}");
+        }
     }
 }

@@ -1,7 +1,10 @@
 //! Decides which configuration a launch uses: what it keeps of the last one, and what it takes from the file, the
 //! environment and the command line (control.md 8.3).
 
+use std::path::Path;
+
 use serde::{Deserialize, Serialize};
+use weave_client::presence;
 use weave_config::{Layer, Origin, STICKY, file};
 use weave_daemon::host_key;
 use weave_linux::{Netlink, ipv6};
@@ -102,6 +105,12 @@ pub(super) fn configure(
     if this.previous.is_none() {
         this.layers.file = file?;
         this.recover_ipv6_prefix()?;
+        // A host that has run before may have containers all over the range.
+        let has_run = directories.iter().any(|directory| has_database(directory));
+        // A member without saved options repeats an `init` whose start has failed.
+        if matches!(entry, Some(Entry::Create)) && (is_member || !has_run) {
+            this.layers.reserve_pool()?;
+        }
     } else if args.service {
         this.reload_file(env);
     } else {
@@ -113,6 +122,13 @@ pub(super) fn configure(
     }
     this.notes.extend(this.layers.overridden());
     Ok(this)
+}
+
+/// Returns whether a directory has the data file of weave or of Weave Net. A failed launch may leave other files.
+fn has_database(directory: &Path) -> bool {
+    let files = presence::our_files(directory);
+    let mut extensions = files.iter().filter_map(|file| file.extension());
+    extensions.any(|extension| extension == "redb" || extension == "db")
 }
 
 impl Configured {
