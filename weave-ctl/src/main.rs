@@ -17,6 +17,7 @@ mod hosts;
 mod inspect;
 mod launch;
 mod logs;
+mod network;
 mod options;
 mod password;
 mod policy;
@@ -107,6 +108,7 @@ enum Command {
     Man(generated::ManArgs),
     Map(inspect::MapArgs),
     Move(relocate::MoveArgs),
+    Network(network::NetworkArgs),
     Options(options::OptionsArgs),
     Password(password::PasswordArgs),
     Ping(inspect::PingArgs),
@@ -337,6 +339,7 @@ fn dispatch(command: Command, env: &Env, args: &[String]) -> Outcome {
         Command::DnsArgs(args) => block_on(within(BOOT_TIMEOUT, dns_lookup::dns_args(args.format, env))),
         Command::Expose(options) => block_on(expose::expose(options, env)),
         Command::Hide(options) => block_on(expose::hide(options, env)),
+        Command::Network(args) => block_on(network::network(args, env)),
         Command::Service(args) => block_on(service::service(args, env)),
         Command::Move(args) => block_on(relocate::relocate(args, env)),
         Command::Run(options) => run::run(&options, env),

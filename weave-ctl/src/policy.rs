@@ -344,6 +344,7 @@ mod tests {
             from: "web".to_owned(),
             to: "db".to_owned(),
             port: "80/tcp".to_owned(),
+            separation: None,
             sides: Vec::new(),
             has_several_backends: false,
             may_be_node_port: false,

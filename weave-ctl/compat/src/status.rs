@@ -121,6 +121,9 @@ fn summary(report: &Report) -> String {
         line(&mut out, "Status", &ipam_status(ipam));
         line(&mut out, "Range", &ipam.range);
         line(&mut out, "DefaultSubnet", &ipam.default_subnet);
+        if let Some(networks) = counts(weave_api_types::network::count_by_state(&report.networks)) {
+            line(&mut out, "Networks", &networks);
+        }
         if let Some(prefix) = &ipam.ipv6_prefix {
             line(&mut out, "IPv6Prefix", prefix);
         }

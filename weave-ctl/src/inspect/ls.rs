@@ -17,7 +17,7 @@ use crate::{Env, Outcome};
     Examples:\n  weave ls\n  weave ls shop/\n  weave ls --json | jq -r '.containers[].name'"
 )]
 pub(crate) struct LsArgs {
-    /// Show only this container, service, NAMESPACE/, address or host
+    /// Show only this container, service, NAMESPACE/, address, network or host
     name: Option<String>,
     #[command(flatten)]
     format: Format,
@@ -34,7 +34,7 @@ pub(crate) async fn ls(args: LsArgs, env: &Env) -> Outcome {
         None => view.containers().collect(),
     };
     containers.sort_by_key(|one| (&one.end.namespace, &one.end.name, &one.host));
-    let headings = ["NAME", "NAMESPACE", "HOST", "STATE", "ADDRESS"];
+    let headings = ["NAME", "NAMESPACE", "HOST", "STATE", "ADDRESS", "NETWORK"];
     let table = Terminal::from_process().table(headings, containers.iter().copied().flat_map(rows));
     args.format.print(
         &json!({"containers": containers, "silent": view.silent}),
@@ -48,25 +48,35 @@ pub(crate) async fn ls(args: LsArgs, env: &Env) -> Outcome {
 }
 
 /// Returns the row of a container, and one more for each further address.
-fn rows(container: &Container) -> Vec<(Severity, [String; 5])> {
+fn rows(container: &Container) -> Vec<(Severity, [String; 6])> {
     let Container { end, host, state, .. } = container;
     let severity = match state {
         ContainerState::Running | ContainerState::Stopped => Severity::Note,
         ContainerState::Paused | ContainerState::Unknown => Severity::Warning,
         ContainerState::Unhealthy => Severity::Problem,
     };
-    let mut addresses = container.addresses.iter().map(ToString::to_string);
+    let mut addresses = container.networks.iter().flat_map(|network| {
+        network
+            .addresses
+            .iter()
+            .map(move |address| (address.to_string(), network.name.as_str()))
+    });
+    let (address, network) = addresses.next().unwrap_or_default();
     let first = [
         end.name.clone(),
         end.namespace.clone(),
         host.clone(),
         state.to_string(),
-        addresses.next().unwrap_or_default(),
+        address,
+        network.to_owned(),
     ];
     let mut rows = vec![(
         severity,
         first.map(|cell| if cell.is_empty() { "-".to_owned() } else { cell }),
     )];
-    rows.extend(addresses.map(|address| (severity, ["", "", "", "", &address].map(str::to_owned))));
+    rows.extend(
+        addresses
+            .map(|(address, network)| (severity, ["", "", "", "", &address, network].map(str::to_owned))),
+    );
     rows
 }

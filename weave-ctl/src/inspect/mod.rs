@@ -39,7 +39,7 @@ async fn call<O: Operation>(client: &Client, request: &O, limit: Duration) -> Re
     })
 }
 
-async fn query_cluster(client: &Client, wanted: Wanted) -> Result<ClusterView, Failure> {
+pub(super) async fn query_cluster(client: &Client, wanted: Wanted) -> Result<ClusterView, Failure> {
     let limit = if wanted.doctor { TIMEOUT } else { READ_TIMEOUT };
     let message = (!wanted.watch).then_some("Waiting for the other hosts ...");
     super::terminal::with_progress(message, call(client, &wanted, limit)).await
@@ -50,7 +50,7 @@ fn print_json(value: &serde_json::Value) -> Outcome {
     Ok(())
 }
 
-fn warn(gaps: impl IntoIterator<Item = String>) {
+pub(super) fn warn(gaps: impl IntoIterator<Item = String>) {
     for gap in gaps {
         note(wrapped("WARNING: ", &gap).trim_end());
     }

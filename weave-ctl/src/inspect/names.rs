@@ -73,8 +73,8 @@ impl<'a> Resolver<'a> {
         Ok(first.addresses.first().map_or(text, IpAddr::to_string))
     }
 
-    /// As [`Self::address`], for the connections between the replicas of two names. The addresses of each are of one family if
-    /// possible.
+    /// As [`Self::address`], for the connections between the replicas of two names. The addresses of each are of one network
+    /// and one family if possible.
     pub(crate) async fn connections(
         &mut self,
         from: &str,
@@ -90,8 +90,8 @@ impl<'a> Resolver<'a> {
         };
         let ends = pairs(&clients, &servers).into_iter().map(|(client, server)| {
             (
-                choose(&client.addresses, &server.addresses, from),
-                choose(&server.addresses, &client.addresses, to),
+                choose(&client.facing(server).addresses, &server.addresses, from),
+                choose(&server.facing(client).addresses, &client.addresses, to),
             )
         });
         Ok(ends.collect())

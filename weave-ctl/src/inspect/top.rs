@@ -1,6 +1,6 @@
 //! `weave top`: flows, hosts and paths, live in the terminal.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use ratatui::widgets::{Block, Borders, List, ListItem, ListState, Paragraph, Wra
 use tokio::signal::unix::{SignalKind, signal};
 use weave_doctor::Severity;
 use weave_doctor::text::Colour;
-use weave_inspect::messages::{ClusterView, Host, Silence, Silent};
+use weave_inspect::messages::{ClusterView, End, Host, Silence, Silent};
 use weave_types::{table, units};
 
 use super::flows::{severity, verdict};
@@ -30,7 +30,7 @@ const HOST_HEADINGS: [&str; 5] = ["HOST", "CONTAINERS", "RANGE", "FINDINGS", "PA
 /// Watch flows, hosts and paths live
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Keys: Tab switches between flows and hosts, the arrow keys select a row, d shows only denied flows, and q quits.\n\n\
+    after_help = "Keys: Tab switches between flows and hosts, the arrow keys select a row, d shows only denied flows, n shows one network after another, and q quits.\n\n\
     Examples:\n  weave top\n  weave top --json | jq '.flows | max_by(.bytes_per_second)'"
 )]
 pub(crate) struct TopArgs {
@@ -50,6 +50,10 @@ enum Focus {
 #[derive(Default)]
 struct Screen {
     only_denied: bool,
+    /// Network whose flows are shown; `None` for all.
+    network: Option<String>,
+    /// Networks that have containers in the latest picture.
+    networks: BTreeSet<String>,
     focus: Focus,
     /// Selected row of each table.
     flow: usize,
@@ -120,6 +124,13 @@ impl Screen {
             KeyCode::Char('q') | KeyCode::Esc => return false,
             KeyCode::Char('c') if modifiers == KeyModifiers::CONTROL => return false,
             KeyCode::Char('d') => self.only_denied ^= true,
+            KeyCode::Char('n') => {
+                let next = self
+                    .networks
+                    .iter()
+                    .find(|name| Some(*name) > self.network.as_ref());
+                self.network = next.cloned();
+            }
             KeyCode::Tab if self.focus == Focus::Flows => self.focus = Focus::Hosts,
             KeyCode::Tab => self.focus = Focus::Flows,
             KeyCode::Down | KeyCode::Char('j') => *selected += 1,
@@ -135,6 +146,14 @@ impl Screen {
         let view = &picture.view;
         let mut flows = Vec::from_iter(&picture.services);
         flows.retain(|(aggregate, _)| aggregate.denied || !self.only_denied);
+        let networks = view.containers().flat_map(|one| &one.networks);
+        self.networks = networks.map(|network| network.name.clone()).collect();
+        if let Some(network) = &self.network {
+            let services = view.containers().filter(|one| one.is_on(network));
+            let services = BTreeSet::from_iter(services.map(|one| (&one.end.namespace, &one.end.service)));
+            let is_on = |end: &End| services.contains(&(&end.namespace, &end.service));
+            flows.retain(|(aggregate, _)| is_on(&aggregate.from) || is_on(&aggregate.to));
+        }
         // Only a change of magnitude moves a row.
         flows.sort_by_key(|(aggregate, [_, bytes])| {
             let is_calm = !aggregate.denied || aggregate.idle_seconds > 30;
@@ -193,6 +212,10 @@ impl Screen {
         draw_table(frame, lower, HOST_HEADINGS, all_hosts.into_iter(), selected);
 
         let mut details = Vec::from_iter(self.problem.clone());
+        if self.networks.len() > 1 || self.network.is_some() {
+            let shown = self.network.as_deref().unwrap_or("all");
+            details.push(format!("Network: {shown} (n shows the next)"));
+        }
         match (flows.get(self.flow), view.hosts.get(self.host)) {
             (Some((aggregate, [rate, _])), _) if self.focus == Focus::Flows => {
                 details.push(format!(
@@ -278,6 +301,18 @@ fn host_row(view: &ClusterView, host: &Host) -> (Severity, [String; 5]) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_key_cycles_through_the_networks() {
+        let mut screen = Screen {
+            networks: ["back", "front"].map(str::to_owned).into(),
+            ..Screen::default()
+        };
+        for expected in [Some("back"), Some("front"), None] {
+            screen.press(KeyCode::Char('n'), KeyModifiers::NONE);
+            assert_eq!(screen.network.as_deref(), expected);
+        }
+    }
 
     #[test]
     fn hosts_with_long_names_get_room() {

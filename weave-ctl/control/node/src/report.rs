@@ -1,10 +1,12 @@
 //! The node's part of the report. The daemon adds what only the kernel and its other parts know.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Value, json};
+use weave_api_types::network::{AffectedHost, NamedNetwork, NetworkState};
 use weave_api_types::{Attempt, Connection, FastDatapath, Process, Remote, Report, Router, State, Transport};
 use weave_ipam::allocator::CHANNEL;
 use weave_mesh::ConnId;
@@ -18,6 +20,7 @@ use weave_names::entry::{Id, State as NameState};
 use weave_paths::sleeve::SLEEVE;
 use weave_paths::switch::FASTDP;
 use weave_paths::{PathStatus, Paths};
+use weave_types::address::IpNetwork;
 use weave_types::fallback::Fallback;
 use weave_types::name::{PeerName, ShortId};
 
@@ -103,6 +106,7 @@ impl Sources<'_> {
             ipam: ipam.map(|ipam| weave_api_types::Ipam { ipv6_prefix, ..ipam }),
             dns: self.dns(gossip, detail),
             policy: gossip.parts.policy.report(),
+            networks: networks(gossip),
             gossip: Some(traffic(gossip)),
             fast_datapath: Some(FastDatapath {
                 is_disabled: self.config.paths.no_fastdp == Some(Fallback::Disabled),
@@ -372,4 +376,37 @@ fn traffic(gossip: &Gossip) -> weave_api_types::Gossip {
         channels: gossip.mesh.gossip_traffic().map(channel).collect(),
         refused: refused.named().map(|(why, n)| (why.to_owned(), n)).into(),
     }
+}
+
+fn networks(gossip: &Gossip) -> Vec<NamedNetwork> {
+    let names = LazyCell::new(|| gossip.parts.policy.container_names());
+    let affected_host = |peer: PeerName, subnet: IpNetwork| {
+        let inside = names.range((peer, subnet.network())..=(peer, subnet.broadcast()));
+        AffectedHost {
+            peer: peer.to_string(),
+            containers: inside.map(|(_, name)| (*name).to_owned()).collect(),
+        }
+    };
+    let mut networks = Vec::new();
+    for entry in gossip.parts.networks.table().all() {
+        let subnet = entry.network.subnet;
+        let state = NetworkState::from(entry.state);
+        let mut affected = Vec::new();
+        if state != NetworkState::Active {
+            affected.extend(
+                entry
+                    .users
+                    .iter()
+                    .map(|user| affected_host(user.peer, subnet.into())),
+            );
+        }
+        networks.push(NamedNetwork {
+            name: entry.network.name.to_string(),
+            subnet,
+            internal: entry.network.internal,
+            state,
+            affected,
+        });
+    }
+    networks
 }

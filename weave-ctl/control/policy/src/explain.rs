@@ -1,6 +1,7 @@
 //! Answers to `weave policy list`, `show` and `check`.
 
 mod near_miss;
+mod separation;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -10,6 +11,7 @@ use weave_api_types::v1::policy::{
     ProtocolPort, Rule, RuleAction, Side,
 };
 use weave_common::policy::{ICMP, ICMPV6, Verdict};
+use weave_types::network::Networks;
 
 use crate::Direction;
 use crate::PolicyError;
@@ -255,16 +257,19 @@ fn describe_rule(placed: &PlacedRule<'_>) -> Rule {
 /// Fails if an end is unknown, or the kernel cannot be asked.
 pub fn check<E: From<PolicyError>>(
     world: &World,
+    networks: &Networks,
     (from, to, mut port): (&str, &str, Port),
     forwarded: &[Forwarded],
     mut kernel: impl FnMut(&Probe) -> Result<Verdict, E>,
 ) -> Result<ConnectionVerdict, E> {
     let sources = addresses(world, from)?;
     let destinations = addresses(world, to)?;
-    let mut pairs = sources
+    let pairs = sources
         .iter()
         .flat_map(|source| destinations.iter().map(|destination| (*source, *destination)));
-    let pair = pairs.find(|(source, destination)| source.is_ipv4() == destination.is_ipv4());
+    let pairs = pairs.filter(|(source, destination)| source.is_ipv4() == destination.is_ipv4());
+    let separation_of = |source, destination| separation::explain(world, networks, source, destination);
+    let pair = pairs.min_by_key(|(source, destination)| separation_of(*source, *destination).is_some());
     let (source, destination) =
         pair.ok_or_else(|| PolicyError::NoCommonFamily(from.to_owned(), to.to_owned()))?;
     if port.protocol == ICMP && source.is_ipv6() {
@@ -310,6 +315,10 @@ pub fn check<E: From<PolicyError>>(
         }
     }
 
+    let separation = separation_of(source, destination);
+    if separation.is_some() {
+        sides.clear();
+    }
     let mut verdicts = Vec::new();
     for side in sides.into_iter().filter(|side| side.source != side.destination) {
         let Check {
@@ -365,10 +374,11 @@ pub fn check<E: From<PolicyError>>(
         });
     }
     Ok(ConnectionVerdict {
-        denied: verdicts.iter().any(|side| side.denied),
+        denied: separation.is_some() || verdicts.iter().any(|side| side.denied),
         from: name_of(world, source),
         to: name_of(world, destination),
         port: port.to_string(),
+        separation,
         sides: verdicts,
         has_several_backends: backends.is_some_and(|all| all.len() > 1),
         may_be_node_port: world.nodes.contains_key(&destination) && world.workload(source).is_some(),

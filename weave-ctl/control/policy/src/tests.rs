@@ -242,7 +242,13 @@ fn is_allowed(cluster: &Cluster, from: &str, to: &str, port: &str) -> bool {
     let mut world = world(cluster);
     cluster.add_services(&mut world);
     let question = (from, to, port.parse().unwrap());
-    let reply = crate::explain::check::<crate::PolicyError>(&world, question, &[], |_| unreachable!());
+    let reply = crate::explain::check::<crate::PolicyError>(
+        &world,
+        &Default::default(),
+        question,
+        &[],
+        |_| unreachable!(),
+    );
     !reply.unwrap().denied
 }
 

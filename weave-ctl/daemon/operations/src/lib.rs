@@ -14,6 +14,7 @@ pub mod dns_add;
 pub mod dns_lookup;
 pub mod expose;
 mod names;
+pub mod network;
 mod owner;
 pub mod ps;
 pub mod relocate;

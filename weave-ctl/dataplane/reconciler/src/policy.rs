@@ -189,6 +189,7 @@ impl Kernel {
     pub async fn check(
         &self,
         world: &World,
+        networks: &weave_types::network::Networks,
         question: (&str, &str, Port),
         forwarded: &[Forwarded],
     ) -> Result<ConnectionVerdict, RequestError> {
@@ -199,7 +200,8 @@ impl Kernel {
                 .map_err(|error| one_line(&error)),
             None => Ok(Verdict::OPEN),
         };
-        block_in_place(|| explain::check(world, question, forwarded, ask)).map_err(RequestError::bad)
+        block_in_place(|| explain::check(world, networks, question, forwarded, ask))
+            .map_err(RequestError::bad)
     }
 }
 

@@ -5,6 +5,7 @@
 pub mod fastdp;
 pub(crate) mod health;
 pub mod hosts;
+pub mod network;
 pub mod password;
 pub mod policy;
 pub mod service;
@@ -61,6 +62,9 @@ pub struct Report {
     /// Extension: network policy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<policy::Policy>,
+    /// Extension: named networks of the cluster.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub networks: Vec<network::NamedNetwork>,
     /// Extension: addresses of this host on the weave network.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_addresses: Vec<service::HostAddress>,

@@ -19,6 +19,7 @@ mod limits;
 mod maps;
 mod mtu;
 mod names;
+mod networks;
 mod overlays;
 mod policy;
 mod ring;
@@ -69,6 +70,7 @@ pub fn findings(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
             ring::check,
             space::check,
             names::check,
+            networks::check,
             connections::check,
             overlays::check,
             topology::check,

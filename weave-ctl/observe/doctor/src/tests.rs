@@ -726,6 +726,30 @@ fn an_effect_is_reported_under_its_cause_unless_it_is_about_another_peer() {
 }
 
 #[test]
+fn named_networks_are_checked() {
+    let check = |subnet: &str, state: &str, more: &[(&'static str, Value)]| {
+        let network = json!({"Name": "shop", "Subnet": subnet, "Internal": true, "State": state,
+                             "Affected": [{"Peer": TWO, "Containers": ["web", "db"]}]});
+        let mut changes = vec![
+            ("/IPAM/DefaultSubnet", json!("10.32.0.0/21")),
+            ("/Networks", json!([network])),
+        ];
+        changes.extend_from_slice(more);
+        with(&changes, &host())
+    };
+    assert!(check("10.32.8.0/24", "active", &[]).is_empty());
+    for state in ["superseded", "blocked"] {
+        let found = check("10.32.8.0/24", state, &[]);
+        let texts = ["on h2", "web, db", "weave network create shop --internal"];
+        only(&found, &format!("network-{state}"), Severity::Problem, &texts);
+    }
+    assert_eq!(ids(&check("10.32.8.0/21", "active", &[])), ["pool-nearly-full"]);
+    assert_eq!(ids(&check("10.32.1.0/24", "active", &[])), ["pool-differs"]);
+    let weave_net = [("/Router/Connections/0/Remote/Implementation", Value::Null)];
+    assert!(ids(&check("10.32.8.0/24", "active", &weave_net)).contains(&"networks-not-enforced"));
+}
+
+#[test]
 fn every_code_is_documented_and_does_not_follow_from_itself() {
     let guide = include_str!("../../../../docs/repair.md");
     let all = <Code as strum::VariantArray>::VARIANTS;

@@ -111,6 +111,10 @@ pub(crate) fn add_attachment(host: &mut Host, attachment: Attachment) {
         inherited,
     } = attachment;
     if state == ContainerState::Stopped {
+        // A container has a record for each of its interfaces.
+        if !id.is_empty() && host.containers.iter().any(|one| one.id == id) {
+            return;
+        }
         host.containers.push(Container {
             end: End::of(&workload),
             host: host.name.clone(),
@@ -124,7 +128,9 @@ pub(crate) fn add_attachment(host: &mut Host, attachment: Attachment) {
     let has_interface = |one: &&mut Container| one.addresses.iter().any(|own| addresses.contains(own));
     if let Some(container) = host.containers.iter_mut().find(has_interface) {
         container.id = id;
-        container.aliases = aliases;
+        container.aliases.extend(aliases);
+        container.aliases.sort_unstable();
+        container.aliases.dedup();
         container.state = state;
         container.addresses.retain(|own| !inherited.contains(own));
         container.former_addresses.extend(inherited);

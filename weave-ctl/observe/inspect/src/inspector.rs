@@ -20,7 +20,9 @@ use weave_policy::world::World;
 use weave_reconciler::HostHandle;
 use weave_types::name::PeerName;
 
-use crate::messages::{ClusterView, Finding, Host, Outcome, Request, RunProbe, Silence, Test, Wanted};
+use crate::messages::{
+    ClusterView, Container, Finding, Host, Outcome, Request, RunProbe, Silence, Test, Wanted,
+};
 use crate::recorder::{Query, Recorder};
 use crate::{Attachment, describe, probe};
 
@@ -189,8 +191,10 @@ impl Inspector {
                 container.host.clone_from(name);
             }
         }
+        let mut elsewhere = describe::elsewhere(&report, &world, &silent);
+        self.add_networks(&mut elsewhere);
         Ok(ClusterView {
-            elsewhere: describe::elsewhere(&report, &world, &silent),
+            elsewhere,
             domain: report.dns.map(|dns| dns.domain).unwrap_or_default(),
             hosts,
             silent,
@@ -276,6 +280,13 @@ impl Inspector {
         Ok(((self.0.report)(Detail::All).await?, world(&self.0.node).await?))
     }
 
+    fn add_networks(&self, containers: &mut [Container]) {
+        let table = self.0.node.networks();
+        for container in containers {
+            container.set_networks(&table);
+        }
+    }
+
     /// Adds the wanted parts to the description of this host.
     async fn complete(
         &self,
@@ -287,6 +298,7 @@ impl Inspector {
         for attachment in (self.0.attachments)(wanted).await {
             describe::add_attachment(&mut host, attachment);
         }
+        self.add_networks(&mut host.containers);
         if !self.allows(asker) {
             if wanted.doctor || wanted.flows.is_some() {
                 host.gaps.push(NOT_ALLOWED.to_owned());

@@ -25,6 +25,7 @@ pub mod hosts;
 mod inspector;
 pub mod merge;
 pub mod messages;
+mod networks;
 mod probe;
 mod recorder;
 pub mod resolve;

@@ -12,6 +12,7 @@ use weave_api_types::v1::schema;
 use weave_api_types::v1::{Access, Route};
 use weave_doctor::Severity;
 use weave_policy::workload::{Labels, Port, Workload};
+use weave_types::address::Cidr;
 
 /// Labels that name the service of a container, the best first.
 const SERVICE_LABELS: [&str; 5] = [
@@ -250,6 +251,22 @@ pub struct Container {
     pub former_addresses: Vec<IpAddr>,
     /// Its names in WeaveDNS, without the domain.
     pub dns_names: Vec<String>,
+    /// Networks of its current addresses, sorted by name.
+    pub networks: Vec<Membership>,
+}
+
+/// Network that a container is on.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+#[schema(as = NetworkMembership)]
+pub struct Membership {
+    pub name: String,
+    /// Subnet of a named network, which tells it from a superseded one of the same name; null for the default network.
+    #[schema(value_type = Option<String>)]
+    pub subnet: Option<Cidr>,
+    /// Addresses of the container on this network.
+    #[schema(value_type = Vec<schema::Ip>)]
+    pub addresses: Vec<IpAddr>,
 }
 
 /// State of a container.

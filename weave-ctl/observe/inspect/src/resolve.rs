@@ -73,13 +73,16 @@ impl ClusterView {
         })
     }
 
-    /// Returns the containers that a name selects as a filter: those that have it, or whose namespace or host has it.
+    /// Returns the containers that a name selects as a filter: those that have it, or whose namespace, network or host has it.
     #[must_use]
     pub fn select(&self, text: &str) -> Vec<&Container> {
         let name = self.without_domain(text);
         let host = self.host_called(text).map(|found| found.host);
         let is_selected = |one: &&Container| {
-            one.is_called(name) || one.end.namespace == name || host.as_ref() == Some(&one.host)
+            one.is_called(name)
+                || one.end.namespace == name
+                || one.is_on(text)
+                || host.as_ref() == Some(&one.host)
         };
         self.containers().filter(is_selected).collect()
     }

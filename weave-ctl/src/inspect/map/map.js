@@ -30,6 +30,9 @@ function rate(flows) {
 
 // ---- What is shown: nodes and edges with their details.
 
+const networksOf = containers => [...new Set(containers.flatMap(one => one.networks.map(network => network.name)))].sort(byName);
+const shownContainers = () => data.containers.filter(one => !$('network').value || one.networks.some(network => network.name === $('network').value));
+
 function services() {
   const nodes = new Map(), edges = new Map();
   const node = end => {
@@ -39,8 +42,11 @@ function services() {
     if (!isContainer) nodes.get(id).others.add(end.name);
     return nodes.get(id);
   };
-  for (const container of data.containers) node(container).members.push(container);
-  for (const flow of data.flows) {
+  for (const container of shownContainers()) node(container).members.push(container);
+  // A network shows the flows among its services, and those between them and the outside.
+  const key = end => `${end.namespace}/${end.service}`, shown = new Set(shownContainers().map(key));
+  const isShown = end => !$('network').value || end.kind !== 'container' || shown.has(key(end));
+  for (const flow of data.flows.filter(flow => isShown(flow.from) && isShown(flow.to))) {
     const from = node(flow.from), to = node(flow.to), id = from.id + to.id + flow.denied;
     if (!edges.has(id)) edges.set(id, { id, from, to, flows: [], title: `${from.title} → ${to.title}` });
     edges.get(id).flows.push(flow);
@@ -64,10 +70,10 @@ function services() {
     const hosts = new Set(one.members.map(member => member.host));
     one.sub = one.others.size > 1 ? `${one.others.size} of them` : [...one.others][0]
       ?? (one.members.length > 1 ? `${one.members.length} on ${count(hosts.size, 'host')}` : hosts.size ? `on ${[...hosts][0]}` : 'has ended');
-    one.words = [...one.others, ...one.members.flatMap(member => [member.name, member.host, ...member.addresses])].join(' ');
+    one.words = [...one.others, ...networksOf(one.members), ...one.members.flatMap(member => [member.name, member.host, ...member.addresses])].join(' ');
     one.details = panel => {
       if (one.members.length) make(panel, 'h3', {}, count(one.members.length, 'container'));
-      one.members.forEach(member => row(panel, '', member.name, `${member.host} · ${member.addresses.join(' ')}`));
+      one.members.forEach(member => row(panel, '', member.name, [member.host, ...member.networks.map(network => `${network.name} ${network.addresses.join(' ')}`)].join(' · ')));
     };
   }
   return { nodes, edges };
@@ -77,7 +83,7 @@ function hosts() {
   const nodes = new Map(), edges = new Map(), rank = ['bypass', 'stack', 'relayed', 'sleeve', 'down'];
   const silence = { unreachable: 'not reachable', no_connection: 'not reachable', no_answer: 'no answer', weave_net: 'Weave Net' };
   for (const host of [...data.hosts, ...data.silent]) {
-    const own = data.containers.filter(container => container.host === host.name), findings = host.findings ?? [];
+    const own = shownContainers().filter(container => container.host === host.name), findings = host.findings ?? [];
     const tone = host.why ? (host.why === 'weave_net' ? 'warning' : 'down') : findings[0]?.severity ?? '';
     const share = host.why ? '' : `${(host.share * 100).toFixed(host.share < .1 ? 1 : 0)} %`;
     nodes.set(host.peer, {
@@ -233,7 +239,7 @@ function drawPanel(item) {
     item.details(panel);
     return list(view === 'hosts' ? 'Links' : 'Edges', all.filter(edge => edge.from === item || edge.to === item).sort((a, b) => b.isProblem - a.isProblem));
   }
-  make(panel, 'h2', {}, `${count(data.containers.length, 'container')} on ${count(data.hosts.length + data.silent.length, 'host')}`);
+  make(panel, 'h2', {}, `${count(shownContainers().length, 'container')} on ${$('network').value || count(data.hosts.length + data.silent.length, 'host')}`);
   if ($('search').value) return list('Found', all.filter(isFound));
   list(view === 'hosts' ? 'Needs a look' : 'Denied, or marked by audit', all.filter(one => one.isProblem));
   if (view === 'services') list('Busiest', all.filter(one => one.tone === 'busy').sort((a, b) => Math.round(2 * b.width) - Math.round(2 * a.width)).slice(0, 6));
@@ -249,7 +255,19 @@ function drawPanel(item) {
 
 const isFound = item => `${item.title} ${item.words}`.toLowerCase().includes($('search').value.trim().toLowerCase());
 
+/** Fills the menu of networks. It is left alone while they are the same, because it may be open. */
+function drawNetworks() {
+  const menu = $('network'), selected = menu.value, names = networksOf(data.containers);
+  if (menu.dataset.names === names.join()) return;
+  menu.dataset.names = names.join();
+  menu.replaceChildren();
+  for (const name of ['', ...names]) make(menu, 'option', { value: name }, name || 'All networks');
+  menu.value = names.includes(selected) ? selected : '';
+  menu.hidden = names.every(name => name === 'weave');
+}
+
 function draw() {
+  drawNetworks();
   graph = view === 'hosts' ? hosts() : services();
   const wanted = view + [...graph.nodes.keys()].sort();
   if (shape !== wanted) [shape, places] = [wanted, view === 'hosts' ? placeHosts(graph) : placeServices(graph)];
@@ -346,11 +364,12 @@ document.onkeydown = event => {
   if (event.key === 'Escape') { $('search').value = ''; $('search').blur(); return choose(null); }
   if (event.key === 'Enter' && event.target === $('search')) return $('panel').querySelector('button')?.click();
   if (event.key === 'Enter' && event.target instanceof SVGElement) return choose(event.target.dataset.id);
-  if (event.target === $('search') || event.ctrlKey || event.metaKey || event.altKey || !keys[event.key]) return;
+  if (event.target === $('search') || event.target === $('network') || event.ctrlKey || event.metaKey || event.altKey || !keys[event.key]) return;
   event.preventDefault();
   keys[event.key]();
 };
 $('search').oninput = () => choose(null);
+$('network').onchange = () => { camera = null; choose(null); };
 let press = null;
 $('map').onpointerdown = event => press = { id: event.target.closest('[data-id]')?.dataset.id ?? null, moved: 0 };
 $('map').onpointermove = event => { if (press && event.buttons && (press.moved += Math.hypot(event.movementX, event.movementY)) > 4) pan(event.movementX, event.movementY); };

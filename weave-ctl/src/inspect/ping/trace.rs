@@ -37,6 +37,7 @@ pub(super) enum Cause {
     HostDown,
     Paused,
     WrongPassword,
+    OtherNetwork,
     OtherSubnet,
     NoRoute,
     EgressDenied,
@@ -77,6 +78,26 @@ pub(super) struct Pair {
     server: Option<Container>,
     /// Addresses of the destination.
     targets: Vec<IpAddr>,
+}
+
+impl Pair {
+    /// Puts the addresses on a shared network first.
+    fn new(client: &Container, server: Option<&Container>, mut targets: Vec<IpAddr>) -> Self {
+        let Some(server) = server else {
+            return Self {
+                client: client.clone(),
+                server: None,
+                targets,
+            };
+        };
+        let server = server.facing(client);
+        targets.sort_by_key(|target| server.addresses.iter().position(|own| own == target));
+        Self {
+            client: client.facing(&server),
+            server: Some(server),
+            targets,
+        }
+    }
 }
 
 /// Result of testing a [`Pair`].
@@ -144,11 +165,7 @@ impl<'a> Trace<'a> {
         let mut pairs = Vec::new();
         for client in clients {
             for (targets, server) in servers.iter().cloned() {
-                pairs.push(Pair {
-                    client: client.clone(),
-                    server,
-                    targets,
-                });
+                pairs.push(Pair::new(&client, server.as_ref(), targets));
             }
             servers.truncate(1);
         }
@@ -197,6 +214,7 @@ impl<'a> Trace<'a> {
         ensure_not_paused(client)?;
         if let Some(server) = server {
             ensure_not_paused(server)?;
+            ensure_shared_network(client, server)?;
         }
         let hosts = Vec::from_iter(
             [client]
@@ -445,7 +463,11 @@ impl<'a> Trace<'a> {
         port: Port,
         server: Option<&Container>,
     ) -> Result<(), Fault> {
-        for side in self.check(source, target, port).await?.sides {
+        let verdict = self.check(source, target, port).await?;
+        if let Some(why) = verdict.separation {
+            return Err(Fault::new(Cause::OtherNetwork, why, ["see 'weave network ls'"]));
+        }
+        for side in verdict.sides {
             let near_miss = side.near_miss.as_ref().map(|miss| format!("near miss: {miss}"));
             if side.denied {
                 let cause = if side.is_egress {
@@ -579,6 +601,22 @@ fn ensure_not_paused(container: &Container) -> Result<(), Fault> {
     }
     let run = format!("run 'docker unpause {}' on {host}", end.name);
     Err(Fault::new(Cause::Paused, format!("{end} is paused"), [run]))
+}
+
+fn ensure_shared_network(client: &Container, server: &Container) -> Result<(), Fault> {
+    if !client.is_apart_from(server) {
+        return Ok(());
+    }
+    let [from, to] = [client, server].map(|one| {
+        let networks = one.networks.iter().map(|network| match network.subnet {
+            Some(subnet) => format!("{} ({subnet})", network.name),
+            None => network.name.clone(),
+        });
+        format!("{} is on {}", one.end, Vec::from_iter(networks).join(", "))
+    });
+    let what = format!("they share no network: {from}; {to}");
+    let run = "connect both to one network: 'docker network connect NETWORK CONTAINER', or 'weave attach --network NETWORK CONTAINER'";
+    Err(Fault::new(Cause::OtherNetwork, what, [run]))
 }
 
 fn describe(container: &Container) -> String {

@@ -9,6 +9,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use page::Page;
+use weave_api_types::network::count_by_state;
 use weave_api_types::{FastDatapath, Gossip, Ipam, Report, State};
 
 const COUNTER: &str = "counter";
@@ -51,6 +52,11 @@ pub(crate) fn render(report: &Report) -> String {
     }
     if let Some(policy_report) = &report.policy {
         policy::policy(&mut page, policy_report);
+    }
+    if !report.networks.is_empty() {
+        let help = "Number of named networks in the cluster.";
+        let counts = count_by_state(&report.networks).map(|(count, state)| (state, count as u64));
+        page.labelled(("weave_networks", help, GAUGE), "state", counts);
     }
     if !report.services.is_empty() {
         let help = "Errors of a service of 'weave service', and addresses of its targets that are down.";

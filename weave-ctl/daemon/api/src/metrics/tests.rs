@@ -85,6 +85,13 @@ fn full() -> Report {
         ..Repairs::default()
     });
     report.process = Some(Process::default());
+    report.networks.push(weave_api_types::network::NamedNetwork {
+        name: "shop".to_owned(),
+        subnet: "10.40.0.0/22".parse().unwrap(),
+        internal: false,
+        state: weave_api_types::network::NetworkState::Active,
+        affected: Vec::new(),
+    });
     report.services.push(weave_api_types::service::ServiceStatus {
         listen: "eth0:80".to_owned(),
         ..Default::default()

@@ -17,7 +17,7 @@ use weave_reconciler::HostHandle;
 use weave_services::{ServiceChange, Services};
 use weave_types::usable;
 
-use super::{Routes, endpoints, policy, rejected};
+use super::{Routes, endpoints, networks, policy, rejected};
 
 /// Parts of the daemon that change or inspect the host.
 pub struct Host {
@@ -38,6 +38,9 @@ pub(crate) fn routes() -> Routes<Arc<Host>> {
         .with(remove_service)
         .with(query)
         .with(probe)
+        .with(networks::list)
+        .with(networks::create)
+        .with(networks::remove)
         .with(policy::apply)
         .with(policy::delete)
         .with(policy::list)

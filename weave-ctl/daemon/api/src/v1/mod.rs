@@ -7,6 +7,7 @@ pub(crate) mod cluster;
 mod endpoints;
 pub(crate) mod health;
 pub(crate) mod host;
+mod networks;
 mod openapi;
 mod policy;
 
@@ -177,7 +178,7 @@ mod tests {
         routes.extend(health::routes().handlers.iter().map(|(route, _)| *route));
         for route in routes {
             let needed = match route.path {
-                "/v1/ready" | "/v1/services" | "/v1/openapi.json" => Access::Reader,
+                "/v1/ready" | "/v1/networks" | "/v1/services" | "/v1/openapi.json" => Access::Reader,
                 path if path == "/v1/cni" || path.starts_with("/v1/endpoints/") => Access::Root,
                 _ => Access::Operator,
             };

@@ -102,7 +102,12 @@ pub(super) async fn check(host: Arc<Host>, request: CheckConnection) -> Result<C
     let world = view(&host).await?.world;
     let forwarded = host.services.forwarded();
     let question = (request.from.as_str(), request.to.as_str(), request.port.into());
-    let verdict = host.kernel.policy().check(&world, question, &forwarded).await?;
+    let networks = host.node.networks();
+    let verdict = host
+        .kernel
+        .policy()
+        .check(&world, &networks, question, &forwarded)
+        .await?;
     Ok(ConnectionVerdict { warnings, ..verdict })
 }
 

@@ -7,6 +7,7 @@
 pub mod addresses;
 pub mod cluster;
 mod error;
+pub mod networks;
 pub mod policy;
 pub mod schema;
 pub mod services;

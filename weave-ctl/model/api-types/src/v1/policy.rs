@@ -212,6 +212,8 @@ pub struct ConnectionVerdict {
     pub to: String,
     /// `[PORT/]PROTOCOL`.
     pub port: String,
+    /// Reason why networks keep the two ends apart, for people. No policy can allow the connection then, and `sides` is empty.
+    pub separation: Option<String>,
     /// Verdict of each end, in the order in which packets meet them.
     pub sides: Vec<Side>,
     /// Whether the destination is a Kubernetes Service with several backends, each of which has its own verdict.

@@ -4,6 +4,8 @@
 //! then cannot start, even with a new network of the same name. So `weave stop` leaves a network that any container refers
 //! to, and the daemon connects stopped containers to the network that has replaced theirs.
 
+pub mod named;
+
 use std::collections::BTreeMap;
 use std::fs::{File, TryLockError};
 use std::io;
@@ -85,7 +87,7 @@ impl Container {
         };
         let found = all
             .iter()
-            .find(|(key, endpoint)| *key == NAME || is_by_id(key, endpoint));
+            .find(|(key, endpoint)| **key == network.name || is_by_id(key, endpoint));
         found.map(|(_, endpoint)| endpoint)
     }
 

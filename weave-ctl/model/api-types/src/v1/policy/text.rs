@@ -170,6 +170,9 @@ impl fmt::Display for ConnectionVerdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let result = if self.denied { "denied" } else { "allowed" };
         writeln!(f, "{result}: {} -> {} {}", self.from, self.to, self.port)?;
+        if let Some(separation) = &self.separation {
+            writeln!(f, "  {separation}")?;
+        }
         for side in &self.sides {
             let place = if side.is_remote { " (on another host)" } else { "" };
             writeln!(f, "  {}", side.line(place))?;

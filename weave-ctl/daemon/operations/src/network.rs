@@ -1,0 +1,111 @@
+//! Creates and removes named networks, together with this host's Docker networks for them (docs/networks.md).
+
+use weave_api_types::network::NetworkState;
+use weave_api_types::v1::networks::{CreateNetwork, ListNetworks, NetworkInfo, RemoveNetwork};
+use weave_docker::plugin::network::named::{self, Existing};
+use weave_docker::plugin::record::PluginRecord;
+use weave_types::network::NetworkName;
+
+use crate::{Env, Failure, Outcome, note};
+
+/// What this host's Docker engine has under a name.
+enum InDocker {
+    /// The plugin doesn't run, or the engine doesn't answer.
+    Unavailable,
+    Missing(PluginRecord),
+    Ours(PluginRecord, Box<Existing>),
+    /// Another network, with the reason.
+    Foreign(String),
+}
+
+async fn look_up(name: &NetworkName, env: &Env) -> Result<InDocker, Failure> {
+    let has_plugin = env.client().report().await?.plugin.is_some();
+    let plugin = match PluginRecord::read(&env.paths.run_dir) {
+        Some(plugin) if has_plugin && !plugin.docker.is_empty() && !plugin.driver.is_empty() => plugin,
+        _ => return Ok(InDocker::Unavailable),
+    };
+    Ok(match named::find(&plugin, name.as_str()).await {
+        Ok(None) => InDocker::Missing(plugin),
+        Ok(Some(existing)) => match existing.mismatch(&plugin) {
+            Some(why) => InDocker::Foreign(why),
+            None => InDocker::Ours(plugin, Box::new(existing)),
+        },
+        Err(error) => {
+            note(&format!(
+                "WARNING: cannot ask Docker: {error}. Its networks stay as they are until you repeat this command."
+            ));
+            InDocker::Unavailable
+        }
+    })
+}
+
+/// Creates what is missing of a network.
+///
+/// # Errors
+/// If Docker has another network with that name, the network is in conflict, or the daemon or Docker refuses.
+pub async fn create(request: &CreateNetwork, env: &Env) -> Result<NetworkInfo, Failure> {
+    let name = &request.name;
+    let in_docker = look_up(name, env).await?;
+    if let InDocker::Foreign(why) = &in_docker {
+        bail!(
+            "Docker already has a network {name}, which {why}. Choose another name, or run 'docker network rm {name}' first."
+        );
+    }
+    let network = env.client().send(request).await?;
+    if network.state != NetworkState::Active {
+        bail!(
+            "This host's network {name} is {}. 'weave doctor' says what to do.",
+            network.state
+        );
+    }
+    if let InDocker::Ours(_, existing) = &in_docker
+        && let Some(subnet) = existing.other_subnet(&network)
+    {
+        bail!(
+            "Docker's network {name} has the subnet {subnet}, which is not that of the cluster's. Remove its containers, run 'docker network rm {name}', and repeat this command."
+        );
+    }
+    if let InDocker::Missing(plugin) = &in_docker
+        && let Err(error) = named::create(plugin, &network).await
+    {
+        // Another command may have been faster.
+        let now = look_up(name, env).await?;
+        if !matches!(now, InDocker::Ours(..)) {
+            bail!(
+                "The network {name} exists, but Docker cannot use it: {error}. Fix that and repeat this command, or run 'weave network rm {name}'."
+            );
+        }
+    }
+    Ok(network)
+}
+
+/// Removes this host's Docker network, and then the network itself.
+///
+/// # Errors
+/// If the network is unknown, or still in use on any host.
+pub async fn remove(name: NetworkName, env: &Env) -> Outcome {
+    let client = env.client();
+    let in_docker = look_up(&name, env).await?;
+    let networks = client.send(&ListNetworks).await?.networks;
+    let is_known = networks.iter().any(|network| network.name == name.as_str());
+    if !is_known && !matches!(in_docker, InDocker::Ours(..)) {
+        bail!("No network is called {name}. See 'weave network ls'.");
+    }
+    match in_docker {
+        InDocker::Unavailable | InDocker::Missing(_) => {}
+        InDocker::Foreign(why) => note(&format!("NOTE: Docker's network {name} stays, because it {why}.")),
+        InDocker::Ours(plugin, existing) => {
+            let users = existing.remove_if_unused(&plugin).await;
+            let users = users.map_err(|error| failure!("Cannot remove Docker's network {name}: {error}"))?;
+            if !users.is_empty() {
+                let ids = Vec::from_iter(users.iter().map(|id| format!("{id:.12}"))).join(" ");
+                bail!(
+                    "Containers on this host still use the network {name}. Remove or disconnect them first: {ids}"
+                );
+            }
+            note(&format!("Removed Docker's network {name} from this host."));
+        }
+    }
+    client.send(&RemoveNetwork { name }).await?;
+    Ok(())
+}

@@ -1,0 +1,68 @@
+//! Named networks in the report.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+use weave_types::address::Cidr;
+use weave_types::network::State;
+
+/// Whether a network agrees with the others. Only a partition leads to a state other than `active`.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema, strum::Display, strum::IntoStaticStr,
+)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub enum NetworkState {
+    Active,
+    /// An older network has the same name.
+    Superseded,
+    /// The subnet overlaps that of an older network.
+    Blocked,
+}
+
+impl From<State> for NetworkState {
+    fn from(state: State) -> Self {
+        match state {
+            State::Active => Self::Active,
+            State::Superseded => Self::Superseded,
+            State::Blocked => Self::Blocked,
+        }
+    }
+}
+
+/// Named network of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct NamedNetwork {
+    pub name: String,
+    pub subnet: Cidr,
+    /// Whether the network has no exit.
+    pub internal: bool,
+    pub state: NetworkState,
+    /// Hosts that have to leave the network; empty while it is active.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub affected: Vec<AffectedHost>,
+}
+
+/// Host that uses a superseded or blocked network.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct AffectedHost {
+    /// Peer name.
+    pub peer: String,
+    /// Names of its containers on that network.
+    pub containers: Vec<String>,
+}
+
+/// Returns the number of networks in each state, with the name of the state.
+#[must_use]
+pub fn count_by_state(networks: &[NamedNetwork]) -> [(usize, &'static str); 3] {
+    [
+        NetworkState::Active,
+        NetworkState::Superseded,
+        NetworkState::Blocked,
+    ]
+    .map(|state| {
+        let count = networks.iter().filter(|network| network.state == state).count();
+        (count, state.into())
+    })
+}

@@ -1,0 +1,126 @@
+//! Named networks (docs/networks.md).
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+use weave_types::address::Cidr;
+use weave_types::network::{DEFAULT, Entry, Holder, NetworkName, User};
+
+use super::{Access, Done, Route};
+use crate::network::NetworkState;
+use crate::operation;
+
+/// Lists the networks of the cluster.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct ListNetworks;
+operation!(ListNetworks => NetworkList, Route::get("/v1/networks", Access::Reader));
+
+/// Creates a network, or returns the one that has this name. It stays until it is removed. Docker's networks don't change.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CreateNetwork {
+    #[schema(value_type = String, examples("shop"))]
+    pub name: NetworkName,
+    /// IPv4 subnet of the pool. By default, that of the existing network, or else a free one.
+    #[schema(value_type = Option<String>)]
+    pub subnet: Option<Cidr>,
+    /// Whether the network has no exit. By default, as the existing network, or else false.
+    pub internal: Option<bool>,
+}
+operation!(CreateNetwork => NetworkInfo, Route::post("/v1/networks/create", Access::Operator));
+
+/// Removes a network from all hosts. Fails while any host has a Docker network or an address on it.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RemoveNetwork {
+    #[schema(value_type = String, examples("shop"))]
+    pub name: NetworkName,
+}
+operation!(RemoveNetwork => Done, Route::post("/v1/networks/remove", Access::Operator));
+
+/// Networks of the cluster.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct NetworkList {
+    /// Addresses for named networks; null if the default subnet leaves no room.
+    #[schema(value_type = Option<String>)]
+    pub pool: Option<Cidr>,
+    /// The default network, then the others by name. After a partition, a name can occur more than once.
+    pub networks: Vec<NetworkInfo>,
+}
+
+/// Named network, or the default network.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct NetworkInfo {
+    pub name: String,
+    /// IPv4 subnet; null for the default network if allocation is disabled.
+    #[schema(value_type = Option<String>)]
+    pub subnet: Option<Cidr>,
+    /// Whether the network has no exit.
+    pub internal: bool,
+    pub state: NetworkState,
+    /// Hosts that use the network; empty for the default network, which all hosts have.
+    pub hosts: Vec<NetworkHost>,
+}
+
+/// Host that uses a network.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct NetworkHost {
+    /// Nickname.
+    pub name: String,
+    /// Peer name.
+    pub peer: String,
+    pub uses: Vec<NetworkUse>,
+}
+
+/// Reason why a host keeps a network.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema, strum::Display)]
+#[serde(rename_all = "snake_case")]
+pub enum NetworkUse {
+    #[strum(serialize = "weave network create")]
+    Created,
+    #[strum(serialize = "Docker network")]
+    Docker,
+    #[strum(serialize = "addresses")]
+    Addresses,
+}
+
+impl NetworkInfo {
+    /// Describes the default network.
+    #[must_use]
+    pub fn of_default(subnet: Option<Cidr>) -> Self {
+        Self {
+            name: DEFAULT.to_owned(),
+            subnet,
+            internal: false,
+            state: NetworkState::Active,
+            hosts: Vec::new(),
+        }
+    }
+}
+
+impl From<&Entry> for NetworkInfo {
+    fn from(entry: &Entry) -> Self {
+        Self {
+            name: entry.network.name.to_string(),
+            subnet: Some(entry.network.subnet),
+            internal: entry.network.internal,
+            state: entry.state.into(),
+            hosts: entry.users.iter().map(NetworkHost::from).collect(),
+        }
+    }
+}
+
+impl From<&User> for NetworkHost {
+    fn from(user: &User) -> Self {
+        let mut uses = Vec::from_iter(user.holders.iter().map(|holder| match holder {
+            Holder::User => NetworkUse::Created,
+            Holder::Docker(_) => NetworkUse::Docker,
+            Holder::Addresses => NetworkUse::Addresses,
+        }));
+        uses.dedup();
+        Self {
+            name: user.nickname.clone(),
+            peer: user.peer.to_string(),
+            uses,
+        }
+    }
+}

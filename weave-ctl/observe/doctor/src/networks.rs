@@ -1,0 +1,99 @@
+//! Checks of named networks: conflicts after a partition, hosts that don't isolate them, and the pool.
+
+use weave_api_types::Report;
+use weave_api_types::network::{NamedNetwork, NetworkState};
+use weave_types::network::{self, MAX_NETWORKS};
+
+use super::{Code, Finding, View, list};
+
+/// Use of the pool from which it is reported, in percent.
+const NEARLY_FULL: u64 = 90;
+
+pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+    let networks = &view.report.networks;
+    if networks.is_empty() {
+        return Vec::new();
+    }
+    let mut found = Vec::from_iter(networks.iter().filter_map(|network| conflict(view, network)));
+    found.extend(weave_net_hosts(view));
+    found.extend(pool(view.report));
+    found
+}
+
+fn conflict(view: &View<'_>, network: &NamedNetwork) -> Option<Finding> {
+    let NamedNetwork { name, subnet, .. } = network;
+    let mut finding = match network.state {
+        NetworkState::Active => return None,
+        NetworkState::Superseded => {
+            let what =
+                format!("the network {name} ({subnet}) is superseded by an older one with the same name");
+            Finding::problem(Code::NetworkSuperseded, what).why(
+                "both were created during a partition; the containers of one don't reach those of the other",
+            )
+        }
+        NetworkState::Blocked => {
+            let what = format!("the network {name} ({subnet}) is blocked, because it overlaps an older one");
+            Finding::problem(Code::NetworkBlocked, what).why(
+                "both were created during a partition; its containers are cut off, so that the two don't mix",
+            )
+        }
+    };
+    for host in &network.affected {
+        let place = view.names.display(&host.peer);
+        let containers = match host.containers.as_slice() {
+            [] => String::new(),
+            names => format!("remove or detach {}, then ", names.join(", ")),
+        };
+        finding = finding.run(format!(
+            "on {place}: {containers}run 'weave network rm {name}'; with Compose, 'docker compose down'"
+        ));
+    }
+    let internal = if network.internal { " --internal" } else { "" };
+    let again = format!(
+        "then, on the same hosts: run 'weave network create {name}{internal}' and recreate the containers; with Compose, 'docker compose up -d'"
+    );
+    Some(finding.run(again).about([subnet]))
+}
+
+fn weave_net_hosts(view: &View<'_>) -> Option<Finding> {
+    let old = view.remotes().filter(|remote| remote.implementation.is_none());
+    let names = Vec::from_iter(old.map(|remote| view.names.display(&remote.name)));
+    if names.is_empty() {
+        return None;
+    }
+    let what = format!(
+        "these hosts run Weave Net, which doesn't isolate named networks: {}",
+        list(&names)
+    );
+    let finding = Finding::warning(Code::NetworksNotEnforced, what)
+        .why("a container there is on a named network as soon as it gets or forges one of its addresses");
+    Some(finding.run("migrate these hosts: see docs/migrating.md"))
+}
+
+fn pool(report: &Report) -> Option<Finding> {
+    let ipam = report.ipam.as_ref()?;
+    let pool = network::pool(ipam.range.parse().ok()?, ipam.default_subnet.parse().ok()?);
+    let subnets = || report.networks.iter().map(|network| network.subnet);
+    let Some(pool) = pool.filter(|pool| subnets().all(|subnet| pool.range().contains(subnet.addr))) else {
+        let what = format!(
+            "this host's default subnet {} is in the half of the range that named networks use",
+            ipam.default_subnet
+        );
+        let finding = Finding::problem(Code::PoolDiffers, what)
+            .why("the default network and named networks need separate addresses");
+        return Some(finding.run("give all hosts the same ipalloc-default-subnet: see docs/networks.md"));
+    };
+    let count = report.networks.len();
+    let used: u64 = subnets().map(|subnet| subnet.size()).sum();
+    let percent = (used * 100 / pool.size()).max((count * 100 / MAX_NETWORKS) as u64);
+    if percent < NEARLY_FULL {
+        return None;
+    }
+    let what = format!(
+        "the pool of named networks, {pool}, is {} % full",
+        percent.min(100)
+    );
+    let finding =
+        Finding::warning(Code::PoolNearlyFull, what).why("when it is full, no network can be created");
+    Some(finding.run("remove unused networks: see 'weave network ls' and 'weave network rm'"))
+}

@@ -1,0 +1,213 @@
+//! `weave network`: named networks (docs/networks.md).
+
+use serde_json::json;
+use weave_api_types::network::NetworkState;
+use weave_api_types::v1::networks::{CreateNetwork, ListNetworks, NetworkInfo};
+use weave_client::within;
+use weave_doctor::Severity;
+use weave_inspect::messages::{ClusterView, Container, Membership, Wanted};
+use weave_types::address::Cidr;
+use weave_types::network::{DEFAULT, NetworkName};
+
+use crate::inspect::{query_cluster, warn};
+use crate::terminal::{Format, READ_TIMEOUT, Terminal, with_progress};
+use crate::{Env, Failure, Outcome, out};
+
+/// Manage networks, whose containers reach only each other
+#[derive(Debug, clap::Args)]
+#[command(
+    arg_required_else_help = false,
+    after_help = "Networks with the same name are one network on all hosts. The default network is 'weave'.\n\n\
+    Examples:\n  weave network create shop\n  docker run --net shop nginx\n  weave network inspect shop\n  weave network rm shop"
+)]
+pub(crate) struct NetworkArgs {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Action {
+    /// List the networks of the cluster
+    #[command(
+        alias = "list",
+        after_help = "Examples:\n  weave network ls\n  weave network ls --json | jq -r '.networks[].name'"
+    )]
+    Ls {
+        #[command(flatten)]
+        format: Format,
+    },
+    /// Create a network, also in this host's Docker, and print its subnet
+    #[command(
+        after_help = "Run it on each host whose Docker containers use the network. Repeating it changes nothing.\n\n\
+        Examples:\n  weave network create shop\n  weave network create backend --internal --subnet 10.44.0.0/24"
+    )]
+    Create {
+        /// Name of the network
+        name: NetworkName,
+        /// Subnet within the pool, which is usually 10.40.0.0/13 [default: a free one]
+        #[arg(long, value_name = "CIDR", value_parser = Cidr::parse_subnet)]
+        subnet: Option<Cidr>,
+        /// Give the network no exit: through it, containers reach nothing outside its subnet
+        #[arg(long)]
+        internal: bool,
+        #[command(flatten)]
+        format: Format,
+    },
+    /// Show a network with its hosts and containers
+    #[command(after_help = "Examples:\n  weave network inspect shop")]
+    Inspect {
+        /// Name of the network
+        name: String,
+        #[command(flatten)]
+        format: Format,
+    },
+    /// Remove unused networks from this host's Docker, and from the cluster
+    #[command(alias = "remove", after_help = "Examples:\n  weave network rm shop backend")]
+    Rm {
+        /// Names of networks
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<NetworkName>,
+    },
+}
+
+pub(super) async fn network(args: NetworkArgs, env: &Env) -> Outcome {
+    match args.action {
+        Action::Ls { format } => {
+            let list = within(READ_TIMEOUT, env.client().send(&ListNetworks)).await?;
+            format.print(&json!(list), &networks_table(&list.networks));
+        }
+        Action::Create {
+            name,
+            subnet,
+            internal,
+            format,
+        } => {
+            let request = CreateNetwork {
+                name,
+                subnet,
+                internal: internal.then_some(true),
+            };
+            let creating = weave_operations::network::create(&request, env);
+            let network = with_progress(Some("Creating the network ..."), creating).await?;
+            format.print(&json!(network), &format!("{}\n", subnet_text(&network)));
+        }
+        Action::Inspect { name, format } => inspect(&name, format, env).await?,
+        Action::Rm { names } => remove(names, env).await?,
+    }
+    Ok(())
+}
+
+/// Tries all networks, and prints the names of those that are gone.
+async fn remove(names: Vec<NetworkName>, env: &Env) -> Outcome {
+    let mut outcome = Ok(());
+    for name in names {
+        match weave_operations::network::remove(name.clone(), env).await {
+            Ok(()) => out(&format!("{name}\n")),
+            Err(failure) => {
+                failure.print();
+                outcome = Err(Failure::silent(failure.code));
+            }
+        }
+    }
+    outcome
+}
+
+/// Prints all networks with a name. There are several only after a partition.
+async fn inspect(name: &str, format: Format, env: &Env) -> Outcome {
+    let client = env.client();
+    let mut networks = within(READ_TIMEOUT, client.send(&ListNetworks)).await?.networks;
+    networks.retain(|network| network.name == name);
+    networks.sort_by_key(|network| network.state != NetworkState::Active);
+    if networks.is_empty() {
+        bail!("No network is called {name}. See 'weave network ls'.");
+    }
+    let view = query_cluster(&client, Wanted::default()).await?;
+    let mut values = Vec::new();
+    let mut tables = Vec::new();
+    for network in &networks {
+        let containers = members(network, &view);
+        tables.push(networks_table(std::slice::from_ref(network)));
+        if !network.hosts.is_empty() {
+            tables.push(hosts_table(network));
+        }
+        tables.push(containers_table(&containers));
+        let mut value = json!(network);
+        value["containers"] = json!(containers);
+        values.push(value);
+    }
+    format.print(
+        &json!({"networks": values, "silent": view.silent}),
+        &tables.join("\n"),
+    );
+    warn(view.gaps());
+    Ok(())
+}
+
+/// Returns the containers on a network, each with only the addresses that it has there.
+fn members(network: &NetworkInfo, view: &ClusterView) -> Vec<Container> {
+    let is_it =
+        |own: &&Membership| own.name == network.name && (own.name == DEFAULT || own.subnet == network.subnet);
+    let mut members = Vec::new();
+    for container in view.containers() {
+        if let Some(membership) = container.networks.iter().find(is_it) {
+            members.push(Container {
+                addresses: membership.addresses.clone(),
+                ..container.clone()
+            });
+        }
+    }
+    members.sort_by(|a, b| a.end.cmp(&b.end));
+    members
+}
+
+fn subnet_text(network: &NetworkInfo) -> String {
+    network
+        .subnet
+        .map_or_else(|| "-".to_owned(), |subnet| subnet.to_string())
+}
+
+fn networks_table(networks: &[NetworkInfo]) -> String {
+    let rows = networks.iter().map(|network| {
+        let severity = match network.state {
+            NetworkState::Active => Severity::Note,
+            NetworkState::Superseded | NetworkState::Blocked => Severity::Problem,
+        };
+        let internal = if network.internal { "yes" } else { "no" };
+        let hosts = match network.name.as_str() {
+            DEFAULT => "all".to_owned(),
+            _ => network.hosts.len().to_string(),
+        };
+        let cells = [
+            network.name.clone(),
+            subnet_text(network),
+            internal.to_owned(),
+            network.state.to_string(),
+            hosts,
+        ];
+        (severity, cells)
+    });
+    let headings = ["NAME", "SUBNET", "INTERNAL", "STATE", "HOSTS"];
+    Terminal::from_process().table(headings, rows).concat()
+}
+
+fn hosts_table(network: &NetworkInfo) -> String {
+    let rows = network
+        .hosts
+        .iter()
+        .map(|host| (Severity::Note, [host.name.clone(), joined(&host.uses)]));
+    Terminal::from_process().table(["HOST", "KEPT BY"], rows).concat()
+}
+
+fn containers_table(containers: &[Container]) -> String {
+    let rows = containers.iter().map(|one| {
+        let cells = [one.end.to_string(), one.host.clone(), joined(&one.addresses)];
+        (Severity::Note, cells)
+    });
+    Terminal::from_process()
+        .table(["CONTAINER", "HOST", "ADDRESS"], rows)
+        .concat()
+}
+
+fn joined(items: &[impl ToString]) -> String {
+    Vec::from_iter(items.iter().map(ToString::to_string)).join(", ")
+}
