@@ -6,3 +6,6 @@ mod attach;
 mod oracle;
 mod reverse_proxy;
 mod plugin;
+//! Named networks (docs/networks.md).
+
+mod cli;
