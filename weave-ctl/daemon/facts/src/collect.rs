@@ -64,6 +64,9 @@ pub(super) async fn collect(env: &Env) -> Observations {
     };
     if let Some(dns) = report.as_ref().and_then(|report| report.dns.as_ref()) {
         facts.dns_conflicts = super::dns_conflicts::find(dns).await;
+        if dns.entries.iter().any(|entry| entry.namespace.is_some()) {
+            facts.volumes = super::volumes::find().await;
+        }
     }
     if no_daemon && root {
         facts.data = data(&env.paths.data_dir);

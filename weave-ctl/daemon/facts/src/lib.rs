@@ -8,6 +8,7 @@ mod collect;
 mod dns_conflicts;
 pub mod fix;
 mod listeners;
+mod volumes;
 
 use std::time::Duration;
 

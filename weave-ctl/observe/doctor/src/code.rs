@@ -124,6 +124,7 @@ pub enum Code {
     TwoDaemons,
     VersionDiffers,
     VersionMix,
+    VolumeSplit,
     Voting,
 }
 

@@ -55,6 +55,8 @@ pub struct HostFacts {
     pub cut_off: Vec<CutOff>,
     /// Docker containers that need a port of WeaveDNS.
     pub dns_conflicts: DnsConflicts,
+    /// Running containers of Compose that keep data on this host.
+    pub volumes: Vec<ServiceVolume>,
     /// Firewall rules that protect the daemon's ports from containers and users.
     pub port_rules: PortRules,
     /// Firewall tables of other programs that drop traffic of containers.
@@ -97,6 +99,17 @@ pub struct DnsConflicts {
     pub blocked: Vec<String>,
     /// Those that run, and look for WeaveDNS where another program answers.
     pub misled: Vec<String>,
+}
+
+/// Volume to which a container of a Compose service can write.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServiceVolume {
+    /// Full ID of the container.
+    pub container_id: String,
+    /// Name of the service, without its project.
+    pub service: String,
+    /// Name of the volume, or path on the host.
+    pub volume: String,
 }
 
 /// Response from the control address.

@@ -29,6 +29,7 @@ pub mod text;
 mod topology;
 mod traffic;
 mod versions;
+mod volumes;
 
 pub use code::Code;
 pub use containers::ambiguous_names;
@@ -80,6 +81,7 @@ pub fn findings(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
             policy::check,
             traffic::check,
             versions::check,
+            volumes::check,
             containers::check,
             dns_port::check,
         ] {

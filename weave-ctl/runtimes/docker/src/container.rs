@@ -12,6 +12,21 @@ pub use crate::lookup::{ids_matching, resolve};
 /// Label with the name of a container's service in Compose.
 const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 
+/// Returns whether the source of a bind mount is something that every host has, and not an application's data.
+#[must_use]
+pub fn is_part_of_host(source: &str) -> bool {
+    let trees = [
+        "/dev",
+        "/proc",
+        "/sys",
+        "/lib/modules",
+        "/etc/localtime",
+        "/etc/timezone",
+    ];
+    let path = std::path::Path::new(source);
+    source == "/" || path.ends_with("docker.sock") || trees.iter().any(|tree| path.starts_with(tree))
+}
+
 impl DockerContainer {
     /// Opens the network namespace. `text` is the user's name for the container.
     ///
