@@ -15,7 +15,8 @@ done"#;
 /// Docker host on which a user follows docs/compose.md.
 struct Server<'a> {
     engine: Engine<'a>,
-    file: String,
+    /// Directory of the Compose file.
+    project: String,
 }
 
 impl<'a> Server<'a> {
@@ -37,13 +38,13 @@ impl<'a> Server<'a> {
         std::fs::write(&file, text)?;
         Ok(Self {
             engine,
-            file: file.display().to_string(),
+            project: project.display().to_string(),
         })
     }
 
     /// Runs `docker compose ARGS…`. Debian calls the program `docker-compose`.
     fn compose(&self, args: &[&str]) -> Result<String> {
-        let all = [&["docker-compose", "--file", &self.file], args].concat();
+        let all = [&["env", "--chdir", &self.project, "docker-compose"], args].concat();
         self.engine.host().exec(&all)?.ok()
     }
 
@@ -60,7 +61,7 @@ impl<'a> Server<'a> {
     }
 
     fn addresses(&self, service: &str) -> Result<Vec<String>> {
-        let format = "{{.NetworkSettings.Networks.weave.IPAddress}}";
+        let format = "{{.NetworkSettings.Networks.shop_default.IPAddress}}";
         let containers = self.containers(service)?;
         let mut found: Vec<String> = containers
             .iter()
@@ -104,9 +105,16 @@ fn services_on_three_servers_find_each_other() {
         let mut two = Server::start(lab, 2)?;
         let three = Server::start(lab, 3)?;
         let first = one.engine.host().address().to_string();
-        one.engine.launch(&["--ipalloc-init=consensus=3"])?;
+        let subnet = "--ipalloc-default-subnet=10.32.0.0/13";
+        one.engine.launch(&["--ipalloc-init=consensus=3", subnet])?;
         for server in [&two, &three] {
-            server.engine.launch(&["--ipalloc-init=consensus=3", &first])?;
+            server
+                .engine
+                .launch(&["--ipalloc-init=consensus=3", subnet, &first])?;
+        }
+        for server in [&one, &two, &three] {
+            let setup = ["compose", "setup", "--project-directory", &server.project];
+            server.engine.host().weave(&setup)?.ok()?;
         }
 
         // Each server runs one service. Every container resolves and reaches all services by name.
@@ -168,10 +176,10 @@ fn services_on_three_servers_find_each_other() {
         one.wait_found("web", "db", &two.addresses("db")?)?;
         two.wait_found("db", "cache", &cache)?;
 
-        // `docker compose down` removes the names, but not the network.
+        // `docker compose down` removes the names. The network stays on the other servers.
         three.compose(&["down"])?;
         one.wait_found("web", "cache", &[])?;
-        three.engine.docker(&["network", "inspect", "weave"])?.ok()?;
+        two.wait_found("db", "web", &web)?;
         three.compose(&["up", "-d", "--no-deps", "cache"])?;
         one.wait_found("web", "cache", &three.addresses("cache")?)?;
         Ok(())

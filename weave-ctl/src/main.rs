@@ -8,6 +8,7 @@ mod allocator;
 mod attach;
 mod bridges;
 mod cni;
+mod compose;
 mod dns_add;
 mod dns_lookup;
 mod doctor;
@@ -81,6 +82,7 @@ enum Command {
     BridgeType(bridges::BridgeTypeArgs),
     Cni(cni::CniArgs),
     Completion(generated::CompletionArgs),
+    Compose(compose::ComposeArgs),
     Config(proxy_env::ConfigArgs),
     Connect(targets::ConnectArgs),
     Detach(attach::DetachArgs),
@@ -313,6 +315,7 @@ fn dispatch(command: Command, env: &Env, args: &[String]) -> Outcome {
         Command::Cni(args) => cni::cni(&args),
         Command::Kube(args) => launch::kube(args, env),
         Command::Completion(args) => generated::completion(&args),
+        Command::Compose(args) => block_on(compose::compose(args, env)),
         Command::Man(args) => generated::man(&args),
         Command::Logs(args) => logs::logs(&args, env),
         Command::Options(args) => options::options(args, env),

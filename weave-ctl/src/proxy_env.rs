@@ -63,6 +63,16 @@ pub(super) async fn env(args: EnvArgs, env: &Env) -> Outcome {
 fn note_compose_file() {
     let is_unattached = |text: String| !text.contains("weave") && !text.contains("network_mode");
     let files = ["compose", "docker-compose"].map(|name| [format!("{name}.yaml"), format!("{name}.yml")]);
+    let overrides = files
+        .as_flattened()
+        .iter()
+        .map(|file| file.replace('.', ".override."));
+    if overrides
+        .flat_map(std::fs::read_to_string)
+        .any(|text| !is_unattached(text))
+    {
+        return;
+    }
     let mut files = files.as_flattened().iter();
     if let Some(file) = files.find(|file| std::fs::read_to_string(file).is_ok_and(is_unattached)) {
         note(&format!(

@@ -1,0 +1,3 @@
+//! Named networks (docs/networks.md).
+
+mod compose;

@@ -1,0 +1,105 @@
+//! Runs Compose.
+
+use std::path::{Path, PathBuf};
+
+use tokio::process::Command;
+
+use super::project::Project;
+use super::{Selection, TIMEOUT};
+use crate::Failure;
+
+/// Ways to run Compose, the preferred one first: program and first argument.
+const PROGRAMS: [(&str, Option<&str>); 2] = [("docker", Some("compose")), ("docker-compose", None)];
+
+/// Installed Compose, for one project.
+pub(super) struct Compose<'a> {
+    program: &'static str,
+    subcommand: Option<&'static str>,
+    selection: &'a Selection,
+    pub is_version_1: bool,
+}
+
+impl<'a> Compose<'a> {
+    pub async fn find(selection: &'a Selection) -> Result<Self, Failure> {
+        for (program, subcommand) in PROGRAMS {
+            let mut command = Command::new(program);
+            command.args(subcommand).args(["version", "--short"]);
+            if let Ok(version) = output(command).await {
+                return Ok(Self {
+                    program,
+                    subcommand,
+                    selection,
+                    is_version_1: version.starts_with("1."),
+                });
+            }
+        }
+        Err(failure!(
+            "Neither 'docker compose' nor 'docker-compose' works. Install Docker Compose."
+        ))
+    }
+
+    /// Returns the command line up to Compose's own command, with `-f` for each of `files`.
+    pub fn words(&self, files: &[PathBuf]) -> Vec<String> {
+        let mut words = vec![self.program.to_owned()];
+        words.extend(self.subcommand.map(str::to_owned));
+        for (option, paths) in [
+            ("-f", files),
+            ("--project-directory", self.selection.directory.as_slice()),
+            ("--env-file", self.selection.env_files.as_slice()),
+        ] {
+            for path in paths {
+                words.extend([option.to_owned(), path.display().to_string()]);
+            }
+        }
+        if let Some(name) = &self.selection.name {
+            words.extend(["-p".to_owned(), name.clone()]);
+        }
+        words
+    }
+
+    /// Reads the project that consists of these files, with the services of all profiles.
+    pub async fn read(&self, files: &[PathBuf]) -> Result<Project, Failure> {
+        let mut command = Command::new(self.program);
+        // `-f` changes where Compose looks for `.env`, so it is used only if the user does.
+        let words = if self.selection.files.is_empty() {
+            command.env("COMPOSE_FILE", self.selection.join(files));
+            self.words(&[])
+        } else {
+            self.words(files)
+        };
+        command
+            .args(words.iter().skip(1))
+            .args(["--profile", "*", "config"]);
+        let text = output(command).await?;
+        Project::parse(&text, &self.project_name(files).unwrap_or_default())
+    }
+
+    /// Returns the name that Compose 1 gives the project, but does not print.
+    fn project_name(&self, files: &[PathBuf]) -> Option<String> {
+        let selection = self.selection;
+        let directory = selection.directory.as_deref().or(files.first()?.parent())?;
+        let directory = Path::new(".").join(directory).canonicalize().ok()?;
+        let given = selection
+            .name
+            .clone()
+            .or_else(|| selection.variable("COMPOSE_PROJECT_NAME"));
+        let mut name = given.or_else(|| Some(directory.file_name()?.to_string_lossy().into_owned()))?;
+        name.retain(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
+        Some(name.to_ascii_lowercase())
+    }
+}
+
+async fn output(mut command: Command) -> Result<String, Failure> {
+    command.stdin(std::process::Stdio::null()).kill_on_drop(true);
+    let Ok(output) = tokio::time::timeout(TIMEOUT, command.output()).await else {
+        bail!("Compose did not answer within {} s.", TIMEOUT.as_secs());
+    };
+    let output = output.map_err(|error| failure!("Cannot run Compose: {error}"))?;
+    if !output.status.success() {
+        bail!(
+            "Compose cannot read the project:\n{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
