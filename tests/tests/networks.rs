@@ -9,3 +9,6 @@ mod plugin;
 //! Named networks (docs/networks.md).
 
 mod cli;
+//! Named networks (docs/networks.md).
+
+mod compose;

@@ -34,7 +34,7 @@ const WEAVE_NET: [&str; 12] = [
 ];
 /// Commands that Weave Net doesn't have.
 pub const OWN: &[&str] = &[
-    "doctor", "flows", "hosts", "init", "invite", "join", "lock", "logs", "ls", "map", "move", "network",
+    "compose", "doctor", "flows", "hosts", "init", "invite", "join", "lock", "logs", "ls", "map", "move", "network",
     "options", "password", "ping", "policy", "recover", "restart", "revoke", "service", "top",
 ];
 /// Maximum length of a line, in characters.

@@ -130,6 +130,7 @@ pub enum Code {
     TwoDaemons,
     VersionDiffers,
     VersionMix,
+    VolumeSplit,
     Voting,
 }
 
