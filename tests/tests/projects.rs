@@ -92,8 +92,7 @@ fn two_projects_keep_their_names_apart() {
         ensure!(!parse_answer(&first).contains(&wiki_db), "{first}");
 
         let full = "db.shop.weave.local, db.wiki.weave.local";
-        let (doctor, lookup) = (two.weave(&["doctor"])?, two.weave(&["dns-lookup", "db"])?);
-        ensure!(doctor.stdout.contains(full), "{doctor}");
+        let lookup = two.weave(&["dns-lookup", "db"])?;
         ensure!(lookup.stdout.is_empty() && lookup.stderr.contains(full), "{lookup}");
 
         // Docker alone would answer from `weave`, which sorts before `wiki_default`.
@@ -101,11 +100,12 @@ fn two_projects_keep_their_names_apart() {
         let foreign = "--network weave --network-alias api --network-alias www.example.com";
         sh(&one, &format!("docker run -d --name foreign {foreign} --label com.docker.compose.project=other box sleep 9999"))?;
         let foreign = address(&one, "foreign", "weave")?;
-        wait_answer(&one, &shop_web, "api", &[foreign])?;
+        wait_answer(&one, &shop_web, "api.other.weave.local", &[foreign])?;
+        wait_answer(&one, &shop_web, "api", &[])?;
         wait_answer(&one, &wiki_web, "api", &[address(&one, &private, "wiki_default")?])?;
         wait_answer(&one, &shop_web, "www.example.com", &[])?;
         sh(&one, &format!("docker network disconnect wiki_default {private}"))?;
-        wait_answer(&one, &wiki_web, "api", &[foreign])?;
+        wait_answer(&one, &wiki_web, "api", &[])?;
 
         // Docker's own server, which answers while the daemon is away, knows only the wiki's `db`.
         one.weave(&["stop", "--keep-traffic"])?.ok()?;
@@ -117,7 +117,8 @@ fn two_projects_keep_their_names_apart() {
 
         // Nobody takes the place of a stopped service.
         sh(&two, "cd shop; docker-compose stop db")?;
-        wait_answer(&one, "plain", "db", &[wiki_db])?;
+        wait_answer(&one, "plain", "db.shop.weave.local", &[])?;
+        wait_answer(&one, "plain", "db", &[])?;
         wait_answer(&one, &shop_web, "db", &[])?;
         sh(&two, "cd shop; docker-compose start db")?;
         let stopped = "cd wiki; docker-compose up -d --no-deps --force-recreate api; docker-compose stop api";
@@ -125,7 +126,7 @@ fn two_projects_keep_their_names_apart() {
         wait_answer(&one, &wiki_web, "api", &[])?;
         let shop_db = address(&two, &up(&two, "shop", "db")?, "weave")?;
 
-        // A container without a project comes before other projects, but not before the asker's.
+        // A container without a project does not come before the asker's project.
         two.run("db", "weave")?;
         wait_answer(&one, "plain", "db", &[address(&two, "db", "weave")?])?;
         wait_answer(&one, &shop_web, "db", &[shop_db])?;

@@ -1,7 +1,9 @@
 //! `weave dns-lookup` and `weave dns-args` (cli.md 4.6, 4.11).
 
+use std::collections::BTreeSet;
+
 use serde_json::json;
-use weave_api_types::Report;
+use weave_api_types::{Dns, Report};
 use weave_operations::dns_lookup::{lookup, reachable};
 use weave_types::hostname::strip_domain;
 
@@ -46,15 +48,28 @@ pub(super) async fn dns_lookup(args: DnsLookupArgs, env: &Env) -> Outcome {
         && let Ok(Report { dns: Some(dns), .. }) = env.client().report().await
     {
         let short = strip_domain(&args.name, &dns.domain).unwrap_or(args.name.trim_end_matches('.'));
-        if let Some(full) = weave_doctor::ambiguous_names(&dns).get(&short.to_ascii_lowercase()) {
-            let count = full.len();
-            let full = full.join(", ");
+        let full = Vec::from_iter(full_names(&dns, short)).join(", ");
+        if !full.is_empty() {
             note(&format!(
-                "{count} projects have the name {short}; ask for one of: {full}"
+                "{short} is a name within projects or networks; ask for one of: {full}"
             ));
         }
     }
     Ok(())
+}
+
+/// Returns `NAME.NETWORK.DOMAIN` or `NAME.PROJECT.DOMAIN` for each meaning of a short name.
+fn full_names(dns: &Dns, short: &str) -> BTreeSet<String> {
+    let domain = dns.domain.trim_end_matches('.');
+    let mut full = BTreeSet::new();
+    for entry in dns.entries.iter().filter(|entry| entry.tombstone == 0) {
+        if strip_domain(&entry.hostname, domain).is_some_and(|name| name.eq_ignore_ascii_case(short))
+            && let Some(suffix) = entry.network.as_ref().or(entry.namespace.as_ref())
+        {
+            full.insert(format!("{short}.{suffix}.{domain}"));
+        }
+    }
+    full
 }
 
 pub(super) async fn dns_args(format: Format, env: &Env) -> Outcome {

@@ -1,6 +1,6 @@
-//! Containers of this host as clients of WeaveDNS: their scopes, and the names on their other Docker networks.
+//! Containers of this host as clients of WeaveDNS: their scopes and networks, and the names on their other Docker networks.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
@@ -9,12 +9,15 @@ use weave_mesh::reconcile::hash;
 use crate::entry::Scope;
 use crate::zone::wire;
 
-/// Time for which the names of an ended container stay private on its networks.
-const HOLD: Duration = Duration::from_secs(600);
+/// Time for which the names of a new interface are awaited. Docker never describes some, such as those of Swarm's load
+/// balancers.
+const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Sender of a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Asker {
+    /// This host.
+    Host,
     /// Whoever has this source address.
     Address(IpAddr),
     /// Container in which the server runs, see [`Asker::container`].
@@ -31,16 +34,23 @@ impl Asker {
     }
 }
 
-/// Container of this host.
+/// Container of this host as Docker describes it, or one of its interfaces.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Container {
+    /// ID that all descriptions of one container share; empty if it is unknown.
+    pub id: String,
     pub scope: Scope,
-    /// Addresses from which its queries may come.
-    pub addresses: Vec<IpAddr>,
-    /// Docker networks of other drivers than weave's.
+    /// Addresses of the interface.
+    pub attached: Vec<IpAddr>,
+    /// Docker networks.
     pub networks: Vec<Membership>,
-    /// Names of `docker run --link`, which only Docker can resolve.
-    pub links: Vec<String>,
+}
+
+/// Further name by which one container knows another (`docker run --link`).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Link {
+    pub alias: String,
+    pub target: String,
 }
 
 /// Place of a container on one Docker network.
@@ -48,9 +58,16 @@ pub struct Container {
 pub struct Membership {
     /// Name of the network.
     pub network: String,
-    /// Names that the other members know it by.
+    /// Names that the other members know it by, its own first; none if weave's gossip has them.
     pub names: Vec<String>,
     pub addresses: Vec<IpAddr>,
+    pub links: Vec<Link>,
+    /// Whether the network has one of weave's drivers.
+    pub is_weave: bool,
+    /// Whether Docker reports a gateway, which its internal networks lack.
+    pub has_gateway: bool,
+    /// Value of `gw-priority`. Networks with a higher one are searched first.
+    pub priority: i64,
 }
 
 /// Containers of this host, with indices for queries.
@@ -60,8 +77,9 @@ pub struct Containers {
     by_address: HashMap<IpAddr, Vec<u64>>,
     /// Containers with the position of the membership, by lower-cased name in wire format.
     by_name: HashMap<Box<[u8]>, Vec<(u64, usize)>>,
-    /// Networks on which a container with this name has ended, each with the time.
-    ended: HashMap<Box<[u8]>, HashMap<String, Instant>>,
+    by_id: HashMap<String, Vec<u64>>,
+    /// Interfaces whose names are not registered yet, each with an address and the time of its creation.
+    undescribed: HashMap<u64, (IpAddr, Instant)>,
 }
 
 fn lower_wire(name: &str) -> Option<Box<[u8]>> {
@@ -78,11 +96,10 @@ impl Container {
         })
     }
 
-    /// Returns whether a lower-cased name in wire format is one of the container's links.
-    pub fn has_link(&self, name: &[u8]) -> bool {
-        self.links
-            .iter()
-            .any(|link| lower_wire(link).is_some_and(|link| *link == *name))
+    /// Returns the addresses from which its queries may come.
+    fn addresses(&self) -> impl Iterator<Item = &IpAddr> {
+        let of_docker = self.networks.iter().flat_map(|one| &one.addresses);
+        self.attached.iter().chain(of_docker)
     }
 }
 
@@ -101,27 +118,22 @@ impl Containers {
     pub fn set(&mut self, key: &str, container: Option<Container>) {
         let key = hash(key.as_bytes());
         if let Some(old) = self.all.remove(&key) {
-            for address in &old.addresses {
+            for address in old.addresses() {
                 unlist(&mut self.by_address, address, |other| *other == key);
             }
-            self.ended.retain(|_, networks| {
-                networks.retain(|_, at| at.elapsed() < HOLD);
-                !networks.is_empty()
-            });
-            for (name, at) in old.names() {
+            for (name, _) in old.names() {
                 unlist(&mut self.by_name, &name, |(other, _)| *other == key);
-                if container.is_none()
-                    && let Some(one) = old.networks.get(at)
-                {
-                    self.ended
-                        .entry(name)
-                        .or_default()
-                        .insert(one.network.clone(), Instant::now());
-                }
             }
+            unlist(&mut self.by_id, &old.id, |other| *other == key);
         }
-        let Some(container) = container else { return };
-        for address in &container.addresses {
+        let Some(container) = container else {
+            self.undescribed.remove(&key);
+            return;
+        };
+        if !container.id.is_empty() {
+            self.by_id.entry(container.id.clone()).or_default().push(key);
+        }
+        for address in container.addresses() {
             self.by_address.entry(*address).or_default().push(key);
         }
         for (name, at) in container.names() {
@@ -135,31 +147,52 @@ impl Containers {
         match asker {
             Asker::Address(address) => self.all.get(self.by_address.get(&address)?.last()?),
             Asker::Container(key) => self.all.get(&key),
-            Asker::Unknown => None,
+            Asker::Host | Asker::Unknown => None,
         }
     }
 
-    /// Returns whether a lower-cased name in wire format belonged to a container on one of the asker's networks that has
-    /// ended lately.
-    pub fn was_private(&self, asker: &Container, name: &[u8]) -> bool {
-        let ended_on = |own: &Membership| self.ended.get(name)?.get(&own.network);
-        asker
-            .networks
-            .iter()
-            .filter_map(ended_on)
-            .any(|at| at.elapsed() < HOLD)
+    /// Returns all descriptions of a container.
+    pub(crate) fn parts<'a>(&'a self, container: &'a Container) -> Vec<&'a Container> {
+        match self.by_id.get(&container.id) {
+            Some(keys) => keys.iter().filter_map(|key| self.all.get(key)).collect(),
+            None => vec![container],
+        }
     }
 
-    /// Returns the addresses of a lower-cased name in wire format, on the first of the asker's networks that has it.
-    pub fn private_addresses(&self, asker: &Container, name: &[u8]) -> Option<Vec<IpAddr>> {
-        let named = self.by_name.get(name)?.iter();
+    /// Notes that the interface with this key and address is about to get names. Queries for unknown names on its network
+    /// wait until [`Self::mark_described`], or until it is removed.
+    pub fn await_description(&mut self, key: &str, address: IpAddr) {
+        self.undescribed
+            .insert(hash(key.as_bytes()), (address, Instant::now()));
+    }
+
+    /// Notes that the interface with this key has its names.
+    pub fn mark_described(&mut self, key: &str) {
+        self.undescribed.remove(&hash(key.as_bytes()));
+    }
+
+    /// Returns the addresses whose names are awaited.
+    pub(crate) fn undescribed(&self) -> impl Iterator<Item = IpAddr> {
+        let recent = self
+            .undescribed
+            .values()
+            .filter(|(_, since)| since.elapsed() < DESCRIPTION_TIMEOUT);
+        recent.map(|(address, _)| *address)
+    }
+
+    /// Returns the addresses of a lower-cased name, in wire format without the final zero, on a network of another driver.
+    pub(crate) fn addresses_on(&self, network: &str, head: &[u8]) -> BTreeSet<IpAddr> {
+        let name = [head, &[0]].concat();
+        let named = self.by_name.get(name.as_slice()).into_iter().flatten();
         let named = named.filter_map(|(key, at)| self.all.get(key)?.networks.get(*at));
-        asker.networks.iter().find_map(|own| {
-            let members = named.clone().filter(|other| other.network == own.network);
-            let mut addresses = Vec::from_iter(members.flat_map(|other| &other.addresses).copied());
-            addresses.sort_unstable();
-            addresses.dedup();
-            Some(addresses).filter(|addresses| !addresses.is_empty())
-        })
+        let members = named.filter(|one| one.network == network);
+        members.flat_map(|one| &one.addresses).copied().collect()
+    }
+
+    /// Returns `NAME.NETWORK` in wire format for an address on a network of another driver.
+    pub(crate) fn name_on(&self, network: &str, address: IpAddr) -> Option<Vec<u8>> {
+        let mut all = self.find(Asker::Address(address))?.networks.iter();
+        let member = all.find(|one| one.network == network && one.addresses.contains(&address))?;
+        wire(&format!("{}.{network}", member.names.first()?)).map(Vec::from)
     }
 }

@@ -1,6 +1,7 @@
 //! DNS entry: one name with one address, and the version that decides between two states of it (control.md 2.1).
 
 use std::borrow::Cow;
+use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
@@ -8,15 +9,16 @@ use weave_mesh::reconcile::{Version, hash, mix};
 use weave_mesh::serial;
 use weave_types::address::Address;
 use weave_types::name::PeerName;
+use weave_types::network::Network;
 
 use super::zone;
 
-/// Maximum length of a container ID with its scope, in bytes.
-pub(crate) const MAX_ID: usize = 520;
+/// Maximum length of a container ID with its scope and tags, in bytes.
+pub(crate) const MAX_ID: usize = 720;
 /// Last version number, after which versions restart at 0 ([`serial`]). Entries with a greater one are rejected.
 pub(crate) const MAX_VERSION: u64 = (1 << 48) - 1;
 
-/// End of the hostname in messages if the entry has an IPv6 address.
+/// End of the hostname in messages if the address is part of it.
 const IPV6_SUFFIX: &str = ".ip6.";
 
 /// Text between the container ID and the project in messages (control.md 2.9).
@@ -67,9 +69,84 @@ impl Scope {
     #[must_use]
     pub fn split(marked: &str) -> (&str, Self) {
         let parts = marked.rsplit_once(SCOPE_MARK);
-        parts.map_or((marked, Self::WeaveNet), |(container, project)| {
+        parts.map_or((marked, Self::WeaveNet), |(container, rest)| {
+            let project = rest.split('#').next().unwrap_or_default();
             (container, Self::of(project))
         })
+    }
+}
+
+/// Whether a container should get clients.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Readiness {
+    Ready,
+    /// It is starting, unhealthy, paused or stopping.
+    Unready,
+}
+
+/// Properties of an entry whose text follows the result of [`Scope::mark`], so that a name never arrives without them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Tags {
+    /// Network of the address; `None` for the default network.
+    pub network: Option<Arc<Network>>,
+    /// Whether this is the container's own name on a named network, which reverse lookups return.
+    pub is_primary: bool,
+    /// See [`Readiness::Unready`].
+    pub is_unready: bool,
+}
+
+impl Tags {
+    fn words(marked: &str) -> impl Iterator<Item = &str> {
+        let (_, rest) = marked.rsplit_once(SCOPE_MARK).unwrap_or_default();
+        rest.split('#').skip(1)
+    }
+
+    fn network_text(marked: &str) -> Option<&str> {
+        Self::words(marked).find_map(|word| word.strip_prefix("net="))
+    }
+
+    /// Reads the tags in the container ID of a message. Returns `None` if the network is invalid.
+    #[must_use]
+    pub fn of(marked: &str) -> Option<Self> {
+        let has = |tag: &str| Self::words(marked).any(|word| word == tag);
+        let mut network = None;
+        if let Some(text) = Self::network_text(marked) {
+            let (name, subnet) = text.split_once(',')?;
+            network = Some(Arc::new(Network {
+                name: name.parse().ok()?,
+                subnet: subnet.parse().ok()?,
+                internal: has("internal"),
+            }));
+        }
+        Some(Self {
+            network,
+            is_primary: has("primary"),
+            is_unready: has("unready"),
+        })
+    }
+
+    /// Returns the container ID in messages.
+    #[must_use]
+    pub fn mark(&self, container: &str, scope: &Scope) -> String {
+        format!("{}{self}", scope.mark(container))
+    }
+}
+
+impl fmt::Display for Tags {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(network) = &self.network {
+            write!(f, "#net={},{}", network.name, network.subnet)?;
+            if network.internal {
+                f.write_str("#internal")?;
+            }
+        }
+        if self.is_primary {
+            f.write_str("#primary")?;
+        }
+        if self.is_unready {
+            f.write_str("#unready")?;
+        }
+        Ok(())
     }
 }
 
@@ -94,7 +171,7 @@ impl Id {
         let plain = |text: &str| text.bytes().all(|b| b.is_ascii_graphic());
         let valid = hostname.len() > 1 && hostname.ends_with('.') && plain(hostname);
         let fits = container.len() <= MAX_ID && !container.chars().any(char::is_control);
-        if !valid || !fits || zone::wire(hostname).is_none() {
+        if !valid || !fits || Tags::of(container).is_none() || zone::wire(hostname).is_none() {
             return None;
         }
         let lower = hostname.to_ascii_lowercase();
@@ -121,30 +198,39 @@ impl Id {
         addr: Address,
         hostname: &str,
     ) -> Option<Self> {
+        let is_hidden = Tags::network_text(container).is_some();
         let ipv6 = || {
             let (name, digits) = hostname.strip_suffix(IPV6_SUFFIX)?.rsplit_once('.')?;
             let addr = Ipv6Addr::from(u128::from_str_radix(digits, 16).ok()?);
-            let id = Self::new(container, origin, addr.into(), &format!("{name}."))?;
+            let addr = if is_hidden {
+                addr.to_canonical()
+            } else {
+                addr.into()
+            };
+            let id = Self::new(container, origin, addr, &format!("{name}."))?;
             // Only the spelling that `wire_form` writes is accepted, so that an entry has only one form in messages.
             (id.wire_form().1 == hostname).then_some(id)
         };
         let ipv4 = || Self::new(container, origin, Ipv4Addr::from(addr).into(), hostname);
         let ipv6 = if addr == 0 { ipv6() } else { None };
-        ipv6.or_else(ipv4)
+        if is_hidden { ipv6 } else { ipv6.or_else(ipv4) }
     }
 
     /// Returns the address and the hostname in messages (control.md 2.8). Weave Net's format has no field for an IPv6
     /// address, so the address is appended to the hostname in hexadecimal, and the address field is 0. Weave Net passes
-    /// such entries on as ordinary names, which no client asks for.
+    /// such entries on as ordinary names, which no client asks for. Entries on named networks have this form too, which
+    /// keeps Weave Net from answering them.
     pub(super) fn wire_form(&self) -> (Address, Cow<'_, str>) {
-        match self.addr {
-            IpAddr::V4(addr) => (addr.into(), Cow::Borrowed(&*self.hostname)),
-            IpAddr::V6(addr) => {
-                let digits = u128::from(addr);
-                let name = format!("{}{digits:032x}{IPV6_SUFFIX}", self.hostname);
-                (0, Cow::Owned(name))
-            }
-        }
+        let addr = match self.addr {
+            IpAddr::V4(addr) if Tags::network_text(&self.container).is_some() => addr.to_ipv6_mapped(),
+            IpAddr::V4(addr) => return (addr.into(), Cow::Borrowed(&*self.hostname)),
+            IpAddr::V6(addr) => addr,
+        };
+        let digits = u128::from(addr);
+        (
+            0,
+            Cow::Owned(format!("{}{digits:032x}{IPV6_SUFFIX}", self.hostname)),
+        )
     }
 
     /// Returns the lower bound of a lower-cased hostname's entries in storage order.
@@ -189,6 +275,12 @@ impl Id {
     #[must_use]
     pub fn scope(&self) -> Scope {
         Scope::split(&self.container).1
+    }
+
+    /// Returns the network and the other tags.
+    #[must_use]
+    pub fn tags(&self) -> Tags {
+        Tags::of(&self.container).unwrap_or_default()
     }
 
     /// Returns the address to which the name resolves.
@@ -296,6 +388,18 @@ mod tests {
         let long = format!("{0}.{0}.{0}.{1}.", "a".repeat(63), "a".repeat(40));
         assert!(Id::new("c", origin, [10, 0, 0, 1].into(), &long).is_some());
         assert_eq!(Id::new("c", origin, addr, &long), None);
+    }
+
+    #[test]
+    fn names_on_named_networks_are_hidden_from_weave_net() {
+        let marked = "c#ns=shop#net=Back.1,10.40.0.0/22#internal#primary#unready";
+        let name = "db.weave.local.00000000000000000000ffff0a280001.ip6.";
+        let entry = id(marked, 1, 0, name).unwrap();
+        assert_eq!(entry.ip(), IpAddr::from([10, 40, 0, 1]));
+        assert_eq!(entry.wire_form(), (0, name.into()));
+        assert_eq!(entry.tags().mark(entry.container(), &entry.scope()), marked);
+        assert_eq!(id(marked, 1, 1, "db.weave.local."), None);
+        assert_eq!(id("c#ns=#net=damaged", 1, 0, name), None);
     }
 
     #[test]

@@ -5,7 +5,9 @@ pub mod entry;
 pub mod gaps;
 mod gossip;
 pub mod names;
+pub mod resolve;
 #[cfg(test)]
 mod sim;
 mod versions;
+mod view;
 pub mod zone;

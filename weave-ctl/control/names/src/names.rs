@@ -28,7 +28,7 @@ use weave_types::name::PeerName;
 
 use self::ipv6::{IPV4_ONLY_NAME, RANGE_NAME, is_internal};
 use self::retained::Retained;
-use super::entry::{Id, MAX_VERSION, Scope, State};
+use super::entry::{Id, MAX_VERSION, Readiness, Scope, State, Tags};
 
 /// Name of the mesh channel.
 pub const CHANNEL: &str = "nameserver";
@@ -225,23 +225,13 @@ impl Names {
         live.map(|(id, _)| id)
     }
 
-    /// Returns the projects that have deleted a lower-cased name within the life of a tombstone.
-    #[must_use]
-    pub fn former_projects(&self, lower: &str) -> Vec<Scope> {
-        let deleted = self.named(lower).filter(|(_, state)| !state.is_live());
-        let projects = deleted
-            .map(|(id, _)| id.scope())
-            .filter(|s| s.project().is_some());
-        Vec::from_iter(BTreeSet::from_iter(projects))
-    }
-
-    /// Returns the first live entry with this address in storage order, or else a retained one.
+    /// Returns the first live entry with this address in storage order, or else a retained one. A primary name
+    /// comes first.
     #[must_use]
     pub fn reverse(&self, addr: IpAddr) -> Option<&Id> {
         let ids = self.by_addr.get(&addr)?.iter().map(|id| &**id);
-        let mut live = ids.filter(|id| !is_internal(id) && self.is_live(id));
-        let current = live.clone().find(|id| self.entries.contains_key(*id));
-        current.or_else(|| live.next())
+        let live = ids.filter(|id| !is_internal(id) && self.is_live(id));
+        live.min_by_key(|id| (!self.entries.contains_key(*id), !id.tags().is_primary))
     }
 
     /// Returns the number of received entries and messages that were unusable.
@@ -287,8 +277,12 @@ impl Names {
     }
 
     /// Returns the name by which everybody reaches a project's name: `db.shop.weave.local.` for `db.weave.local.`. A name
-    /// that has this form already has no other.
-    fn in_project(&self, hostname: &str, scope: &Scope) -> Option<String> {
+    /// that has this form already has no other. On named networks it needs no entry, as only Weave Net's hosts cannot derive it.
+    fn in_project(&self, hostname: &str, marked: &str) -> Option<String> {
+        if Tags::of(marked)?.network.is_some() {
+            return None;
+        }
+        let (_, scope) = Scope::split(marked);
         let head = strip_domain(hostname, &self.domain)?;
         let project = scope.project()?;
         let full = format!("{head}.{project}.{}", self.domain);
@@ -296,7 +290,7 @@ impl Names {
     }
 
     /// Registers a name for an address of this host, and in a project also its full name. `container` is the result of
-    /// [`Scope::mark`]. Names outside the local domain are logged and ignored.
+    /// [`Tags::mark`]. Names outside the local domain are logged and ignored.
     ///
     /// # Errors
     /// See [`NameError`].
@@ -315,7 +309,7 @@ impl Names {
             return Ok(());
         };
         hostname.parse::<Hostname>()?;
-        let (owner, scope) = Scope::split(container);
+        let (owner, _) = Scope::split(container);
         // The entries of one name and container are adjacent, whatever their scope.
         let lowest = std::net::Ipv4Addr::UNSPECIFIED.into();
         let first = Id::new(owner, self.local_peer, lowest, &hostname);
@@ -324,7 +318,9 @@ impl Names {
                 (id.lower(), id.origin(), id.container()) == (first.lower(), first.origin(), owner)
             });
             let mut live = same.filter(|(_, stored)| stored.state.is_live());
-            live.any(|(id, _)| id.hostname() == hostname && id.ip() == addr && id.scope() != scope)
+            live.any(|(id, _)| {
+                id.hostname() == hostname && id.ip() == addr && id.marked_container() != container
+            })
         });
         if is_rescoped {
             let earlier = Filter {
@@ -335,7 +331,7 @@ impl Names {
             self.remove(out, &earlier);
         }
         self.insert(out, container, addr, &hostname)?;
-        match self.in_project(&hostname, &scope) {
+        match self.in_project(&hostname, container) {
             Some(full) => self.insert(out, container, addr, &full),
             None => Ok(()),
         }
@@ -381,7 +377,7 @@ impl Names {
         let named = self
             .answers(&lower)
             .filter(|id| is_owned(id) && id.hostname() == name);
-        let full = named.filter_map(|id| Some((id.scope(), self.in_project(&name, &id.scope())?)));
+        let full = named.filter_map(|id| Some((id.scope(), self.in_project(&name, id.marked_container())?)));
         let full = Vec::from_iter(full);
         let is_full_name = |id: &Id| {
             full.iter()
@@ -390,6 +386,32 @@ impl Names {
         self.delete_where(out, |id| {
             is_owned(id) && (id.hostname() == name || is_full_name(id))
         })
+    }
+
+    /// Replaces the entries of a container with ones that tell this readiness. The new ones are announced first, so that no
+    /// host lacks the names meanwhile.
+    pub fn set_readiness(&mut self, out: &mut dyn ChannelContext, container: &str, readiness: Readiness) {
+        let is_unready = readiness == Readiness::Unready;
+        let is_outdated = |id: &&Arc<Id>| {
+            let is_own = id.origin() == self.local_peer && id.container() == container;
+            is_own && self.is_live(id) && id.tags().is_unready != is_unready
+        };
+        let outdated = Vec::from_iter(self.entries.keys().filter(is_outdated).cloned());
+        let mut replaced = Ids::new();
+        for id in outdated {
+            let tags = Tags {
+                is_unready,
+                ..id.tags()
+            };
+            // In a full table, the old entry is better than none.
+            if self
+                .insert(out, &tags.mark(container, &id.scope()), id.ip(), id.hostname())
+                .is_ok()
+            {
+                replaced.insert(id);
+            }
+        }
+        self.delete_where(out, |id| replaced.contains(id));
     }
 
     /// Deletes the names of a container that has stopped.
@@ -532,7 +554,7 @@ impl Names {
             self.changed.remove(&id.key());
             self.unindex_address(&id);
             self.shares.remove(id.origin(), 1);
-            if stored.state.is_live() || id.scope().project().is_some() {
+            if stored.state.is_live() {
                 self.mark_answer_changed(&id);
             }
         }

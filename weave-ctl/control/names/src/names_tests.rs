@@ -415,3 +415,21 @@ fn peers_know_the_ipv6_ranges_of_each_other() {
     ours.mark_departed(&out, peer(1));
     assert!(ours.ipv6_ranges().is_empty());
 }
+
+#[test]
+fn readiness_changes_all_entries_of_one_container() {
+    let mut names = names();
+    let mut out = context();
+    names.register(&mut out, "a#ns=shop", ip(1), "db").unwrap();
+    names.register(&mut out, "b#ns=shop", ip(2), "db").unwrap();
+    for (readiness, expected) in [
+        (Readiness::Unready, "a#ns=shop#unready"),
+        (Readiness::Ready, "a#ns=shop"),
+    ] {
+        names.set_readiness(&mut out, "a", readiness);
+        for name in ["db.weave.local.", "db.shop.weave.local."] {
+            let found = Vec::from_iter(names.answers(name).map(Id::marked_container));
+            assert_eq!(found, [expected, "b#ns=shop"]);
+        }
+    }
+}

@@ -9,10 +9,10 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use weave_types::hostname::strip_domain;
 use weave_types::name::PeerName;
 
-use crate::containers::Container;
 use crate::containers::Containers;
-use crate::entry::Scope;
+use crate::entry::{Scope, Tags};
 use crate::gaps::Gaps;
+use crate::resolve::{Outcome, Wanted};
 
 /// Maximum length of a name in wire format, with its final zero (RFC 1035, 2.3.4).
 pub const MAX_NAME: usize = 255;
@@ -31,53 +31,48 @@ pub struct Answer {
     /// True if a route leads to the origin; always true for this host.
     pub reachable: bool,
     pub scope: Scope,
+    pub tags: Tags,
 }
 
 impl Answer {
+    /// Returns the answer for an address on one of Docker's own networks.
+    pub(crate) fn of_docker(address: IpAddr) -> Self {
+        let mut answer = Self {
+            addr: None,
+            ipv6: None,
+            origin: PeerName::MIN,
+            local: true,
+            reachable: true,
+            scope: Scope::Plain,
+            tags: Tags::default(),
+        };
+        match address {
+            IpAddr::V4(address) => answer.addr = Some(address),
+            IpAddr::V6(address) => answer.ipv6 = Some(address),
+        }
+        answer
+    }
+
     /// Returns the address that distinguishes the answer from others.
     fn key(&self) -> (Option<Ipv4Addr>, Option<Ipv6Addr>) {
         (self.addr, if self.addr.is_none() { self.ipv6 } else { None })
     }
 }
 
-/// Several projects have a name, and the asker is in none of them, or its own has had the name until lately.
+/// The host has asked for a short name that several projects or networks have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "several projects have this name: write NAME.PROJECT with the domain of WeaveDNS, as 'weave doctor' lists it"
+    "several projects or networks have this name: write NAME.PROJECT or NAME.NETWORK with the domain of WeaveDNS"
 )]
 pub struct Ambiguous;
 
-/// Name that is looked up, lower-cased and in wire format.
-#[derive(Clone, Copy)]
-pub struct Wanted<'a> {
-    /// Name with the local domain at its end.
-    pub name: &'a [u8],
-    /// Length of the local domain.
-    pub domain: usize,
-    /// Whether the asker has written a name with dots outside the local domain, which may be one of the Internet.
-    pub is_outside: bool,
-}
-
-impl Wanted<'_> {
-    /// Returns the position and the text of the label before the domain, unless that is the only one.
-    fn last_label(&self) -> Option<(usize, &str)> {
-        let end = self.name.len().checked_sub(self.domain)?;
-        let mut at = 0;
-        loop {
-            let next = at + 1 + usize::from(*self.name.get(at)?);
-            if next >= end {
-                let label = str::from_utf8(self.name.get(at + 1..end)?).ok()?;
-                return (at > 0).then_some((at, label));
-            }
-            at = next;
-        }
-    }
-
-    /// Returns whether the name has the form `NAME.PROJECT.DOMAIN` for the project of this scope.
-    pub fn names_project(&self, scope: &Scope) -> bool {
-        self.last_label()
-            .is_some_and(|(_, label)| scope.project() == Some(label))
-    }
+/// Entry that answers the reverse lookup of an address.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct ReverseEntry {
+    /// Name in wire format, in its original letter case.
+    pub(crate) name: Box<[u8]>,
+    pub(crate) scope: Scope,
+    pub(crate) tags: Tags,
 }
 
 /// Live names and their addresses.
@@ -85,12 +80,7 @@ impl Wanted<'_> {
 pub struct Zone {
     /// Addresses by lower-cased name in wire format.
     names: HashMap<Box<[u8]>, Box<[Answer]>>,
-    /// Names in wire format by address, in their original letter case, each with its scope.
-    reverse: HashMap<IpAddr, (Box<[u8]>, Scope)>,
-    /// Projects that have had a name lately, by the keys of `names`.
-    former: HashMap<Box<[u8]>, Vec<Scope>>,
-    /// Number of answers in each project.
-    projects: HashMap<Arc<str>, usize>,
+    reverse: HashMap<IpAddr, ReverseEntry>,
     /// Containers of this host.
     pub containers: Containers,
     /// Whether Docker has yet to describe the containers that ran at the start. Their scopes and private names are unknown.
@@ -101,120 +91,38 @@ pub struct Zone {
 
 impl Zone {
     /// Sets the live answers of a name (fully qualified, with trailing dot); an empty list removes the name. Of several
-    /// answers with one address and scope only one is kept, preferably a reachable one, then a local one. Invalid names
+    /// answers with one address, scope and network only one is kept, preferably a reachable one, then a local one. Invalid names
     /// (empty or too long labels) are ignored.
     pub fn set(&mut self, name: &str, mut answers: Vec<Answer>) {
         let Some(mut name) = wire(name) else {
             return;
         };
         name.make_ascii_lowercase();
-        for old in self.names.remove(&*name).iter().flatten() {
-            if let Some(project) = old.scope.project()
-                && let Some(count) = self.projects.get_mut(project)
-            {
-                *count -= 1;
-                if *count == 0 {
-                    self.projects.remove(project);
-                }
-            }
-        }
-        answers.sort_by_key(|a| (a.scope.clone(), a.key(), !a.reachable, !a.local));
-        answers.dedup_by(|a, b| (&a.scope, a.key()) == (&b.scope, b.key()));
-        for new in &answers {
-            if let Scope::Project(project) = &new.scope {
-                *self.projects.entry(Arc::clone(project)).or_default() += 1;
-            }
-        }
-        if !answers.is_empty() {
+        let identity = |a: &Answer| (a.scope.clone(), a.tags.network.clone(), a.key());
+        answers.sort_by_key(|a| (identity(a), !a.reachable, !a.local));
+        answers.dedup_by_key(|a| identity(a));
+        if answers.is_empty() {
+            self.names.remove(&name);
+        } else {
             self.names.insert(name, answers.into());
         }
     }
 
-    /// Sets the projects that have had a lower-cased name lately. While their containers are stopped or recreated, no other
-    /// project's take their place.
-    pub fn set_former(&mut self, name: &str, projects: Vec<Scope>) {
-        match wire(name) {
-            Some(name) if projects.is_empty() => drop(self.former.remove(&name)),
-            name => self.former.extend(name.map(|name| (name, projects))),
-        }
+    /// Returns all names in wire format, with their answers.
+    pub(crate) fn all(&self) -> impl Iterator<Item = (&[u8], &[Answer])> {
+        self.names.iter().map(|(name, answers)| (&**name, &**answers))
     }
 
-    /// Returns the names, without the domain of `domain` bytes, for which Docker's server may give a container of this
-    /// host an address of another scope.
-    pub fn unsafe_with_docker(&self, asker: &Container, domain: usize) -> Vec<Vec<u8>> {
-        let one = |(name, answers): (&[u8], &[Answer])| {
-            let short = [name.get(..name.len().checked_sub(domain)?)?, &[0]].concat();
-            let is_own = answers.iter().any(|answer| answer.scope == asker.scope)
-                || self.containers.private_addresses(asker, &short).is_some();
-            let is_foreign = |answer: &Answer| {
-                answer.local && answer.scope != asker.scope && (is_own || answer.scope.project().is_some())
-            };
-            let is_bare = usize::from(*short.first()?) + 2 == short.len();
-            (is_bare && answers.iter().any(is_foreign)).then_some(short)
-        };
-        self.names
-            .iter()
-            .filter_map(|(name, answers)| one((name, answers)))
-            .collect()
-    }
-
-    /// Appends the answers that an asker in this scope gets, `None` for an unknown one (control.md 2.9). They are those of
-    /// one scope, and those of Weave Net's hosts.
-    ///
-    /// # Errors
-    /// Fails if several scopes have the name and none takes precedence for this asker.
-    pub fn resolve(
-        &self,
-        wanted: Wanted<'_>,
-        asker: Option<&Scope>,
-        out: &mut Vec<Answer>,
-    ) -> Result<(), Ambiguous> {
-        let all = self.answers(wanted.name);
-        let first = |is_it: &dyn Fn(&Scope) -> bool| all.iter().map(|a| &a.scope).find(|scope| is_it(scope));
-        let last_label = wanted.last_label();
-        let is_of_project = last_label.is_some_and(|(_, label)| self.projects.contains_key(label));
-        // The answers are sorted by scope.
-        let only_one = |is_it: &dyn Fn(&Scope) -> bool| match first(is_it) {
-            one if one == all.iter().map(|a| &a.scope).rfind(|scope| is_it(scope)) => Ok(one),
-            _ => Err(Ambiguous),
-        };
-        let is_own = |scope: &Scope| Some(scope) == asker && !wanted.names_project(scope);
-        let named = first(&|scope| !wanted.is_outside && wanted.names_project(scope));
-        let has_had =
-            |is_it: &dyn Fn(&Scope) -> bool| self.former.get(wanted.name).into_iter().flatten().any(is_it);
-        let chosen = match named.or_else(|| first(&is_own)) {
-            Some(scope) => Some(scope),
-            None if has_had(&|scope| !wanted.is_outside && wanted.names_project(scope)) => None,
-            None if wanted.is_outside || is_of_project => first(&|scope| scope.project().is_none()),
-            None if asker.is_none() => only_one(&|scope| *scope != Scope::WeaveNet)?,
-            None => match first(&|scope| scope.project().is_none()) {
-                Some(scope) => Some(scope),
-                None if !all.is_empty() && has_had(&is_own) => return Err(Ambiguous),
-                None => only_one(&|_| true)?,
-            },
-        };
-        let is_old = |answer: &&Answer| answer.scope == Scope::WeaveNet;
-        let is_chosen = |answer: &&Answer| Some(&answer.scope) == chosen || is_old(answer);
-        out.extend(all.iter().filter(is_chosen).cloned());
-        // Weave Net's hosts know the asker's own service only by its short name.
-        if !wanted.is_outside
-            && asker.is_some_and(|own| wanted.names_project(own))
-            && let Some((at, label)) = last_label
-        {
-            let short = [wanted.name.get(..at), wanted.name.get(at + 1 + label.len()..)];
-            let short = short.map(Option::unwrap_or_default).concat();
-            out.extend(self.answers(&short).iter().filter(is_old).cloned());
-        }
-        Ok(())
-    }
-
-    /// Sets the name of an address: hostname and scope of its first live entry, in its original letter case. `None` or an
+    /// Sets the name of an address: hostname, scope and tags of its first live entry, in its original letter case. `None` or an
     /// invalid name removes it.
-    pub fn set_reverse(&mut self, addr: IpAddr, entry: Option<(&str, Scope)>) {
-        match entry.and_then(|(hostname, scope)| Some((wire(hostname)?, scope))) {
-            Some(entry) => self.reverse.insert(addr, entry),
-            None => self.reverse.remove(&addr),
-        };
+    pub fn set_reverse(&mut self, addr: IpAddr, entry: Option<(&str, Scope, Tags)>) {
+        if let Some((hostname, scope, tags)) = entry
+            && let Some(name) = wire(hostname)
+        {
+            self.reverse.insert(addr, ReverseEntry { name, scope, tags });
+        } else {
+            self.reverse.remove(&addr);
+        }
     }
 
     /// Returns the addresses of a lower-cased name in wire format; none if the name does not exist.
@@ -222,8 +130,7 @@ impl Zone {
         self.names.get(name).map_or(&[], |answers| answers)
     }
 
-    /// Returns the name of an address, in wire format, and its scope.
-    pub fn reverse(&self, addr: IpAddr) -> Option<&(Box<[u8]>, Scope)> {
+    pub(crate) fn reverse(&self, addr: IpAddr) -> Option<&ReverseEntry> {
         self.reverse.get(&addr)
     }
 }
@@ -242,39 +149,40 @@ impl SharedZone {
     /// Returns the answers that this host gets for a name, with or without `domain`; none if the name does not exist.
     ///
     /// # Errors
-    /// If several projects have the name.
+    /// If several projects or networks have the name.
     pub fn lookup(&self, name: &str, domain: &str) -> Result<Vec<Answer>, Ambiguous> {
-        let full = in_domain(name, domain);
-        let head = strip_domain(name, domain);
-        let name = name.trim_end_matches('.');
         let mut answers = Vec::new();
-        if let Some((full, domain)) = wire(&full).zip(wire(domain)) {
-            let wanted = Wanted {
-                name: &full,
-                domain: domain.len(),
-                is_outside: head.is_none() && name.contains('.'),
-            };
-            self.read().resolve(wanted, Some(&Scope::Plain), &mut answers)?;
+        match self.resolve(name, domain, &mut answers) {
+            Some(Outcome::Foreign) => Err(Ambiguous),
+            _ => Ok(answers),
         }
-        Ok(answers)
+    }
+
+    /// Looks up a name for this host. Returns `None` if the name is invalid.
+    fn resolve(&self, name: &str, domain: &str, answers: &mut Vec<Answer>) -> Option<Outcome> {
+        let inside = strip_domain(name, domain);
+        let head = wire(&inside.unwrap_or(name).to_ascii_lowercase())?;
+        let domain = wire(&domain.to_ascii_lowercase())?;
+        let wanted = Wanted {
+            head: head.split_last()?.1,
+            domain: &domain,
+            is_inside: inside.is_some(),
+            // The target of a service may be an alias with dots.
+            beside_docker: true,
+        };
+        Some(self.read().resolve_now(wanted, answers))
     }
 
     /// Returns whether the result of [`Self::lookup`] would lack answers that are expected after a start.
     #[must_use]
     pub fn expects(&self, name: &str, domain: &str) -> bool {
-        wire(&in_domain(name, domain)).is_some_and(|full| self.read().gaps.expects(&full))
+        self.resolve(name, domain, &mut Vec::new()) == Some(Outcome::Undecided)
     }
 
     /// Locks the zone for writing. Changes under one lock become visible together.
     pub fn write(&self) -> RwLockWriteGuard<'_, Zone> {
         self.0.write().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-/// Returns a name in lower case, and with the domain at its end.
-fn in_domain(name: &str, domain: &str) -> String {
-    let head = strip_domain(name, domain).unwrap_or(name.trim_end_matches('.'));
-    format!("{head}.{domain}").to_ascii_lowercase()
 }
 
 /// Converts a name from text to wire format. `\X` and `\DDD` stand for a byte; the trailing dot is optional. Returns
@@ -333,6 +241,7 @@ mod tests {
             local: true,
             reachable: true,
             scope: Scope::Plain,
+            tags: Tags::default(),
         }
     }
 
@@ -372,12 +281,12 @@ mod tests {
             .set("Seven.weave.local.", vec![answer(2), answer(1)]);
         shared
             .write()
-            .set_reverse(one, Some(("Seven.weave.local.", Scope::Plain)));
+            .set_reverse(one, Some(("Seven.weave.local.", Scope::Plain, Tags::default())));
         shared.write().set("a..b", vec![answer(1)]);
         let zone = shared.read();
         assert_eq!(zone.answers(&key), [answer(1), answer(2)]);
         assert_eq!(
-            zone.reverse(one).map(|(name, _)| name),
+            zone.reverse(one).map(|entry| &entry.name),
             wire("Seven.weave.local.").as_ref()
         );
         assert_eq!((zone.reverse(two), zone.names.len()), (None, 1));

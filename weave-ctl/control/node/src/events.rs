@@ -59,6 +59,8 @@ pub enum Input {
     /// Multicast groups to which this host and its containers listen; `None` for all.
     Groups(Option<Groups>),
     Container(ContainerLife),
+    /// Readiness of the running Docker container with this ID.
+    Readiness(String, weave_names::entry::Readiness),
     /// Message for the [unicast channel](crate::unicast) of a peer. It is dropped if no route leads there.
     Unicast(PeerName, Vec<u8>),
     /// Same as [`Request::Save`], for a value whose owner does not wait for the disk.

@@ -5,17 +5,20 @@ pub(crate) mod remote;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
 
 use serde_json::Value;
 use weave_mesh::channel::ChannelContext;
-use weave_names::entry::{Id, Scope};
+use weave_names::entry::{Id, Readiness, Scope, Tags};
 use weave_names::gaps::Gaps;
 use weave_names::names::{ChangedAnswers, Filter, Names};
 use weave_names::zone::{Answer, Zone};
 use weave_types::Now;
 use weave_types::address::Cidr;
+use weave_types::hostname::strip_domain;
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
+use weave_types::network::Network;
 
 use self::remote::RemoteNames;
 use crate::{ContainerLife, RequestError, Updates, is_docker_id};
@@ -24,7 +27,7 @@ use crate::{ContainerLife, RequestError, Updates, is_docker_id};
 pub const PREFIX: &str = "name:";
 
 /// Returns the key of a name in the store: the prefix and `ADDRESS HOSTNAME CONTAINER`, with the address in hexadecimal.
-/// The container ID is that of [`Scope::mark`]; only it may contain spaces.
+/// The container ID is that of [`Tags::mark`]; only it may contain spaces.
 #[must_use]
 pub fn key(container: &str, addr: IpAddr, hostname: &str) -> String {
     let addr = match addr {
@@ -59,10 +62,10 @@ fn implied(range: Option<&Ipv6Range>, addr: Ipv4Addr) -> Option<Ipv6Addr> {
 /// Changed answers of the DNS server.
 #[derive(Debug, Default)]
 pub struct ZoneUpdate {
-    /// Live answers, and the projects that have had the name.
-    names: Vec<(String, Vec<Answer>, Vec<Scope>)>,
-    /// Host names by address, for reverse lookups.
-    addresses: Vec<(IpAddr, Option<(String, Scope)>)>,
+    /// Live answers.
+    names: Vec<(String, Vec<Answer>)>,
+    /// Entries by address, for reverse lookups.
+    addresses: Vec<(IpAddr, Option<Id>)>,
     /// What the zone lacks from now on, if that has changed.
     gaps: Option<Gaps>,
 }
@@ -73,12 +76,11 @@ impl ZoneUpdate {
         if let Some(gaps) = self.gaps {
             zone.gaps = gaps;
         }
-        for (name, answers, former) in self.names {
+        for (name, answers) in self.names {
             zone.set(&name, answers);
-            zone.set_former(&name, former);
         }
         for (addr, entry) in self.addresses {
-            let entry = entry.as_ref().map(|(name, scope)| (name.as_str(), scope.clone()));
+            let entry = entry.as_ref().map(|id| (id.hostname(), id.scope(), id.tags()));
             zone.set_reverse(addr, entry);
         }
     }
@@ -98,6 +100,8 @@ pub(crate) struct NameTable {
     removed: BTreeSet<String>,
     /// Docker containers with names from an earlier run, which may have ended meanwhile.
     restored: BTreeSet<String>,
+    /// Docker containers that are not ready. Their saved names say so too.
+    unready: BTreeSet<String>,
     unsaved: Updates,
 }
 
@@ -111,6 +115,7 @@ impl NameTable {
             ipv6_ranges: BTreeMap::new(),
             removed: BTreeSet::new(),
             restored: BTreeSet::new(),
+            unready: BTreeSet::new(),
             unsaved: Updates::new(),
         }
     }
@@ -136,8 +141,11 @@ impl NameTable {
             let (owner, scope) = Scope::split(container);
             let marked = match scope {
                 Scope::WeaveNet => Scope::Plain.mark(owner),
-                _ => scope.mark(owner),
+                _ => container.to_owned(),
             };
+            if Tags::of(container).is_some_and(|tags| tags.is_unready) {
+                self.unready.insert(owner.to_owned());
+            }
             if marked != container {
                 self.unsaved.insert(key.clone(), None);
                 self.unsaved
@@ -161,21 +169,48 @@ impl NameTable {
     pub(crate) fn add(
         &mut self,
         out: &mut dyn ChannelContext,
-        (owner, scope): (&str, &Scope),
+        (owner, scope, mut tags): (&str, &Scope, Tags),
         (addr, name): (IpAddr, &str),
         unless_removed: bool,
     ) -> Result<(), RequestError> {
-        let marked = scope.mark(owner);
-        let is_removed = |id, hostname: &str| self.removed.contains(&key(id, addr, hostname));
+        tags.is_unready = self.unready.contains(owner);
+        let marked = tags.mark(owner, scope);
         if unless_removed
             && let Some(hostname) = self.names.qualify(name)
-            && (is_removed(owner, &hostname) || is_removed(&marked, &hostname))
+            && self.is_removed(&key(owner, addr, &hostname))
         {
             return Ok(());
         }
         self.names
             .register(out, &marked, addr, name)
             .map_err(RequestError::bad)
+    }
+
+    /// Returns whether the user has removed the name with this key, whatever its scope and tags were.
+    fn is_removed(&self, unmarked: &str) -> bool {
+        let next = self.removed.range(unmarked.to_owned()..).next();
+        next.is_some_and(|key| Scope::split(key).0 == unmarked)
+    }
+
+    /// Returns the tags of a name at an address on `network`, whose container is called `container`.
+    pub(crate) fn tags(&self, name: &str, network: Option<Network>, container: Option<&str>) -> Tags {
+        let short = strip_domain(name, self.names.domain()).unwrap_or(name);
+        Tags {
+            is_primary: network.is_some() && container == Some(short),
+            network: network.map(Arc::new),
+            is_unready: false,
+        }
+    }
+
+    /// Sets the readiness of a Docker container, for its present and future names.
+    pub(crate) fn set_readiness(&mut self, out: &mut dyn ChannelContext, id: &str, readiness: Readiness) {
+        let is_changed = match readiness {
+            Readiness::Ready => self.unready.remove(id),
+            Readiness::Unready => self.unready.insert(id.to_owned()),
+        };
+        if is_changed {
+            self.names.set_readiness(out, id, readiness);
+        }
     }
 
     /// Removes names. Those of Docker containers are marked as removed, or the next launch would register them again.
@@ -211,6 +246,7 @@ impl NameTable {
             }
             ContainerLife::Started(_) | ContainerLife::Destroyed(_) => return,
         }
+        self.unready.retain(|id| !has_ended(id));
         let is_obsolete =
             |key: &String| decode(key).is_none_or(|(container, ..)| has_ended(Scope::split(container).0));
         self.unsaved
@@ -297,24 +333,21 @@ impl NameTable {
                     local,
                     reachable: local || self.remote.is_reachable(origin),
                     scope: id.scope(),
+                    tags: id.tags(),
                 }
             });
-            update
-                .names
-                .push((name.to_string(), answers.collect(), names.former_projects(name)));
+            update.names.push((name.to_string(), answers.collect()));
         }
         for addr in changed.addrs {
-            let hostname = names
-                .reverse(addr)
-                .map(|id| (id.hostname().to_owned(), id.scope()));
+            let entry = names.reverse(addr).cloned();
             // This host's IPv6 range is used for all addresses: peers should have the same one, and `weave doctor`
             // reports those that do not.
             if let IpAddr::V4(addr) = addr
                 && let Some(implied) = implied(self.ipv6.as_ref(), addr)
             {
-                update.addresses.push((implied.into(), hostname.clone()));
+                update.addresses.push((implied.into(), entry.clone()));
             }
-            update.addresses.push((addr, hostname));
+            update.addresses.push((addr, entry));
         }
         Some(update)
     }

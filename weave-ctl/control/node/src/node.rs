@@ -345,6 +345,10 @@ impl Node {
                 self.gossip
                     .addresses(time, |addresses, out| addresses.on_container(out, &life));
             }
+            Input::Readiness(id, readiness) => {
+                self.gossip
+                    .names(time, |names, out| names.set_readiness(out, &id, readiness));
+            }
             Input::Unicast(to, message) => self.gossip.send_unicast(time, to, message),
             Input::Save(key, value) => self.saving.update([(key, value)]),
             Input::Disk(failure) => self.on_disk(time, failure),

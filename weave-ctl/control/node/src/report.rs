@@ -339,6 +339,7 @@ impl Sources<'_> {
                 container_id: id.container().to_owned(),
                 container_name: container.map(|name| (*name).to_owned()),
                 namespace: id.scope().project().map(str::to_owned),
+                network: id.tags().network.map(|network| network.name.to_string()),
                 address: id.ip().to_string(),
                 version: state.version,
                 tombstone: state.tombstone,

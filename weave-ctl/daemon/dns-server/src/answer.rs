@@ -5,13 +5,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use rand::Rng;
 use rand::seq::SliceRandom as _;
 
-use weave_types::name::PeerName;
-
 use super::wire::{self, Header, Query, Question, Transport, rcode};
 use weave_names::containers::Asker;
-use weave_names::entry::Scope;
 use weave_names::gaps::Gaps;
-use weave_names::zone::{Answer, MAX_NAME, Wanted, Zone, wire as wire_name};
+use weave_names::resolve::{Outcome, Wanted};
+use weave_names::zone::{Answer, MAX_NAME, Zone, wire as wire_name};
 
 /// Maximum size of a UDP response to a client without EDNS (RFC 1035, 2.3.4), in bytes.
 const PLAIN_UDP: usize = 512;
@@ -121,7 +119,7 @@ pub(crate) enum Verdict {
     Refused,
     /// Not answered: upstream servers must be asked.
     Forward,
-    /// Not answered: the daemon has just started, and does not know the answer yet.
+    /// Not answered: the daemon or a container has just started, and the answer is not known yet.
     Hold,
     /// Not answered: the message is not a query.
     Ignore,
@@ -137,6 +135,8 @@ pub(crate) enum Verdict {
 enum Source {
     Zone,
     OtherServer,
+    /// The asker is only on internal networks, and may not ask other servers.
+    Nobody,
     /// It depends on what the zone still lacks.
     Undecided,
 }
@@ -210,13 +210,14 @@ impl<R: Rng> ResponseBuilder<R> {
             *to = from.to_ascii_lowercase();
         }
         let name = buffer.get(..question.name.len()).unwrap_or_default();
+        if ends_with(name, REVERSE) || ends_with(name, REVERSE_IPV6) {
+            return self.answer_reverse(&query, question, name, zone, client.asker, out);
+        }
         match self.find(name, zone, client.asker) {
             Source::Zone => return self.answer_local_name(&query, question, client, out),
+            Source::Nobody => return put_no_exit(&query, out),
             Source::Undecided => return Verdict::Hold,
             Source::OtherServer => {}
-        }
-        if ends_with(name, REVERSE) || ends_with(name, REVERSE_IPV6) {
-            return self.answer_reverse(&query, question, name, zone, out);
         }
         if query.header.flags & wire::OPCODE != 0 {
             put_head(out, query.header, Some(question), rcode::NOTIMP);
@@ -230,75 +231,23 @@ impl<R: Rng> ResponseBuilder<R> {
         let domain = &self.local.domain;
         let beside_docker = self.local.beside_docker;
         let is_inside = ends_with(name, domain);
-        let container = zone.containers.find(asker);
-        let is_bare = matches!(name, [label, _, ..] if usize::from(*label) + 2 == name.len());
-        if zone.awaits_docker && (is_inside || is_bare) {
-            return Source::Undecided;
-        }
-        if let Some(container) = container
-            && beside_docker
-        {
-            if container.has_link(name) {
-                return Source::OtherServer;
-            }
-            // Docker cannot be asked for these: it would answer from the first network that has the name, be it weave's.
-            if !is_inside && let Some(private) = zone.containers.private_addresses(container, name) {
-                self.chosen.extend(private.into_iter().map(private_answer));
-                return Source::Zone;
-            }
-        }
-        let is_ours = is_inside || is_bare && !beside_docker;
-        let mut buffer = [0; MAX_NAME];
-        let head = name.len() - if is_inside { domain.len() } else { 1 };
-        let full = buffer.get_mut(..head + domain.len());
-        if !is_ours && !beside_docker {
-            return Source::OtherServer;
-        }
-        let Some(full) = full else {
-            return if is_ours {
-                Source::Zone
-            } else {
-                Source::OtherServer
-            };
-        };
-        let letters = name.iter().take(head).chain(&**domain);
-        for (to, from) in full.iter_mut().zip(letters) {
-            *to = *from;
-        }
+        let end: &[u8] = if is_inside { domain } else { b"\0" };
         let wanted = Wanted {
-            name: full,
-            domain: domain.len(),
-            is_outside: !is_inside && !is_bare,
+            head: name.strip_suffix(end).unwrap_or_default(),
+            domain,
+            is_inside,
+            beside_docker,
         };
-        let scope = match (container, asker) {
-            (Some(container), _) => Some(&container.scope),
-            (None, Asker::Address(address)) => {
-                Some(zone.reverse(address).map_or(&Scope::Plain, |(_, scope)| scope))
+        let is_ours = is_inside || !wanted.is_outside() && !beside_docker;
+        match zone.resolve(wanted, asker, &mut self.chosen) {
+            Outcome::Undecided => Source::Undecided,
+            Outcome::Foreign if wanted.is_outside() => {
+                self.bypasses_docker = true;
+                Source::OtherServer
             }
-            (None, Asker::Container(_)) => Some(&Scope::Plain),
-            (None, Asker::Unknown) => None,
-        };
-        let is_ambiguous = zone.resolve(wanted, scope, &mut self.chosen).is_err();
-        // Other names with dots are those of the Internet, unless a container is known to have them.
-        let may_appear = !wanted.is_outside && self.chosen.is_empty() && !matches!(zone.gaps, Gaps::Nothing);
-        let needs_scope = zone.awaits_docker && !zone.answers(full).is_empty();
-        if may_appear || needs_scope || zone.gaps.expects(full) {
-            return Source::Undecided;
-        }
-        // A private service that is being recreated must not give way to a stranger.
-        if is_bare
-            && !self.chosen.is_empty()
-            && container.is_some_and(|own| zone.containers.was_private(own, name))
-        {
-            self.chosen.retain(|answer| Some(&answer.scope) == scope);
-            return Source::Zone;
-        }
-        let is_known_to_docker = |answer: &Answer| answer.local && !wanted.names_project(&answer.scope);
-        self.bypasses_docker = wanted.is_outside && zone.answers(full).iter().any(is_known_to_docker);
-        if is_ours || is_ambiguous || !self.chosen.is_empty() {
-            Source::Zone
-        } else {
-            Source::OtherServer
+            Outcome::Missing if !is_ours => Source::OtherServer,
+            Outcome::NoExit if !is_ours => Source::Nobody,
+            Outcome::Found | Outcome::Foreign | Outcome::Missing | Outcome::NoExit => Source::Zone,
         }
     }
 
@@ -336,14 +285,14 @@ impl<R: Rng> ResponseBuilder<R> {
         Verdict::Local
     }
 
-    /// Selects the reachable addresses of one type, or all if none is reachable. Addresses in the client's subnet come
-    /// first, then those of this host; the order is otherwise random for each query.
+    /// Selects the reachable addresses of one type, or all if none is reachable. The order is random for each query. On
+    /// the default network, addresses in the client's subnet come first, then those of this host.
     fn choose(&mut self, client: Client, has_type: fn(&Answer) -> bool) {
         let some_reachable = self.chosen.iter().any(|a| has_type(a) && a.reachable);
         self.chosen
             .retain(|a| has_type(a) && (a.reachable || !some_reachable));
-        if self.chosen.len() > 1 {
-            self.chosen.shuffle(&mut self.rng);
+        self.chosen.shuffle(&mut self.rng);
+        if self.chosen.iter().all(|a| a.tags.network.is_none()) {
             self.chosen
                 .sort_by_key(|a| (!client.shares_subnet_with(a.addr), !a.local));
         }
@@ -355,6 +304,7 @@ impl<R: Rng> ResponseBuilder<R> {
         question: Question<'_>,
         name: &[u8],
         zone: &Zone,
+        asker: Asker,
         out: &mut Vec<u8>,
     ) -> Verdict {
         let address = if query.header.counts[0] == 1 && question.kind == wire::PTR {
@@ -365,34 +315,23 @@ impl<R: Rng> ResponseBuilder<R> {
         let Some(address) = address else {
             return put_nxdomain(query, question, out);
         };
-        let Some((hostname, _)) = zone.reverse(address) else {
-            return if zone.gaps.may_name(address) {
-                Verdict::Hold
-            } else {
-                Verdict::Forward
-            };
+        let hostname = match zone.name_of(address, asker, &self.local.domain) {
+            Ok(hostname) => hostname,
+            Err(Outcome::Undecided) => return Verdict::Hold,
+            Err(Outcome::NoExit) => return put_no_exit(query, out),
+            Err(_) => return Verdict::Forward,
         };
         put_head(out, query.header, Some(question), rcode::OK);
-        put_record(out, wire::PTR, self.local.ttl, hostname);
+        put_record(out, wire::PTR, self.local.ttl, &hostname);
         finish_header(out, wire::AA, 1);
         Verdict::Reverse
     }
 }
 
-/// Returns the answer for an address on one of Docker's own networks.
-fn private_answer(address: IpAddr) -> Answer {
-    let (addr, ipv6) = match address {
-        IpAddr::V4(address) => (Some(address), None),
-        IpAddr::V6(address) => (None, Some(address)),
-    };
-    Answer {
-        addr,
-        ipv6,
-        origin: PeerName::MIN,
-        local: true,
-        reachable: true,
-        scope: Scope::Plain,
-    }
+/// Writes the response that Docker gives to a container on internal networks for an outside name.
+fn put_no_exit(query: &Query<'_>, out: &mut Vec<u8>) -> Verdict {
+    put_head(out, query.header, query.question, rcode::SERVFAIL);
+    Verdict::Refused
 }
 
 fn put_nxdomain(query: &Query<'_>, question: Question<'_>, out: &mut Vec<u8>) -> Verdict {

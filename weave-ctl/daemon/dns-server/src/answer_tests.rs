@@ -16,7 +16,7 @@ use super::answer::{Access, Client, LocalDomain, ResponseBuilder, Verdict, put_s
 use super::cache::put_answer;
 use crate::wire::Transport;
 use weave_names::containers::{Asker, Container, Membership};
-use weave_names::entry::Scope;
+use weave_names::entry::{Scope, Tags};
 use weave_names::gaps::{Expected, Gaps};
 use weave_names::zone::{Answer, Zone};
 
@@ -35,6 +35,7 @@ fn answer_with(addr: [u8; 4]) -> Answer {
         scope: Scope::Plain,
         local: false,
         reachable: true,
+        tags: Tags::default(),
     }
 }
 
@@ -56,7 +57,10 @@ fn zone() -> Zone {
     let mut zone = Zone::default();
     zone.set("seven.weave.local.", vec![answer_with([10, 32, 0, 7])]);
     zone.set("a.sub.weave.local.", vec![answer_with([10, 32, 0, 8])]);
-    zone.set_reverse([10, 32, 0, 7].into(), Some(("Seven.weave.local.", Scope::Plain)));
+    zone.set_reverse(
+        [10, 32, 0, 7].into(),
+        Some(("Seven.weave.local.", Scope::Plain, Tags::default())),
+    );
     let many = (0..50).map(|i| answer_with([10, 32, 1, i])).collect();
     zone.set("many.weave.local.", many);
     zone
@@ -98,7 +102,7 @@ fn ipv6_addresses_of_names() {
     zone.set("six.weave.local.", vec![given]);
     zone.set_reverse(
         "fd00:1::5".parse().unwrap(),
-        Some(("Six.weave.local.", Scope::Plain)),
+        Some(("Six.weave.local.", Scope::Plain, Tags::default())),
     );
     let mut out = Vec::new();
     let mut resolve = |name: &str, kind| {
@@ -173,17 +177,17 @@ fn unknown_names_are_forwarded_beside_docker() {
 fn each_asker_gets_the_names_of_one_scope() {
     let mut zone = Zone::default();
     for (name, entries) in [
-        ("db", "shop 1, shop 2, blog 3"),
+        ("db", "shop 1, shop 2, blog! 3"),
         ("db.shop", "shop 1, shop 2, evil 4"),
         ("db.blog", "blog 3"),
         ("gone.shop", "evil 4"),
-        ("web", "shop 5"),
+        ("web", "shop! 5"),
         ("api", "shop 6, default 7, blog 8"),
         ("half", "shop 9, blog 10, old 11"),
         ("half.shop", "shop 9"),
         ("both", "default 12, old 13"),
         ("www.example.com", "evil! 14"),
-        ("cache", "blog 15"),
+        ("cache", "blog! 15"),
     ] {
         let answer = |entry: &str| {
             let (scope, last) = entry.split_once(' ').unwrap();
@@ -208,6 +212,7 @@ fn each_asker_gets_the_names_of_one_scope() {
             network: network.to_owned(),
             names: vec![name.to_owned()],
             addresses: vec![[172, 18, 0, last].into()],
+            ..Membership::default()
         }],
         ..Container::default()
     };
@@ -229,6 +234,7 @@ fn each_asker_gets_the_names_of_one_scope() {
         let mut out = Vec::new();
         match builder.answer(&request, zone, Client { asker, ..UDP }, &mut out) {
             Verdict::Forward if builder.bypasses_docker => "the Internet".to_owned(),
+            Verdict::Hold => "later".to_owned(),
             Verdict::Forward => "Docker".to_owned(),
             _ => {
                 let found = addresses(&Message::from_vec(&out).unwrap());
@@ -242,11 +248,13 @@ fn each_asker_gets_the_names_of_one_scope() {
         ("blog", "DB.weave.local", "3"),
         ("wiki", "db", ""),
         ("default", "db", ""),
-        ("wiki", "web", "5"),
+        ("wiki", "web", ""),
+        ("wiki", "web.weave", "the Internet"),
+        ("shop", "web.weave", "5"),
         ("wiki", "api", "7"),
         ("blog", "api", "8"),
-        ("?", "api", ""),
-        ("?", "web", "5"),
+        ("?", "api", "later"),
+        ("?", "web", "later"),
         ("blog", "db.Shop.weave.local", "1 2"),
         ("evil", "db.shop.weave.local", "1 2"),
         ("wiki", "gone.shop.weave.local", ""),
@@ -260,8 +268,8 @@ fn each_asker_gets_the_names_of_one_scope() {
         ("blog", "half.shop.weave.local", "9"),
         ("shop", "both", "12 13"),
         ("shop", "cache", "99"),
-        ("shop", "cache.weave.local", "15"),
-        ("wiki", "cache", "15"),
+        ("shop", "cache.weave.local", ""),
+        ("wiki", "cache", ""),
     ] {
         assert_eq!(ask(&zone, asker, name), expected, "{asker} asks for {name}");
     }
@@ -445,6 +453,19 @@ fn local_addresses_come_first_in_random_order() {
         thirds.insert(got[2]);
     }
     assert_eq!((firsts, thirds), ([0, 1].into(), [2, 3, 4, 5].into()));
+
+    let tags = Tags::of("#ns=#net=back,10.32.0.0/22").unwrap();
+    let on_network = |one: &Answer| Answer {
+        tags: tags.clone(),
+        ..one.clone()
+    };
+    let mut named = Zone::default();
+    let address = [10, 32, 0, 9].into();
+    named.set("x.weave.local.", all.iter().map(on_network).collect());
+    named.set_reverse(address, Some(("client.weave.local.", Scope::Plain, tags)));
+    let asker = Asker::Address(address);
+    let firsts = BTreeSet::from_iter((0..200).map(|_| resolve(&named, Client { asker, ..UDP })[0]));
+    assert_eq!(firsts.len(), 6, "no replica is preferred on a named network");
 
     let near = Client {
         subnet: Some(([10, 32, 0, 5].into(), [255, 255, 255, 254].into())),

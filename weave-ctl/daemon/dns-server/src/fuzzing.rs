@@ -12,7 +12,7 @@ use crate::answer::{Access, Client, LocalDomain, ResponseBuilder, Verdict};
 use crate::cache::{Cache, put_answer, put_key};
 use crate::wire::{Query, Transport};
 use weave_names::containers::Asker;
-use weave_names::entry::Scope;
+use weave_names::entry::{Scope, Tags};
 use weave_names::names::Names;
 use weave_names::zone::{Answer, Zone};
 
@@ -36,10 +36,14 @@ pub fn message(data: &[u8]) {
             origin: PeerName::MIN,
             local: true,
             reachable: true,
+            tags: Tags::default(),
             scope: Scope::of("shop"),
         }],
     );
-    zone.set_reverse([10, 32, 0, 1].into(), Some((NAME, Scope::Plain)));
+    zone.set_reverse(
+        [10, 32, 0, 1].into(),
+        Some((NAME, Scope::of("shop"), Tags::default())),
+    );
     for (local, access) in [
         (local.clone().beside_docker(), Access::Full),
         (local, Access::Local),
@@ -48,7 +52,7 @@ pub fn message(data: &[u8]) {
             transport: Transport::Udp,
             subnet: None,
             access,
-            asker: Asker::Unknown,
+            asker: Asker::Address([10, 32, 0, 1].into()),
         };
         let verdict =
             ResponseBuilder::new(local, SmallRng::seed_from_u64(1)).answer(data, &zone, client, &mut out);

@@ -8,12 +8,12 @@
 //!
 //! - **Order of answers.** Addresses of unreachable hosts are left out, unless there are no others. Queries over the
 //!   weave bridge first receive the addresses in the client's own subnet. Then follow the addresses on this host.
-//!   Each group is in random order.
+//!   Each group is in random order. On named networks the whole answer is.
 //! - **Restarts.** Names of a vanished peer are still answered for a minute
 //!   (`weave-ctl/control/names/src/names/retained.rs`). A starting daemon knows from its store which names to expect
 //!   (`weave-ctl/control/node/src/names/remote.rs`), and holds back the queries that depend on them.
-//! - **Projects.** Each entry carries its project in the container ID, so a name never arrives without it. The
-//!   asker's project comes from a table of this host's containers (`containers.rs`), which also has the names on
+//! - **Networks and projects.** Each entry carries both in the container ID, so a name never arrives without them. Those
+//!   of the asker come from a table of this host's containers (`containers.rs`), which also has the names on
 //!   Docker's other networks: Docker's own server would answer from whichever network sorts first.
 //! - **Clients.** The server recognises containers and this host by the source address. The number of queries that
 //!   wait for other servers is limited, and each client can have only a part of them, so that none can block the

@@ -159,16 +159,18 @@ impl ClientNetworks {
         let subnet = self.bridge.iter().find(within).copied();
         // A client with the server's own address is this host: the kernel drops packets from outside that have such a
         // source address.
-        let is_trusted = subnet.is_some()
-            || client.is_loopback()
-            || local_address == Some(client)
-            || self.others.iter().any(|subnet| within(&subnet));
+        let is_host = client.is_loopback() || local_address == Some(client);
+        let is_trusted = subnet.is_some() || is_host || self.others.iter().any(|subnet| within(&subnet));
         let access = match (is_trusted, self.open) {
             (true, _) => Access::Full,
             (false, true) => Access::Local,
             (false, false) => Access::Denied,
         };
-        let asker = Asker::Address(client.into());
+        let asker = if is_host {
+            Asker::Host
+        } else {
+            Asker::Address(client.into())
+        };
         Client {
             transport,
             subnet,
@@ -219,12 +221,7 @@ impl Handle {
     /// Returns the names in wire format that a container must not get from Docker's server, which knows no projects.
     #[must_use]
     pub fn unsafe_with_docker(&self, asker: Asker) -> Vec<Vec<u8>> {
-        let zone = self.0.zone.read();
-        let domain = self.0.local.domain.len();
-        zone.containers
-            .find(asker)
-            .map(|asker| zone.unsafe_with_docker(asker, domain))
-            .unwrap_or_default()
+        self.0.zone.read().unsafe_with_docker(asker, &self.0.local.domain)
     }
 
     /// Returns the address for the status and for containers. Unless it was given, that is the address of Docker's bridge

@@ -17,7 +17,7 @@ use weave_types::name::PeerName;
 use super::answer::LocalDomain;
 use super::counters::Counts;
 use super::server::{Config, Listen, Server};
-use weave_names::entry::Scope;
+use weave_names::entry::{Scope, Tags};
 use weave_names::zone::{Answer, SharedZone};
 
 /// Limit for every wait, far above the normal duration.
@@ -39,6 +39,7 @@ fn zone() -> SharedZone {
         scope: Scope::Plain,
         local: true,
         reachable: true,
+        tags: Tags::default(),
     };
     let zone = SharedZone::default();
     zone.write()

@@ -585,6 +585,9 @@ pub struct DnsEntry {
     /// Extension: Compose project or other namespace of the container, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub namespace: Option<String>,
+    /// Extension: named network on which the name is answered; absent for the default network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network: Option<String>,
     pub address: String,
     pub version: u64,
     /// Time of deletion as Unix time; 0 for a live entry.

@@ -23,7 +23,6 @@ pub enum Code {
     AddressLost,
     AllOwnersUnreachable,
     AllocationPending,
-    AmbiguousName,
     BehindNat,
     BridgeDown,
     BridgeMissing,

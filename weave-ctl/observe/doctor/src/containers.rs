@@ -1,29 +1,16 @@
-//! Checks of what single containers do: source addresses that are refused, and names that several projects have.
+//! Checks of what single containers do: source addresses that are refused.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use weave_api_types::Dns;
 use weave_api_types::fastdp::Refusal;
 
-use super::{Code, Finding, View, list, seconds};
+use super::{Code, Finding, View, seconds};
 
 /// Time for which a dropped packet is reported, in seconds. keepalived announces its address only when it takes it over.
 const RECENT: u64 = 600;
-/// Maximum number of names that get a finding each.
-const MAX_NAMES: usize = 20;
 
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let refusals = view.report.fast_datapath.iter().flat_map(|fast| &fast.refusals);
     let recent = refusals.filter(|one| one.seconds_ago < RECENT);
-    let mut found = Vec::from_iter(recent.map(refused_source));
-    let ambiguous = view.report.dns.as_ref().map(ambiguous_names).unwrap_or_default();
-    found.extend(ambiguous.iter().take(MAX_NAMES).map(|(name, full)| {
-        let what = format!("{} projects have the name {name}", full.len());
-        Finding::note(Code::AmbiguousName, what)
-            .why("the containers of each project get their own; everybody else gets no answer")
-            .run(format!("outside these projects, use one of: {}", list(full)))
-    }));
-    found
+    recent.map(refused_source).collect()
 }
 
 fn refused_source(refusal: &Refusal) -> Finding {
@@ -51,24 +38,4 @@ fn refused_source(refusal: &Refusal) -> Finding {
         }
         (None, _) => finding.run(format!("if that is intended, as for a bridge in the container: {}", allow("any"))),
     }
-}
-
-/// Returns the short names that only several projects have, each with the full names.
-#[must_use]
-pub fn ambiguous_names(dns: &Dns) -> BTreeMap<String, Vec<String>> {
-    let domain = dns.domain.trim_end_matches('.');
-    let mut all: BTreeMap<String, BTreeSet<Option<&str>>> = BTreeMap::new();
-    for entry in dns.entries.iter().filter(|entry| entry.tombstone == 0) {
-        if let Some(name) = weave_types::hostname::strip_domain(&entry.hostname, domain) {
-            let projects = all.entry(name.to_ascii_lowercase()).or_default();
-            projects.insert(entry.namespace.as_deref());
-        }
-    }
-    all.retain(|_, projects| projects.len() > 1 && !projects.contains(&None));
-    let with_full_names = |(name, projects): (String, BTreeSet<Option<&str>>)| {
-        let projects = projects.into_iter().flatten();
-        let full = projects.map(|project| format!("{name}.{project}.{domain}"));
-        (name.clone(), full.collect())
-    };
-    all.into_iter().map(with_full_names).collect()
 }

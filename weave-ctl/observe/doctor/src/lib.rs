@@ -31,7 +31,6 @@ mod traffic;
 mod versions;
 
 pub use code::Code;
-pub use containers::ambiguous_names;
 pub use facts::HostFacts;
 pub use finding::{Finding, Fix, Severity, link_causes, subjects_overlap};
 use names::Names;

@@ -132,7 +132,7 @@ pub(crate) fn add_attachment(host: &mut Host, attachment: Attachment) {
 }
 
 /// Live names of WeaveDNS without the domain, each with the peer that has registered it.
-type Names<'a> = BTreeMap<IpAddr, Vec<(&'a str, &'a str)>>;
+type Names<'a> = BTreeMap<IpAddr, Vec<(String, &'a str)>>;
 
 fn dns_names(report: &Report) -> Names<'_> {
     let mut names = Names::new();
@@ -141,7 +141,11 @@ fn dns_names(report: &Report) -> Names<'_> {
         if let (Ok(address), 0) = (entry.address.parse(), entry.tombstone) {
             let name = entry.hostname.strip_suffix(&dns.domain);
             let name = name.unwrap_or(&entry.hostname).trim_end_matches('.');
-            names.entry(address).or_default().push((name, &entry.origin));
+            let all = names.entry(address).or_default();
+            all.push((name.to_owned(), &entry.origin));
+            if let Some(network) = &entry.network {
+                all.push((format!("{name}.{network}"), &entry.origin));
+            }
         }
     }
     names
@@ -150,7 +154,7 @@ fn dns_names(report: &Report) -> Names<'_> {
 fn container(end: End, host: &str, mut addresses: Vec<IpAddr>, names: &Names<'_>) -> Container {
     addresses.sort_unstable();
     let own = addresses.iter().filter_map(|address| names.get(address));
-    let own = BTreeSet::from_iter(own.flatten().map(|(name, _)| *name));
+    let own = BTreeSet::from_iter(own.flatten().map(|(name, _)| name.as_str()));
     let dns_names = own.into_iter().map(str::to_owned).collect();
     Container {
         end,
@@ -250,7 +254,7 @@ pub(crate) fn elsewhere(report: &Report, world: &World, silent: &[Silent]) -> Ve
     };
     let known = world.holders.keys().chain(names.keys());
     for address in BTreeSet::from_iter(known) {
-        let (name, origin) = names.get(address).and_then(|all| all.first().copied()).unzip();
+        let (name, origin) = names.get(address).and_then(|all| all.first().cloned()).unzip();
         let end = world.workload(*address).map(End::of);
         let end = end.or_else(|| Some(End::named(Kind::Container, &name?)));
         let host = silent

@@ -12,6 +12,15 @@ pub use crate::lookup::{ids_matching, resolve};
 /// Label with the name of a container's service in Compose.
 const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 
+/// Parses `TARGET`, `TARGET:ALIAS` or `/TARGET:/CONTAINER/ALIAS`.
+fn link(text: &str) -> containers::Link {
+    let (target, alias) = text.split_once(':').unwrap_or((text, text));
+    containers::Link {
+        alias: alias.rsplit('/').next().unwrap_or(alias).to_owned(),
+        target: target.trim_start_matches('/').to_owned(),
+    }
+}
+
 impl DockerContainer {
     /// Opens the network namespace. `text` is the user's name for the container.
     ///
@@ -46,24 +55,28 @@ impl DockerContainer {
             let texts = [&one.address, &one.ipv6_address].into_iter().flatten();
             Vec::from_iter(texts.filter_map(|text| text.parse().ok()))
         };
-        // Docker resolves no names on its default bridge.
-        let others = self.endpoints.iter().filter(|one| !is_ours(one));
-        let others = others.filter(|one| one.network != "bridge");
         let membership = |one: &NetworkEndpoint| {
-            let names = one.aliases.iter().chain(&one.dns_names).flatten();
+            let mut names = Vec::new();
+            // Docker resolves no names on its default bridge.
+            if !is_ours(one) && one.network != "bridge" {
+                names.push(self.name.clone());
+                names.extend(one.aliases.iter().chain(&one.dns_names).flatten().cloned());
+            }
             containers::Membership {
                 network: one.network.clone(),
-                names: names.chain([&self.name]).cloned().collect(),
+                names,
                 addresses: addresses(one),
+                links: one.links.iter().flatten().map(|text| link(text)).collect(),
+                is_weave: is_ours(one),
+                has_gateway: one.gateway.as_ref().is_some_and(|gateway| !gateway.is_empty()),
+                priority: one.gw_priority.unwrap_or_default(),
             }
         };
-        let links = others.clone().flat_map(|one| one.links.iter().flatten());
-        let links = links.filter_map(|link| link.rsplit([':', '/']).next());
         containers::Container {
+            id: self.id.clone(),
             scope: described.scope(),
-            addresses: self.endpoints.iter().flat_map(addresses).collect(),
-            links: links.map(str::to_owned).collect(),
-            networks: others.map(membership).collect(),
+            attached: Vec::new(),
+            networks: self.endpoints.iter().map(membership).collect(),
         }
     }
 

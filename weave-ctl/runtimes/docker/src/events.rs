@@ -14,11 +14,19 @@ use weave_node::ContainerLife;
 use super::client::follow;
 use super::lookup;
 
-/// Path with the filter `{"type":["container","network"],"event":["start","die","destroy","rename","connect",
-/// "disconnect"]}`.
-const EVENTS: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%5D%2C\
-                      %22event%22%3A%5B%22start%22%2C%22die%22%2C%22destroy%22%2C%22rename%22%2C%22connect%22%2C\
-                      %22disconnect%22%5D%7D";
+/// Events to follow.
+const ACTIONS: [&str; 10] = [
+    "start",
+    "die",
+    "destroy",
+    "rename",
+    "connect",
+    "disconnect",
+    "health_status",
+    "pause",
+    "unpause",
+    "kill",
+];
 /// Drivers of Docker's own networks.
 const BUILT_IN: [&str; 3] = ["bridge", "host", "null"];
 /// Maximum size of an event, in bytes. Events carry the container's labels.
@@ -37,6 +45,12 @@ pub enum ContainerEvent {
     Rewired(String),
     /// A network was removed, to which stopped containers may still refer.
     NetworkRemoved,
+    /// The health of the container with this ID has changed, or it was paused or resumed.
+    Health(String),
+    /// The container with this ID was sent the signal with this number.
+    Signalled(String, i32),
+    /// The connection has ended. The next event is the list of the running containers.
+    Disconnected,
 }
 
 #[derive(Deserialize)]
@@ -70,6 +84,7 @@ pub async fn watch<F: Future<Output = ()>>(
         let start = Instant::now();
         let Ended { connected, reason } = follow_once(host, first, &mut handle).await;
         if connected {
+            handle(ContainerEvent::Disconnected).await;
             first = false;
             logged = false;
         }
@@ -111,8 +126,10 @@ async fn follow_once<F: Future<Output = ()>>(
         connected: true,
         reason,
     };
+    let filters = serde_json::json!({"type": ["container", "network"], "event": ACTIONS}).to_string();
+    let path = format!("/events?filters={}", crate::http::percent_encode(&filters, b""));
     // Subscribe before listing, so that changes during the listing arrive as events.
-    let (mut body, _connection) = match follow(host, EVENTS).await {
+    let (mut body, _connection) = match follow(host, &path).await {
         Ok(followed) => followed,
         Err(failure) => return failed(failure.to_string()),
     };
@@ -169,11 +186,15 @@ fn convert(event: EngineEvent) -> Option<ContainerEvent> {
     let Actor { id, mut attributes } = event.actor;
     let driver = attributes.get("type");
     let is_built_in = driver.is_some_and(|driver| BUILT_IN.contains(&driver.as_str()));
-    Some(match (event.r#type.as_str(), event.action.as_str()) {
+    // Some actions have details, as in `health_status: healthy`.
+    let action = event.action.split(':').next()?;
+    Some(match (event.r#type.as_str(), action) {
         ("container", "start") => ContainerEvent::ContainerLife(ContainerLife::Started(id)),
         ("container", "die") => ContainerEvent::ContainerLife(ContainerLife::Died(id)),
         ("container", "destroy") => ContainerEvent::ContainerLife(ContainerLife::Destroyed(id)),
         ("container", "rename") => ContainerEvent::Changed(id),
+        ("container", "health_status" | "pause" | "unpause") => ContainerEvent::Health(id),
+        ("container", "kill") => ContainerEvent::Signalled(id, attributes.get("signal")?.parse().ok()?),
         ("network", "connect") if !is_built_in => ContainerEvent::Changed(attributes.remove("container")?),
         ("network", "connect" | "disconnect") => ContainerEvent::Rewired(attributes.remove("container")?),
         ("network", "destroy") => ContainerEvent::NetworkRemoved,
@@ -261,6 +282,7 @@ mod tests {
                 receiver.recv().await,
                 Some(ContainerEvent::ContainerLife(ContainerLife::Died("a".to_owned())))
             );
+            assert_eq!(receiver.recv().await, Some(ContainerEvent::Disconnected));
         }
         watching.abort();
         serving.abort();

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use weave_linux::bandwidth::{InvalidLimit, Limits};
 use weave_types::sources::{self, InvalidSources, Sources};
 
@@ -30,11 +30,21 @@ pub(crate) struct ImageResponse<C = ImageConfig> {
 }
 
 /// Settings that an image passes on to its containers.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct ImageConfig {
     labels: Option<BTreeMap<String, String>>,
     env: Option<Vec<String>>,
+}
+
+impl ImageConfig {
+    /// Drops the environment variables that weave does not read, which may be secret.
+    pub(crate) fn without_other_variables(mut self) -> Self {
+        if let Some(env) = &mut self.env {
+            env.retain(|entry| entry.starts_with(VARIABLE));
+        }
+        self
+    }
 }
 
 impl DockerContainer {

@@ -5,8 +5,10 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use nix::sys::signal::Signal;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+use serde_json::Value;
 
 use crate::image::ImageConfig;
 use crate::proxy::rules::{self, NotAttached, WeaveCidr};
@@ -32,6 +34,12 @@ pub struct DockerContainer {
     pub(crate) image: Option<ImageConfig>,
     /// True while the main process runs.
     pub running: bool,
+    /// True if the container is paused, or has a health check that it has not passed.
+    pub(crate) is_unready: bool,
+    /// Number of the signal with which `docker stop` begins.
+    pub(crate) stop_signal: i32,
+    /// Value of `--stop-timeout`, in seconds; 0 if there is none.
+    pub(crate) stop_timeout: u64,
     /// Process ID of the main process while the container runs.
     pub pid: Option<u32>,
     /// Host name, possibly with a domain.
@@ -71,6 +79,9 @@ pub(crate) struct NetworkEndpoint {
     pub(crate) dns_names: Option<Vec<String>>,
     /// Values of `--link`, as `container:alias`.
     pub(crate) links: Option<Vec<String>>,
+    pub(crate) gateway: Option<String>,
+    /// Value of `gw-priority` (since API 1.48).
+    pub(crate) gw_priority: Option<i64>,
     /// Name of the network.
     #[serde(skip)]
     pub(crate) network: String,
@@ -171,7 +182,15 @@ struct InspectResponse {
 struct State {
     running: bool,
     restarting: bool,
+    paused: bool,
     pid: i64,
+    health: Option<Health>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct Health {
+    status: String,
 }
 
 #[derive(Deserialize, Default)]
@@ -179,6 +198,8 @@ struct State {
 struct Config {
     hostname: String,
     domainname: String,
+    stop_signal: Option<Value>,
+    stop_timeout: Option<i64>,
     env: Option<Vec<String>>,
     labels: Option<BTreeMap<String, String>>,
     /// Old images have a single string.
@@ -216,6 +237,24 @@ struct Mount {
     is_writable: bool,
 }
 
+/// Returns the number of a signal that is given as `3`, `quit`, `SIGQUIT` or `SIGRTMIN+3`.
+fn signal_number(signal: &Value) -> Option<i32> {
+    /// Docker's number for `SIGRTMIN`, whatever the C library.
+    const RTMIN: i32 = 34;
+    let Some(text) = signal.as_str() else {
+        return signal.as_i64()?.try_into().ok();
+    };
+    let text = text.to_ascii_uppercase();
+    let name = text.trim_start_matches("SIG");
+    if let Some(offset) = name.strip_prefix("RTMIN") {
+        return RTMIN.checked_add(offset.parse().unwrap_or(0));
+    }
+    match format!("SIG{name}").parse::<Signal>() {
+        Ok(signal) => Some(signal as i32),
+        Err(_) => name.parse().ok(),
+    }
+}
+
 impl From<InspectResponse> for DockerContainer {
     fn from(wire: InspectResponse) -> Self {
         let text = |t: String| Some(t).filter(|t| !t.is_empty());
@@ -224,6 +263,8 @@ impl From<InspectResponse> for DockerContainer {
         let mounted = mounts
             .any(|mount| mount.destination == WAIT_MOUNT && !(mount.r#type == "volume" && mount.is_writable));
         let networks = wire.network_settings.networks.into_iter().flatten();
+        let health = wire.state.health.unwrap_or_default().status;
+        let stop_signal = wire.config.stop_signal.as_ref().and_then(signal_number);
         Self {
             id: wire.id,
             name: wire.name.trim_start_matches('/').to_owned(),
@@ -231,6 +272,10 @@ impl From<InspectResponse> for DockerContainer {
             image_id: wire.image,
             image: None,
             running: wire.state.running && !wire.state.restarting,
+            is_unready: wire.state.paused || matches!(health.as_str(), "starting" | "unhealthy"),
+            stop_signal: stop_signal.unwrap_or(libc::SIGTERM),
+            // A negative timeout means no limit.
+            stop_timeout: u64::try_from(wire.config.stop_timeout.unwrap_or(0)).unwrap_or(u64::MAX),
             pid: u32::try_from(wire.state.pid).ok().filter(|pid| *pid != 0),
             hostname: text(wire.config.hostname),
             domain: text(wire.config.domainname),

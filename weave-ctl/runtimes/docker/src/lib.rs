@@ -7,6 +7,7 @@ mod events;
 pub mod http;
 mod image;
 mod inspect;
+mod known;
 mod lookup;
 mod notices;
 pub mod options;

@@ -1,7 +1,7 @@
 //! Follows Docker's events, and keeps the interfaces of its containers up to date (control.md 4.3, 4.7, 4.9): those of
 //! the network plugin, those for which a container waits in `/w/w`, and those that `weave attach` has asked for.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use weave_node::{ContainerLife, RequestError};
 
 use crate::events::{self, ContainerEvent};
 use crate::inspect::{DockerContainer, NetworkEndpoint};
+use crate::known::Known;
 use crate::lookup::{self, ContainerState};
 use crate::options::ProxyOptions;
 use crate::plugin::container_dns::ContainerDns;
@@ -36,6 +37,8 @@ const MAX_DELAY: Duration = Duration::from_secs(60);
 const PING_INTERVAL: Duration = Duration::from_secs(20);
 /// Time for which DNS queries wait after a start until Docker has described its containers.
 const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval at which the engine's files are checked while its API is silent.
+const FILE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Watcher of one Docker engine.
 pub(crate) struct Watcher {
@@ -48,6 +51,9 @@ pub(crate) struct Watcher {
     /// Keeper of the Docker network `weave`; `None` if that is not to be created.
     network: Option<Mutex<Keeper>>,
     network_removed: Notify,
+    known: Known,
+    /// Whether the engine sends events.
+    is_connected: watch::Sender<bool>,
     permits: Semaphore,
     /// Containers to try again.
     failed: Mutex<BTreeSet<String>>,
@@ -76,6 +82,8 @@ impl Watcher {
             _ => None,
         };
         Self {
+            known: Known::restore(endpoints.clone()),
+            is_connected: watch::Sender::default(),
             endpoints,
             docker: settings.api.clone(),
             proxy: settings.proxy.clone(),
@@ -105,6 +113,9 @@ impl Watcher {
                 for id in &failed {
                     self.tracker.ask(id);
                 }
+                for id in self.known.signalled_long_ago().await {
+                    self.ask_if_running(&id).await;
+                }
                 delay = if failed.is_empty() {
                     FIRST_DELAY
                 } else {
@@ -122,7 +133,67 @@ impl Watcher {
                 self.ensure_network().await;
             }
         };
-        tokio::join!(events, turns, retries, pings, self.release_queries());
+        tokio::join!(
+            events,
+            turns,
+            retries,
+            pings,
+            self.release_queries(),
+            self.follow_files()
+        );
+    }
+
+    /// Finds the containers that the engine starts before its API answers. Never returns.
+    async fn follow_files(&self) {
+        let mut is_connected = self.is_connected.subscribe();
+        let mut seen = BTreeMap::new();
+        loop {
+            tokio::time::sleep(FILE_INTERVAL).await;
+            // Only the API makes containers known.
+            if *is_connected.borrow_and_update() || self.known.ids().await.is_empty() {
+                // The sender lives as long as `self`.
+                let _ = is_connected.changed().await;
+                continue;
+            }
+            let times = self.known.write_times().await;
+            for (id, time) in &times {
+                if seen.get(id) != Some(time) && self.known.read_running(id).await.is_some() {
+                    self.running.lock().await.insert(id.clone());
+                    self.tracker.ask(id);
+                    self.tracker.events_needed.notify_one();
+                }
+            }
+            seen = times;
+        }
+    }
+
+    /// Describes a container; `None` if it does not exist.
+    async fn find(&self, id: &str) -> Result<Option<DockerContainer>, NetError> {
+        let is_connected = *self.is_connected.borrow();
+        if !is_connected && let Some(found) = self.known.read_running(id).await {
+            return Ok(Some(found));
+        }
+        let _permit = self.permits.acquire().await;
+        lookup::find_at(&self.docker, id).await
+    }
+
+    async fn ask_if_running(&self, id: &str) {
+        if self.running.lock().await.contains(id) {
+            self.tracker.ask(id);
+        }
+    }
+
+    /// Forgets the containers that were removed while no events arrived.
+    async fn forget_removed(&self) -> Result<(), DockerError> {
+        let known = self.known.ids().await;
+        let all = lookup::list(&self.docker, lookup::Selection::All).await?;
+        self.endpoints.docker_has(&all).await;
+        for id in known {
+            if !all.contains(&id) {
+                self.known.forget(&id).await;
+            }
+        }
+        Ok(())
     }
 
     /// Lets WeaveDNS answer once it knows the running containers, or Docker turns out to be away.
@@ -142,10 +213,21 @@ impl Watcher {
     async fn on_event(self: Arc<Self>, event: ContainerEvent) {
         let life = match event {
             ContainerEvent::Changed(id) => return self.tracker.ask(&id),
-            ContainerEvent::Rewired(id) if self.running.lock().await.contains(&id) => {
-                return self.tracker.ask(&id);
+            ContainerEvent::Rewired(id) | ContainerEvent::Health(id) => {
+                return self.ask_if_running(&id).await;
             }
-            ContainerEvent::Rewired(_) => return,
+            ContainerEvent::Signalled(id, signal) => {
+                // The event may come after that of the container's end.
+                let is_running = self.running.lock().await.contains(&id);
+                if is_running {
+                    self.known.on_signal(&id, signal).await;
+                }
+                return;
+            }
+            ContainerEvent::Disconnected => {
+                self.is_connected.send_replace(false);
+                return;
+            }
             ContainerEvent::NetworkRemoved => return self.network_removed.notify_one(),
             ContainerEvent::ContainerLife(life) => life,
         };
@@ -157,9 +239,11 @@ impl Watcher {
             ContainerLife::Died(id) => self.tracker.ask_if_busy(&id),
             ContainerLife::Destroyed(id) => {
                 self.tracker.ask_if_busy(&id);
+                self.known.forget(&id).await;
                 tokio::spawn(async move { self.endpoints.lock(&id).await.forget().await });
             }
             ContainerLife::Running { ids, first } => {
+                self.is_connected.send_replace(true);
                 if first {
                     self.undescribed.send_replace(Some(ids.iter().cloned().collect()));
                 }
@@ -168,9 +252,8 @@ impl Watcher {
                 }
                 tokio::spawn(async move {
                     self.ensure_network().await;
-                    match lookup::list(&self.docker, lookup::Selection::All).await {
-                        Ok(all) => self.endpoints.docker_has(&all).await,
-                        Err(error) => tracing::info!(%error, "cannot list the containers"),
+                    if let Err(error) = self.forget_removed().await {
+                        tracing::info!(%error, "cannot list the containers");
                     }
                 });
             }
@@ -291,9 +374,12 @@ impl Watcher {
     async fn update(&self, turn: &Turn, waiting: &mut Option<u32>) -> Result<(), UpdateError> {
         let id = &turn.id;
         let control = self.endpoints.control();
-        let permit = self.permits.acquire().await;
-        let found = lookup::find_at(&self.docker, id).await.map_err(Error::from)?;
-        drop(permit);
+        let found = self.find(id).await.map_err(Error::from)?;
+        match &found {
+            Some(found) if found.running => self.known.update(found).await,
+            Some(_) => {}
+            None => self.known.forget(id).await,
+        }
         // An earlier turn may have added addresses and names after the container's end was reported.
         let life = match &found {
             Some(found) if found.running => ContainerLife::Started(id.clone()),
@@ -327,16 +413,18 @@ impl Watcher {
         }
         let requested = requested.unwrap_or_default();
         *waiting = if requested.is_some() { found.pid } else { None };
-        let own = self.update_own(turn, &found, &opened, requested).await;
-        for endpoint in &found.endpoints {
-            let slot = self.endpoints.lock(&plugin_pair::port(&endpoint.id)).await;
+        let mut result = self.update_own(turn, &found, &opened, requested).await;
+        for (endpoint, port) in found.endpoints.iter().zip(&ports) {
+            let slot = self.endpoints.lock(port).await;
             if slot.record().is_some() {
                 self.container_dns
                     .serve(&endpoint.id, opened.ns.clone(), Asker::container(&client_key(id)));
-                self.describe(slot, &found, &opened, endpoint).await?;
+                let described = self.describe(slot, &found, &opened, endpoint).await;
+                control.node.zone().write().containers.mark_described(port);
+                result = result.and(described.map_err(UpdateError::from));
             }
         }
-        own
+        result
     }
 
     /// Attaches a container that asks for the addresses `requested`, or that was attached before.
@@ -401,6 +489,14 @@ impl Watcher {
         }
     }
 
+    fn is_on_named_network(&self, endpoint: &NetworkEndpoint) -> bool {
+        let networks = self.endpoints.control().node.networks();
+        let address = endpoint.address.as_deref().unwrap_or_default();
+        address
+            .parse()
+            .is_ok_and(|address| networks.at(address).is_some())
+    }
+
     /// Completes the record of an interface of the plugin, which Docker has not told whose it is.
     async fn describe(
         &self,
@@ -434,6 +530,12 @@ impl Watcher {
         record.container.has_fixed_address = given.is_some_and(|address| !address.is_empty());
         if let Some(domain) = &self.endpoints.settings().domain {
             record.container.dns_names.extend(names(found, endpoint, domain));
+            // On the default network, a host name with a domain counts only if that is the local one.
+            if let Some(hostname) = &found.hostname
+                && self.is_on_named_network(endpoint)
+            {
+                record.container.dns_names.push(qualify(hostname, domain));
+            }
         }
         match slot.attach(record.into()).await {
             // Docker has taken the interface back, and is about to remove it.

@@ -1,6 +1,7 @@
 //! The one sequence that makes, changes or restores an interface (control.md 4.5): validate, get addresses, plug in,
 //! register names. After a failure, everything is as it was before.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -461,14 +462,32 @@ impl Attaching {
         Ok(notes)
     }
 
+    /// Returns the entries for WeaveDNS, including those that follow from being on a named network.
+    fn dns_entries(&self, record: &Record) -> BTreeSet<(IpAddr, String)> {
+        let state = &self.slot.state;
+        let given = record.dns_entries().into_iter();
+        let mut entries = BTreeSet::from_iter(given.map(|(ip, name)| (ip, name.to_owned())));
+        let Some(domain) = &state.settings.domain else {
+            return entries;
+        };
+        let networks = state.control.node.networks();
+        for ip in record.addresses_at(None) {
+            if networks.at(ip).is_some() {
+                let names = record.implicit_names().into_iter();
+                entries.extend(names.map(|name| (ip, crate::qualify(name, domain))));
+            }
+        }
+        entries
+    }
+
     /// Updates the container's names in WeaveDNS. Returns warnings, as the container works without its names.
     async fn register(&self, record: &Record, is_explicit: bool) -> Vec<String> {
         let control = &self.slot.state.control;
         let before = self
             .changed()
             .filter(|before| before.container.namespace.is_some());
-        let old = before.map(Record::dns_entries).unwrap_or_default();
-        let new = record.dns_entries();
+        let old = before.map(|before| self.dns_entries(before)).unwrap_or_default();
+        let new = self.dns_entries(record);
         let removals = old
             .difference(&new)
             .map(|(ip, name)| control.remove_names(&record.owner, Some(*ip), Some(name)).boxed());

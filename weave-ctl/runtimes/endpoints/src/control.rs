@@ -136,12 +136,13 @@ impl ControlPlane {
         Ok(self.node.report(Detail::All).await?.report.address_wait())
     }
 
-    /// Tells WeaveDNS the scope of the queries from an interface.
+    /// Tells WeaveDNS the scope and the networks of the queries from an interface.
     pub(crate) fn set_client(&self, key: &str, record: Option<&Record>) {
         let attached = record.filter(|record| !record.port.is_empty());
         let client = attached.map(|record| containers::Container {
+            id: record.container.id.clone(),
             scope: record.scope(),
-            addresses: record.addresses.iter().map(|own| own.cidr.ip()).collect(),
+            attached: record.addresses.iter().map(|own| own.cidr.ip()).collect(),
             ..containers::Container::default()
         });
         self.node.zone().write().containers.set(key, client);

@@ -296,6 +296,15 @@ impl Slot {
             return Ok(());
         }
         self.state.control.set_client(&self.key, record.as_ref());
+        if let Some(new) = &record
+            && let Some(address) = new.addresses.first()
+            && new.runtime == Runtime::Plugin
+            && before.is_none()
+            && self.state.settings.follows_docker
+        {
+            let mut zone = self.state.control.node.zone().write();
+            zone.containers.await_description(&self.key, address.cidr.ip());
+        }
         let value = record.and_then(|record| serde_json::to_value(record).ok());
         self.state.control.save(&self.key, value).await
     }

@@ -16,6 +16,7 @@ use weave_names::entry::Scope;
 use weave_policy::records::Endpoint;
 use weave_policy::workload::{Labels, Workload};
 use weave_types::address::IpNetwork;
+use weave_types::hostname::Hostname;
 use weave_types::sources::Sources;
 
 use crate::control::Lease;
@@ -336,6 +337,23 @@ impl Record {
             Some(subnet) => own.filter(|own| subnet.contains(*own)).collect(),
             None => own.collect(),
         }
+    }
+
+    /// Returns the names that the container has on named networks without asking for them, as it would on a bridge.
+    pub(crate) fn implicit_names(&self) -> Vec<&str> {
+        let container = &self.container;
+        if !self.options.dns || !is_runtime_id(&container.id) {
+            return Vec::new();
+        }
+        let mut names = vec![container.name.as_str()];
+        names.extend(container.id.get(..SHORT_ID));
+        // The other runtimes tell the aliases for each network.
+        if self.runtime.follows_docker() {
+            names.push(&container.files.hostname);
+            names.extend(container.aliases.iter().map(String::as_str));
+        }
+        names.retain(|name| name.parse::<Hostname>().is_ok());
+        names
     }
 
     /// Returns the entries for WeaveDNS.

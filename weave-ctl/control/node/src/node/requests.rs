@@ -167,8 +167,12 @@ impl Node {
                     workload.map(|workload| Scope::of(&workload.namespace))
                 });
                 let scope = scope.unwrap_or_default();
+                let parts = &self.gossip.parts;
+                let network = parts.networks.table().at(addr).map(|entry| entry.network.clone());
+                let container = parts.policy.ports().workload_at(addr).map(|own| own.name.clone());
                 let added = self.gossip.names(time, |names, out| {
-                    names.add(out, (&owner, &scope), (addr, &name), unless_removed)
+                    let tags = names.tags(&name, network, container.as_deref());
+                    names.add(out, (&owner, &scope, tags), (addr, &name), unless_removed)
                 });
                 added.transpose().map(|_| When::Updated)
             }

@@ -147,7 +147,7 @@ impl ContainerDns {
                     let asker = if this.follows_docker {
                         Asker::Unknown
                     } else {
-                        Asker::container("")
+                        Asker::container(&weave_linux::plugin_pair::port(&endpoint))
                     };
                     return this.serve(&endpoint, ns, asker);
                 }

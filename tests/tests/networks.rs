@@ -1,0 +1,3 @@
+//! Named networks (control.md 11).
+
+mod names;

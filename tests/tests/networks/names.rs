@@ -1,0 +1,91 @@
+//! Names on named networks, and the health of replicas (control.md 2.9).
+
+use std::collections::BTreeSet;
+
+use anyhow::{Result, ensure};
+use weave_tests::engine::Engine;
+use weave_tests::lab::{Lab, Plan};
+use weave_tests::process::{LIMIT, wait_for};
+
+/// Options of a replica that is healthy while it has the file `/ok`. As the first process, `sleep` ignores its stop signal.
+const REPLICA: &str = "--network-alias Api --stop-signal QUIT --stop-timeout 0 --health-cmd 'test -e /ok' --health-interval 1s --health-retries 1";
+
+/// Starts a container, and returns its address.
+fn run(engine: &Engine<'_>, name: &str, network: &str, options: &str) -> Result<String> {
+    engine.sh(&format!(
+        "docker run -d --name {name} --net {network} {options} box sleep 9999"
+    ))?;
+    let format = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
+    let printed = engine.sh(&format!("docker inspect --format '{format}' {name}"))?;
+    Ok(printed.trim().to_owned())
+}
+
+/// Waits until the container `client` gets exactly these addresses for a name.
+fn wait_answer(engine: &Engine<'_>, name: &str, expected: &[&str]) -> Result<()> {
+    wait_for(&format!("{expected:?} for {name}"), LIMIT, || {
+        let answer = engine.docker(&["exec", "client", "busybox", "nslookup", "-type=a", name])?;
+        let found = answer
+            .stdout
+            .lines()
+            .filter_map(|line| line.strip_prefix("Address: "));
+        ensure!(
+            BTreeSet::from_iter(found) == BTreeSet::from_iter(expected.iter().copied()),
+            "{answer}"
+        );
+        Ok(Some(()))
+    })
+}
+
+#[test]
+#[ignore = "needs root"]
+fn names_follow_networks_and_health() {
+    Plan::mesh(2).test("netnames", |lab: &Lab| {
+        let one = Engine::start(lab.host(1)?)?;
+        let two = Engine::start(lab.host(2)?)?;
+        let options = [
+            "--ipalloc-init=consensus=2",
+            "--ipalloc-default-subnet=10.32.0.0/13",
+            "--resolv-conf=/dev/null",
+        ];
+        one.launch(&options)?;
+        two.launch(&[
+            options[0],
+            options[1],
+            options[2],
+            &one.host().address().to_string(),
+        ])?;
+        let create = "docker network create -d weavemesh --ipam-driver weavemesh";
+        for (engine, name) in [(&one, "back"), (&two, "back"), (&two, "other")] {
+            engine.sh(&format!("{create} --ipam-opt name={name} {name}"))?;
+        }
+        let stranger = run(&two, "stranger", "other", "--network-alias api --stop-timeout 0")?;
+        let near = run(&one, "near", "back", REPLICA)?;
+        let far = run(&two, "far", "back", REPLICA)?;
+        run(&one, "client", "back", "--link far:database --stop-timeout 0")?;
+
+        // No replica is healthy yet.
+        wait_answer(&one, "api.", &[&near, &far])?;
+        wait_answer(&one, "database.", &[&far])?;
+        wait_answer(&one, "far.back.", &[&far])?;
+        wait_answer(&one, "stranger.weave.local.", &[])?;
+        let of_host = one.weave(&["dns-lookup", "api.other.weave.local"])?.ok()?;
+        ensure!(of_host.trim() == stranger, "{of_host}");
+        let reverse = one.docker(&["exec", "client", "busybox", "nslookup", &far])?;
+        ensure!(reverse.stdout.contains("far.back"), "{reverse}");
+
+        two.sh("docker kill -s HUP far; docker exec far busybox touch /ok")?;
+        wait_answer(&one, "api.", &[&far])?;
+        wait_answer(&one, "near.", &[&near])?;
+        one.sh("docker exec near busybox touch /ok")?;
+        wait_answer(&one, "api.", &[&near, &far])?;
+        two.sh("docker kill -s QUIT far")?;
+        wait_answer(&one, "api.", &[&near])?;
+
+        // The new name shows that the next daemon has inspected the container.
+        two.weave(&["stop", "--keep-traffic"])?.ok()?;
+        two.launch(&["--resume"])?;
+        two.sh("docker rename far renamed")?;
+        wait_answer(&one, "renamed.", &[&far])?;
+        wait_answer(&one, "api.", &[&near])
+    });
+}

@@ -1,0 +1,452 @@
+//! Decides which addresses an asker gets for a name, and which name for an address (control.md 2.9). No I/O.
+//!
+//! Names are in wire format and in lower case. The *head* of a name is its labels, without the local domain and without
+//! the final zero.
+
+use std::net::IpAddr;
+
+use weave_types::network::Network;
+
+use crate::containers::Asker;
+use crate::entry::Scope;
+use crate::gaps::Gaps;
+use crate::view::{Kind, Place, View};
+use crate::zone::{Answer, MAX_NAME, Zone, wire};
+
+/// Name that is looked up.
+#[derive(Clone, Copy)]
+pub struct Wanted<'a> {
+    /// Labels without the local domain and the final zero.
+    pub head: &'a [u8],
+    /// Local domain.
+    pub domain: &'a [u8],
+    /// Whether the asker has written the local domain.
+    pub is_inside: bool,
+    /// Whether the server takes the place of Docker's, and so answers all names that Docker would.
+    pub beside_docker: bool,
+}
+
+impl Wanted<'_> {
+    /// Returns whether the name has dots and is outside the local domain, so that it may be one of the Internet.
+    #[must_use]
+    pub fn is_outside(&self) -> bool {
+        !self.is_inside && !is_single_label(self.head)
+    }
+}
+
+/// Result of a lookup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    Found,
+    /// No container on the asker's networks has the name.
+    Missing,
+    /// The name is missing, and the asker is only on internal networks: no other server may be asked.
+    NoExit,
+    /// Only other projects have the name. Docker's server, which knows no projects, must not be asked.
+    Foreign,
+    /// The answer depends on something that is not known yet.
+    Undecided,
+}
+
+fn is_single_label(head: &[u8]) -> bool {
+    head.first()
+        .is_some_and(|length| usize::from(*length) + 1 == head.len())
+}
+
+/// Returns the ways to divide a head into a name and a suffix, the shortest suffix first.
+fn splits(head: &[u8]) -> Vec<(&[u8], &[u8])> {
+    let mut all = Vec::new();
+    let mut at = 0;
+    while let Some(length) = head.get(at) {
+        if at > 0 {
+            all.push(head.split_at(at));
+        }
+        at += usize::from(*length) + 1;
+    }
+    all.reverse();
+    all
+}
+
+/// Returns whether a head spells a text, in any letter case.
+fn spells(mut head: &[u8], text: &str) -> bool {
+    for label in text.split('.') {
+        let Some(([length, letters @ ..], rest)) = head.split_at_checked(label.len() + 1) else {
+            return false;
+        };
+        if usize::from(*length) != label.len() || !letters.eq_ignore_ascii_case(label.as_bytes()) {
+            return false;
+        }
+        head = rest;
+    }
+    head.is_empty()
+}
+
+fn is_project(suffix: &[u8], scope: &Scope) -> bool {
+    scope.project().is_some_and(|project| spells(suffix, project))
+}
+
+/// Returns `NAME` if a head is `NAME.PROJECT` for the project of this scope.
+fn without_project<'a>(head: &'a [u8], scope: &Scope) -> Option<&'a [u8]> {
+    let found = splits(head)
+        .into_iter()
+        .find(|(_, suffix)| is_project(suffix, scope));
+    found.map(|(name, _)| name)
+}
+
+/// One lookup. Its steps return whether they have found answers.
+struct Search<'a> {
+    zone: &'a Zone,
+    wanted: Wanted<'a>,
+    found: &'a mut Vec<Answer>,
+    /// Whether other hosts have yet to send a name that was tried.
+    is_incomplete: bool,
+    /// See [`Outcome::Foreign`].
+    is_foreign: bool,
+}
+
+impl<'a> Search<'a> {
+    /// Returns the entries of a name on all networks.
+    fn entries(&mut self, head: &[u8]) -> &'a [Answer] {
+        let mut buffer = [0; MAX_NAME];
+        let Some(name) = buffer.get_mut(..head.len() + self.wanted.domain.len()) else {
+            return &[];
+        };
+        let (front, back) = name.split_at_mut(head.len());
+        front.copy_from_slice(head);
+        back.copy_from_slice(self.wanted.domain);
+        self.is_incomplete |= self.zone.gaps.expects(name);
+        self.zone.answers(name)
+    }
+
+    fn take(&mut self, head: &[u8], is_wanted: impl Fn(&Answer) -> bool) -> bool {
+        let all = self.entries(head).iter();
+        self.found.extend(all.filter(|one| is_wanted(one)).cloned());
+        !self.found.is_empty()
+    }
+
+    /// Tries the whole name, then `NAME.NETWORK`, then `NAME.PROJECT.DOMAIN`.
+    fn for_container(&mut self, view: &View<'_>) -> bool {
+        if self.on_first(self.wanted.head, &view.places, view.scope) {
+            return true;
+        }
+        for (name, suffix) in splits(self.wanted.head) {
+            for place in &view.places {
+                if spells(suffix, place.name) && self.on_first(name, &[*place], view.scope) {
+                    return true;
+                }
+                if let Kind::Named(network) = place.kind
+                    && self.wanted.is_inside
+                    && self.take(name, |one| one.is_on(network) && is_project(suffix, &one.scope))
+                {
+                    return true;
+                }
+            }
+        }
+        false
+    }
+
+    /// Takes the answers of the first network that has a name. Links come before all names, and hide those of their
+    /// network.
+    fn on_first(&mut self, head: &[u8], places: &[Place<'_>], scope: &Scope) -> bool {
+        for place in places {
+            if let Some(link) = place.links.iter().find(|link| spells(head, &link.alias))
+                && let Some(target) = wire(&link.target.to_ascii_lowercase())
+                && let Some((_, target)) = target.split_last()
+                && self.on(target, place, scope)
+            {
+                return true;
+            }
+        }
+        for place in places {
+            let is_link = place.links.iter().any(|link| spells(head, &link.alias));
+            if !is_link && self.on(head, place, scope) {
+                return true;
+            }
+        }
+        false
+    }
+
+    fn on(&mut self, head: &[u8], place: &Place<'_>, scope: &Scope) -> bool {
+        match place.kind {
+            Kind::Named(network) => self.take(head, |one| one.is_on(network)),
+            Kind::Default => self.on_default(head, scope),
+            Kind::Docker if self.wanted.is_inside || !self.wanted.beside_docker => false,
+            Kind::Docker => {
+                let addresses = self.zone.containers.addresses_on(place.name, head);
+                self.found.extend(addresses.into_iter().map(Answer::of_docker));
+                !self.found.is_empty()
+            }
+        }
+    }
+
+    /// Takes the answers of one scope on the default network, and those of Weave Net's hosts.
+    fn on_default(&mut self, head: &[u8], own: &Scope) -> bool {
+        if self.wanted.is_outside() && !self.wanted.beside_docker {
+            return false;
+        }
+        let zone = self.zone;
+        let is_inside = self.wanted.is_inside;
+        let is_full_name = |one: &Answer| without_project(head, &one.scope).is_some();
+        let is_candidate = |one: &&Answer| zone.is_on_default(one) && (is_inside || !is_full_name(one));
+        let all = self.entries(head).iter().filter(is_candidate);
+        let named = all.clone().find(|one| is_full_name(one));
+        let chosen = named.or_else(|| all.clone().find(|one| one.scope == *own));
+        let chosen = chosen.map_or(&Scope::Plain, |one| &one.scope);
+        for one in all {
+            if one.scope == *chosen || one.scope == Scope::WeaveNet {
+                self.found.push(one.clone());
+            } else if one.local && self.wanted.beside_docker {
+                self.is_foreign = true;
+            }
+        }
+        // Weave Net's hosts know the asker's own service only by its short name.
+        if is_inside && let Some(short) = without_project(head, own) {
+            return self.take(short, |one| one.scope == Scope::WeaveNet);
+        }
+        !self.found.is_empty()
+    }
+
+    /// Tries the default network, then `NAME.NETWORK` and `NAME.PROJECT`, then a short name with only one meaning.
+    fn for_host(&mut self) -> bool {
+        let head = self.wanted.head;
+        if self.on_default(head, &Scope::Plain) {
+            return true;
+        }
+        // The host belongs to no project, so only a name with several meanings is foreign to it.
+        self.is_foreign = false;
+        if self.wanted.is_outside() {
+            return false;
+        }
+        let zone = self.zone;
+        for (name, suffix) in splits(head) {
+            if self.take(name, |one| zone.is_active(one) && names_network(suffix, one))
+                || self.take(name, |one| zone.is_active(one) && is_project(suffix, &one.scope))
+            {
+                keep_one_network(self.found);
+                return true;
+            }
+        }
+        if !is_single_label(head) || !self.take(head, |one| zone.is_active(one)) {
+            return false;
+        }
+        let mut pairs = self.found.iter().zip(self.found.iter().skip(1));
+        self.is_foreign = pairs.any(|(a, b)| !is_same_service(a, b));
+        keep_one_network(self.found);
+        !self.is_foreign
+    }
+
+    /// Returns whether the answer may depend on who asks.
+    fn needs_asker(&mut self) -> bool {
+        let head = self.wanted.head;
+        if !self.wanted.is_outside() || self.wanted.beside_docker && !self.entries(head).is_empty() {
+            return true;
+        }
+        let networks = &self.zone.networks;
+        let is_network = |suffix: &[u8]| {
+            let mut all = networks.in_force();
+            all.any(|one| spells(suffix, one.network.name.as_str()))
+        };
+        splits(head).into_iter().any(|(_, suffix)| is_network(suffix))
+    }
+
+    fn run(&mut self, asker: Asker) -> Outcome {
+        let zone = self.zone;
+        if (asker == Asker::Unknown || zone.awaits_docker) && self.needs_asker() {
+            return Outcome::Undecided;
+        }
+        let view = View::of(zone, asker);
+        let is_found = if asker == Asker::Host {
+            self.for_host()
+        } else {
+            self.for_container(&view)
+        };
+        if self.is_incomplete {
+            return Outcome::Undecided;
+        }
+        if is_found {
+            return Outcome::Found;
+        }
+        // Names of the Internet do not wait.
+        let may_wait = !self.wanted.is_outside() || !view.has_exit();
+        if may_wait && (!matches!(zone.gaps, Gaps::Nothing) || view.expects_neighbour(zone)) {
+            Outcome::Undecided
+        } else if self.is_foreign {
+            Outcome::Foreign
+        } else {
+            view.missing()
+        }
+    }
+}
+
+fn names_network(suffix: &[u8], answer: &Answer) -> bool {
+    let network = answer.tags.network.as_ref();
+    network.is_some_and(|network| spells(suffix, network.name.as_str()))
+}
+
+/// Returns whether two answers for one name stand for replicas, or for one container on two networks.
+fn is_same_service(a: &Answer, b: &Answer) -> bool {
+    let is_same_container = a.tags.is_primary && b.tags.is_primary && a.origin == b.origin;
+    a.scope == b.scope
+        && (a.scope.project().is_some() || a.tags.network == b.tags.network || is_same_container)
+}
+
+/// Keeps one address of each replica, if possible on a network that is not internal.
+fn keep_one_network(answers: &mut Vec<Answer>) {
+    let rank = |one: &Answer| {
+        one.tags
+            .network
+            .clone()
+            .map(|network| (network.internal, network))
+    };
+    if let Some(best) = answers.iter().map(rank).min() {
+        answers.retain(|one| rank(one) == best);
+    }
+}
+
+impl Answer {
+    fn is_on(&self, network: &Network) -> bool {
+        self.tags.network.as_deref() == Some(network)
+    }
+}
+
+impl Zone {
+    /// Replaces the content of `found` with the answers that an asker gets. There are some only with [`Outcome::Found`].
+    pub fn resolve(&self, wanted: Wanted<'_>, asker: Asker, found: &mut Vec<Answer>) -> Outcome {
+        found.clear();
+        let outcome = self.search(wanted, found).run(asker);
+        if outcome != Outcome::Found {
+            found.clear();
+        }
+        keep_ready(found);
+        outcome
+    }
+
+    /// Like [`Self::resolve`] for this host, but does not wait for Docker or for names that were never seen. With
+    /// [`Outcome::Undecided`], `found` has the answers so far.
+    pub(crate) fn resolve_now(&self, wanted: Wanted<'_>, found: &mut Vec<Answer>) -> Outcome {
+        let mut search = self.search(wanted, found);
+        let outcome = if search.for_host() {
+            Outcome::Found
+        } else if search.is_foreign {
+            return Outcome::Foreign;
+        } else {
+            Outcome::Missing
+        };
+        keep_ready(search.found);
+        if search.is_incomplete {
+            Outcome::Undecided
+        } else {
+            outcome
+        }
+    }
+
+    fn search<'a>(&'a self, wanted: Wanted<'a>, found: &'a mut Vec<Answer>) -> Search<'a> {
+        Search {
+            zone: self,
+            wanted,
+            found,
+            is_incomplete: false,
+            is_foreign: false,
+        }
+    }
+
+    /// Returns the name that an asker gets for an address, in its original letter case.
+    ///
+    /// # Errors
+    /// The reason why there is none.
+    pub fn name_of(&self, address: IpAddr, asker: Asker, domain: &[u8]) -> Result<Vec<u8>, Outcome> {
+        let view = View::of(self, asker);
+        let Some(entry) = self.reverse(address) else {
+            if self.gaps.may_name(address) {
+                return Err(Outcome::Undecided);
+            }
+            // Docker's server knows these names too, but is not asked for a container without an exit.
+            let mut places = view.places.iter();
+            let name = places.find_map(|place| self.containers.name_on(place.name, address));
+            return name.ok_or(view.missing());
+        };
+        if asker == Asker::Unknown {
+            return Err(Outcome::Undecided);
+        }
+        let network = entry.tags.network.as_deref();
+        if asker != Asker::Host && !view.is_on(network) {
+            return Err(view.missing());
+        }
+        let Some(network) = network else {
+            return Ok(entry.name.to_vec());
+        };
+        let mut name = entry.name.to_vec();
+        name.truncate(name.len().saturating_sub(domain.len()));
+        name.extend(wire(network.name.as_str()).ok_or(view.missing())?);
+        if asker == Asker::Host {
+            name.pop();
+            name.extend(domain);
+        }
+        if name.len() > MAX_NAME {
+            return Err(view.missing());
+        }
+        Ok(name)
+    }
+
+    /// Returns the names, with their final zero, for which Docker's server may give a container an address of another
+    /// project. On named networks, Docker knows fewer names than WeaveDNS, but no wrong ones.
+    #[must_use]
+    pub fn unsafe_with_docker(&self, asker: Asker, domain: &[u8]) -> Vec<Vec<u8>> {
+        let view = View::of(self, asker);
+        let mut names = Vec::new();
+        if !view.is_on(None) {
+            return names;
+        }
+        for (name, answers) in self.all() {
+            let Some(head) = name.strip_suffix(domain).filter(|head| is_single_label(head)) else {
+                continue;
+            };
+            let is_other = |one: &&Answer| one.local && self.is_on_default(one) && one.scope != *view.scope;
+            let others = Vec::from_iter(answers.iter().filter(is_other));
+            if others.is_empty() {
+                continue;
+            }
+            let wanted = Wanted {
+                head,
+                domain,
+                is_inside: false,
+                beside_docker: true,
+            };
+            let mut allowed = Vec::new();
+            self.search(wanted, &mut allowed).for_container(&view);
+            if others.into_iter().any(|one| !allowed.contains(one)) {
+                names.push([head, &[0]].concat());
+            }
+        }
+        names
+    }
+
+    /// Returns whether an answer is on the default network, both for its origin and for this host.
+    fn is_on_default(&self, answer: &Answer) -> bool {
+        answer.tags.network.is_none()
+            && answer
+                .addr
+                .is_none_or(|addr| self.networks.at(addr.into()).is_none())
+    }
+
+    /// Returns whether an answer is on the network that has its network's name on this host.
+    fn is_active(&self, answer: &Answer) -> bool {
+        let Some(network) = answer.tags.network.as_deref() else {
+            return self.is_on_default(answer);
+        };
+        let active = self.networks.named(network.name.as_str());
+        active.is_some_and(|active| active.network == *network)
+    }
+}
+
+/// Leaves out the replicas that are not ready, unless there are no others: those of a database must find each other to
+/// become healthy.
+fn keep_ready(answers: &mut Vec<Answer>) {
+    if answers.iter().any(|one| one.reachable && !one.tags.is_unready) {
+        answers.retain(|one| !one.tags.is_unready);
+    }
+}
+
+#[cfg(test)]
+#[path = "resolve_tests.rs"]
+mod tests;

@@ -1,0 +1,194 @@
+//! Tests of names on named networks. An address is written as its last two bytes, the first of which tells the network.
+#![allow(clippy::unwrap_used)]
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use weave_types::network::{Entry, Networks, State};
+
+use super::*;
+use crate::containers::{Container, Link, Membership};
+use crate::entry::Tags;
+
+const DOMAIN: &[u8] = b"\x05weave\x05local\0";
+const BACK: &str = "#net=back,10.40.1.0/24#internal";
+const FRONT: &str = "#net=Front.x,10.40.2.0/24";
+const WIKI: &str = "#net=wiki_default,10.40.3.0/24";
+
+fn ip(end: &str) -> IpAddr {
+    format!("10.40.{end}").parse().unwrap()
+}
+
+fn tags(text: &str) -> Tags {
+    Tags::of(&format!("#ns={text}")).unwrap()
+}
+
+fn add(zone: &mut Zone, name: &str, end: &str, project: &str, tagged: &str) {
+    let name = format!("{name}.weave.local.");
+    let mut all = zone.answers(&wire(&name).unwrap()).to_vec();
+    all.push(Answer {
+        scope: Scope::of(project),
+        tags: tags(tagged),
+        ..Answer::of_docker(ip(end))
+    });
+    zone.set(&name, all);
+    zone.set_reverse(ip(end), Some((&name, Scope::of(project), tags(tagged))));
+}
+
+fn zone() -> Zone {
+    let entry = |text: &str| Entry {
+        network: Arc::unwrap_or_clone(tags(text).network.unwrap()),
+        state: State::Active,
+        created: 0,
+        users: Vec::new(),
+        local: BTreeSet::new(),
+    };
+    let mut zone = Zone::default();
+    for (name, end, project, tagged) in [
+        ("db", "1.1", "shop", BACK),
+        ("db", "3.1", "wiki", WIKI),
+        // Networks from the other side of a partition.
+        ("db", "8.1", "shop", "#net=back,10.40.8.0/24#internal"),
+        ("db", "1.7", "shop", "#net=other,10.40.1.0/24"),
+        ("api", "1.2", "shop", BACK),
+        ("api", "2.2", "shop", FRONT),
+        ("web", "2.3", "shop", FRONT),
+        ("web", "2.4", "wiki", FRONT),
+        ("www.example.com", "2.5", "shop", FRONT),
+        ("plain", "0.1", "", ""),
+    ] {
+        add(&mut zone, name, end, project, tagged);
+    }
+    zone.networks = Arc::new(Networks::new(None, None, [BACK, FRONT, WIKI].map(entry).into()));
+    for (key, id, end) in [
+        ("inner", "i", "1.9"),
+        ("both", "b", "1.8"),
+        ("second", "b", "2.8"),
+        ("default", "d", "0.9"),
+    ] {
+        let interface = Container {
+            id: id.to_owned(),
+            scope: Scope::of("shop"),
+            attached: vec![ip(end)],
+            networks: Vec::new(),
+        };
+        zone.containers.set(key, Some(interface));
+    }
+    zone
+}
+
+fn ask(zone: &Zone, asker: &str, name: &str) -> String {
+    let asker = match asker {
+        "host" => Asker::Host,
+        "?" => Asker::Unknown,
+        key => Asker::container(key),
+    };
+    let name = wire(name).unwrap();
+    let inside = name.strip_suffix(DOMAIN);
+    let wanted = Wanted {
+        head: inside.unwrap_or(&name[..name.len() - 1]),
+        domain: DOMAIN,
+        is_inside: inside.is_some(),
+        beside_docker: true,
+    };
+    let mut found = Vec::new();
+    let outcome = zone.resolve(wanted, asker, &mut found);
+    if found.is_empty() {
+        return format!("{outcome:?}");
+    }
+    let addresses = Vec::from_iter(found.iter().map(|one| one.addr.unwrap().to_string()));
+    addresses.join(" ").replace("10.40.", "")
+}
+
+#[test]
+fn names_are_answered_on_shared_networks_only() {
+    let zone = zone();
+    for (asker, name, expected) in [
+        ("inner", "db", "1.1"),
+        ("inner", "db.weave.local", "1.1"),
+        ("inner", "db.shop.weave.local", "1.1"),
+        ("inner", "www.example.com", "NoExit"),
+        ("both", "www.example.com", "2.5"),
+        ("both", "api", "2.2"),
+        ("both", "api.back", "1.2"),
+        ("both", "api.front.x", "2.2"),
+        ("both", "web", "2.3 2.4"),
+        ("both", "db.shop", "Missing"),
+        ("both", "db.wiki.weave.local", "Missing"),
+        ("both", "db.wiki_default", "Missing"),
+        ("both", "plain", "Missing"),
+        ("default", "plain", "0.1"),
+        ("default", "db", "Missing"),
+        ("default", "db.back.weave.local", "Missing"),
+        ("host", "db", "Foreign"),
+        ("host", "api", "2.2"),
+        ("host", "db.back.weave.local", "1.1"),
+        ("host", "db.wiki.weave.local", "3.1"),
+        ("?", "db", "Undecided"),
+        ("?", "db.back", "Undecided"),
+        ("?", "example.org", "Missing"),
+    ] {
+        assert_eq!(ask(&zone, asker, name), expected, "{asker} asks for {name}");
+    }
+    let reverse = |asker: &str| zone.name_of(ip("1.1"), Asker::container(asker), DOMAIN);
+    assert_eq!(reverse("inner").unwrap(), b"\x02db\x04back\0");
+    assert_eq!(reverse("default"), Err(Outcome::Missing));
+}
+
+#[test]
+fn links_and_bridges_follow_the_order_of_docker() {
+    let mut zone = zone();
+    let link = Link {
+        alias: "web".to_owned(),
+        target: "DB".to_owned(),
+    };
+    let back = Membership {
+        network: "back".to_owned(),
+        addresses: vec![ip("1.8")],
+        links: vec![link],
+        is_weave: true,
+        ..Membership::default()
+    };
+    for (network, priority, expected) in [("A", 0, "99.1"), ("z", 0, "2.2"), ("z", 1, "99.1")] {
+        let bridge = Membership {
+            network: network.to_owned(),
+            names: vec!["api".to_owned()],
+            addresses: vec![ip("99.1")],
+            has_gateway: true,
+            priority,
+            ..Membership::default()
+        };
+        let described = Container {
+            id: "b".to_owned(),
+            networks: vec![back.clone(), bridge],
+            ..Container::default()
+        };
+        zone.containers.set("docker", Some(described));
+        assert_eq!(ask(&zone, "docker", "api"), expected);
+        assert_eq!(ask(&zone, "docker", "web"), "1.1");
+    }
+}
+
+#[test]
+fn unready_replicas_are_answered_only_without_ready_ones() {
+    let mut zone = zone();
+    for end in ["1.20", "1.21"] {
+        add(&mut zone, "etcd", end, "shop", &format!("{BACK}#unready"));
+    }
+    add(&mut zone, "etcd", "3.20", "wiki", WIKI);
+    assert_eq!(ask(&zone, "inner", "etcd"), "1.20 1.21");
+    add(&mut zone, "etcd", "1.22", "shop", BACK);
+    assert_eq!(ask(&zone, "inner", "etcd"), "1.22");
+}
+
+#[test]
+fn a_missing_name_waits_for_a_starting_neighbour() {
+    let mut zone = zone();
+    zone.containers.await_description("port", ip("1.30"));
+    assert_eq!(ask(&zone, "both", "new"), "Undecided");
+    assert_eq!(ask(&zone, "both", "db"), "1.1");
+    assert_eq!(ask(&zone, "both", "example.org"), "Missing");
+    assert_eq!(ask(&zone, "default", "new"), "Missing");
+    zone.containers.mark_described("port");
+    assert_eq!(ask(&zone, "both", "new"), "Missing");
+}

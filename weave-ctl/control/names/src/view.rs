@@ -1,0 +1,135 @@
+//! Networks of an asker, in the order in which names are looked up on them (control.md 2.9).
+
+use std::cmp::Reverse;
+use std::net::IpAddr;
+
+use weave_types::network::{DEFAULT, Network};
+
+use crate::containers::{Asker, Link, Membership};
+use crate::entry::Scope;
+use crate::resolve::Outcome;
+use crate::zone::Zone;
+
+/// Kind of a network.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind<'a> {
+    Default,
+    Named(&'a Network),
+    /// Docker network of another driver.
+    Docker,
+}
+
+/// One network of an asker.
+#[derive(Clone, Copy)]
+pub(crate) struct Place<'a> {
+    pub(crate) kind: Kind<'a>,
+    /// Name by which the asker knows the network.
+    pub(crate) name: &'a str,
+    pub(crate) links: &'a [Link],
+    priority: i64,
+    is_internal: bool,
+}
+
+impl<'a> Place<'a> {
+    fn on(network: Option<&'a Network>) -> Self {
+        Self {
+            kind: network.map_or(Kind::Default, Kind::Named),
+            name: network.map_or(DEFAULT, |network| network.name.as_str()),
+            links: &[],
+            priority: 0,
+            is_internal: network.is_some_and(|network| network.internal),
+        }
+    }
+
+    fn of(zone: &'a Zone, membership: &'a Membership) -> Self {
+        let mut place = Self::on(None);
+        if !membership.is_weave {
+            place.kind = Kind::Docker;
+            place.is_internal = !membership.has_gateway;
+        } else if let Some(address) = membership.addresses.first() {
+            place = Self::on(network_at(zone, *address));
+        }
+        place.name = &membership.network;
+        place.links = &membership.links;
+        place.priority = membership.priority;
+        place
+    }
+}
+
+fn network_at(zone: &Zone, address: IpAddr) -> Option<&Network> {
+    zone.networks.at(address).map(|entry| &entry.network)
+}
+
+/// Project and networks of an asker.
+pub(crate) struct View<'a> {
+    pub(crate) scope: &'a Scope,
+    pub(crate) places: Vec<Place<'a>>,
+}
+
+impl<'a> View<'a> {
+    /// Describes an asker. One without an interface of weave counts as being on the default network.
+    pub(crate) fn of(zone: &'a Zone, asker: Asker) -> Self {
+        let mut view = Self {
+            scope: &Scope::Plain,
+            places: Vec::new(),
+        };
+        if let Some(container) = zone.containers.find(asker) {
+            view.scope = &container.scope;
+            let parts = zone.containers.parts(container);
+            let memberships = parts.iter().copied().flat_map(|part| &part.networks);
+            view.places.extend(memberships.map(|one| Place::of(zone, one)));
+            for address in parts.iter().flat_map(|part| &part.attached) {
+                view.join(network_at(zone, *address));
+            }
+        } else if let Asker::Address(address) = asker {
+            let entry = zone.reverse(address);
+            let told = entry.and_then(|entry| entry.tags.network.as_deref());
+            view.scope = entry.map_or(&Scope::Plain, |entry| &entry.scope);
+            view.join(network_at(zone, address).or(told));
+        }
+        if view.places.iter().all(|place| place.kind == Kind::Docker) {
+            view.join(None);
+        }
+        // Docker's order, except that the default network, which all projects share, comes last.
+        view.places.sort_by_key(|one| {
+            (
+                one.kind == Kind::Default,
+                Reverse(one.priority),
+                one.is_internal,
+                one.name,
+            )
+        });
+        view
+    }
+
+    fn join(&mut self, network: Option<&'a Network>) {
+        if !self.is_on(network) {
+            self.places.push(Place::on(network));
+        }
+    }
+
+    /// Returns whether the asker is on a named network, or with `None` on the default network.
+    pub(crate) fn is_on(&self, network: Option<&Network>) -> bool {
+        let kind = network.map_or(Kind::Default, Kind::Named);
+        self.places.iter().any(|place| place.kind == kind)
+    }
+
+    pub(crate) fn has_exit(&self) -> bool {
+        self.places.iter().any(|place| !place.is_internal)
+    }
+
+    /// Returns the outcome for a name that the asker's networks do not have.
+    pub(crate) fn missing(&self) -> Outcome {
+        if self.has_exit() {
+            Outcome::Missing
+        } else {
+            Outcome::NoExit
+        }
+    }
+
+    /// Returns whether a container whose names are still unknown is starting on one of the asker's networks.
+    pub(crate) fn expects_neighbour(&self, zone: &Zone) -> bool {
+        let mut starting = zone.containers.undescribed();
+        starting.any(|address| self.is_on(network_at(zone, address)))
+    }
+}
