@@ -60,9 +60,7 @@ impl Config {
                 self.containers.insert(container.number, container);
             }
             Change::Detach(number) => {
-                let gone = self.containers.remove(&number);
-                self.former_names
-                    .extend(gone.map(|one| (one.name, one.namespace)));
+                self.containers.remove(&number);
             }
             Change::Expose {
                 subnet,

@@ -169,8 +169,6 @@ pub(super) struct Config {
     pub is_revoked: bool,
     pub hosts: [Host; 2],
     pub containers: BTreeMap<usize, Container>,
-    /// Names and namespaces of the containers that were detached.
-    pub former_names: std::collections::BTreeSet<(&'static str, &'static str)>,
     /// Policies by their number, which is also their priority.
     pub policies: BTreeMap<usize, Policy>,
 }

@@ -22,12 +22,12 @@ impl Config {
     }
 
     /// Returns the addresses that an asker in a namespace gets for a short name.
-    fn resolve(&self, asker: &str, name: &str) -> BTreeSet<Ipv4Addr> {
+    fn resolve(&self, node: Node, asker: &str, name: &str) -> BTreeSet<Ipv4Addr> {
         let in_each = |namespaces: &[&str]| {
             let found = namespaces.iter().map(|namespace| self.named(name, namespace));
             Vec::from_iter(found.filter(|addresses| !addresses.is_empty()))
         };
-        let only = Some(in_each(&NAMESPACES)).filter(|all| all.len() == 1);
+        let only = Some(in_each(&NAMESPACES)).filter(|all| all.len() == 1 && matches!(node, Node::Host(_)));
         let near = in_each(&[asker, NAMESPACES[0]]);
         near.into_iter()
             .chain(only.into_iter().flatten())
@@ -78,25 +78,21 @@ pub(super) fn compare(site: &Site) -> Result<usize> {
     for (node, namespace, server) in config.askers() {
         let mut expected = Vec::new();
         for name in NAMES {
-            // For some time a project does not get another's name in place of one that it has had.
-            let may_be_held =
-                config.former_names.contains(&(name, namespace)) && config.named(name, namespace).is_empty();
-            expected.push((name.to_owned(), config.resolve(namespace, name), may_be_held));
+            expected.push((name.to_owned(), config.resolve(node, namespace, name)));
             for project in &NAMESPACES[1..] {
                 expected.push((
                     format!("{name}.{project}.weave.local"),
                     config.named(name, project),
-                    false,
                 ));
             }
         }
         count += expected.len();
         wait_for(&format!("the names of {node}"), SETTLE_TIMEOUT, || {
             netns::inside(site.netns(node), || {
-                for (name, addresses, may_be_held) in &expected {
+                for (name, addresses) in &expected {
                     let found = query(server, name)?;
                     ensure!(
-                        found == *addresses || *may_be_held && found.is_empty(),
+                        found == *addresses,
                         "{name} is {found:?}, but should be {addresses:?}"
                     );
                 }
