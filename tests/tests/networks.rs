@@ -12,3 +12,4 @@ mod cli;
 //! Named networks (docs/networks.md).
 
 mod compose;
+mod names;

@@ -33,7 +33,6 @@ mod versions;
 mod volumes;
 
 pub use code::Code;
-pub use containers::ambiguous_names;
 pub use facts::HostFacts;
 pub use finding::{Finding, Fix, Severity, link_causes, subjects_overlap};
 use names::Names;
