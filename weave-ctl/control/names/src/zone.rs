@@ -8,6 +8,7 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use weave_types::hostname::strip_domain;
 use weave_types::name::PeerName;
+use weave_types::network::Networks;
 
 use crate::containers::Containers;
 use crate::entry::{Scope, Tags};
@@ -87,6 +88,8 @@ pub struct Zone {
     pub awaits_docker: bool,
     /// Names that may still be missing after the start.
     pub gaps: Gaps,
+    /// Named networks of the cluster.
+    pub networks: Arc<Networks>,
 }
 
 impl Zone {

@@ -389,7 +389,7 @@ fn networks(gossip: &Gossip) -> Vec<NamedNetwork> {
         }
     };
     let mut networks = Vec::new();
-    for entry in gossip.parts.networks.table().all() {
+    for entry in gossip.networks().all() {
         let subnet = entry.network.subnet;
         let state = NetworkState::from(entry.state);
         let mut affected = Vec::new();

@@ -1,11 +1,15 @@
-//! Checks of what single containers do: source addresses that are refused.
+//! Checks of what single containers do: source addresses that are refused, and addresses that are used twice.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use weave_api_types::fastdp::Refusal;
 
-use super::{Code, Finding, View, seconds};
+use super::{Code, Finding, View, list, seconds};
 
 /// Time for which a dropped packet is reported, in seconds. keepalived announces its address only when it takes it over.
 const RECENT: u64 = 600;
+/// Maximum number of addresses that get a finding each.
+const MAX_DUPLICATES: usize = 20;
 
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let refusals = view.report.fast_datapath.iter().flat_map(|fast| &fast.refusals);
@@ -40,7 +44,7 @@ fn duplicate_addresses(view: &View<'_>) -> Vec<Finding> {
 .why("connections to the address reach either container")
 .run("create their Docker network with --ipam-driver weavemesh, or with a different --ip-range on each host")
     };
-    users.into_iter().take(MAX_NAMES).map(finding).collect()
+    users.into_iter().take(MAX_DUPLICATES).map(finding).collect()
 }
 
 fn refused_source(refusal: &Refusal) -> Finding {

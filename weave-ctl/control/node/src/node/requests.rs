@@ -177,7 +177,7 @@ impl Node {
                 });
                 let scope = scope.unwrap_or_default();
                 let parts = &self.gossip.parts;
-                let network = parts.networks.table().at(addr).map(|entry| entry.network.clone());
+                let network = self.networks().at(addr).map(|entry| entry.network.clone());
                 let container = parts.policy.ports().workload_at(addr).map(|own| own.name.clone());
                 let added = self.gossip.names(time, |names, out| {
                     let tags = names.tags(&name, network, container.as_deref());
