@@ -149,7 +149,8 @@ impl<'a> Search<'a> {
     /// network.
     fn on_first(&mut self, head: &[u8], places: &[Place<'_>], scope: &Scope) -> bool {
         for place in places {
-            if let Some(link) = place.links.iter().find(|link| spells(head, &link.alias))
+            // The last link counts, as in Docker. Compose lists those to local replicas before that to the service.
+            if let Some(link) = place.links.iter().rfind(|link| spells(head, &link.alias))
                 && let Some(target) = wire(&link.target.to_ascii_lowercase())
                 && let Some((_, target)) = target.split_last()
                 && self.on(target, place, scope)

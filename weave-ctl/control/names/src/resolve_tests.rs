@@ -142,10 +142,14 @@ fn links_and_bridges_follow_the_order_of_docker() {
         alias: "web".to_owned(),
         target: "DB".to_owned(),
     };
+    let replaced = Link {
+        target: "api".to_owned(),
+        ..link.clone()
+    };
     let back = Membership {
         network: "back".to_owned(),
         addresses: vec![ip("1.8")],
-        links: vec![link],
+        links: vec![replaced, link],
         is_weave: true,
         ..Membership::default()
     };

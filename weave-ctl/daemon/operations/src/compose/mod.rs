@@ -1,6 +1,6 @@
 //! `weave compose setup`: writes the override file that puts the networks of a Compose project on weave (docs/compose.md).
 //!
-//! The file names only drivers. The plugin learns each network's name and `internal` from Docker, so the file stays right
+//! The file names only drivers and links. The plugin learns each network's name and `internal` from Docker, so the file stays right
 //! under any project name. Options of the IPAM driver could not carry them: Compose 2.40 discards those.
 
 mod files;
@@ -48,7 +48,7 @@ pub struct Selection {
 /// Result of [`setup`].
 #[derive(Debug)]
 pub struct Setup {
-    /// File that was written; `None` if the project has no network to move.
+    /// File that was written; `None` if the project has no network to move, and no links.
     pub file: Option<PathBuf>,
     /// Names of the networks that the file puts on weave.
     pub networks: Vec<String>,
@@ -77,14 +77,16 @@ pub async fn setup(selection: &Selection, env: &Env) -> Result<Setup, Failure> {
     let host = host.map_err(|_| failure!("weave or Docker does not answer. Run 'weave doctor'."))??;
     let mut plan = Plan::new(&project, &host)?;
     plan.warnings.extend(sharing::warnings(&project));
-    let has_file = !plan.moves.is_empty() || files.is_listed || files.target.exists();
+    let links = render::links(&project);
+    let has_file = !plan.moves.is_empty() || !links.is_empty() || files.is_listed || files.target.exists();
     if has_file {
-        let body = if compose.is_version_1 {
+        let networks = if compose.is_version_1 {
             plan.warnings.push(render::COPIES.to_owned());
             render::replacing(&plan.moves, &host.driver, &files.definitions()?)
         } else {
             render::merging(&plan.moves, &host.driver)
         };
+        let body = format!("{networks}{links}");
         let cannot_write =
             |error: std::io::Error| failure!("Cannot write {}: {error}", files.target.display());
         let draft = draft(&files.target, &files.marked(&body)).map_err(cannot_write)?;

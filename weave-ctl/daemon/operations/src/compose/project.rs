@@ -24,6 +24,9 @@ pub(super) struct Project {
 pub(super) struct Service {
     pub networks: BTreeMap<String, Option<StaticAddresses>>,
     pub network_mode: String,
+    /// `SERVICE[:ALIAS]`.
+    pub links: Vec<String>,
+    pub external_links: Vec<String>,
     pub ipc: String,
     pub pid: Option<String>,
     pub volumes: Vec<Mount>,

@@ -1,9 +1,11 @@
 //! Text of the override file. Values are written as JSON, which is also YAML. No I/O.
 
+use std::collections::BTreeSet;
+
 use serde_json::json;
 
 use super::plan::Move;
-use super::project::Definitions;
+use super::project::{Definitions, Project};
 
 /// Warning that goes with [`replacing`].
 pub(super) const COPIES: &str = "Compose 1 cannot merge networks, so the file has copies of yours. A change to a network, \
@@ -58,6 +60,24 @@ pub(super) fn replacing(moves: &[Move], driver: &str, definitions: &Definitions)
         }
         text += &format!("  {}:\n", json!(network.key));
         text.extend(fields.iter().map(|(key, value)| format!("    {key}: {value}\n")));
+    }
+    text
+}
+
+/// Returns the section that repeats `links` as `external_links`; empty if there are none. Compose tells Docker of the former
+/// only for containers on this host, and of the latter always.
+pub(super) fn links(project: &Project) -> String {
+    let mut text = String::new();
+    for (name, service) in &project.services {
+        let mut links = BTreeSet::from_iter(&service.links);
+        links.retain(|link| !service.external_links.contains(link));
+        // On its default bridge, Docker refuses a link to anything but a container.
+        if !links.is_empty() && service.network_mode.is_empty() {
+            text += &format!("  {}:\n    external_links: {}\n", json!(name), json!(links));
+        }
+    }
+    if !text.is_empty() {
+        text.insert_str(0, "services:\n");
     }
     text
 }

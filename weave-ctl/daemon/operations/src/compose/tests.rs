@@ -51,6 +51,17 @@ fn the_file_names_only_drivers() {
 }
 
 #[test]
+fn links_are_repeated_as_external_links() {
+    let text = "services:
+  web: {links: ['db:database', cache, 'db:old'], external_links: ['db:old']}
+  legacy: {links: [db], network_mode: bridge}
+";
+    let expected = "services:\n  \"web\":\n    external_links: [\"cache\",\"db:database\"]\n";
+    assert_eq!(render::links(&Project::parse(text, "shop").unwrap()), expected);
+    assert_eq!(render::links(&project("", "")), "");
+}
+
+#[test]
 fn compose_1_gets_whole_definitions_with_their_variables() {
     let plan = planned("name: test_back, internal: true");
     let definitions: project::Definitions =
