@@ -1,6 +1,7 @@
 //! Reduces the findings of all hosts to their causes, for `weave doctor --all`. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use serde::Serialize;
 use weave_doctor::{Code, subjects_overlap};
@@ -9,6 +10,8 @@ use crate::messages::{ClusterView, Finding, Host};
 
 /// Longest chain of causes that is followed. Other hosts supply the links, which might form a cycle.
 const MAX_DEPTH: usize = 8;
+/// Most duplicate addresses that are reported. They usually have one cause.
+const MAX_DUPLICATES: usize = 5;
 
 /// Finding that follows from no other.
 #[derive(Debug, Serialize)]
@@ -62,8 +65,41 @@ impl ClusterView {
             }
         }
         let mut causes = Vec::from_iter(causes.into_values().chain(self.differing_domains()));
+        if !causes
+            .iter()
+            .any(|cause| cause.finding.code() == Some(Code::DuplicateAddress))
+        {
+            causes.extend(self.duplicate_addresses());
+        }
         causes.sort_by_key(|cause| cause.finding.severity());
         causes
+    }
+
+    /// Compares the addresses of containers. A host by itself knows only those with names in WeaveDNS, which a swarm lacks.
+    fn duplicate_addresses(&self) -> Vec<Cause> {
+        let mut users = BTreeMap::<IpAddr, BTreeMap<&str, &str>>::new();
+        for host in &self.hosts {
+            for address in host.containers.iter().flat_map(|one| &one.addresses) {
+                users.entry(*address).or_default().insert(&host.peer, &host.name);
+            }
+        }
+        users.retain(|_, hosts| hosts.len() > 1);
+        let cause = |(address, hosts): (IpAddr, BTreeMap<&str, &str>)| Cause {
+            finding: Finding {
+                id: Code::DuplicateAddress.to_string(),
+                severity: "problem".to_owned(),
+                what: format!("containers on several hosts have the same address {address}"),
+                why: "connections to the address reach either container".to_owned(),
+                run: vec![
+                    "weave ls, to find the containers".to_owned(),
+                    "create their Docker networks with different values of --subnet or --ip-range".to_owned(),
+                ],
+                ..Finding::default()
+            },
+            hosts: hosts.into_values().map(str::to_owned).collect(),
+            effects: BTreeMap::new(),
+        };
+        users.into_iter().take(MAX_DUPLICATES).map(cause).collect()
     }
 
     /// Compares the DNS domains of the hosts, which no host can do by itself.
@@ -126,6 +162,7 @@ impl ClusterView {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::messages::Container;
 
     /// Returns the causes for hosts with one finding each: name, ID, and subjects.
     fn causes(hosts: &[(&str, &str, &str)]) -> Vec<String> {
@@ -146,6 +183,28 @@ mod tests {
         }
         let line = |cause: &Cause| format!("{} on {}", cause.finding.id, cause.hosts.join(" "));
         view.causes().iter().map(line).collect()
+    }
+
+    #[test]
+    fn duplicate_addresses_are_found_without_names() {
+        let mut view = ClusterView::default();
+        for (name, last) in [("a", 2), ("b", 3), ("c", 2)] {
+            let container = Container {
+                addresses: vec![IpAddr::from([10, 0, 1, last])],
+                ..Container::default()
+            };
+            view.hosts.push(Host {
+                name: name.to_owned(),
+                peer: name.to_owned(),
+                containers: vec![container],
+                ..Host::default()
+            });
+        }
+        let found = view.causes();
+        assert_eq!(found.len(), 1);
+        assert_eq!(found[0].hosts, ["a", "c"]);
+        view.hosts[0].findings.push(found[0].finding.clone());
+        assert_eq!(view.causes().len(), 1);
     }
 
     #[test]
