@@ -26,7 +26,8 @@ fn commands_and_cni_join_named_networks() {
         let host = lab.host(1)?;
         host.launch(&[WITH_POOL])?;
         check_commands(host)?;
-        check_cni(host)
+        check_cni(host)?;
+        check_exit_warning(host)
     });
 }
 
@@ -61,6 +62,26 @@ fn check_commands(host: &Host) -> Result<()> {
     host.weave(&["expose", "--for-services", "--network", "shop"])?
         .ok()?;
     echo::reach(host.netns(), &[SocketAddr::new(host.address(), 8080)], "db").map(drop)
+}
+
+fn check_exit_warning(host: &Host) -> Result<()> {
+    host.weave(&["network", "create", "closed", "--internal"])?.ok()?;
+    let container = host.container("inner")?;
+    let attach = || host.weave(&["attach", "--network=closed", &container.id()]);
+    let quiet = attach()?;
+    ensure!(
+        quiet.success() && !quiet.stderr.contains("--network none"),
+        "{quiet}"
+    );
+    container
+        .exec(&["ip", "route", "add", "default", "dev", "ethwe"])?
+        .ok()?;
+    let warned = attach()?;
+    ensure!(
+        warned.success() && warned.stderr.contains("--network none"),
+        "{warned}"
+    );
+    Ok(())
 }
 
 fn gateway(result: &Value) -> Result<IpAddr> {

@@ -7,7 +7,7 @@ use weave_endpoints::command::{Attach, Changed, Detach};
 use weave_endpoints::{Error, Options, Wanted};
 use weave_linux::bandwidth::Limits;
 use weave_linux::hosts_file::StaticHost;
-use weave_linux::{NetError, Netlink};
+use weave_linux::{NetError, Netlink, Netns, routes};
 use weave_policy::workload::Labels;
 use weave_types::address::IpNetwork;
 use weave_types::sources::Sources;
@@ -88,6 +88,7 @@ pub async fn attach(
         note("WARNING: --add-host has no effect without --rewrite-hosts");
     }
     owner::warn_of_overlaps(&wanted, &nl, &env.bridge).await;
+    warn_of_exit(&wanted, &running.opened.ns, env).await;
     let client = env.client();
     let request = Attach {
         record,
@@ -97,6 +98,29 @@ pub async fn attach(
     let attached = client.send(&request);
     let limit = Some(settings.timeout).filter(|limit| !limit.is_zero());
     client.waiting_for_addresses(limit, attached).await.map(report)
+}
+
+/// Warns if a container that joins an internal network has an exit of its own.
+async fn warn_of_exit(wanted: &[Wanted], ns: &Netns, env: &Env) {
+    let names = Vec::from_iter(wanted.iter().filter_map(|one| match one {
+        Wanted::Network(name) => Some(name.as_str()),
+        Wanted::Exact(_) | Wanted::Any(_) => None,
+    }));
+    if names.is_empty() || !routes::has_default(ns).await.unwrap_or_default() {
+        return;
+    }
+    // The request to attach reports a daemon that doesn't answer.
+    let Ok(report) = env.client().report().await else {
+        return;
+    };
+    let mut networks = report.networks.iter();
+    if let Some(network) = networks.find(|one| one.internal && names.contains(&one.name.as_str())) {
+        note(&format!(
+            "WARNING: the network {} is internal, but the container keeps its default route. To leave it no exit, \
+             start it with '--network none'",
+            network.name
+        ));
+    }
 }
 
 /// Prints the warnings of a change, and returns its addresses.

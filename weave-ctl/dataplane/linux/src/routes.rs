@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteHeader, RouteMetric, RouteProtocol, RouteScope,
+    RouteAddress, RouteAttribute, RouteHeader, RouteMetric, RouteProtocol, RouteScope, RouteType,
 };
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use rtnetlink::RouteMessageBuilder;
@@ -34,6 +34,19 @@ impl Route {
         destination: (IpAddr::V4(Ipv4Addr::new(224, 0, 0, 0)), 4),
         gateway: None,
     };
+}
+
+/// Returns whether a namespace has a default route, for IPv4 or IPv6.
+///
+/// # Errors
+/// If its routes cannot be listed.
+pub async fn has_default(ns: &Netns) -> Result<bool, NetError> {
+    let nl = Netlink::open(ns).await?;
+    let main = RouteHeader::RT_TABLE_MAIN;
+    let mut routes = nl.routes(Ipv4Addr::UNSPECIFIED.into(), main).await?;
+    routes.extend(nl.routes(Ipv6Addr::UNSPECIFIED.into(), main).await?);
+    let mut headers = routes.iter().map(|route| &route.header);
+    Ok(headers.any(|header| header.destination_prefix_length == 0 && header.kind == RouteType::Unicast))
 }
 
 /// Adds a route through an interface. An existing route is not an error.
