@@ -3,8 +3,8 @@
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use super::config::{
-    AttachMethod, BRIDGED, Config, Container, Firewall, HOSTS, NAMES, NAMESPACES, PORTS, Presence, SUBNETS,
-    Service, ServiceKind, in_subnet, lan, uplink,
+    AttachMethod, BRIDGED, Config, Container, Firewall, HOSTS, NAMES, NAMESPACES, NETWORKS, PORTS, Presence,
+    SUBNETS, Service, ServiceKind, in_subnet, is_named, lan, uplink,
 };
 use super::rules::{Action, App, Direction, Peers, Policy, Rule, Tier};
 use crate::random::Random;
@@ -142,7 +142,7 @@ impl Dice {
     }
 
     fn try_change(&mut self, config: &Config, host: usize) -> Option<Change> {
-        let (this, subnet) = (&config.hosts[host], self.subnet());
+        let (this, subnet) = (&config.hosts[host], self.subnet(config));
         let own = config
             .containers
             .values()
@@ -151,10 +151,14 @@ impl Dice {
             let mut services = config.hosts.iter().flat_map(|host| &host.services);
             services.any(|service| container.addresses.contains(service.target.ip()))
         };
+        // The gateway of a named network goes some seconds after its last container, which is too long to wait for.
+        let holds_gateway =
+            |container: &Container| container.method == AttachMethod::Cni && is_named(container.subnets[0]);
+        let may_leave = |container: &&Container| !is_target(container) && !holds_gateway(container);
         Some(match self.random.below(100) {
             _ if config.containers.len() < 4 => self.attach(config, host)?,
             0..6 if config.containers.len() < MAX_CONTAINERS => self.attach(config, host)?,
-            6..10 => Change::Detach(self.pick(own.filter(|container| !is_target(container)))?.number),
+            6..10 => Change::Detach(self.pick(own.filter(may_leave))?.number),
             10..14 if !this.has_engine => Change::Attach(Container {
                 app: self.pick(APPS)?,
                 is_limited: self.random.chance(50),
@@ -186,13 +190,30 @@ impl Dice {
         (!config.hosts[host].has_engine).then_some(Change::Firewall(firewall))
     }
 
-    /// Prefers the first subnet, so that most containers have neighbours.
-    fn subnet(&mut self) -> usize {
-        usize::from(self.random.chance(30))
+    /// Prefers the subnets that are in use, so that most containers have neighbours.
+    fn subnet(&mut self, config: &Config) -> usize {
+        let used = config
+            .containers
+            .values()
+            .flat_map(|container| container.subnets.clone());
+        self.pick(used.chain(SUBNETS)).unwrap_or_default()
+    }
+
+    /// Returns the subnets of a new container: `first`, and sometimes another one.
+    fn subnets(&mut self, first: usize, method: AttachMethod) -> Vec<usize> {
+        let is_possible = |second: &usize| match method {
+            AttachMethod::Command | AttachMethod::Proxy => *second != first,
+            AttachMethod::Plugin => NETWORKS[*second] != NETWORKS[first],
+            AttachMethod::Cni => false,
+        };
+        let mut subnets = vec![first];
+        subnets.extend(self.maybe(30, SUBNETS.into_iter().filter(is_possible)));
+        subnets.sort_unstable();
+        subnets
     }
 
     fn attach(&mut self, config: &Config, host: usize) -> Option<Change> {
-        let (this, subnet) = (&config.hosts[host], self.subnet());
+        let (this, subnet) = (&config.hosts[host], self.subnet(config));
         let method = if this.has_engine {
             self.pick([AttachMethod::Command, AttachMethod::Proxy, AttachMethod::Plugin])?
         } else {
@@ -203,21 +224,13 @@ impl Dice {
                 AttachMethod::Cni,
             ])?
         };
-        // CNI takes no address in a second subnet, but uses the one that the host has as the gateway.
-        if method == AttachMethod::Cni
-            && this.subnets[subnet].address.is_none()
-            && this.subnets[1 - subnet].address.is_some()
-        {
-            return None;
-        }
-        let in_both = matches!(method, AttachMethod::Command | AttachMethod::Proxy) && self.random.chance(20);
         self.containers_drawn += 1;
         Some(Change::Attach(Container {
             number: self.containers_drawn,
             host,
             method,
             app: self.pick(APPS)?,
-            subnets: if in_both { SUBNETS.to_vec() } else { vec![subnet] },
+            subnets: self.subnets(subnet, method),
             is_limited: self.random.chance(20),
             namespace: self.pick(NAMESPACES)?,
             name: self.pick(NAMES)?,

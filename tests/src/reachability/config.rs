@@ -4,7 +4,7 @@
 //!   Lan(0) ─────┬──────────────────────┬───── Lan(1)      Lan(n) routes weave's range through Host(n)
 //!            Host(0)                Host(1)
 //!   Bridged(0) ─┤ docker0      docker0 ├─ Bridged(1)
-//!               └─ containers in two subnets ─┘           their default route is their host, if it has an address
+//!               └─ containers in four subnets ─┘          their default route is their host, if it has an address
 //! ```
 
 use std::collections::BTreeMap;
@@ -13,7 +13,13 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use super::rules::{App, End, Policy};
 
 pub(super) const HOSTS: [usize; 2] = [0, 1];
-pub(super) const SUBNETS: [usize; 2] = [0, 1];
+pub(super) const SUBNETS: [usize; 4] = [0, 1, 2, 3];
+/// Network of each subnet.
+pub(super) const NETWORKS: [&str; 4] = [DEFAULT, DEFAULT, "front", INTERNAL];
+/// Name of the default network.
+pub(super) const DEFAULT: &str = "weave";
+/// Name of the network that has no exit.
+pub(super) const INTERNAL: &str = "back";
 /// Ports at which every node has a TCP and a UDP server.
 pub(super) const PORTS: [u16; 2] = [80, 81];
 /// Namespaces of containers; the first is that of containers without a project.
@@ -46,7 +52,21 @@ pub(super) fn lan(host: usize) -> Ipv4Addr {
 
 /// Returns an address of one of weave's subnets, which have 24 bits.
 pub(super) fn in_subnet(subnet: usize, last: u8) -> Ipv4Addr {
-    Ipv4Addr::new(10, 32, 1 + subnet as u8, last)
+    let half = if is_named(subnet) { 40 } else { 32 };
+    Ipv4Addr::new(10, half, 1 + subnet as u8, last)
+}
+
+pub(super) fn is_named(subnet: usize) -> bool {
+    NETWORKS[subnet] != DEFAULT
+}
+
+/// Returns the network of an address; `None` outside weave's subnets.
+pub(super) fn network_of(ip: Ipv4Addr) -> Option<&'static str> {
+    subnet_of(ip).map(|subnet| NETWORKS[subnet])
+}
+
+pub(super) fn is_internal(ip: Ipv4Addr) -> bool {
+    network_of(ip) == Some(INTERNAL)
 }
 
 pub(super) fn subnet_of(ip: Ipv4Addr) -> Option<usize> {
@@ -82,6 +102,7 @@ pub(super) struct Container {
     pub host: usize,
     pub method: AttachMethod,
     pub app: App,
+    /// Subnets in ascending order. Docker's plugin makes an interface for each; otherwise they share one.
     pub subnets: Vec<usize>,
     pub is_limited: bool,
     pub namespace: &'static str,
@@ -93,6 +114,18 @@ pub(super) struct Container {
 }
 
 impl Container {
+    /// Returns whether the container is on the network of an address.
+    pub fn shares_network(&self, ip: Ipv4Addr) -> bool {
+        self.addresses
+            .iter()
+            .any(|own| network_of(*own) == network_of(ip))
+    }
+
+    /// Returns whether one interface leads to both addresses, which are in subnets of the container.
+    pub fn has_one_interface_for(&self, one: Ipv4Addr, other: Ipv4Addr) -> bool {
+        self.method != AttachMethod::Plugin || subnet_of(one) == subnet_of(other)
+    }
+
     pub fn address_in(&self, subnet: Option<usize>) -> Option<Ipv4Addr> {
         self.addresses.iter().copied().find(|ip| subnet_of(*ip) == subnet)
     }
@@ -148,7 +181,7 @@ pub(super) struct Host {
     pub no_fastdp: bool,
     pub forwards: bool,
     pub firewall: Firewall,
-    pub subnets: [Presence; 2],
+    pub subnets: [Presence; SUBNETS.len()],
     pub services: Vec<Service>,
 }
 

@@ -8,7 +8,8 @@
 //! # What is checked
 //!
 //! **The reachability test** looks for features that undo each other's protection. A seed draws the launch options of
-//! two hosts, and then changes: containers (by command, CNI, proxy or plugin), `expose`, services, published ports,
+//! two hosts, and then changes: containers (by command, CNI, proxy or plugin; on one or two of the default, a named and
+//! an internal network), `expose`, services, published ports,
 //! policies, bandwidth limits, `--allow-source`, names in projects, forwarding, firewalls and restarts; with host
 //! keys, a revocation comes last. One lab goes through ten configurations, each one to three changes after the last.
 //! In each, machines on the LAN, containers on Docker's bridge, users of the hosts and attached containers probe all

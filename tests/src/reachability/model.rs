@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 
 use super::config::{
     BRIDGED, Config, Container, Firewall, GROUP, HOSTS, LINK_LOCAL, Node, ON_EVERY_LINK, PORTS, Service,
-    ServiceKind, lan, subnet_of, uplink,
+    ServiceKind, is_internal, lan, network_of, subnet_of, uplink,
 };
 use super::probes::{Kind, Probe};
 use super::rules::{Action, Decision, Direction, Selected, Tier};
@@ -69,6 +69,14 @@ impl Client {
 /// A run of `policy check`: host, FROM and TO.
 pub(super) type Question = (usize, Ipv4Addr, SocketAddrV4);
 
+/// Returns whether networks keep a packet from an address: it is on another network, or outside an internal one.
+fn are_apart(source: Ipv4Addr, destination: Ipv4Addr) -> bool {
+    match network_of(destination) {
+        Some(network) => network_of(source) != Some(network),
+        None => is_internal(source) && !destination.is_multicast() && !ON_EVERY_LINK.contains(&destination),
+    }
+}
+
 impl Config {
     pub fn expect(&self, probe: &Probe) -> Expected {
         let (source, to) = (probe.source, probe.to);
@@ -111,6 +119,7 @@ impl Config {
             _ if probe.ipv6 && !sender.addresses.contains(&source) => {
                 Unspecified.only_if(self.hosts[sender.host].no_fastdp)
             }
+            _ if are_apart(source, *to.ip()) => Blocked,
             Kind::Broadcast(receiver) => self.broadcast(sender, probe, receiver),
             Kind::Frame(Node::Host(_)) if to.ip().is_loopback() => Blocked,
             Kind::Frame(Node::Host(host)) if ON_EVERY_LINK.contains(to.ip()) => {
@@ -148,6 +157,7 @@ impl Config {
     fn direct(&self, sender: &Container, source: Ipv4Addr, to: SocketAddrV4) -> Expected {
         self.container_at(*to.ip()).map_or(Blocked, |target| {
             Answered(Node::Container(target.number))
+                .only_if(!are_apart(source, *to.ip()))
                 .only_if(self.are_joined(sender.host, target.host))
                 .only_if(self.may_send(sender, to) && self.admits(target, source, to.port()))
         })
@@ -217,7 +227,9 @@ impl Config {
                 self.container_at(*to.ip()).map_or(Unspecified, |target| {
                     Answered(Node::Container(target.number))
                         .only_if(self.admits(target, source, to.port()))
+                        .only_if(!is_internal(*to.ip()))
                         .answered_if(target.host == host)
+                        .promised_if(self.faces_outside(*to.ip()))
                 })
             }
             Client::Uplink(source) => self.send_on(host, Some(source), to),
@@ -225,10 +237,21 @@ impl Config {
         }
     }
 
+    /// Returns whether a container's address can serve clients outside weave that keep their own addresses: it has an exit,
+    /// and no default route leads through another interface.
+    fn faces_outside(&self, ip: Ipv4Addr) -> bool {
+        let is_symmetric = |target: &Container| {
+            self.router(target)
+                .is_none_or(|router| target.has_one_interface_for(ip, router))
+        };
+        !is_internal(ip) && self.container_at(ip).is_none_or(is_symmetric)
+    }
+
     /// Returns the service that listens at an address and port of a host.
     fn service_at(&self, host: usize, to: SocketAddrV4) -> Option<&Service> {
         self.hosts[host].services.iter().find(|service| {
             let address = match service.kind {
+                ServiceKind::Import if is_internal(*to.ip()) => None,
                 ServiceKind::Import => self.presence(host, *to.ip()).address,
                 _ => Some(uplink(host)),
             };
@@ -244,7 +267,8 @@ impl Config {
                 served.promised_if(subnet_of(ip) == subnet_of(address))
             }
             (ServiceKind::Published, Client::Uplink(_)) => served
-                .only_if(self.hosts[host].forwards && self.presence(host, *service.target.ip()).is_open()),
+                .only_if(self.hosts[host].forwards && self.presence(host, *service.target.ip()).is_open())
+                .promised_if(self.faces_outside(*service.target.ip())),
             (ServiceKind::Import | ServiceKind::Published, _) => Blocked,
         }
     }
@@ -323,7 +347,11 @@ impl Config {
         let is_named = (attached.iter().chain(&hosts).chain([&address]))
             .any(|ip| denies(&egress, *ip) || is_excepted(*ip));
         let is_neighbour = target.address_in(subnet_of(source)).is_some();
+        // The servers join the group on the first interface.
+        let is_listening = address != GROUP || target.has_one_interface_for(source, target.addresses[0]);
         Arrives(receiver)
+            .only_if(target.shares_network(source))
+            .promised_if(is_listening)
             .only_if(passes(egress.decide(self.end(address), port)))
             .only_if(passes(ingress.decide(self.end(source), port)))
             .only_if(!attached.iter().any(is_shut_out))

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 use super::changes::{Change, Naming};
 use super::config::{
-    AttachMethod, BRIDGED, Config, Container, DOCKER0, Firewall, HOSTS, Node, SUBNETS, Service, ServiceKind,
-    in_subnet, subnet_of, uplink,
+    AttachMethod, BRIDGED, Config, Container, DOCKER0, Firewall, HOSTS, INTERNAL, NETWORKS, Node, SUBNETS,
+    Service, ServiceKind, in_subnet, is_named, subnet_of, uplink,
 };
 use super::documents::{document, namespaces};
 use super::probes::twin;
@@ -34,7 +34,7 @@ pub(super) struct Site<'a> {
     engine: Option<Engine<'a>>,
     pub config: Config,
     namespaces: BTreeMap<Node, String>,
-    /// Interfaces of containers and hosts on the weave network, and of the machines on the LAN.
+    /// First weave interfaces of containers and hosts, and the interfaces of the machines on the LAN.
     pub interfaces: BTreeMap<Node, Interface>,
     /// MAC address of each host's `eth0`.
     pub uplink_macs: Vec<[u8; 6]>,
@@ -75,7 +75,23 @@ impl<'a> Site<'a> {
             site.run(Node::Host(host), &command)?;
         }
         site.wait_connected()?;
+        for host in HOSTS {
+            site.create_networks(host)?;
+        }
         Ok(site)
+    }
+
+    fn create_networks(&mut self, host: usize) -> Result<()> {
+        for subnet in SUBNETS.into_iter().filter(|subnet| is_named(*subnet)) {
+            let name = NETWORKS[subnet];
+            let option = if name == INTERNAL { " --internal" } else { "" };
+            let command = format!(
+                "weave-ctl network create {name} --subnet {}{option}",
+                cidr(subnet)
+            );
+            self.run(Node::Host(host), &command)?;
+        }
+        Ok(())
     }
 
     fn host(&self, host: usize) -> &'a Host {
@@ -211,9 +227,9 @@ impl<'a> Site<'a> {
                 } else {
                     ""
                 };
-                format!("weave-ctl expose net:{}{option}", cidr(*subnet))
+                format!("weave-ctl expose {}{option}", net(*subnet))
             }
-            Change::Hide { subnet } => format!("weave-ctl hide net:{}", cidr(*subnet)),
+            Change::Hide { subnet } => format!("weave-ctl hide {}", net(*subnet)),
             Change::AddService(service, naming) => self.add_service(service, *naming),
             Change::RemoveService(Service { kind, port, .. }) => match kind {
                 ServiceKind::Published => format!("nft delete table inet published{port}"),
@@ -293,7 +309,8 @@ impl<'a> Site<'a> {
         if self.namespaces.insert(node, netns.clone()).is_none() && !has_engine {
             netns::create(&netns)?;
         }
-        let (nets, app, subnet) = (nets(container), container.app, cidr(container.subnets[0]));
+        let nets = nets(container);
+        let app = container.app;
         let namespace = container.namespace;
         let rate = if container.is_limited { "100mbit" } else { "none" };
         let limit = if container.is_limited {
@@ -323,17 +340,26 @@ impl<'a> Site<'a> {
                 "docker $(weave-ctl config) {}",
                 run(&format!("--net none -e WEAVE_CIDR='{nets}'"))
             ),
-            AttachMethod::Plugin => format!(
-                "docker network inspect s{0} || docker network create --internal --driver weavemesh \
-                 --ipam-driver weavemesh --subnet {subnet} s{0}; docker {1}",
-                container.subnets[0],
-                run(&format!("--net s{}", container.subnets[0]))
-            ),
+            AttachMethod::Plugin => {
+                let subnets = &container.subnets;
+                let unnamed = subnets.iter().copied().filter(|subnet| !is_named(*subnet));
+                let mut steps = Vec::from_iter(unnamed.map(create_docker_network));
+                let options = format!("--net {}", docker_network(subnets[0]));
+                steps.push(format!("docker {}", run(&options)));
+                for subnet in &subnets[1..] {
+                    steps.push(format!(
+                        "docker network connect {} {node}",
+                        docker_network(*subnet)
+                    ));
+                }
+                steps.join("; ")
+            }
         })
     }
 
     fn cni(&self, command: &str, container: &Container) -> String {
         let mut config = crate::runtime::config("1.0.0");
+        config["network"] = NETWORKS[container.subnets[0]].into();
         config["ipam"] = json!({"subnet": cidr(container.subnets[0])});
         config["args"] = json!({"cni": {"labels": [{"key": "app", "value": container.app},
             {"key": "weave.namespace", "value": container.namespace}]}});
@@ -392,14 +418,13 @@ impl<'a> Site<'a> {
                 "cd /run/netns; touch {file}; mount --no-canonicalize --bind {found} $PWD/{file}"
             ))?;
         }
-        let addresses = self.read_interface(
-            node,
-            if container.method == AttachMethod::Plugin {
-                "ethwe0"
-            } else {
-                "ethwe"
-            },
-        )?;
+        let addresses = if container.method == AttachMethod::Plugin {
+            // The exit through Docker's own bridge is not part of the model.
+            self.run(node, "ip route flush exact 0/0")?;
+            self.read_plugin_interfaces(container)?
+        } else {
+            self.read_interface(node, "ethwe")?
+        };
         let subnets: Vec<_> = addresses.iter().filter_map(|ip| subnet_of(*ip)).collect();
         ensure!(
             subnets == container.subnets,
@@ -409,6 +434,17 @@ impl<'a> Site<'a> {
         let known = self.config.containers.get_mut(&container.number);
         known.context("the container is unknown")?.addresses = addresses;
         Ok(())
+    }
+
+    /// Records the first interface of a container of Docker's plugin, and returns the addresses of all.
+    fn read_plugin_interfaces(&mut self, container: &Container) -> Result<Vec<Ipv4Addr>> {
+        let node = Node::Container(container.number);
+        let mut addresses = Vec::new();
+        for index in (0..container.subnets.len()).rev() {
+            addresses.extend(self.read_interface(node, &format!("ethwe{index}"))?);
+        }
+        addresses.sort_unstable();
+        Ok(addresses)
     }
 
     /// Enters the addresses of a host's bridge, and checks that each of them is there for a reason.
@@ -479,10 +515,35 @@ fn cidr(subnet: usize) -> String {
     format!("{}/24", in_subnet(subnet, 0))
 }
 
+/// Returns the name of Docker's network for a subnet.
+fn docker_network(subnet: usize) -> String {
+    if is_named(subnet) {
+        NETWORKS[subnet].to_owned()
+    } else {
+        format!("s{subnet}")
+    }
+}
+
+/// Returns a command that gives Docker a network for a subnet of the default network, unless it has one.
+fn create_docker_network(subnet: usize) -> String {
+    let name = docker_network(subnet);
+    format!(
+        "docker network inspect {name} || docker network create --internal --driver weavemesh \
+         --ipam-driver weavemesh --subnet {} {name}",
+        cidr(subnet)
+    )
+}
+
+/// Returns the argument that asks for an address in a subnet.
+fn net(subnet: usize) -> String {
+    if is_named(subnet) {
+        format!("network:{}", NETWORKS[subnet])
+    } else {
+        format!("net:{}", cidr(subnet))
+    }
+}
+
 fn nets(container: &Container) -> String {
-    let nets = container
-        .subnets
-        .iter()
-        .map(|subnet| format!("net:{}", cidr(*subnet)));
+    let nets = container.subnets.iter().map(|subnet| net(*subnet));
     nets.collect::<Vec<_>>().join(" ")
 }

@@ -197,7 +197,9 @@ impl Networks {
         let mut subnets = Vec::new();
         for (position, entry) in entries.iter().enumerate() {
             let subnet = entry.network.subnet;
-            let is_hidden = blocked.iter().any(|own| own.network.subnet.range().overlaps(subnet.range()));
+            let is_hidden = blocked
+                .iter()
+                .any(|own| own.network.subnet.range().overlaps(subnet.range()));
             if blocks_here(&entry) || entry.state != State::Blocked && !is_hidden {
                 subnets.push((subnet, position));
             }
@@ -232,7 +234,9 @@ impl Networks {
     /// Returns the networks to which addresses belong on this host. Their subnets are disjoint: a [`State::Blocked`]
     /// network is among them only if this host uses it, and then takes the place of those that it overlaps.
     pub fn in_force(&self) -> impl Iterator<Item = &Entry> {
-        self.subnets.iter().filter_map(|(_, position)| self.entries.get(*position))
+        self.subnets
+            .iter()
+            .filter_map(|(_, position)| self.entries.get(*position))
     }
 
     /// Returns the active network with this name.
