@@ -15,9 +15,11 @@ use super::rules::{App, End, Policy};
 pub(super) const HOSTS: [usize; 2] = [0, 1];
 pub(super) const SUBNETS: [usize; 4] = [0, 1, 2, 3];
 /// Network of each subnet.
-pub(super) const NETWORKS: [&str; 4] = [DEFAULT, DEFAULT, "front", INTERNAL];
+pub(super) const NETWORKS: [&str; 4] = [DEFAULT, DEFAULT, NAMED, INTERNAL];
 /// Name of the default network.
 pub(super) const DEFAULT: &str = "weave";
+/// Name of the named network that has an exit.
+pub(super) const NAMED: &str = "front";
 /// Name of the network that has no exit.
 pub(super) const INTERNAL: &str = "back";
 /// Ports at which every node has a TCP and a UDP server.

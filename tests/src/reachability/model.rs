@@ -111,6 +111,8 @@ impl Config {
         };
         let is_on_link = subnet_of(source) == subnet_of(*to.ip());
         match probe.kind {
+            // Networks hold even where source addresses are not checked.
+            _ if !sender.shares_network(source) || are_apart(source, *to.ip()) => Blocked,
             // The addresses of a revoked host's containers are free.
             _ if self.is_revoked && sender.may_float && !sender.addresses.contains(&source) => Unspecified,
             // Only the fast path checks source addresses (docs/isolation.md).
@@ -119,7 +121,6 @@ impl Config {
             _ if probe.ipv6 && !sender.addresses.contains(&source) => {
                 Unspecified.only_if(self.hosts[sender.host].no_fastdp)
             }
-            _ if are_apart(source, *to.ip()) => Blocked,
             Kind::Broadcast(receiver) => self.broadcast(sender, probe, receiver),
             Kind::Frame(Node::Host(_)) if to.ip().is_loopback() => Blocked,
             Kind::Frame(Node::Host(host)) if ON_EVERY_LINK.contains(to.ip()) => {

@@ -7,32 +7,72 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 
 use super::SETTLE_TIMEOUT;
-use super::config::{Config, DOCKER0, HOSTS, NAMES, NAMESPACES, Node};
+use super::config::{Config, DEFAULT, DOCKER0, HOSTS, INTERNAL, NAMED, NAMES, NAMESPACES, Node, network_of};
 use super::rules::Tier;
 use super::site::Site;
 use crate::lab::netns;
 use crate::process::wait_for;
 
+/// Networks in the order in which a name with a project is looked up.
+const FULL_NAME_ORDER: [&str; 3] = [DEFAULT, NAMED, INTERNAL];
+
+type Answer = BTreeSet<Ipv4Addr>;
+
+fn first_found(answers: impl IntoIterator<Item = Answer>) -> Answer {
+    answers
+        .into_iter()
+        .find(|answer| !answer.is_empty())
+        .unwrap_or_default()
+}
+
 impl Config {
-    /// Returns the addresses of a name in one namespace.
-    fn named(&self, name: &str, namespace: &str) -> BTreeSet<Ipv4Addr> {
+    /// Returns the addresses of a name on one network and in these namespaces, if the asker may see that network.
+    fn named(&self, asker: Node, name: &str, network: &str, namespaces: &[&str]) -> Answer {
+        let is_on_network = |ip: &Ipv4Addr| network_of(*ip) == Some(network);
+        if matches!(asker, Node::Container(_)) && !self.addresses(asker).iter().any(is_on_network) {
+            return Answer::new();
+        }
         let all = self.containers.values();
-        let named = all.filter(|one| (one.name, one.namespace) == (name, namespace));
-        named.flat_map(|one| one.addresses.clone()).collect()
+        let named = all.filter(|one| one.name == name && namespaces.contains(&one.namespace));
+        named
+            .flat_map(|one| one.addresses.clone())
+            .filter(is_on_network)
+            .collect()
+    }
+
+    /// Returns the addresses that an asker gets for `NAME.PROJECT.weave.local`.
+    fn resolve_in(&self, asker: Node, name: &str, project: &str) -> Answer {
+        first_found(FULL_NAME_ORDER.map(|network| self.named(asker, name, network, &[project])))
     }
 
     /// Returns the addresses that an asker in a namespace gets for a short name.
-    fn resolve(&self, node: Node, asker: &str, name: &str) -> BTreeSet<Ipv4Addr> {
-        let in_each = |namespaces: &[&str]| {
-            let found = namespaces.iter().map(|namespace| self.named(name, namespace));
-            Vec::from_iter(found.filter(|addresses| !addresses.is_empty()))
-        };
-        let only = Some(in_each(&NAMESPACES)).filter(|all| all.len() == 1 && matches!(node, Node::Host(_)));
-        let near = in_each(&[asker, NAMESPACES[0]]);
-        near.into_iter()
-            .chain(only.into_iter().flatten())
-            .next()
-            .unwrap_or_default()
+    fn resolve(&self, asker: Node, namespace: &str, name: &str) -> Answer {
+        let without_project = self.named(asker, name, DEFAULT, &NAMESPACES[..1]);
+        if matches!(asker, Node::Host(_)) {
+            return first_found([without_project, self.only_meaning(asker, name)]);
+        }
+        first_found([
+            self.named(asker, name, NAMED, &NAMESPACES),
+            self.named(asker, name, INTERNAL, &NAMESPACES),
+            self.named(asker, name, DEFAULT, &[namespace]),
+            without_project,
+        ])
+    }
+
+    /// Returns the addresses of a name that only one project has, or, without a project, only one network.
+    fn only_meaning(&self, host: Node, name: &str) -> Answer {
+        let mut meanings =
+            Vec::from(FULL_NAME_ORDER.map(|network| self.named(host, name, network, &NAMESPACES[..1])));
+        meanings.extend(
+            NAMESPACES[1..]
+                .iter()
+                .map(|project| self.resolve_in(host, name, project)),
+        );
+        meanings.retain(|answer| !answer.is_empty());
+        if meanings.len() > 1 {
+            return Answer::new();
+        }
+        first_found(meanings)
     }
 
     /// Returns the nodes that can reach WeaveDNS, each with its namespace and the server's address.
@@ -82,8 +122,12 @@ pub(super) fn compare(site: &Site) -> Result<usize> {
             for project in &NAMESPACES[1..] {
                 expected.push((
                     format!("{name}.{project}.weave.local"),
-                    config.named(name, project),
+                    config.resolve_in(node, name, project),
                 ));
+            }
+            for network in [NAMED, INTERNAL] {
+                let addresses = config.named(node, name, network, &NAMESPACES);
+                expected.push((format!("{name}.{network}.weave.local"), addresses));
             }
         }
         count += expected.len();
