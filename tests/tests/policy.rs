@@ -5,6 +5,7 @@ mod cases;
 mod commands;
 mod images;
 mod life;
+mod plugin;
 mod pods;
 mod programs;
 mod replies;

@@ -4,7 +4,7 @@
 //! to that container's directory. The directory, and the image, which is not described there, are saved from an earlier
 //! answer of the API. A file that is unreadable or outdated is ignored, and its container waits for the API.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -176,6 +176,22 @@ impl Known {
         let with_time = |(id, file): (String, PathBuf)| Some((id, file.metadata().ok()?.modified().ok()?));
         let times = spawn_blocking(move || BTreeMap::from_iter(files.into_iter().filter_map(with_time)));
         times.await.unwrap_or_default()
+    }
+
+    /// Returns the data directories in which the engine has kept containers.
+    pub(crate) async fn data_roots(&self) -> BTreeSet<PathBuf> {
+        let entries = self.entries.lock().await;
+        let directories = entries.values().filter_map(|entry| entry.directory.as_deref());
+        let roots = directories.filter_map(|directory| directory.parent()?.parent());
+        roots.map(Path::to_owned).collect()
+    }
+
+    /// Describes the container with this directory before it runs. It has an image only if it is known.
+    pub(crate) async fn read_starting(&self, directory: PathBuf) -> Option<DockerContainer> {
+        let id = directory.file_name()?.to_str()?;
+        let mut entry = self.entries.lock().await.get(id).cloned().unwrap_or_default();
+        entry.directory = Some(directory);
+        spawn_blocking(move || entry.read()).await.ok()?
     }
 
     /// Describes a container without the API, if it runs. After a power failure the file still says so, which is why the

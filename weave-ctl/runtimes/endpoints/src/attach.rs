@@ -169,6 +169,18 @@ impl Slot {
         });
         answered.await.unwrap_or(Err(RequestError::Stopping.into()))
     }
+
+    /// Waits until network policy applies to the port with the labels of a container that is about to start. The record
+    /// stays as it is until [`Self::attach`] describes the running container, and reports any warnings.
+    ///
+    /// # Errors
+    /// If there is no such port, or its rules cannot be enforced.
+    pub async fn admit_as(&self, container: crate::Container) -> Result<(), Error> {
+        let mut record = self.record().ok_or(NetError::NotAttached)?;
+        let port = self.port().await?.ok_or(NetError::NotAttached)?;
+        record.container = container;
+        self.state.admit(&record, port).await.map(drop)
+    }
 }
 
 impl Attaching {

@@ -7,7 +7,7 @@ use weave_linux::{Mac, plugin_pair};
 use weave_types::address::{Address, Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
 
-use super::{Refusal, successor};
+use super::{Refusal, joining, successor};
 use crate::watcher::ADDRESS_TIMEOUT;
 
 /// Source of addresses and interfaces.
@@ -45,6 +45,11 @@ pub(crate) trait Backend: Clone + Send + Sync + 'static {
         _: &[IpNetwork],
     ) -> impl Future<Output = Result<Mac, Refusal>> + Send {
         std::future::ready(Err(Refusal::NotRunning))
+    }
+
+    /// Applies network policy to an endpoint that joins a sandbox, if its container can be found.
+    fn admit(&self, _docker: &str, _endpoint: &str, _sandbox: &str) -> impl Future<Output = ()> + Send {
+        std::future::ready(())
     }
 
     /// Deletes the interface of an endpoint, if it exists.
@@ -96,6 +101,10 @@ impl Backend for Endpoints {
         request.wanted = addresses.iter().copied().map(Wanted::Exact).collect();
         let attached = self.lock(request.record.key()).await.attach(request).await?;
         Ok(attached.log().interface.mac.unwrap_or_default())
+    }
+
+    async fn admit(&self, docker: &str, endpoint: &str, sandbox: &str) {
+        joining::admit(self, docker, endpoint, sandbox).await;
     }
 
     async fn delete_endpoint(&self, id: &str) -> Result<(), Error> {

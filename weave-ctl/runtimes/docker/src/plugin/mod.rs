@@ -10,6 +10,7 @@ pub(crate) mod backlog;
 pub(crate) mod container_dns;
 pub(crate) mod driver;
 pub(crate) mod ipam;
+mod joining;
 pub mod network;
 pub mod options;
 pub mod record;

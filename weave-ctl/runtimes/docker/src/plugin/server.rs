@@ -173,7 +173,11 @@ async fn call<B: Backend>(
             "CreateEndpoint" => plugin.create_endpoint(&request()?).await?,
             "DeleteEndpoint" => plugin.delete_endpoint(&request()?.endpoint_id).map(done).await,
             "EndpointOperInfo" => json!({"Err": "", "Value": {}}),
-            "Join" => plugin.join(&request()?).await?,
+            "Join" => {
+                let request = request()?;
+                let admitted = backend.admit(&plugin.docker, &request.endpoint_id, &request.sandbox_key);
+                tokio::join!(plugin.join(&request), admitted).0?
+            }
             "Leave" => {
                 plugin
                     .container_dns
