@@ -13,6 +13,7 @@ pub(crate) mod driver;
 pub(crate) mod ipam;
 mod listing;
 mod named;
+mod joining;
 pub mod network;
 pub mod options;
 pub mod record;
