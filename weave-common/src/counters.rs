@@ -71,6 +71,8 @@ counters! {
     flood_sleeve,
     /// Copies of multicast not sent, as nobody listens behind the port or the neighbour.
     multicast_spared,
+    /// Frames kept from a container of another network, which is normal for floods.
+    network_filtered,
     /// Heartbeats passed to the controller.
     heartbeat,
     /// Refused with an ICMP error: the packet is longer than the path carries.
@@ -117,6 +119,8 @@ counters! {
     drop_spoofed_ip,
     /// Dropped: an IPv6 router advertisement or redirect of a container.
     drop_router_advertisement,
+    /// Dropped: a container has sent it to a network that it is not on, or out of an internal network.
+    drop_other_network,
     /// Dropped: spanning tree frames do not leave the host.
     drop_spanning_tree,
     /// Dropped: the bridge has flooded it, but its destination is on this host.

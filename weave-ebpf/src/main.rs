@@ -5,7 +5,7 @@
 //! netkit device     --transmit-> weave_netkit      frames of containers to other hosts, before any queue
 //! container's port  --ingress--> weave_port        frames of containers: to known unicast addresses, else to the bridge
 //! container's port  --ingress--> weave_pod_out     network policy, for frames that weave_port has not checked
-//! container's port  --egress---> weave_to_port     counts aggregates, drops multicast to which the container does not listen
+//! container's port  --egress---> weave_to_port     counts aggregates, drops frames of other networks and unwanted multicast
 //! container's port  --egress---> weave_pod_in      network policy, for frames from the bridge and from this host
 //! bridge            --ingress--> weave_to_host     Kubernetes: egress rules, for translated frames to this host and beyond
 //! other interfaces  --egress---> weave_exit        Kubernetes: the same, for overlays without BPF, and behind IPVS
@@ -36,6 +36,7 @@ mod learn;
 mod log;
 mod maps;
 mod multicast;
+mod networks;
 mod outer;
 mod packet;
 mod policy;
@@ -57,16 +58,20 @@ use aya_ebpf::macros::{classifier, xdp};
 use aya_ebpf::programs::{TcContext, XdpContext};
 use weave_common::policy::Direction;
 
+use crate::shortcut::Cleared;
+
 /// Ingress of a container's port.
 #[classifier]
 pub fn weave_port(ctx: TcContext) -> i32 {
-    shortcut::send(&ctx).unwrap_or_else(|| port::ingress(&ctx))
+    let mut cleared = Cleared::NOTHING;
+    shortcut::send(&ctx, &mut cleared).unwrap_or_else(|| port::ingress(&ctx, cleared))
 }
 
 /// Transmit path of a container's netkit device. Frames without a shortcut reach [`weave_port`] through a queue.
 #[classifier]
 pub fn weave_netkit(ctx: TcContext) -> i32 {
-    shortcut::send(&ctx).unwrap_or(packet::NEXT)
+    let mut cleared = Cleared::NOTHING;
+    shortcut::send(&ctx, &mut cleared).unwrap_or(packet::NEXT)
 }
 
 /// Ingress of a container's port, while network policies exist.
@@ -99,6 +104,9 @@ fn leave(ctx: &TcContext, exit: policy::Exit) -> i32 {
 /// Egress of a container's port.
 #[classifier]
 pub fn weave_to_port(ctx: TcContext) -> i32 {
+    if !networks::may_receive(&ctx, packet::ifindex(&ctx)) {
+        return packet::DROP;
+    }
     host_nat::observe(&ctx, packet::priority(&ctx));
     let verdict = multicast::egress(&ctx);
     // While policies exist, their filter counts the frame with its verdict.

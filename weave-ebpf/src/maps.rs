@@ -1,9 +1,10 @@
 //! BPF maps, which the daemon fills (the programs learn the entries of `MACS`), and functions that read them.
 
-use aya_ebpf::btf_maps::{Array, HashMap, LruHashMap, PerCpuArray, RingBuf};
+use aya_ebpf::btf_maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, RingBuf};
 use aya_ebpf::macros::btf_map;
 use aya_ebpf::programs::TcContext;
 use weave_common::multicast::{Listener, MAX_LISTENERS};
+use weave_common::networks::{MAX_MEMBERS, MAX_SUBNETS, Member, NetworkId};
 use weave_common::{
     Config, Counters, EVENT_RING_SIZE, FloodHops, Heartbeat, Ipv6, MAX_MACS, MAX_OWNERS, MAX_PEERS,
     MAX_SOURCES, MacEntry, MacKey, NeighbourTraffic, NextHop, Owner, Refusal, Sender, Source,
@@ -53,6 +54,14 @@ pub static REFUSED: HashMap<u32, Refusal, { MAX_SOURCES as usize }, ON_DEMAND> =
 /// Interface indices of the ports with a bandwidth limit; the values are 1. Read only when an address is learnt.
 #[btf_map]
 pub static LIMITED: HashMap<u32, u32, { MAX_SOURCES as usize }> = HashMap::new();
+
+/// Network of each address of the allocation range. Empty while there is no named network.
+#[btf_map]
+pub static SUBNETS: LpmTrie<Ipv6, NetworkId, { MAX_SUBNETS as usize }> = LpmTrie::new();
+
+/// Networks of the ports.
+#[btf_map]
+pub static MEMBERS: HashMap<Member, u32, { MAX_MEMBERS as usize }, ON_DEMAND> = HashMap::new();
 
 /// Owner of each IP address of the overlay, as far as it is known.
 #[btf_map]

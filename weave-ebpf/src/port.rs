@@ -6,11 +6,12 @@ use weave_common::policy::Direction;
 
 use crate::maps::{config, count, mac, source};
 use crate::packet::{DROP, NEXT, OK, eth, ifindex, is_group, redirect, redirect_peer};
+use crate::shortcut::Cleared;
 use crate::transmit::{Origin, pass_to_bridge, send_to_peer};
-use crate::{answer, host_nat, learn, policy, resolve, spoof};
+use crate::{answer, host_nat, learn, networks, policy, resolve, spoof};
 
 #[inline(always)]
-pub fn ingress(ctx: &TcContext) -> i32 {
+pub fn ingress(ctx: &TcContext, cleared: Cleared) -> i32 {
     let (Some(config), Some(mut eth)) = (config(), eth(ctx)) else {
         return OK;
     };
@@ -24,8 +25,11 @@ pub fn ingress(ctx: &TcContext) -> i32 {
         spoof::record_refusal(ctx, &eth);
         return DROP;
     }
-    // Without a VXLAN device, Open vSwitch forwards the frame. The filters of network policy and of bandwidth limits
-    // come next.
+    if cleared.sender != port && !networks::admits(ctx, 0, port) {
+        return networks::refuse(ctx, config, &eth);
+    }
+    // Without a VXLAN device, the bridge forwards the frame, to Open vSwitch or sleeve. The filters of network policy and
+    // of bandwidth limits come next.
     if config.vxlan_ifindex == 0 {
         return NEXT;
     }
@@ -56,8 +60,12 @@ pub fn ingress(ctx: &TcContext) -> i32 {
         }
         // For a frame to its own port the bridge's hairpin mode decides.
         Some(to) if to.skips_bridge() && to.ifindex != port => {
+            let receiver = to.ifindex;
+            if cleared.receiver != receiver && !networks::may_receive(ctx, receiver) {
+                return DROP;
+            }
             count!(local);
-            redirect_peer(ctx, to.ifindex)
+            redirect_peer(ctx, receiver)
         }
         _ => {
             count!(to_bridge);

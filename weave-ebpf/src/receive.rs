@@ -7,7 +7,7 @@ use weave_common::{Config, Ipv6, MacEntry, Sender};
 use crate::maps::{self, count, is_enabled, mac};
 use crate::outer::TTL;
 use crate::packet::{DROP, OK, Size, is_group, mark, redirect_peer};
-use crate::{flood, host_nat, learn, resolve};
+use crate::{flood, host_nat, learn, networks, resolve};
 
 /// Returns whether this host may receive frames of peer `src`. A refusal is counted.
 #[inline(always)]
@@ -72,11 +72,15 @@ pub fn deliver(ctx: &TcContext, config: &Config, eth: &EthHdr, src: u32, transpo
         && to.flags & MacEntry::LOCAL != 0
     {
         if to.skips_bridge() && host_nat::may_skip_bridge(ctx, 0) {
+            let port = to.ifindex;
+            if !networks::may_receive(ctx, port) {
+                return DROP;
+            }
             match transport {
                 Transport::Vxlan { .. } => count!(decap_device),
                 Transport::Sleeve { .. } => count!(from_sleeve),
             }
-            return redirect_peer(ctx, to.ifindex);
+            return redirect_peer(ctx, port);
         }
     } else {
         count!(flood_relay);

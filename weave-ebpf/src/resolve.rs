@@ -19,6 +19,7 @@ use network_types::ip::{IpProto, Ipv6Hdr};
 use weave_common::{Ipv6, MacEntry, Owner, ipv4_mapped};
 
 use crate::maps::{OWNERS, count, mac, usable_next_hop};
+use crate::networks;
 use crate::packet::{ETH_LEN, ETH_P_ARP, ETH_P_IPV6, has_vlan_tag, is_group, read, store};
 use crate::spoof_ipv6::{NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION};
 
@@ -94,10 +95,11 @@ impl Message {
         }
     }
 
-    /// Learns that the sender's address belongs to the interface `mac`, which need not be asked again.
+    /// Learns that the sender's address belongs to the interface `mac`, which need not be asked again. A message
+    /// cannot speak for an address of another network.
     #[inline(always)]
-    fn learn(&self, mac: [u8; 6]) {
-        if self.sender == NONE {
+    fn learn(&self, ctx: &TcContext, mac: [u8; 6]) {
+        if self.sender == NONE || !networks::includes(ctx, self.sender) {
             return;
         }
         if let Some(owner) = OWNERS.get_ptr_mut(self.sender) {
@@ -125,7 +127,7 @@ impl Message {
 #[inline(never)]
 pub fn learn_owner(ctx: &TcContext, eth: &EthHdr) {
     if let Some(message) = Message::read(ctx, eth) {
-        message.learn(eth.src_addr);
+        message.learn(ctx, eth.src_addr);
     }
 }
 
@@ -138,8 +140,8 @@ pub fn handle_local_message(ctx: &TcContext, eth: &mut EthHdr, may_answer: bool)
     let Some(message) = Message::read(ctx, eth) else {
         return false;
     };
-    message.learn(eth.src_addr);
-    if message.wanted == NONE || !is_group(eth.dst_addr) {
+    message.learn(ctx, eth.src_addr);
+    if message.wanted == NONE || !is_group(eth.dst_addr) || !networks::includes(ctx, message.wanted) {
         return false;
     }
     let Some(owner) = OWNERS.get_ptr_mut(message.wanted) else {

@@ -17,7 +17,7 @@ use crate::packet::{
     DROP, ETH_LEN, ETH_P_IP, ETH_P_IPV6, NEXT, eth_words, has_vlan_tag, header_at, ifindex, is_group,
     protocol, vni, word,
 };
-use crate::{host_nat, learn, policy, spoof, spoof_ipv6, too_big};
+use crate::{host_nat, learn, networks, policy, spoof, spoof_ipv6, too_big};
 
 // Offsets in a frame, in bytes.
 const IPV4_SOURCE: usize = ETH_LEN + offset_of!(Ipv4Hdr, src_addr);
@@ -27,9 +27,33 @@ const IPV6_NEXT: usize = ETH_LEN + offset_of!(Ipv6Hdr, next_hdr);
 /// Start of a frame, up to the end of the source address of either family.
 type Start = [u8; IPV6_SOURCE + 16];
 
-/// Sends a frame to another host, and returns the verdict; `None` if there is no shortcut for the frame.
+/// Ports that are known to be on a frame's network, by interface index; 0 for none.
+#[repr(C)]
+#[derive(Clone, Copy)]
+pub struct Cleared {
+    pub sender: u32,
+    pub receiver: u32,
+}
+
+impl Cleared {
+    pub const NOTHING: Self = Self {
+        sender: 0,
+        receiver: 0,
+    };
+}
+
+/// Cached results for the frames with one [`Key`].
+#[repr(C)]
+pub struct Shortcut {
+    /// Its MTU is 0 if the frames need more than encapsulation.
+    tunnel: Tunnel,
+    cleared: Cleared,
+}
+
+/// Sends a frame to another host, and returns the verdict; `None` if there is no shortcut for the frame. `cleared`
+/// may then spare the caller some look-ups.
 #[inline(always)]
-pub fn send(ctx: &TcContext) -> Option<i32> {
+pub fn send(ctx: &TcContext, cleared: &mut Cleared) -> Option<i32> {
     const TCP: u8 = IpProto::Tcp as u8;
     const UDP: u8 = IpProto::Udp as u8;
     let start = header_at::<Start>(ctx.data(), ctx.data_end(), 0)?;
@@ -38,29 +62,32 @@ pub fn send(ctx: &TcContext) -> Option<i32> {
     if ether_type != protocol(ctx) || has_vlan_tag(ctx) {
         return None;
     }
-    let ip = match ether_type {
-        ETH_P_IP => [0, u64::from(word::<u32, _>(start, IPV4_SOURCE)) << 32],
-        // Only TCP and UDP are cached: for other IPv6 packets, source validation also depends on the payload.
-        ETH_P_IPV6 if matches!(start[IPV6_NEXT], TCP | UDP) => {
-            [word(start, IPV6_SOURCE), word(start, IPV6_SOURCE + 8)]
-        }
-        _ => return None,
-    };
+    // Only TCP and UDP are cached: for other IPv6 packets, source validation also depends on the payload.
+    if ether_type == ETH_P_IPV6 && !matches!(start[IPV6_NEXT], TCP | UDP) {
+        return None;
+    }
     let key = Key {
         eth: eth_words(start),
-        ip,
+        addresses: flow_cache::addresses(ctx, ether_type, ETH_LEN)?,
+        neighbour: [0; 2],
         origin: u64::from(ifindex(ctx)),
     };
-    let tunnel = match flow_cache::entry(&TX_CACHE, key)? {
-        Entry::Hit(tunnel) => tunnel,
-        Entry::Miss(tunnel) => {
-            if find_tunnel(ctx, tunnel).is_none() {
-                tunnel.mtu = 0;
+    let shortcut = match flow_cache::entry(&TX_CACHE, key)? {
+        Entry::Hit(shortcut) => shortcut,
+        Entry::Miss(shortcut) => {
+            check_networks(ctx, &mut shortcut.cleared);
+            if shortcut.cleared.sender == 0 || find_tunnel(ctx, &mut shortcut.tunnel).is_none() {
+                shortcut.tunnel.mtu = 0;
             }
-            tunnel
+            shortcut
         }
     };
-    if tunnel.mtu == 0 || too_big::packet_len(ctx, ether_type, 0) > tunnel.mtu {
+    let tunnel = &mut shortcut.tunnel;
+    if tunnel.mtu == 0 {
+        *cleared = shortcut.cleared;
+        return None;
+    }
+    if too_big::packet_len(ctx, ether_type, 0) > tunnel.mtu {
         return None;
     }
     if !host_nat::may_skip_bridge(ctx, 0) {
@@ -70,6 +97,21 @@ pub fn send(ctx: &TcContext) -> Option<i32> {
         return Some(DROP);
     }
     Some(tunnel.send(ctx)).filter(|verdict| *verdict != NEXT)
+}
+
+/// Sets `cleared` to those ports at the ends of the frame that are on its network.
+#[inline(never)]
+fn check_networks(ctx: &TcContext, cleared: &mut Cleared) {
+    let checked = |port| {
+        if port != 0 && networks::admits(ctx, 0, port) {
+            port
+        } else {
+            0
+        }
+    };
+    cleared.sender = checked(ifindex(ctx));
+    let to = ctx.load(offset_of!(EthHdr, dst_addr)).ok().and_then(mac);
+    cleared.receiver = checked(to.map_or(0, |to| to.ifindex));
 }
 
 /// Sets `tunnel` to that of the frame; `None` if frames with this [`Key`] need more than encapsulation.

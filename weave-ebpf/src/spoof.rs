@@ -44,17 +44,7 @@ pub fn is_genuine(ctx: &TcContext, eth: &EthHdr, source: &Source) -> bool {
         count!(ctx, drop_spoofed_mac);
         return false;
     }
-    let mut proto = eth.ether_type;
-    let mut at = ETH_LEN;
-    let mut tags = 0;
-    while tags < MAX_TAGS
-        && is_vlan(proto)
-        && let Ok(vlan) = ctx.load::<VlanHdr>(at)
-    {
-        proto = vlan.ether_type;
-        at += VlanHdr::LEN;
-        tags += 1;
-    }
+    let (proto, at) = skip_tags(ctx, eth.ether_type, ETH_LEN);
     let claimed = match proto {
         ETH_P_IP => read::<[u8; 4]>(ctx, at + offset_of!(Ipv4Hdr, src_addr)),
         // The address lengths need no check: no kernel accepts ARP with lengths other than those of Ethernet and IPv4.
@@ -78,6 +68,21 @@ pub fn is_genuine(ctx: &TcContext, eth: &EthHdr, source: &Source) -> bool {
         count!(ctx, drop_spoofed_ip);
     }
     known
+}
+
+/// Returns the EtherType and the offset of the packet behind the VLAN tags, given those of the Ethernet payload.
+#[inline(always)]
+pub fn skip_tags(ctx: &TcContext, mut proto: u16, mut at: usize) -> (u16, usize) {
+    let mut tags = 0;
+    while tags < MAX_TAGS
+        && is_vlan(proto)
+        && let Ok(vlan) = ctx.load::<VlanHdr>(at)
+    {
+        proto = vlan.ether_type;
+        at += VlanHdr::LEN;
+        tags += 1;
+    }
+    (proto, at)
 }
 
 #[inline(always)]

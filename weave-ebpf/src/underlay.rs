@@ -18,7 +18,7 @@ use crate::packet::{
     DROP, ETH_LEN, ETH_P_IP, ETH_P_IPV6, NEXT, Size, eth_words, header_at, ifindex, is_group, is_heartbeat,
     protocol, store, store_at, vni_peers, word,
 };
-use crate::{heartbeat, host_nat, learn, receive, relay, resolve, too_big};
+use crate::{heartbeat, host_nat, learn, networks, receive, relay, resolve, too_big};
 
 #[inline(always)]
 pub fn ingress(ctx: &TcContext) -> i32 {
@@ -45,7 +45,9 @@ fn handle_packet<I: OuterIp>(ctx: &TcContext) -> i32 {
             let Ok(port) = ctx.load::<[u8; 2]>(offset_of!(Outer<I>, udp) + offset_of!(UdpHdr, dst)) else {
                 return NEXT;
             };
-            if !config.ports.contains(&u16::from_be_bytes(port)) || ctx.pull_data(outer_len).is_err() {
+            // The flow cache also reads the inner IP header.
+            let headers_len = ctx.len().min(outer_len + Ipv6Hdr::LEN as u32);
+            if !config.ports.contains(&u16::from_be_bytes(port)) || ctx.pull_data(headers_len).is_err() {
                 return NEXT;
             }
             match header_at::<Outer<I>>(ctx.data(), ctx.data_end(), 0) {
@@ -62,7 +64,7 @@ fn handle_packet<I: OuterIp>(ctx: &TcContext) -> i32 {
 
 #[inline(always)]
 fn handle_vxlan<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) -> i32 {
-    let delivery = match cache_entry(config, outer) {
+    let delivery = match cache_entry(ctx, config, outer) {
         Some(delivery) if delivery.port != 0 && delivery.underlay == ifindex(ctx) => *delivery,
         slot => match look_up(ctx, config, outer) {
             Break(verdict) => return verdict,
@@ -85,15 +87,22 @@ fn handle_vxlan<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) 
     decap::deliver(ctx, outer, delivery)
 }
 
-/// Returns the packet's entry in the flow cache; `None` if the packet is for another peer.
-#[inline(always)]
-fn cache_entry<I: OuterIp>(config: &Config, outer: &Outer<I>) -> Option<&'static mut Delivery> {
+/// Returns the packet's entry in the flow cache; `None` if the packet is for another peer, or cannot be cached.
+///
+/// This function is not inlined, to save stack space.
+#[inline(never)]
+fn cache_entry<I: OuterIp>(
+    ctx: &TcContext,
+    config: &Config,
+    outer: &Outer<I>,
+) -> Option<&'static mut Delivery> {
     if vni_peers(outer.vxlan.vni()).0 != config.short_id {
         return None;
     }
     let key = Key {
         eth: eth_words(&outer.inner),
-        ip: outer.ip.src(),
+        addresses: flow_cache::addresses(ctx, outer.inner.ether_type, size_of::<Outer<I>>())?,
+        neighbour: outer.ip.src(),
         origin: word(&outer.vxlan, 0),
     };
     Some(match flow_cache::entry(&RX_CACHE, key)? {
@@ -162,6 +171,7 @@ fn look_up<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) -> Co
         && let Some(to) = mac(inner.dst_addr)
         && to.flags & MacEntry::LOCAL != 0
         && to.skips_bridge()
+        && networks::admits(ctx, Outer::<I>::LEN, to.ifindex)
     {
         return Continue(Delivery {
             port: to.ifindex,

@@ -25,6 +25,8 @@ mod forwarding;
 mod ipv6_underlay;
 #[path = "bpf_programs/learning.rs"]
 mod learning;
+#[path = "bpf_programs/networks.rs"]
+mod networks;
 #[path = "bpf_programs/pins.rs"]
 mod pins;
 #[path = "bpf_programs/reporting.rs"]

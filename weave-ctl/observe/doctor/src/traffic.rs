@@ -44,6 +44,9 @@ fn dropped(drops: &RisingDrops) -> Option<Finding> {
         "unknown_sender" | "unencrypted" | "wrong_source" | "forged" | "replay" => {
             "find the machine that sends to weave's UDP ports: it is not a peer, or its address is translated"
         }
+        "other_network" => {
+            "find the container that sends to a network which it is not on: see docs/isolation.md"
+        }
         "too_big" => "lower the MTU of the containers, or raise that of the network between the hosts",
         _ => "weave status connections, to see whether a peer is missing",
     };

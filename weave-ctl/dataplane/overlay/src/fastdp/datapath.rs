@@ -10,6 +10,7 @@ use aya::Ebpf;
 use aya::programs::SchedClassifier;
 use nix::time::ClockId;
 use weave_common::multicast::{Listener, MAX_LISTENERS};
+use weave_common::networks::NetworkId;
 use weave_common::{
     Config, Counters, MAX_LOCAL_IPS, MAX_PORTS, MacEntry, MacKey, NeighbourTraffic, NextHop, Source, Span,
     host_ip,
@@ -21,6 +22,7 @@ use super::attach::{self, AttachError, Hook, Mode};
 use super::frame_log::FrameLog;
 use super::loader::{self, HostNat, LoadError};
 use super::maps::{Maps, MapsError};
+use super::networks::Subnets;
 use super::repairs::Repairs;
 use super::{netkit, xdp};
 use crate::backend::{Backend, LearntMac};
@@ -126,7 +128,7 @@ impl Datapath {
         })
     }
 
-    /// Leaves the forwarding to Open vSwitch. The programs still validate the source addresses of containers, and keep
+    /// Leaves the forwarding to Open vSwitch or sleeve. The programs still check the frames of containers, and keep
     /// unencrypted VXLAN from leaving.
     ///
     /// # Errors
@@ -166,6 +168,9 @@ impl Datapath {
     /// # Errors
     /// If the kernel refuses to load or attach a program, for example because the interface is gone.
     pub fn attach(&mut self, hook: Hook, name: &str, ifindex: u32) -> Result<(), DatapathError> {
+        if hook == Hook::ToPort {
+            return Ok(attach::attach_filter(self.program(hook)?, hook, name)?);
+        }
         let bpf_dir = self.bpf_dir.clone();
         let mode = self.mode;
         self.mode = attach::attach(self.program(hook)?, &bpf_dir, hook, name, ifindex, mode)?;
@@ -198,6 +203,41 @@ impl Datapath {
             self.link_netkit(name, ifindex)?;
         }
         Ok(())
+    }
+
+    /// As [`Self::add_port`], but makes sure that the frames of both directions are checked.
+    ///
+    /// # Errors
+    /// Same as [`Self::add_port`].
+    pub fn isolate_port(&mut self, name: &str, ifindex: u32) -> Result<(), DatapathError> {
+        self.add_port(name, ifindex)?;
+        if !self.filtered.contains(&ifindex) {
+            self.attach(Hook::ToPort, name, ifindex)?;
+            self.filtered.insert(ifindex);
+        }
+        Ok(())
+    }
+
+    /// Sets the prefixes of the networks, and the interface index of the bridge, which gets their MLD reports.
+    ///
+    /// # Errors
+    /// If one of the BPF maps involved cannot be updated.
+    pub fn set_networks(&mut self, bridge: u32, subnets: Subnets) -> Result<(), DatapathError> {
+        self.config.bridge_ifindex = bridge;
+        self.write_config()?;
+        Ok(self.maps.sync_subnets(subnets)?)
+    }
+
+    /// Sets the networks of a port to the result of [`super::networks::memberships`].
+    ///
+    /// # Errors
+    /// If the BPF map cannot be updated.
+    pub fn set_memberships(
+        &mut self,
+        ifindex: u32,
+        wanted: &BTreeSet<NetworkId>,
+    ) -> Result<(), DatapathError> {
+        Ok(self.maps.set_memberships(ifindex, wanted)?)
     }
 
     /// Attaches the program for netkit, if the port is such a device.
@@ -293,6 +333,7 @@ impl Datapath {
         let is_known = self.ports.contains_key(&ifindex) || self.sources().contains_key(&ifindex);
         self.set_source(ifindex, None)?;
         self.set_limited(ifindex, false)?;
+        self.set_memberships(ifindex, &BTreeSet::new())?;
         self.unlinked.remove(&ifindex);
         if let Some(name) = self.ports.remove(&ifindex) {
             attach::detach(&self.bpf_dir, Hook::Port, &name, ifindex);
@@ -405,6 +446,15 @@ impl Datapath {
             .netkits
             .iter()
             .filter_map(|index| Some((Hook::Netkit, self.ports.get(index)?, *index)));
+        let mut filters = Vec::new();
+        if self.maps.has_networks() {
+            let filtered = self
+                .ports
+                .iter()
+                .filter(|(index, _)| self.filtered.contains(index));
+            filters.extend(filtered.map(|(index, name)| (Hook::ToPort, name, *index)));
+        }
+        let ports = ports.chain(filters);
         let named = ports.chain(netkits).chain(underlays).chain(guards).chain(sleeve);
         let vxlans = self.vxlans.iter().flat_map(|(port, index)| {
             [Hook::VxlanIn, Hook::VxlanOut].map(|hook| (hook, vxlan_name(*port), *index))

@@ -6,10 +6,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use aya::maps::MapData;
+use aya::maps::lpm_trie::Key;
 use aya::programs::{ProgramError, SchedClassifier, Xdp};
 use aya::{Ebpf, EbpfError, EbpfLoader};
 use nix::sys::resource::{RLIM_INFINITY, Resource, setrlimit};
 use weave_common::multicast::{Listener, MAX_LISTENERS};
+use weave_common::networks::{MAX_MEMBERS, MAX_SUBNETS, Member, NetworkId};
 use weave_common::{
     Config, Counters, EVENT_RING_SIZE, FloodHops, Ipv6, MAP_VERSION, MAX_MACS, MAX_OWNERS, MAX_PEERS,
     MAX_SOURCES, MacEntry, MacKey, NeighbourTraffic, NextHop, Owner, Refusal, Sender, Source,
@@ -90,7 +92,7 @@ impl MapLayout {
     }
 }
 
-const MAPS: [MapLayout; 15] = [
+const MAPS: [MapLayout; 17] = [
     MapLayout::of::<u32, u64>("GENERATION", 1),
     MapLayout::of::<u32, Config>("CONFIG", 1),
     MapLayout::of::<MacKey, MacEntry>("MACS", MAX_MACS),
@@ -101,6 +103,8 @@ const MAPS: [MapLayout; 15] = [
     MapLayout::of::<u32, Source>("SOURCES", MAX_SOURCES),
     MapLayout::of::<u32, Refusal>("REFUSED", MAX_SOURCES),
     MapLayout::of::<u32, u32>("LIMITED", MAX_SOURCES),
+    MapLayout::of::<Key<Ipv6>, NetworkId>("SUBNETS", MAX_SUBNETS),
+    MapLayout::of::<Member, u32>("MEMBERS", MAX_MEMBERS),
     MapLayout::of::<Ipv6, Owner>("OWNERS", MAX_OWNERS),
     MapLayout::of::<u32, Counters>("COUNTERS", 1),
     MapLayout::of::<u32, u32>("TRAFFIC", MAX_PEERS),

@@ -1,18 +1,20 @@
 //! Typed access to the BPF maps.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 use aya::maps::{Array, Map, MapData, MapError, PerCpuArray, PerCpuValues, RingBuf};
 use weave_common::multicast::Listener;
+use weave_common::networks::{DEFAULT, Member, NOBODY, NetworkId};
 use weave_common::{
     Config, Counters, FloodHops, Ipv6, MAX_LOCAL_IPS, MAX_MACS, MAX_OWNERS, MAX_PEERS, MAX_SOURCES, MacEntry,
     MacKey, NeighbourTraffic, NextHop, Owner, Refusal, Sender, Source,
 };
 
 use super::loader::pin_path;
-use super::table::{Hash, Table};
+use super::networks::Subnets;
+use super::table::{Hash, Table, Trie};
 
 /// Handles of the pinned maps.
 pub struct Maps {
@@ -34,6 +36,8 @@ pub struct Maps {
     refused: Hash<u32, Refusal>,
     /// Ports with a bandwidth limit.
     pub(super) limited: Table<u32, u32>,
+    subnets: Trie<Ipv6, NetworkId>,
+    members: Table<Member, u32>,
     owners: Hash<Ipv6, Owner>,
     counters: PerCpuArray<MapData, Counters>,
     traffic: Array<MapData, u32>,
@@ -88,6 +92,8 @@ impl Maps {
     /// # Errors
     /// If a pin is missing or inaccessible, or holds a map of another type.
     pub fn open(bpf_dir: &Path) -> Result<Self, MapsError> {
+        let mut subnets = Trie::open(bpf_dir, "SUBNETS")?;
+        subnets.reread()?;
         Ok(Self {
             generation: open(bpf_dir, "GENERATION")?,
             last_generation: UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64,
@@ -102,6 +108,8 @@ impl Maps {
             sources: Table::open(bpf_dir, "SOURCES")?,
             refused: Hash::open(bpf_dir, "REFUSED")?,
             limited: Table::open(bpf_dir, "LIMITED")?,
+            subnets,
+            members: Table::open(bpf_dir, "MEMBERS")?,
             owners: Hash::open(bpf_dir, "OWNERS")?,
             counters: open(bpf_dir, "COUNTERS")?,
             traffic: open(bpf_dir, "TRAFFIC")?,
@@ -229,6 +237,39 @@ impl Maps {
         self.refused.set(ifindex, None)
     }
 
+    /// Returns whether any named network exists.
+    pub(super) fn has_networks(&self) -> bool {
+        !self.subnets.written().is_empty()
+    }
+
+    /// Replaces the prefixes of the networks.
+    ///
+    /// # Errors
+    /// If the kernel refuses an update.
+    pub fn sync_subnets(&mut self, wanted: Subnets) -> Result<(), MapsError> {
+        self.change(|maps| maps.subnets.replace(wanted, |_| true))
+    }
+
+    /// Returns the interface indices of the ports that are not just on the default network, some of them repeatedly.
+    pub fn member_ports(&self) -> impl Iterator<Item = &u32> {
+        self.members.written().keys().map(|member| &member.port)
+    }
+
+    /// Replaces the entries of a port by the result of [`super::networks::memberships`].
+    ///
+    /// # Errors
+    /// If the kernel refuses an update, for example because the map is full.
+    pub fn set_memberships(&mut self, port: u32, wanted: &BTreeSet<NetworkId>) -> Result<(), MapsError> {
+        let key = |network| Member { port, network };
+        let written = self.members.written().range(key(DEFAULT)..=key(NOBODY));
+        let written = BTreeSet::from_iter(written.map(|(member, _)| member.network));
+        for network in written.symmetric_difference(wanted) {
+            let value = wanted.contains(network).then_some(1);
+            self.change(|maps| maps.members.set(key(*network), value))?;
+        }
+        Ok(())
+    }
+
     /// Returns the latest frame that source validation has dropped at each port since its addresses were set.
     ///
     /// # Errors
@@ -239,7 +280,7 @@ impl Maps {
 
     /// Repairs entries that another process has changed, deleted or added. Returns the number of repaired
     /// entries by map.
-    pub(crate) fn repair(&mut self) -> Result<[(&'static str, usize); 8], MapsError> {
+    pub(crate) fn repair(&mut self) -> Result<[(&'static str, usize); 10], MapsError> {
         self.change(|maps| {
             if let Some(config) = maps.written_config
                 && maps.is_config_changed()?
@@ -254,6 +295,8 @@ impl Maps {
                 ("SENDERS", maps.senders.take_repaired()?),
                 ("SOURCES", maps.sources.take_repaired()?),
                 ("LIMITED", maps.limited.take_repaired()?),
+                ("SUBNETS", usize::from(maps.subnets.repair()?)),
+                ("MEMBERS", maps.members.take_repaired()?),
                 ("MACS", maps.repair_macs()?),
             ])
         })

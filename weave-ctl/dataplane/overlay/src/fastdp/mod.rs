@@ -35,6 +35,7 @@ mod frame_log;
 pub mod loader;
 pub mod maps;
 mod netkit;
+pub mod networks;
 pub(crate) mod repairs;
 pub mod sender;
 mod syscall;

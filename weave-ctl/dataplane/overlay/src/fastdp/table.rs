@@ -1,4 +1,4 @@
-//! Hash maps of the BPF programs, read with batch operations. For maps that only the daemon writes, the
+//! Tries and hash maps of the BPF programs. For maps that only the daemon writes, the
 //! written contents are kept, so that changes by other processes are found and reverted.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,10 +7,11 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::Path;
 
 use aya::Pod;
-use aya::maps::{HashMap, Map, MapData, MapError};
+use aya::maps::lpm_trie::Key;
+use aya::maps::{HashMap, LpmTrie, Map, MapData, MapError};
 
 use super::loader::pin_path;
-use super::maps::{MapsError, failed};
+use super::maps::{MapsError, failed, open};
 use super::syscall::{Command, bpf};
 
 /// Approximate size of the keys and values read by one system call, in bytes.
@@ -212,6 +213,76 @@ impl<K: Pod + Ord, V: Pod + PartialEq> Table<K, V> {
         match value {
             Some(value) => self.written.insert(key, value),
             None => self.written.remove(&key),
+        };
+        Ok(())
+    }
+}
+
+/// Longest-prefix map with its contents, by key and prefix length.
+pub(crate) struct Trie<K, V> {
+    name: &'static str,
+    map: LpmTrie<MapData, K, V>,
+    written: BTreeMap<(K, u32), V>,
+}
+
+impl<K: Pod + Ord, V: Pod + PartialEq> Trie<K, V> {
+    pub(crate) fn open(bpf_dir: &Path, name: &'static str) -> Result<Self, MapsError> {
+        Ok(Self {
+            name,
+            map: open(bpf_dir, name)?,
+            written: BTreeMap::new(),
+        })
+    }
+
+    /// Returns the entries as written.
+    pub(crate) fn written(&self) -> &BTreeMap<(K, u32), V> {
+        &self.written
+    }
+
+    /// Repairs what another process has changed. Returns whether there was anything.
+    pub(crate) fn repair(&mut self) -> Result<bool, MapsError> {
+        let wanted = self.written.clone();
+        let was_changed = self.reread()?;
+        self.replace(wanted, |_| true)?;
+        Ok(was_changed)
+    }
+
+    /// Adopts the entries of the map. Returns whether they differ from those written.
+    pub(crate) fn reread(&mut self) -> Result<bool, MapsError> {
+        let entries = self.map.iter();
+        let found = entries.map(|entry| entry.map(|(key, value)| ((key.data(), key.prefix_len()), value)));
+        let found = found.collect::<Result<_, _>>().map_err(failed(self.name))?;
+        Ok(std::mem::replace(&mut self.written, found) != self.written)
+    }
+
+    /// Replaces the entries for which `is_replaced` is true.
+    pub(crate) fn replace(
+        &mut self,
+        wanted: BTreeMap<(K, u32), V>,
+        is_replaced: impl Fn(&K) -> bool,
+    ) -> Result<(), MapsError> {
+        let is_stale = |key: &(K, u32)| is_replaced(&key.0) && !wanted.contains_key(key);
+        for key in Vec::from_iter(self.written.keys().copied().filter(is_stale)) {
+            self.set(key, None)?;
+        }
+        wanted
+            .into_iter()
+            .try_for_each(|(key, value)| self.set(key, Some(value)))
+    }
+
+    /// Writes or removes one entry, unless it is as wanted.
+    pub(crate) fn set(&mut self, (key, bits): (K, u32), value: Option<V>) -> Result<(), MapsError> {
+        if self.written.get(&(key, bits)) == value.as_ref() {
+            return Ok(());
+        }
+        let result = match value {
+            Some(value) => self.map.insert(&Key::new(bits, key), value, 0),
+            None => self.map.remove(&Key::new(bits, key)),
+        };
+        result.map_err(failed(self.name))?;
+        match value {
+            Some(value) => self.written.insert((key, bits), value),
+            None => self.written.remove(&(key, bits)),
         };
         Ok(())
     }

@@ -7,13 +7,11 @@
 //! spare bank is not written until its readers have had time to finish. Only single addresses change in the
 //! bank in use. Each completed change advances the generation, which invalidates cached verdicts.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use aya::Pod;
-use aya::maps::lpm_trie::Key;
-use aya::maps::{Array, LpmTrie, MapData};
+use aya::maps::{Array, MapData};
 use nix::time::ClockId;
 use weave_common::policy::{
     AddressIdentity, AddressKey, GRACE_S, PortKey, PortRules, RuleKey, Settings, Verdict,
@@ -23,7 +21,7 @@ use weave_policy::compile::Tables;
 
 use super::pins;
 use crate::fastdp::maps::{MapsError, failed, open};
-use crate::fastdp::table::Table;
+use crate::fastdp::table::{Table, Trie};
 
 /// Time after a switch during which the old bank is not written. Programs that still read it need microseconds.
 const SWITCH_GRACE: Duration = Duration::from_millis(2);
@@ -161,60 +159,4 @@ pub(super) fn monotonic_s() -> u32 {
     ClockId::CLOCK_MONOTONIC
         .now()
         .map_or(0, |now| now.tv_sec() as u32)
-}
-
-/// Longest-prefix map with its contents, by key and prefix length.
-struct Trie<K, V> {
-    name: &'static str,
-    map: LpmTrie<MapData, K, V>,
-    written: BTreeMap<(K, u32), V>,
-}
-
-impl<K: Pod + Ord, V: Pod + PartialEq> Trie<K, V> {
-    fn open(bpf_dir: &Path, name: &'static str) -> Result<Self, MapsError> {
-        Ok(Self {
-            name,
-            map: open(bpf_dir, name)?,
-            written: BTreeMap::new(),
-        })
-    }
-
-    fn reread(&mut self) -> Result<bool, MapsError> {
-        let entries = self.map.iter();
-        let found = entries.map(|entry| entry.map(|(key, value)| ((key.data(), key.prefix_len()), value)));
-        let found = found.collect::<Result<_, _>>().map_err(failed(self.name))?;
-        Ok(std::mem::replace(&mut self.written, found) != self.written)
-    }
-
-    /// Replaces the entries of one bank.
-    fn replace(
-        &mut self,
-        wanted: BTreeMap<(K, u32), V>,
-        is_in_bank: impl Fn(&K) -> bool,
-    ) -> Result<(), MapsError> {
-        let is_stale = |key: &(K, u32)| is_in_bank(&key.0) && !wanted.contains_key(key);
-        for key in Vec::from_iter(self.written.keys().copied().filter(is_stale)) {
-            self.set(key, None)?;
-        }
-        wanted
-            .into_iter()
-            .try_for_each(|(key, value)| self.set(key, Some(value)))
-    }
-
-    /// Writes or removes one entry, unless it is as wanted.
-    fn set(&mut self, (key, bits): (K, u32), value: Option<V>) -> Result<(), MapsError> {
-        if self.written.get(&(key, bits)) == value.as_ref() {
-            return Ok(());
-        }
-        let result = match value {
-            Some(value) => self.map.insert(&Key::new(bits, key), value, 0),
-            None => self.map.remove(&Key::new(bits, key)),
-        };
-        result.map_err(failed(self.name))?;
-        match value {
-            Some(value) => self.written.insert((key, bits), value),
-            None => self.written.remove(&(key, bits)),
-        };
-        Ok(())
-    }
 }

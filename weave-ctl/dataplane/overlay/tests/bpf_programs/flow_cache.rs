@@ -11,7 +11,7 @@ const UNDERLAY: &str = "weave_underlay";
 type Change = fn(&mut Fixture);
 
 /// Pins this thread to its CPU and returns a fixture. Each CPU has its own flow cache, and a test must stay with one.
-fn on_one_cpu(test: &str) -> Fixture {
+pub(crate) fn on_one_cpu(test: &str) -> Fixture {
     let mut cpus = CpuSet::new();
     cpus.set(sched_getcpu().unwrap()).unwrap();
     sched_setaffinity(nix::unistd::Pid::from_raw(0), &cpus).unwrap();

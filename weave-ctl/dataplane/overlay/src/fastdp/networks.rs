@@ -1,0 +1,95 @@
+//! Contents of the maps that keep named networks apart (`weave-ebpf/src/networks.rs`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::net::IpAddr;
+use std::path::Path;
+
+use weave_common::networks::{DEFAULT, INTERNAL, NOBODY, NetworkId};
+use weave_common::{Config, Ipv6, host_ip};
+use weave_types::address::Cidr;
+use weave_types::network::{Entry, Networks, State};
+
+use super::attach::{Hook, link_pin};
+use super::loader::links_dir;
+use super::maps::Maps;
+
+/// Length of the prefix that all IPv4-mapped addresses have, in bits.
+const MAPPED_BITS: u32 = 96;
+
+/// Network of each prefix, which is an address and a length in bits.
+pub type Subnets = BTreeMap<(Ipv6, u32), NetworkId>;
+
+fn id(entry: &Entry) -> NetworkId {
+    let first = entry.network.subnet.addr;
+    if entry.state == State::Blocked {
+        NOBODY
+    } else if entry.network.internal {
+        first | INTERNAL
+    } else {
+        first
+    }
+}
+
+/// Returns the prefixes of the named networks, and those of the allocation range `range` for the default network. Without
+/// named networks the result is empty.
+#[must_use]
+pub fn subnets(networks: &Networks, range: Option<Cidr>) -> Subnets {
+    let mut all = Vec::from_iter(networks.in_force().map(|entry| (entry.network.subnet, id(entry))));
+    if !all.is_empty() {
+        all.extend(range.map(|range| (range.network(), DEFAULT)));
+    }
+    let mut subnets = Subnets::new();
+    for (subnet, network) in all {
+        let bits = MAPPED_BITS + u32::from(subnet.prefix_len);
+        subnets.insert((host_ip(subnet.ip()), bits), network);
+        if let Some(implied) = networks.ipv6().and_then(|ipv6| ipv6.implied(subnet)) {
+            subnets.insert((host_ip(implied.ip().into()), bits), network);
+        }
+    }
+    subnets
+}
+
+/// Returns the networks for which a port with these addresses needs a [`weave_common::networks::Member`].
+#[must_use]
+pub fn memberships(networks: &Networks, addresses: &[IpAddr]) -> BTreeSet<NetworkId> {
+    let mut listed = BTreeSet::from_iter(addresses.iter().map(|ip| networks.at(*ip).map_or(DEFAULT, id)));
+    let is_on_default = listed.remove(&DEFAULT) || addresses.is_empty();
+    if !is_on_default {
+        listed.insert(DEFAULT);
+    }
+    listed.remove(&NOBODY);
+    listed
+}
+
+/// Returns whether an earlier daemon has left named networks in the pinned maps.
+#[must_use]
+pub fn are_pinned(bpf_dir: &Path) -> bool {
+    Maps::open(bpf_dir).is_ok_and(|maps| maps.has_networks())
+}
+
+/// Ends the forwarding by an earlier daemon's programs. Those at `ports` (interface indices) go on keeping networks apart.
+///
+/// # Errors
+/// If a map cannot be written, or a link cannot be removed.
+pub fn end_forwarding(bpf_dir: &Path, ports: &[u32]) -> anyhow::Result<()> {
+    let mut maps = Maps::open(bpf_dir)?;
+    let config = Config {
+        bridge_ifindex: maps.config()?.bridge_ifindex,
+        ..Config::default()
+    };
+    maps.set_config(config)?;
+    maps.sync_listeners(&BTreeMap::new())?;
+    maps.remove_macs(|_, _| true)?;
+    for port in Vec::from_iter(maps.sources().keys().copied()) {
+        maps.set_source(port, None)?;
+    }
+    let kept = BTreeSet::from_iter(ports.iter().map(|port| link_pin(bpf_dir, Hook::Port, *port)));
+    for pin in fs::read_dir(links_dir(bpf_dir))? {
+        let path = pin?.path();
+        if !kept.contains(&path) {
+            fs::remove_file(path)?;
+        }
+    }
+    Ok(())
+}
