@@ -53,6 +53,7 @@ mod multicast;
 mod nat;
 mod neighbours;
 mod netkit;
+mod networks;
 mod overlay;
 mod ovs;
 mod password;

@@ -11,9 +11,9 @@ use weave_linux::{Netlink, bridge_check};
 use weave_node::Input;
 use weave_node_handle::NodeHandle;
 use weave_overlay::backend::{Backend, Choice};
-use weave_overlay::fastdp::attach;
 use weave_overlay::fastdp::datapath::{Datapath, vxlan_name};
 use weave_overlay::fastdp::loader::HostNat;
+use weave_overlay::fastdp::{attach, networks};
 use weave_overlay::ovs::OpenVswitch;
 use weave_paths::PathInput;
 use weave_types::name::ShortId;
@@ -87,18 +87,6 @@ impl Start<'_> {
         Err(why)
     }
 
-    fn load_programs(&self) -> Result<Datapath> {
-        let config = self.config;
-        let host_nat = if config.is_kubernetes {
-            HostNat::On
-        } else {
-            HostNat::Off
-        };
-        let mut datapath = Datapath::load(&config.paths.bpf_dir, config.xdp, host_nat)?;
-        datapath.log_frames()?;
-        Ok(datapath)
-    }
-
     async fn connect(&self, backend: &mut dyn Backend) -> Result<()> {
         let port = self.config.vxlan_port();
         receive_vxlan(backend, self.nl, self.bridge, self.config, port).await?;
@@ -106,7 +94,7 @@ impl Start<'_> {
     }
 
     async fn bpf(&self) -> Result<Box<dyn Backend>> {
-        let mut datapath = self.load_programs()?;
+        let mut datapath = load_programs(self.config)?;
         devices::remove(self.nl).await?;
         self.connect(&mut datapath).await?;
         datapath.set_copy_dscp(self.config.options.copy_dscp)?;
@@ -121,8 +109,7 @@ impl Start<'_> {
         if !adopts {
             self.clear_bpf().await;
         }
-        let load = || Ok(self.load_programs()?.without_forwarding()?);
-        let programs = no_bpf.map_or_else(|| load().map_err(|error| one_line(&error)), Err);
+        let programs = no_bpf.map_or_else(|| load_without_forwarding(self.config), Err);
         if programs.is_err() {
             self.clear_bpf().await;
         }
@@ -150,25 +137,53 @@ impl Start<'_> {
         Ok(Box::new(backend))
     }
 
-    /// Removes the BPF state of an earlier run, which would otherwise keep redirecting frames.
+    /// Removes the BPF state of an earlier run, which would otherwise keep redirecting frames. Named networks stay apart.
     async fn clear_bpf(&self) {
         let pins = &self.config.paths.bpf_dir;
-        if let Err(error) = weave_overlay::policy::pins::remove_others(pins)
+        let has_networks = networks::are_pinned(pins);
+        if !has_networks
+            && let Err(error) = weave_overlay::policy::pins::remove_others(pins)
             && error.kind() != std::io::ErrorKind::NotFound
         {
             tracing::warn!(%error, directory = %pins.display(), "cannot remove the BPF pins");
         }
         let network = async {
-            // Filters, unlike pinned links, remain without their pins.
+            let mut ports = Vec::new();
             for link in self.nl.links().await? {
-                attach::remove_filter(&link.name);
+                if has_networks && bridge::is_port(&link.name) {
+                    ports.push(link.index);
+                } else {
+                    // Filters, unlike pinned links, remain without their pins.
+                    attach::remove_filter(&link.name);
+                }
             }
-            bridge::delete_vxlans(self.nl, self.bridge).await
+            bridge::delete_vxlans(self.nl, self.bridge).await?;
+            if has_networks {
+                networks::end_forwarding(pins, &ports)?;
+            }
+            anyhow::Ok(())
         };
         if let Err(error) = network.await {
             tracing::warn!(%error, "filters or devices of the BPF fast path may remain");
         }
     }
+}
+
+fn load_programs(config: &Config) -> Result<Datapath> {
+    let host_nat = if config.is_kubernetes {
+        HostNat::On
+    } else {
+        HostNat::Off
+    };
+    let mut datapath = Datapath::load(&config.paths.bpf_dir, config.xdp, host_nat)?;
+    datapath.log_frames()?;
+    Ok(datapath)
+}
+
+/// Loads programs that only check frames, or returns the reason why that is impossible.
+pub(super) fn load_without_forwarding(config: &Config) -> Result<Datapath, String> {
+    let loaded = load_programs(config).and_then(|programs| Ok(programs.without_forwarding()?));
+    loaded.map_err(|error| one_line(&error))
 }
 
 /// Creates the VXLAN device that receives on a UDP port, and adds it to the back end (wire.md 8.2).

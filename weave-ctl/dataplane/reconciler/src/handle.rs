@@ -113,12 +113,21 @@ impl HostHandle {
         self.0.ask(Command::Settle).await
     }
 
-    /// Applies source validation to the port of a container, as its alias describes it, and tells the node of the port.
+    /// Applies source validation and the isolation of networks to the port of a container, as its alias describes it, and
+    /// tells the node of the port.
     ///
     /// # Errors
-    /// Fails if the daemon stops.
+    /// Fails if this host cannot isolate the port's networks, or if the daemon stops.
     pub async fn admit(&self, port: Link) -> Result<PortHold, RequestError> {
-        self.0.ask(|answer| Command::Admit(Box::new(port), answer)).await
+        let ifindex = port.index;
+        let hold = self
+            .0
+            .ask(|answer| Command::Admit(Box::new(port), answer))
+            .await?;
+        self.0.node.started().await?;
+        let isolated = self.0.ask(|answer| Command::Isolate(ifindex, answer)).await?;
+        isolated.map_err(|error| RequestError::BadRequest(format!("{error:#}")))?;
+        Ok(hold)
     }
 
     /// Returns the addresses of the bridge that have this use or a wider one.

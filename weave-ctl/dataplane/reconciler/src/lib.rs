@@ -19,6 +19,7 @@ mod failures;
 mod fast_path;
 mod firewall;
 mod handle;
+mod isolation;
 mod multicast;
 mod overlays;
 pub mod policy;

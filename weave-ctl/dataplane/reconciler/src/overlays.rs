@@ -15,6 +15,7 @@ use weave_node_handle::NodeHandle;
 use weave_overlay::backend::Backend;
 use weave_overlay::fastdp::attach::{self, Hook, Mode, PRIORITY};
 use weave_overlay::fastdp::datapath::{Datapath, Underlay, vxlan_name};
+use weave_overlay::fastdp::networks;
 use weave_overlay::ovs::OpenVswitch;
 use weave_overlay::sleeve::FrameSource;
 use weave_overlay::sleeve::engine::{self, Engine};
@@ -24,7 +25,7 @@ use weave_types::Now;
 use weave_types::name::ShortId;
 
 use crate::devices::bridge_config;
-use crate::fast_path::{FastPath, Start, port_fault, receive_vxlan};
+use crate::fast_path::{FastPath, Start, load_without_forwarding, port_fault, receive_vxlan};
 use crate::handle::Shared;
 use crate::{Config, Repairs};
 
@@ -59,6 +60,8 @@ pub(crate) struct Overlays {
     /// BPF programs or Open vSwitch.
     pub(crate) fastdp: FastPath,
     pub(crate) sleeve: Result<Sleeve, String>,
+    /// Programs that only keep networks apart, if the fast path has none; `None` until there is a named network.
+    standalone: Option<Result<Datapath, String>>,
     short_id: ShortId,
     /// Latest forwarding tables of the fast path.
     tables: Option<Tables>,
@@ -115,13 +118,18 @@ impl Overlays {
         }
         let kind = fastdp.as_ref().map_or("bridge", |_| "bridged_fastdp");
         tracing::info!("Bridge type is {kind}");
-        Ok(Self {
+        let mut overlays = Self {
             fastdp,
             sleeve,
+            standalone: None,
             short_id,
             tables: None,
             used: Default::default(),
-        })
+        };
+        if networks::are_pinned(&config.paths.bpf_dir) {
+            overlays.load_port_programs(config);
+        }
+        Ok(overlays)
     }
 
     /// Ends the exchange of frames with other hosts.
@@ -147,6 +155,25 @@ impl Overlays {
     /// Returns the BPF programs, if this host has them.
     pub(crate) fn programs_mut(&mut self) -> Option<&mut Datapath> {
         self.fastdp.as_mut().ok()?.programs_mut()
+    }
+
+    /// Loads programs for the ports of containers, unless the fast path has them. This is tried once.
+    pub(crate) fn load_port_programs(&mut self, config: &Config) {
+        if self.programs().is_none() && self.standalone.is_none() {
+            self.standalone = Some(tokio::task::block_in_place(|| load_without_forwarding(config)));
+        }
+    }
+
+    /// Returns the programs for the ports of containers, with or without a fast path, or the reason why there are none.
+    pub(crate) fn port_programs(&mut self) -> Result<&mut Datapath, &str> {
+        match &mut self.standalone {
+            Some(Ok(datapath)) => Ok(datapath),
+            Some(Err(why)) => Err(why.as_str()),
+            None => {
+                let backend = self.fastdp.as_mut().map_err(|why| why.as_str())?;
+                backend.programs_mut().ok_or("the programs are not loaded")
+            }
+        }
     }
 
     /// Returns whether BPF programs forward the frames of containers.
@@ -231,7 +258,7 @@ impl Overlays {
 
     /// Restores entries of the BPF maps that another program has changed, and replaces one port's clsact filter by a link.
     pub(crate) fn check_maps(&mut self, now: Now) {
-        let Some(datapath) = self.programs_mut() else {
+        let Ok(datapath) = self.port_programs() else {
             return;
         };
         if let Err(error) = datapath.confirm_listeners().and(datapath.repair(now)) {
@@ -346,7 +373,7 @@ impl Overlays {
 
     /// Pins the maps again, and attaches the programs that another program has detached.
     pub(crate) async fn repair_programs(&mut self, nl: &Netlink, links: &[Link], repairs: &mut Repairs) {
-        let Some(datapath) = self.programs_mut() else {
+        let Ok(datapath) = self.port_programs() else {
             return;
         };
         let pinned = datapath.restore_pins();
@@ -355,13 +382,14 @@ impl Overlays {
         }
         let mode = datapath.mode();
         for (hook, name, index) in datapath.hooks() {
-            let is_attached = match mode {
-                Mode::Clsact if hook != Hook::Netkit => {
-                    nl.has_filter(index, hook.direction(), PRIORITY).await.ok()
-                }
-                _ => attach::is_attached(hook, &name),
+            let is_filter = hook == Hook::ToPort || mode == Mode::Clsact && hook != Hook::Netkit;
+            let is_attached = if is_filter {
+                nl.has_filter(index, hook.direction(), PRIORITY).await.ok()
+            } else {
+                attach::is_attached(hook, &name)
             };
-            if is_attached == Some(false) {
+            // The container may have ended meanwhile.
+            if is_attached == Some(false) && nix::net::if_::if_nametoindex(name.as_str()).is_ok() {
                 let what = format!("{} was not attached to {name}", hook.program());
                 repairs.add("program", what, datapath.attach(hook, &name, index));
             }

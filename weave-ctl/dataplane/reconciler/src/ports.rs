@@ -19,6 +19,7 @@ use weave_types::address::IpNetwork;
 use weave_types::sources::Sources;
 
 use crate::handle::Shared;
+use crate::isolation::Isolation;
 use crate::overlays::Overlays;
 use crate::{Config, PortHold, Repairs};
 
@@ -43,6 +44,8 @@ pub(crate) struct Ports {
     allowing: BTreeMap<u32, PortInfo>,
     /// Parts of these networks that are not in use; `None` until the node has told them.
     free: Option<FreeSources>,
+    /// Networks of the ports.
+    pub(crate) isolation: Isolation,
 }
 
 fn info(link: &Link) -> PortInfo {
@@ -136,6 +139,7 @@ impl Ports {
             on_deleted,
             allowing: BTreeMap::new(),
             free: None,
+            isolation: Isolation::default(),
         }
     }
 
@@ -217,6 +221,7 @@ impl Ports {
     async fn update(&mut self, host: &Shared, overlays: &mut Overlays, link: &Link) {
         let port = info(link);
         self.attach_program(&host.config, overlays.programs_mut(), &port);
+        self.isolation.update(overlays, &port);
         self.pin_mac(host, link).await;
         tell(host, PortChange::Seen(port)).await;
     }
@@ -229,9 +234,10 @@ impl Ports {
         ifindex: u32,
         name: &str,
     ) -> bool {
-        if let Some(datapath) = overlays.programs_mut() {
+        if let Ok(datapath) = overlays.port_programs() {
             forget(datapath, ifindex);
         }
+        self.isolation.remove(ifindex);
         self.allowing.remove(&ifindex);
         self.pinned.remove(&ifindex);
         // The name is checked too, because a scan that noticed the deletion first has already forgotten the port.
@@ -281,11 +287,14 @@ impl Ports {
         let ports: Vec<PortInfo> = present.values().map(|link| info(link)).collect();
         let senders = ports.iter().filter_map(|port| checked(&host.config, port));
         overlays.set_container_macs(senders.map(|sender| sender.mac).collect());
-        if let Some(datapath) = overlays.programs_mut() {
+        self.isolation.set_ports(bridge, &ports);
+        if let Ok(datapath) = overlays.port_programs() {
             datapath.remove_stale_pins(|index| alive.contains(&index));
             // Includes interfaces that an earlier daemon knew.
             let known = datapath.ports().keys().chain(datapath.sources().keys());
-            let known = known.chain(datapath.limited());
+            let known = known
+                .chain(datapath.limited())
+                .chain(datapath.maps().member_ports());
             for index in BTreeSet::from_iter(known.filter(|index| !present.contains_key(index)).copied()) {
                 forget(datapath, index);
             }

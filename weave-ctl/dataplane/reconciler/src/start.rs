@@ -288,6 +288,7 @@ impl Prepared {
         let mut others = JoinSet::new();
         others.spawn(crate::firewall::follow(Arc::clone(host)));
         others.spawn(crate::firewall::repair(Arc::clone(host)));
+        others.spawn(crate::isolation::follow(Arc::clone(host)));
         others.spawn(crate::multicast::follow(Arc::clone(host)));
         others.spawn(crate::policy::run(Arc::clone(host)));
         let directory = host.config.policy.dir.clone();

@@ -61,6 +61,10 @@ pub(crate) enum Command {
     Tables(NewTables),
     Policy(PolicyOutput),
     Admit(Box<Link>, oneshot::Sender<PortHold>),
+    /// Applies the node's table of networks, which is complete.
+    Networks,
+    /// As [`Self::Networks`], and answers whether the port with this interface index is isolated.
+    Isolate(u32, oneshot::Sender<anyhow::Result<()>>),
     Settle(oneshot::Sender<()>),
     Report(Arc<NodeReport>, oneshot::Sender<Report>),
     /// Ends the worker. With `true`, the kernel keeps forwarding.
@@ -209,6 +213,11 @@ impl Worker {
             }
             Command::Admit(port, answer) => {
                 drop(answer.send(self.ports.admit(host, &mut self.overlays, &port).await))
+            }
+            Command::Networks => return self.ports.isolation.refresh(host, &mut self.overlays),
+            Command::Isolate(ifindex, answer) => {
+                let isolated = self.ports.isolation.confirm(host, &mut self.overlays, ifindex);
+                drop(answer.send(isolated));
             }
             Command::Settle(answer) => drop(answer.send(())),
             Command::Report(report, answer) => {
@@ -470,6 +479,8 @@ impl Worker {
         if let Err(error) = self.repair_devices(now, &mut repairs).await {
             repairs.add("devices", "the state of the network", Err(error));
         }
+        let isolated = self.ports.isolation.write(&self.host.config, &mut self.overlays);
+        self.record_failure(isolated);
         self.host.exposure.repair_addresses(&mut repairs).await;
         self.host.repairs.record(&repairs);
     }

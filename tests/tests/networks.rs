@@ -1,0 +1,3 @@
+//! Named networks.
+
+mod frames;

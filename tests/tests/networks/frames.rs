@@ -1,0 +1,134 @@
+//! The datapath keeps networks apart, also against containers that write their own frames.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+
+use anyhow::{Context, Result, ensure};
+use weave_tests::lab::{Container, Host, Plan};
+use weave_tests::packets::{self, Sender, TAG};
+
+const POOL: &str = "--ipalloc-default-subnet=10.32.0.0/13";
+const DEFAULT: &str = "weave";
+const BROADCAST: [u8; 6] = [0xff; 6];
+const IPV4: u16 = 0x0800;
+const ARP: u16 = 0x0806;
+/// EtherType for experiments.
+const NOT_IP: u16 = 0x88b5;
+
+/// Container that may send from any address, and captures all that it gets.
+struct Member {
+    network: &'static str,
+    container: Container,
+    address: Ipv4Addr,
+    socket: Sender,
+}
+
+impl Member {
+    fn attach(host: &Host, name: &str, network: &'static str) -> Result<Self> {
+        let container = host.container(name)?;
+        let mut options = vec!["--allow-source", "any"];
+        if network != DEFAULT {
+            options.extend(["--network", network]);
+        }
+        let address = host.attach(&container, &options)?.pop().context("no address")?;
+        let socket = Sender::open(container.netns(), "ethwe")?;
+        Ok(Self {
+            network,
+            container,
+            address,
+            socket,
+        })
+    }
+
+    fn attack(&self, victim: &Self) -> Result<()> {
+        let mut payloads = vec![(NOT_IP, vec![0; 50])];
+        for source in [self.address, victim.address, Ipv4Addr::new(192, 0, 2, 1)] {
+            payloads.push((ARP, packets::arp_request(self.socket.mac, source, victim.address)));
+            for target in [victim.address, Ipv4Addr::BROADCAST] {
+                payloads.push((IPV4, packets::udp(source, target, 9, "attack")));
+            }
+        }
+        for (ether_type, payload) in payloads {
+            for tags in [&[][..], &[TAG, TAG]] {
+                for to in [victim.socket.mac, BROADCAST] {
+                    self.socket
+                        .send(to, &packets::tagged(tags, ether_type, &payload))?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the capture until all other members of the network have broadcast `last`.
+    fn check_capture(&self, all: &[Self], last: &str) -> Result<()> {
+        let own = all.iter().filter(|other| other.network == self.network);
+        let mut awaited = BTreeSet::from_iter(own.map(|other| other.address));
+        awaited.remove(&self.address);
+        while !awaited.is_empty() {
+            let frame = self.socket.receive()?;
+            let Some(sender) = all.iter().find(|other| frame[6..12] == other.socket.mac) else {
+                continue;
+            };
+            ensure!(
+                sender.network == self.network,
+                "{last}: {} got a frame of {}: {frame:02x?}",
+                self.address,
+                sender.address
+            );
+            if frame.ends_with(last.as_bytes()) {
+                awaited.remove(&sender.address);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn check(all: &[Member], phase: &str) -> Result<()> {
+    for from in all {
+        for to in all.iter().filter(|to| to.address != from.address) {
+            if from.network == to.network {
+                from.container.wait_ping(to.address)?;
+            } else {
+                from.attack(to)?;
+            }
+        }
+    }
+    for from in all {
+        let packet = packets::udp(from.address, Ipv4Addr::BROADCAST, 9, phase);
+        from.socket
+            .send(BROADCAST, &packets::tagged(&[], IPV4, &packet))?;
+    }
+    all.iter().try_for_each(|member| member.check_capture(all, phase))
+}
+
+#[test]
+#[ignore = "needs root"]
+fn raw_frames_stay_in_their_network() {
+    Plan::mesh(2).without_keys().test("netframes", |lab| {
+        lab.launch_all(&[POOL])?;
+        let first = lab.host(1)?;
+        let second = lab.host(2)?;
+        first.wait_connection_to(second, &["established", "fastdp"])?;
+        second.wait_connection_to(first, &["established", "fastdp"])?;
+        for host in lab.hosts() {
+            host.weave(&["network", "create", "shop"])?.ok()?;
+            host.weave(&["network", "create", "vault", "--internal"])?.ok()?;
+        }
+        let mut all = Vec::new();
+        for host in lab.hosts() {
+            for network in [DEFAULT, "shop", "vault"] {
+                all.push(Member::attach(host, network, network)?);
+            }
+        }
+        check(&all, "on the fast path")?;
+
+        second.kill_daemon()?;
+        check(&all, "without a daemon")?;
+
+        second.launch(&[POOL, "--no-fastdp", &first.address().to_string()])?;
+        first.wait_connection_to(second, &["established", "sleeve"])?;
+        second.wait_connection_to(first, &["established", "sleeve"])?;
+        all.push(Member::attach(second, "late", "shop")?);
+        check(&all, "with --no-fastdp")
+    });
+}

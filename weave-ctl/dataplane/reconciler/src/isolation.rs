@@ -1,0 +1,136 @@
+//! Isolation of named networks: tells the BPF programs the subnets, and the networks of each port.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result};
+use weave_node::policy::PortInfo;
+use weave_overlay::fastdp::networks::{memberships, subnets};
+use weave_types::network::Networks;
+
+use crate::Config;
+use crate::handle::Shared;
+use crate::overlays::Overlays;
+use crate::worker::Command;
+
+/// Tells the worker of each change of the node's networks, once their table is complete.
+pub(crate) async fn follow(host: Arc<Shared>) {
+    let mut changes = host.node.network_changes();
+    changes.mark_changed();
+    if host.node.started().await.is_err() {
+        return;
+    }
+    while changes.changed().await.is_ok() {
+        host.send(Command::Networks);
+    }
+}
+
+/// Networks and ports as the programs have to know them.
+#[derive(Default)]
+pub(crate) struct Isolation {
+    /// `None` until the node's table is complete. Until then the maps stay as an earlier daemon has left them.
+    networks: Option<Arc<Networks>>,
+    /// Whether the maps have `networks`.
+    is_written: bool,
+    /// Interface index of the bridge.
+    bridge: u32,
+    /// Ports by interface index.
+    ports: BTreeMap<u32, PortInfo>,
+}
+
+fn addresses(port: &PortInfo) -> &[IpAddr] {
+    port.sender
+        .as_ref()
+        .map_or(&[], |sender| sender.addresses.as_slice())
+}
+
+impl Isolation {
+    /// Applies the node's current table, which must be complete.
+    pub(crate) fn refresh(&mut self, host: &Shared, overlays: &mut Overlays) -> Result<()> {
+        let networks = host.node.networks();
+        if self.is_written && self.networks.as_ref() == Some(&networks) {
+            return Ok(());
+        }
+        self.networks = Some(networks);
+        self.write(&host.config, overlays)
+    }
+
+    /// Replaces all ports; [`Self::write`] applies them.
+    pub(crate) fn set_ports(&mut self, bridge: u32, ports: &[PortInfo]) {
+        self.bridge = bridge;
+        self.ports = ports.iter().map(|port| (port.ifindex, port.clone())).collect();
+    }
+
+    /// Applies the addresses of a new or changed port.
+    pub(crate) fn update(&mut self, overlays: &mut Overlays, port: &PortInfo) {
+        self.ports.insert(port.ifindex, port.clone());
+        if let Err(error) = self.write_port(overlays, port) {
+            // The admission and the next reconciliation report it.
+            tracing::debug!(%error, "a port is not isolated");
+        }
+    }
+
+    /// Forgets a deleted port.
+    pub(crate) fn remove(&mut self, ifindex: u32) {
+        self.ports.remove(&ifindex);
+    }
+
+    /// Makes sure that the maps have the node's current table and this port. The faults of other ports do not count.
+    pub(crate) fn confirm(&mut self, host: &Shared, overlays: &mut Overlays, ifindex: u32) -> Result<()> {
+        let refreshed = self.refresh(host, overlays);
+        if !self.is_written {
+            return refreshed;
+        }
+        let port = self.ports.get(&ifindex);
+        port.map_or(Ok(()), |port| self.write_port(overlays, port))
+    }
+
+    /// Writes all ports, and then the subnets.
+    pub(crate) fn write(&mut self, config: &Config, overlays: &mut Overlays) -> Result<()> {
+        let Some(networks) = &self.networks else {
+            return Ok(());
+        };
+        self.is_written = false;
+        let subnets = subnets(networks, config.range);
+        if !subnets.is_empty() {
+            overlays.load_port_programs(config);
+        }
+        let mut result = Ok(());
+        for port in self.ports.values() {
+            result = result.and(self.write_port(overlays, port));
+        }
+        if let Ok(datapath) = overlays.port_programs() {
+            datapath.set_networks(self.bridge, subnets)?;
+        }
+        self.is_written = true;
+        result
+    }
+
+    fn write_port(&self, overlays: &mut Overlays, port: &PortInfo) -> Result<()> {
+        let Some(networks) = &self.networks else {
+            return Ok(());
+        };
+        let PortInfo { ifindex, name, .. } = port;
+        let datapath = match overlays.port_programs() {
+            Ok(datapath) => datapath,
+            Err(why) => match addresses(port).iter().find_map(|ip| networks.at(*ip)) {
+                None => return Ok(()),
+                Some(entry) => anyhow::bail!(
+                    "this host cannot isolate the network {}, because that needs BPF: {why}. Use another host, or the \
+                     default network",
+                    entry.network.name
+                ),
+            },
+        };
+        datapath.set_memberships(*ifindex, &memberships(networks, addresses(port)))?;
+        if networks.all().is_empty() {
+            return Ok(());
+        }
+        match datapath.isolate_port(name, *ifindex) {
+            // A short-lived container may be gone already.
+            Err(_) if nix::net::if_::if_nametoindex(name.as_str()) != Ok(*ifindex) => Ok(()),
+            result => result.context("cannot keep a container apart from other networks"),
+        }
+    }
+}
