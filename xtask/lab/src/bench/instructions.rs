@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use weave_tests::lab::{Container, Host, Lab, Options, Plan, netns};
 use weave_tests::netkit::{interface, wait_linked};
 use weave_tests::process::{LIMIT, wait_for};
@@ -71,10 +71,26 @@ fn plain() -> Result<()> {
     row("kernel vxlan", from.netns(), to.netns(), address.into())?;
     plain.remove()?;
     for options in [Options::new().arg("--no-netkit"), Options::new()] {
+        let options = options.arg("--ipalloc-default-subnet=10.32.0.0/13");
         weave(options, "fastdp", |lab, from| {
             path("weave", from, lab.host(2)?)?;
-            path("weave on one host", from, lab.host(1)?)
+            path("weave on one host", from, lab.host(1)?)?;
+            named_network(lab)
         })?;
+    }
+    Ok(())
+}
+
+/// Prints the rows of the paths within a named network.
+fn named_network(lab: &Lab) -> Result<()> {
+    let join = |host: &Host, name| {
+        host.weave(&["network", "create", "bench"])?.ok()?;
+        container(host, name, &["--network", "bench"])
+    };
+    let (from, _) = join(lab.host(1)?, "member")?;
+    for (name, host) in [("named network", 2), ("named network on one host", 1)] {
+        let (to, address) = join(lab.host(host)?, "other")?;
+        between(name, &from, &to, address)?;
     }
     Ok(())
 }
@@ -122,13 +138,17 @@ fn launched(lab: Lab, overlay: &str, measure: impl Fn(&Lab, &Container) -> Resul
     let (first, second) = (lab.host(1)?, lab.host(2)?);
     first.wait_connection_to(second, &["established", overlay])?;
     second.wait_connection_to(first, &["established", overlay])?;
-    measure(&lab, &container(first, "from")?.0)?;
+    measure(&lab, &container(first, "from", &[])?.0)?;
     first.wait_connection_to(second, &["established", overlay])?;
     lab.remove()
 }
 
-fn container(host: &Host, name: &str) -> Result<(Container, Ipv4Addr)> {
-    let (container, address) = host.attached(name)?;
+fn container(host: &Host, name: &str, options: &[&str]) -> Result<(Container, Ipv4Addr)> {
+    let container = host.container(name)?;
+    let address = host
+        .attach(&container, options)?
+        .pop()
+        .context("attach printed no address")?;
     if host.weave(&["status"])?.ok()?.contains("Attach: tcx") {
         wait_linked(host, &container)?;
     }
@@ -137,7 +157,12 @@ fn container(host: &Host, name: &str) -> Result<(Container, Ipv4Addr)> {
 
 /// Prints the row of the path to a new container on a host.
 fn path(name: &str, from: &Container, host: &Host) -> Result<()> {
-    let (to, address) = container(host, &format!("to{}", name.len()))?;
+    let (to, address) = container(host, &format!("to{}", name.len()), &[])?;
+    between(name, from, &to, address)
+}
+
+/// Prints the row of the path between two containers.
+fn between(name: &str, from: &Container, to: &Container, address: Ipv4Addr) -> Result<()> {
     from.wait_ping(address)?;
     row(
         &format!("{name}, {}", interface(from)?.0),
