@@ -13,3 +13,6 @@ mod cli;
 
 mod compose;
 mod names;
+//! Named networks.
+
+mod frames;
