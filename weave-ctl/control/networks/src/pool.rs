@@ -84,6 +84,7 @@ impl FromIterator<Cidr> for Subnets {
 }
 
 #[cfg(test)]
+#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

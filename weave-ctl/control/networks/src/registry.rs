@@ -307,7 +307,10 @@ impl Registry {
                 // A container from before the default subnet was made smaller has the whole range as its subnet.
                 let spans_pool = cidr.prefix_len < pool.prefix_len;
                 occupied.insert(if spans_pool {
-                    Cidr { prefix_len: 32, ..cidr }
+                    Cidr {
+                        prefix_len: 32,
+                        ..cidr
+                    }
                 } else {
                     cidr.network()
                 });

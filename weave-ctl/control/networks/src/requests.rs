@@ -222,8 +222,10 @@ impl Pending {
         let pool = view.pool.ok_or(NetworkError::NoPool(view.range))?;
         if let Some(subnet) = spec.subnet {
             check_given(view, pool, subnet)?;
-// Only Docker can tell that the containers in a subnet were on this network.
-if view.taken.has(subnet) && !matches!(self.request, Request::Hold(_, Holder::Docker(_))) { return Err(NetworkError::Occupied(subnet)); }
+            // Only Docker can tell that the containers in a subnet were on this network.
+            if view.taken.has(subnet) && !matches!(self.request, Request::Hold(_, Holder::Docker(_))) {
+                return Err(NetworkError::Occupied(subnet));
+            }
         }
         if view.table.all().len() >= MAX_NETWORKS {
             return Err(NetworkError::TooMany);
@@ -329,7 +331,7 @@ fn check_given(view: &View<'_>, Pool(pool): Pool, subnet: Cidr) -> Result<(), Ne
     if !is_subnet_of(subnet, pool) {
         return Err(NetworkError::OutsidePool { subnet, pool });
     }
-if let Some(network) = view.overlapping(subnet) {
+    if let Some(network) = view.overlapping(subnet) {
         let network = network.clone();
         return Err(NetworkError::Overlap { subnet, network });
     }

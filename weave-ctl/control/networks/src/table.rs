@@ -67,6 +67,7 @@ fn mark_conflicts(entries: &mut [Entry]) {
 }
 
 #[cfg(test)]
+#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::json;
 

@@ -197,6 +197,7 @@ impl State {
         let given = inside.addresses().into_iter().filter(is_given);
         record.addresses = given.map(Assigned::given).collect();
         record.note_networks(&self.control.node.networks());
+        let interface = &mut record.interface;
         interface.name = inside.ifname;
         if inside.mtu < self.nl.link(&self.settings.bridge).await?.mtu {
             interface.mtu = inside.mtu;

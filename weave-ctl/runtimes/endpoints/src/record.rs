@@ -16,8 +16,8 @@ use weave_names::entry::Scope;
 use weave_policy::records::Endpoint;
 use weave_policy::workload::{Labels, Workload};
 use weave_types::address::IpNetwork;
-use weave_types::network::NetworkName;
 use weave_types::hostname::Hostname;
+use weave_types::network::NetworkName;
 use weave_types::sources::Sources;
 
 use crate::control::Lease;
