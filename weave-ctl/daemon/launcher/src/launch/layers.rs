@@ -143,6 +143,11 @@ impl Layers {
 
     /// Leaves the upper half of a new cluster's range to named networks, unless a default subnet is given.
     pub(super) fn reserve_pool(&mut self) -> Outcome {
+        // As on the hosts that join, the pool must outlast a launch without `--resume`.
+        if let Some(given) = self.given.entries.get("ipalloc-default-subnet") {
+            self.cluster
+                .set("ipalloc-default-subnet", &[given.text()], Origin::Cluster)?;
+        }
         let config = self.config()?;
         if config.ipalloc_default_subnet.is_none()
             && let Ok(range) = Cidr::parse_subnet(&config.ipalloc_range)
@@ -183,6 +188,7 @@ mod tests {
                 .set(key, &[value.to_owned()], Origin::CommandLine)
                 .unwrap();
             layers.reserve_pool().unwrap();
+            layers.given = Layer::default();
             let shared = layers.shared().unwrap();
             let subnet = shared.iter().find(|one| matches!(one, Setting::DefaultSubnet(_)));
             assert_eq!(subnet.map(Setting::value).as_deref(), expected, "{key}={value}");
