@@ -426,8 +426,8 @@ fn docker_networks_have_both_families() {
 
         // A network with IPv6 addresses of its own, on both hosts.
         for engine in [&one, &two] {
-            let create =
-                "network create --driver weavemesh --ipam-driver weavemesh --ipv6 --subnet fd00:2::/64 six";
+            let create = "network create --driver weavemesh --ipam-driver weavemesh --subnet 10.32.0.0/12 \
+                 --ipv6 --subnet fd00:2::/64 six";
             engine.docker(&create.split(' ').collect::<Vec<_>>())?.ok()?;
         }
         one.run_with("box", &["--net=six", "--name=third"])?;

@@ -209,8 +209,9 @@ impl<B: Backend> Plugin<B> {
         };
         if is_named && self.networks.with_pool(pool).is_empty() {
             let found = self.look_up().await;
-            if is_placeholder {
+            if let Pool::Placeholder(gateway) = pool {
                 found?;
+                self.networks.mark_placeholder(gateway);
             }
         }
         // If several Docker networks have this pool, `CreateEndpoint` refuses those that have no right to it.

@@ -91,7 +91,9 @@ impl Listed {
         } else if drivers.iter().any(|driver| driver == allocator) {
             known.kind = known.kind_in(pool);
         }
-        if known.kind == Kind::InPool && self.ipam["Options"][NAME].is_string() {
+        // A named network whose pool is gone, as after a reset, must not become a part of the default network.
+        if matches!(known.kind, Kind::InPool | Kind::Default) && self.ipam["Options"][NAME].is_string() {
+            known.kind = Kind::InPool;
             known.held = known.subnets.first().copied();
         }
         Ok(known)
@@ -147,6 +149,16 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_named_network_stays_one_without_its_pool() {
+        let listed = Listed {
+            ipam: json!({"Driver": "weavemesh", "Options": {"name": "shop"}, "Config": [{"Subnet": "10.40.0.0/22"}]}),
+            ..Listed::default()
+        };
+        let described = listed.describe("", &["weavemesh".to_owned()], None).await;
+        assert!(described.is_ok_and(|known| known.is_named()));
+    }
 
     #[test]
     fn subnets_that_docker_has_chosen_are_recognised() {

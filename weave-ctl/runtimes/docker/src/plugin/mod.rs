@@ -25,7 +25,7 @@ mod successor;
 use std::net::IpAddr;
 
 use weave_node::RequestError;
-use weave_types::address::CidrError;
+use weave_types::address::{Cidr, CidrError};
 use weave_types::ipv6_range::PrefixError;
 use weave_types::network::{InvalidName, Network};
 
@@ -53,6 +53,13 @@ pub(crate) enum Refusal {
     DockerAllocator(String),
     #[error("the subnet {} belongs to the network {}: create this Docker network anew, with another subnet or none", .0.subnet, .0.name)]
     Overlap(Network),
+    /// Default subnet.
+    #[error(
+        "this network would not be separate from others, because the default network leaves no addresses for named \
+         networks. Give every host a smaller ipalloc-default-subnet (see 'Add a pool to an existing cluster' in \
+         docs/networks.md). To share the default network instead, use the network weave, or give --subnet {0}"
+    )]
+    NoPool(Cidr),
     #[error("{0} is outside the network's subnet, which 'weave network ls' shows")]
     Outside(IpAddr),
     #[error("the network {} has internal={}: --internal and --ipam-opt internal=true go together, on all hosts", .0.name, .0.internal)]

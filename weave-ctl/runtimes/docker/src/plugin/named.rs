@@ -115,6 +115,8 @@ impl<B: Backend> Plugin<B> {
         match self.backend.networks().pool() {
             Some(_) if given.is_none() => self.offer(None, None),
             Some(pool) if options::includes(pool, subnet) => self.offer(Some(asked), None),
+            None if given.is_none() && B::STANDBY => Err(Refusal::NotRunning),
+            None if given.is_none() => Err(Refusal::NoPool(default)),
             _ => Ok(asked),
         }
     }
@@ -332,7 +334,11 @@ impl<B: Backend> Plugin<B> {
                 continue;
             }
             match described.kind {
-                Kind::Placeholder => described.held = one.subnet_in_use(&self.docker).await?,
+                Kind::Placeholder => match one.subnet_in_use(&self.docker).await {
+                    // Its removal must not fail the start of a container on another network.
+                    Err(DockerError::NotFound(_)) => continue,
+                    subnet => described.held = subnet?,
+                },
                 // Once Docker has restarted, a given subnet looks like one that it has chosen.
                 Kind::Duplicating => described.kind = Kind::Foreign,
                 _ => {}

@@ -160,9 +160,22 @@ impl Networks {
 
     /// Returns the networks for which [`Known::has_pool`] holds.
     pub(super) fn with_pool(&self, pool: Pool) -> BTreeMap<String, Known> {
-        let mut all = self.all();
-        all.retain(|_, known| known.has_pool(pool));
-        all
+        let all = self.networks.borrow();
+        let found = all.iter().filter(|(_, known)| known.has_pool(pool));
+        found.map(|(id, known)| (id.clone(), known.clone())).collect()
+    }
+
+    /// Corrects the kind of the network with this placeholder. Docker's list doesn't reveal one from an earlier pool.
+    pub(super) fn mark_placeholder(&self, gateway: Cidr) {
+        self.update(|networks| {
+            for known in networks.values_mut() {
+                let is_it = known.gateway == Some(gateway.addr) && known.subnets == [gateway.network()];
+                if is_it && known.kind != Kind::Placeholder {
+                    known.kind = Kind::Placeholder;
+                    known.held = None;
+                }
+            }
+        });
     }
 
     /// Returns whether a network stands for the named network `name`.
@@ -309,6 +322,20 @@ mod tests {
             Err(error.to_owned())
         );
         assert_eq!(read(&json!({GENERIC: null})), Ok(None));
+    }
+
+    #[test]
+    fn a_placeholder_of_an_earlier_pool_is_recognised() {
+        let networks = Networks::default();
+        for gateway in ["10.40.0.7", "10.40.0.8"] {
+            let mut known = Known::default();
+            known.add_subnet("10.40.0.0/13", gateway, &Value::Null);
+            networks.add(gateway, known);
+        }
+        let gateway = "10.40.0.7/13".parse().unwrap();
+        networks.mark_placeholder(gateway);
+        assert_eq!(networks.with_pool(Pool::Placeholder(gateway)).len(), 1);
+        assert!(!networks.get("10.40.0.8").unwrap().is_named());
     }
 
     #[test]

@@ -39,7 +39,8 @@ impl Existing {
     pub fn other_subnet(&self, network: &NetworkInfo) -> Option<Cidr> {
         let text = self.address_management["Config"][0]["Subnet"].as_str()?;
         let own: Cidr = text.parse().ok()?;
-        (!own.range().overlaps(network.subnet?.range())).then_some(own)
+        // A single address is a placeholder, which says nothing about the subnet.
+        (own.prefix_len < 32 && !own.range().overlaps(network.subnet?.range())).then_some(own)
     }
 
     /// Removes the network unless containers refer to it, running or not. Returns their IDs.

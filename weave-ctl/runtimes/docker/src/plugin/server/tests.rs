@@ -178,7 +178,7 @@ async fn responses_equal_those_of_the_original_plugin() {
         ),
         (
             "/IpamDriver.RequestPool",
-            r#"{"AddressSpace":"weavelocal","Pool":"","SubPool":"","Options":null,"V6":false}"#,
+            r#"{"AddressSpace":"weavelocal","Pool":"10.32.0.0/12","SubPool":"","Options":null,"V6":false}"#,
             r#"{"Error":"","PoolID":"weave-10.32.0.0/12-10.32.0.0/12","Pool":"10.32.0.0/12","Data":{"com.docker.network.gateway":"10.32.0.0/12"}}"#,
         ),
         ("/IpamDriver.ReleasePool", r#"{"PoolID":"x"}"#, "{}"),
@@ -269,6 +269,12 @@ async fn invalid_requests_are_refused() {
     let (status, text) = send_request(&router, "/NetworkDriver.Join", "").await;
     assert_eq!(status, 400);
     assert!(text.starts_with("Unable to decode JSON payload: "), "{text}");
+}
+
+#[tokio::test]
+async fn without_a_pool_a_network_needs_a_subnet() {
+    let (status, text) = send_request(&mesh(), "/IpamDriver.RequestPool", r#"{"Pool":""}"#).await;
+    assert!(status == 500 && text.contains("ipalloc-default-subnet"), "{text}");
 }
 
 #[tokio::test]
