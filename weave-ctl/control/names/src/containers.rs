@@ -51,6 +51,8 @@ pub struct Container {
 pub struct Link {
     pub alias: String,
     pub target: String,
+    /// Whether the target is a service of the container's own project, and not whatever has that name.
+    pub is_service: bool,
 }
 
 /// Place of a container on one Docker network.

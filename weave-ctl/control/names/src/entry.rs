@@ -91,6 +91,8 @@ pub struct Tags {
     pub network: Option<Arc<Network>>,
     /// Whether this is the container's own name on a named network, which reverse lookups return.
     pub is_primary: bool,
+    /// Whether this is the name of the container's Compose service on a named network, and not just an alias.
+    pub is_service: bool,
     /// See [`Readiness::Unready`].
     pub is_unready: bool,
 }
@@ -121,6 +123,7 @@ impl Tags {
         Some(Self {
             network,
             is_primary: has("primary"),
+            is_service: has("service"),
             is_unready: has("unready"),
         })
     }
@@ -142,6 +145,9 @@ impl fmt::Display for Tags {
         }
         if self.is_primary {
             f.write_str("#primary")?;
+        }
+        if self.is_service {
+            f.write_str("#service")?;
         }
         if self.is_unready {
             f.write_str("#unready")?;

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use weave_types::network::Network;
 
-use crate::containers::Asker;
+use crate::containers::{Asker, Link};
 use crate::entry::Scope;
 use crate::gaps::Gaps;
 use crate::view::{Kind, Place, View};
@@ -151,9 +151,7 @@ impl<'a> Search<'a> {
         for place in places {
             // The last link counts, as in Docker. Compose lists those to local replicas before that to the service.
             if let Some(link) = place.links.iter().rfind(|link| spells(head, &link.alias))
-                && let Some(target) = wire(&link.target.to_ascii_lowercase())
-                && let Some((_, target)) = target.split_last()
-                && self.on(target, place, scope)
+                && self.through(link, place, scope)
             {
                 return true;
             }
@@ -165,6 +163,19 @@ impl<'a> Search<'a> {
             }
         }
         false
+    }
+
+    fn through(&mut self, link: &Link, place: &Place<'_>, scope: &Scope) -> bool {
+        let target = wire(&link.target.to_ascii_lowercase()).unwrap_or_default();
+        let Some((_, target)) = target.split_last() else {
+            return false;
+        };
+        match place.kind {
+            Kind::Named(network) if link.is_service => self.take(target, |one| {
+                one.is_on(network) && one.tags.is_service && one.scope == *scope
+            }),
+            _ => self.on(target, place, scope),
+        }
     }
 
     fn on(&mut self, head: &[u8], place: &Place<'_>, scope: &Scope) -> bool {

@@ -141,6 +141,7 @@ fn links_and_bridges_follow_the_order_of_docker() {
     let link = Link {
         alias: "web".to_owned(),
         target: "DB".to_owned(),
+        is_service: false,
     };
     let replaced = Link {
         target: "api".to_owned(),
@@ -171,6 +172,33 @@ fn links_and_bridges_follow_the_order_of_docker() {
         assert_eq!(ask(&zone, "docker", "api"), expected);
         assert_eq!(ask(&zone, "docker", "web"), "1.1");
     }
+}
+
+#[test]
+fn a_link_to_a_service_leads_to_no_other_container_with_its_name() {
+    let mut zone = zone();
+    let link = Link {
+        alias: "database".to_owned(),
+        target: "db".to_owned(),
+        is_service: true,
+    };
+    let back = Membership {
+        network: "back".to_owned(),
+        addresses: vec![ip("1.8")],
+        links: vec![link],
+        is_weave: true,
+        ..Membership::default()
+    };
+    let described = Container {
+        id: "b".to_owned(),
+        scope: Scope::of("shop"),
+        networks: vec![back],
+        ..Container::default()
+    };
+    zone.containers.set("docker", Some(described));
+    add(&mut zone, "db", "1.30", "wiki", &format!("{BACK}#service"));
+    add(&mut zone, "db", "1.31", "shop", &format!("{BACK}#service"));
+    assert_eq!(ask(&zone, "docker", "database"), "1.31");
 }
 
 #[test]

@@ -13,6 +13,7 @@ use weave_names::entry::{Id, Readiness, Scope, Tags};
 use weave_names::gaps::Gaps;
 use weave_names::names::{ChangedAnswers, Filter, Names};
 use weave_names::zone::{Answer, Zone};
+use weave_policy::workload::{COMPOSE_SERVICE, Workload};
 use weave_types::Now;
 use weave_types::address::Cidr;
 use weave_types::hostname::strip_domain;
@@ -192,11 +193,13 @@ impl NameTable {
         next.is_some_and(|key| Scope::split(key).0 == unmarked)
     }
 
-    /// Returns the tags of a name at an address on `network`, whose container is called `container`.
-    pub(crate) fn tags(&self, name: &str, network: Option<Network>, container: Option<&str>) -> Tags {
+    /// Returns the tags of a name at an address on `network`, which this container has.
+    pub(crate) fn tags(&self, name: &str, network: Option<Network>, container: Option<&Workload>) -> Tags {
         let short = strip_domain(name, self.names.domain()).unwrap_or(name);
+        let service = container.and_then(|own| own.labels.get(COMPOSE_SERVICE));
         Tags {
-            is_primary: network.is_some() && container == Some(short),
+            is_primary: network.is_some() && container.is_some_and(|own| own.name == short),
+            is_service: network.is_some() && service.is_some_and(|service| service == short),
             network: network.map(Arc::new),
             is_unready: false,
         }

@@ -17,6 +17,8 @@ pub(crate) const DEFAULT_NAMESPACE: &str = "default";
 /// Label with the namespace of a container.
 pub const NAMESPACE_LABEL: &str = "weave.namespace";
 const COMPOSE_LABEL: &str = "com.docker.compose.project";
+/// Label with the name of a container's service in Compose.
+pub const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 /// Prefix of labels that name a port: `weave.port.http=8080`.
 const PORT_LABEL: &str = "weave.port.";
 /// Replacement for values that no selector can name.

@@ -1,5 +1,7 @@
 //! Creates and removes named networks, together with this host's Docker networks for them (docs/networks.md).
 
+use std::path::Path;
+
 use weave_api_types::network::NetworkState;
 use weave_api_types::v1::networks::{CreateNetwork, ListNetworks, NetworkInfo, RemoveNetwork};
 use weave_docker::plugin::network::named::{self, Existing};
@@ -24,6 +26,14 @@ async fn look_up(name: &NetworkName, env: &Env) -> Result<InDocker, Failure> {
         Some(plugin) if has_plugin && !plugin.docker.is_empty() && !plugin.driver.is_empty() => plugin,
         _ => return Ok(InDocker::Unavailable),
     };
+    // A host without Docker has nothing to warn of.
+    if plugin
+        .docker
+        .strip_prefix("unix://")
+        .is_some_and(|socket| !Path::new(socket).exists())
+    {
+        return Ok(InDocker::Unavailable);
+    }
     Ok(match named::find(&plugin, name.as_str()).await {
         Ok(None) => InDocker::Missing(plugin),
         Ok(Some(existing)) => match existing.mismatch(&plugin) {

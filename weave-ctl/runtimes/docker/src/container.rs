@@ -4,13 +4,11 @@ use weave_endpoints::{Error, Files, Record, Runtime};
 use weave_linux::NetError;
 use weave_linux::container::{self, Container};
 use weave_names::containers;
+use weave_policy::workload::COMPOSE_SERVICE;
 
 use crate::DockerContainer;
 use crate::inspect::NetworkEndpoint;
 pub use crate::lookup::{ids_matching, resolve};
-
-/// Label with the name of a container's service in Compose.
-const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 
 /// Returns whether the source of a bind mount is something that every host has, and not an application's data.
 #[must_use]
@@ -27,13 +25,28 @@ pub fn is_part_of_host(source: &str) -> bool {
     source == "/" || path.ends_with("docker.sock") || trees.iter().any(|tree| path.starts_with(tree))
 }
 
-/// Parses `TARGET`, `TARGET:ALIAS` or `/TARGET:/CONTAINER/ALIAS`.
-fn link(text: &str) -> containers::Link {
-    let (target, alias) = text.split_once(':').unwrap_or((text, text));
-    containers::Link {
-        alias: alias.rsplit('/').next().unwrap_or(alias).to_owned(),
-        target: target.trim_start_matches('/').to_owned(),
+/// Returns the link by which `weave compose setup` says that the links to this name mean a service of the same project.
+/// To Docker it is one more alias.
+#[must_use]
+pub fn service_link(service: &str) -> String {
+    format!("{service}:{service}._service")
+}
+
+/// Parses links of the forms `TARGET`, `TARGET:ALIAS` and `/TARGET:/CONTAINER/ALIAS`.
+fn links(texts: &[String]) -> Vec<containers::Link> {
+    let mut links = Vec::new();
+    for text in texts {
+        let (target, alias) = text.split_once(':').unwrap_or((text, text));
+        let marker = service_link(target);
+        // Compose also links a service under its own name.
+        let alias = if *text == marker { target } else { alias };
+        links.push(containers::Link {
+            alias: alias.rsplit('/').next().unwrap_or(alias).to_owned(),
+            target: target.trim_start_matches('/').to_owned(),
+            is_service: texts.contains(&marker),
+        });
     }
+    links
 }
 
 impl DockerContainer {
@@ -81,7 +94,7 @@ impl DockerContainer {
                 network: one.network.clone(),
                 names,
                 addresses: addresses(one),
-                links: one.links.iter().flatten().map(|text| link(text)).collect(),
+                links: links(one.links.as_deref().unwrap_or_default()),
                 is_weave: is_ours(one),
                 has_gateway: one.gateway.as_ref().is_some_and(|gateway| !gateway.is_empty()),
                 priority: one.gw_priority.unwrap_or_default(),

@@ -178,9 +178,9 @@ impl Node {
                 let scope = scope.unwrap_or_default();
                 let parts = &self.gossip.parts;
                 let network = self.networks().at(addr).map(|entry| entry.network.clone());
-                let container = parts.policy.ports().workload_at(addr).map(|own| own.name.clone());
+                let container = parts.policy.ports().workload_at(addr).cloned();
                 let added = self.gossip.names(time, |names, out| {
-                    let tags = names.tags(&name, network, container.as_deref());
+                    let tags = names.tags(&name, network, container.as_ref());
                     names.add(out, (&owner, &scope, tags), (addr, &name), unless_removed)
                 });
                 added.transpose().map(|_| When::Updated)

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::json;
+use weave_docker::container::service_link;
 
 use super::plan::Move;
 use super::project::{Definitions, Project};
@@ -69,7 +70,9 @@ pub(super) fn replacing(moves: &[Move], driver: &str, definitions: &Definitions)
 pub(super) fn links(project: &Project) -> String {
     let mut text = String::new();
     for (name, service) in &project.services {
-        let mut links = BTreeSet::from_iter(&service.links);
+        let mut links = BTreeSet::from_iter(service.links.iter().cloned());
+        let targets = service.links.iter().filter_map(|link| link.split(':').next());
+        links.extend(targets.map(service_link));
         links.retain(|link| !service.external_links.contains(link));
         // On its default bridge, Docker refuses a link to anything but a container.
         if !links.is_empty() && service.network_mode.is_empty() {

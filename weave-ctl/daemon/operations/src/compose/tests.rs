@@ -56,7 +56,7 @@ fn links_are_repeated_as_external_links() {
   web: {links: ['db:database', cache, 'db:old'], external_links: ['db:old']}
   legacy: {links: [db], network_mode: bridge}
 ";
-    let expected = "services:\n  \"web\":\n    external_links: [\"cache\",\"db:database\"]\n";
+    let expected = "services:\n  \"web\":\n    external_links: [\"cache\",\"cache:cache._service\",\"db:database\",\"db:db._service\"]\n";
     assert_eq!(render::links(&Project::parse(text, "shop").unwrap()), expected);
     assert_eq!(render::links(&project("", "")), "");
 }
