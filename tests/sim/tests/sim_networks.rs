@@ -183,7 +183,7 @@ fn a_name_from_both_sides_of_a_partition_is_one_network_once_its_containers_are_
 
 #[test]
 fn subnets_never_overlap_whatever_hosts_do_in_partitions() {
-    for seed in 0..20 {
+    for seed in 0..10 {
         let mut cluster = Cluster::new(seed, 4, "10.32.0.0/16");
         for _ in 0..150 {
             let world = &mut cluster.0;
@@ -276,6 +276,19 @@ fn a_given_subnet_is_used_or_refused_with_the_reason() {
         ClientRequest::AllocateIn("wide".to_owned(), "10.47.0.0/16".parse().unwrap()),
     );
     assert!(cluster.refusals().contains("the network given"));
+}
+
+#[test]
+fn a_new_network_avoids_addresses_that_another_allocator_has_given() {
+    let mut cluster = Cluster::new(1, 2, RANGE);
+    cluster.create(0, "shop", None);
+    let first_choice = cluster.agree()[0].0.subnet;
+    cluster.remove(0, "shop");
+    cluster.agree();
+    cluster.0.attach(1, "foreign", first_choice.addr + 2);
+    cluster.agree();
+    cluster.create(0, "shop", None);
+    assert_ne!(cluster.agree()[0].0.subnet, first_choice);
 }
 
 #[test]

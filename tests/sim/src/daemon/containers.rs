@@ -89,8 +89,8 @@ impl World<Daemon> {
         }
     }
 
-    /// Gives a container a port with an address that it owns, and asks the node to admit it.
-    pub(crate) fn attach(&mut self, node: usize, id: &str, addr: Address) {
+    /// Gives a container a port with an address, and asks the node to admit it.
+    pub fn attach(&mut self, node: usize, id: &str, addr: Address) {
         self.detach(node, id);
         let containers = &mut self.nodes[node].containers;
         containers.last_ifindex += 1;

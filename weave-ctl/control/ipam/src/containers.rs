@@ -21,7 +21,7 @@ pub(super) struct Containers {
     /// Dead containers that still have addresses, with the time of death.
     pub(crate) dead: HashMap<String, Now>,
     /// Addresses that are assigned to network interfaces on this host.
-    attached: HashSet<Address>,
+    pub(crate) attached: HashSet<Address>,
     /// Addresses that are spared for the successors of containers, each until a time.
     spared: BTreeMap<Address, Now>,
 }

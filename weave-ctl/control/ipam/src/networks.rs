@@ -27,15 +27,19 @@ impl Allocator {
         (self.has_ring() && self.gossip.initial_sync.is_done()).then_some(&self.ring)
     }
 
-    /// Returns the addresses that are recorded on this host, or that a claim waits for.
+    /// Returns the addresses that are recorded on this host, that a claim waits for, or that another allocator has
+    /// given to an interface. The last have the prefix length 32.
     pub fn addresses_in_use(&self) -> impl Iterator<Item = Cidr> {
         let claimed = self.pending.claims.iter().map(|claim| claim.cidr);
         let lost = self.orphans.lost.values().map(|lost| lost.cidr);
-        self.owned
-            .addresses()
-            .map(|(_, cidr)| cidr)
-            .chain(claimed)
-            .chain(lost)
+        let recorded = self.owned.addresses().map(|(_, cidr)| cidr);
+        let foreign = self
+            .containers
+            .attached
+            .iter()
+            .filter(|addr| self.owned.owner(**addr).is_none());
+        let foreign = foreign.map(|&addr| Cidr { addr, prefix_len: 32 });
+        recorded.chain(claimed).chain(lost).chain(foreign)
     }
 
     /// Returns whether this host can allocate an address in `range` without asking another.

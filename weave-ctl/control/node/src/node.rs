@@ -325,6 +325,7 @@ impl Node {
                 let is_port = matches!(input, PolicyInput::Ports(_));
                 policy.handle(&context, input);
                 if is_port {
+                    self.addresses_changed(time);
                     self.update_claim();
                 }
             }

@@ -35,9 +35,7 @@ impl Node {
         };
         if changes.is_some() {
             self.gossip.parts.policy.ring_changed();
-            if let Some(networks) = &mut self.gossip.parts.networks {
-                networks.addresses_changed(time.now);
-            }
+            self.addresses_changed(time);
         }
         // A paused allocator changes nothing by itself: these changes came from other peers.
         if is_paused && let Some(changes) = changes.take() {

@@ -65,10 +65,18 @@ impl Node {
         self.gossip.parts.networks.as_ref()?.next_deadline()
     }
 
+    /// Tells the registry that the ring, or the addresses on this host, have changed.
+    pub(super) fn addresses_changed(&mut self, time: Time) {
+        if let Some(networks) = &mut self.gossip.parts.networks {
+            networks.addresses_changed(time.now);
+        }
+    }
+
     pub(super) fn poll_networks(&mut self, time: Time) {
         if self.networks_deadline().is_none_or(|at| time.now < at) {
             return;
         }
+        self.update_attached_addresses();
         if self.wants_ring() {
             self.gossip
                 .with_allocator(time, |allocator, out| allocator.prepare_ring(out));
