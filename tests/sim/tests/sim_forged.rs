@@ -1,6 +1,6 @@
 //! A stranger forges records on every gossip channel, and leaves. The cluster must recover by itself, and the operator
 //! must be able to change policies. Each new channel adds itself to [`Host`] and to [`forgeries`];
-//! that of multicast, which needs routes, is attacked in `sim_multicast.rs`.
+//! that of multicast, which needs routes, is attacked in `sim_multicast.rs`, and that of networks in `sim_networks.rs`.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::collections::BTreeSet;

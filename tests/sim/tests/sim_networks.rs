@@ -4,8 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use rand::RngExt as _;
+use serde_json::json;
 use weave_ipam::mode::InitMode;
-use weave_networks::Request;
+use weave_mesh::core::Input;
+use weave_mesh::message::{Envelope, Message};
+use weave_networks::{CHANNEL, Request};
 use weave_sim::{ClientRequest, Daemon, Launch, Settings, World, name};
 use weave_types::address::Cidr;
 use weave_types::network::{Holder, Network, NetworkSpec, State, halves};
@@ -289,6 +292,28 @@ fn a_new_network_avoids_addresses_that_another_allocator_has_given() {
     cluster.agree();
     cluster.create(0, "shop", None);
     assert_ne!(cluster.agree()[0].0.subnet, first_choice);
+}
+
+#[test]
+fn forged_records_do_no_lasting_harm() {
+    let mut cluster = Cluster::new(1, 3, RANGE);
+    cluster.create(2, "shop", None);
+    let real = cluster.agree();
+    let network = json!({"name": "forged", "subnet": "10.40.0.0/13", "internal": false});
+    let uses = json!([{"created": 0, "network": network, "holders": ["user"]}]);
+    // Host 1 has no record yet, and host 9 does not exist.
+    for (host, version) in [(2, 1_u64 << 62), (2, 1 << 63), (1, u64::MAX), (9, 1)] {
+        let record =
+            json!({"peer": name(host), "nickname": "", "version": version, "uses": uses, "occupied": []});
+        let message = Message::Gossip(Envelope {
+            channel: CHANNEL.to_owned(),
+            source: name(1),
+            payload: record.to_string().into_bytes(),
+        });
+        let conn = cluster.0.nodes[0].node().mesh().connection_to(name(1)).unwrap();
+        cluster.0.input(0, Input::Received { conn, message });
+        assert_eq!(cluster.agree(), real);
+    }
 }
 
 #[test]
