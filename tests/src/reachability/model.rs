@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 
 use super::config::{
     BRIDGED, Config, Container, Firewall, GROUP, HOSTS, LINK_LOCAL, Node, ON_EVERY_LINK, PORTS, Service,
-    ServiceKind, is_internal, lan, network_of, subnet_of, uplink,
+    ServiceKind, is_internal, is_named, lan, network_of, subnet_of, uplink,
 };
 use super::probes::{Kind, Probe};
 use super::rules::{Action, Decision, Direction, Selected, Tier};
@@ -223,12 +223,13 @@ impl Config {
                 })
             }
             Client::Weave(_) => self.send_on(host, None, to),
-            Client::Uplink(_) if !destination.is_exposed => Blocked,
+            Client::Uplink(_) if !destination.is_exposed || subnet_of(*to.ip()).is_some_and(is_named) => {
+                Blocked
+            }
             Client::Uplink(source) if destination.without_masquerade => {
                 self.container_at(*to.ip()).map_or(Unspecified, |target| {
                     Answered(Node::Container(target.number))
                         .only_if(self.admits(target, source, to.port()))
-                        .only_if(!is_internal(*to.ip()))
                         .answered_if(target.host == host)
                         .promised_if(self.faces_outside(*to.ip()))
                 })
@@ -269,6 +270,7 @@ impl Config {
             }
             (ServiceKind::Published, Client::Uplink(_)) => served
                 .only_if(self.hosts[host].forwards && self.presence(host, *service.target.ip()).is_open())
+                .only_if(!is_internal(*service.target.ip()))
                 .promised_if(self.faces_outside(*service.target.ip())),
             (ServiceKind::Import | ServiceKind::Published, _) => Blocked,
         }

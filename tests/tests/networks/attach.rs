@@ -5,8 +5,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_tests::echo::{self, Server};
+use weave_tests::endpoints::{port_at, route_to_containers};
 use weave_tests::engine::directory;
-use weave_tests::lab::{Host, Plan};
+use weave_tests::lab::{Host, Plan, Underlay};
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::proxied::World;
 use weave_tests::runtime::{Runtime, config};
@@ -82,6 +83,61 @@ fn check_exit_warning(host: &Host) -> Result<()> {
         "{warned}"
     );
     Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn an_exposed_host_routes_nobody_into_a_named_network() {
+    let plan = Plan::mesh(2).without_keys().without_firewall();
+    plan.dual_stack()
+        .underlay(Underlay::Both)
+        .test("net-expose", |lab| {
+            let host = lab.host(1)?;
+            let lan = lab.host(2)?;
+            host.enable_forwarding()?;
+            host.launch(&[WITH_POOL])?;
+            route_to_containers(lan, host)?;
+            create(host, "shop", "10.40.0.0/24")?;
+            host.sh("weave-ctl network create vault --internal --subnet 10.40.1.0/24")?;
+            host.sh(
+                "nft 'add table ip own; add chain ip own ports { type nat hook prerouting priority -100; }'",
+            )?;
+
+            let mut servers = Vec::new();
+            let mut addresses = Vec::new();
+            for (name, place, port) in [
+                ("plain", "net:10.41.0.0/24", 8080),
+                ("shop", "--network=shop", 8081),
+                ("vault", "--network=vault", 8082),
+            ] {
+                let container = host.container(name)?;
+                let ip = host.attach(&container, &[place])?[0];
+                servers.push((Server::start(container.netns(), 80, name)?, container));
+                addresses.push(ip);
+                host.weave(&["expose", place])?.ok()?;
+                host.sh(&format!(
+                    "nft add rule ip own ports tcp dport {port} dnat to {ip}:80"
+                ))?;
+                echo::reach(host.netns(), &port_at(ip, 80), name)?;
+            }
+            let own = host.ipv4()?;
+            let at_host = |port: u16| SocketAddr::from((own, port));
+            host.sh(&format!("weave-ctl service export eth0:8090 {}:80", addresses[2]))?;
+            echo::reach(lan.netns(), &[at_host(8090)], "vault")?;
+
+            let check = || {
+                echo::reach(lan.netns(), &port_at(addresses[0], 80), "plain")?;
+                echo::Client::reach(lan.netns(), echo::Protocol::Tcp, at_host(8081), "shop")?;
+                echo::check_closed(&[
+                    (lan.netns(), &port_at(addresses[1], 80)),
+                    (lan.netns(), &port_at(addresses[2], 80)),
+                    (lan.netns(), &[at_host(8082)]),
+                ])
+            };
+            check()?;
+            host.kill_daemon()?;
+            check()
+        });
 }
 
 fn gateway(result: &Value) -> Result<IpAddr> {

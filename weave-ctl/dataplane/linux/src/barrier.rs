@@ -293,7 +293,7 @@ fn family_program(bridges: &Bridges, exposed: &[Exposed], marking: Marking) -> P
         }
     }
     // `expose` also admits the networks behind containers that are routers.
-    let is_exposed = exposed.iter().any(|one| one.uses.contains(&Use::Expose));
+    let is_exposed = exposed.iter().any(|one| one.access() == Some(Use::Expose));
     let others = if is_exposed { Verdict::Pass } else { Verdict::Drop };
     [program, others.program()].concat()
 }

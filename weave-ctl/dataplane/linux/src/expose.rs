@@ -10,6 +10,7 @@ use rtnetlink::RouteMessageBuilder;
 use serde::{Deserialize, Serialize};
 use weave_types::address::{Cidr, IpNetwork, Ipv6Network, ipv4};
 use weave_types::ipv6_range::Ipv6Range;
+use weave_types::network::Networks;
 
 use super::gateway::{self, Use};
 use super::link::Link;
@@ -29,6 +30,26 @@ pub enum Masquerade {
     Off,
 }
 
+/// Subnet of a named network, into which the host routes nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct NamedSubnet {
+    /// Address and prefix length of the subnet.
+    pub subnet: IpNetwork,
+    /// Whether the network is internal, and so has no published ports either.
+    pub internal: bool,
+}
+
+/// Returns the named networks that the subnet of an IPv4 address overlaps.
+#[must_use]
+pub fn named_subnets(cidr: IpNetwork, networks: &Networks) -> BTreeSet<NamedSubnet> {
+    let all = networks.in_force().map(|entry| NamedSubnet {
+        subnet: entry.network.subnet.into(),
+        internal: entry.network.internal,
+    });
+    all.filter(|named| named.subnet.contains(cidr.ip()) || cidr.contains(named.subnet.ip()))
+        .collect()
+}
+
 /// Address of the bridge.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exposed {
@@ -38,6 +59,10 @@ pub struct Exposed {
     pub masquerade: bool,
     /// Purposes for which the address is needed.
     pub uses: BTreeSet<Use>,
+    /// Named networks to which the address gives the host a route. They are saved, because a daemon restores the address
+    /// before it knows the networks.
+    #[serde(default)]
+    pub named: BTreeSet<NamedSubnet>,
 }
 
 impl Exposed {
@@ -48,6 +73,38 @@ impl Exposed {
             cidr,
             masquerade,
             uses: [purpose].into(),
+            named: BTreeSet::new(),
+        }
+    }
+
+    /// Returns the named network that the address is on.
+    fn network(&self) -> Option<&NamedSubnet> {
+        self.named
+            .iter()
+            .find(|named| named.subnet.contains(self.cidr.ip()))
+    }
+
+    /// Returns the use that decides what passes: the widest, but on a named network at most [`Use::Gateway`].
+    #[must_use]
+    pub fn access(&self) -> Option<Use> {
+        let limit = if self.network().is_some() {
+            Use::Gateway
+        } else {
+            Use::Expose
+        };
+        self.uses.last().map(|widest| limit.min(*widest))
+    }
+
+    /// Says who reaches containers through the address.
+    #[must_use]
+    pub fn admits(&self) -> &'static str {
+        let is_internal = self.network().is_some_and(|named| named.internal);
+        match self.access() {
+            None => "",
+            Some(Use::Service) => "only clients of this host's services",
+            Some(Use::Gateway) if is_internal => "this host, and clients of its services",
+            Some(Use::Gateway) => "this host, and clients of its published ports",
+            Some(Use::Expose) => "this host, and if it forwards, every machine with a route to it",
         }
     }
 }
@@ -78,9 +135,22 @@ pub fn remove_use(list: &mut Vec<Exposed>, cidr: IpNetwork, purpose: Option<Use>
 /// Returns the exposed addresses, followed by the IPv6 addresses that they imply.
 #[must_use]
 pub fn complete(exposed: &[Exposed], range: Option<Ipv6Range>) -> Vec<Exposed> {
+    let to_ipv6 = |cidr: IpNetwork| {
+        let cidr = ipv4(&[cidr]).next()?;
+        range?.implied(cidr).map(IpNetwork::V6)
+    };
+    let implied_subnet = |named: &NamedSubnet| {
+        let subnet = to_ipv6(named.subnet)?;
+        Some(NamedSubnet { subnet, ..*named })
+    };
     let implied = |one: &Exposed| {
-        let cidr = ipv4(&[one.cidr]).find_map(|cidr| range?.implied(cidr))?.into();
-        Some(Exposed { cidr, ..one.clone() })
+        let cidr = to_ipv6(one.cidr)?;
+        let named = one.named.iter().filter_map(implied_subnet).collect();
+        Some(Exposed {
+            cidr,
+            named,
+            ..one.clone()
+        })
     };
     let mut all = exposed.to_vec();
     for one in exposed.iter().filter_map(implied) {
@@ -203,6 +273,7 @@ pub fn merge_exposed(
         uses: Some(gateway::listed_uses(rules, *cidr))
             .filter(|uses| !uses.is_empty())
             .unwrap_or_else(|| [Use::Expose].into()),
+        named: BTreeSet::new(),
     });
     saved.iter().cloned().chain(new).collect()
 }
@@ -265,6 +336,36 @@ mod tests {
         let on_bridge = ["fd77::5/64", "fd00:1::1/64"].map(|c| c.parse().unwrap());
         let all = [saved[0].clone(), saved[1].clone(), exposed("fd00:1::1/64", true)];
         assert_eq!(merge_exposed(&saved, &on_bridge, range, ""), all);
+    }
+
+    #[test]
+    fn named_networks_narrow_the_addresses_that_lead_to_them() {
+        use weave_types::network::{Entry, Network, State};
+        let entry = Entry {
+            network: Network {
+                name: "shop".parse().unwrap(),
+                subnet: "10.40.0.0/22".parse().unwrap(),
+                internal: false,
+            },
+            state: State::Active,
+            created: 0,
+            users: Vec::new(),
+            local: BTreeSet::new(),
+        };
+        let range = Ipv6Range::new("10.32.0.0/12".parse().unwrap(), "fd77::/64").ok();
+        let networks = Networks::new(None, range, vec![entry]);
+        for (cidr, count, access) in [
+            ("10.40.1.5/22", 1, Use::Gateway),
+            ("10.40.1.5/24", 1, Use::Gateway),
+            ("10.32.0.5/12", 1, Use::Expose),
+            ("10.41.0.5/24", 0, Use::Expose),
+        ] {
+            let mut address = exposed(cidr, true);
+            address.named = named_subnets(address.cidr, &networks);
+            let both = complete(&[address], range);
+            let found = Vec::from_iter(both.iter().map(|one| (one.named.len(), one.access())));
+            assert_eq!(found, [(count, Some(access)); 2], "{cidr}");
+        }
     }
 
     #[test]

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use weave_common::policy::mark::{self, ANSWER, CHECKED, DEFERRED, SERVICE, TRACKED, TRUSTED, Text};
 use weave_types::address::IpNetwork;
 
-use super::expose::Exposed;
+use super::expose::{Exposed, NamedSubnet};
 use super::firewall::nft::{self, FAMILIES};
 use super::{NetError, Netns, barrier, ipv6};
 
@@ -55,16 +55,6 @@ impl Use {
             Self::Expose => "expose",
         }
     }
-
-    /// Says who reaches containers through an address with this use.
-    #[must_use]
-    pub fn admits(self) -> &'static str {
-        match self {
-            Self::Service => "only clients of this host's services",
-            Self::Gateway => "this host, and clients of its published ports",
-            Self::Expose => "this host, and if it forwards, every machine with a route to it",
-        }
-    }
 }
 
 /// Subnet in which the bridge has an address.
@@ -72,7 +62,7 @@ impl Use {
 pub struct Subnet {
     /// Address and prefix length of the subnet.
     pub network: IpNetwork,
-    /// Widest use of the bridge's addresses in the subnet.
+    /// Widest [`Exposed::access`] of the bridge's addresses in the subnet.
     pub access: Use,
     /// Whether traffic between the subnet and other networks is masqueraded. One address that asks for it is enough.
     pub masquerade: bool,
@@ -84,10 +74,14 @@ pub fn subnets(exposed: &[Exposed]) -> Vec<Subnet> {
     let mut subnets = BTreeMap::new();
     for one in exposed {
         let network = IpNetwork::new(one.cidr.network(), one.cidr.prefix());
-        let (Some(&access), Ok(network)) = (one.uses.last(), network) else {
+        let (Some(access), Ok(network)) = (one.access(), network) else {
             continue;
         };
-        let masquerade = access == Use::Gateway || access == Use::Expose && one.masquerade;
+        let masquerade = if one.uses.contains(&Use::Expose) {
+            one.masquerade
+        } else {
+            access == Use::Gateway
+        };
         let new = Subnet {
             network,
             access,
@@ -178,6 +172,7 @@ pub async fn apply(
             family,
             bridges,
             subnets: subnets(&exposed),
+            named: exposed.iter().flat_map(|one| &one.named).copied().collect(),
         };
         let local = Vec::from_iter(local.iter().copied().filter(is_ours));
         script += "chain addresses {\n";
@@ -243,6 +238,7 @@ struct Table<'a> {
     family: &'static str,
     bridges: &'a Bridges,
     subnets: Vec<Subnet>,
+    named: BTreeSet<NamedSubnet>,
 }
 
 impl Table<'_> {
@@ -270,6 +266,20 @@ impl Table<'_> {
             if nft::family(range.is_ipv6()) == ip {
                 let _ = writeln!(rules, "{ip} saddr {range} drop");
             }
+        }
+        rules
+    }
+
+    /// Returns the rules that accept replies and clients of services, and keep all else out of named networks, except for
+    /// clients of published ports where the network is not internal.
+    fn inbound(&self) -> String {
+        let ip = self.family;
+        let mut rules = "jump admitted\n".to_owned();
+        for NamedSubnet { subnet, internal } in &self.named {
+            if !internal {
+                let _ = writeln!(rules, "{ip} daddr {subnet} ct status dnat return");
+            }
+            let _ = writeln!(rules, "{ip} daddr {subnet} drop");
         }
         rules
     }
@@ -303,6 +313,7 @@ impl Table<'_> {
                     "ct direction reply accept\nct state related accept\nmeta priority {service} accept\n{discovery}"
                 ),
             ),
+            ("inbound", self.inbound()),
             ("translated", "ct status dnat accept\ndrop".to_owned()),
             // Network policy knows containers by their addresses, which nobody outside may borrow.
             ("not_container", all("saddr", "drop")),
@@ -316,7 +327,7 @@ impl Table<'_> {
             ),
             (
                 "to_containers",
-                format!("jump not_container\njump admitted\n{forwarded}"),
+                format!("jump not_container\njump inbound\n{forwarded}"),
             ),
             ("to_bridge", self.gate("daddr", "accept", "goto service_address")),
             ("service_address", "jump admitted\ndrop".to_owned()),
@@ -352,6 +363,7 @@ impl Table<'_> {
                 "forward",
                 format!(
                     "iifname \"{weave}\" oifname \"{weave}\" ct state invalid notrack\n\
+                     iifname \"{weave}\" oifname \"{weave}\" ct status dnat jump inbound\n\
                      iifname \"{weave}\" oifname \"{weave}\" accept\n{from_docker}\n\
                      oifname \"{weave}\" goto to_containers\n\
                      iifname \"{weave}\" jump from_containers"

@@ -1,6 +1,7 @@
 //! Addresses of the weave bridge (`weave expose`): saved, restored at start, and changed on request (control.md 7.4).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::{Mutex, watch};
 use weave_api_types::service::HostAddress;
@@ -9,11 +10,36 @@ use weave_linux::expose::{self, Exposed, Masquerade};
 use weave_linux::gateway::{self, Bridges, Use};
 use weave_linux::{NetError, Netlink, barrier, ipv6};
 use weave_node::RequestError;
+use weave_node_handle::NodeHandle;
 use weave_store::Store;
 use weave_types::address::{Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
 
+use crate::handle::Shared;
 use crate::{Config, Repairs, TrafficRules};
+
+/// Pause after the firewall or the disk has refused a change of the named networks.
+const RETRY: Duration = Duration::from_secs(5);
+
+/// Keeps the rules in step with the node's networks, once their table is complete.
+pub(crate) async fn follow_networks(host: Arc<Shared>) {
+    let mut changes = host.node.network_changes();
+    changes.mark_changed();
+    if host.node.started().await.is_err() {
+        return;
+    }
+    let mut is_pending = false;
+    while changes.changed().await.is_ok() {
+        is_pending |= host.exposure.update_named().await;
+        if is_pending && let Err(error) = host.exposure.apply_and_save().await {
+            tracing::warn!(%error, "cannot update the firewall rules between this host and named networks");
+            tokio::time::sleep(RETRY).await;
+            changes.mark_changed();
+        } else {
+            is_pending = false;
+        }
+    }
+}
 
 /// Why a list is installed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,6 +53,7 @@ enum Step {
 /// Exposed addresses and their firewall rules.
 pub(crate) struct Exposure {
     nl: Netlink,
+    node: NodeHandle,
     bridges: Bridges,
     store: Arc<Store>,
     traffic_rules: TrafficRules,
@@ -68,6 +95,7 @@ impl Exposure {
     /// Restores the saved addresses and their rules. Errors are only logged.
     pub(crate) async fn restore(
         nl: &Netlink,
+        node: &NodeHandle,
         config: &Config,
         traffic_rules: &TrafficRules,
         store: &Arc<Store>,
@@ -75,6 +103,7 @@ impl Exposure {
     ) -> Self {
         let exposure = Self {
             nl: nl.clone(),
+            node: node.clone(),
             bridges: Bridges {
                 weave: config.options.weave_bridge.clone(),
                 docker: config.options.docker_bridge.clone(),
@@ -129,7 +158,7 @@ impl Exposure {
         let describe = |one: &Exposed| HostAddress {
             address: one.cidr.to_string(),
             uses: one.uses.iter().map(|purpose| purpose.name().to_owned()).collect(),
-            admits: one.uses.last().map_or("", |widest| widest.admits()).to_owned(),
+            admits: one.admits().to_owned(),
         };
         self.published.borrow().iter().map(describe).collect()
     }
@@ -149,6 +178,26 @@ impl Exposure {
             *self.local.lock().await = before;
         }
         applied
+    }
+
+    /// Takes the named networks of each address from the node's table, which must be complete. Returns whether they have
+    /// changed.
+    async fn update_named(&self) -> bool {
+        let mut list = self.list.lock().await;
+        let networks = self.node.networks();
+        for one in &mut *list {
+            one.named = expose::named_subnets(one.cidr, &networks);
+        }
+        let before = self.published.send_replace(list.clone());
+        before != *list
+    }
+
+    /// Installs the rules and saves the list. A failure of one does not prevent the other.
+    async fn apply_and_save(&self) -> Result<(), RequestError> {
+        let list = self.list.lock().await;
+        let applied = self.apply(&list).await;
+        self.save(&list).await?;
+        applied.map_err(RequestError::internal)
     }
 
     /// Adds a use to addresses. Returns whether anything has changed.
@@ -273,6 +322,11 @@ impl Exposure {
         for cidr in cidrs {
             edit(&mut new, *cidr);
         }
+        // The table may not be complete yet, so only `update_named` removes networks.
+        let networks = self.node.networks();
+        for one in &mut new {
+            one.named.extend(expose::named_subnets(one.cidr, &networks));
+        }
         if new == *list && !always {
             return Ok(false);
         }
@@ -331,5 +385,6 @@ impl Exposure {
 
 /// Returns whether the bridge may have an address. Without its `rules`, the address would admit everybody.
 fn may_exist(address: &Exposed, rules: &str) -> bool {
-    address.uses.contains(&Use::Expose) || !gateway::listed_uses(rules, address.cidr).is_empty()
+    let is_open = address.uses.contains(&Use::Expose) && address.named.is_empty();
+    is_open || !gateway::listed_uses(rules, address.cidr).is_empty()
 }

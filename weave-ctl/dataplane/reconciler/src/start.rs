@@ -169,7 +169,7 @@ impl Guarded {
             store.save_exposed(&exposed)?;
         }
         let (sender, commands) = mpsc::unbounded_channel();
-        let exposure = Exposure::restore(nl, &config, &traffic_rules, store, exposed).await;
+        let exposure = Exposure::restore(nl, node, &config, &traffic_rules, store, exposed).await;
         let shared = Shared {
             exposure,
             firewall: Firewall::new(self.port_rules.clone(), traffic_rules),
@@ -289,6 +289,7 @@ impl Prepared {
         others.spawn(crate::firewall::follow(Arc::clone(host)));
         others.spawn(crate::firewall::repair(Arc::clone(host)));
         others.spawn(crate::isolation::follow(Arc::clone(host)));
+        others.spawn(crate::exposure::follow_networks(Arc::clone(host)));
         others.spawn(crate::multicast::follow(Arc::clone(host)));
         others.spawn(crate::policy::run(Arc::clone(host)));
         let directory = host.config.policy.dir.clone();
