@@ -403,7 +403,8 @@ fn the_recovery_key_frees_a_host_that_a_revoked_admin_has_captured() {
 fn a_member_that_takes_itself_for_an_admin_or_for_another_host_convinces_nobody() {
     Plan::mesh(2).test("pretend", |lab: &Lab| {
         let (admin, member) = (lab.host(1)?, lab.host(2)?);
-        init(admin, &[])?;
+        // Without a pool no ring exists yet, whose saved addresses would keep the member from changing its name.
+        init(admin, &["--ipalloc-default-subnet", "10.32.0.0/12"])?;
         join(member, admin, &[])?;
         // The member replaces the roster by one of its own, in which it has another name.
         tamper(member, |ours| {

@@ -181,9 +181,10 @@ impl ClientNetworks {
             u32::from(client) & u32::from(*mask) == u32::from(*address) & u32::from(*mask)
         };
         let subnet = self.bridge.iter().find(within).copied();
-        // A client with the server's own address is this host: the kernel drops packets from outside that have such a
-        // source address.
-        let is_host = client.is_loopback() || local_address == Some(client);
+        // The kernel drops packets from outside that have an address of this host as their source. Docker's masquerading
+        // rule can give this host's queries any of those.
+        let has_own_address = self.others.contains(&(client, Ipv4Addr::BROADCAST));
+        let is_host = client.is_loopback() || local_address == Some(client) || has_own_address;
         let is_trusted = subnet.is_some() || is_host || self.others.iter().any(|subnet| within(&subnet));
         let access = match (is_trusted, self.open) {
             (true, _) => Access::Full,
