@@ -3,6 +3,7 @@
 //! Names are in wire format and in lower case. The *head* of a name is its labels, without the local domain and without
 //! the final zero.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weave_types::network::Network;
@@ -79,6 +80,13 @@ fn spells(mut head: &[u8], text: &str) -> bool {
         head = rest;
     }
     head.is_empty()
+}
+
+/// Returns the head that spells a text; empty if there is none.
+fn head_of(text: &str) -> Vec<u8> {
+    let mut head = wire(&text.to_ascii_lowercase()).unwrap_or_default().into_vec();
+    head.pop();
+    head
 }
 
 fn is_project(suffix: &[u8], scope: &Scope) -> bool {
@@ -400,22 +408,28 @@ impl Zone {
         Ok(name)
     }
 
-    /// Returns the names, with their final zero, for which Docker's server may give a container an address of another
-    /// project. On named networks, Docker knows fewer names than WeaveDNS, but no wrong ones.
+    /// Returns the names, with their final zero, for which Docker's server may lead an asker to a container that WeaveDNS
+    /// would not: it knows no projects, and passes over a network that has the name only on other hosts.
     #[must_use]
     pub fn unsafe_with_docker(&self, asker: Asker, domain: &[u8]) -> Vec<Vec<u8>> {
         let view = View::of(self, asker);
-        let mut names = Vec::new();
-        if !view.is_on(None) {
-            return names;
+        let places = Place::all_of_docker(self, asker);
+        let mut heads = BTreeSet::new();
+        for (name, _) in self.all() {
+            heads.extend(name.strip_suffix(domain).map(<[u8]>::to_vec));
         }
-        for (name, answers) in self.all() {
-            let Some(head) = name.strip_suffix(domain).filter(|head| is_single_label(head)) else {
-                continue;
-            };
-            let is_other = |one: &&Answer| one.local && self.is_on_default(one) && one.scope != *view.scope;
-            let others = Vec::from_iter(answers.iter().filter(is_other));
-            if others.is_empty() {
+        for link in places.iter().flat_map(|place| place.links) {
+            heads.insert(head_of(&link.alias));
+        }
+        let mut names = Vec::new();
+        for head in &heads {
+            let mut possible = self.answers_of_docker(head, domain, &places);
+            // Other projects count wherever the default network comes in Docker's order, which varies with its release.
+            if let Some(default) = view.places.iter().find(|place| place.kind == Kind::Default) {
+                let local = self.local_answers(head, domain, default).into_iter();
+                possible.extend(local.filter(|one| one.scope != *view.scope));
+            }
+            if possible.is_empty() {
                 continue;
             }
             let wanted = Wanted {
@@ -426,11 +440,54 @@ impl Zone {
             };
             let mut allowed = Vec::new();
             self.search(wanted, &mut allowed).for_container(&view);
-            if others.into_iter().any(|one| !allowed.contains(one)) {
-                names.push([head, &[0]].concat());
+            let is_allowed = |one: &Answer| allowed.iter().any(|other| self.is_same_container(one, other));
+            if !possible.iter().all(is_allowed) {
+                names.push([head.as_slice(), &[0]].concat());
             }
         }
         names
+    }
+
+    /// Returns what Docker's server answers on these networks. It tries all links, and then the names that they don't hide.
+    fn answers_of_docker(&self, head: &[u8], domain: &[u8], places: &[Place<'_>]) -> Vec<Answer> {
+        let mut linked = Vec::new();
+        let mut direct = Vec::new();
+        for place in places {
+            match place.links.iter().rfind(|link| spells(head, &link.alias)) {
+                Some(link) => linked.push(self.local_answers(&head_of(&link.target), domain, place)),
+                None => direct.push(self.local_answers(head, domain, place)),
+            }
+        }
+        let mut all = linked.into_iter().chain(direct);
+        all.find(|answers| !answers.is_empty()).unwrap_or_default()
+    }
+
+    /// Returns the containers of this host that Docker knows by a name on one network.
+    fn local_answers(&self, head: &[u8], domain: &[u8], place: &Place<'_>) -> Vec<Answer> {
+        let name = [head, domain].concat();
+        let local = self.answers(&name).iter().filter(|one| one.local);
+        match place.kind {
+            Kind::Named(network) => local.filter(|one| one.is_on(network)).cloned().collect(),
+            Kind::Default => {
+                let is_known =
+                    |one: &&Answer| self.is_on_default(one) && without_project(head, &one.scope).is_none();
+                local.filter(is_known).cloned().collect()
+            }
+            Kind::Docker => {
+                let addresses = self.containers.addresses_on(place.name, head);
+                addresses.into_iter().map(Answer::of_docker).collect()
+            }
+        }
+    }
+
+    /// Returns whether two answers are equal, or lead to one container of this host.
+    fn is_same_container(&self, a: &Answer, b: &Answer) -> bool {
+        let id = |answer: &Answer| {
+            let address = answer.addr.map(IpAddr::V4).or(answer.ipv6.map(IpAddr::V6))?;
+            let container = self.containers.find(Asker::Address(address))?;
+            Some(container.id.as_str()).filter(|id| !id.is_empty())
+        };
+        a == b || id(a).is_some() && id(a) == id(b)
     }
 
     /// Returns whether an answer is on the default network, both for its origin and for this host.

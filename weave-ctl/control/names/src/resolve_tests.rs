@@ -224,3 +224,35 @@ fn a_missing_name_waits_for_a_starting_neighbour() {
     zone.containers.mark_described("port");
     assert_eq!(ask(&zone, "both", "new"), "Missing");
 }
+
+#[test]
+fn names_that_docker_would_answer_from_another_network_are_guarded() {
+    let mut zone = zone();
+    let member = |network: &str, end: &str| Membership {
+        network: network.to_owned(),
+        addresses: vec![ip(end)],
+        is_weave: true,
+        ..Membership::default()
+    };
+    let bridge = Membership {
+        names: vec!["www.example.com".to_owned()],
+        is_weave: false,
+        ..member("z", "99.1")
+    };
+    let described = Container {
+        networks: vec![member("back", "1.8"), member("Front.x", "2.8"), bridge],
+        ..Container::default()
+    };
+    zone.containers.set("asker", Some(described));
+    let guarded = |zone: &Zone| zone.unsafe_with_docker(Asker::container("asker"), DOMAIN);
+    assert!(guarded(&zone).is_empty());
+    // `web` only loses one of its two replicas.
+    for (name, remote) in [("api", 1), ("web", 0), ("www.example.com", 0)] {
+        let name = format!("{name}.weave.local.");
+        let mut all = zone.answers(&wire(&name).unwrap()).to_vec();
+        all[remote].local = false;
+        zone.set(&name, all);
+    }
+    let expected = ["api", "www.example.com"].map(|name| wire(name).unwrap().into_vec());
+    assert_eq!(guarded(&zone), expected);
+}

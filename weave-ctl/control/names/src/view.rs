@@ -31,6 +31,19 @@ pub(crate) struct Place<'a> {
 }
 
 impl<'a> Place<'a> {
+    /// Returns the networks that Docker's server searches for an asker, in its order.
+    pub(crate) fn all_of_docker(zone: &'a Zone, asker: Asker) -> Vec<Self> {
+        let container = zone.containers.find(asker);
+        let memberships = container.into_iter().flat_map(|one| &one.networks);
+        let mut places = Vec::from_iter(memberships.map(|one| Self::of(zone, one)));
+        places.sort_by_key(Self::rank);
+        places
+    }
+
+    fn rank(&self) -> (Reverse<i64>, bool, &'a str) {
+        (Reverse(self.priority), self.is_internal, self.name)
+    }
+
     fn on(network: Option<&'a Network>) -> Self {
         Self {
             kind: network.map_or(Kind::Default, Kind::Named),
@@ -91,14 +104,8 @@ impl<'a> View<'a> {
             view.join(None);
         }
         // Docker's order, except that the default network, which all projects share, comes last.
-        view.places.sort_by_key(|one| {
-            (
-                one.kind == Kind::Default,
-                Reverse(one.priority),
-                one.is_internal,
-                one.name,
-            )
-        });
+        view.places
+            .sort_by_key(|one| (one.kind == Kind::Default, one.rank()));
         view
     }
 

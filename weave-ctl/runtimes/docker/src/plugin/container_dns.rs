@@ -218,7 +218,7 @@ impl ContainerDns {
         }
     }
 
-    /// Prepares for the end of the daemon: names that Docker's server could answer from another project get no answer.
+    /// Prepares for the end of the daemon: names that Docker's server could answer with the wrong container get no answer.
     pub(crate) fn leave_guards(&self) {
         for container in self.state().containers.values() {
             if let Some((RedirectedServer { redirect, .. }, dns)) =
