@@ -41,8 +41,9 @@ fn duplicate_addresses(view: &View<'_>) -> Vec<Finding> {
             list(&Vec::from_iter(containers))
         );
         Finding::problem(Code::DuplicateAddress, what)
-.why("connections to the address reach either container")
-.run("create their Docker network with --ipam-driver weavemesh, or with a different --ip-range on each host")
+            .why("connections to the address reach either container")
+            .run("remove one of the containers, and create it again")
+            .run("if Docker allocates their addresses, create their network with --ipam-driver weavemesh, or with a different --ip-range on each host")
     };
     users.into_iter().take(MAX_DUPLICATES).map(finding).collect()
 }

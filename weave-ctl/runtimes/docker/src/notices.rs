@@ -17,7 +17,10 @@ fn notices() -> MutexGuard<'static, BTreeMap<String, Notice>> {
 }
 
 /// Replaces or removes the notice about a container or network.
-pub(crate) fn set(subject: &str, notice: Option<Notice>) {
+pub(crate) fn set(subject: &str, mut notice: Option<Notice>) {
+    if let Some(Notice::FaultyNetwork(text) | Notice::NotAttached(text)) = &mut notice {
+        *text = one_line(text);
+    }
     let mut all = notices();
     all.remove(subject);
     if let Some(notice) = notice
@@ -30,4 +33,29 @@ pub(crate) fn set(subject: &str, notice: Option<Notice>) {
 /// Returns all notices.
 pub(crate) fn all() -> Vec<Notice> {
     notices().values().cloned().collect()
+}
+
+/// Joins the lines of a refusal, as a finding has only one. A semicolon ends each indented line, which is one to copy.
+fn one_line(text: &str) -> String {
+    let mut joined = String::new();
+    let mut separator = "";
+    for line in text.lines() {
+        joined.push_str(separator);
+        joined.push_str(line.trim());
+        separator = if line.starts_with(' ') { "; " } else { " " };
+    }
+    joined
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lines_of_a_refusal_stay_apart() {
+        let notice = |text: &str| Notice::FaultyNetwork(text.to_owned());
+        set("lines", Some(notice("run\n  this\nor write:\n  a: b\n  c: d\n")));
+        assert!(all().contains(&notice("run this; or write: a: b; c: d")));
+        set("lines", None);
+    }
 }
