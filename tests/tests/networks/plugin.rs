@@ -109,6 +109,24 @@ fn docker_networks_are_named_networks() {
         launch_two()?;
         wait_printed(&one, &["network", "ls"], |listed| {
             listed.contains("front") && !listed.contains("spare")
-        })
+        })?;
+
+        // A container whose subnet is taken after a reset does not end up on the new network.
+        two.host().sh(&format!(
+            "{CREATE} --subnet=10.41.8.0/24 --ipam-opt name=lone lone"
+        ))?;
+        two.run("stray", "lone")?;
+        wait_printed(&one, &["network", "ls"], |listed| listed.contains("lone"))?;
+        two.weave(&["reset"])?.ok()?;
+        wait_printed(&one, &["network", "ls"], |listed| !listed.contains("lone"))?;
+        one.weave(&["network", "create", "--subnet=10.41.8.0/24", "thief"])?
+            .ok()?;
+        launch_two()?;
+        wait_printed(&two, &["doctor"], |found| {
+            found.contains("container stray is cut off")
+        })?;
+        ensure!(!two.host().sh("docker exec stray ip link")?.contains("ethwe"));
+        two.wait_ping("client", address(&one, "web", "front")?)?;
+        Ok(())
     });
 }

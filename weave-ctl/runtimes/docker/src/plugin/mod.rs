@@ -20,6 +20,7 @@ pub mod record;
 mod routes;
 pub(crate) mod server;
 pub(crate) mod standby;
+mod strays;
 mod successor;
 
 use std::net::IpAddr;

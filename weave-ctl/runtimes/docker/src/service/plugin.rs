@@ -173,6 +173,11 @@ pub(super) async fn start(
         tracing::warn!(%error, "cannot write the record of plugin sockets, which 'weave reset' needs");
     }
     if plugin.can_look_up() {
+        let checker = plugin.clone();
+        tasks.spawn(until(
+            stopped(stop),
+            async move { checker.cut_off_strays().await },
+        ));
         let plugin = plugin.clone();
         tasks.spawn(until(
             stopped(stop),

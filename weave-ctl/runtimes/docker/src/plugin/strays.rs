@@ -1,0 +1,155 @@
+//! Cuts off running containers whose subnets or addresses have passed to others, as after `weave reset`.
+//!
+//! Membership follows from addresses, and Docker cannot change those of a running container. So an interface that the
+//! plugin would refuse to create now is deleted.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use serde_json::Value;
+use tokio::time::timeout;
+use weave_api_types::Notice;
+use weave_endpoints::{Endpoints, Error, Record, Runtime};
+use weave_linux::plugin_pair;
+use weave_node::RequestError;
+use weave_types::address::{Address, Cidr};
+
+use super::Refusal;
+use super::backend::Backend as _;
+use super::driver::Plugin;
+use super::options::{Kind, Known};
+use crate::{client, notices};
+
+/// Shortest and longest pause between checks. A host that has just joined learns of conflicts bit by bit.
+const MIN_PAUSE: Duration = Duration::from_secs(1);
+const MAX_PAUSE: Duration = Duration::from_secs(30);
+/// Time limit for a claim, during which Docker cannot remove the endpoint.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Endpoint of a running container.
+struct Member {
+    container: String,
+    network_name: String,
+    network_id: String,
+    address: Cidr,
+}
+
+/// Returns the endpoints in Docker's list of containers, by their IDs.
+fn members(containers: &[Value]) -> BTreeMap<String, Member> {
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let mut all = BTreeMap::new();
+    for container in containers {
+        let networks = container["NetworkSettings"]["Networks"].as_object();
+        for (name, endpoint) in networks.into_iter().flatten() {
+            let address = format!("{}/{}", text(&endpoint["IPAddress"]), endpoint["IPPrefixLen"]);
+            let Ok(address) = address.parse() else { continue };
+            let member = Member {
+                container: text(&container["Names"][0]).trim_start_matches('/').to_owned(),
+                network_name: name.clone(),
+                network_id: text(&endpoint["NetworkID"]),
+                address,
+            };
+            all.insert(text(&endpoint["EndpointID"]), member);
+        }
+    }
+    all
+}
+
+impl Plugin<Endpoints> {
+    /// Checks the running containers at intervals, and whenever the named networks change. Never returns.
+    pub(crate) async fn cut_off_strays(&self) {
+        let mut changes = self.backend.control().node.network_changes();
+        let mut cut_off = BTreeSet::new();
+        let mut pause = MIN_PAUSE;
+        loop {
+            if let Err(error) = self.check_members(&mut cut_off).await {
+                tracing::debug!(%error, "cannot check the containers on Docker's networks");
+            }
+            tokio::time::sleep(MIN_PAUSE).await;
+            let _ = timeout(pause, changes.changed()).await;
+            pause = (pause * 2).min(MAX_PAUSE);
+        }
+    }
+
+    /// `cut_off` has the IDs of the endpoints that `doctor` reports.
+    async fn check_members(&self, cut_off: &mut BTreeSet<String>) -> Result<(), Refusal> {
+        if self.networks.ids().is_empty() {
+            let is_ours = |record: &Record| record.runtime == Runtime::Plugin;
+            if self.backend.records(is_ours).await.is_empty() && cut_off.is_empty() {
+                return Ok(());
+            }
+            self.look_up().await?;
+        }
+        let containers: Vec<Value> = client::get(&self.docker, "/containers/json").await?;
+        let mut members = members(&containers);
+        for gone in cut_off.extract_if(.., |id| !members.contains_key(id)) {
+            notices::set(&gone, None);
+        }
+        let owners = self.backend.control().owners().await.map_err(Error::from)?;
+        let owned = BTreeSet::from_iter(owners.iter().flat_map(|(_, all)| all).map(|cidr| cidr.addr));
+        members.retain(|_, member| self.networks.get(&member.network_id).is_some());
+        let checks = Vec::from_iter(members.iter().map(|(id, member)| self.fault(id, member, &owned)));
+        let faults = join_all(checks).await;
+        for ((id, member), fault) in members.iter().zip(faults) {
+            let Some(why) = fault else { continue };
+            self.delete_endpoint(id).await;
+            let Member {
+                container,
+                network_name,
+                ..
+            } = member;
+            if cut_off.insert(id.clone()) {
+                tracing::warn!(error = %why, %container, network = %network_name, "cut off a container");
+            }
+            let text = format!(
+                "container {container} is cut off from Docker's network {network_name}, and must be created again: {why}"
+            );
+            notices::set(id, Some(Notice::NotAttached(text)));
+        }
+        Ok(())
+    }
+
+    /// Returns why an endpoint must be cut off. That cannot be undone, so a failure that may pass is no reason. `owned` has
+    /// the addresses that are allocated on this host.
+    async fn fault(&self, id: &str, member: &Member, owned: &BTreeSet<Address>) -> Option<Refusal> {
+        let address = member.address;
+        let checked = self.check_endpoint(&member.network_id, &[address]).await;
+        let known = self.networks.get(&member.network_id)?;
+        match checked {
+            Ok(()) => {}
+            Err(why @ Refusal::Overlap(_)) => return Some(why),
+            Err(why @ (Refusal::Outside(_) | Refusal::Named(RequestError::BadRequest(_)))) => {
+                let is_on_named = self.backend.networks().at(address.ip()).is_some();
+                return (is_on_named || was_isolated(&known)).then_some(why);
+            }
+            Err(_) => return None,
+        }
+        let is_allocated = known.is_named() || known.kind == Kind::Default;
+        if !is_allocated || owned.contains(&address.addr) {
+            return None;
+        }
+        // Docker releases an address after its endpoint, so the lock keeps the claim from outliving both.
+        let slot = self.backend.lock(&plugin_pair::port(id)).await;
+        if slot.record().is_some() {
+            let claimed = timeout(CLAIM_TIMEOUT, self.backend.claim(address)).await;
+            if !matches!(claimed, Ok(Err(Refusal::Allocator(_)))) {
+                return None;
+            }
+        }
+        // A claim also fails while the host that owns the range is unreachable.
+        let is_used = self
+            .backend
+            .control()
+            .node
+            .is_used_remotely(address.ip())
+            .await
+            .ok()?;
+        is_used.then_some(Refusal::InUse(address.ip()))
+    }
+}
+
+/// Returns whether all containers of a Docker network have been on a named network. Those of Weave Net may not have.
+fn was_isolated(known: &Known) -> bool {
+    known.held.is_some() && known.subnets.len() == 1
+}
