@@ -247,10 +247,12 @@ fn names_that_docker_would_answer_from_another_network_are_guarded() {
     let guarded = |zone: &Zone| zone.unsafe_with_docker(Asker::container("asker"), DOMAIN);
     assert!(guarded(&zone).is_empty());
     // `web` only loses one of its two replicas.
-    for (name, remote) in [("api", 1), ("web", 0), ("www.example.com", 0)] {
+    for (name, remote) in [("api", "2.2"), ("web", "2.3"), ("www.example.com", "2.5")] {
         let name = format!("{name}.weave.local.");
         let mut all = zone.answers(&wire(&name).unwrap()).to_vec();
-        all[remote].local = false;
+        for one in &mut all {
+            one.local = one.addr.map(IpAddr::V4) != Some(ip(remote));
+        }
         zone.set(&name, all);
     }
     let expected = ["api", "www.example.com"].map(|name| wire(name).unwrap().into_vec());
