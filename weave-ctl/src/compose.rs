@@ -77,6 +77,29 @@ fn describe(done: &Setup) -> String {
         );
     }
     text += "Next, on each host, with the same files and project name:\n";
-    text.extend(done.preparations.iter().map(|command| format!("  {command}\n")));
+    text.extend(
+        done.preparations
+            .iter()
+            .map(|command| format!("  {command}  # as root\n")),
+    );
     text + &format!("  {compose} up -d --no-deps SERVICE...\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn creating_a_network_is_marked_as_needing_root() {
+        let done = Setup {
+            file: None,
+            networks: Vec::new(),
+            warnings: Vec::new(),
+            compose: Vec::new(),
+            file_list: None,
+            needs_down: false,
+            preparations: vec!["weave network create edge".to_owned()],
+        };
+        assert!(describe(&done).contains("weave network create edge  # as root\n"));
+    }
 }

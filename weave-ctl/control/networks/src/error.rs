@@ -19,9 +19,9 @@ pub enum NetworkError {
     Overlap { subnet: Cidr, network: Network },
     #[error("{0} is already in use, for example through WEAVE_CIDR; choose another subnet, or omit it")]
     Occupied(Cidr),
-    #[error("the network {} already exists with the subnet {}; use that subnet, or another name", .0.name, .0.subnet)]
+    #[error("the network {} already exists with the subnet {}; use that subnet, or another name; {}", .0.name, .0.subnet, change_advice(.0))]
     OtherSubnet(Network),
-    #[error("the network {} already exists, and is {}; create it the same way on all hosts, or use another name", .0.name, if .0.internal { "internal" } else { "not internal" })]
+    #[error("the network {} already exists, and is {}; use it as it is, or another name; {}", .0.name, if .0.internal { "internal" } else { "not internal" }, change_advice(.0))]
     OtherKind(Network),
     #[error("the network {} on this host is blocked, because an older network overlaps its subnet {}; 'weave doctor' lists what to recreate", .0.name, .0.subnet)]
     Blocked(Network),
@@ -46,6 +46,14 @@ pub enum NetworkError {
     InUse { name: NetworkName, users: Vec<String> },
     #[error("the network {name} remains until these hosts respond: {}; repeat the command then, or see 'weave rmpeer --help'", .hosts.join(", "))]
     NotRemoved { name: NetworkName, hosts: Vec<String> },
+}
+
+fn change_advice(network: &Network) -> String {
+    let name = &network.name;
+    format!(
+        "to change it, first remove it on all hosts that 'weave network inspect {name}' lists, \
+         with 'docker compose down' or 'weave network rm {name}'"
+    )
 }
 
 fn pool_advice(range: Cidr) -> String {
@@ -101,4 +109,29 @@ fn check_member(entry: &Entry, subnet: Cidr) -> Result<(), NetworkError> {
         return Err(NetworkError::Overlap { subnet, network });
     }
     Ok(())
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_needs_removal_on_all_hosts() {
+        let network = Network {
+            name: "shop".parse().unwrap(),
+            subnet: "10.40.0.0/22".parse().unwrap(),
+            internal: false,
+        };
+        for error in [
+            NetworkError::OtherKind(network.clone()),
+            NetworkError::OtherSubnet(network),
+        ] {
+            let text = error.to_string();
+            assert!(
+                text.contains("all hosts that 'weave network inspect shop' lists"),
+                "{text}"
+            );
+        }
+    }
 }

@@ -84,9 +84,12 @@ pub async fn reset(settings: &Settings, env: &Env) -> Outcome {
     // In a container, no process outlives this command.
     if standby::is_needed_by_docker(paths) && !env.foreground {
         note(
-            "NOTE: Docker still has a weave network, so the process weave-standby keeps answering it. \
-             Remove the network with 'docker network rm', and run 'weave reset' again.",
+            "NOTE: Docker still has weave networks, so the process weave-standby keeps answering it. \
+             Remove them with 'docker network rm', and run 'weave reset' again.",
         );
+        for network in weave_docker::service::standby::describe_networks(&paths.data_dir) {
+            note(&format!("  {network}"));
+        }
     } else {
         super::restart::end_standby(&paths.run_dir);
     }

@@ -146,6 +146,8 @@ pub enum Notice {
     DockerNetwork(String),
     /// Another network of Docker has to be created anew.
     FaultyNetwork(String),
+    /// Bridge networks of Docker have the names of named networks.
+    LocalBridges(String),
     /// A subnet overlaps the default subnet.
     NotIsolated(String),
     /// The Docker API proxy has left a container alone, because it is on a network of Docker.

@@ -69,7 +69,13 @@ fn noticed(notice: &Notice) -> Finding {
             .why("containers with --net=weave may not reach those of other hosts")
             .run("if the network exists, stop its containers and run 'docker network rm weave'; the daemon creates it again"),
         Notice::FaultyNetwork(text) => Finding::warning(Code::DockerNetwork, text)
-            .run("remove the network with 'docker compose down' or 'docker network rm', and create it again"),
+            .run("remove the network with 'docker compose down' or 'docker network rm'")
+            .run("to change the subnet or 'internal' of a named network, also remove it on all hosts that 'weave network inspect NAME' lists")
+            .run("then create it again"),
+        Notice::LocalBridges(text) => Finding::warning(Code::NotOnWeave, text)
+            .why("a bridge ends at this host, so its containers don't reach those on the named network")
+            .run("for a Compose project, in its directory: 'docker compose down', 'weave compose setup', and the commands that it prints")
+            .run("otherwise remove its containers, and run 'docker network rm NAME' and 'weave network create NAME'"),
         Notice::NotAttached(text) => Finding::problem(Code::ContainerNotAttached, text)
             .why("the container runs without its interface, its names or its labels")
             .run("fix the error above; the daemon keeps trying"),

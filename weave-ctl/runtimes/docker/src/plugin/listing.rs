@@ -34,6 +34,22 @@ pub(super) async fn list(host: &str) -> Result<Vec<Listed>, DockerError> {
     client::get(host, "/networks").await
 }
 
+/// Returns a warning if bridge networks have names that `is_named` accepts, as on a host without `weave compose setup`.
+pub(super) fn local_bridges(listed: &[Listed], is_named: impl Fn(&str) -> bool) -> Option<Notice> {
+    let bridges = listed
+        .iter()
+        .filter(|one| one.driver == "bridge" && is_named(&one.name));
+    let mut names = Vec::from_iter(bridges.map(|one| one.name.as_str()));
+    if names.is_empty() {
+        return None;
+    }
+    names.sort_unstable();
+    Some(Notice::LocalBridges(format!(
+        "these networks of the cluster are bridges in this host's Docker: {}",
+        names.join(", ")
+    )))
+}
+
 fn cidr(value: &Value) -> Option<Cidr> {
     value.as_str()?.parse().ok()
 }
@@ -170,5 +186,18 @@ mod tests {
         assert!(!is_automatic(&built_in, &configured));
         assert!(!is_automatic(&other, &json!({})));
         assert!(!is_automatic(&json!({"Subnet": "172.18.0.0/16"}), &json!({})));
+    }
+
+    #[test]
+    fn bridges_with_the_names_of_named_networks_are_reported() {
+        let listed =
+            [("shop", "bridge"), ("back", "weavemesh"), ("own", "bridge")].map(|(name, driver)| Listed {
+                name: name.to_owned(),
+                driver: driver.to_owned(),
+                ..Listed::default()
+            });
+        let notice = local_bridges(&listed, |name| name != "own");
+        assert!(matches!(notice, Some(Notice::LocalBridges(text)) if text.ends_with(": shop")));
+        assert_eq!(local_bridges(&listed, |name| name == "back"), None);
     }
 }

@@ -276,6 +276,8 @@ impl<B: Backend> Plugin<B> {
         }
         let subnet = self.backend.hold(spec).await?.subnet;
         self.networks.change(id, |known| known.held = Some(subnet));
+        // An earlier refusal no longer applies.
+        notices::set(id, self.not_isolated(known));
         Ok(Some(subnet))
     }
 
@@ -319,10 +321,13 @@ impl<B: Backend> Plugin<B> {
     /// Completes the saved networks from Docker's list. Returns the IDs in the list.
     async fn learn(&self) -> Result<BTreeSet<String>, DockerError> {
         let removals = self.networks.removals();
-        let pool = self.backend.networks().pool();
+        let table = self.backend.networks();
+        let pool = table.pool();
         let listed = listing::list(&self.docker).await?;
         let open_gateway = listed.iter().find_map(listing::Listed::open_gateway);
         notices::set(listing::GATEWAY_BRIDGE, pool.and(open_gateway));
+        let bridges = listing::local_bridges(&listed, |name| table.named(name).is_some());
+        notices::set("local bridges", bridges);
         for one in &listed {
             let saved = self.networks.get(&one.id);
             if !one.is_of(&self.drivers) || saved.as_ref().is_some_and(|known| known.name.is_some()) {

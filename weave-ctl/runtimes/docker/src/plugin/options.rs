@@ -158,6 +158,15 @@ impl Networks {
         self.networks.borrow().clone()
     }
 
+    /// Returns the name, if known, and the short ID of each network. Docker may have another name for it.
+    pub(crate) fn descriptions(&self) -> Vec<String> {
+        let describe = |(id, known): (String, Known)| match known.name {
+            Some(name) => format!("{name} ({id:.12})"),
+            None => format!("{id:.12}"),
+        };
+        self.all().into_iter().map(describe).collect()
+    }
+
     /// Returns the networks for which [`Known::has_pool`] holds.
     pub(super) fn with_pool(&self, pool: Pool) -> BTreeMap<String, Known> {
         let all = self.networks.borrow();

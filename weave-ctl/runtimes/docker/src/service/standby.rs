@@ -30,6 +30,12 @@ pub fn has_networks(data_dir: &Path) -> bool {
     text.is_ok_and(|text| text != b"{}")
 }
 
+/// Returns Docker's networks of weave's drivers, each as `NAME (ID)` or `ID`; none if the list is damaged.
+#[must_use]
+pub fn describe_networks(data_dir: &Path) -> Vec<String> {
+    Networks::load(data_dir.join(FILE_NAME)).descriptions()
+}
+
 /// Returns whether a running container of the engine at `host` was started with a `--dns` that `is_wanted` accepts. An
 /// engine that can't be reached has none.
 pub async fn uses_nameserver(host: &str, is_wanted: impl Fn(Ipv4Addr) -> bool) -> bool {

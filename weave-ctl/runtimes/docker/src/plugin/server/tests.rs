@@ -16,7 +16,7 @@ use super::*;
 use crate::plugin::backlog::Backlog;
 use crate::plugin::container_dns::ContainerDns;
 use crate::plugin::driver::Scope;
-use crate::plugin::options::Networks;
+use crate::plugin::options::{Kind, Known, Networks};
 
 /// Address backend that records all calls and gives out addresses of `10.32.0.0/12`.
 #[derive(Clone, Default)]
@@ -322,4 +322,32 @@ async fn a_failed_creation_leaves_no_holder_and_no_address() {
         assert_eq!(status, 200, "{call}: {text}");
     }
     assert_eq!(backend.calls(), ["hold shop", "release shop"]);
+}
+
+#[tokio::test]
+async fn a_fault_is_cleared_as_soon_as_the_network_is_held() {
+    let plugin = plugin(RecordingBackend::default())();
+    let known = Known {
+        kind: Kind::InPool,
+        name: Some("shop".to_owned()),
+        subnets: vec!["10.64.0.0/24".parse().unwrap()],
+        ..Known::default()
+    };
+    plugin.networks.add("repaired", known);
+    let fault = weave_api_types::Notice::FaultyNetwork("shop was refused".to_owned());
+    crate::notices::set("repaired", Some(fault.clone()));
+    plugin.settle("repaired").await.unwrap();
+    assert!(!crate::notices::all().contains(&fault));
+}
+
+#[test]
+fn networks_are_described_by_name_and_id() {
+    let networks = Networks::default();
+    let named = Known {
+        name: Some("shop".to_owned()),
+        ..Known::default()
+    };
+    networks.add("0123456789abcdef", named);
+    networks.add("f1", Known::default());
+    assert_eq!(networks.descriptions(), ["shop (0123456789ab)", "f1"]);
 }
