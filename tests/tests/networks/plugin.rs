@@ -118,6 +118,7 @@ fn docker_networks_are_named_networks() {
         two.run("stray", "lone")?;
         wait_printed(&one, &["network", "ls"], |listed| listed.contains("lone"))?;
         two.weave(&["reset"])?.ok()?;
+        ensure!(!two.host().sh("docker exec stray ip link")?.contains("ethwe"));
         wait_printed(&one, &["network", "ls"], |listed| !listed.contains("lone"))?;
         one.weave(&["network", "create", "--subnet=10.41.8.0/24", "thief"])?
             .ok()?;

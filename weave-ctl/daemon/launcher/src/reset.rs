@@ -1,20 +1,24 @@
 //! Leaves the cluster, and removes everything that weave created on this host (cli.md 4.16).
 
 use std::io;
+use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use weave_api_types::network::NamedNetwork;
 use weave_client::client::Client;
 use weave_client::presence::{has_data, is_standby_file, our_files};
 use weave_daemon::standby;
 use weave_docker::plugin::network::KeepFor;
 use weave_docker::plugin::record::{PluginRecord, is_in_use};
 use weave_docker::wait_directories::WaitDirectories;
+use weave_linux::identity::Identity;
 use weave_linux::process::lock::Lock;
 use weave_linux::xfrm::Xfrm;
 use weave_linux::{NetError, Netlink, bridge, firewall, gateway, interconnect};
 use weave_overlay::fastdp::attach;
 use weave_overlay::fastdp::datapath::vxlan_name;
+use weave_types::address::IpNetwork;
 
 use super::launch::saved;
 use super::{Env, Failure, Outcome, Paths, losses, need_root, note, stop};
@@ -56,7 +60,8 @@ pub async fn reset(settings: &Settings, env: &Env) -> Outcome {
     let client = env.client().without_waiting();
     let limit = if running { STOP_TIMEOUT } else { Duration::ZERO };
     let report = tokio::time::timeout(limit, client.report()).await;
-    let cluster = report.ok().and_then(|report| report.ok()?.cluster);
+    let report = report.ok().and_then(Result::ok).unwrap_or_default();
+    let cluster = report.cluster;
     // The addresses of a clone belong to its original.
     let is_shut_out = cluster.as_ref().is_some_and(|cluster| cluster.shut_out.is_some());
     if let Some(cluster) = cluster.filter(|cluster| !is_shut_out && cluster.hosts.len() > 1) {
@@ -102,9 +107,30 @@ pub async fn reset(settings: &Settings, env: &Env) -> Outcome {
     }
     // The lock prevents a launch during the removal.
     let lock = Lock::acquire(&paths.run_dir).map_err(Failure::error)?;
+    warn_on_error(disconnect_members(&report.networks).await);
     remove_all(paths, &env.bridge).await;
     warn_on_error(saved::forget(paths));
     drop(lock);
+    Ok(())
+}
+
+/// Deletes the interfaces on named networks. Those of Docker's plugin would otherwise be reconnected at the next launch,
+/// when their subnets may belong to other networks.
+async fn disconnect_members(networks: &[NamedNetwork]) -> Result<(), NetError> {
+    let is_member = |ip: &IpAddr| {
+        networks
+            .iter()
+            .any(|network| IpNetwork::from(network.subnet).contains(*ip))
+    };
+    let nl = Netlink::current().await?;
+    for link in nl.links().await? {
+        let identity = link.alias.as_deref().and_then(Identity::from_alias);
+        if bridge::is_port(&link.name)
+            && identity.is_some_and(|identity| identity.addrs.iter().any(is_member))
+        {
+            nl.delete(&link).await?;
+        }
+    }
     Ok(())
 }
 
