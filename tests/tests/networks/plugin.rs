@@ -1,5 +1,7 @@
 //! Docker networks as named networks (control.md 4.9).
 
+use std::net::Ipv4Addr;
+
 use anyhow::{Result, ensure};
 use weave_tests::engine::Engine;
 use weave_tests::lab::{Lab, Plan};
@@ -34,6 +36,19 @@ fn address(engine: &Engine, container: &str, network: &str) -> Result<String> {
         .to_owned())
 }
 
+/// Checks that a container reaches its host on `docker_gwbridge` only with the address that Docker has given it.
+fn check_gwbridge(engine: &Engine) -> Result<()> {
+    engine.run_with("box", &["--net=front", "--name=forger", "--cap-add=NET_ADMIN"])?;
+    let host = engine.host();
+    let gateway = host.sh("docker exec forger ip route | awk '/^default/ {print $3}'")?;
+    let gateway: Ipv4Addr = gateway.trim().parse()?;
+    engine.wait_ping("forger", gateway)?;
+    let forged = Ipv4Addr::from_bits(gateway.to_bits() + 99);
+    host.sh(&format!("docker exec forger ip address add {forged}/32 dev eth0"))?;
+    let ping = format!("docker exec forger ping -c 1 -W 1 -I {forged} {gateway}");
+    refuses(engine, &ping, "100% packet loss")
+}
+
 #[test]
 #[ignore = "needs root"]
 fn docker_networks_are_named_networks() {
@@ -60,6 +75,7 @@ fn docker_networks_are_named_networks() {
         two.run("client", "front")?;
         one.wait_ping("web", "10.41.0.77")?;
         two.wait_ping("client", address(&one, "web", "front")?)?;
+        check_gwbridge(&one)?;
         let routes = two.host().sh("docker exec db ip route")?;
         ensure!(
             routes.contains("224.0.0.0/4") && !routes.contains("default"),

@@ -11,18 +11,13 @@
 //! The filter is classic BPF, so it also works where the system call `bpf` is forbidden.
 
 use std::fmt::Write as _;
-use std::net::IpAddr;
 
-use libc::{
-    BPF_ABS, BPF_ALU, BPF_AND, BPF_JA, BPF_JEQ, BPF_JMP, BPF_LD, BPF_RET, SKF_AD_MARK, SKF_AD_OFF,
-    SKF_AD_PROTOCOL, SKF_AD_VLAN_TAG,
-};
-use netlink_packet_core::DefaultNla;
+use libc::{BPF_RET, SKF_AD_MARK, SKF_AD_OFF, SKF_AD_PROTOCOL, SKF_AD_VLAN_TAG};
 use netlink_packet_route::RouteNetlinkMessage as Message;
-use netlink_packet_route::tc::{TcAttribute, TcHandle, TcOption};
 use weave_common::DECRYPTED_MARK;
 use weave_types::address::IpNetwork;
 
+use super::classic_bpf::{self, Program, TC_ACT_SHOT, TC_ACT_UNSPEC, if_equal, if_source, statement};
 use super::expose::Exposed;
 use super::filter::ingress_filter;
 use super::firewall::nft;
@@ -32,19 +27,9 @@ use crate::TcDirection;
 
 /// Priority of the filter: before those with weave's BPF programs.
 const PRIORITY: u16 = 0x7760;
-/// Attributes and verdicts, from `linux/pkt_cls.h`.
-const TCA_BPF_OPS_LEN: u16 = 4;
-const TCA_BPF_OPS: u16 = 5;
-const TCA_BPF_FLAGS: u16 = 8;
-const TCA_BPF_FLAG_ACT_DIRECT: u32 = 1;
-const TC_ACT_UNSPEC: i32 = -1;
-const TC_ACT_SHOT: i32 = 2;
 const VLAN_ID_MASK: i32 = 0xfff;
 /// `BPF_MAXINSNS`, which is enough for about 90 dual-stack subnets.
 const MAX_INSTRUCTIONS: usize = 4096;
-/// Offsets of the source address in an Ethernet frame, in bytes.
-const IPV4_SOURCE: i32 = 26;
-const IPV6_SOURCE: i32 = 22;
 
 /// Mark for a frame that has no other. The first IP hook removes it.
 pub(crate) const MARK: u32 = 0x4000_0040;
@@ -160,23 +145,11 @@ pub async fn apply(
         );
         program = self::program(bridges, exposed, Marking::Unsupported);
     }
-    let options = [
-        (TCA_BPF_OPS_LEN, (program.len() as u16).to_ne_bytes().to_vec()),
-        (TCA_BPF_OPS, program.concat()),
-        (TCA_BPF_FLAGS, TCA_BPF_FLAG_ACT_DIRECT.to_ne_bytes().to_vec()),
-    ];
-    let options = options.map(|(kind, value)| TcOption::Other(DefaultNla::new(kind, value)));
-
     let link = nl.link(bridge).await?;
-    let mut filter = ingress_filter(&link, PRIORITY);
-    filter.header.handle = TcHandle { major: 0, minor: 1 };
-    filter.attributes = vec![
-        TcAttribute::Kind("bpf".to_owned()),
-        TcAttribute::Options(options.into()),
-    ];
+    let filter = classic_bpf::filter(&link, TcDirection::Ingress, PRIORITY, &program);
     let action = format!("filter the frames from {bridge} to this host (needs the kernel module cls_bpf)");
     nl.add_clsact(&action, &link).await?;
-    nl.replace(&action, Message::NewTrafficFilter(filter)).await
+    nl.replace(&action, filter).await
 }
 
 /// Returns whether the bridge exists and has the filter.
@@ -204,56 +177,6 @@ pub async fn remove(nl: &Netlink, bridge: &str) -> Result<(), NetError> {
         Message::DelTrafficFilter(filter),
     )
     .await
-}
-
-/// Instructions, each a `struct sock_filter`.
-type Program = Vec<Vec<u8>>;
-
-/// Returns a conditional jump, with the numbers of instructions that it skips.
-fn jump(code: u32, operand: i32, if_true: u8, if_false: u8) -> Vec<u8> {
-    [
-        &(code as u16).to_ne_bytes()[..],
-        &[if_true, if_false],
-        &operand.to_ne_bytes(),
-    ]
-    .concat()
-}
-
-fn statement(code: u32, operand: i32) -> Vec<u8> {
-    jump(code, operand, 0, 0)
-}
-
-/// Returns a program that runs `body` if the word at `offset` has `value` in the bits of `mask`.
-fn if_equal(offset: i32, mask: i32, value: i32, body: Program) -> Program {
-    let test = vec![
-        statement(BPF_LD | BPF_ABS, offset),
-        statement(BPF_ALU | BPF_AND, mask),
-        jump(BPF_JMP | BPF_JEQ, value, 1, 0),
-        statement(BPF_JMP | BPF_JA, body.len() as i32),
-    ];
-    [test, body].concat()
-}
-
-/// Returns a program that runs `body` if the packet comes from `network`.
-fn if_source(network: IpNetwork, mut body: Program) -> Program {
-    let words = |address| match address {
-        IpAddr::V4(address) => vec![address.to_bits().cast_signed()],
-        IpAddr::V6(address) => [96, 64, 32, 0]
-            .map(|shift| (address.to_bits() >> shift) as i32)
-            .into(),
-    };
-    let mut offset = if network.is_ipv4() {
-        IPV4_SOURCE
-    } else {
-        IPV6_SOURCE
-    };
-    for (mask, value) in words(network.mask()).into_iter().zip(words(network.network())) {
-        if mask != 0 {
-            body = if_equal(offset, mask, value, body);
-        }
-        offset += 4;
-    }
-    body
 }
 
 impl Verdict {

@@ -17,6 +17,7 @@ use crate::inspect::{DockerContainer, NetworkEndpoint};
 use crate::known::Known;
 use crate::lookup::{self, ContainerState};
 use crate::options::ProxyOptions;
+use crate::plugin::confinement;
 use crate::plugin::container_dns::ContainerDns;
 use crate::plugin::network::{self, Keeper, Problem};
 use crate::proxy::rules::{WeaveCidr, WeaveCidrError};
@@ -423,6 +424,15 @@ impl Watcher {
                 control.node.zone().write().containers.mark_described(port);
                 result = result.and(described.map_err(UpdateError::from));
             }
+        }
+        // Each container gets another turn when the API begins to answer.
+        let is_connected = *self.is_connected.borrow();
+        if is_connected
+            && !ours.is_empty()
+            && let Err(error) = confinement::confirm(&self.docker, &found.id, &opened.ns).await
+        {
+            tracing::warn!(%error, "cannot confine a container on docker_gwbridge, trying again later");
+            self.failed.lock().await.insert(id.clone());
         }
         result
     }

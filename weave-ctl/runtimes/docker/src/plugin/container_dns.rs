@@ -32,9 +32,9 @@ use weave_sockets::{Claim, DnsPart, Key};
 
 /// Interval at which the container's network namespace is looked for. The namespace appears about 0.1 s after Docker
 /// announces it, the first process another 0.1 s later.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Number of attempts to find the network namespace.
-const MAX_POLLS: usize = 6000;
+pub(super) const MAX_POLLS: usize = 6000;
 /// Interval at which the sockets of containers that have gone are looked for.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
 /// Advice for the user whose container cannot use WeaveDNS.

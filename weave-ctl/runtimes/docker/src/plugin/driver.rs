@@ -12,6 +12,7 @@ use weave_types::usable;
 use super::Refusal;
 use super::backend::Backend;
 use super::backlog::{Backlog, Removal};
+use super::confinement::Unconfined;
 use super::container_dns::ContainerDns;
 use super::ipam::Promised;
 use super::named::Changes;
@@ -108,6 +109,7 @@ pub struct Plugin<B> {
     pub(crate) changes: Changes,
     pub(crate) promised: Promised,
     pub(crate) multicast_routes: MulticastRoutes,
+    pub(crate) unconfined: Unconfined,
 }
 
 impl<B: Backend> Plugin<B> {
@@ -202,6 +204,7 @@ impl<B: Backend> Plugin<B> {
     /// Handles `DeleteEndpoint`.
     pub(super) async fn delete_endpoint(&self, id: &str) {
         self.multicast_routes.remove(id).await;
+        self.unconfined.remove(id).await;
         if let Err(error) = self.backend.delete_endpoint(id).await {
             tracing::warn!(%error, endpoint = id, "cannot remove the interface of a Docker endpoint");
         }
@@ -221,6 +224,15 @@ impl<B: Backend> Plugin<B> {
         let routes = has_route.then_some(routes);
         self.container_dns
             .join(&request.endpoint_id, &request.sandbox_key);
+        let is_internal = self
+            .networks
+            .get(&request.network_id)
+            .is_some_and(|known| known.internal);
+        if !is_internal {
+            self.unconfined
+                .add(&request.endpoint_id, &request.sandbox_key)
+                .await;
+        }
         let name = plugin_pair::guest_end(&plugin_pair::port(&request.endpoint_id));
         Ok(json!({
             "Err": "",

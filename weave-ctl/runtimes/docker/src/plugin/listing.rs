@@ -11,7 +11,7 @@ use super::options::{self, Kind, Known, NAME};
 use crate::client::{self, DockerError};
 
 /// Docker network through which containers of plugins reach the outside.
-pub(super) const GATEWAY_BRIDGE: &str = "docker_gwbridge";
+pub(super) const GATEWAY_BRIDGE: &str = weave_linux::gwbridge::NAME;
 /// Blocks from which Docker takes subnets by default, each with the prefix length of those.
 const BUILT_IN_POOLS: [(&str, u64); 2] = [("172.16.0.0/12", 16), ("192.168.0.0/16", 20)];
 

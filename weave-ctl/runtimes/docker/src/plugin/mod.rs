@@ -8,6 +8,7 @@
 
 pub(crate) mod backend;
 pub(crate) mod backlog;
+pub(crate) mod confinement;
 pub(crate) mod container_dns;
 pub(crate) mod driver;
 pub(crate) mod ipam;

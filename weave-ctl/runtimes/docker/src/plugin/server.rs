@@ -179,7 +179,12 @@ async fn call<B: Backend>(
             "FreeNetwork" => Value::Null,
             "CreateEndpoint" => plugin.create_endpoint(&request()?).await?,
             "DeleteEndpoint" => plugin.delete_endpoint(&request()?.endpoint_id).map(done).await,
-            "EndpointOperInfo" => json!({"Err": "", "Value": {}}),
+            "EndpointOperInfo" => {
+                if let Ok(request) = request() {
+                    plugin.unconfined.try_confine(&request.endpoint_id).await;
+                }
+                json!({"Err": "", "Value": {}})
+            }
             "Join" => {
                 let request = request()?;
                 let admitted = backend.admit(&plugin.docker, &request.endpoint_id, &request.sandbox_key);

@@ -141,6 +141,7 @@ pub(super) async fn start(
         changes: Default::default(),
         promised: Default::default(),
         multicast_routes: Default::default(),
+        unconfined: Default::default(),
         v2_multicast: options.v2_multicast,
         container_dns,
     });

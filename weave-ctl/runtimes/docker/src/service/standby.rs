@@ -103,6 +103,7 @@ pub async fn serve(
             changes: Default::default(),
             promised: Default::default(),
             multicast_routes: Default::default(),
+            unconfined: Default::default(),
             v2_multicast: None,
             container_dns: ContainerDns::default(),
         })

@@ -81,6 +81,7 @@ fn plugin(backend: RecordingBackend) -> impl Fn() -> Arc<Plugin<RecordingBackend
         changes: Default::default(),
         promised: Default::default(),
         multicast_routes: Default::default(),
+        unconfined: Default::default(),
         v2_multicast: None,
         container_dns: ContainerDns::default(),
     });

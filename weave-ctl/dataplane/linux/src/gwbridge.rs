@@ -1,0 +1,207 @@
+//! Confines a container on `docker_gwbridge`, which the containers of all networks share: it talks only to the host, and
+//! cannot pose as a neighbour.
+//!
+//! Two filters at the host's end of its interface do that, so they need no daemon and vanish with the container. The
+//! port flag `isolated` would not separate it from containers that are not on weave, and with `br_netfilter` would
+//! cut it off from its own published ports.
+
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use libc::{BPF_RET, SKF_AD_OFF, SKF_AD_VLAN_TAG_PRESENT};
+use netlink_packet_route::RouteNetlinkMessage as Message;
+use weave_types::address::IpNetwork;
+
+use super::classic_bpf::{
+    self, IPV6_SOURCE, Program, TC_ACT_SHOT, TC_ACT_UNSPEC, if_bytes, if_equal, if_source, statement,
+};
+use super::link::Link;
+use super::{Mac, NetError, Netlink, Netns, TcDirection};
+
+/// Name of the bridge, and of its Docker network.
+pub const NAME: &str = "docker_gwbridge";
+const PRIORITY: u16 = 0x7760;
+const ACTION: &str = "filter a port of docker_gwbridge (needs the kernel module cls_bpf)";
+
+/// Offsets in an Ethernet frame, in bytes.
+const DESTINATION: i32 = 0;
+const SOURCE: i32 = 6;
+const ETHER_TYPE: i32 = 12;
+const ARP_SENDER: i32 = 22;
+const NEXT_HEADER: i32 = 20;
+const HOP_LIMIT: i32 = 21;
+const ICMPV6_TYPE: i32 = 54;
+const ND_TARGET: i32 = 62;
+
+const GROUP_BIT: i32 = 0x0100_0000;
+/// First byte of link-local addresses.
+const LINK_LOCAL_PREFIX: u8 = 0xfe;
+const SOLICITATION: u8 = 135;
+const ADVERTISEMENT: u8 = 136;
+
+/// A container's port of the bridge.
+#[derive(Debug)]
+pub struct Port {
+    host: Netlink,
+    link: Link,
+    bridge_mac: Mac,
+}
+
+impl Port {
+    /// Returns the port that leads into `container`, if there is one.
+    ///
+    /// # Errors
+    /// If the kernel refuses.
+    pub async fn find(container: &Netns) -> Result<Option<Self>, NetError> {
+        let host = Netlink::current().await?;
+        let Some(bridge) = host.find_link(NAME).await? else {
+            return Ok(None);
+        };
+        // Listing the ports gives their namespaces IDs.
+        let ports = host.ports(bridge.index).await?;
+        let Some(nsid) = host.nsid_of(container).await? else {
+            return Ok(None);
+        };
+        let Some(link) = ports.iter().find(|port| port.peer_nsid == Some(nsid)) else {
+            return Ok(None);
+        };
+        let bridge_mac = bridge.mac.unwrap_or_default();
+        // A bridge that was made by hand borrows the address of a port, which would change under the filters.
+        if ports.iter().any(|port| port.mac == bridge.mac) {
+            host.set_mac(&bridge, bridge_mac).await?;
+        }
+        Ok(Some(Self {
+            host,
+            link: link.clone(),
+            bridge_mac,
+        }))
+    }
+
+    /// Confines the container to the addresses that Docker has given it, in place of any earlier ones.
+    ///
+    /// # Errors
+    /// If the port is gone, or the kernel lacks `cls_bpf`.
+    pub async fn confine(&self, mac: Mac, addresses: &[IpNetwork]) -> Result<(), NetError> {
+        self.host.add_clsact(ACTION, &self.link).await?;
+        for filter in self.filters(mac, addresses) {
+            self.host.replace(ACTION, filter).await?;
+        }
+        Ok(())
+    }
+
+    fn filters(&self, mac: Mac, addresses: &[IpNetwork]) -> [Message; 2] {
+        let sent = from_container(self.bridge_mac, mac, addresses);
+        let received = to_container(self.bridge_mac, mac);
+        [
+            classic_bpf::filter(&self.link, TcDirection::Ingress, PRIORITY, &sent),
+            classic_bpf::filter(&self.link, TcDirection::Egress, PRIORITY, &received),
+        ]
+    }
+}
+
+/// Confines a starting container to the addresses of its interface. Never replaces a filter, because a container that
+/// runs can change those. Returns `false` if it is too early: Docker has not set the default route yet.
+///
+/// # Errors
+/// If the container is gone, or the kernel lacks `cls_bpf`.
+pub async fn confine_starting(container: &Netns) -> Result<bool, NetError> {
+    let guest = Netlink::open(container).await?;
+    let routes = guest
+        .routes(Ipv4Addr::UNSPECIFIED.into(), libc::RT_TABLE_UNSPEC)
+        .await?;
+    if !routes
+        .iter()
+        .any(|route| route.header.destination_prefix_length == 0)
+    {
+        return Ok(false);
+    }
+    let Some(port) = Port::find(container).await? else {
+        return Ok(true);
+    };
+    let index = port.link.peer.unwrap_or_default();
+    let interface = guest.link_by_index(index).await?;
+    let mac = interface.and_then(|link| link.mac).ok_or(NetError::NotAttached)?;
+    let mut addresses = guest.all_addresses_in(None, index).await?;
+    // Docker gives one address of each family.
+    addresses.dedup_by_key(|address| address.is_ipv4());
+    port.host.add_clsact(ACTION, &port.link).await?;
+    for filter in port.filters(mac, &addresses) {
+        port.host.create(ACTION, filter).await?;
+    }
+    Ok(true)
+}
+
+fn pass() -> Program {
+    vec![statement(BPF_RET, TC_ACT_UNSPEC)]
+}
+
+fn discard() -> Program {
+    vec![statement(BPF_RET, TC_ACT_SHOT)]
+}
+
+fn if_type(ether_type: i32, body: Program) -> Program {
+    if_bytes(ETHER_TYPE, &(ether_type as u16).to_be_bytes(), body)
+}
+
+fn from_container(bridge: Mac, mac: Mac, addresses: &[IpNetwork]) -> Program {
+    let mut allowed = Program::new();
+    for address in addresses {
+        // A router may use sources outside the subnet, as on any bridge of Docker.
+        let by_source = [
+            if_source(address.ip().into(), pass()),
+            if_source(*address, discard()),
+            pass(),
+        ];
+        let to_host = if_bytes(DESTINATION, &bridge, by_source.concat());
+        match address {
+            IpNetwork::V4(own) => {
+                let sender = [&mac[..], &own.ip().octets()[..]].concat();
+                allowed.extend(if_type(libc::ETH_P_IP, to_host));
+                allowed.extend(if_type(libc::ETH_P_ARP, if_bytes(ARP_SENDER, &sender, pass())));
+            }
+            IpNetwork::V6(own) => {
+                let program = [ipv6_on_link(bridge, own.ip()), to_host].concat();
+                allowed.extend(if_type(libc::ETH_P_IPV6, program));
+            }
+        }
+    }
+    let own = if_bytes(SOURCE, &mac, allowed);
+    let untagged = if_equal(SKF_AD_OFF + SKF_AD_VLAN_TAG_PRESENT, !0, 0, own);
+    [untagged, discard()].concat()
+}
+
+/// Returns a program that decides on link-local sources, and on all that could be neighbour discovery. That needs the
+/// highest hop limit, whatever extension headers it hides behind.
+fn ipv6_on_link(bridge: Mac, own: Ipv6Addr) -> Program {
+    let honest = [
+        if_bytes(ICMPV6_TYPE, &[SOLICITATION], pass()),
+        if_bytes(
+            ICMPV6_TYPE,
+            &[ADVERTISEMENT],
+            if_bytes(ND_TARGET, &own.octets(), pass()),
+        ),
+    ];
+    let honest = if_bytes(NEXT_HEADER, &[libc::IPPROTO_ICMPV6 as u8], honest.concat());
+    let honest = if_bytes(IPV6_SOURCE, &own.octets(), honest);
+    let discovery = [
+        if_bytes(DESTINATION, &bridge, honest.clone()),
+        if_equal(DESTINATION, GROUP_BIT, GROUP_BIT, honest),
+        discard(),
+    ];
+    [
+        if_bytes(IPV6_SOURCE, &[LINK_LOCAL_PREFIX], discard()),
+        if_bytes(HOP_LIMIT, &[u8::MAX], discovery.concat()),
+    ]
+    .concat()
+}
+
+fn to_container(bridge: Mac, mac: Mac) -> Program {
+    let unicast = if_bytes(DESTINATION, &mac, pass());
+    let group = if_equal(DESTINATION, GROUP_BIT, GROUP_BIT, pass());
+    [
+        if_bytes(SOURCE, &bridge, [unicast.clone(), group].concat()),
+        // `br_netfilter` keeps the source of what a container sends to its own published port.
+        if_bytes(SOURCE, &mac, unicast),
+        discard(),
+    ]
+    .concat()
+}
