@@ -250,3 +250,15 @@ impl Standby {
         channel.send(&welcome, None)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::TICK;
+
+    #[test]
+    fn systemd_replaces_the_process_after_ten_missed_heartbeats() {
+        let unit = include_str!("../../../../../contrib/systemd/weave-standby.service");
+        let setting = format!("WatchdogSec={}", (TICK * 10).as_secs());
+        assert!(unit.lines().any(|line| line == setting));
+    }
+}
