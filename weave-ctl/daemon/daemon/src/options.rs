@@ -131,8 +131,8 @@ pub struct DnsOptions {
     pub domain: String,
     /// Listen address; `None` for the addresses that containers can reach.
     pub listen: Option<SocketAddrV4>,
-    /// Whether the server leaves port 53 to other programs. The daemon decides that at its start.
-    pub is_redirected: bool,
+    /// Port of the server if it leaves port 53 to other programs. The daemon decides that at its start.
+    pub redirected_port: Option<u16>,
     /// TTL of answers, in seconds.
     pub ttl: u32,
     /// Time limit for upstream servers.

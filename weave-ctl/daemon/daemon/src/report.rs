@@ -35,19 +35,22 @@ pub(crate) struct Reporter {
 }
 
 impl Reporter {
-    /// Returns why WeaveDNS has port 53, although it should leave that free.
+    /// Returns why WeaveDNS is not at its preferred port.
     fn dns_port_fallback(&self) -> Option<String> {
-        if !self.options.dns.as_ref()?.is_redirected {
-            return None;
-        }
+        let chosen = self.options.dns.as_ref()?.redirected_port?;
         let address = self
             .dns
             .as_ref()?
             .addresses()
             .into_iter()
-            .find(|address| address.port() == PORT)?;
+            .find(|address| address.port() != REDIRECTED_PORT)?;
+        let occupied = if address.port() == PORT {
+            chosen
+        } else {
+            REDIRECTED_PORT
+        };
         Some(format!(
-            "WeaveDNS has bound {address}, because another process had port {REDIRECTED_PORT}. Stop that process, and run 'weave restart'"
+            "WeaveDNS has bound {address}, because another process had port {occupied}. Stop that process, and run 'weave restart'"
         ))
     }
 

@@ -28,7 +28,7 @@ use weave_names::zone::SharedZone;
 
 /// Port of DNS.
 pub const PORT: u16 = 53;
-/// Port of a server with [`Listen::Redirected`].
+/// Preferred port of a server with [`Listen::Redirected`].
 pub const REDIRECTED_PORT: u16 = 6753;
 /// Maximum number of queries that wait for upstream servers. Each may take several sockets.
 const MAX_PENDING: usize = 256;
@@ -44,15 +44,15 @@ pub enum Listen {
     /// This port on the addresses passed to [`Handle::set_addresses`], as far as the port is free there. Listening on
     /// 0.0.0.0 instead would keep other DNS servers from running on this host.
     Follow(u16),
-    /// [`REDIRECTED_PORT`] on the same addresses, to which firewall rules bring the queries for port 53 that no other server
+    /// This port on the same addresses, to which firewall rules bring the queries for port 53 that no other server
     /// takes; and on the loopback address, where it is asked directly.
-    Redirected,
+    Redirected(u16),
 }
 
 impl Listen {
     /// Returns whether the firewall brings queries for port 53 to the sockets at this address.
     pub(crate) fn redirects_to(self, address: SocketAddrV4) -> bool {
-        self == Self::Redirected && address.port() == REDIRECTED_PORT && !address.ip().is_loopback()
+        self == Self::Redirected(address.port()) && !address.ip().is_loopback()
     }
 
     /// Keeps a server that listens at these addresses from sending queries to itself.
@@ -62,7 +62,7 @@ impl Listen {
         for address in addresses {
             if self.redirects_to(address) {
                 redirected.push(*address.ip());
-            } else if address.port() != REDIRECTED_PORT {
+            } else if self != Self::Redirected(address.port()) {
                 own.push(IpAddr::V4(*address.ip()));
             }
         }
@@ -256,7 +256,7 @@ impl Handle {
         let port = match self.0.listen {
             Listen::At(given) => return self.addresses().first().copied().unwrap_or(given),
             Listen::Follow(port) => port,
-            Listen::Redirected => PORT,
+            Listen::Redirected(_) => PORT,
         };
         let docker = lock(&self.0.listeners).docker;
         let docker = docker.filter(|docker| self.answers_at(*docker));
@@ -266,7 +266,10 @@ impl Handle {
     /// Returns the address for queries of this host.
     #[must_use]
     pub fn lookup_address(&self) -> SocketAddrV4 {
-        let direct = SocketAddrV4::new(Ipv4Addr::LOCALHOST, REDIRECTED_PORT);
+        let Listen::Redirected(port) = self.0.listen else {
+            return self.address();
+        };
+        let direct = SocketAddrV4::new(Ipv4Addr::LOCALHOST, port);
         if self.addresses().contains(&direct) {
             direct
         } else {
@@ -360,9 +363,9 @@ impl Handle {
         let port = match self.0.listen {
             Listen::At(_) => return self.notify_observer(),
             Listen::Follow(port) => port,
-            Listen::Redirected => {
+            Listen::Redirected(port) => {
                 wanted.insert(Ipv4Addr::LOCALHOST);
-                REDIRECTED_PORT
+                port
             }
         };
         lock(&self.0.listeners).docker = docker;
@@ -435,7 +438,7 @@ impl Shared {
             let address = SocketAddrV4::new(ip, port);
             let mut started = Listener::start(self, address);
             if started.is_err() && self.listen.redirects_to(address) {
-                // Any local user can occupy that port, which must not leave containers without names.
+                // A local user can still occupy that port at a new address, which must not leave containers without names.
                 started = Listener::start(self, SocketAddrV4::new(ip, PORT));
             }
             match started {

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::time::Duration;
 
@@ -14,8 +15,8 @@ use tokio::sync::watch;
 use weave_dns_server::answer::LocalDomain;
 use weave_dns_server::server::{Config, Listen, PORT, REDIRECTED_PORT, Server};
 use weave_http::{CONTROL_SOCKET, Guard, Listener};
-use weave_linux::Netlink;
 use weave_linux::firewall::dns_redirect;
+use weave_linux::{NetError, Netlink};
 use weave_node_handle::NodeHandle;
 use weave_sockets::{Claim, Key, ports};
 use weave_transport as transport;
@@ -25,6 +26,8 @@ use crate::standby::host_dns::{Record, release_dns_port};
 
 /// Interval between attempts to get a port that another user occupies.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Ports for WeaveDNS if its preferred one is occupied. They are above the kernel's default range of ephemeral ports.
+const SPARE_DNS_PORTS: RangeInclusive<u16> = 61_000..=u16::MAX;
 
 /// A listener that is ready at once, or when another user has given up its port.
 pub(super) type Pending<T> = BoxFuture<'static, T>;
@@ -186,8 +189,9 @@ pub(super) fn start_dns(options: &LaunchOptions, node: &NodeHandle) -> anyhow::R
         local: LocalDomain::new(&dns.domain, dns.ttl)?,
         listen: match dns.listen {
             Some(address) => Listen::At(address),
-            None if dns.is_redirected => Listen::Redirected,
-            None => Listen::Follow(PORT),
+            None => dns
+                .redirected_port
+                .map_or(Listen::Follow(PORT), Listen::Redirected),
         },
         fallback_timeout: dns.fallback_timeout,
         resolv_conf: dns.resolv_conf.clone(),
@@ -217,11 +221,38 @@ pub(super) async fn leave_dns_port_free(options: &mut LaunchOptions, nl: &Netlin
         return;
     };
     match dns_redirect::check_support(nl.ns(), &traffic, REDIRECTED_PORT).await {
-        Ok(()) => dns.is_redirected = true,
-        Err(error) => tracing::warn!(
+        Err(error) if !is_transient(&error) => tracing::warn!(
             %error, "WeaveDNS binds port {PORT}. To leave it free, install nftables and the kernel module nft_socket"
         ),
+        // The reconciler installs the rules when `nft` works again.
+        _ => dns.redirected_port = Some(choose_dns_port(REDIRECTED_PORT)),
     }
+}
+
+/// Returns whether `nft` hung or lacked resources, which says nothing about what the host supports.
+fn is_transient(error: &NetError) -> bool {
+    let NetError::Kernel { source, .. } = error else {
+        return false;
+    };
+    let lacks_resources = matches!(
+        source.raw_os_error(),
+        Some(libc::EAGAIN | libc::ENOMEM | libc::EMFILE | libc::ENFILE)
+    );
+    lacks_resources || source.kind() == io::ErrorKind::TimedOut
+}
+
+/// Returns the first port that is free, or that the previous daemon has left to this one.
+fn choose_dns_port(preferred: u16) -> u16 {
+    let held = weave_sockets::snapshot();
+    let is_available = |port: &u16| {
+        let own = SocketAddr::from((Ipv4Addr::LOCALHOST, *port));
+        let any = SocketAddr::from((Ipv4Addr::UNSPECIFIED, *port));
+        let has_udp = held.contains_key(&Key::Udp(own, 0)) || std::net::UdpSocket::bind(any).is_ok();
+        let has_tcp = held.contains_key(&Key::Tcp(own)) || std::net::TcpListener::bind(any).is_ok();
+        has_udp && has_tcp
+    };
+    let mut candidates = std::iter::once(preferred).chain(SPARE_DNS_PORTS);
+    candidates.find(is_available).unwrap_or(preferred)
 }
 
 #[cfg(test)]
@@ -230,6 +261,29 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     use super::*;
+
+    #[test]
+    fn a_hanging_nft_is_no_reason_to_bind_port_53() {
+        let failure = |source: io::Error| NetError::Kernel {
+            action: String::new(),
+            source,
+        };
+        assert!(is_transient(&failure(io::ErrorKind::TimedOut.into())));
+        assert!(is_transient(&failure(io::Error::from_raw_os_error(libc::EAGAIN))));
+        assert!(!is_transient(&failure(io::Error::other("refused"))));
+        assert!(!is_transient(&NetError::NoProgram("nft")));
+    }
+
+    #[test]
+    fn dns_avoids_an_occupied_port() {
+        let udp = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        let tcp = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        for occupied in [udp.local_addr().unwrap(), tcp.local_addr().unwrap()] {
+            let chosen = choose_dns_port(occupied.port());
+            assert_ne!(chosen, occupied.port());
+            assert!(SPARE_DNS_PORTS.contains(&chosen));
+        }
+    }
 
     #[tokio::test]
     async fn every_address_of_a_list_gets_a_listener() {

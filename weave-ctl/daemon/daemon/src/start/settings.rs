@@ -5,7 +5,6 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use weave_compat::http::{Control, DnsAddress, HasEnded};
 use weave_config::Mtu;
-use weave_dns_server::server::REDIRECTED_PORT;
 use weave_membership::passwords::Passwords;
 use weave_node::{AddressConfig, HostKey};
 use weave_node_handle::NodeHandle;
@@ -27,10 +26,7 @@ pub(super) fn host(options: &LaunchOptions, name: PeerName, is_encrypted: bool) 
         range: options.ipam.as_ref().map(|ipam| ipam.range),
         ipv6: options.ipv6(),
         traffic: options.traffic(),
-        dns_redirect: options
-            .dns
-            .as_ref()
-            .and_then(|dns| dns.is_redirected.then_some(REDIRECTED_PORT)),
+        dns_redirect: options.dns.as_ref().and_then(|dns| dns.redirected_port),
         datapath: options.datapath,
         xdp: options.xdp,
 

@@ -62,7 +62,7 @@ pub(super) fn checked(config: &Config) -> Result<Option<DnsOptions>, Invalid> {
     Ok(Some(DnsOptions {
         domain,
         listen,
-        is_redirected: false,
+        redirected_port: None,
         ttl: config.dns_ttl,
         // As in Weave Net, 0 stands for a default.
         fallback_timeout: if timeout.is_zero() {
