@@ -266,11 +266,12 @@ async fn run_once(
     let nl = Netlink::current().await?;
     let bridge = nl.find_link(&options.config.weave_bridge).await?;
     let host_key = crate::host_key::at_start(&options, store, passwords.is_some())?;
+    let mut tasks = JoinSet::new();
     let mut is_encrypted = passwords.is_some();
     if let HostKey::Saved(credentials) = &host_key {
         is_encrypted = true;
         options.name = credentials.own().map(|own| own.name).or(options.name);
-        listeners::leave_dns_port_free(&mut options, &nl).await;
+        listeners::leave_dns_port_free(&mut options, &nl, &mut tasks).await;
     }
     let saved = SavedState::load(&options, store, &nl, bridge.as_ref(), is_encrypted).await?;
     let initial = InitialPeers::choose(&mut options, &saved, matches!(host_key, HostKey::Saved(_)))?;
@@ -329,7 +330,6 @@ async fn run_once(
         node.handle(time_since(started), input);
     }
 
-    let mut tasks = JoinSet::new();
     let trusted = options.trusted_subnets.clone();
     let connections = Connections::new(
         node.handshake_config(),
