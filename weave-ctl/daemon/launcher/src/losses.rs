@@ -12,7 +12,7 @@ use weave_membership::roster::{Credentials, Role};
 use weave_operations::container;
 
 use crate::launch::saved;
-use crate::{Env, Failure, Outcome, note};
+use crate::{Env, Failure, Outcome, note, stop};
 
 /// Time limit for the names of containers, as the daemon may hang.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -21,6 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) async fn confirm(env: &Env) -> Outcome {
     let directories = saved::directories(&env.paths, None);
     let mut losses = containers(env).await?;
+    losses.extend(of_dependent_containers(env).await);
     if let Ok(Some(credentials)) = host_key::load(&directories) {
         losses.extend(membership(&credentials).map(str::to_owned));
     } else if (SavedPassword { directories }).evidence().is_some() {
@@ -45,6 +46,12 @@ pub(super) fn report(env: &Env) {
     for item in Inventory::read(&env.paths).items {
         note(&format!("NOTE: {item} is removed."));
     }
+}
+
+/// Describes what the containers of the proxy and of `weave dns-args` lose. Call it before the DNS port is freed.
+pub(super) async fn of_dependent_containers(env: &Env) -> Vec<String> {
+    let engine = stop::plugin_record(env).docker;
+    weave_daemon::standby::container_losses(&env.paths.run_dir, &engine).await
 }
 
 async fn containers(env: &Env) -> Result<Vec<String>, Failure> {

@@ -23,7 +23,7 @@ use weave_linux::process::lock::Lock;
 use super::for_weave_net::{self, Destination};
 
 use super::restart::{self, supervisor};
-use super::{Env, Failure, Outcome, Paths, need_root, note, out};
+use super::{Env, Failure, Outcome, Paths, losses, need_root, note, out};
 
 /// Signal that ends the daemon for good. After SIGTERM it would be restarted.
 const STOP: Signal = Signal::SIGINT;
@@ -65,6 +65,12 @@ pub async fn stop(purpose: Purpose<'_>, env: &Env) -> Outcome {
         Purpose::WeaveNet { db_prefix } => Some(Destination::find(env, db_prefix).await?),
         _ => None,
     };
+    if purpose == Purpose::Uninstall {
+        for loss in losses::of_dependent_containers(env).await {
+            // Packages discard standard error.
+            out(&format!("WARNING: removing weave ends {loss}.\n"));
+        }
+    }
     let mut network_lock = None;
     let is_running = Lock::holder(&env.paths.run_dir).is_some();
     // Docker removes the network only if its plugin answers.
@@ -224,7 +230,8 @@ async fn remove_all_networks(env: &Env) -> Option<NetworkLock> {
             Ok(Some(Removed { name, disconnected })) => {
                 for container in disconnected {
                     out(&format!(
-                        "Disconnected the container {container} from the network {name}.\n"
+                        "Disconnected the container {container} from the network {name}. Once weave runs and that \
+                         network exists again, 'docker network connect {name} {container}' restores the connection.\n"
                     ));
                 }
                 out(&format!("Removed Docker's network {name}.\n"));

@@ -49,6 +49,23 @@ pub fn release_dns_port(run_dir: &Path) {
     let _ = std::fs::remove_file(run_dir.join(FILE_NAME));
 }
 
+/// Describes what the containers of the proxy and of `weave dns-args` lose without weave. Without a record, only those of
+/// the proxy are found, at the engine `default_engine`.
+pub async fn container_losses(run_dir: &Path, default_engine: &str) -> Vec<String> {
+    let record = Record::read(run_dir);
+    let record = record.as_ref();
+    let engine = record.map_or(default_engine, |record| record.docker.as_str());
+    if engine.is_empty() {
+        return Vec::new();
+    }
+    let search = docker::container_losses(engine, |ip| {
+        record.is_some_and(|record| record.settings.is_reached_at(ip))
+    });
+    let found = tokio::time::timeout(DOCKER_TIMEOUT, search).await;
+    let unknown = "DNS in any containers of the proxy or of 'weave dns-args' (Docker is too slow to list them): recreate them";
+    found.unwrap_or_else(|_| vec![unknown.to_owned()])
+}
+
 /// Returns whether a running container has the recorded nameserver. If Docker is too slow to tell, one may have. Blocks,
 /// while another thread drives the runtime.
 pub(super) fn has_clients(run_dir: &Path, runtime: &Handle) -> bool {

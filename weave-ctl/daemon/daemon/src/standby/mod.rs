@@ -25,7 +25,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use channel::{Channel, Request};
-pub use host_dns::{keeps_dns_port, release_dns_port};
+pub use host_dns::{container_losses, keeps_dns_port, release_dns_port};
 pub(crate) use link::Link;
 pub use process::run;
 use weave_linux::process::helper::STANDBY;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use weave_http::Listener;
 use weave_sockets::Key;
 
+use crate::inspect::DockerContainer;
 use crate::lookup::{self, Selection};
 use crate::options::{MESH_SOCKET, SOCKET};
 use crate::plugin::backlog::{Backlog, REFUSED, REMOVALS};
@@ -45,15 +46,47 @@ pub async fn uses_nameserver(host: &str, is_wanted: impl Fn(Ipv4Addr) -> bool) -
     }
     for id in lookup::list(host, Selection::Running).await.unwrap_or_default() {
         if let Ok(container) = lookup::inspect_alone(host, &id).await
-            && container
-                .dns
-                .iter()
-                .any(|server| server.parse::<Ipv4Addr>().is_ok_and(&is_wanted))
+            && has_nameserver(&container, &is_wanted)
         {
             return true;
         }
     }
     false
+}
+
+/// Describes what each container of the proxy or of `weave dns-args` loses without weave, whether it runs or not.
+/// `is_ours` accepts the addresses of weave's DNS server. An engine that can't be reached has no containers.
+pub async fn container_losses(host: &str, is_ours: impl Fn(Ipv4Addr) -> bool) -> Vec<String> {
+    let mut losses = Vec::new();
+    if !is_engine_running() {
+        return losses;
+    }
+    for id in lookup::list(host, Selection::All).await.unwrap_or_default() {
+        if let Ok(container) = lookup::inspect_alone(host, &id).await {
+            losses.extend(describe_loss(&container, &is_ours));
+        }
+    }
+    losses
+}
+
+fn describe_loss(container: &DockerContainer, is_ours: impl Fn(Ipv4Addr) -> bool) -> Option<String> {
+    let name = &container.name;
+    if container.waits_for_weave() {
+        Some(format!(
+            "weave's DNS in the container {name}, and its ability to start: recreate it without the proxy"
+        ))
+    } else if has_nameserver(container, is_ours) {
+        Some(format!(
+            "DNS in the container {name}, also for outside names: recreate it without 'weave dns-args'"
+        ))
+    } else {
+        None
+    }
+}
+
+fn has_nameserver(container: &DockerContainer, is_wanted: impl Fn(Ipv4Addr) -> bool) -> bool {
+    let mut servers = container.dns.iter();
+    servers.any(|server| server.parse::<Ipv4Addr>().is_ok_and(&is_wanted))
 }
 
 fn is_engine_running() -> bool {
@@ -117,4 +150,30 @@ pub async fn serve(
     let router = server::router(plugin, Driver::at(path, has_ipam));
     weave_http::serve(Listener::inherited(listener)?, router, stop).await;
     Ok(())
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_containers_that_depend_on_weave_are_named() {
+        let is_ours = |ip: Ipv4Addr| ip == Ipv4Addr::new(172, 17, 0, 1);
+        let mut container = DockerContainer {
+            name: "web".to_owned(),
+            dns: vec!["192.0.2.53".to_owned()],
+            ..DockerContainer::default()
+        };
+        assert_eq!(describe_loss(&container, is_ours), None);
+
+        container.dns = vec!["172.17.0.1".to_owned()];
+        let loss = describe_loss(&container, is_ours).unwrap();
+        assert!(loss.contains("web") && loss.contains("dns-args"), "{loss}");
+
+        container.entrypoint = vec!["/w/w".to_owned()];
+        container.has_wait_mount = true;
+        let loss = describe_loss(&container, is_ours).unwrap();
+        assert!(loss.contains("web") && loss.contains("proxy"), "{loss}");
+    }
 }
