@@ -143,6 +143,7 @@ fn docker_networks_are_named_networks() {
             found.contains("container stray is cut off")
         })?;
         ensure!(!two.host().sh("docker exec stray ip link")?.contains("ethwe"));
+        two.host().sh("docker restart --time 0 client")?;
         two.wait_ping("client", address(&one, "web", "front")?)?;
         Ok(())
     });
