@@ -37,13 +37,10 @@ fn links(texts: &[String]) -> Vec<containers::Link> {
     let mut links = Vec::new();
     for text in texts {
         let (target, alias) = text.split_once(':').unwrap_or((text, text));
-        let marker = service_link(target);
-        // Compose also links a service under its own name.
-        let alias = if *text == marker { target } else { alias };
         links.push(containers::Link {
             alias: alias.rsplit('/').next().unwrap_or(alias).to_owned(),
             target: target.trim_start_matches('/').to_owned(),
-            is_service: texts.contains(&marker),
+            is_service: texts.contains(&service_link(target)),
         });
     }
     links
