@@ -43,7 +43,7 @@ pub enum Outcome {
     Missing,
     /// The name is missing, and the asker is only on internal networks: no other server may be asked.
     NoExit,
-    /// Only other projects have the name. Docker's server, which knows no projects, must not be asked.
+    /// Only other projects or services have the name. Docker's server, which knows neither, must not be asked.
     Foreign,
     /// The answer depends on something that is not known yet.
     Undecided,
@@ -179,9 +179,13 @@ impl<'a> Search<'a> {
             return false;
         };
         match place.kind {
-            Kind::Named(network) if link.is_service => self.take(target, |one| {
-                one.is_on(network) && one.tags.is_service && one.scope == *scope
-            }),
+            Kind::Named(network) if link.is_service => {
+                // Docker's server would follow the link to any container with that name.
+                self.is_foreign |= self.entries(target).iter().any(|one| one.is_on(network));
+                self.take(target, |one| {
+                    one.is_on(network) && one.tags.is_service && one.scope == *scope
+                })
+            }
             _ => self.on(target, place, scope),
         }
     }

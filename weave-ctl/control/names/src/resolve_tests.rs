@@ -197,6 +197,7 @@ fn a_link_to_a_service_leads_to_no_other_container_with_its_name() {
     };
     zone.containers.set("docker", Some(described));
     add(&mut zone, "db", "1.30", "wiki", &format!("{BACK}#service"));
+    assert_eq!(ask(&zone, "docker", "database"), "Foreign");
     add(&mut zone, "db", "1.31", "shop", &format!("{BACK}#service"));
     assert_eq!(ask(&zone, "docker", "database"), "1.31");
 }
