@@ -201,7 +201,12 @@ fn port_53_stays_free_after_init_and_conflicts_are_named() {
         // The standby process answers as long as containers depend on the port, also after its own crash.
         weave(&["stop"])?;
         wait_standby_answer(host)?;
-        host.sh("kill -KILL $(cat $WEAVE_RUN_DIR/weave-standby.pid)")?;
+        // The process ID is one of the engine's PID namespace.
+        let standby = "$(cat $WEAVE_RUN_DIR/weave-standby.pid)";
+        wait_for("the spare process", LIMIT, || {
+            world.engine.sh(&format!("pgrep -P {standby}")).map(Some)
+        })?;
+        world.engine.sh(&format!("kill -KILL {standby}"))?;
         wait_standby_answer(host)?;
         host.sh("docker kill args later")?;
 

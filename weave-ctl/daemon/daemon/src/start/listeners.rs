@@ -232,7 +232,8 @@ pub(super) async fn leave_dns_port_free(options: &mut LaunchOptions, nl: &Netlin
     }
     let port = choose_dns_port(REDIRECTED_PORT);
     dns.redirected_port = Some(port);
-    if support.is_err() {
+    if let Err(error) = support {
+        tracing::warn!(%error, "WeaveDNS may get no queries for port {PORT} until nft works again");
         tasks.spawn(retry_dns_redirect(nl.clone(), traffic, port));
     }
 }
