@@ -1,7 +1,7 @@
 //! Inputs and outputs of [`Paths`](crate::Paths).
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use weave_common::{Heartbeat, NextHop};
 use weave_mesh::ConnId;
@@ -9,27 +9,61 @@ use weave_mesh::crypto::SessionKey;
 use weave_types::connection::ConnectionError;
 use weave_types::name::{PeerName, ShortId};
 
-use crate::{esp, forwarding, sleeve};
+use crate::{esp, forwarding, sleeve, weave_net};
+
+/// Interval at which the data path reports [`PathInput::Traffic`] while there is any.
+pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Identifies a session on this host: the keys, if any, under which two hosts exchange frames.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum SessionId {
+    /// The session lasts as long as this connection: it is unencrypted, or the peer runs Weave Net.
+    Connection(ConnId),
+    /// The session comes from the key exchange with this serial number.
+    Exchange(u64),
+}
 
 /// Observation of the data path.
 #[derive(Debug)]
 pub enum PathInput {
-    /// The fast path has received a heartbeat, or has sent the first frame to a neighbour after a pause.
+    /// The fast path has received a heartbeat: a probe, a reply, or one of Weave Net.
     Heartbeat(Heartbeat),
     /// Result of [`PathCommand::Heartbeat`].
-    HeartbeatSent(ConnId, Result<(), SendError>),
+    HeartbeatSent(SessionId, Result<(), SendError>),
     /// Sleeve has received a control packet.
-    Sleeve(ConnId, sleeve::PathEvent),
-    /// Short IDs of the neighbours to which the fast path has sent frames since the last such input.
-    Traffic(BTreeSet<u16>),
-    /// The underlay route to a neighbour is new or has changed.
-    Route(ConnId, UnderlayRoute),
-    /// A neighbour has no underlay route; the text says why.
-    NoRoute(ConnId, String),
+    Sleeve(SessionId, sleeve::PathEvent),
+    /// The TCP stream to a peer is open, or has ended.
+    Stream { peer: PeerName, is_open: bool },
+    /// Frames since the previous sample, at most [`SAMPLE_INTERVAL`] after one was sent. Idle peers are left out.
+    Traffic(Vec<TrafficSample>),
+    /// The underlay route of [`KernelCommand::Open`] is new or has changed.
+    Route(SessionId, UnderlayRoute),
+    /// There is no such route; the text says why.
+    NoRoute(SessionId, String),
     /// Addresses of this host on the interfaces that may lead to other hosts.
     Addresses(Vec<IpAddr>),
-    /// The ESP tunnel of a connection has changed.
-    Tunnel(ConnId, TunnelEvent),
+    /// An ESP tunnel to a weave peer has changed.
+    Tunnel(esp::TunnelId, esp::TunnelEvent),
+    /// The ESP tunnel to a Weave Net peer has changed.
+    WeaveNetTunnel(ConnId, weave_net::TunnelEvent),
+}
+
+/// The counters that a [`TrafficSample`] comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TrafficSource {
+    /// Those of the fast path, for the next hop with this short ID.
+    Kernel(ShortId),
+    /// Those of sleeve, for all sessions with this peer. They include fragments that one of the two relays.
+    Sleeve(PeerName),
+}
+
+/// Frames exchanged with one peer in one interval. Probes and their replies never count, nor fragments of them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TrafficSample {
+    pub source: TrafficSource,
+    pub sent_packets: u64,
+    pub sent_bytes: u64,
+    pub received_packets: u64,
 }
 
 /// Failure to send a heartbeat on the fast path.
@@ -41,22 +75,11 @@ pub enum SendError {
     Other(String),
 }
 
-/// Change of an ESP tunnel (wire.md 8.9).
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum TunnelEvent {
-    /// This host can decrypt with new keys, which the message announces.
-    Offer(esp::Message),
-    /// This host encrypts with the neighbour's latest keys.
-    Encrypting,
-    /// The tunnel cannot be used on this connection; the text says why.
-    Unusable(String),
-    /// Another program has deleted the IPsec states. Only a new connection brings new keys.
-    Deleted,
-}
-
 /// Route through the host's network to a neighbour.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UnderlayRoute {
+    /// Source address: that of [`NewPath::local`], or the kernel's choice.
+    pub local: IpAddr,
     /// Index of the underlay interface.
     pub ifindex: u32,
     /// Name of the underlay interface.
@@ -81,41 +104,52 @@ impl UnderlayRoute {
     }
 }
 
-/// Addresses and key of a new neighbour, for which the host sets up a route and a tunnel.
+/// Protection of the VXLAN packets on a [`NewPath`].
+#[derive(Clone)]
+pub enum Protection {
+    /// None. Earlier tunnels to the address are removed, unless they are still open.
+    None,
+    /// Tunnels that [`KernelCommand::OpenTunnel`] provides.
+    Tunnels,
+    /// Weave Net's tunnel, which opens with the path. Its keys are derived from this one (wire.md 8.9).
+    WeaveNet(SessionKey),
+}
+
+/// Address of a peer, whose underlay route the host follows.
 #[derive(Clone)]
 pub struct NewPath {
     pub peer: PeerName,
-    /// Address of this host in the TCP connection.
+    /// Address of this host. If it is unspecified, the route decides.
     pub local: IpAddr,
-    /// Address of the neighbour in the TCP connection, with the UDP port of VXLAN (wire.md 8.2).
+    /// Address of the peer, with the UDP port of VXLAN (wire.md 8.2).
     pub remote: SocketAddr,
-    /// UDP address of the neighbour's sleeve, if ESP goes there. `remote` is then an alias.
-    pub outer: Option<SocketAddr>,
-    /// Index of the interface, if the neighbour's address is link-local.
+    /// Index of the interface, if the peer's address is link-local.
     pub zone: Option<u32>,
-    /// Whether the connection tries the fast path, which needs a VXLAN device for the port.
+    /// Whether the fast path is tried, which needs a VXLAN device for the port.
     pub has_fast_path: bool,
-    /// Key from which those of ESP are derived; `None` if the overlays are not encrypted.
-    pub key: Option<SessionKey>,
-    /// Whether the neighbour runs Weave Net 2, which has one key for each direction and never replaces it.
-    pub is_weave_net: bool,
+    pub protection: Protection,
 }
 
-/// Change of the kernel's state, which may take its time.
+/// Change of the kernel's state, which may take its time. Commands are carried out in order.
 pub enum KernelCommand {
-    /// Looks up and follows the route to a neighbour, and opens its tunnel.
-    Open(ConnId, NewPath),
-    /// The neighbour's heartbeats come from another address, or the route has to be looked up again.
-    Reroute(ConnId, IpAddr),
-    /// An IP packet of this length in bytes has reached the neighbour, so an ICMP error that said otherwise was false.
-    Carries(ConnId, u32),
-    /// Carries out a message of the neighbour about keys. [`esp::Message::Refused`] ends the exchange.
-    Keys(ConnId, esp::Message),
-    /// The connection has ended.
-    Close(ConnId),
+    /// Looks up and follows a route. Answered by [`PathInput::Route`] or [`PathInput::NoRoute`].
+    Open(SessionId, NewPath),
+    /// The peer's heartbeats come from another address, or the route has to be looked up again.
+    Reroute(SessionId, IpAddr),
+    /// An IP packet of this length in bytes has reached the peer, so an ICMP error that said otherwise was false.
+    Carries(SessionId, u32),
+    /// Prepares to decrypt. Answered by [`esp::TunnelEvent::Decrypting`]. No tunnel is opened twice.
+    OpenTunnel(esp::TunnelId, Box<esp::Tunnel>),
+    /// The peer can decrypt. Answered by [`esp::TunnelEvent::Encrypting`].
+    ActivateTunnel(esp::TunnelId),
+    /// Encrypts with the key that a Weave Net peer has announced.
+    WeaveNetKey(ConnId, esp::KeyParameters),
+    /// Stops following the route, and closes the session's tunnels. The kernel keeps a closed tunnel while a next hop uses
+    /// it, and for a grace period.
+    Close(SessionId),
     /// Replaces the forwarding tables of the fast path.
     Tables(forwarding::Tables),
-    /// Deletes at once the tunnels that neither a connection nor a next hop uses.
+    /// Deletes at once the closed tunnels that no next hop uses.
     DropUnusedTunnels,
     /// Sets the short ID of this host.
     ShortId(ShortId),
@@ -123,16 +157,29 @@ pub enum KernelCommand {
 
 /// Command for sleeve's threads.
 pub enum SleeveCommand {
+    /// Accepts the packets of a session. A peer may have several while its keys are renewed.
     Add(sleeve::SleeveConnection, sleeve::PathState),
-    Update(ConnId, sleeve::PathState),
-    Send(ConnId, sleeve::SpecialFrame),
-    /// Sends a probe to an address, with the usual TTL or this one.
-    Probe(ConnId, SocketAddr, sleeve::Probe, Option<u8>),
-    /// Opens the TCP stream of a connection from a local address, with a ticket. It replaces an earlier one.
-    Dial(ConnId, IpAddr, SocketAddr, u64),
+    Update(SessionId, sleeve::PathState),
+    /// Sends one of Weave Net's special frames.
+    Send(SessionId, sleeve::SpecialFrame),
+    /// Sends a probe or a reply, whichever route the session's frames take.
+    Probe {
+        session: SessionId,
+        route: sleeve::Route,
+        /// Source address in UDP; `None` leaves it to the kernel.
+        local: Option<IpAddr>,
+        /// TTL in UDP; `None` for the usual one.
+        ttl: Option<u8>,
+        probe: sleeve::Probe,
+    },
+    /// Opens the TCP stream to a peer from a local address, with a ticket. It replaces an earlier one, and carries the
+    /// packets of all sessions with that peer.
+    Dial(PeerName, IpAddr, SocketAddr, u64),
     /// Accepts one TCP stream with this ticket.
-    Expect(ConnId, u64),
-    Remove(ConnId),
+    Expect(PeerName, u64),
+    /// Closes the TCP stream to a peer, and forgets the ticket. No [`PathInput::Stream`] follows.
+    CloseStream(PeerName),
+    Remove(SessionId),
     Tables(Box<sleeve::Tables>),
     /// Forgets the MAC addresses of a peer that has left the topology.
     ForgetPeer(PeerName),
@@ -142,7 +189,7 @@ pub enum SleeveCommand {
 pub enum PathCommand {
     /// Sends a heartbeat on the fast path, which must not be fragmented. Answered by [`PathInput::HeartbeatSent`].
     Heartbeat {
-        conn: ConnId,
+        session: SessionId,
         /// Next hop to test. It has [`NextHop::USABLE`] if it is in use.
         hop: NextHop,
         /// UDP payload.
@@ -155,17 +202,19 @@ pub enum PathCommand {
 /// Output of [`Paths`](crate::Paths).
 pub enum PathOutput {
     Command(PathCommand),
-    /// Sends a control message of an overlay over TCP (wire.md 7.4).
+    /// Sends a control message of an overlay over a connection (wire.md 7.4).
     Control {
         conn: ConnId,
         index: u8,
         tag: u8,
         data: Vec<u8>,
     },
-    /// Sends a message to an indirect peer. It may get lost.
-    Unicast(PeerName, crate::indirect::message::Message),
-    /// An overlay of the connection carries frames for the first time.
+    /// Sends a message to a peer without a connection. It may get lost.
+    Unicast(PeerName, crate::message::Message),
+    /// A direct path to the peer of this connection works for the first time.
     Established(ConnId),
     /// The connection has to be closed.
     Close(ConnId, ConnectionError),
+    /// The UDP address at which a peer answers probes has changed; `None` if it no longer does at any.
+    DirectAddress(PeerName, Option<SocketAddr>),
 }

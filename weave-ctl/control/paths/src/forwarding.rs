@@ -38,6 +38,8 @@ pub struct FastPath {
     pub mtu_limited: bool,
     /// Packets in both directions must be protected by ESP.
     pub encrypted: bool,
+    /// See [`NextHop::tunnel`].
+    pub tunnel: u16,
     /// Packets from the neighbour may skip this host's stack.
     pub bypasses_on_receive: bool,
     /// Packets to the neighbour skip this host's stack.
@@ -77,6 +79,8 @@ pub struct View {
     pub routes: BTreeMap<PeerName, PeerName>,
     /// Fast paths by neighbour, including unusable ones.
     pub fast_paths: BTreeMap<PeerName, FastPath>,
+    /// Peers with which the fast path is tried, including those whose tunnel does not exist yet.
+    pub tries_fast_path: BTreeSet<PeerName>,
     /// Sleeve paths by neighbour, including unusable ones.
     pub sleeve_paths: BTreeMap<PeerName, SleevePath>,
     /// Overlay in use by neighbour. Neighbours without a usable path are absent.
@@ -247,8 +251,8 @@ impl Forwarding {
     fn without_early_sleeve<'a>(&mut self, now: Now, view: &'a View) -> Cow<'a, View> {
         let mut visible = Cow::Borrowed(view);
         let on_sleeve = view
-            .fast_paths
-            .keys()
+            .tries_fast_path
+            .iter()
             .filter(|name| view.overlays.get(name) == Some(&Overlay::Sleeve));
         let on_sleeve: BTreeMap<u32, &PeerName> = on_sleeve
             .filter_map(|name| Some((view.short_id_of(name)?, name)))
@@ -432,7 +436,8 @@ impl FastPath {
             port: self.port,
             dst_mac,
             src_mac,
-            zero: [0; 3],
+            tunnel: self.tunnel,
+            zero: [0; 2],
         }
     }
 }

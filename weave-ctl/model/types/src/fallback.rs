@@ -35,8 +35,12 @@ pub enum Fallback {
     LinkLocal,
     #[error("fastdp cannot encrypt: {error}")]
     CannotEncrypt { error: String },
-    #[error("another peer has the same address, so ESP needs NAT-T")]
-    SharedAddress,
+    #[error("the fast path's route is slower, or loses more packets")]
+    Outranked,
+    #[error("the fast path carries packets of {mtu} bytes only, and sleeve longer ones")]
+    TooNarrow { mtu: u32 },
+    #[error("frames go through a relay: {reason}")]
+    Relayed { reason: crate::path_table::RelayReason },
     #[error("the peer has sent no keys for ESP")]
     AwaitingKeys,
     #[error("the peer has no short ID")]
@@ -53,7 +57,7 @@ pub enum Fallback {
         tries_udp: bool,
     },
     #[error(
-        "{heartbeats}; neither native ESP nor NAT-T gets through, or a host's own firewall drops the VXLAN inside it"
+        "{heartbeats}; neither native ESP nor NAT-T gets through, or a host's own firewall drops outgoing VXLAN"
     )]
     EspBlocked { heartbeats: HeartbeatProblem },
     #[error("UDP does not reach the peer, so frames go over TCP")]

@@ -10,6 +10,7 @@ pub mod hostname;
 pub mod ipv6_range;
 pub mod name;
 pub mod network;
+pub mod path_table;
 pub mod paths;
 pub mod socket_address;
 pub mod sockopt;

@@ -1,17 +1,15 @@
 //! Decisions about sleeve, the userspace overlay (wire.md 6), and the types exchanged with its threads.
 
-pub mod forwarder;
 pub mod headers;
-pub(crate) mod liveness;
-pub mod pmtu;
-pub mod stream;
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
 
-use weave_mesh::ConnId;
+use serde::{Deserialize, Serialize};
 use weave_mesh::crypto::SessionKey;
 use weave_types::name::PeerName;
+
+use crate::SessionId;
 
 /// Name of the overlay in the feature `Overlays` (wire.md 7.1).
 pub const SLEEVE: &str = "sleeve";
@@ -38,42 +36,40 @@ pub enum SpecialFrame {
     Probe(Probe),
 }
 
-/// Test whether an address leads to a peer, or the reply to one (wire.md 14.4). Only encrypted connections have it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// Test of a path between two weave peers, or the reply to one (wire.md 14.3).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Probe {
     /// Number that the reply repeats.
     pub token: u64,
     pub is_reply: bool,
-    /// Overlay MTU to which the frame is padded, in bytes.
+    /// Overlay MTU to which the frame is padded, in bytes; 0 for no padding. Receivers ignore it.
     pub mtu: u16,
+    /// State of the sender's ESP tunnels on this path, as bits. The data path only carries them.
+    pub tunnels: u8,
+    /// In a reply over UDP: the source address of the request.
+    pub observed: Option<SocketAddr>,
 }
 
-impl Probe {
-    pub(crate) fn request(token: u64, mtu: u16) -> Self {
-        Self {
-            token,
-            is_reply: false,
-            mtu,
-        }
-    }
-
-    pub(crate) fn reply(token: u64) -> Self {
-        Self {
-            is_reply: true,
-            ..Self::request(token, 0)
-        }
-    }
+/// Route of one of sleeve's packets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Route {
+    /// UDP, to or from this address.
+    Udp(SocketAddr),
+    /// The peer's TCP stream.
+    Tcp,
+    /// Fragments, handed to or received from this peer.
+    Relay(PeerName),
 }
 
-/// Transport of the frames of a connection. Special frames always go in UDP.
+/// Transport of the frames of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Transport {
     Udp,
-    /// The connection's TCP stream.
+    /// The peer's TCP stream.
     Tcp,
     /// Fragments, through the next hop in [`Tables::relays`].
     Relay,
-    /// Fragments in UDP, as a direct path to an indirect peer does not carry full-size packets.
+    /// Fragments in UDP, as a punched path does not carry full-size packets.
     MtuLimited,
 }
 
@@ -87,12 +83,8 @@ pub enum PathEvent {
         /// UDP source address.
         from: SocketAddr,
     },
-    /// A probe has arrived from this address.
-    Probe(Probe, SocketAddr),
-    /// The TCP stream is open, or has ended.
-    Stream(bool),
-    /// The first frame since the last special frame or update has been sent.
-    Traffic,
+    /// A probe or a reply has arrived by this route.
+    Probe(Probe, Route),
     /// An undamaged fragmentation test has arrived.
     FragmentationTest,
     /// An MTU test of `mtu` + 14 bytes has arrived.
@@ -137,13 +129,12 @@ pub struct Session {
 /// Properties of a connection that do not change.
 #[derive(Clone)]
 pub struct SleeveConnection {
-    /// Connection number.
-    pub conn: ConnId,
+    pub id: SessionId,
     /// Name of the neighbour, as packets carry it.
     pub remote: PeerName,
     /// Encryption, or `None` for unencrypted packets.
     pub session: Option<Session>,
-    /// For an indirect peer: the session IDs that replace the sender's name, in packets that are sent and in those that arrive.
+    /// After a key exchange: the session IDs that replace the sender's name, in packets that are sent and in those that arrive.
     pub session_ids: Option<(PeerName, PeerName)>,
     /// Unencrypted data is accepted from the neighbour's own IP address only (wire.md 12.14). Off for Weave
     /// Net 2, which may send packets without DF from another address.
@@ -167,8 +158,8 @@ pub struct PathState {
 /// Next hop of a frame: the neighbour, and the overlay in use towards that neighbour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NextHop {
-    /// Sleeve, on this connection.
-    Sleeve(ConnId),
+    /// Sleeve, in this session.
+    Sleeve(SessionId),
     /// VXLAN (wire.md 8.1), with DF set. Worker threads write VXLAN packets when they relay frames from
     /// sleeve to the fast path, and for frames too long for the fast path. The VNI consists of the short IDs
     /// of the frame's source and destination peer.
@@ -179,6 +170,8 @@ pub enum NextHop {
         local: IpAddr,
         /// Maximum inner IP packet size that arrives, in bytes.
         mtu: u16,
+        /// See [`weave_common::NextHop::tunnel`].
+        tunnel: u16,
     },
 }
 
@@ -197,8 +190,9 @@ pub struct Tables {
     pub known: std::collections::HashSet<PeerName>,
     /// Next hop by destination peer. Peers without a route are absent.
     pub unicast: HashMap<PeerName, NextHop>,
-    /// Connection to the neighbour that gets the fragments for each peer.
-    pub relays: HashMap<PeerName, ConnId>,
+    /// Session in which the fragments for each peer leave this host: that with the peer itself, or with a relay. Its
+    /// transport is never [`Transport::Relay`].
+    pub relays: HashMap<PeerName, SessionId>,
     /// Broadcast trees by origin (wire.md 4.4), including the tree of this host. If the BPF programs are in
     /// use, they serve the next hops on the fast path: see `FrameSource`.
     pub floods: HashMap<PeerName, FloodTree>,
