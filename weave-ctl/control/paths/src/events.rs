@@ -218,3 +218,12 @@ pub enum PathOutput {
     /// The UDP address at which a peer answers probes has changed; `None` if it no longer does at any.
     DirectAddress(PeerName, Option<SocketAddr>),
 }
+
+impl PathOutput {
+    pub(crate) fn is_relayed_probe(&self) -> bool {
+        let Self::Command(PathCommand::Sleeve(SleeveCommand::Probe { route, .. })) = self else {
+            return false;
+        };
+        matches!(route, sleeve::Route::Relay(_))
+    }
+}

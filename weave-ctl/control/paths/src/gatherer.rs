@@ -4,9 +4,10 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use weave_types::socket_address::is_link_local;
 
-use super::direct::MAX_CANDIDATES;
-use super::message::{Candidates, Nat};
+use crate::message::{Candidates, Nat};
 
+/// Maximum number of addresses that a host announces.
+pub(crate) const MAX_CANDIDATES: usize = 8;
 /// TTLs that a packet may have which opens this host's routers: it passes one, two or three of them.
 pub(crate) const LOW_TTLS: [u8; 3] = [2, 3, 4];
 /// Maximum number of candidates that are addresses of NAT routers.
@@ -27,19 +28,22 @@ pub(crate) struct ReflexiveAddress {
 #[derive(Default)]
 pub(crate) struct CandidateGatherer {
     /// UDP port of sleeve.
-    pub(super) port: u16,
+    pub(crate) port: u16,
     /// See [`Nat::Hidden`].
-    pub(super) is_hidden: bool,
+    pub(crate) is_hidden: bool,
     /// Addresses of this host on interfaces that lead to other hosts.
     pub(crate) addresses: Vec<IpAddr>,
-    pub(super) reflexive_addresses: Vec<ReflexiveAddress>,
+    pub(crate) reflexive_addresses: Vec<ReflexiveAddress>,
 }
 
 impl CandidateGatherer {
     /// Returns the addresses at which neighbours see this host through NAT.
     pub(crate) fn translated(&self) -> impl Iterator<Item = SocketAddr> {
         let all = self.reflexive_addresses.iter();
-        all.filter_map(|one| one.mapped.filter(|mapped| mapped.ip() != one.local))
+        all.filter_map(|one| {
+            one.mapped
+                .filter(|mapped| mapped.ip() != one.local && !self.addresses.contains(&mapped.ip()))
+        })
     }
 
     fn own(&self) -> impl Iterator<Item = IpAddr> {
@@ -47,7 +51,7 @@ impl CandidateGatherer {
         in_use.chain(self.addresses.iter().copied())
     }
 
-    pub(super) fn nat(&self) -> Nat {
+    pub(crate) fn nat(&self) -> Nat {
         match () {
             () if self.is_hidden => Nat::Hidden,
             () if self.translated().any(|mapped| mapped.port() != self.port) => Nat::PortChanging,
@@ -57,8 +61,8 @@ impl CandidateGatherer {
         }
     }
 
-    /// Returns what this host tells an indirect peer.
-    pub(super) fn candidates(&self) -> Candidates {
+    /// Returns what this host tells a peer.
+    pub(crate) fn candidates(&self) -> Candidates {
         let with_port = |ip| SocketAddr::new(ip, self.port);
         let mut addresses = distinct(self.own().map(with_port), MAX_CANDIDATES - MAX_TRANSLATED);
         addresses.sort_by_key(|address| !is_private(address.ip()));
@@ -73,12 +77,12 @@ impl CandidateGatherer {
     }
 
     /// Returns whether this host sends probes to an address that a peer has named.
-    pub(super) fn may_probe(&self, address: &SocketAddr) -> bool {
+    pub(crate) fn may_probe(&self, address: &SocketAddr) -> bool {
         !self.is_hidden && is_reachable(address) && self.own().all(|own| own != address.ip())
     }
 
     /// Returns the TTL of a packet that passes this host's routers, but not the last one before a neighbour beyond them.
-    pub(super) fn low_ttl(&self) -> u8 {
+    pub(crate) fn low_ttl(&self) -> u8 {
         let [lowest, .., highest] = LOW_TTLS;
         let routers = self
             .reflexive_addresses
@@ -111,7 +115,7 @@ fn is_reachable(address: &SocketAddr) -> bool {
     !is_special && !is_link_local(ip) && ip == ip.to_canonical() && address.port() != 0
 }
 
-fn is_private(ip: IpAddr) -> bool {
+pub(crate) fn is_private(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => ip.is_private(),
         IpAddr::V6(ip) => ip.is_unique_local(),

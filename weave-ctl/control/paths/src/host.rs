@@ -1,0 +1,124 @@
+//! What all peers share: the settings, keys and addresses of this host, and the outputs.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use weave_mesh::core::Mesh;
+use weave_mesh::secrets::SecretSource;
+use weave_mesh::token_bucket::{Rate, TokenBucket};
+use weave_types::Now;
+use weave_types::name::PeerName;
+
+use crate::clock::Clock;
+use crate::gatherer::CandidateGatherer;
+use crate::key_exchange::{Credentials, Parameters};
+use crate::{Config, KernelCommand, PathCommand, PathOutput, SessionId, SleeveCommand};
+
+/// Limit for probes to one IP address from which none is answered, whoever has named it.
+const UNVALIDATED: Rate = Rate {
+    burst: 32,
+    every: Duration::from_secs(4),
+};
+
+/// State of this host.
+pub(crate) struct Host {
+    pub(crate) config: Config,
+    pub(crate) credentials: Option<Credentials>,
+    pub(crate) gatherer: CandidateGatherer,
+    pub(crate) secrets: SecretSource,
+    /// Whether frames for peers without a connection go in their sessions, and not from neighbour to neighbour.
+    pub(crate) is_end_to_end: bool,
+    /// The peer of each session and connection.
+    pub(crate) owners: BTreeMap<SessionId, PeerName>,
+    /// Peers that sleeve reaches directly, and that can therefore relay, with their round trips.
+    pub(crate) relays: BTreeMap<PeerName, Duration>,
+    /// Whether the forwarding tables have to be computed.
+    pub(crate) is_stale: bool,
+    /// Whether hole punching has started although this host knows no public address of its own.
+    pub(crate) lacks_address: bool,
+    pub(crate) out: Vec<PathOutput>,
+    exchanges: u64,
+    unvalidated: BTreeMap<IpAddr, TokenBucket>,
+}
+
+impl Host {
+    pub(crate) fn new(config: Config, gatherer: CandidateGatherer, secrets: SecretSource) -> Self {
+        Self {
+            config,
+            credentials: None,
+            gatherer,
+            secrets,
+            is_end_to_end: false,
+            owners: BTreeMap::new(),
+            relays: BTreeMap::new(),
+            is_stale: true,
+            lacks_address: false,
+            out: Vec::new(),
+            exchanges: 0,
+            unvalidated: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the overlay MTU, in bytes.
+    pub(crate) fn mtu(&self) -> u16 {
+        u16::try_from(self.config.mtu.bytes()).unwrap_or(u16::MAX)
+    }
+
+    pub(crate) fn kernel(&mut self, command: KernelCommand) {
+        self.out.push(PathOutput::Command(PathCommand::Kernel(command)));
+    }
+
+    pub(crate) fn sleeve(&mut self, command: SleeveCommand) {
+        self.out.push(PathOutput::Command(PathCommand::Sleeve(command)));
+    }
+
+    pub(crate) fn new_session_id(&mut self, peer: PeerName) -> SessionId {
+        self.exchanges += 1;
+        let id = SessionId::Exchange(self.exchanges);
+        self.owners.insert(id, peer);
+        id
+    }
+
+    /// Counts a probe to an address that is not validated, and returns whether it may be sent.
+    pub(crate) fn count_unvalidated(&mut self, now: Now, to: IpAddr) -> bool {
+        if !self.unvalidated.contains_key(&to) {
+            self.unvalidated.retain(|_, bucket| !bucket.is_full(now));
+        }
+        self.unvalidated
+            .entry(to)
+            .or_insert(TokenBucket::new(now))
+            .take(now, UNVALIDATED)
+    }
+
+    /// Lifts that limit. Many hosts may share the address, and only one that receives there can reply.
+    pub(crate) fn mark_validated(&mut self, address: IpAddr) {
+        self.unvalidated.remove(&address);
+    }
+}
+
+/// Surroundings of one event.
+pub(crate) struct Context<'a> {
+    pub(crate) clock: Clock,
+    pub(crate) mesh: &'a Mesh,
+    pub(crate) host: &'a mut Host,
+}
+
+impl Context<'_> {
+    pub(crate) fn now(&self) -> Now {
+        self.clock.now
+    }
+
+    /// Returns what this host announces in a key exchange.
+    pub(crate) fn parameters(&self) -> Parameters {
+        let config = &self.host.config;
+        Parameters {
+            uid: self.mesh.own().map_or(0, |own| own.uid),
+            aes: config.has_aes,
+            mtu: self.host.mtu(),
+            port: config.port,
+            has_fast_path: config.no_fastdp.is_none(),
+            has_sleeve: config.has_sleeve,
+        }
+    }
+}

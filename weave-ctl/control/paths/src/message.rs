@@ -1,0 +1,99 @@
+//! Messages between weave peers about their paths (wire.md 14.4), in JSON. They travel on the pair's connection, and without
+//! one as gossip unicasts.
+
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+use weave_types::path_table::RelayReason;
+
+use crate::key_exchange::Flight;
+use crate::sleeve::Probe;
+
+/// Index and tag of the overlay control message that carries a [`Message`] (wire.md 7.4).
+pub(crate) const CONTROL: (u8, u8) = (0, 0x40);
+/// Maximum length of a message, in bytes.
+const MAX_LEN: usize = 4096;
+
+/// Message to a weave peer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Message {
+    /// Step of the key exchange.
+    Flight(Flight),
+    /// Test whether the daemon answers, or the reply.
+    Probe(Probe),
+    /// Step towards a direct path.
+    Candidates(PunchStep, Candidates),
+    /// The end that has dialled the connection needs a TCP stream for frames.
+    StreamRequest,
+    /// The other end accepts one stream with this ticket.
+    StreamTicket(u64),
+}
+
+impl Message {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self).unwrap_or_default()
+    }
+
+    pub(crate) fn decode(data: &[u8]) -> Option<Self> {
+        if data.len() > MAX_LEN {
+            return None;
+        }
+        serde_json::from_slice(data).ok()
+    }
+}
+
+/// Progress of the sender of [`Message::Candidates`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PunchStep {
+    /// The sender wants a direct path, and has sent nothing yet.
+    Call,
+    /// The sender has opened its routers with packets that do not reach the receiver's.
+    Ready,
+    /// The sender sends probes.
+    Go,
+}
+
+/// The UDP addresses at which a host may be reached, and its kind of NAT.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Candidates {
+    /// Its own addresses, then those at which its neighbours see it; the best first.
+    pub addresses: Vec<SocketAddr>,
+    pub nat: Nat,
+}
+
+/// The kind of NAT between a host and its neighbours.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Nat {
+    /// Neighbours see the host at its own addresses.
+    None,
+    /// Neighbours see the host at another address, with its own port.
+    #[serde(rename = "same-port")]
+    PortPreserving,
+    /// Neighbours see the host at another address and port.
+    #[serde(rename = "random-ports")]
+    PortChanging,
+    /// No neighbour gets the host's UDP packets.
+    NoUdp,
+    /// The host was launched with `--no-discovery`, and neither sends probes nor tells its addresses.
+    Hidden,
+}
+
+impl Nat {
+    /// Returns the likely reason why no probe has passed between this host and a peer.
+    pub(crate) fn explain(self, theirs: Self) -> RelayReason {
+        match (self, theirs) {
+            (Self::Hidden, _) => RelayReason::Hidden,
+            (_, Self::Hidden) => RelayReason::PeerHidden,
+            (Self::NoUdp, _) => RelayReason::NoUdp,
+            (_, Self::NoUdp) => RelayReason::PeerNoUdp,
+            (Self::PortChanging, Self::PortChanging) => RelayReason::BothChangePorts,
+            (Self::PortChanging, _) => RelayReason::ChangesPorts,
+            (_, Self::PortChanging) => RelayReason::PeerChangesPorts,
+            (Self::None, Self::None) => RelayReason::Filtered,
+            _ => RelayReason::FilteredByNat,
+        }
+    }
+}

@@ -1,0 +1,272 @@
+//! What a mesh connection contributes to a peer: an address, a quick route for messages, and the means to open a TCP stream
+//! for frames (wire.md 14.1).
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use weave_mesh::ConnId;
+use weave_mesh::channel::FEATURE_IMPLEMENTATION;
+use weave_types::Now;
+use weave_types::connection::ConnectionError;
+use weave_types::socket_address::{is_link_local, zone};
+
+use super::Peer;
+use super::kernel::Underlay;
+use crate::host::{Context, Host};
+use crate::key_exchange::Parameters;
+use crate::message::{self, Message};
+use crate::mtu::MIN_MTU;
+use crate::prober::PathId;
+use crate::sleeve::SLEEVE;
+use crate::{
+    FASTDP, KernelCommand, NewConnection, NewPath, PathOutput, Protection, SessionId, SleeveCommand, feature,
+};
+
+/// Longest time without a direct path. Then the connection is closed, and dialled again.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval between attempts to open a stream.
+const STREAM_RETRY: Duration = Duration::from_secs(3);
+
+/// Mesh connection to a peer.
+pub(super) struct Connection {
+    pub(super) id: ConnId,
+    pub(super) local: IpAddr,
+    pub(super) remote: SocketAddr,
+    pub(super) is_outbound: bool,
+    pub(super) is_over_udp: bool,
+    /// Route to that address, with the port of unencrypted VXLAN.
+    pub(super) underlay: Underlay,
+    pub(super) implementation: Option<String>,
+    pub(super) ipv6_prefix: Option<String>,
+    /// Number of routers on the way, if there are few.
+    pub(super) routers: Option<u8>,
+    /// Whether the peer has asked for a stream, and so has given up UDP.
+    is_stream_requested: bool,
+    next_stream_attempt: Now,
+    since: Now,
+    is_established: bool,
+    pathless_since: Option<Now>,
+}
+
+impl Connection {
+    /// Returns whether an address needs its interface, which the VXLAN device cannot select.
+    pub(super) fn is_link_local(&self) -> bool {
+        is_link_local(self.local) || is_link_local(self.remote.ip())
+    }
+}
+
+/// Returns what a peer has announced in the mesh's handshake.
+pub(crate) fn announced(host: &Host, new: &NewConnection<'_>) -> Parameters {
+    let overlays = new.features.overlays.as_deref().unwrap_or_default();
+    let mtu = new
+        .features
+        .extra
+        .get(feature::MTU)
+        .and_then(|mtu| mtu.parse::<u16>().ok());
+    Parameters {
+        uid: new.features.uid,
+        aes: false,
+        mtu: mtu.filter(|mtu| u32::from(*mtu) >= MIN_MTU).unwrap_or(host.mtu()),
+        // Both ends of unencrypted VXLAN use the port of the host that was dialled (wire.md 8.2).
+        port: if new.outbound {
+            new.remote.port()
+        } else {
+            host.config.port
+        },
+        has_fast_path: overlays.iter().any(|name| name == FASTDP),
+        has_sleeve: overlays.iter().any(|name| name == SLEEVE),
+    }
+}
+
+impl Peer {
+    pub(crate) fn connect(&mut self, cx: &mut Context<'_>, new: &NewConnection<'_>) {
+        self.disconnect(cx.host);
+        let now = cx.now();
+        let theirs = announced(cx.host, new);
+        let id = SessionId::Connection(new.conn);
+        let vxlan = SocketAddr::new(new.remote.ip(), theirs.port.wrapping_add(1));
+        cx.host.owners.insert(id, self.name);
+        self.connection = Some(Connection {
+            id: new.conn,
+            local: new.local,
+            remote: new.remote,
+            is_outbound: new.outbound,
+            is_over_udp: new.is_over_udp,
+            underlay: Underlay::new(id, vxlan),
+            implementation: new.features.extra.get(FEATURE_IMPLEMENTATION).cloned(),
+            ipv6_prefix: new.features.extra.get(feature::IPV6_PREFIX).cloned(),
+            routers: None,
+            is_stream_requested: false,
+            next_stream_attempt: now,
+            since: now,
+            is_established: false,
+            pathless_since: None,
+        });
+        self.set_reachable(now);
+        if !self.is_encrypted {
+            self.open_plain_session(cx, new, theirs);
+        }
+        let path = NewPath {
+            peer: self.name,
+            local: new.local,
+            remote: vxlan,
+            zone: zone(new.remote),
+            has_fast_path: !self.is_encrypted && self.fast_path_obstacle(cx.host).is_none(),
+            protection: if self.is_encrypted {
+                Protection::Tunnels
+            } else {
+                Protection::None
+            },
+        };
+        if !new.is_over_udp {
+            cx.host.kernel(KernelCommand::Open(id, path));
+        }
+        // The accepting end of TCP learns the port from the first probe.
+        if (new.outbound || new.is_over_udp) && theirs.has_sleeve {
+            self.try_address(cx, new.remote);
+        }
+        self.prober.check_all(now);
+    }
+
+    pub(crate) fn disconnect(&mut self, host: &mut Host) {
+        let Some(connection) = self.connection.take() else {
+            return;
+        };
+        let id = SessionId::Connection(connection.id);
+        host.owners.remove(&id);
+        if !connection.is_over_udp {
+            host.kernel(KernelCommand::Close(id));
+            host.sleeve(SleeveCommand::CloseStream(self.name));
+        }
+        self.prober.remove_if(|id, _| id == PathId::Tcp);
+        if host.gatherer.is_hidden {
+            self.end_sessions(host);
+            self.prober.remove_if(|id, _| id.is_direct());
+        }
+    }
+
+    /// Returns the connection, if it is one in TCP.
+    pub(super) fn tcp(&self) -> Option<&Connection> {
+        self.connection
+            .as_ref()
+            .filter(|connection| !connection.is_over_udp)
+    }
+
+    /// Returns the TCP connection, if it leads to this address.
+    pub(super) fn tcp_at(&self, address: SocketAddr) -> Option<&Connection> {
+        self.tcp()
+            .filter(|connection| connection.remote.ip() == address.ip())
+    }
+
+    pub(super) fn send(&self, host: &mut Host, message: Message) {
+        let (index, tag) = message::CONTROL;
+        host.out.push(match &self.connection {
+            Some(connection) => PathOutput::Control {
+                conn: connection.id,
+                index,
+                tag,
+                data: message.encode(),
+            },
+            None => PathOutput::Unicast(self.name, message),
+        });
+    }
+
+    /// Reports the connection as established once a direct path answers, and closes it if none does for long.
+    pub(super) fn watch_connection(&mut self, cx: &mut Context<'_>) {
+        let Some(connection) = &mut self.connection else {
+            return;
+        };
+        let has_path = self.prober.in_use.frames.is_some()
+            && self.prober.iter().any(|(id, path)| {
+                id.is_direct() && path.is_working() && path.answered_at >= Some(connection.since)
+            });
+        if has_path {
+            connection.pathless_since = self.prober.silent_since();
+        } else {
+            connection.pathless_since.get_or_insert(cx.now());
+        }
+        if has_path && !connection.is_established {
+            connection.is_established = true;
+            cx.host.out.push(PathOutput::Established(connection.id));
+        }
+        if connection
+            .pathless_since
+            .is_some_and(|since| cx.clock.has_reached(since + TIMEOUT))
+        {
+            let error = ConnectionError::other(format!("no working forwarders to {}", self.name));
+            cx.host.out.push(PathOutput::Close(connection.id, error));
+        }
+    }
+
+    /// Returns whether sleeve's UDP has been tried at the address of the TCP connection, and works nowhere.
+    pub(super) fn lacks_udp(&self, host: &Host) -> bool {
+        let Some(connection) = self.tcp() else {
+            return false;
+        };
+        let known = || {
+            self.prober
+                .iter()
+                .filter(|(id, path)| id.udp_address().is_some() && !path.is_guess)
+        };
+        let is_tried = connection.is_stream_requested || known().next().is_some();
+        let has_failed = known().all(|(_, path)| path.is_down() || path.mtu.is_useless());
+        !self.has_sleeve(host) || self.prober.in_use.direct.is_none() && is_tried && has_failed
+    }
+
+    /// Asks for a stream if sleeve is needed and has no UDP. With encryption it is always needed, for fragments of others.
+    pub(super) fn seek_stream(&mut self, cx: &mut Context<'_>) {
+        let has_vxlan = self
+            .prober
+            .get(PathId::Vxlan)
+            .is_some_and(|path| !path.is_down() && !path.mtu.is_useless());
+        let is_open = self.prober.get(PathId::Tcp).is_some();
+        if has_vxlan || is_open || !self.has_sleeve(cx.host) || !self.lacks_udp(cx.host) {
+            return;
+        }
+        let Some(connection) = &mut self.connection else {
+            return;
+        };
+        if !cx.clock.has_reached(connection.next_stream_attempt) {
+            return;
+        }
+        connection.next_stream_attempt = cx.now() + STREAM_RETRY;
+        cx.clock.wake_at(connection.next_stream_attempt);
+        if connection.is_outbound {
+            self.send(cx.host, Message::StreamRequest);
+        } else {
+            let ticket = cx.host.secrets.number();
+            cx.host.sleeve(SleeveCommand::Expect(self.name, ticket));
+            self.send(cx.host, Message::StreamTicket(ticket));
+        }
+    }
+
+    pub(super) fn on_stream_request(&mut self, now: Now) {
+        if let Some(connection) = &mut self.connection {
+            connection.is_stream_requested = true;
+            // This end offers a ticket once it has seen the need too.
+            self.prober.on_request(now, PathId::Mesh);
+        }
+    }
+
+    pub(super) fn on_stream_ticket(&self, host: &mut Host, ticket: u64) {
+        if let Some(connection) = self.tcp().filter(|connection| connection.is_outbound) {
+            host.sleeve(SleeveCommand::Dial(
+                self.name,
+                connection.local,
+                connection.remote,
+                ticket,
+            ));
+        }
+    }
+
+    pub(crate) fn on_stream_opened(&mut self, now: Now) {
+        if self.tcp().is_some() {
+            self.prober.insert(now, PathId::Tcp);
+            self.prober.check(now, PathId::Tcp);
+        }
+    }
+
+    pub(crate) fn on_stream_ended(&mut self) {
+        self.prober.remove_if(|id, _| id == PathId::Tcp);
+    }
+}

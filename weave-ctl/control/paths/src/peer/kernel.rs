@@ -1,0 +1,260 @@
+//! The paths of a peer on which the kernel forwards: their routes, their headers, and their next hops.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use weave_common::{OVERHEAD, OVERHEAD_IPV6};
+use weave_types::Now;
+use weave_types::fallback::Fallback;
+
+use super::Peer;
+use super::connection::Connection;
+use crate::esp::{self, Encapsulation};
+use crate::forwarding::FastPath;
+use crate::host::{Context, Host};
+use crate::mtu::ESP_OVERHEAD;
+use crate::prober::PathId;
+use crate::sleeve::headers::Headers;
+use crate::{KernelCommand, SendError, SessionId, UnderlayRoute};
+
+const KERNEL_PATHS: [PathId; 4] = [
+    PathId::Bypass,
+    PathId::Vxlan,
+    PathId::Esp(Encapsulation::Native),
+    PathId::Esp(Encapsulation::Udp),
+];
+/// Longest time for which the tunnel of a replaced session stays in use.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Shortest interval between corrections of the kernel's path MTU.
+const CORRECTION_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Route that the host follows for one address of the peer.
+pub(super) struct Underlay {
+    pub(super) id: SessionId,
+    /// The address, with the port of VXLAN.
+    pub(super) remote: SocketAddr,
+    pub(super) route: Option<UnderlayRoute>,
+    /// Reason why there is no route, or why probes cannot be sent.
+    pub(super) problem: Option<Fallback>,
+    next_correction: Now,
+}
+
+impl Underlay {
+    pub(super) fn new(id: SessionId, remote: SocketAddr) -> Self {
+        Self {
+            id,
+            remote,
+            route: None,
+            problem: None,
+            next_correction: Now::ZERO,
+        }
+    }
+}
+
+/// Tunnel of a replaced session, which carries the frames until its successor is validated.
+pub(super) struct Handover {
+    pub(super) id: PathId,
+    pub(super) path: FastPath,
+    until: Now,
+}
+
+impl Peer {
+    /// Returns why the fast path is not even tried.
+    pub(super) fn fast_path_obstacle(&self, host: &Host) -> Option<Fallback> {
+        if self.tcp().is_some_and(Connection::is_link_local) {
+            return Some(Fallback::LinkLocal);
+        }
+        let is_offered = self
+            .sessions
+            .current
+            .as_ref()
+            .is_none_or(|session| session.theirs.has_fast_path);
+        host.config
+            .no_fastdp
+            .clone()
+            .or((!is_offered).then_some(Fallback::NotOffered))
+    }
+
+    /// Returns the route of the fast path.
+    pub(super) fn underlay(&self) -> Option<&Underlay> {
+        if self.is_encrypted {
+            Some(&self.tunnels()?.anchor.as_ref()?.underlay)
+        } else {
+            Some(&self.connection.as_ref()?.underlay)
+        }
+    }
+
+    fn underlay_mut(&mut self, id: SessionId) -> Option<&mut Underlay> {
+        let underlay = match id {
+            SessionId::Connection(_) => &mut self.connection.as_mut()?.underlay,
+            SessionId::Exchange(_) => &mut self.tunnels_mut()?.anchor.as_mut()?.underlay,
+        };
+        (underlay.id == id).then_some(underlay)
+    }
+
+    pub(crate) fn on_route(&mut self, now: Now, id: SessionId, route: Result<UnderlayRoute, String>) {
+        let Some(underlay) = self.underlay_mut(id) else {
+            return;
+        };
+        let key = |route: &UnderlayRoute| (route.ifindex, route.vxlan_ifindex, route.needs_stack.is_some());
+        let before = underlay.route.as_ref().map(key);
+        let was_known = before.is_some() || underlay.problem.is_some();
+        underlay.problem = route.clone().err().map(|error| Fallback::NoRoute { error });
+        underlay.route = route.ok();
+        if was_known && before != underlay.route.as_ref().map(key) {
+            self.prober.check_all(now);
+        }
+    }
+
+    pub(crate) fn on_heartbeat_sent(&mut self, id: SessionId, result: Result<(), SendError>) {
+        let Some(underlay) = self.underlay_mut(id).filter(|underlay| underlay.route.is_some()) else {
+            return;
+        };
+        underlay.problem = match result {
+            // The MTU search draws its own conclusion.
+            Ok(()) | Err(SendError::TooBig) => None,
+            Err(SendError::Other(error)) => Some(Fallback::SendFailed {
+                address: underlay.remote.ip(),
+                error,
+            }),
+        };
+    }
+
+    /// Returns the length of the headers that a path adds to a packet, in bytes.
+    pub(super) fn overhead(&self, id: PathId) -> u32 {
+        let ipv6 = self.address_of(id).is_some_and(|address| address.is_ipv6());
+        let vxlan = if ipv6 { OVERHEAD_IPV6 } else { OVERHEAD };
+        match id {
+            PathId::Bypass | PathId::Vxlan => vxlan,
+            PathId::Esp(Encapsulation::Native) => vxlan + ESP_OVERHEAD,
+            PathId::Esp(Encapsulation::Udp) => vxlan + ESP_OVERHEAD + esp::UDP_OVERHEAD,
+            _ => Headers {
+                ipv6,
+                sealed: self.is_encrypted,
+            }
+            .mtu_overhead()
+            .into(),
+        }
+    }
+
+    /// Returns the route of a path, if the host follows it.
+    pub(super) fn route_of(&self, id: PathId) -> Option<&UnderlayRoute> {
+        let underlay = if id.is_kernel() {
+            self.underlay()?
+        } else {
+            &self.tcp_at(self.address_of(id)?)?.underlay
+        };
+        underlay.route.as_ref()
+    }
+
+    /// Returns the largest inner packet that the route of a path allows, in bytes.
+    pub(super) fn route_limit(&self, id: PathId) -> Option<u32> {
+        let inner = self.route_of(id)?.mtu.saturating_sub(self.overhead(id));
+        // ESP pads packets to a multiple of four.
+        Some(if matches!(id, PathId::Esp(_)) {
+            inner & !3
+        } else {
+            inner
+        })
+    }
+
+    /// Returns the largest inner packet that is worth trying on a path, in bytes.
+    pub(super) fn ceiling(&self, host: &Host, id: PathId) -> u16 {
+        let by_route = self.route_limit(id).and_then(|limit| u16::try_from(limit).ok());
+        self.pair_mtu(host).min(by_route.unwrap_or(u16::MAX))
+    }
+
+    /// Adds the kernel's paths to the table as they become possible, and removes them when they no longer are.
+    pub(super) fn list_kernel_paths(&mut self, cx: &Context<'_>) {
+        let route = self.underlay().and_then(|underlay| underlay.route.as_ref());
+        let has_device = route.is_some_and(|route| route.vxlan_ifindex.is_some());
+        let may_bypass = route.is_some_and(|route| route.needs_stack.is_none());
+        let is_ready = has_device && self.short_id.is_some() && self.fast_path_obstacle(cx.host).is_none();
+        for id in KERNEL_PATHS {
+            let is_possible = match id {
+                PathId::Esp(encapsulation) => self
+                    .tunnels()
+                    .is_some_and(|tunnels| tunnels.slot(encapsulation).is_some()),
+                PathId::Bypass => !self.is_encrypted && may_bypass,
+                _ => !self.is_encrypted,
+            };
+            if is_ready && is_possible {
+                let ceiling = self.ceiling(cx.host, id);
+                self.prober.insert(cx.now(), id).mtu.set_ceiling(ceiling);
+            } else if self.prober.get(id).is_some() {
+                self.prober.remove_if(|listed, _| listed == id);
+            }
+        }
+    }
+
+    /// Describes a path for the kernel. Without a route it is not usable, but the peer may already send on it.
+    pub(super) fn fast_path(&self, host: &Host, id: PathId) -> Option<FastPath> {
+        let underlay = self.underlay()?;
+        let route = underlay.route.as_ref();
+        let path = self.prober.get(id);
+        let mtu = path.map_or_else(|| self.ceiling(host, id), |path| path.mtu.expected());
+        Some(FastPath {
+            remote: underlay.remote.ip(),
+            local: route.map_or_else(|| self.local_for(underlay.remote), |route| route.local),
+            port: underlay.remote.port(),
+            ifindex: route.map_or(0, |route| route.ifindex),
+            vxlan_ifindex: route.and_then(|route| route.vxlan_ifindex).unwrap_or_default(),
+            mtu: mtu.into(),
+            // No probe shows that fragments arrive, and the VXLAN device does not fragment IPv6.
+            mtu_limited: host.config.has_sleeve && (underlay.remote.is_ipv6() || mtu < host.mtu()),
+            encrypted: self.is_encrypted,
+            tunnel: match id {
+                PathId::Esp(encapsulation) => self.tunnels()?.slot(encapsulation)?,
+                _ => 0,
+            },
+            bypasses_on_receive: self.prober.get(PathId::Bypass).is_some(),
+            bypasses_on_send: id == PathId::Bypass,
+            macs: route.and_then(|route| route.dst_mac.zip(route.src_mac)),
+            usable: path.is_some() && self.prober.in_use.frames == Some(id),
+        })
+    }
+
+    /// Keeps the tunnel in use beyond its session, which is about to be replaced.
+    pub(super) fn start_handover(&mut self, cx: &Context<'_>) {
+        if let Some(id @ PathId::Esp(_)) = self.prober.in_use.frames
+            && self.prober.is_working(id)
+            && let Some(path) = self.fast_path(cx.host, id)
+        {
+            self.handover = Some(Handover {
+                id,
+                path,
+                until: cx.now() + HANDOVER_TIMEOUT,
+            });
+        }
+    }
+
+    pub(super) fn finish_handover(&mut self, cx: &mut Context<'_>) {
+        if let Some(handover) = &self.handover
+            && (!self.awaits_tunnel(cx.host) || cx.clock.has_reached(handover.until))
+        {
+            self.handover = None;
+        }
+    }
+
+    /// Handles the arrival of a large probe by sleeve. The VXLAN device believes every ICMP error, so a forged one may be what
+    /// holds the fast path back.
+    pub(super) fn correct_path_mtu(
+        &mut self,
+        cx: &mut Context<'_>,
+        address: SocketAddr,
+        size: u16,
+    ) -> Option<()> {
+        let bytes = u32::from(size) + self.overhead(PathId::Udp(address));
+        let is_held_back = self
+            .prober
+            .iter()
+            .any(|(id, path)| id.is_kernel() && (path.mtu.is_suspect() || path.mtu.is_limited()));
+        let id = self.underlay()?.id;
+        let underlay = self.underlay_mut(id)?;
+        if is_held_back && underlay.remote.ip() == address.ip() && underlay.next_correction <= cx.now() {
+            underlay.next_correction = cx.now() + CORRECTION_INTERVAL;
+            cx.host.kernel(KernelCommand::Carries(id, bytes));
+        }
+        Some(())
+    }
+}

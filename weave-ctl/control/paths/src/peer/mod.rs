@@ -1,0 +1,371 @@
+//! One weave peer: its session and its table of paths, with or without a connection.
+//!
+//! An event only records what it has learnt. [`Peer::advance`] then derives everything else from the state: which paths exist,
+//! which are used, and what has to be sent.
+//!
+//! # States
+//! A peer is *reachable* while the mesh can carry messages to it. Otherwise it has no session, and its addresses are kept for
+//! [`LINGER`] in case its daemon is restarting. An unencrypted peer lasts only as long as its connection.
+//!
+//! # Invariants
+//! - Frames take a path only after a reply has validated it.
+//! - An encrypted peer has no unencrypted path.
+
+mod connection;
+mod kernel;
+mod probes;
+mod punching;
+mod selection;
+mod session;
+mod status;
+mod tunnels;
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use weave_types::Now;
+use weave_types::name::{PeerName, ShortId};
+
+use self::connection::Connection;
+pub(crate) use self::connection::announced;
+use self::kernel::Handover;
+use self::punching::Punching;
+use self::selection::{Choices, Surveys};
+use self::session::Sessions;
+use self::tunnels::Tunnels;
+use crate::adjacency::Adjacency;
+use crate::esp::Encapsulation;
+use crate::forwarding::{Overlay, SleevePath};
+use crate::gatherer::ReflexiveAddress;
+use crate::host::{Context, Host};
+use crate::key_exchange::KeyExchange;
+use crate::message::Message;
+use crate::prober::{InUse, KEEPALIVE, PathId, Prober};
+use crate::sleeve::headers::{Headers, MAX_PAYLOAD};
+use crate::sleeve::{Limits, PathState, Transport};
+use crate::{PathOutput, SleeveCommand};
+
+/// Time for which an unreachable peer is remembered. Routers keep a mapping about as long.
+const LINGER: Duration = Duration::from_secs(30);
+/// Time for which the end with the higher name waits for the other's keepalive.
+const KEEPALIVE_SLACK: Duration = Duration::from_secs(2);
+/// Maximum length of a packet on a TCP stream, in bytes. The receiver can decrypt only whole packets.
+const STREAM_PAYLOAD: u16 = 16 << 10;
+/// UDP payload that fits every path that carries IPv6, in bytes.
+const SAFE_PAYLOAD: u16 = 1232;
+
+/// Whether the frames for a peer are encrypted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Privacy {
+    Plain,
+    Encrypted,
+}
+
+/// State of one peer.
+pub(crate) struct Peer {
+    name: PeerName,
+    /// Whether this host has the lower name, and so acts where only one end should.
+    is_leader: bool,
+    pub(crate) is_encrypted: bool,
+    short_id: Option<ShortId>,
+    /// Time at which the peer is forgotten; `None` while it is reachable.
+    pub(crate) expires: Option<Now>,
+    /// Time under which the peer is listed in the queue of timers.
+    pub(crate) deadline: Option<Now>,
+    connection: Option<Connection>,
+    sessions: Sessions,
+    pub(crate) prober: Prober,
+    choices: Choices,
+    surveys: Surveys,
+    punching: Punching,
+    handover: Option<Handover>,
+    /// The peer's part of the forwarding tables.
+    pub(crate) adjacency: Adjacency,
+    /// How the peer sees this host, if it has a TCP connection.
+    pub(crate) reflexive: Vec<ReflexiveAddress>,
+    /// Latest [`PathOutput::DirectAddress`].
+    direct_address: Option<SocketAddr>,
+    overlay_since: Now,
+}
+
+impl Peer {
+    /// Creates a peer that is not reachable yet.
+    pub(crate) fn new(now: Now, own_name: PeerName, name: PeerName, privacy: Privacy) -> Self {
+        let is_leader = own_name < name;
+        let keepalive = if is_leader {
+            KEEPALIVE
+        } else {
+            KEEPALIVE + KEEPALIVE_SLACK
+        };
+        Self {
+            name,
+            is_leader,
+            is_encrypted: privacy == Privacy::Encrypted,
+            short_id: None,
+            expires: Some(now + LINGER),
+            deadline: None,
+            connection: None,
+            sessions: Sessions::new(KeyExchange::new(own_name, name)),
+            prober: Prober::new(now, keepalive),
+            choices: Choices::default(),
+            surveys: Surveys::default(),
+            punching: Punching::default(),
+            handover: None,
+            adjacency: Adjacency::default(),
+            reflexive: Vec::new(),
+            direct_address: None,
+            overlay_since: now,
+        }
+    }
+
+    pub(crate) fn is_reachable(&self) -> bool {
+        self.expires.is_none()
+    }
+
+    pub(crate) fn has_connection(&self) -> bool {
+        self.connection.is_some()
+    }
+
+    pub(crate) fn set_reachable(&mut self, now: Now) {
+        if self.expires.take().is_some() {
+            self.prober.check_all(now);
+        }
+    }
+
+    pub(crate) fn set_unreachable(&mut self, cx: &mut Context<'_>) {
+        if self.is_reachable() {
+            self.expires = Some(cx.now() + LINGER);
+            self.end_sessions(cx.host);
+        }
+    }
+
+    /// Returns whether the peer has to [advance](Self::advance) after a change of the topology.
+    pub(crate) fn depends_on_topology(&self, now: Now, short_id: Option<ShortId>) -> bool {
+        self.short_id != short_id || self.is_encrypted && (self.tcp().is_none() || self.needs_relay(now))
+    }
+
+    /// Releases all that the data path holds for the peer.
+    pub(crate) fn close(mut self, host: &mut Host) {
+        self.disconnect(host);
+        self.end_sessions(host);
+        host.relays.remove(&self.name);
+        host.is_stale = true;
+        if self.direct_address.is_some() {
+            host.out.push(PathOutput::DirectAddress(self.name, None));
+        }
+    }
+
+    pub(crate) fn on_message(&mut self, cx: &mut Context<'_>, message: Message) {
+        match message {
+            Message::Flight(flight) => self.on_flight(cx, flight),
+            Message::Probe(probe) => self.on_probe(cx, PathId::Mesh, probe),
+            Message::Candidates(step, theirs) => self.on_candidates(cx, step, theirs),
+            Message::StreamRequest => self.on_stream_request(cx.now()),
+            Message::StreamTicket(ticket) => self.on_stream_ticket(cx.host, ticket),
+        }
+    }
+
+    /// Does all that is due, and leaves the next deadline in the clock.
+    pub(crate) fn advance(&mut self, cx: &mut Context<'_>) {
+        self.short_id = cx.mesh.short_id_of(self.name);
+        if self.sessions.current.is_some() {
+            self.list_addresses(cx);
+            self.list_kernel_paths(cx);
+            self.select(cx.now());
+            self.list_relays(cx);
+            self.survey(cx);
+            self.send_due_probes(cx);
+            // A round of probes may have concluded an MTU search.
+            self.select(cx.now());
+            self.maintain_tunnels(cx);
+            self.finish_handover(cx);
+            self.seek_direct_path(cx);
+            self.seek_stream(cx);
+        }
+        self.maintain_sessions(cx);
+        if self.sessions.current.is_none() {
+            self.prober.in_use = InUse::default();
+        }
+        self.publish(cx);
+        self.watch_connection(cx);
+    }
+
+    fn has_sleeve(&self, host: &Host) -> bool {
+        host.config.has_sleeve
+            && self
+                .sessions
+                .current
+                .as_ref()
+                .is_some_and(|session| session.theirs.has_sleeve)
+    }
+
+    /// Returns the smaller of both hosts' overlay MTUs, in bytes.
+    fn pair_mtu(&self, host: &Host) -> u16 {
+        let theirs = self.sessions.current.as_ref().map(|session| session.theirs.mtu);
+        host.mtu().min(theirs.unwrap_or(u16::MAX))
+    }
+
+    /// Returns the path that frames take.
+    fn selected(&self) -> Option<PathId> {
+        self.handover
+            .as_ref()
+            .map(|handover| handover.id)
+            .or(self.prober.in_use.frames)
+    }
+
+    /// Returns what sleeve's threads need to know.
+    fn sleeve_state(&self, host: &Host) -> PathState {
+        let in_use = self.prober.in_use;
+        // Unencrypted frames are accepted only from this address, and the peer may be the first to validate it.
+        let first_address = || self.prober.iter().find_map(|(id, _)| id.udp_address());
+        let remote = in_use
+            .direct
+            .or(in_use.sleeve)
+            .and_then(PathId::udp_address)
+            .or_else(first_address);
+        let headers = Headers {
+            ipv6: false,
+            sealed: self.is_encrypted,
+        };
+        let payload = |mtu: u16| {
+            mtu.saturating_add(headers.mtu_overhead() - headers.ip_udp())
+                .min(MAX_PAYLOAD)
+        };
+        let full = self.pair_mtu(host);
+        let (transport, mtu, max_payload) =
+            match in_use.sleeve.and_then(|id| Some((id, self.prober.get(id)?))) {
+                None => (Transport::Udp, full, payload(full)),
+                Some((PathId::Tcp, _)) => (Transport::Tcp, full, payload(full).max(STREAM_PAYLOAD)),
+                Some((PathId::Relay(_), _)) => (Transport::Relay, full, payload(full)),
+                Some((_, path)) if self.tcp().is_some() || path.mtu.found() == Some(full) => {
+                    (Transport::Udp, path.mtu.expected(), payload(path.mtu.expected()))
+                }
+                // Containers keep the MTU that they had through the relay.
+                Some((_, path)) => (
+                    Transport::MtuLimited,
+                    full,
+                    payload(path.mtu.expected()).min(SAFE_PAYLOAD),
+                ),
+            };
+        PathState {
+            local: remote.map_or(Ipv4Addr::UNSPECIFIED.into(), |remote| self.local_for(remote)),
+            remote,
+            limits: Limits {
+                mtu,
+                max_payload,
+                fragmentation: false,
+            },
+            transport,
+        }
+    }
+
+    fn compute_adjacency(&self, host: &Host) -> Adjacency {
+        let tries_fast_path =
+            self.fast_path_obstacle(host).is_none() && self.tunnels().and_then(Tunnels::refusal).is_none();
+        let first_choice = if self.is_encrypted {
+            PathId::Esp(Encapsulation::Native)
+        } else {
+            PathId::Vxlan
+        };
+        let kernel = self
+            .selected()
+            .filter(|id| id.is_kernel())
+            .unwrap_or(first_choice);
+        let fast_path = match &self.handover {
+            Some(handover) => Some(handover.path),
+            None if tries_fast_path => self.fast_path(host, kernel),
+            None => None,
+        };
+        let mtu = fast_path.map_or(0, |path| path.mtu);
+        // Frames that this host relays may be longer than those of its own containers.
+        let may_exceed = mtu == u32::from(host.mtu()) && !host.config.sleeve_enforces_mtu;
+        let sleeve = self.prober.in_use.sleeve;
+        let session = self.sessions.current.as_ref();
+        Adjacency {
+            overlay: self.selected().map(|id| {
+                if id.is_kernel() {
+                    Overlay::Fastdp
+                } else {
+                    Overlay::Sleeve
+                }
+            }),
+            tries_fast_path,
+            fast_path,
+            vxlan_limit: if may_exceed {
+                self.route_limit(kernel).unwrap_or(mtu)
+            } else {
+                mtu
+            },
+            sleeve: session.map(|session| {
+                (
+                    session.id,
+                    SleevePath {
+                        mtu: session.state.limits.mtu.into(),
+                        usable: sleeve.is_some(),
+                    },
+                )
+            }),
+            first_hop: sleeve.map(|id| id.relay().unwrap_or(self.name)),
+        }
+    }
+
+    fn compute_reflexive(&self) -> Vec<ReflexiveAddress> {
+        let Some(connection) = self.tcp() else {
+            return Vec::new();
+        };
+        let mut seen: Vec<_> = self
+            .prober
+            .iter()
+            .filter(|(_, path)| path.is_working() && path.observed.is_some())
+            .map(|(_, path)| path.observed)
+            .collect();
+        if seen.is_empty() {
+            seen.push(None);
+        }
+        let reflexive = |mapped| ReflexiveAddress {
+            local: connection.local,
+            mapped,
+            routers: connection.routers,
+        };
+        seen.into_iter().map(reflexive).collect()
+    }
+
+    /// Tells the rest of the daemon what has changed.
+    fn publish(&mut self, cx: &mut Context<'_>) {
+        let state = self.sleeve_state(cx.host);
+        if let Some(session) = self
+            .sessions
+            .current
+            .as_mut()
+            .filter(|session| session.state != state)
+        {
+            tracing::debug!(peer = %self.name, ?state, "sleeve changed");
+            session.state = state;
+            cx.host.sleeve(SleeveCommand::Update(session.id, state));
+        }
+
+        let adjacency = self.compute_adjacency(cx.host);
+        let before = std::mem::replace(&mut self.adjacency, adjacency);
+        cx.host.is_stale |= before != self.adjacency;
+        if before.overlay != self.adjacency.overlay {
+            self.overlay_since = cx.now();
+            self.log_overlay_change(cx.now(), cx.host, before.overlay);
+        }
+
+        let reflexive = self.compute_reflexive();
+        cx.host.is_stale |= reflexive != self.reflexive;
+        self.reflexive = reflexive;
+
+        let direct = self.prober.in_use.sleeve.filter(|id| id.is_direct());
+        match direct.and_then(|id| self.prober.get(id)?.quality.shortest()) {
+            Some(round_trip) if self.is_reachable() => cx.host.relays.insert(self.name, round_trip),
+            _ => cx.host.relays.remove(&self.name),
+        };
+
+        let address = self.prober.in_use.direct.and_then(PathId::udp_address);
+        if self.is_encrypted && self.direct_address != address {
+            self.direct_address = address;
+            cx.host.out.push(PathOutput::DirectAddress(self.name, address));
+        }
+    }
+}

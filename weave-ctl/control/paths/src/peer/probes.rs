@@ -1,0 +1,260 @@
+//! Probes on the wire: each leaves by the transport that it tests, and so does its reply (wire.md 14.4).
+
+use std::net::SocketAddr;
+
+use weave_common::{Heartbeat, ip_addr};
+
+use super::Peer;
+use super::session::Session;
+use crate::esp::Encapsulation;
+use crate::gatherer::LOW_TTLS;
+use crate::host::{Context, Host};
+use crate::message::Message;
+use crate::prober::{NONCE_BITS, PathId};
+use crate::sleeve::{Probe, Route};
+use crate::{KernelCommand, PathCommand, PathOutput, SleeveCommand, heartbeat};
+
+/// Bit of a token on the fast path, whose heartbeats have no other room: this is a reply.
+const REPLY: u32 = 1 << NONCE_BITS;
+/// Bit of a token on the fast path: the request went by stack bypass, or with NAT-T.
+const VARIANT: u32 = REPLY << 1;
+/// Bit of a token in sleeve: the rest is the TTL of the request.
+const HOP_COUNT: u32 = VARIANT;
+/// Number of bits that a token carries. The others must match the session's secret.
+const PAYLOAD_BITS: u32 = NONCE_BITS + 2;
+
+impl Session {
+    fn token(&self, payload: u32) -> u64 {
+        self.secret ^ u64::from(payload)
+    }
+
+    /// Returns the payload of a token, if that belongs to this session.
+    fn payload(&self, token: u64) -> Option<u32> {
+        u32::try_from(self.secret ^ token)
+            .ok()
+            .filter(|payload| payload >> PAYLOAD_BITS == 0)
+    }
+}
+
+impl Peer {
+    pub(super) fn send_due_probes(&mut self, cx: &mut Context<'_>) {
+        for request in self.prober.poll(&mut cx.clock, &mut cx.host.secrets) {
+            let is_unvalidated = self
+                .prober
+                .get(request.path)
+                .is_some_and(|path| path.is_guess && !path.is_working());
+            if let PathId::Udp(address) = request.path
+                && is_unvalidated
+                && !cx.host.count_unvalidated(cx.clock.now, address.ip())
+            {
+                continue;
+            }
+            if request.path.is_kernel() {
+                let is_variant = matches!(request.path, PathId::Bypass | PathId::Esp(Encapsulation::Udp));
+                let variant = if is_variant { VARIANT } else { 0 };
+                self.send_heartbeat(cx, request.path, request.nonce | variant, request.size);
+            } else if let Some(session) = &self.sessions.current {
+                let probe = Probe {
+                    token: session.token(request.nonce),
+                    mtu: request.size,
+                    ..Probe::default()
+                };
+                self.send_probe(cx.host, request.path, probe, None);
+            }
+        }
+    }
+
+    /// Sends a probe that passes only `ttl` - 1 routers.
+    pub(super) fn send_with_ttl(&self, host: &mut Host, to: SocketAddr, ttl: u8) {
+        if let Some(session) = &self.sessions.current {
+            let probe = Probe {
+                token: session.token(HOP_COUNT | u32::from(ttl)),
+                ..Probe::default()
+            };
+            self.send_probe(host, PathId::Udp(to), probe, Some(ttl));
+        }
+    }
+
+    fn send_probe(&self, host: &mut Host, path: PathId, mut probe: Probe, ttl: Option<u8>) {
+        let Some(session) = &self.sessions.current else {
+            return;
+        };
+        probe.tunnels = self.tunnels().map_or(0, |tunnels| tunnels.bits(path));
+        let route = match path {
+            PathId::Udp(address) => Route::Udp(address),
+            PathId::Tcp => Route::Tcp,
+            PathId::Relay(relay) => Route::Relay(relay),
+            _ => return self.send(host, Message::Probe(probe)),
+        };
+        let local = path.udp_address().map(|address| self.local_for(address));
+        host.sleeve(SleeveCommand::Probe {
+            session: session.id,
+            route,
+            local: local.filter(|local| !local.is_unspecified()),
+            ttl,
+            probe,
+        });
+    }
+
+    fn send_heartbeat(&self, cx: &mut Context<'_>, id: PathId, payload: u32, size: u16) -> Option<()> {
+        let session = self.sessions.current.as_ref()?;
+        let dst = self.short_id?;
+        let src = cx.mesh.short_id_of(cx.host.config.name)?;
+        let mut path = self
+            .fast_path(cx.host, id)
+            .filter(|path| path.vxlan_ifindex != 0)?;
+        if u32::from(size) > path.mtu {
+            // The next hop in the kernel's map would refuse it.
+            path.usable = false;
+            path.mtu = size.into();
+        }
+        let kind = if id == PathId::Bypass {
+            Heartbeat::BYPASS
+        } else {
+            0
+        };
+        cx.host.out.push(PathOutput::Command(PathCommand::Heartbeat {
+            session: session.id,
+            hop: path.next_hop(dst),
+            packet: heartbeat::packet((dst.get(), src.get()), session.token(payload), size.into(), kind),
+        }));
+        Some(())
+    }
+
+    fn payload_of(&self, token: u64) -> Option<u32> {
+        self.sessions.current.as_ref()?.payload(token)
+    }
+
+    /// Handles a probe or a reply that has arrived by sleeve or through the mesh.
+    pub(crate) fn on_probe(&mut self, cx: &mut Context<'_>, path: PathId, probe: Probe) {
+        self.confirm_pending(cx, |session| session.payload(probe.token).is_some());
+        let Some(payload) = self.payload_of(probe.token) else {
+            if path == PathId::Mesh {
+                self.sessions.on_unknown_session(cx.now());
+            }
+            return;
+        };
+        if let PathId::Udp(address) = path {
+            if cx.host.gatherer.is_hidden && self.connection.is_none() {
+                return;
+            }
+            self.learn_address(cx, address);
+        }
+        if let Some(tunnels) = self.tunnels_mut() {
+            tunnels.on_bits(path, probe.tunnels);
+        }
+        if !probe.is_reply {
+            let reply = Probe {
+                token: probe.token,
+                is_reply: true,
+                observed: path.udp_address(),
+                ..Probe::default()
+            };
+            self.send_probe(cx.host, path, reply, None);
+            return self.prober.on_request(cx.now(), path);
+        }
+        match path {
+            PathId::Udp(address) if payload & HOP_COUNT != 0 => self.on_hop_count(address, payload as u8),
+            PathId::Udp(address) => self.on_udp_reply(cx, address, payload, probe.observed),
+            // Beyond the first relay, the two directions may take different routes.
+            PathId::Relay(_) => {
+                let relays: Vec<_> = self.prober.iter().filter_map(|(id, _)| id.relay()).collect();
+                for relay in relays {
+                    self.prober.on_reply(cx.now(), PathId::Relay(relay), payload);
+                }
+            }
+            _ => {
+                self.prober.on_reply(cx.now(), path, payload);
+            }
+        }
+    }
+
+    fn on_udp_reply(
+        &mut self,
+        cx: &mut Context<'_>,
+        address: SocketAddr,
+        nonce: u32,
+        observed: Option<SocketAddr>,
+    ) {
+        let id = PathId::Udp(address);
+        let was_working = self.prober.is_working(id);
+        let Some(size) = self.prober.on_reply(cx.now(), id, nonce) else {
+            return;
+        };
+        if !was_working {
+            cx.host.mark_validated(address.ip());
+            self.surveys.bring_forward();
+        }
+        if size > 0 {
+            self.correct_path_mtu(cx, address, size);
+        }
+        let Some(path) = self.prober.get_mut(id) else {
+            return;
+        };
+        let is_news = std::mem::replace(&mut path.observed, observed) != observed;
+        let is_translated = self
+            .tcp_at(address)
+            .zip(observed)
+            .is_some_and(|(tcp, seen)| seen.ip() != tcp.local);
+        if is_news && is_translated && self.is_encrypted {
+            // The replies show how many routers lie between this host and one beyond its NAT.
+            for ttl in LOW_TTLS {
+                self.send_with_ttl(cx.host, address, ttl);
+            }
+        }
+    }
+
+    fn on_hop_count(&mut self, address: SocketAddr, ttl: u8) {
+        if let Some(connection) = &mut self.connection
+            && connection.remote.ip() == address.ip()
+        {
+            let routers = ttl.saturating_sub(1);
+            connection.routers = Some(connection.routers.map_or(routers, |known| known.min(routers)));
+        }
+    }
+
+    /// Handles a probe or a reply that has arrived on the fast path.
+    pub(crate) fn on_heartbeat(&mut self, cx: &mut Context<'_>, heartbeat: &Heartbeat) {
+        let Some(payload) = self.payload_of(heartbeat.conn_uid) else {
+            return;
+        };
+        let is_damaged = heartbeat.frame_len as u16 != heartbeat.claimed_len;
+        if is_damaged || !self.is_encrypted && !self.follow_vxlan_source(cx.host, heartbeat) {
+            return;
+        }
+        let id = match (self.is_encrypted, payload & VARIANT != 0) {
+            (true, false) => PathId::Esp(Encapsulation::Native),
+            (true, true) => PathId::Esp(Encapsulation::Udp),
+            (false, false) => PathId::Vxlan,
+            (false, true) => PathId::Bypass,
+        };
+        if payload & REPLY != 0 {
+            self.prober.on_reply(cx.now(), id, payload & (REPLY - 1));
+        } else {
+            // Each end decides on stack bypass for its own direction.
+            let back = if id == PathId::Bypass { PathId::Vxlan } else { id };
+            self.send_heartbeat(cx, back, payload | REPLY, 0);
+            self.prober.on_request(cx.now(), id);
+        }
+    }
+
+    /// Adopts the source address of an unencrypted heartbeat. Returns `false` if the fast path cannot use that address.
+    fn follow_vxlan_source(&mut self, host: &mut Host, heartbeat: &Heartbeat) -> bool {
+        let Some(connection) = &mut self.connection else {
+            return false;
+        };
+        let underlay = &mut connection.underlay;
+        let source = ip_addr(heartbeat.outer_src);
+        if source == underlay.remote.ip() {
+            return true;
+        }
+        // A peer has one address here. If its stack translates that, stack bypass is of no use.
+        if heartbeat.kind == Heartbeat::BYPASS || source.is_ipv4() != underlay.remote.is_ipv4() {
+            return false;
+        }
+        tracing::info!(address = %source, "peer IP address changed");
+        underlay.remote.set_ip(source);
+        host.kernel(KernelCommand::Reroute(underlay.id, source));
+        true
+    }
+}

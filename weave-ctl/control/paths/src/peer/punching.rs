@@ -1,0 +1,168 @@
+//! Hole punching: both ends exchange their addresses, and probe them at the same time (wire.md 14.4).
+//!
+//! # States
+//! A host that wants a direct path, or a better one, *calls* until the peer is ready. Both then make an *attempt*, which is
+//! followed by a pause that doubles each time.
+//!
+//! # Invariants
+//! - No probe reaches the peer's router before the peer has opened it.
+
+use std::time::Duration;
+
+use weave_mesh::token_bucket::{Rate, TokenBucket};
+use weave_types::Now;
+use weave_types::path_table::RelayReason;
+
+use super::Peer;
+use crate::gatherer::MAX_CANDIDATES;
+use crate::host::{Context, Host};
+use crate::message::{Candidates, Message, Nat, PunchStep};
+use crate::prober::PathId;
+
+/// Time that TCP gets to connect an idle pair.
+const IDLE_DELAY: Duration = Duration::from_secs(3);
+/// First interval between calls that get no answer.
+const RECALL: Duration = Duration::from_millis(500);
+/// Duration of an attempt.
+const ATTEMPT: Duration = Duration::from_millis(1500);
+/// Pause after the first attempt. A probe that arrives too early occupies the port in a Linux router for 30 s, and each further
+/// one would prolong that.
+const FIRST_PAUSE: Duration = Duration::from_secs(35);
+/// Number of times that the pause doubles with traffic, and without.
+const ACTIVE_DOUBLINGS: u32 = 3;
+const IDLE_DOUBLINGS: u32 = 6;
+/// Limit for a peer's messages, each of which may name new addresses.
+const MESSAGES: Rate = Rate {
+    burst: 9,
+    every: Duration::from_secs(1),
+};
+
+/// State of hole punching with one peer.
+#[derive(Debug, Default)]
+pub(super) struct Punching {
+    resumed_at: Now,
+    attempted_at: Option<Now>,
+    /// Number of attempts before the latest.
+    repetitions: u32,
+    next_call: Now,
+    unanswered_calls: u32,
+    theirs: Option<Nat>,
+    messages: TokenBucket,
+}
+
+impl Punching {
+    /// Ends the pause, because the outcome may be another now.
+    pub(super) fn resume(&mut self, now: Now) {
+        *self = Self {
+            resumed_at: now,
+            messages: self.messages,
+            ..Self::default()
+        };
+    }
+
+    fn is_attempting(&self, now: Now) -> bool {
+        self.attempted_at.is_some_and(|at| now < at + ATTEMPT)
+    }
+}
+
+impl Peer {
+    pub(crate) fn resume_punching(&mut self, now: Now) {
+        self.punching.resume(now);
+    }
+
+    /// Calls the peer if the pair lacks a good direct path.
+    pub(super) fn seek_direct_path(&mut self, cx: &mut Context<'_>) {
+        if !self.is_encrypted || cx.host.gatherer.is_hidden || !self.has_sleeve(cx.host) {
+            return;
+        }
+        let now = cx.now();
+        let is_active = self.prober.is_active(now);
+        let is_wanted = match self.prober.in_use.direct {
+            Some(direct) => is_active && self.is_poor(direct),
+            None if self.tcp().is_some() => is_active && self.lacks_udp(cx.host),
+            None => is_active || cx.mesh.wants_connection(self.name),
+        };
+        let punching = &mut self.punching;
+        let doublings = if is_active {
+            ACTIVE_DOUBLINGS
+        } else {
+            IDLE_DOUBLINGS
+        };
+        let due = match punching.attempted_at {
+            Some(at) => at + FIRST_PAUSE * (1 << punching.repetitions.min(doublings)),
+            None if is_active => now,
+            None => punching.resumed_at + IDLE_DELAY,
+        };
+        if is_wanted && cx.clock.has_reached(due.max(punching.next_call)) {
+            punching.next_call = now + RECALL * (1 << punching.unanswered_calls);
+            punching.unanswered_calls = doublings.min(punching.unanswered_calls + 1);
+            cx.clock.wake_at(punching.next_call);
+            self.send_candidates(cx.host, PunchStep::Call);
+        }
+    }
+
+    fn send_candidates(&self, host: &mut Host, step: PunchStep) {
+        let candidates = host.gatherer.candidates();
+        self.send(host, Message::Candidates(step, candidates));
+    }
+
+    pub(super) fn on_candidates(&mut self, cx: &mut Context<'_>, step: PunchStep, theirs: Candidates) {
+        let now = cx.now();
+        if !self.is_encrypted || !self.has_sleeve(cx.host) || !self.punching.messages.take(now, MESSAGES) {
+            return;
+        }
+        self.punching.theirs = Some(theirs.nat);
+        let mut addresses = theirs.addresses;
+        addresses.truncate(MAX_CANDIDATES);
+        if theirs.nat != Nat::Hidden {
+            addresses.extend(cx.mesh.addresses_of(self.name).into_iter().take(MAX_CANDIDATES));
+        }
+        addresses.sort_unstable();
+        addresses.dedup();
+        addresses.retain(|address| cx.host.gatherer.may_probe(address));
+        cx.host.lacks_address |= theirs.nat != Nat::None && cx.host.gatherer.nat() == Nat::None;
+        if step == PunchStep::Call {
+            let ttl = cx.host.gatherer.low_ttl();
+            for address in addresses {
+                if cx.host.count_unvalidated(now, address.ip()) {
+                    self.send_with_ttl(cx.host, address, ttl);
+                }
+            }
+            return self.send_candidates(cx.host, PunchStep::Ready);
+        }
+        for address in addresses {
+            self.try_address(cx, address);
+        }
+        let punching = &mut self.punching;
+        if !punching.is_attempting(now) && punching.attempted_at.replace(now).is_some() {
+            punching.repetitions = punching.repetitions.saturating_add(1);
+        }
+        punching.unanswered_calls = 0;
+        if step == PunchStep::Ready {
+            self.send_candidates(cx.host, PunchStep::Go);
+        }
+    }
+
+    /// Returns why frames do not take a direct path; `None` if they do.
+    pub(crate) fn relay_reason(&self, now: Now, host: &Host) -> Option<RelayReason> {
+        let is_direct = self.selected().map_or(self.tcp().is_some(), PathId::is_direct);
+        if is_direct {
+            return None;
+        }
+        let punching = &self.punching;
+        let has_failed =
+            punching.attempted_at.is_some() && (punching.repetitions > 0 || !punching.is_attempting(now));
+        let has_direct = self
+            .prober
+            .iter()
+            .any(|(id, path)| id.is_direct() && path.is_working());
+        Some(match punching.theirs {
+            _ if self.sessions.current.is_none() => RelayReason::NoSession,
+            _ if has_direct => RelayReason::DirectIsWorse,
+            _ if host.gatherer.is_hidden => RelayReason::Hidden,
+            Some(theirs) if has_failed => host.gatherer.nat().explain(theirs),
+            None if !self.prober.is_active(now) => RelayReason::Idle,
+            _ => RelayReason::Punching,
+        })
+    }
+}

@@ -1,0 +1,333 @@
+//! The addresses and relays in a peer's table, and the selection of the paths to use.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use weave_types::Now;
+use weave_types::name::PeerName;
+
+use super::Peer;
+use crate::gatherer::{MAX_CANDIDATES, is_private};
+use crate::host::Context;
+use crate::prober::quality::{MIN_OUTCOMES, ROUND_TRIPS};
+use crate::prober::{InUse, Path, PathId, Prober};
+use crate::ranking::{self, Choice, Contender};
+
+/// Maximum number of UDP addresses in a table: those of one attempt at hole punching, and some that probes have come from.
+const MAX_ADDRESSES: usize = 2 * MAX_CANDIDATES + 4;
+/// Number of relays that are compared. As many again may be down.
+const MAX_RELAYS: usize = 3;
+/// Number of bytes by which the fast path's MTU may fall short of sleeve's.
+const MTU_TOLERANCE: u16 = 128;
+/// First and longest interval between surveys.
+const MIN_SURVEY_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_SURVEY_INTERVAL: Duration = Duration::from_secs(160);
+
+/// State of the ranking for each field of [`InUse`].
+#[derive(Debug, Default)]
+pub(super) struct Choices {
+    direct: Choice,
+    sleeve: Choice,
+    frames: Choice,
+}
+
+/// Schedule of the *surveys*, which measure all routes side by side while frames take a poor one.
+#[derive(Debug, Default)]
+pub(super) struct Surveys {
+    latest: Option<Now>,
+    interval: Duration,
+    /// Cost of the path in use at the latest survey.
+    cost: Duration,
+}
+
+impl Surveys {
+    /// Allows a survey at once, because there is a new route.
+    pub(super) fn bring_forward(&mut self) {
+        *self = Self::default();
+    }
+}
+
+fn cost(path: &Path) -> Duration {
+    path.quality.recent().unwrap_or_default() + ranking::LOSS_WEIGHT * path.quality.certain_loss()
+}
+
+/// Returns whether a path of the kernel carries much less than sleeve does, which suggests a fault of its own.
+pub(super) fn is_too_narrow(prober: &Prober, path: &Path) -> bool {
+    let direct = prober.in_use.direct.and_then(|id| prober.get(id));
+    let by_sleeve = direct
+        .filter(|direct| !direct.mtu.is_suspect())
+        .and_then(|direct| direct.mtu.found());
+    by_sleeve
+        .zip(path.mtu.found())
+        .is_some_and(|(sleeve, own)| own < sleeve.saturating_sub(MTU_TOLERANCE))
+}
+
+fn is_eligible(prober: &Prober, id: PathId) -> bool {
+    let Some(path) = prober
+        .get(id)
+        .filter(|path| path.is_working() && !path.mtu.is_useless())
+    else {
+        return false;
+    };
+    match id {
+        // Floods take the stack, and a firewall there must be obeyed.
+        PathId::Bypass => {
+            let stack_mtu = prober.get(PathId::Vxlan).and_then(|stack| stack.mtu.found());
+            is_eligible(prober, PathId::Vxlan) && path.mtu.found() >= stack_mtu
+        }
+        PathId::Vxlan | PathId::Esp(_) => path.mtu.found().is_some() && !is_too_narrow(prober, path),
+        // A stream hides loss from the probes, but not from the containers.
+        PathId::Tcp => prober.in_use.direct.is_none(),
+        PathId::Udp(_) | PathId::Relay(_) => true,
+        PathId::Mesh => false,
+    }
+}
+
+impl Peer {
+    pub(super) fn address_of(&self, id: PathId) -> Option<SocketAddr> {
+        match id {
+            PathId::Bypass | PathId::Vxlan => Some(self.underlay()?.remote),
+            PathId::Esp(_) => Some(self.tunnels()?.anchor.as_ref()?.remote),
+            PathId::Udp(address) => Some(address),
+            PathId::Tcp => Some(self.tcp()?.remote),
+            PathId::Relay(_) | PathId::Mesh => None,
+        }
+    }
+
+    /// Returns the source address for packets to an address. It is unspecified where the route decides.
+    pub(super) fn local_for(&self, remote: SocketAddr) -> IpAddr {
+        let connection = if self.is_encrypted {
+            self.tcp_at(remote)
+        } else {
+            self.tcp()
+        };
+        match connection {
+            Some(connection) if connection.local.is_ipv4() == remote.is_ipv4() => connection.local,
+            _ if remote.is_ipv4() => Ipv4Addr::UNSPECIFIED.into(),
+            _ => Ipv6Addr::UNSPECIFIED.into(),
+        }
+    }
+
+    /// Probes an address, even if it has failed before.
+    pub(super) fn try_address(&mut self, cx: &Context<'_>, address: SocketAddr) {
+        let id = PathId::Udp(address);
+        self.prober
+            .remove_if(|listed, path| listed == id && path.is_down() && path.is_guess);
+        self.learn_address(cx, address);
+        self.prober.check(cx.now(), id);
+    }
+
+    /// Adds an address to the table. In a full table it replaces the one that has been silent longest.
+    pub(super) fn learn_address(&mut self, cx: &Context<'_>, address: SocketAddr) {
+        let id = PathId::Udp(address);
+        if !cx.host.config.has_sleeve || self.prober.get(id).is_some() {
+            return;
+        }
+        let addresses = || self.prober.iter().filter(|(id, _)| id.udp_address().is_some());
+        if addresses().count() >= MAX_ADDRESSES {
+            let spare = addresses().filter(|(id, _)| Some(*id) != self.prober.in_use.direct);
+            let worst = spare.min_by_key(|(_, path)| (!path.is_guess, !path.is_down(), path.answered_at));
+            let worst = worst.map(|(id, _)| id);
+            self.prober.remove_if(|id, _| Some(id) == worst);
+        }
+        self.prober.insert(cx.now(), id);
+    }
+
+    /// Probes the public addresses of a neighbour on a private network. The replies may show this host's own.
+    pub(crate) fn try_public_addresses(&mut self, cx: &Context<'_>) {
+        for address in cx.mesh.addresses_of(self.name) {
+            if !is_private(address.ip()) && cx.host.gatherer.may_probe(&address) {
+                self.try_address(cx, address);
+            }
+        }
+    }
+
+    pub(crate) fn is_private_neighbour(&self) -> bool {
+        self.is_encrypted
+            && self
+                .tcp()
+                .is_some_and(|connection| is_private(connection.remote.ip()))
+    }
+
+    /// Brings the UDP paths in line with the connection and its route.
+    pub(super) fn list_addresses(&mut self, cx: &Context<'_>) {
+        let best = self.prober.in_use.direct.and_then(PathId::udp_address);
+        let addresses: Vec<SocketAddr> = self
+            .prober
+            .iter()
+            .filter_map(|(id, _)| id.udp_address())
+            .collect();
+        for address in addresses {
+            let id = PathId::Udp(address);
+            // NAT may have replaced the port.
+            let is_superseded = best.is_some_and(|best| best != address && best.ip() == address.ip());
+            let is_known = self
+                .tcp_at(address)
+                .is_some_and(|tcp| tcp.remote == address || !is_superseded);
+            let ceiling = self.ceiling(cx.host, id);
+            if let Some(path) = self.prober.get_mut(id) {
+                path.is_guess = !is_known;
+                path.mtu.set_ceiling(ceiling);
+            }
+        }
+    }
+
+    /// Returns whether another route might be clearly better than that of a path.
+    pub(super) fn is_poor(&self, id: PathId) -> bool {
+        self.prober
+            .get(id)
+            .is_some_and(|path| cost(path) > ranking::MARGIN)
+    }
+
+    pub(super) fn needs_relay(&self, now: Now) -> bool {
+        let in_use = self.prober.in_use.sleeve.filter(|id| id.is_direct());
+        let is_sound = in_use
+            .and_then(|id| self.prober.get(id))
+            .is_some_and(|path| path.is_working() && !path.is_suspect());
+        !is_sound && (self.tcp().is_none() || self.prober.is_active(now))
+    }
+
+    /// Removes relays that are gone, and adds some while the direct path is missing or in question.
+    pub(super) fn list_relays(&mut self, cx: &Context<'_>) {
+        let is_needed = self.needs_relay(cx.now());
+        let name = self.name;
+        self.prober.remove_if(|id, path| {
+            id.relay()
+                .is_some_and(|relay| !can_relay(cx, relay, name) || !is_needed && path.is_down())
+        });
+        if is_needed {
+            self.add_relays(cx);
+        }
+    }
+
+    fn add_relays(&mut self, cx: &Context<'_>) {
+        let listed = || self.prober.iter().filter(|(id, _)| id.relay().is_some());
+        let lacking = MAX_RELAYS.saturating_sub(listed().filter(|(_, path)| !path.is_down()).count());
+        let room = lacking.min((2 * MAX_RELAYS).saturating_sub(listed().count()));
+        if room == 0 || !self.is_encrypted || !self.has_sleeve(cx.host) {
+            return;
+        }
+        let unlisted = cx
+            .host
+            .relays
+            .iter()
+            .filter(|(relay, _)| self.prober.get(PathId::Relay(**relay)).is_none());
+        let mut nearest: Vec<_> = unlisted
+            .filter(|(relay, _)| can_relay(cx, **relay, self.name))
+            .collect();
+        nearest.sort_by_key(|(_, round_trip)| **round_trip);
+        for (relay, _) in nearest.into_iter().take(room) {
+            self.prober.insert(cx.now(), PathId::Relay(*relay));
+            self.surveys.bring_forward();
+        }
+    }
+
+    /// Starts a survey if one is due. They become rarer, unless the path in use gets much worse.
+    pub(super) fn survey(&mut self, cx: &Context<'_>) -> Option<()> {
+        let now = cx.now();
+        let id = self.prober.in_use.frames?;
+        if !self.is_encrypted || !self.prober.is_active(now) {
+            return None;
+        }
+        let working = || {
+            self.prober
+                .iter()
+                .filter(|(id, path)| *id != PathId::Mesh && path.is_working())
+        };
+        let is_overruled = working().any(|(other, _)| other.transport() < id.transport());
+        let is_lossy = working().any(|(_, path)| path.quality.certain_loss() > 0);
+        let cost = cost(self.prober.get(id)?);
+        let is_worse = cost > 2 * self.surveys.cost + 4 * ranking::MARGIN;
+        let interval = if is_worse {
+            MIN_SURVEY_INTERVAL
+        } else {
+            self.surveys.interval
+        };
+        if !(is_overruled || self.is_poor(id)) || self.surveys.latest.is_some_and(|at| now < at + interval) {
+            return None;
+        }
+        self.add_relays(cx);
+        self.surveys = Surveys {
+            latest: Some(now),
+            interval: (2 * interval).clamp(MIN_SURVEY_INTERVAL, MAX_SURVEY_INTERVAL),
+            cost,
+        };
+        let route = |id: PathId| (self.address_of(id).map(|address| address.ip()), id.relay());
+        let has_rival = self
+            .prober
+            .iter()
+            .any(|(other, path)| other != PathId::Mesh && !path.is_down() && route(other) != route(id));
+        if has_rival {
+            self.prober.survey(if is_lossy {
+                2 * MIN_OUTCOMES
+            } else {
+                ROUND_TRIPS as u32
+            });
+        }
+        Some(())
+    }
+
+    fn contenders(&self, is_admitted: impl Fn(PathId) -> bool) -> Vec<Contender<'_>> {
+        let eligible = self
+            .prober
+            .iter()
+            .filter(|(id, _)| is_admitted(*id) && is_eligible(&self.prober, *id));
+        eligible
+            .map(|(id, path)| Contender {
+                id,
+                address: self.address_of(id).map(|address| address.ip()),
+                is_suspect: path.is_suspect(),
+                quality: &path.quality,
+            })
+            .collect()
+    }
+
+    /// Selects the best address, then the best path of sleeve, then the best path of all. While none works, the last one stays
+    /// selected: it may be the first to recover.
+    pub(super) fn select(&mut self, now: Now) {
+        let before = self.prober.in_use;
+        let mut choices = std::mem::take(&mut self.choices);
+        let direct = choices
+            .direct
+            .rank(now, &self.contenders(|id| id.udp_address().is_some()));
+        self.prober.in_use.direct = direct;
+        let is_indirect = |id| matches!(id, PathId::Tcp | PathId::Relay(_));
+        let sleeve = choices
+            .sleeve
+            .rank(now, &self.contenders(|id| Some(id) == direct || is_indirect(id)));
+        let frames = choices
+            .frames
+            .rank(now, &self.contenders(|id| Some(id) == sleeve || id.is_kernel()));
+        self.choices = choices;
+        let if_listed = |id: Option<PathId>| id.filter(|id| self.prober.get(*id).is_some());
+        let last_address = || {
+            let addresses = self
+                .prober
+                .iter()
+                .filter(|(id, path)| id.udp_address().is_some() && path.answered_at.is_some());
+            addresses
+                .max_by_key(|(_, path)| path.answered_at)
+                .map(|(id, _)| id)
+        };
+        let sleeve = sleeve.or(if_listed(before.sleeve)).or_else(last_address);
+        let frames = frames.or(if_listed(before.frames)).or(sleeve);
+        self.prober.in_use = InUse {
+            frames,
+            sleeve,
+            direct,
+        };
+        if before.direct.is_some() && direct.is_none() {
+            self.punching.resume(now);
+        }
+    }
+}
+
+/// Returns whether the topology suggests that fragments for a peer get there through a relay.
+fn can_relay(cx: &Context<'_>, relay: PeerName, peer: PeerName) -> bool {
+    let is_adjacent = cx
+        .mesh
+        .peer(relay)
+        .is_some_and(|summary| summary.is_established_with(peer));
+    let leads_there = is_adjacent || cx.mesh.unicast_next_hop(peer) == Some(relay);
+    cx.host.is_end_to_end && relay != peer && leads_there && cx.host.relays.contains_key(&relay)
+}

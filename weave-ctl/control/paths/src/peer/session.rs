@@ -1,0 +1,305 @@
+//! The sessions of a peer, and their renewal (wire.md 14.2).
+//!
+//! # States
+//! The responder of a key exchange keeps the new session *pending* until a probe shows that the initiator has it too. It is then
+//! *current*, and the one that it replaces is *retired* for [`LINGER`].
+//!
+//! # Invariants
+//! - Frames are sent only in the current session, but accepted in all three kinds, so that a renewal loses none.
+//! - A session that cannot be renewed ends.
+
+use std::time::Duration;
+
+use weave_types::Now;
+
+use super::Peer;
+use super::tunnels::Tunnels;
+use crate::host::{Context, Host};
+use crate::key_exchange::{Agreement, Flight, KeyExchange, Parameters, Step};
+use crate::message::Message;
+use crate::mtu::MIN_MTU;
+use crate::prober::PathId;
+use crate::sleeve::{self, PathState, SleeveConnection};
+use crate::{KernelCommand, NewConnection, SessionId, SleeveCommand};
+
+/// Time for which a replaced session is kept, for packets that are still on their way.
+const LINGER: Duration = Duration::from_secs(10);
+/// Maximum number of such sessions.
+const MAX_RETIRED: usize = 4;
+/// Age below which no session is renewed, so that a lasting fault causes no storm of handshakes.
+const MIN_AGE: Duration = Duration::from_secs(1);
+/// Time that a renewal may take before the session ends. The peer's daemon may be restarting.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(90);
+/// Time for which the end with the higher name waits for the other to renew by age.
+const FOLLOWER_DELAY: Duration = Duration::from_secs(2);
+
+/// Keys and settings that a pair of daemons has agreed on.
+pub(super) struct Session {
+    pub(super) id: SessionId,
+    /// Number that only the two ends know. The tokens of probes derive from it.
+    pub(super) secret: u64,
+    pub(super) theirs: Parameters,
+    /// `None` without encryption.
+    pub(super) tunnels: Option<Tunnels>,
+    /// What sleeve's threads were told last.
+    pub(super) state: PathState,
+    since: Now,
+    /// Time at which the session ends; set once it has to be renewed.
+    expires: Option<Now>,
+}
+
+/// All sessions with one peer.
+pub(super) struct Sessions {
+    pub(super) current: Option<Session>,
+    pending: Option<Session>,
+    /// Each with the time at which it ends, oldest first.
+    retired: Vec<(SessionId, Now)>,
+    exchange: KeyExchange,
+}
+
+impl Sessions {
+    pub(super) fn new(exchange: KeyExchange) -> Self {
+        Self {
+            current: None,
+            pending: None,
+            retired: Vec::new(),
+            exchange,
+        }
+    }
+
+    /// Asks for a new session.
+    pub(super) fn renew(&mut self, now: Now) {
+        self.renew_by(now + RENEWAL_TIMEOUT);
+    }
+
+    fn renew_by(&mut self, deadline: Now) {
+        if let Some(session) = &mut self.current {
+            session.expires = Some(session.expires.map_or(deadline, |earlier| earlier.min(deadline)));
+        }
+    }
+
+    /// Handles a probe in a session that this host does not have. Unless it is a late one, the two ends disagree.
+    pub(super) fn on_unknown_session(&mut self, now: Now) {
+        if self
+            .current
+            .as_ref()
+            .is_some_and(|session| session.since + LINGER <= now)
+        {
+            self.renew(now);
+        }
+    }
+}
+
+fn remove(host: &mut Host, id: SessionId) {
+    host.owners.remove(&id);
+    host.sleeve(SleeveCommand::Remove(id));
+}
+
+impl Peer {
+    pub(super) fn open_plain_session(
+        &mut self,
+        cx: &mut Context<'_>,
+        new: &NewConnection<'_>,
+        theirs: Parameters,
+    ) {
+        let id = SessionId::Connection(new.conn);
+        let state = self.sleeve_state(cx.host);
+        let connection = SleeveConnection {
+            id,
+            remote: self.name,
+            session: None,
+            session_ids: None,
+            strict_source: true,
+            ecn: true,
+        };
+        cx.host.sleeve(SleeveCommand::Add(connection, state));
+        self.sessions.current = Some(Session {
+            id,
+            secret: new.conn_uid,
+            theirs,
+            tunnels: None,
+            state,
+            since: cx.now(),
+            expires: None,
+        });
+    }
+
+    /// Starts key exchanges, and ends old sessions.
+    pub(super) fn maintain_sessions(&mut self, cx: &mut Context<'_>) {
+        if !self.is_encrypted {
+            return;
+        }
+        self.expire_sessions(cx);
+        let needs_session = self.needs_session(cx);
+        let Some(credentials) = &cx.host.credentials else {
+            return;
+        };
+        let now = cx.now();
+        let exchange = &mut self.sessions.exchange;
+        let mut steps = Vec::new();
+        if exchange.next_deadline().is_some_and(|at| at <= now) {
+            steps = exchange.tick(now, credentials, cx.parameters());
+        }
+        if needs_session {
+            steps.extend(exchange.start(now, credentials, cx.parameters()));
+        }
+        if let Some(at) = exchange.next_deadline() {
+            cx.clock.wake_at(at);
+        }
+        self.take_steps(cx, steps);
+    }
+
+    fn expire_sessions(&mut self, cx: &mut Context<'_>) {
+        let retired = &mut self.sessions.retired;
+        while let Some(&(id, until)) = retired.first()
+            && (retired.len() > MAX_RETIRED || cx.clock.has_reached(until))
+        {
+            retired.remove(0);
+            remove(cx.host, id);
+        }
+        let expires = self.sessions.current.as_ref().and_then(|session| session.expires);
+        if expires.is_some_and(|at| cx.clock.has_reached(at)) {
+            self.end_sessions(cx.host);
+        }
+    }
+
+    fn needs_session(&mut self, cx: &mut Context<'_>) -> bool {
+        if !self.is_reachable() {
+            return false;
+        }
+        if let Some(pending) = &self.sessions.pending {
+            return cx.clock.has_reached(pending.since + LINGER);
+        }
+        let Some(session) = &self.sessions.current else {
+            return true;
+        };
+        let since = session.since;
+        if session.expires.is_none() {
+            let delay = if self.is_leader {
+                Duration::ZERO
+            } else {
+                FOLLOWER_DELAY
+            };
+            let due = (since + delay).saturating_add(cx.host.config.rekey_after);
+            // With a very short lifetime, no tunnel would ever be validated.
+            let is_too_early = self.awaits_tunnel(cx.host) && !cx.clock.has_reached(since + LINGER);
+            if !cx.clock.has_reached(due) || is_too_early {
+                return false;
+            }
+            self.sessions.renew(cx.now());
+        }
+        cx.clock.has_reached(since + MIN_AGE)
+    }
+
+    pub(super) fn on_flight(&mut self, cx: &mut Context<'_>, flight: Flight) {
+        if self.is_encrypted
+            && let Some(credentials) = &cx.host.credentials
+        {
+            let steps = self
+                .sessions
+                .exchange
+                .on_flight(cx.now(), credentials, cx.parameters(), flight);
+            self.take_steps(cx, steps);
+        }
+    }
+
+    fn take_steps(&mut self, cx: &mut Context<'_>, steps: Vec<Step>) {
+        for step in steps {
+            match step {
+                Step::Send(flight) => self.send(cx.host, Message::Flight(flight)),
+                Step::Agreed(agreement) => self.on_agreement(cx, agreement),
+            }
+        }
+    }
+
+    fn on_agreement(&mut self, cx: &mut Context<'_>, agreement: Agreement) {
+        let mut theirs = agreement.theirs;
+        theirs.mtu = theirs.mtu.max(MIN_MTU as u16);
+        let id = cx.host.new_session_id(self.name);
+        let state = self.sleeve_state(cx.host);
+        let keys = sleeve::Session {
+            key: agreement.sleeve_key,
+            outbound: agreement.is_initiator,
+            aes_gcm: cx.host.config.has_aes && theirs.aes,
+        };
+        let connection = SleeveConnection {
+            id,
+            remote: self.name,
+            session: Some(keys),
+            session_ids: Some(agreement.session_ids),
+            strict_source: true,
+            ecn: true,
+        };
+        cx.host.sleeve(SleeveCommand::Add(connection, state));
+        let session = Session {
+            id,
+            secret: u64::from(agreement.tag) << 32,
+            theirs,
+            tunnels: Some(Tunnels::new(agreement.esp_secret)),
+            state,
+            since: cx.now(),
+            expires: None,
+        };
+        self.drop_pending(cx.host);
+        if agreement.is_initiator {
+            self.adopt(cx, session);
+            // This tells the responder, even if no other path works.
+            self.prober.check(cx.now(), PathId::Mesh);
+        } else {
+            self.sessions.pending = Some(session);
+        }
+    }
+
+    /// Makes the pending session current, if the peer has been seen to use it.
+    pub(super) fn confirm_pending(&mut self, cx: &mut Context<'_>, is_used: impl Fn(&Session) -> bool) {
+        if let Some(session) = self.sessions.pending.take_if(|session| is_used(session)) {
+            self.adopt(cx, session);
+        }
+    }
+
+    fn adopt(&mut self, cx: &mut Context<'_>, session: Session) {
+        let now = cx.now();
+        self.start_handover(cx);
+        let uid = session.theirs.uid;
+        let replaced = self.sessions.current.replace(session);
+        if replaced.as_ref().is_none_or(|old| old.theirs.uid != uid) {
+            self.punching.resume(now);
+        }
+        if let Some(old) = replaced {
+            cx.host.kernel(KernelCommand::Close(old.id));
+            self.sessions.retired.push((old.id, now + LINGER));
+        }
+        self.prober.remove_if(|id, _| id.is_kernel());
+        self.prober.check_all(now);
+    }
+
+    fn drop_pending(&mut self, host: &mut Host) {
+        if let Some(session) = self.sessions.pending.take() {
+            remove(host, session.id);
+        }
+    }
+
+    /// Replaces keys that rest only on the password, now that the cluster has host keys.
+    pub(crate) fn reauthenticate(&mut self, cx: &mut Context<'_>) {
+        self.drop_pending(cx.host);
+        self.sessions.exchange = KeyExchange::new(cx.host.config.name, self.name);
+        self.sessions.renew_by(cx.now() + 3 * LINGER);
+    }
+
+    pub(super) fn end_sessions(&mut self, host: &mut Host) {
+        self.drop_pending(host);
+        for (id, _) in self.sessions.retired.drain(..) {
+            remove(host, id);
+        }
+        if let Some(session) = self.sessions.current.take() {
+            if session.tunnels.is_some() {
+                host.kernel(KernelCommand::Close(session.id));
+            }
+            remove(host, session.id);
+        }
+        self.sessions.exchange = KeyExchange::new(host.config.name, self.name);
+        self.handover = None;
+        self.prober
+            .remove_if(|id, _| id.is_kernel() || id.relay().is_some());
+    }
+}

@@ -1,0 +1,333 @@
+//! The ESP tunnels of a session (wire.md 14.6).
+//!
+//! # States
+//! The *leader*, the end with the lower name, picks a validated path as the *anchor*. Each end prepares to decrypt there, and
+//! says so in its probes on that path. Once both have, the tunnel is activated and enters the table of paths. NAT-T follows only
+//! if native ESP fails, because its socket slows sleeve down.
+//!
+//! # Invariants
+//! - A session has one anchor, and opens each tunnel at most once, so no key is ever installed twice.
+
+use std::net::SocketAddr;
+
+use weave_mesh::crypto::SessionKey;
+use weave_types::Now;
+use weave_types::name::ShortId;
+use weave_types::path_table::PathHealth;
+
+use super::Peer;
+use super::kernel::Underlay;
+use crate::esp::{Encapsulation, Tunnel, TunnelEvent, TunnelId};
+use crate::host::{Context, Host};
+use crate::prober::{Path, PathId};
+use crate::{KernelCommand, NewPath, Protection};
+
+const BOTH: [Encapsulation; 2] = [Encapsulation::Native, Encapsulation::Udp];
+
+/// Returns the bit of [`crate::sleeve::Probe::tunnels`] that says "I can decrypt".
+fn decrypting_bit(encapsulation: Encapsulation) -> u8 {
+    match encapsulation {
+        Encapsulation::Native => 1,
+        Encapsulation::Udp => 2,
+    }
+}
+
+/// Returns the bit that says "I never will".
+fn refusing_bit(encapsulation: Encapsulation) -> u8 {
+    decrypting_bit(encapsulation) << 2
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Stage {
+    Closed,
+    Opening,
+    Decrypting,
+    Activating,
+    Encrypting { slot: u16 },
+    Unusable(String),
+    Lost,
+}
+
+/// Path whose addresses the tunnels use: one in UDP, or the TCP connection as [`PathId::Mesh`].
+pub(super) struct Anchor {
+    pub(super) path: PathId,
+    pub(super) remote: SocketAddr,
+    pub(super) underlay: Underlay,
+    short_id: ShortId,
+}
+
+/// Both tunnels of a session.
+pub(super) struct Tunnels {
+    secret: SessionKey,
+    pub(super) anchor: Option<Anchor>,
+    native: Stage,
+    udp: Stage,
+    /// Bits that the peer has sent.
+    theirs: u8,
+    /// Path on which they came last.
+    proposed: Option<PathId>,
+    /// Whether the kernel has been told that there will be no tunnel.
+    is_abandoned: bool,
+}
+
+impl Tunnels {
+    pub(super) fn new(secret: SessionKey) -> Self {
+        Self {
+            secret,
+            anchor: None,
+            native: Stage::Closed,
+            udp: Stage::Closed,
+            theirs: 0,
+            proposed: None,
+            is_abandoned: false,
+        }
+    }
+
+    fn stage(&self, encapsulation: Encapsulation) -> &Stage {
+        match encapsulation {
+            Encapsulation::Native => &self.native,
+            Encapsulation::Udp => &self.udp,
+        }
+    }
+
+    fn set_stage(&mut self, encapsulation: Encapsulation, stage: Stage) {
+        match encapsulation {
+            Encapsulation::Native => self.native = stage,
+            Encapsulation::Udp => self.udp = stage,
+        }
+    }
+
+    pub(super) fn slot(&self, encapsulation: Encapsulation) -> Option<u16> {
+        match self.stage(encapsulation) {
+            Stage::Encrypting { slot } => Some(*slot),
+            _ => None,
+        }
+    }
+
+    /// Returns the bits for a probe on this path.
+    pub(super) fn bits(&self, path: PathId) -> u8 {
+        if self.anchor.as_ref().is_none_or(|anchor| anchor.path != path) {
+            return 0;
+        }
+        let bit = |encapsulation| match self.stage(encapsulation) {
+            Stage::Closed | Stage::Opening | Stage::Lost => 0,
+            Stage::Unusable(_) => refusing_bit(encapsulation),
+            _ => decrypting_bit(encapsulation),
+        };
+        bit(Encapsulation::Native) | bit(Encapsulation::Udp)
+    }
+
+    pub(super) fn on_bits(&mut self, path: PathId, bits: u8) {
+        if bits != 0 {
+            self.theirs |= bits;
+            self.proposed = Some(path);
+        }
+    }
+
+    /// Returns whether one end cannot have a tunnel.
+    fn is_refused(&self, encapsulation: Encapsulation) -> bool {
+        matches!(self.stage(encapsulation), Stage::Unusable(_))
+            || self.theirs & refusing_bit(encapsulation) != 0
+    }
+
+    /// Returns whether this session can have NAT-T.
+    pub(super) fn allows_udp(&self) -> bool {
+        let has_port = self
+            .anchor
+            .as_ref()
+            .is_none_or(|anchor| anchor.path != PathId::Mesh);
+        has_port && !self.is_refused(Encapsulation::Udp)
+    }
+
+    /// Returns why there will be no tunnel. This host's own reason comes first.
+    pub(super) fn refusal(&self) -> Option<&str> {
+        if self.allows_udp() || !self.is_refused(Encapsulation::Native) {
+            return None;
+        }
+        match &self.native {
+            Stage::Unusable(why) => Some(why),
+            Stage::Closed | Stage::Opening => None,
+            _ => Some("the peer cannot use ESP; its status shows why"),
+        }
+    }
+}
+
+impl Peer {
+    pub(super) fn tunnels(&self) -> Option<&Tunnels> {
+        self.sessions.current.as_ref()?.tunnels.as_ref()
+    }
+
+    pub(super) fn tunnels_mut(&mut self) -> Option<&mut Tunnels> {
+        self.sessions.current.as_mut()?.tunnels.as_mut()
+    }
+
+    fn tunnel_path(&self, encapsulation: Encapsulation) -> Option<&Path> {
+        self.prober.get(PathId::Esp(encapsulation))
+    }
+
+    /// Returns whether a tunnel may still come to work in this session, and none does so far.
+    pub(super) fn awaits_tunnel(&self, host: &Host) -> bool {
+        let Some(tunnels) = self.tunnels() else {
+            return false;
+        };
+        let is_down = |encapsulation| self.tunnel_path(encapsulation).is_some_and(Path::is_down);
+        let is_measured = |path: &Path| path.is_working() && path.mtu.found().is_some();
+        let has_tunnel = BOTH
+            .into_iter()
+            .filter_map(|one| self.tunnel_path(one))
+            .any(is_measured);
+        let has_address = self.prober.in_use.direct.is_some() || self.tcp().is_some();
+        let native_may_work = !tunnels.is_refused(Encapsulation::Native) && !is_down(Encapsulation::Native);
+        let udp_may_work = tunnels.allows_udp() && !is_down(Encapsulation::Udp);
+        !has_tunnel
+            && has_address
+            && (native_may_work || udp_may_work)
+            && self.fast_path_obstacle(host).is_none()
+    }
+
+    pub(super) fn maintain_tunnels(&mut self, cx: &mut Context<'_>) {
+        if self.tunnels().is_none_or(|tunnels| tunnels.is_abandoned)
+            || self.fast_path_obstacle(cx.host).is_some()
+        {
+            return;
+        }
+        self.choose_anchor(cx);
+        self.open_tunnels(cx.host);
+        if self.is_anchor_outdated(cx.host) {
+            self.sessions.renew(cx.now());
+        }
+    }
+
+    fn choose_anchor(&mut self, cx: &mut Context<'_>) -> Option<()> {
+        let id = self.sessions.current.as_ref()?.id;
+        let tunnels = self.tunnels().filter(|tunnels| tunnels.anchor.is_none())?;
+        let path = if !self.is_leader {
+            tunnels.proposed?
+        } else if self.lacks_udp(cx.host) {
+            PathId::Mesh
+        } else {
+            self.prober.in_use.direct?
+        };
+        let remote = match path {
+            PathId::Udp(address) if self.prober.is_working(path) => address,
+            PathId::Mesh => self.tcp()?.remote,
+            _ => return None,
+        };
+        let short_id = self.short_id?;
+        let vxlan = SocketAddr::new(remote.ip(), cx.host.config.port.wrapping_add(1));
+        let new = NewPath {
+            peer: self.name,
+            local: self.local_for(remote),
+            remote: vxlan,
+            zone: None,
+            has_fast_path: true,
+            protection: Protection::Tunnels,
+        };
+        cx.host.kernel(KernelCommand::Open(id, new));
+        self.tunnels_mut()?.anchor = Some(Anchor {
+            path,
+            remote,
+            underlay: Underlay::new(id, vxlan),
+            short_id,
+        });
+        Some(())
+    }
+
+    fn open_tunnels(&mut self, host: &mut Host) -> Option<()> {
+        let is_native_down = self.tunnel_path(Encapsulation::Native).is_some_and(Path::is_down);
+        let session = self.sessions.current.as_mut()?;
+        let tunnels = session.tunnels.as_mut()?;
+        if tunnels.refusal().is_some() {
+            tunnels.is_abandoned = true;
+            host.kernel(KernelCommand::Close(session.id));
+            return None;
+        }
+        let anchor = tunnels.anchor.as_ref()?;
+        let is_anchor_sound = self
+            .prober
+            .get(anchor.path)
+            .is_some_and(|path| path.is_working() && !path.is_suspect());
+        let needs_udp = is_native_down && is_anchor_sound
+            || tunnels.is_refused(Encapsulation::Native)
+            || tunnels.theirs & decrypting_bit(Encapsulation::Udp) != 0;
+        for encapsulation in BOTH {
+            let id = TunnelId {
+                session: session.id,
+                encapsulation,
+            };
+            let is_wanted = encapsulation == Encapsulation::Native || needs_udp && tunnels.allows_udp();
+            match tunnels.stage(encapsulation) {
+                Stage::Closed if is_wanted => {
+                    let anchor = tunnels.anchor.as_ref()?;
+                    let tunnel = Tunnel {
+                        peer: self.name,
+                        short_id: anchor.short_id,
+                        local: anchor.underlay.route.as_ref()?.local,
+                        remote: anchor.remote,
+                        inbound_vxlan_port: session.theirs.port.wrapping_add(1),
+                        secret: tunnels.secret.clone(),
+                    };
+                    host.kernel(KernelCommand::OpenTunnel(id, Box::new(tunnel)));
+                    tunnels.set_stage(encapsulation, Stage::Opening);
+                }
+                Stage::Decrypting if tunnels.theirs & decrypting_bit(encapsulation) != 0 => {
+                    host.kernel(KernelCommand::ActivateTunnel(id));
+                    tunnels.set_stage(encapsulation, Stage::Activating);
+                }
+                _ => {}
+            }
+        }
+        Some(())
+    }
+
+    /// Returns whether a new session would get better tunnels. The kernel does not follow a change of address.
+    fn is_anchor_outdated(&self, host: &Host) -> bool {
+        let Some(anchor) = self.tunnels().and_then(|tunnels| tunnels.anchor.as_ref()) else {
+            return false;
+        };
+        let healths = BOTH.map(|one| self.tunnel_path(one).map(|path| path.health));
+        let best = self.prober.in_use.direct.and_then(PathId::udp_address);
+        let has_better_route = self.is_leader && best.is_some_and(|best| best.ip() != anchor.remote.ip());
+        if has_better_route || self.short_id.is_some_and(|id| id != anchor.short_id) {
+            return true;
+        }
+        if healths.contains(&Some(PathHealth::Working)) {
+            return false;
+        }
+        let is_anchor_down = match anchor.path {
+            PathId::Mesh => self.tcp_at(anchor.remote).is_none(),
+            path => !self.prober.is_working(path),
+        };
+        let has_udp_now = self.is_leader && anchor.path == PathId::Mesh && best.is_some();
+        let has_failed = healths.contains(&Some(PathHealth::Failed));
+        is_anchor_down || (has_udp_now || has_failed) && !self.awaits_tunnel(host)
+    }
+
+    pub(crate) fn on_tunnel(&mut self, now: Now, id: TunnelId, event: TunnelEvent) {
+        if self
+            .sessions
+            .current
+            .as_ref()
+            .is_none_or(|session| session.id != id.session)
+        {
+            return;
+        }
+        let stage = match event {
+            TunnelEvent::Worn => return self.sessions.renew(now),
+            TunnelEvent::Decrypting => Stage::Decrypting,
+            TunnelEvent::Encrypting { slot } => Stage::Encrypting { slot },
+            TunnelEvent::Unusable(why) => Stage::Unusable(why),
+            TunnelEvent::Lost => {
+                self.sessions.renew(now);
+                self.handover = None;
+                Stage::Lost
+            }
+        };
+        let is_news = matches!(stage, Stage::Decrypting | Stage::Unusable(_));
+        let Some(tunnels) = self.tunnels_mut() else { return };
+        tunnels.set_stage(id.encapsulation, stage);
+        if is_news && let Some(anchor) = tunnels.anchor.as_ref().map(|anchor| anchor.path) {
+            self.prober.check(now, anchor);
+        }
+    }
+}

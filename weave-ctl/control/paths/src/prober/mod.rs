@@ -1,0 +1,391 @@
+//! A peer's table of paths, and the one prober that tests them all (wire.md 14.4). It knows nothing about how a probe is sent.
+//!
+//! # States
+//! A path is *validating* until its first reply, and then *working*. Lost probes make it *blocked* if it has never worked, and
+//! *failed* otherwise. Any reply makes it work again.
+//!
+//! # Invariants
+//! - Time alone loses no probe. The peer must have answered two later ones in turn, on any path, much as in RACK (RFC 8985).
+//!   So a busy or restarting daemon causes no fallback, while its kernel may still forward.
+//! - Without traffic, only the paths in use and those that are down get probes, the latter ever more rarely.
+
+mod mtu_search;
+mod path;
+pub(crate) mod quality;
+mod traffic;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use weave_mesh::secrets::SecretSource;
+use weave_types::Now;
+use weave_types::path_table::PathHealth;
+
+pub(crate) use self::path::{Path, PathId};
+use self::traffic::{Check, TrafficWatch};
+use crate::clock::Clock;
+use crate::{TrafficSample, TrafficSource};
+
+/// Number of bits in the nonce of a probe.
+pub(crate) const NONCE_BITS: u32 = 22;
+/// Shortest interval at which probes are repeated.
+const INTERVAL: Duration = Duration::from_millis(200);
+/// Longest interval while frames wait for a path.
+const URGENT_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval on an idle path. Routers forget a mapping after 30 s or more.
+pub(crate) const KEEPALIVE: Duration = Duration::from_secs(25);
+/// Shortest interval on a path that is down, and the longest with and without traffic.
+const MIN_RETRY: Duration = Duration::from_secs(1);
+const MAX_ACTIVE_RETRY: Duration = Duration::from_secs(30);
+const MAX_IDLE_RETRY: Duration = Duration::from_secs(300);
+/// Time after the latest frame for which a peer counts as active.
+const ACTIVE: Duration = Duration::from_secs(10);
+/// Silence on all paths from which on the probes that it has cost are held against none of them.
+const OUTAGE: Duration = Duration::from_secs(1);
+
+/// The paths that are in use.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct InUse {
+    /// Path of the containers' frames.
+    pub(crate) frames: Option<PathId>,
+    /// Path of whatever sleeve sends, such as fragments for others.
+    pub(crate) sleeve: Option<PathId>,
+    /// Best address in UDP.
+    pub(crate) direct: Option<PathId>,
+}
+
+impl InUse {
+    /// Returns whether a path is kept alive. Floods take the stack even with stack bypass, so that stands for both.
+    fn keeps_alive(&self, id: PathId) -> bool {
+        match id {
+            PathId::Bypass => false,
+            PathId::Vxlan => matches!(self.frames, Some(PathId::Bypass | PathId::Vxlan)),
+            _ => self.contains(id),
+        }
+    }
+
+    fn contains(&self, id: PathId) -> bool {
+        [self.frames, self.sleeve, self.direct].contains(&Some(id))
+    }
+
+    fn kernel(&self) -> Option<PathId> {
+        self.frames.filter(|id| id.is_kernel())
+    }
+}
+
+/// Probe that the caller has to send.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Request {
+    pub(crate) path: PathId,
+    pub(crate) nonce: u32,
+    /// Length of the inner packet that it stands for, in bytes; 0 for the smallest.
+    pub(crate) size: u16,
+}
+
+/// Probe that has been answered.
+#[derive(Debug, Clone, Copy)]
+struct Witness {
+    sent_at: Now,
+    answered_at: Now,
+}
+
+/// Paths to one peer.
+#[derive(Debug)]
+pub(crate) struct Prober {
+    paths: BTreeMap<PathId, Path>,
+    pub(crate) in_use: InUse,
+    keepalive: Duration,
+    witness: Option<Witness>,
+    /// Time of the first probe after the latest reply.
+    silent_since: Option<Now>,
+    traffic_at: Option<Now>,
+    kernel_traffic: TrafficWatch,
+    sleeve_traffic: TrafficWatch,
+}
+
+impl Prober {
+    /// Creates a table that has only [`PathId::Mesh`]. The end with the shorter `keepalive` probes idle paths for both.
+    pub(crate) fn new(now: Now, keepalive: Duration) -> Self {
+        let mut mesh = Path::new(now);
+        mesh.wanted_at = None;
+        Self {
+            paths: BTreeMap::from([(PathId::Mesh, mesh)]),
+            in_use: InUse::default(),
+            keepalive,
+            witness: None,
+            silent_since: None,
+            traffic_at: None,
+            kernel_traffic: TrafficWatch::default(),
+            sleeve_traffic: TrafficWatch::default(),
+        }
+    }
+
+    pub(crate) fn get(&self, id: PathId) -> Option<&Path> {
+        self.paths.get(&id)
+    }
+
+    pub(crate) fn get_mut(&mut self, id: PathId) -> Option<&mut Path> {
+        self.paths.get_mut(&id)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (PathId, &Path)> {
+        self.paths.iter().map(|(id, path)| (*id, path))
+    }
+
+    pub(crate) fn is_working(&self, id: PathId) -> bool {
+        self.get(id).is_some_and(Path::is_working)
+    }
+
+    /// Adds a path, unless it is in the table. A new one is probed at once.
+    pub(crate) fn insert(&mut self, now: Now, id: PathId) -> &mut Path {
+        self.paths.entry(id).or_insert_with(|| Path::new(now))
+    }
+
+    pub(crate) fn remove_if(&mut self, is_unwanted: impl Fn(PathId, &Path) -> bool) {
+        self.paths.retain(|id, path| !is_unwanted(*id, path));
+    }
+
+    pub(crate) fn is_active(&self, now: Now) -> bool {
+        self.traffic_at.is_some_and(|at| now < at + ACTIVE)
+    }
+
+    /// Returns the time since which the peer has owed a reply, and has given none on any path.
+    pub(crate) fn silent_since(&self) -> Option<Now> {
+        self.silent_since
+    }
+
+    /// Probes a path now, and again until that is answered.
+    pub(crate) fn check(&mut self, now: Now, id: PathId) {
+        if let Some(path) = self.get_mut(id) {
+            path.want_probe(now);
+        }
+    }
+
+    /// Probes all paths without prejudice, because something has changed that may affect any of them.
+    pub(crate) fn check_all(&mut self, now: Now) {
+        self.silent_since = None;
+        for (id, path) in &mut self.paths {
+            path.excuse_losses();
+            path.down_since = now;
+            if *id != PathId::Mesh && !(path.is_guess && path.is_down()) {
+                path.want_probe(now);
+            }
+        }
+    }
+
+    /// Measures all paths side by side, so that they can be ranked.
+    pub(crate) fn survey(&mut self, samples: u32) {
+        for (id, path) in &mut self.paths {
+            if *id != PathId::Mesh && !path.is_down() {
+                path.samples_needed = samples;
+            }
+        }
+    }
+
+    pub(crate) fn on_traffic(&mut self, now: Now, sample: &TrafficSample) {
+        self.traffic_at = Some(now);
+        let (watch, id) = match sample.source {
+            TrafficSource::Kernel(_) => (&mut self.kernel_traffic, self.in_use.kernel()),
+            TrafficSource::Sleeve(_) => (&mut self.sleeve_traffic, self.in_use.sleeve),
+        };
+        watch.record(now, sample);
+        if sample.received_packets > 0
+            && let Some(path) = id.and_then(|id| self.get_mut(id))
+        {
+            path.frames_at = Some(now);
+        }
+    }
+
+    /// Handles a hint that the MTU has shrunk. Anyone can forge an ICMP error, so it only brings a test forward.
+    pub(crate) fn on_too_big(&mut self) {
+        self.sleeve_traffic.record_too_big();
+    }
+
+    /// Handles a probe of the peer.
+    pub(crate) fn on_request(&mut self, now: Now, id: PathId) {
+        if id == PathId::Mesh {
+            // The peer misses replies. Probes from this end may be what opens a NAT again.
+            for (id, path) in &mut self.paths {
+                if self.in_use.keeps_alive(*id) && path.probed_at + MIN_RETRY <= now {
+                    path.want_probe(now);
+                }
+            }
+        } else if let Some(path) = self.get_mut(id) {
+            let is_first = path.heard_at.replace(now).is_none();
+            let is_doubted = !path.is_working() || path.is_suspect();
+            if is_doubted && (is_first || path.probed_at + INTERVAL <= now) {
+                path.want_probe(now);
+            }
+        }
+    }
+
+    /// Handles a reply, and returns the size of its probe; `None` if that path has sent no such probe.
+    pub(crate) fn on_reply(&mut self, now: Now, id: PathId, nonce: u32) -> Option<u16> {
+        let path = self.get_mut(id)?;
+        let usual = path.quality.recent().unwrap_or_default();
+        let probe = path.on_reply(now, nonce)?;
+        let silence = now.saturating_sub(self.silent_since.take().unwrap_or(now));
+        if silence > OUTAGE + 3 * usual {
+            self.paths.values_mut().for_each(Path::excuse_losses);
+        }
+        if self
+            .witness
+            .is_some_and(|earlier| probe.sent_at < earlier.answered_at)
+        {
+            return Some(probe.size);
+        }
+        let witness = Witness {
+            sent_at: probe.sent_at,
+            answered_at: now,
+        };
+        if let Some(earlier) = self.witness.replace(witness) {
+            for (id, path) in self.paths.range_mut(..PathId::Mesh) {
+                path.count_losses(now, *id, earlier.sent_at);
+            }
+        }
+        Some(probe.size)
+    }
+
+    /// Returns the probes that are due.
+    pub(crate) fn poll(&mut self, clock: &mut Clock, secrets: &mut SecretSource) -> Vec<Request> {
+        let now = clock.now;
+        self.follow_traffic(clock);
+        self.call_witnesses(now);
+        let mut requests = Vec::new();
+        for id in self.due_paths(now) {
+            let Some(path) = self.paths.get_mut(&id) else {
+                continue;
+            };
+            let is_unproven = path.is_guess && path.health == PathHealth::Validating;
+            if is_unproven && path.unanswered >= path::MAX_LOSSES && path.wanted_at.is_none() {
+                path.give_up(now);
+                continue;
+            }
+            if !is_unproven && !path.is_down() {
+                self.silent_since.get_or_insert(now);
+            }
+            for size in path.start_round(now) {
+                let nonce = u32::from_le_bytes(secrets.bytes()) >> (u32::BITS - NONCE_BITS);
+                path.record_probe(nonce, size);
+                requests.push(Request {
+                    path: id,
+                    nonce,
+                    size,
+                });
+            }
+        }
+        for at in self.iter().filter_map(|(id, path)| self.due_at(now, id, path)) {
+            clock.wake_at(at);
+        }
+        requests
+    }
+
+    fn follow_traffic(&mut self, clock: &mut Clock) {
+        let checks = [
+            self.in_use.kernel().zip(self.kernel_traffic.poll(clock)),
+            self.in_use.sleeve.zip(self.sleeve_traffic.poll(clock)),
+        ];
+        for (used, check) in checks.into_iter().flatten() {
+            for (id, path) in &mut self.paths {
+                let is_used = *id == used || (*id, used) == (PathId::Vxlan, PathId::Bypass);
+                let is_limited = path.mtu.is_limited() && (id.is_kernel() || !path.is_guess);
+                if check == Check::FullSize && (is_used || is_limited) {
+                    path.mtu.check();
+                }
+                if is_used && path.awaited.is_none() {
+                    path.want_probe(clock.now);
+                }
+            }
+        }
+    }
+
+    /// Adds probes on other paths to one that is about to be repeated: only their replies can show that it was lost.
+    fn call_witnesses(&mut self, now: Now) {
+        let mut needs_mesh = false;
+        let mut needs_alternatives = false;
+        let mut needs_sleeve_mtu = false;
+        for id in self.due_paths(now) {
+            let Some(path) = self.get(id) else { continue };
+            let is_expected = path.is_working() || !(path.is_guess || path.is_down());
+            if is_expected && path.unanswered > 0 && path.wanted_at.is_none() && id != PathId::Mesh {
+                needs_mesh = true;
+                needs_alternatives |= self.in_use.contains(id) && self.in_use.frames.is_some();
+            }
+            let has_small_mtu = path.mtu.is_suspect() || path.mtu.is_limited() && path.mtu.is_testing();
+            needs_sleeve_mtu |= id.is_kernel() && path.is_working() && has_small_mtu;
+        }
+        for (id, path) in &mut self.paths {
+            let is_called = match id {
+                PathId::Mesh => needs_mesh,
+                _ => needs_alternatives && path.is_working(),
+            };
+            if is_called && path.awaited.is_none() {
+                path.want_probe(now.max(path.probed_at + INTERVAL / 2));
+            }
+            // Sleeve ignores ICMP errors, so it shows whether the kernel believes a false one.
+            if needs_sleeve_mtu && self.in_use.direct == Some(*id) {
+                path.mtu.check();
+            }
+        }
+    }
+
+    fn due_paths(&self, now: Now) -> Vec<PathId> {
+        let due = self
+            .iter()
+            .filter(|(id, path)| self.due_at(now, *id, path).is_some_and(|at| at <= now));
+        due.map(|(id, _)| id).collect()
+    }
+
+    fn due_at(&self, now: Now, id: PathId, path: &Path) -> Option<Now> {
+        let scheduled = if path.is_down() {
+            self.retry_interval(now, path)
+                .map(|interval| path.probed_at + interval)
+        } else if path.awaited.is_some() || path.samples_needed > 0 || path.mtu.is_testing() {
+            Some(path.probed_at + self.repeat_interval(now, id, path))
+        } else if self.in_use.keeps_alive(id) {
+            path.heard_at.map(|at| at + self.keepalive)
+        } else {
+            None
+        };
+        scheduled.into_iter().chain(path.wanted_at).min()
+    }
+
+    /// Returns the interval between rounds on a path that is not down. It grows while the peer is silent, which may be overloaded.
+    fn repeat_interval(&self, now: Now, id: PathId, path: &Path) -> Duration {
+        let any_round_trip = || self.paths.values().find_map(|other| other.quality.recent());
+        let round_trip = path.quality.recent().or_else(any_round_trip).unwrap_or_default();
+        let base = (round_trip * 3 / 2).clamp(INTERVAL, URGENT_INTERVAL);
+        let silence = path
+            .probed_at
+            .saturating_sub(self.silent_since.unwrap_or(path.probed_at));
+        let longest = if self.is_active(now) {
+            URGENT_INTERVAL
+        } else {
+            KEEPALIVE
+        };
+        let backoff = match id {
+            // The mesh never fails, and seldom loses a message.
+            PathId::Mesh => MIN_RETRY.saturating_mul(path.unanswered),
+            _ if self.is_active(now) => silence / 4,
+            _ => silence,
+        };
+        backoff.clamp(base, longest)
+    }
+
+    /// Returns the interval between probes on a path that is down.
+    fn retry_interval(&self, now: Now, path: &Path) -> Option<Duration> {
+        if path.is_guess {
+            return None;
+        }
+        let downtime = path.probed_at.saturating_sub(path.down_since);
+        let has_path = self.in_use.frames.is_some_and(|id| self.is_working(id));
+        let (interval, longest) = match (self.is_active(now), has_path) {
+            (true, true) => (downtime / 4, MAX_ACTIVE_RETRY),
+            (true, false) => (downtime / 4, URGENT_INTERVAL),
+            (false, true) => (downtime / 2, MAX_IDLE_RETRY),
+            // Frames without a path may not even be counted.
+            (false, false) => (downtime / 4, 4 * URGENT_INTERVAL),
+        };
+        Some(interval.clamp(MIN_RETRY, longest))
+    }
+}
