@@ -85,7 +85,7 @@ enum BenchCommand {
     Control(bench::control::Arguments),
     /// Measure many real daemons: time to launch, first pings, CPU at rest, memory
     Cluster(bench::cluster::Arguments),
-    /// Count instructions per packet in an emulated machine: native, the kernel's VXLAN, veth, netkit
+    /// Count instructions per packet in an emulated machine: weave's paths, and the kernel's VXLAN, ESP and WireGuard
     Instructions(bench::instructions::Arguments),
     /// Measure the run time of the BPF programs, and only the fast path beside the kernel's VXLAN
     Programs(bench::programs::Arguments),

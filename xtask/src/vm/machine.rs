@@ -78,15 +78,17 @@ impl Machine {
         Self::emulate(guest, cable, false)
     }
 
-    /// Boots a machine with one emulated processor, also if the host has KVM. `has_aes`: it has all instructions that
-    /// can be emulated, which is slower.
+    /// Boots a machine with one emulated processor, also if the host has KVM. `has_aes`: it has nearly all instructions
+    /// that can be emulated, which is slower.
     ///
     /// # Errors
     /// As [`Machine::boot`].
     pub fn emulate(guest: &Guest, cable: Option<&UnixStream>, has_aes: bool) -> Result<Self> {
         println!("  booting Linux {} in emulation", guest.release);
         let model = match guest.arch {
-            _ if has_aes => "max",
+            // With these two features the kernel copies by `rep movsb`, of which qemu counts each byte.
+            Arch::Amd64 if has_aes => "max,-erms,-fsrm",
+            Arch::Arm64 if has_aes => "max",
             Arch::Amd64 => "qemu64,+rdrand",
             Arch::Arm64 => "cortex-a57",
         };

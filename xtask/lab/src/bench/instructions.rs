@@ -3,33 +3,68 @@
 //!
 //! One thread sends and receives, so that the machine never waits. Medians leave out interrupts and other processes.
 
+use std::fs;
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsRawFd;
+use std::path::Path;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use clap::ValueEnum;
 use weave_tests::lab::{Container, Host, Lab, Options, Plan, netns};
 use weave_tests::netkit::{interface, wait_linked};
 use weave_tests::process::{LIMIT, wait_for};
 use xtask::vm::{Arch, Guest, Kernel, Machine, NANOSECONDS_PER_INSTRUCTION, quote};
 
 use super::paths;
+use super::rivals::{self, Rival, Tunnel};
 use crate::released::ensure_release_build_as_root;
+use crate::{setup, shell};
 
 /// Number of times that each exchange is measured.
 const REPEATS: usize = 301;
 /// Size of a large write, in bytes: one GSO packet.
 const LARGE: usize = 60_000;
+/// Settings of modprobe in the emulated machine.
+const MODPROBE_SETTINGS: &str = "/run/modprobe.d";
+
+/// Group of rows.
+#[derive(Clone, Copy, ValueEnum)]
+enum Rows {
+    /// No overlay, and the kernel's VXLAN on a bridge
+    Native,
+    /// The unencrypted fast path with veth
+    Veth,
+    /// The unencrypted fast path with netkit
+    Netkit,
+    /// A named network, with veth and with netkit
+    Networks,
+    /// Encrypted sleeve
+    Sleeve,
+    /// The encrypted fast path as IP protocol 50
+    Esp,
+    /// The encrypted fast path where protocol 50 is blocked
+    NatT,
+    /// ESP to a peer with a low short ID
+    EspLowId,
+    /// ESP without its offload module
+    EspNoOffload,
+    /// The kernel's VXLAN with ESP on a bridge, without and with the offload module
+    VxlanEsp,
+    /// The kernel's WireGuard, routed
+    Wireguard,
+}
 
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Debian's kernel to boot; netkit needs 6.12 or newest
     #[arg(long, default_value = "6.12")]
     kernel: Kernel,
-    /// Count only the encrypted paths
-    #[arg(long)]
-    encrypted: bool,
+    /// Count only these rows [default: all]
+    #[arg(long, value_delimiter = ',', value_name = "ROWS")]
+    only: Vec<Rows>,
     #[arg(long, hide = true)]
     inside: bool,
     #[arg(long, hide = true)]
@@ -41,44 +76,76 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         println!(
             "| path | UDP packet, 64 B | TCP round trip, 64 B | TCP, 60 kB and its ACK |\n|---|---|---|---|"
         );
-        return if arguments.encrypted {
-            encrypted()
+        let selected = if arguments.only.is_empty() {
+            Rows::value_variants()
         } else {
-            plain().and_then(|()| encrypted())
+            arguments.only.as_slice()
         };
+        return selected.iter().copied().try_for_each(print_rows);
     } else if !ensure_release_build_as_root(arguments.built)? {
         return Ok(());
     }
+    setup::need(&[rivals::WG])?;
     let current_exe = quote(&std::env::current_exe()?.to_string_lossy());
     let mut machine = Machine::emulate(&Guest::prepare(arguments.kernel, Arch::HOST)?, None, true)?;
+    let options: Vec<String> = std::env::args().skip(1).map(|word| quote(&word)).collect();
     // On a real host udev loads the module.
-    let only = if arguments.encrypted { "--encrypted" } else { "" };
-    let command = format!("modprobe -q aesni_intel; {current_exe} bench instructions --inside {only}");
+    let command = format!(
+        "modprobe -q aesni_intel; {current_exe} {} --inside",
+        options.join(" ")
+    );
     let status = machine.stream(&command, Duration::from_secs(3600), |line| println!("{line}"))?;
     ensure!(status == 0, "the measurement has failed");
     Ok(())
 }
 
 fn plan() -> Plan {
-    Plan::mesh(2).without_keys().dual_stack().without_firewall()
+    Plan::mesh(2).without_keys().without_firewall()
 }
 
-fn plain() -> Result<()> {
+fn print_rows(rows: Rows) -> Result<()> {
+    let netkit = Options::new().arg("--ipalloc-default-subnet=10.32.0.0/13");
+    let veth = netkit.clone().arg("--no-netkit");
+    match rows {
+        Rows::Native => native(),
+        Rows::Veth => weave(veth, "fastdp", default_network),
+        Rows::Netkit => weave(netkit, "fastdp", default_network),
+        Rows::Networks => {
+            weave(veth, "fastdp", |lab, _| named_network(lab))?;
+            weave(netkit, "fastdp", |lab, _| named_network(lab))
+        }
+        Rows::Sleeve => weave(
+            encrypted().arg("--no-esp"),
+            "sleeve",
+            both_links("sleeve with AES-GCM"),
+        ),
+        Rows::Esp => weave(encrypted(), "fastdp", both_links("ESP")),
+        Rows::NatT => nat_t(),
+        Rows::EspLowId => low_short_id(),
+        Rows::EspNoOffload => {
+            without_offload(|| weave(encrypted(), "fastdp", both_links("ESP without esp4_offload")))
+        }
+        Rows::VxlanEsp => {
+            without_offload(|| vxlan_with_esp("kernel vxlan with ESP, without esp4_offload"))?;
+            shell::run(Command::new("modprobe").arg("esp4_offload"))?;
+            vxlan_with_esp("kernel vxlan with ESP")
+        }
+        Rows::Wireguard => wireguard(),
+    }
+}
+
+fn native() -> Result<()> {
     let plain = plan().build("count-plain")?;
     let (first, second) = (plain.host(1)?, plain.host(2)?);
     row("native", first.netns(), second.netns(), second.address())?;
     let (from, to, address) = paths::kernel_tunnel(&plain)?;
     row("kernel vxlan", from.netns(), to.netns(), address.into())?;
-    plain.remove()?;
-    for options in [Options::new().arg("--no-netkit"), Options::new()] {
-        let options = options.arg("--ipalloc-default-subnet=10.32.0.0/13");
-        weave(options, "fastdp", |lab, from| {
-            path("weave", from, lab.host(2)?)?;
-            path("weave on one host", from, lab.host(1)?)?;
-            named_network(lab)
-        })?;
-    }
-    Ok(())
+    plain.remove()
+}
+
+fn default_network(lab: &Lab, from: &Container) -> Result<()> {
+    path("weave", from, lab.host(2)?)?;
+    path("weave on one host", from, lab.host(1)?)
 }
 
 /// Prints the rows of the paths within a named network.
@@ -95,36 +162,88 @@ fn named_network(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-fn encrypted() -> Result<()> {
-    let options = || Options::new().password(super::PASSWORD);
-    let both_links = |name: &'static str| {
-        move |lab: &Lab, from: &Container| {
-            path(name, from, lab.host(2)?)?;
-            lab.segment_on_the_link()?;
-            path(&format!("{name}, segments and GRO"), from, lab.host(2)?)
-        }
-    };
-    weave(
-        options().arg("--no-esp"),
-        "sleeve",
-        both_links("sleeve with AES-GCM"),
-    )?;
-    weave(options(), "fastdp", both_links("ESP"))?;
-    let lab = plan().options(options()).build("count-low-id")?;
+fn encrypted() -> Options {
+    Options::new().password(super::PASSWORD)
+}
+
+/// Returns a measurement of two rows: the link carries GSO packets first, and then single segments.
+fn both_links(name: &'static str) -> impl Fn(&Lab, &Container) -> Result<()> {
+    move |lab, from| {
+        path(name, from, lab.host(2)?)?;
+        lab.segment_on_the_link()?;
+        path(&format!("{name}, segments and GRO"), from, lab.host(2)?)
+    }
+}
+
+fn nat_t() -> Result<()> {
+    let lab = plan().options(encrypted()).build("count-nat-t")?;
+    // The rule stays although its instructions count too, because weave would return to protocol 50.
+    let _blocked = lab.block_esp()?;
+    launched(lab, "ESP uses NAT-T", both_links("ESP with NAT-T"))
+}
+
+fn low_short_id() -> Result<()> {
+    let lab = plan().options(encrypted()).build("count-low-id")?;
     lab.host(2)?.preset_short_id(0)?;
     launched(lab, "fastdp", |lab, from| {
         wait_for("segments before VXLAN", LIMIT, || {
             Ok(lab.host(1)?.refuses_gso()?.then_some(()))
         })?;
         both_links("ESP to a low short ID")(lab, from)
-    })?;
-    // The daemon has made the kernel load the module. This machine exists only for the measurement.
-    wait_for("the end of the last ESP state", LIMIT, || {
-        let removed = std::process::Command::new("rmmod").arg("esp4_offload").output()?;
-        Ok(removed.status.success().then_some(()))
-    })?;
-    std::fs::write("/proc/sys/kernel/modprobe", "/bin/false")?;
-    weave(options(), "fastdp", both_links("ESP without esp4_offload"))
+    })
+}
+
+/// Calls `measure` while the kernel cannot load `esp4_offload`. This machine exists only for the measurement.
+fn without_offload(measure: impl FnOnce() -> Result<()>) -> Result<()> {
+    if Path::new("/sys/module/esp4_offload").exists() {
+        wait_for("the end of the last ESP state", LIMIT, || {
+            let removed = Command::new("rmmod").arg("esp4_offload").output()?;
+            Ok(removed.status.success().then_some(()))
+        })?;
+    }
+    let file = Path::new(MODPROBE_SETTINGS).join("weave-bench.conf");
+    fs::create_dir_all(MODPROBE_SETTINGS)?;
+    fs::write(&file, "install esp4_offload /bin/false\n")?;
+    let result = measure();
+    fs::remove_file(file)?;
+    result
+}
+
+/// Creates hosts that track connections, as those of every container runtime do. Their link carries single segments.
+fn rival_lab() -> Result<Lab> {
+    let lab = plan().build("count-rival")?;
+    lab.segment_on_the_link()?;
+    for host in lab.hosts() {
+        host.sh("nft 'table inet host { chain i { type filter hook input priority 0; ct state established accept; }; }'")?;
+        // Bridged frames need not pass the firewall.
+        host.sh("sysctl -qw net.bridge.bridge-nf-call-iptables=0")?;
+    }
+    Ok(lab)
+}
+
+fn vxlan_with_esp(name: &str) -> Result<()> {
+    let lab = rival_lab()?;
+    let (from, to, address) = paths::encrypted_kernel_tunnel(&lab)?;
+    row(
+        &format!("{name}, segments and GRO"),
+        from.netns(),
+        to.netns(),
+        address.into(),
+    )?;
+    lab.remove()
+}
+
+fn wireguard() -> Result<()> {
+    let lab = rival_lab()?;
+    let tunnel = Tunnel::create(Rival::KernelWireguard, &lab)?;
+    let (from, to, address) = tunnel.wait_connected()?;
+    row(
+        &format!("{}, segments and GRO", tunnel.name),
+        from,
+        to,
+        address.into(),
+    )?;
+    lab.remove()
 }
 
 /// Launches two hosts, and calls `measure` with a container of the first once they use this overlay.

@@ -9,6 +9,9 @@ use weave_tests::lab::{Container, Host, Lab, Plan, netns};
 
 use super::measure::{Path, warm_up};
 
+/// UDP port of the kernel's VXLAN tunnel.
+const VXLAN_PORT: &str = "8472";
+
 /// Creates the path from host to host over the bare underlay.
 pub fn native(name: &'static str, lab: &Lab) -> Result<Path> {
     let (first, second) = (lab.host(1)?, lab.host(2)?);
@@ -30,6 +33,27 @@ pub fn kernel_tunnel(lab: &Lab) -> Result<(Container, Container, Ipv4Addr)> {
     second.add_peer(&first)?;
     warm_up(first.container.netns(), second.address)?;
     Ok((first.container, second.container, second.address))
+}
+
+/// As [`kernel_tunnel`], with ESP in transport mode, as in Docker's encrypted overlay networks.
+pub fn encrypted_kernel_tunnel(lab: &Lab) -> Result<(Container, Container, Ipv4Addr)> {
+    let state = "proto esp spi 256 aead 'rfc4106(gcm(aes))' twenty-bytes-of-key. 128";
+    for (here, there) in [(1, 2), (2, 1)] {
+        let host = lab.host(here)?;
+        let own = host.address();
+        let other = lab.host(there)?.address();
+        host.sh(&format!(
+            "ip xfrm state add src {own} dst {other} {state}
+            ip xfrm state add src {other} dst {own} {state}
+            ip xfrm policy add dir out src {own} dst {other} proto udp dport {VXLAN_PORT} tmpl proto esp"
+        ))?;
+    }
+    let (from, to, address) = kernel_tunnel(lab)?;
+    // ESP needs room for its header, padding and tag.
+    for container in [&from, &to] {
+        netns::ip(&["-n", container.netns(), "link", "set", "eth0", "mtu", "1416"])?;
+    }
+    Ok((from, to, address))
 }
 
 /// Launches weave and creates the path between the first and the last host, once each of the two has a connection in
@@ -75,7 +99,7 @@ impl<'a> End<'a> {
         let steps: [&[&str]; 9] = [
             &["-n", here, "link", "add", "vxbr", "type", "bridge"],
             &["-n", here, "link", "add", "vx", "type", "vxlan", "id", "77", "local", &local,
-              "dev", "eth0", "dstport", "8472", "nolearning"],
+              "dev", "eth0", "dstport", VXLAN_PORT, "nolearning"],
             &["-n", here, "link", "add", "vxc", "mtu", "1450", "type", "veth",
               "peer", "name", "eth0", "address", &mac, "mtu", "1450", "netns", there],
             &["-n", here, "link", "set", "vx", "master", "vxbr", "up"],

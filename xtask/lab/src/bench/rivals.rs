@@ -1,6 +1,6 @@
 //! Encrypted tunnels in userspace, as references for sleeve: the current wireguard-go and Nebula of Debian sid. The
 //! containers' traffic is routed through them. They carry IP packets instead of Ethernet frames, so they do slightly
-//! less work than sleeve.
+//! less work than sleeve. The kernel's WireGuard is set up in the same way, as a reference for ESP.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -16,19 +16,22 @@ use super::measure::{Path, warm_up};
 use crate::setup;
 use crate::shell::{output_of, target};
 
-/// MTU of both tunnels on an underlay with MTU 1500: wireguard-go's default, and more than Nebula's.
+/// MTU of all tunnels on an underlay with MTU 1500: wireguard-go's default, and more than Nebula's.
 const MTU: u32 = 1420;
+/// Program that configures WireGuard, and its Debian package.
+pub const WG: (&str, &str) = ("wg", "wireguard-tools");
 
 /// Program that is compared with weave.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rival {
     WireguardGo,
     Nebula,
+    KernelWireguard,
 }
 
 /// Downloads and unpacks the rivals, unless an earlier run has. Nothing of sid is installed. Returns their versions.
 pub fn download() -> Result<String> {
-    setup::need(&[("wg", "wireguard-tools")])?;
+    setup::need(&[WG])?;
     let (directory, versions) = (directory(), directory().join("versions"));
     if !versions.exists() {
         let _missing = fs::remove_dir_all(&directory);
@@ -74,13 +77,21 @@ impl Tunnel {
         let [first, second] = &ends;
         let pairs = [(first, second), (second, first)];
         let (name, daemons) = match rival {
-            Rival::WireguardGo => {
-                for end in &ends {
-                    end.host.sh(&format!(
-                        "umask 077; wg genkey | tee {0}.key | wg pubkey >{0}.pub",
-                        end.files
-                    ))?;
+            Rival::KernelWireguard => {
+                ends.iter().try_for_each(End::create_wireguard_key)?;
+                for (end, other) in pairs {
+                    end.host
+                        .sh(&format!("ip link add {} type wireguard", end.device))?;
+                    end.configure_wireguard(other)?;
                 }
+                return Ok(Self {
+                    name: "kernel WireGuard",
+                    ends,
+                    daemons: Vec::new(),
+                });
+            }
+            Rival::WireguardGo => {
+                ends.iter().try_for_each(End::create_wireguard_key)?;
                 (
                     "wireguard-go",
                     pairs.map(|(end, other)| end.start_wireguard(other)),
@@ -100,6 +111,12 @@ impl Tunnel {
 
     /// Returns the path from the container of the first host to that of the second.
     pub fn path(&self) -> Result<Path> {
+        let (from, to, address) = self.wait_connected()?;
+        Path::new(self.name, from, to, address)
+    }
+
+    /// Waits until the containers reach each other. Returns their network namespaces, and the address of the second.
+    pub fn wait_connected(&self) -> Result<(&str, &str, Ipv4Addr)> {
         let [first, second] = &self.ends;
         let (from, to, address) = (
             first.container.netns(),
@@ -112,7 +129,7 @@ impl Tunnel {
                 .flat_map(Background::printed)
                 .collect::<String>()
         })?;
-        Path::new(self.name, from, to, address)
+        Ok((from, to, address))
     }
 
     /// Returns the process IDs of the daemons.
@@ -184,22 +201,34 @@ impl End {
         format!("{}/24", self.address(0))
     }
 
+    fn create_wireguard_key(&self) -> Result<()> {
+        let files = &self.files;
+        let script = format!("umask 077; wg genkey | tee {files}.key | wg pubkey >{files}.pub");
+        self.host.sh(&script).map(drop)
+    }
+
     fn start_wireguard(&self, other: &Self) -> Result<Background> {
-        let Self {
-            host, device, files, ..
-        } = self;
+        let Self { host, device, .. } = self;
         let daemon = host.spawn(&[&program("wireguard-go"), "-f", device])?;
         let made = process::wait_for("wireguard-go to make its device", LIMIT, || {
             Ok(host.exec(&["wg", "show", device])?.success().then_some(()))
         });
         made.with_context(|| daemon.printed().unwrap_or_default())?;
+        self.configure_wireguard(other)?;
+        Ok(daemon)
+    }
+
+    fn configure_wireguard(&self, other: &Self) -> Result<()> {
+        let Self {
+            host, device, files, ..
+        } = self;
         let (key, network, remote) = (&other.files, other.network(), other.host.address());
         host.sh(&format!(
             "wg set {device} private-key {files}.key listen-port 51820 \
                 peer $(cat {key}.pub) allowed-ips {network} endpoint {remote}:51820
             ip link set {device} mtu {MTU} up; ip route add {network} dev {device}"
         ))?;
-        Ok(daemon)
+        Ok(())
     }
 
     fn start_nebula(&self, other: &Self, ca: &str) -> Result<Background> {
