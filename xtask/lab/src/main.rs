@@ -85,6 +85,8 @@ enum BenchCommand {
     Control(bench::control::Arguments),
     /// Measure many real daemons: time to launch, first pings, CPU at rest, memory
     Cluster(bench::cluster::Arguments),
+    /// Measure given builds of weave-ctl against each other and the native path; builds no release
+    Compare(bench::compare::Arguments),
     /// Count instructions per packet in an emulated machine: weave's paths, and the kernel's VXLAN, ESP and WireGuard
     Instructions(bench::instructions::Arguments),
     /// Measure the run time of the BPF programs, and only the fast path beside the kernel's VXLAN
@@ -124,6 +126,7 @@ fn main() -> ExitCode {
         } => match instead {
             BenchCommand::Control(arguments) => bench::control::run(arguments),
             BenchCommand::Cluster(arguments) => bench::cluster::run(&arguments),
+            BenchCommand::Compare(arguments) => bench::compare::run(&arguments),
             BenchCommand::Kubernetes(arguments) => kubernetes::bench::run(&arguments),
             BenchCommand::Instructions(arguments) => bench::instructions::run(&arguments),
             BenchCommand::Programs(arguments) => bench::programs::run(&arguments),

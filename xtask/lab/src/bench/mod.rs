@@ -5,6 +5,7 @@
 
 pub mod cluster;
 pub mod cni;
+pub mod compare;
 pub mod control;
 pub mod dns;
 pub mod docker;
