@@ -21,6 +21,11 @@ pub fn actionlint() -> Result<PathBuf> {
     setup::packaged_program("actionlint", "1.7")
 }
 
+/// Finds or installs cargo-deny.
+pub fn cargo_deny() -> Result<PathBuf> {
+    setup::rust_program("cargo-deny", "0.19")
+}
+
 /// Checks licences, duplicates and sources of all crates.
 pub fn check_dependencies() -> Result<()> {
     deny(&["licenses", "bans", "sources"])
@@ -32,7 +37,7 @@ pub fn check_advisories() -> Result<()> {
 }
 
 fn deny(checks: &[&str]) -> Result<()> {
-    let deny = setup::rust_program("cargo-deny", "0.19")?;
+    let deny = cargo_deny()?;
     for manifest in ["Cargo.toml", "weave-ebpf/Cargo.toml"] {
         let mut command = Command::new(&deny);
         command.args([

@@ -1,6 +1,7 @@
 //! `cargo xtask test`: runs all checks and tests, or a selection. `.ci/run` calls it.
 
 mod binaries;
+mod checks;
 pub mod kernels;
 mod nextest;
 mod requirement;
@@ -9,11 +10,11 @@ mod selection;
 mod two_machines;
 
 use std::process::Command;
-use std::thread;
+use std::thread::{self, JoinHandle};
 
 use anyhow::{Result, anyhow, ensure};
 
-use crate::shell::{as_root, cargo, compile, root, run as run_command, stdout_of, target};
+use crate::shell::{as_root, run as run_command, stdout_of};
 use crate::vm::Arch;
 use crate::{audit, build, setup, setup_kubernetes};
 use binaries::{END_TO_END, Test};
@@ -37,18 +38,31 @@ pub enum Scope<'a> {
 pub fn run(scope: Scope) -> Results {
     let mut results = Results::default();
     let is_whole = !matches!(scope, Scope::Named(_));
+    let mut installation = None;
     if is_whole {
-        results.stage("Setup", |_| setup::for_tests());
-        results.stage("Format", |_| check_format());
-        results.stage("Lints", |_| lint());
+        results.stage("Setup", |_| {
+            setup::run(setup::Detail::Changes)?;
+            setup::nextest()
+        });
+        let install = if scope == Scope::All {
+            install_all
+        } else {
+            setup::for_tests
+        };
+        installation = Some(thread::spawn(install));
+        results.stage("Format", |_| checks::format());
     }
-    let Some((build, tests)) = results.stage("Build", |_| build_tests(scope)) else {
+    if scope == Scope::Default {
+        results.stage("Lints", |_| checks::lints());
+    }
+    let built = results.stage("Build", |_| build_tests(scope));
+    if let Some(job) = installation {
+        results.stage("Rest of the setup", |_| join(job));
+    }
+    let Some((build, tests)) = built else {
         return results;
     };
-    let mut documentation = None;
     if scope == Scope::All {
-        results.stage("Examples in the documentation", |_| run_examples());
-        documentation = Some(thread::spawn(build_documentation));
         match audit::actionlint() {
             Ok(_) => results.stage("Licences and workflow", |_| audit::run()),
             Err(error) => results.stage(
@@ -67,6 +81,11 @@ pub fn run(scope: Scope) -> Results {
             run_tests(results, &build, unprivileged, "unprivileged")
         });
     }
+    // Tests without root leave no time unused, and some of them need Cargo's locks.
+    let mut background = None;
+    if scope == Scope::All {
+        background = Some(thread::spawn(checks::in_idle_time));
+    }
     if !privileged.is_empty() {
         results.stage("Tests as root", |results| {
             if !is_whole {
@@ -84,12 +103,23 @@ pub fn run(scope: Scope) -> Results {
             run_tests(results, &build, kubernetes, "kubernetes")
         });
     }
-    if let Some(job) = documentation {
-        results.stage("Rest of the documentation's build", |_| {
-            job.join().map_err(|_| anyhow!("a thread has panicked"))?
-        });
+    if let Some(job) = background {
+        results.stage("Rest of lints and documentation", |_| join(job));
     }
     results
+}
+
+fn join(job: JoinHandle<Result<()>>) -> Result<()> {
+    job.join().map_err(|_| anyhow!("a thread has panicked"))?
+}
+
+/// Installs what the tests need, and downloads the programs of later stages.
+fn install_all() -> Result<()> {
+    setup::for_tests()?;
+    let _its_stage_tries_again = audit::actionlint();
+    let _its_stage_tries_again = audit::cargo_deny();
+    let _its_stage_tries_again = setup_kubernetes::install(setup_kubernetes::Source::CondaForge);
+    Ok(())
 }
 
 /// Builds the selected tests and the programs that they start.
@@ -148,66 +178,4 @@ fn run_tests(results: &mut Results, build: &Build, tests: Vec<Test>, report: &st
         again.is_ok_and(|finished| finished.iter().all(|test| test.outcome == Outcome::Passed))
     });
     Ok(())
-}
-
-fn check_format() -> Result<()> {
-    run_command(cargo().args(["fmt", "--all", "--check"]))?;
-    run_command(cargo().args(["fmt", "--check", "--manifest-path=weave-ebpf/Cargo.toml"]))
-}
-
-/// Builds the documentation of the code in the processor time that the tests leave unused. Needs a thread of its own.
-fn build_documentation() -> Result<()> {
-    // SAFETY: nice touches no memory. On Linux it applies to this thread and its child processes.
-    unsafe { libc::nice(19) };
-    let mut command = cargo();
-    command.args([
-        "doc",
-        "--quiet",
-        "--workspace",
-        "--no-deps",
-        "--locked",
-        "--keep-going",
-    ]);
-    let output = command.env("RUSTDOCFLAGS", "-Dwarnings").output()?;
-    ensure!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-    Ok(())
-}
-
-fn run_examples() -> Result<()> {
-    stdout_of(cargo().args(["test", "--quiet", "--workspace", "--doc", "--locked"])).map(drop)
-}
-
-fn lint() -> Result<()> {
-    // Files that appear later would make the next run check most crates again.
-    build::embedded()?;
-    compile(cargo().args([
-        "clippy",
-        "--workspace",
-        "--all-targets",
-        "--locked",
-        "--",
-        "-Dwarnings",
-    ]))?;
-    lint_ebpf()
-}
-
-/// Lints the BPF programs as code for this machine, because clippy for the BPF target would need the source of
-/// `core`. rust-analyzer checks them in the same way.
-fn lint_ebpf() -> Result<()> {
-    let mut command: Command = cargo();
-    command
-        .args([
-            "clippy",
-            "--quiet",
-            "--all-targets",
-            "--locked",
-            "--manifest-path",
-        ])
-        .arg(root().join("weave-ebpf/Cargo.toml"));
-    command.arg("--target-dir").arg(target().join("ebpf"));
-    run_command(command.args(["--", "-D", "warnings"]))
 }
