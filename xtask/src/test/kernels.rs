@@ -11,7 +11,7 @@ use super::nextest::Build;
 use super::requirement::Requirement;
 use super::results::{Finished, Outcome};
 use super::{Results, selection, two_machines};
-use crate::shell::root;
+use crate::shell::{root, target};
 use crate::vm::{Arch, Guest, Kernel, Machine, unpack_open_vswitch};
 use crate::{build, setup};
 
@@ -109,6 +109,9 @@ impl Run {
             }
             Some(name) => selection::cargo_options(name)?,
         };
+        // Runs on other kernels install the same programs, and write the same files.
+        let preparation = fs::File::create(target().join("kernel-tests.lock"))?;
+        preparation.lock()?;
         setup::for_tests()?;
         let guest = Guest::prepare(kernel, arch)?;
         if name != Some(SMOKE) {
@@ -117,6 +120,7 @@ impl Run {
         self.features.push(("release".to_owned(), guest.release.clone()));
         // Everything is built first, because a machine does not notice when files of the host change.
         let programs = build::programs_with(&options, arch)?;
+        drop(preparation);
         if name.is_none_or(|name| name == two_machines::NAME) {
             let start = Instant::now();
             let result = two_machines::run(&guest, &programs);
