@@ -24,3 +24,4 @@
 pub mod fuzzing;
 pub mod passwords;
 pub mod roster;
+pub mod tls;

@@ -52,6 +52,13 @@ fn proof_of(password: &Password, session: &SessionKey, by_dialler: bool) -> Proo
     Proof::from_bytes(with_wiped_stack(|| hmac_sha256(password.as_bytes(), &parts)))
 }
 
+/// Returns the proof of a password for one end of a key exchange. `binding` comes from the exporter of TLS (wire.md 14.2).
+#[must_use]
+pub fn exchange_proof(password: &Password, binding: &[u8; 32]) -> Hex<32> {
+    let parts: [&[u8]; 2] = [b"weave session\0", binding];
+    Hex(with_wiped_stack(|| hmac_sha256(password.as_bytes(), &parts)))
+}
+
 fn end(is_dialler: bool) -> &'static [u8] {
     if is_dialler { b"dialler" } else { b"dialled" }
 }

@@ -24,6 +24,9 @@ pub struct Rejected(pub String);
 /// Outcome of a channel's handling of gossip or a broadcast: the data to pass on, if any.
 pub type Relayed = Result<Option<GossipData>, Rejected>;
 
+/// Name of the channel for messages about paths (wire.md 14.2), which has a relay limit of its own.
+pub const PATHS_CHANNEL: &str = "weave-distant";
+
 /// Reasons why a unicast cannot be sent (wire.md 4.6).
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UnicastError {

@@ -39,6 +39,8 @@ pub(super) struct Connection {
     pub(super) queue: Queue,
     /// Rate limit of the messages relayed for the remote.
     pub(super) relays: TokenBucket,
+    /// The same for unicasts about paths, which must not crowd out other gossip.
+    pub(super) paths_relays: TokenBucket,
 }
 
 /// Connections of the mesh, at most one with each peer.

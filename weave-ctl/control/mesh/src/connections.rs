@@ -309,6 +309,7 @@ impl Mesh {
             heartbeat_at: call.now + HEARTBEAT,
             queue: Queue::default(),
             relays: TokenBucket::new(call.now),
+            paths_relays: TokenBucket::new(call.now),
         };
         self.connections.insert(conn, connection);
         self.peers.change_own(|own| {

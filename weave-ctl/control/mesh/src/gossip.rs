@@ -9,7 +9,8 @@ use weave_types::name::PeerName;
 
 use super::ConnId;
 use super::channel::{
-    Channel, ChannelContext, Channels, GossipData, Membership, Neighbour, Rejected, UnicastError,
+    Channel, ChannelContext, Channels, GossipData, Membership, Neighbour, PATHS_CHANNEL, Rejected,
+    UnicastError,
 };
 use super::core::{Call, GARBAGE_DELAY, Mesh, Output, UPDATE_DELAY};
 use super::message::{Envelope, Message};
@@ -17,7 +18,7 @@ use super::peers::Applied;
 use super::queue::{Item, Slot};
 use super::routes::Edges;
 use super::summary::{PeerSummary, decode_topology};
-use super::token_bucket::RELAY_RATE;
+use super::token_bucket::{PATHS_RELAY_RATE, RELAY_RATE};
 
 /// Name of the channel that carries the topology.
 pub const TOPOLOGY: &str = "topology";
@@ -338,7 +339,7 @@ impl Mesh {
             return Ok(());
         }
         if to != self.config.name {
-            if !self.may_relay(call.now, from) {
+            if !self.may_relay_unicast(call.now, from, &envelope.channel) {
                 return Ok(());
             }
             self.forward(from, to, raw.unwrap_or_else(|| envelope.encode_unicast(to)));
@@ -360,10 +361,31 @@ impl Mesh {
         .unwrap_or(Ok(()))
     }
 
+    /// Returns whether a unicast of this size, in bytes, fits the share of the queue that relayed messages have. A sender of
+    /// many that may get lost asks first, because a full queue closes its connection.
+    #[must_use]
+    pub fn has_room_for_unicast(&self, to: PeerName, bytes: usize) -> bool {
+        self.unicast_connection(to)
+            .is_ok_and(|hop| self.connections.has_room_to_relay(hop, bytes))
+    }
+
     /// Takes a token from the relay limit of this neighbour; returns false if none is left.
     fn may_relay(&mut self, now: Now, from: ConnId) -> bool {
         let connection = self.connections.get_mut(from);
         let may = connection.is_some_and(|c| c.relays.take(now, RELAY_RATE));
+        self.statistics.counters.relays_limited += u64::from(!may);
+        may
+    }
+
+    /// Like [`Self::may_relay`], with the limit that applies to unicasts on this channel.
+    fn may_relay_unicast(&mut self, now: Now, from: ConnId, channel: &str) -> bool {
+        if channel != PATHS_CHANNEL {
+            return self.may_relay(now, from);
+        }
+        let Some(connection) = self.connections.get_mut(from) else {
+            return false;
+        };
+        let may = connection.paths_relays.take(now, PATHS_RELAY_RATE);
         self.statistics.counters.relays_limited += u64::from(!may);
         may
     }

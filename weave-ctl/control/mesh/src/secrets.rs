@@ -9,6 +9,8 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 
 /// Upper bound of the stack that one cryptographic operation uses, in bytes.
 const USED_STACK: usize = 16 << 10;
+/// The same for a step of a TLS handshake.
+const USED_TLS_STACK: usize = 64 << 10;
 
 /// Source of secrets for a state machine.
 #[derive(Clone, Debug)]
@@ -57,12 +59,21 @@ pub fn fresh<const N: usize>() -> [u8; N] {
 
 /// Runs a cryptographic operation, and wipes the copies of keys that it has left on the stack.
 pub fn with_wiped_stack<T>(operation: impl FnOnce() -> T) -> T {
+    wiping::<USED_STACK, T>(operation)
+}
+
+/// Like [`with_wiped_stack`], for a step of a TLS handshake.
+pub fn with_wiped_tls_stack<T>(operation: impl FnOnce() -> T) -> T {
+    wiping::<USED_TLS_STACK, T>(operation)
+}
+
+fn wiping<const BYTES: usize, T>(operation: impl FnOnce() -> T) -> T {
     // Only frames below that of the caller can be wiped.
     #[inline(never)]
     fn call<T>(operation: impl FnOnce() -> T) -> T {
         operation()
     }
     let result = call(operation);
-    zeroize::zeroize_stack::<USED_STACK>();
+    zeroize::zeroize_stack::<BYTES>();
     result
 }

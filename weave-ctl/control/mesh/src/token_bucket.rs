@@ -22,6 +22,12 @@ pub(crate) const RELAY_RATE: Rate = Rate {
     every: Duration::from_millis(5),
 };
 
+/// The same for unicasts about paths: five probes and five replies a second for each of 200 peers, and their key exchanges.
+pub(crate) const PATHS_RELAY_RATE: Rate = Rate {
+    burst: 2000,
+    every: Duration::from_micros(400),
+};
+
 /// Token bucket, represented by the time at which it will be full. The default is a full one.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct TokenBucket {

@@ -31,12 +31,12 @@ use weave_mesh::core::{self as mesh, Mesh};
 use weave_mesh::message::Message;
 use weave_mesh::name_claim::Claim;
 use weave_networks::Registry;
-use weave_paths::heartbeat_timing::next_multiple;
 use weave_paths::{KernelCommand, NewConnection, PathCommand, PathOutput, Paths, SleeveCommand};
 use weave_types::Now;
 use weave_types::address::{Cidr, IpNetwork};
 use weave_types::connection::ConnectionError;
 use weave_types::ipv6_range::Ipv6Range;
+use weave_types::next_multiple;
 
 pub(crate) use self::members::Waiting;
 use crate::addresses::Addresses;
@@ -88,7 +88,7 @@ pub struct Config {
     pub paths: weave_paths::Config,
     /// Seed of all random numbers. None of them is a secret.
     pub seed: u64,
-    /// Source of the keys of sessions with indirect peers, and of tickets.
+    /// Source of the tokens of probes, and of tickets.
     pub secrets: weave_mesh::secrets::SecretSource,
 }
 
@@ -241,6 +241,7 @@ impl Node {
             next_tick: time.now + TICK,
             save_peers_at: time.now,
         };
+        node.update_path_credentials(time);
         node.output_networks();
         node.update_claim();
         node.announce_own_ranges();

@@ -28,7 +28,6 @@ use weave_mesh::channel::ChannelContext;
 use weave_mesh::core::Mesh;
 use weave_names::entry::Scope;
 use weave_names::names::Names;
-use weave_paths::heartbeat_timing::next_multiple;
 use weave_policy::document::Document;
 use weave_policy::gossip::{PolicyChannel, Receipts};
 use weave_policy::kubernetes::Cluster;
@@ -37,6 +36,7 @@ use weave_policy::world::{LocalPort, World};
 use weave_types::Now;
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
+use weave_types::next_multiple;
 
 pub use events::{
     Directory, Enforcement, Labelling, PolicyInput, PolicyOutput, PolicyRequest, PolicyView, PortChange,

@@ -51,6 +51,7 @@ pub fn config() -> Config {
             is_encrypted: false,
             no_fastdp: None,
             has_sleeve: true,
+            rekey_after: Duration::from_secs(3600),
             has_aes: false,
             sleeve_enforces_mtu: false,
             mtu: Mtu::fixed(1376),

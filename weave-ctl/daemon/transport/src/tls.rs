@@ -5,20 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use serde::{Deserialize, Serialize};
-use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use tokio_rustls::rustls::client::{AlwaysResolvesClientRawPublicKeys, Resumption};
-use tokio_rustls::rustls::crypto::{ring, verify_tls13_signature_with_raw_key};
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use tokio_rustls::rustls::server::AlwaysResolvesServerRawPublicKeys;
-use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use tokio_rustls::rustls::sign::CertifiedKey;
-use tokio_rustls::rustls::version::TLS13;
-use tokio_rustls::rustls::{
-    ClientConfig, ConnectionCommon, DigitallySignedStruct, DistinguishedName, Error, ServerConfig,
-    SignatureScheme,
-};
+use tokio_rustls::rustls::{ConnectionCommon, Error};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
-use zeroize::Zeroizing;
 
 use super::establish::{Connected, Direction, HandshakeFailure, exchange_headers};
 use super::{Reader, TransportError, Writer};
@@ -26,23 +14,12 @@ use weave_membership::roster::token::Token;
 use weave_membership::roster::{
     Applicant, Credentials, Hex, PublicKey, Purpose, Refusal, Role, Roster, SecretKey,
 };
+use weave_membership::tls::{client_config, peer_key, provider, server_config};
 use weave_mesh::crypto::SessionKey;
 use weave_mesh::handshake::{KEYS, MAX_FEATURES};
 use weave_mesh::message::MAX_BODY;
 use weave_mesh::secrets::with_wiped_stack;
 
-/// Returns the cryptography for TLS.
-#[expect(
-    deprecated,
-    reason = "rustls advises against ring only because it has no post-quantum key exchange"
-)]
-fn provider() -> tokio_rustls::rustls::crypto::CryptoProvider {
-    ring::default_provider()
-}
-
-/// DER before the 32 bytes of an Ed25519 key: of a private one in PKCS #8, and of a public one (RFC 8410).
-const PRIVATE_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
-const PUBLIC_PREFIX: &[u8] = b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";
 /// Label of the exporter (RFC 8446 section 7.5) from which the keys of sleeve and ESP are derived.
 const EXPORTER: &[u8] = b"EXPORTER-weave-overlays";
 
@@ -67,74 +44,6 @@ pub fn join_answer(result: Result<Vec<String>, Refusal>) -> Vec<u8> {
     serde_json::to_vec(&hello).unwrap_or_default()
 }
 
-/// Verifier that only makes the remote prove that it has its key. The roster decides afterwards whether the key is welcome.
-#[derive(Debug)]
-struct AnyKey;
-
-/// Implements the methods that both kinds of verifiers have.
-macro_rules! verify_signatures {
-    () => {
-        fn verify_tls12_signature(
-            &self,
-            _: &[u8],
-            _: &CertificateDer<'_>,
-            _: &DigitallySignedStruct,
-        ) -> Result<HandshakeSignatureValid, Error> {
-            Err(Error::General("TLS 1.2 is not offered".to_owned()))
-        }
-
-        fn verify_tls13_signature(
-            &self,
-            message: &[u8],
-            key: &CertificateDer<'_>,
-            signature: &DigitallySignedStruct,
-        ) -> Result<HandshakeSignatureValid, Error> {
-            let algorithms = provider().signature_verification_algorithms;
-            verify_tls13_signature_with_raw_key(message, &key.as_ref().into(), signature, &algorithms)
-        }
-
-        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            vec![SignatureScheme::ED25519]
-        }
-
-        fn requires_raw_public_keys(&self) -> bool {
-            true
-        }
-    };
-}
-
-impl ServerCertVerifier for AnyKey {
-    verify_signatures!();
-
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-}
-
-impl ClientCertVerifier for AnyKey {
-    verify_signatures!();
-
-    fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &[]
-    }
-
-    fn verify_client_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: UnixTime,
-    ) -> Result<ClientCertVerified, Error> {
-        Ok(ClientCertVerified::assertion())
-    }
-}
-
 /// Derives the key of the overlays.
 fn export_key<Side>(tls: &ConnectionCommon<Side>) -> Result<SessionKey, Error> {
     with_wiped_stack(|| {
@@ -149,45 +58,29 @@ async fn start_tls(
     key: &SecretKey,
     direction: Direction,
 ) -> Result<(PublicKey, SessionKey), Box<dyn std::error::Error + Send + Sync>> {
-    let private = Zeroizing::new([PRIVATE_PREFIX, &Hex::from(key.clone()).0].concat());
-    let public = [PUBLIC_PREFIX, &key.public().0].concat();
-    let signer = ring::sign::any_eddsa_type(&private.as_slice().into())?;
-    let ours = Arc::new(CertifiedKey::new(vec![public.into()], signer));
-    let provider = Arc::new(provider());
     let tcp = tokio::io::join(
         std::mem::replace(&mut link.reader.half, Box::new(tokio::io::empty())),
         std::mem::replace(&mut link.writer.half, Box::new(tokio::io::sink())),
     );
-    // Sessions are never resumed, so that each connection proves both keys.
     let (secret, tls): (_, TlsStream<_>) = if direction == Direction::Outbound {
-        let mut config = ClientConfig::builder_with_provider(provider)
-            .with_protocol_versions(&[&TLS13])?
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(AnyKey))
-            .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(ours)));
-        config.resumption = Resumption::disabled();
+        let config = client_config(key, provider())?;
         let tls = TlsConnector::from(Arc::new(config))
             .connect(link.remote.ip().into(), tcp)
             .await?;
         let secret = export_key(tls.get_ref().1)?;
         (secret, tls.into())
     } else {
-        let mut config = ServerConfig::builder_with_provider(provider)
-            .with_protocol_versions(&[&TLS13])?
-            .with_client_cert_verifier(Arc::new(AnyKey))
-            .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(ours)));
-        config.send_tls13_tickets = 0;
+        let config = server_config(key, provider())?;
         let tls = TlsAcceptor::from(Arc::new(config)).accept(tcp).await?;
         let secret = export_key(tls.get_ref().1)?;
         (secret, tls.into())
     };
-    let theirs = tls.get_ref().1.peer_certificates().and_then(<[_]>::first);
-    let theirs = theirs.and_then(|key| key.strip_prefix(PUBLIC_PREFIX)?.try_into().ok());
+    let theirs = peer_key(tls.get_ref().1);
     let (read, write) = tokio::io::split(tls);
     link.reader.half = Box::new(read);
     link.writer.half = Box::new(write);
     let theirs = theirs.ok_or("its key is not Ed25519")?;
-    Ok((Hex(theirs), secret))
+    Ok((theirs, secret))
 }
 
 /// Encrypts a connection after the headers, within the reader's deadline. Returns the remote's key.

@@ -15,8 +15,8 @@ use weave_node::{Detail, NodeReport, ReportedPath};
 use weave_overlay::backend::Backend;
 use weave_overlay::fastdp::datapath::Datapath;
 use weave_overlay::{ovs, sleeve};
+use weave_paths::FASTDP;
 use weave_paths::sleeve::SLEEVE;
-use weave_paths::switch::FASTDP;
 use weave_types::Now;
 use weave_types::name::PeerName;
 

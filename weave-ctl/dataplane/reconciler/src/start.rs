@@ -157,6 +157,7 @@ impl Guarded {
                 Fallback::Unavailable
             }),
             has_sleeve: overlays.sleeve.is_ok(),
+            rekey_after: config.options.rekey_after.0,
             has_aes: has_aes_instructions(),
             sleeve_enforces_mtu: overlays.open_vswitch().is_some(),
             mtu,

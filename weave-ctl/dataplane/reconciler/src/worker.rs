@@ -21,9 +21,9 @@ use weave_node::{Input, NodeReport};
 use weave_overlay::backend::Backend;
 use weave_overlay::fastdp::datapath::Datapath;
 use weave_overlay::fastdp::esp::GRACE;
-use weave_paths::heartbeat_timing::next_multiple;
 use weave_paths::{KernelCommand, PathInput};
 use weave_types::Now;
+use weave_types::next_multiple;
 
 use crate::devices::Devices;
 use crate::driver::NewTables;

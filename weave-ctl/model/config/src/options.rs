@@ -106,7 +106,7 @@ pub struct Config {
     /// With a password: encrypt in userspace (sleeve) only, not in the kernel with IPsec ESP
     #[arg(long, help_heading = "Encryption")]
     pub no_esp: bool,
-    /// Replace the ESP keys of incoming traffic after this time; checked every 5 s
+    /// Replace the keys of traffic with weave peers after this time, on every transport
     #[arg(
         long,
         value_name = "DURATION",

@@ -15,10 +15,6 @@ pub enum HeartbeatProblem {
     /// Weave Net's slow heartbeats have ceased.
     #[error("no heartbeat received for 60 s")]
     TimedOut,
-    #[error("heartbeats do not reach the peer")]
-    NotDelivered,
-    #[error("the peer's UDP address is not known, and no heartbeat has arrived yet")]
-    UnknownAddress,
 }
 
 /// Reason for a fallback to sleeve. MTUs are in bytes.

@@ -51,3 +51,11 @@ pub fn boolean(text: &str) -> Option<bool> {
 
 /// Time since an arbitrary start, supplied by the caller of a state machine.
 pub type Now = std::time::Duration;
+
+/// Returns the next multiple of `interval` after `now`. Timers that use it are due together, and wake the daemon once.
+#[must_use]
+pub fn next_multiple(now: Now, interval: std::time::Duration) -> Now {
+    let step = interval.as_nanos().max(1);
+    let at = (now.as_nanos() / step + 1) * step;
+    u64::try_from(at).map_or(now + interval, Now::from_nanos)
+}

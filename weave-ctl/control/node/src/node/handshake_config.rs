@@ -8,6 +8,7 @@ use weave_mesh::handshake::{DIALECT, Features};
 use weave_mesh::name_claim::{Claim, Stake};
 use weave_mesh::reconcile;
 use weave_paths::feature::IPV6_PREFIX;
+use weave_paths::key_exchange::Credentials;
 
 use super::{Node, Stage};
 use crate::{ConnectionCommand, HandshakeConfig, Output, Time};
@@ -33,6 +34,14 @@ impl Node {
             self.gossip.mesh.set_claim(claim);
             self.publish_handshake_config();
         }
+    }
+
+    /// Puts the passwords, the key and the roster in force for key exchanges.
+    pub(super) fn update_path_credentials(&mut self, time: Time) {
+        let passwords = self.keyring.passwords().cloned();
+        let host = self.gossip.parts.trust.credentials().cloned();
+        self.paths
+            .set_credentials(time.now, Credentials::new(passwords, host));
     }
 
     /// Outputs this host's part of future handshakes.

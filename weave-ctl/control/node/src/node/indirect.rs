@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use weave_membership::roster::Purpose;
-use weave_paths::indirect::message::Message;
+use weave_paths::message::Message;
 use weave_types::Now;
 use weave_types::name::PeerName;
 
 use super::{Node, TICK};
 use crate::Time;
 
-pub(crate) const CHANNEL: &str = "weave-distant";
+pub(crate) const CHANNEL: &str = weave_mesh::channel::PATHS_CHANNEL;
 /// Maximum length of a message, in bytes.
 pub(crate) const MAX_MESSAGE: usize = 4096;
 /// Time for which a notice about older hosts counts. It is repeated with each tick.
@@ -49,7 +49,10 @@ impl Node {
             Some(ours) => ours.key.sign(Purpose::Indirect, &envelope),
             None => serde_json::to_string(&envelope).unwrap_or_default(),
         };
-        // Offers, answers and calls are repeated.
+        // The paths repeat what gets lost.
+        if !self.gossip.mesh.has_room_for_unicast(to, text.len()) {
+            return;
+        }
         self.gossip
             .with(time, CHANNEL, |_, out| drop(out.unicast(to, text.into())));
     }
@@ -61,8 +64,7 @@ impl Node {
         let is_noticed = |at: Now| time.now < at + NOTICE_LIFETIME;
         let has_older_hosts =
             parts.indirect.notice_at.is_some_and(is_noticed) || self.paths.has_older_neighbour();
-        self.paths
-            .set_end_to_end(time.now, roster.is_some() || !has_older_hosts, roster.is_some());
+        self.paths.set_end_to_end(roster.is_some() || !has_older_hosts);
         for (from, bytes) in parts.indirect.received.drain(..) {
             let text = String::from_utf8_lossy(&bytes);
             let is_signed = |roster: &weave_membership::roster::Roster| {
@@ -76,7 +78,8 @@ impl Node {
                 && self.gossip.mesh.peer(from).is_some()
                 && roster.is_none_or(is_signed)
             {
-                self.paths.on_message(time.now, from, envelope.message);
+                self.paths
+                    .on_message(time.now, &self.gossip.mesh, from, envelope.message);
             }
         }
     }

@@ -54,6 +54,7 @@ impl Node {
                 self.prove_key(time, conn);
             }
             self.evict(time);
+            self.update_path_credentials(time);
             if self.gossip.parts.policy.set_credentials(time, credentials) {
                 self.gossip.handle(time, mesh::Input::Reconcile);
             }

@@ -10,9 +10,8 @@ use weave_types::Now;
 use super::packet::{self, Df, Headers, SEALED_OVERHEAD};
 use super::seal::{OpenError, Opener, Sealer};
 use super::{PathEvent, Session, fragment, icmp};
-use weave_paths::heartbeat_timing::Intervals;
-use weave_paths::sleeve::forwarder::{Action, Forwarder};
-use weave_paths::sleeve::pmtu::MIN_MTU;
+use weave_paths::weave_net::forwarder::{Action, Forwarder};
+use weave_paths::weave_net::pmtu::MIN_MTU;
 
 /// Decodes any bytes as an unencrypted packet. Encoding the decoded records must give the same records.
 pub fn packet(data: &[u8]) {
@@ -77,17 +76,12 @@ pub fn forwarder(data: &[u8]) {
     let first = data.first().copied().unwrap_or_default();
     let address = |port| SocketAddr::from(([10, 0, 0, 1], port));
     let remote = (first & 1 != 0).then_some(address(6783));
-    let intervals = if first & 2 != 0 {
-        Intervals::QUICK
-    } else {
-        Intervals::WEAVE_NET
-    };
     let headers = Headers {
         ipv6: false,
         sealed: first & 4 != 0,
     };
     let mut now = Now::ZERO;
-    let mut forwarder = Forwarder::new(now, 1, remote, headers, intervals);
+    let mut forwarder = Forwarder::new(now, 1, remote, headers);
     for [kind, high, low] in data.as_chunks::<3>().0 {
         let value = u16::from_be_bytes([*high, *low]);
         let before = (forwarder.usable(), forwarder.remote(), forwarder.limits());
@@ -105,7 +99,6 @@ pub fn forwarder(data: &[u8]) {
             4 => forwarder.on_control(now, *high, &value.to_be_bytes()[usize::from(low & 1)..]),
             // The MTU in use is often the one under test.
             5 => forwarder.on_control(now, 3, &forwarder.limits().mtu.to_be_bytes()),
-            6 => forwarder.on_reception_report(value & 1 != 0),
             _ => {
                 now = match value {
                     0..1000 => now + Duration::from_millis(u64::from(value)),
@@ -131,7 +124,6 @@ fn check(forwarder: &Forwarder, before: State, actions: &[Action]) {
     assert_eq!(before.0 != forwarder.usable(), reported(Action::Changed));
     assert_eq!(before.1 != forwarder.remote(), reported(Action::Moved));
     assert_eq!(before.2 != forwarder.limits(), reported(Action::Limits));
-    assert_eq!(forwarder.usable(), forwarder.problem().is_none());
     let sends = actions.iter().any(|action| matches!(action, Action::Send(_)));
     assert!(!sends || forwarder.remote().is_some());
     let limits = forwarder.limits();

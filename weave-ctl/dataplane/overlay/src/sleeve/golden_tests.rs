@@ -17,8 +17,7 @@ use super::fragment::{
 use super::packet::{self, Headers, Kind, PLAIN_OVERHEAD, SEALED_OVERHEAD};
 use super::seal::{OpenError, Opener};
 use super::{PathEvent, Session, SpecialFrame};
-use weave_paths::heartbeat_timing::Intervals;
-use weave_paths::sleeve::forwarder::{Action, CONTROL_ACK, CONTROL_MTU, Forwarder};
+use weave_paths::weave_net::forwarder::{Action, CONTROL_ACK, CONTROL_MTU, Forwarder};
 
 const PLAIN: &[u8] = include_bytes!("../../../../../tests/testkit/fixtures/pcap/01-plain-udp.pcap");
 const SEALED: &[u8] = include_bytes!("../../../../../tests/testkit/fixtures/pcap/02-encrypted-udp.pcap");
@@ -275,13 +274,7 @@ fn the_mtu_search_sends_the_tests_of_weave_net_2() {
         Some(mtu)
     });
     let there = SocketAddr::from(([172, 31, 0, 2], 6783));
-    let mut forwarder = Forwarder::new(
-        Now::ZERO,
-        1,
-        Some(there),
-        Headers::default(),
-        Intervals::WEAVE_NET,
-    );
+    let mut forwarder = Forwarder::new(Now::ZERO, 1, Some(there), Headers::default());
     let mut actions = forwarder.on_control(Now::ZERO, CONTROL_ACK, &[]);
     actions.extend(forwarder.on_event(Now::ZERO, PathEvent::TooBig { path_mtu: 1500 }));
     let mut tested = Vec::new();

@@ -32,8 +32,8 @@
 //! the main loop publishes, without a lock.
 //!
 //! Pure state machines make all decisions that do not concern single packets:
-//! `weave-ctl/control/paths/src/sleeve/forwarder.rs` (heartbeats, addresses of peers) and
-//! `weave-ctl/control/paths/src/sleeve/pmtu.rs` (path MTU).
+//! `weave-ctl/control/paths/src/weave_net/forwarder.rs` (heartbeats, addresses of peers) and
+//! `weave-ctl/control/paths/src/weave_net/pmtu.rs` (path MTU).
 //!
 //! Packets are also relayed between the overlays: from VXLAN to sleeve by the BPF programs and the TAP, from sleeve
 //! to VXLAN by sleeve's threads, which write the VXLAN header.

@@ -1,29 +1,23 @@
 //! State of one neighbour: its overlays, its underlay route, and the packet sizes that follow from them.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use weave_common::{Heartbeat, OVERHEAD, OVERHEAD_IPV6};
-use weave_mesh::channel::FEATURE_IMPLEMENTATION;
-use weave_mesh::handshake::Dialect;
+use weave_common::OVERHEAD;
 use weave_types::Now;
 use weave_types::connection::{ConnectionError, ErrorKind};
 use weave_types::fallback::Fallback;
 use weave_types::name::PeerName;
 use weave_types::socket_address::is_link_local;
 
-use crate::forwarding::{FastPath, Overlay};
-use crate::heartbeat::Path;
-use crate::indirect::gatherer::ReflexiveAddress;
-use crate::mtu::{ESP_OVERHEAD, MIN_MTU, WEAVE_NET_MTU};
-use crate::sleeve::forwarder::Forwarder;
+use super::forwarder::Forwarder;
+use super::switch::{NoCommonOverlay, Switch, SwitchConfig};
+use crate::adjacency::{Adjacency, PathStatus};
+use crate::forwarding::{FastPath, Overlay, SleevePath};
+use crate::mtu::{ESP_OVERHEAD, WEAVE_NET_MTU};
 use crate::sleeve::headers::Headers;
 use crate::sleeve::{Limits, PathState, SLEEVE, Transport};
-use crate::switch::{FASTDP, NoCommonOverlay, Switch, SwitchConfig};
-use crate::{Config, NewConnection, NewPath, UnderlayRoute, esp, feature};
-
-/// Maximum length of a packet on a TCP stream, in bytes. The receiver can decrypt only whole packets.
-const STREAM_PAYLOAD: u16 = 16 << 10;
+use crate::{Config, FASTDP, NewConnection, NewPath, Protection, SessionId, UnderlayRoute};
 
 /// Result of [`Neighbour::vxlan_limit`].
 pub(crate) struct VxlanLimit {
@@ -49,23 +43,15 @@ impl From<Unusable> for ConnectionError {
     }
 }
 
-/// Directly connected peer.
+/// Directly connected peer that runs Weave Net.
 pub(crate) struct Neighbour {
     pub(crate) remote: PeerName,
     /// State of both overlays and the choice between them.
     pub(crate) switch: Switch,
     /// Path that the host has been told to set up. Its port is that of VXLAN in both directions (wire.md 8.2).
     pub(crate) path: NewPath,
-    /// Address that this host has dialled.
-    pub(crate) dialled: Option<SocketAddr>,
-    /// The neighbour's observation of this host.
-    pub(crate) reflexive: ReflexiveAddress,
-    /// Overlay MTU of the neighbour, in bytes.
-    pub(crate) remote_mtu: Option<u32>,
-    /// Prefix of the IPv6 addresses of the neighbour's containers.
-    ipv6_prefix: Option<String>,
-    /// Program and version; `None` for Weave Net 2.
-    implementation: Option<String>,
+    /// Overlay MTU that the neighbour is assumed to have, in bytes.
+    remote_mtu: u32,
     /// Time and result of the latest [`Self::validated_length`].
     validated: Option<(Now, u32)>,
     /// Whether the overlays are encrypted; `None` without a password.
@@ -74,8 +60,6 @@ pub(crate) struct Neighbour {
     pub(crate) route: Option<UnderlayRoute>,
     /// Reason why heartbeats cannot be sent or no route is known.
     pub(crate) problem: Option<Fallback>,
-    /// Time of the latest notification that frames are being sent to the neighbour.
-    pub(crate) traffic_at: Option<Now>,
     /// Time under which the neighbour is listed in the queue of timers.
     pub(crate) deadline: Now,
     /// Time at which the current overlay was chosen.
@@ -84,54 +68,12 @@ pub(crate) struct Neighbour {
     logged: Option<Overlay>,
 }
 
-/// Path to a neighbour, for the report.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PathStatus {
-    /// Overlay in use; `None` while none works.
-    pub overlay: Option<Overlay>,
-    /// Name of the overlay in use, or of the one that is tried first.
-    pub name: &'static str,
-    /// Time at which the overlay was chosen.
-    pub since: Now,
-    /// Whether the connection tries the fast path.
-    pub has_fast_path: bool,
-    /// Reason why the fast path is not in use.
-    pub fallback: Option<Fallback>,
-    /// Whether sleeve is in use, and its frames go over TCP.
-    pub is_over_tcp: bool,
-    /// Whether frames pass only while the daemon runs: by sleeve, or with NAT-T.
-    pub needs_daemon: bool,
-    /// Whether frames skip this host's stack; `None` unless the fast path is in use.
-    pub bypasses_stack: Option<bool>,
-    /// Reason why frames take this host's stack, unless that is usual for this connection.
-    pub detour: Option<String>,
-    /// Reason why no overlay works any more.
-    pub failure: Option<String>,
-    /// Largest inner packet on the overlay called `name`, in bytes.
-    pub mtu: u32,
-    /// Reason why the fast path carries less than this host's overlay MTU.
-    pub mtu_limited: Option<String>,
-    /// Overlay MTU of the neighbour, in bytes.
-    pub remote_mtu: Option<u32>,
-    /// MTU of the underlay path, in bytes.
-    pub path_mtu: Option<u32>,
-    /// Whether the overlays are encrypted; `None` without a password.
-    pub sealed: Option<bool>,
-    /// Prefix of the IPv6 addresses of the neighbour's containers.
-    pub ipv6_prefix: Option<String>,
-    /// Program and version; `None` for Weave Net 2.
-    pub implementation: Option<String>,
-}
-
 impl Neighbour {
     /// Chooses the overlays that a new connection tries.
     pub(crate) fn new(now: Now, config: &Config, new: &NewConnection<'_>) -> Result<Self, Unusable> {
-        let extra = &new.features.extra;
         let local = new.local;
         let remote = new.remote;
-        let implementation = extra.get(FEATURE_IMPLEMENTATION).cloned();
-        let is_weave_net = new.features.dialect() == Dialect::WeaveNet;
-        if is_weave_net && remote.is_ipv6() {
+        if remote.is_ipv6() {
             return Err(Unusable::WeaveNetOverIpv6);
         }
         let fastdp = match &config.no_fastdp {
@@ -146,65 +88,39 @@ impl Neighbour {
             theirs: new.features.overlays.as_deref().unwrap_or_default(),
             fastdp,
             // The accepting side learns the address from the first heartbeat (wire.md 6.5).
-            sleeve: Ok(new.outbound.then_some(remote)),
+            sleeve: new.outbound.then_some(remote),
             headers: Headers {
-                ipv6: remote.is_ipv6(),
+                ipv6: false,
                 sealed: new.key.is_some(),
             },
-            quick: !is_weave_net,
         };
         let tcp_port = if new.outbound { remote.port() } else { config.port };
-        let remote_mtu = extra.get(feature::MTU).and_then(|mtu| mtu.parse().ok());
-        let assumed = is_weave_net.then(|| config.mtu.of_weave_net());
-        let mut switch = Switch::new(now, switch)?;
-        if !is_weave_net {
-            switch.enable_transports(new.outbound);
-        }
+        let switch = Switch::new(now, switch)?;
         Ok(Self {
             remote: new.features.name,
             path: NewPath {
                 peer: new.features.name,
                 local,
                 remote: SocketAddr::new(remote.ip(), tcp_port.wrapping_add(1)),
-                outer: None,
-                zone: weave_types::socket_address::zone(remote),
+                zone: None,
                 has_fast_path: switch.fastdp().is_some(),
-                key: new.key.clone(),
-                is_weave_net,
+                protection: new.key.clone().map_or(Protection::None, Protection::WeaveNet),
             },
             switch,
-            dialled: new.outbound.then_some(remote),
-            reflexive: ReflexiveAddress {
-                local,
-                mapped: None,
-                routers: None,
-            },
-            remote_mtu: remote_mtu.filter(|mtu| *mtu >= MIN_MTU).or(assumed),
-            ipv6_prefix: extra.get(feature::IPV6_PREFIX).cloned(),
-            implementation,
-
+            remote_mtu: config.mtu.of_weave_net(),
             sealed: config.is_encrypted.then_some(new.key.is_some()),
             validated: None,
             route: None,
             problem: None,
-            traffic_at: None,
             deadline: now,
             since: now,
             logged: None,
         })
     }
 
-    /// Returns whether the neighbour runs Weave Net 2.
-    pub(crate) fn is_weave_net(&self) -> bool {
-        self.path.is_weave_net
-    }
-
     /// Explains why the fast path is not in use; `None` while it is.
     fn reason(&self) -> Option<Fallback> {
         let reason = self.switch.reason()?;
-        if self.switch.is_over_tcp() {
-            return Some(Fallback::UdpBlocked);
-        }
         if self.switch.fastdp().is_none() {
             return Some(reason);
         }
@@ -219,12 +135,10 @@ impl Neighbour {
         let path = self.switch.path_mtu().map(u32::from);
         Some(
             match path.filter(|mtu| self.route.as_ref().is_some_and(|route| *mtu < route.mtu)) {
-                Some(mtu) if self.is_weave_net() && mtu < WEAVE_NET_MTU + self.overhead() => {
-                    Fallback::MtuBelowWeaveNet {
-                        symptom: reason.into(),
-                        mtu,
-                    }
-                }
+                Some(mtu) if mtu < WEAVE_NET_MTU + self.overhead() => Fallback::MtuBelowWeaveNet {
+                    symptom: reason.into(),
+                    mtu,
+                },
                 // The neighbour may still be measuring.
                 Some(mtu) => Fallback::MtuLimited {
                     symptom: reason.into(),
@@ -235,10 +149,12 @@ impl Neighbour {
         )
     }
 
-    /// Returns the address family and encryption that determine the length of sleeve's headers.
-    pub(crate) fn headers(&self, sealed: bool) -> Headers {
-        let ipv6 = self.path.remote.ip().is_ipv6();
-        Headers { ipv6, sealed }
+    /// Returns the kind of sleeve's headers.
+    fn headers(&self) -> Headers {
+        Headers {
+            ipv6: false,
+            sealed: self.is_encrypted(),
+        }
     }
 
     /// Returns whether the overlays are encrypted.
@@ -248,12 +164,7 @@ impl Neighbour {
 
     /// Returns the length of the headers that VXLAN and ESP add to a packet, in bytes.
     fn overhead(&self) -> u32 {
-        let esp = u32::from(self.is_encrypted()) * ESP_OVERHEAD
-            + self.switch.esp_outer().map_or(0, |_| esp::UDP_OVERHEAD);
-        match self.path.remote.ip() {
-            IpAddr::V4(_) => OVERHEAD + esp,
-            IpAddr::V6(_) => OVERHEAD_IPV6 + esp,
-        }
+        OVERHEAD + u32::from(self.is_encrypted()) * ESP_OVERHEAD
     }
 
     /// Returns the maximum inner packet size for an outer one, in bytes. ESP pads packets to a multiple of four.
@@ -274,7 +185,7 @@ impl Neighbour {
 
     /// Returns the maximum inner packet size on the fast path, in bytes. `local_mtu` is this host's overlay MTU.
     pub(crate) fn mtu(&self, local_mtu: u32) -> u32 {
-        let limits = [self.remote_mtu, self.known_mtu(), self.path_mtu()];
+        let limits = [Some(self.remote_mtu), self.known_mtu(), self.path_mtu()];
         limits.into_iter().flatten().fold(local_mtu, u32::min)
     }
 
@@ -301,47 +212,27 @@ impl Neighbour {
         let mtu = self.mtu(local_mtu);
         if mtu >= local_mtu {
             None
-        } else if self.remote_mtu == Some(mtu) {
+        } else if self.remote_mtu == mtu {
             Some(format!("the peer's overlay MTU is {mtu}"))
         } else {
-            let udp = self
-                .switch
-                .esp_outer()
-                .map_or("", |_| ", and NAT-T has longer headers");
-            Some(format!("the path's MTU is {}{udp}", mtu + self.overhead()))
+            Some(format!("the path's MTU is {}", mtu + self.overhead()))
         }
     }
 
-    /// Returns the size limits of sleeve in UDP, from its probes. Probes take half a minute if the neighbour's MTU is much
-    /// smaller, so the announced MTU is used as well. `local_mtu` is this host's overlay MTU.
-    pub(crate) fn udp_limits(&self, local_mtu: u32) -> Option<Limits> {
+    /// Returns the size limits of sleeve, from its probes. Probes take half a minute if the neighbour's MTU is much
+    /// smaller, so the assumed MTU is used as well. `local_mtu` is this host's overlay MTU.
+    pub(crate) fn sleeve_limits(&self, local_mtu: u32) -> Option<Limits> {
         let found = self.switch.sleeve()?.limits();
-        let announced = self.remote_mtu.filter(|mtu| *mtu < local_mtu);
-        let Some(announced) = announced.and_then(|mtu| u16::try_from(mtu).ok()) else {
+        let assumed = (self.remote_mtu < local_mtu).then_some(self.remote_mtu);
+        let Some(assumed) = assumed.and_then(|mtu| u16::try_from(mtu).ok()) else {
             return Some(found);
         };
-        let headers = self.headers(self.is_encrypted());
-        let packet = announced.saturating_add(headers.mtu_overhead() - headers.ip_udp());
+        let headers = self.headers();
+        let packet = assumed.saturating_add(headers.mtu_overhead() - headers.ip_udp());
         Some(Limits {
-            mtu: found.mtu.min(announced),
+            mtu: found.mtu.min(assumed),
             max_payload: found.max_payload.min(packet),
             ..found
-        })
-    }
-
-    /// Returns the size limits of sleeve on its present transport.
-    pub(crate) fn sleeve_limits(&self, local_mtu: u32) -> Option<Limits> {
-        if !self.switch.is_over_tcp() {
-            return self.udp_limits(local_mtu);
-        }
-        let mtu = u16::try_from(self.remote_mtu.unwrap_or(local_mtu).min(local_mtu)).unwrap_or(u16::MAX);
-        let max_payload = mtu
-            .saturating_add(self.headers(true).mtu_overhead())
-            .max(STREAM_PAYLOAD);
-        Some(Limits {
-            mtu,
-            max_payload,
-            fragmentation: false,
         })
     }
 
@@ -352,11 +243,7 @@ impl Neighbour {
             local: self.path.local,
             remote: sleeve.remote(),
             limits: self.sleeve_limits(local_mtu)?,
-            transport: if self.switch.is_over_tcp() {
-                Transport::Tcp
-            } else {
-                Transport::Udp
-            },
+            transport: Transport::Udp,
         })
     }
 
@@ -367,7 +254,7 @@ impl Neighbour {
         const INTERVAL: Duration = Duration::from_secs(2);
         let mtu = self.switch.acknowledged_mtu(message, data)?;
         self.switch.fastdp().filter(|path| !path.usable())?;
-        let bytes = u32::from(mtu) + u32::from(self.headers(self.is_encrypted()).mtu_overhead());
+        let bytes = u32::from(mtu) + u32::from(self.headers().mtu_overhead());
         let is_new = self
             .validated
             .is_none_or(|(at, told)| at + INTERVAL <= now || told < bytes);
@@ -378,7 +265,7 @@ impl Neighbour {
         Some(bytes)
     }
 
-    /// Returns whether the host's owner allows stack bypass.
+    /// Returns whether the host's owner allows stack bypass. Weave Net cannot validate it, so it is then used.
     fn may_skip_stack(&self) -> bool {
         !self.is_encrypted()
             && self
@@ -387,34 +274,9 @@ impl Neighbour {
                 .is_some_and(|route| route.needs_stack.is_none())
     }
 
-    /// Returns whether frames skip this host's stack. If a neighbour cannot validate stack bypass, it is used without validation.
-    fn bypasses_on_send(&self) -> bool {
-        self.may_skip_stack()
-            && (self.is_weave_net() || self.switch.fastdp().and_then(Path::bypass) == Some(true))
-    }
-
-    /// Returns the kinds of the heartbeats that are due together (see [`Heartbeat::kind`]).
-    pub(crate) fn heartbeat_kinds(&self) -> &'static [u16] {
-        if self.may_skip_stack()
-            && !self.is_weave_net()
-            && self.switch.fastdp().is_some_and(Path::tests_bypass)
-        {
-            &[Heartbeat::BYPASS, Heartbeat::PAIRED]
-        } else {
-            &[0]
-        }
-    }
-
-    /// Explains why the fast path takes this host's stack, or UDP.
+    /// Explains why the fast path takes this host's stack.
     fn detour(&self) -> Option<String> {
-        if self.switch.esp_outer().is_some() {
-            return Some(
-                "ESP uses NAT-T, because native ESP (IP protocol 50) is blocked for this host".to_owned(),
-            );
-        }
-        let has_failed = self.switch.fastdp()?.bypass() == Some(false);
-        let failed = has_failed.then_some("packets that skip it do not reach the peer");
-        let why = self.route.as_ref()?.needs_stack.as_deref().or(failed);
+        let why = self.route.as_ref()?.needs_stack.as_deref();
         why.filter(|why| !why.is_empty() && !self.is_encrypted())
             .map(|why| format!("through the host's stack: {why}"))
     }
@@ -433,16 +295,36 @@ impl Neighbour {
             ifindex,
             vxlan_ifindex,
             mtu: self.mtu(local_mtu),
-            // The VXLAN device does not fragment IPv6 packets.
-            mtu_limited: self.switch.sleeve().is_some()
-                && (path.remote().is_ipv6() || !self.vxlan_limit(local_mtu).may_fragment),
+            mtu_limited: self.switch.sleeve().is_some() && !self.vxlan_limit(local_mtu).may_fragment,
+            tunnel: 0,
             encrypted: self.is_encrypted(),
             bypasses_on_receive: self.may_skip_stack(),
-            bypasses_on_send: self.bypasses_on_send(),
+            bypasses_on_send: self.may_skip_stack(),
             macs: route.and_then(|route| route.dst_mac.zip(route.src_mac)),
             // The switch may keep a path that has been silent for a moment.
             usable: devices.is_some() && self.switch.overlay() == Some(Overlay::Fastdp),
         })
+    }
+
+    /// Returns what the forwarding tables need.
+    pub(crate) fn adjacency(&self, session: SessionId, config: &Config) -> Adjacency {
+        let local_mtu = config.mtu.bytes();
+        let sleeve = self.sleeve_limits(local_mtu).map(|limits| SleevePath {
+            mtu: limits.mtu.into(),
+            usable: self.switch.sleeve().is_some_and(Forwarder::usable),
+        });
+        Adjacency {
+            overlay: self.switch.overlay(),
+            tries_fast_path: self.switch.fastdp().is_some(),
+            fast_path: self.fast_path(local_mtu),
+            vxlan_limit: if config.sleeve_enforces_mtu {
+                self.mtu(local_mtu)
+            } else {
+                self.vxlan_limit(local_mtu).bytes
+            },
+            sleeve: sleeve.map(|path| (session, path)),
+            first_hop: None,
+        }
     }
 
     /// Logs the overlay in use if it has changed.
@@ -483,9 +365,9 @@ impl Neighbour {
         });
         PathStatus {
             overlay,
-            bypasses_stack: is_in_use.then(|| self.bypasses_on_send()),
-            is_over_tcp: self.switch.is_over_tcp() && !is_in_use,
-            needs_daemon: overlay == Some(Overlay::Sleeve) || self.switch.esp_outer().is_some(),
+            bypasses_stack: is_in_use.then(|| self.may_skip_stack()),
+            is_over_tcp: false,
+            needs_daemon: overlay == Some(Overlay::Sleeve),
             detour: if is_in_use { self.detour() } else { None },
             failure,
             name: if is_fast { FASTDP } else { SLEEVE },
@@ -498,14 +380,14 @@ impl Neighbour {
             } else {
                 None
             },
-            remote_mtu: self.remote_mtu,
+            remote_mtu: Some(self.remote_mtu),
             path_mtu: known
                 .into_iter()
                 .chain(self.switch.path_mtu().map(u32::from))
                 .min(),
             sealed: self.sealed,
-            ipv6_prefix: self.ipv6_prefix.clone(),
-            implementation: self.implementation.clone(),
+            ipv6_prefix: None,
+            implementation: None,
         }
     }
 }

@@ -2,27 +2,25 @@
 //! state machine.
 //!
 //! Unlike in Weave Net 2, the path never fails for good: silence makes the path unhealthy, and the next heartbeat makes
-//! it healthy again. With Weave Net's heartbeat intervals, the remote receives the same packets as from Weave Net 2.
+//! it healthy again. The remote receives the same packets as from Weave Net 2.
 //!
 //! # States
 //! The path is *unacknowledged* until the remote acknowledges a heartbeat, and then *established*, and either
 //! healthy or unhealthy.
 //!
 //! # Invariants
-//! - The path is usable only if the remote's address is known, and heartbeats are acknowledged and arrive at
-//!   both ends.
+//! - The path is usable only if the remote's address is known, and heartbeats are acknowledged and arrive.
 //! - Fragmentation is tested only on an established path.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use weave_types::Now;
-use weave_types::fallback::HeartbeatProblem;
 
-use super::headers::Headers;
+use super::heartbeat_timing::HeartbeatTiming;
 use super::pmtu::Search;
-use super::{Limits, PathEvent, SpecialFrame};
-use crate::heartbeat_timing::{HeartbeatTiming, Intervals};
+use crate::sleeve::headers::Headers;
+use crate::sleeve::{Limits, PathEvent, SpecialFrame};
 
 /// Tag of the control message that acknowledges a heartbeat (wire.md 7.4).
 pub const CONTROL_ACK: u8 = 1;
@@ -59,15 +57,12 @@ pub enum Action {
     Moved,
     /// [`Forwarder::limits`] has changed.
     Limits,
-    /// Report over TCP whether the remote's heartbeats arrive.
-    ReportReception(bool),
 }
 
 /// Sleeve path of one connection.
 #[derive(Debug, Clone)]
 pub struct Forwarder {
     conn_uid: u64,
-    headers: Headers,
     remote: Option<SocketAddr>,
     timing: HeartbeatTiming,
     search: Search,
@@ -82,18 +77,11 @@ impl Forwarder {
     /// Creates the path of a new connection. `remote` is known if this host dialled. In that case the first
     /// heartbeat is due at once.
     #[must_use]
-    pub fn new(
-        now: Now,
-        conn_uid: u64,
-        remote: Option<SocketAddr>,
-        headers: Headers,
-        intervals: Intervals,
-    ) -> Self {
+    pub fn new(now: Now, conn_uid: u64, remote: Option<SocketAddr>, headers: Headers) -> Self {
         Self {
             conn_uid,
-            headers,
             remote,
-            timing: HeartbeatTiming::new(now, intervals),
+            timing: HeartbeatTiming::new(now),
             search: Search::new(headers),
             fragmentation: false,
             next_tests: None,
@@ -130,31 +118,16 @@ impl Forwarder {
     }
 
     /// Returns whether frames can use the path: the remote's address is known, heartbeats are acknowledged,
-    /// and arrive at both ends.
+    /// and the remote's arrive.
     #[must_use]
     pub fn usable(&self) -> bool {
         self.timing.usable() && self.remote.is_some()
-    }
-
-    /// Reason why the path is not usable.
-    #[must_use]
-    pub fn problem(&self) -> Option<HeartbeatProblem> {
-        match self.remote {
-            None => Some(HeartbeatProblem::UnknownAddress),
-            Some(_) => self.timing.problem(),
-        }
     }
 
     /// Returns whether the remote has acknowledged a heartbeat.
     #[must_use]
     pub fn established(&self) -> bool {
         self.timing.established()
-    }
-
-    /// Time of the last heartbeat received, or of the connection's start if none has arrived yet.
-    #[must_use]
-    pub fn last_heartbeat(&self) -> Now {
-        self.timing.last_received()
     }
 
     /// Handles a change of the overlay in use. `standby` means that frames use the fast path; sleeve then tests its MTU
@@ -175,9 +148,7 @@ impl Forwarder {
     /// Handles the timers that have expired by `now`.
     pub fn tick(&mut self, now: Now) -> Vec<Action> {
         self.track_changes(|this, actions| {
-            let tick = this.timing.tick(now);
-            actions.extend(tick.report_reception.map(Action::ReportReception));
-            if tick.send_heartbeat {
+            if this.timing.tick(now) {
                 actions.push(this.heartbeat());
             }
             if this.next_tests.is_some_and(|at| at <= now) {
@@ -201,15 +172,10 @@ impl Forwarder {
         self.track_changes(|this, actions| match event {
             // Packets are sent from the local address of the TCP connection, so a heartbeat from the other address
             // family could not be answered.
-            PathEvent::Heartbeat { conn_uid, from }
-                if conn_uid == this.conn_uid && from.is_ipv6() == this.headers.ipv6 =>
-            {
+            PathEvent::Heartbeat { conn_uid, from } if conn_uid == this.conn_uid && from.is_ipv4() => {
                 this.on_heartbeat(now, from, actions);
             }
-            PathEvent::Heartbeat { .. }
-            | PathEvent::Traffic
-            | PathEvent::Probe(..)
-            | PathEvent::Stream(_) => {}
+            PathEvent::Heartbeat { .. } | PathEvent::Probe(..) => {}
             PathEvent::FragmentationTest => this.reply(now, CONTROL_FRAGMENTATION, Vec::new(), actions),
             PathEvent::MtuTest { mtu } => this.reply(now, CONTROL_MTU, mtu.to_be_bytes().to_vec(), actions),
             PathEvent::MtuHint { path_mtu } => {
@@ -238,11 +204,6 @@ impl Forwarder {
         })
     }
 
-    /// Handles the remote's report on whether this host's heartbeats arrive there.
-    pub fn on_reception_report(&mut self, receives: bool) -> Vec<Action> {
-        self.track_changes(|this, _| this.timing.set_peer_receives(receives))
-    }
-
     fn on_heartbeat(&mut self, now: Now, from: SocketAddr, actions: &mut Vec<Action>) {
         let before = self.remote.replace(from);
         if before != Some(from) {
@@ -258,7 +219,6 @@ impl Forwarder {
                 data: Vec::new(),
             });
         }
-        actions.extend(outcome.report_reception.map(Action::ReportReception));
         // After a change of address or an outage, the path may be another one.
         if self.established() && (outcome.recovered || before != Some(from)) {
             self.start_tests(now, actions);
@@ -358,13 +318,13 @@ mod tests {
         Action::Send(SpecialFrame::MtuTest { mtu })
     }
 
-    fn dialled(intervals: Intervals) -> Forwarder {
-        Forwarder::new(at(0.0), UID, Some(ADDRESS), Headers::default(), intervals)
+    fn dialled() -> Forwarder {
+        Forwarder::new(at(0.0), UID, Some(ADDRESS), Headers::default())
     }
 
     /// Returns an established path with an MTU of 1500 bytes.
-    fn running(intervals: Intervals) -> Forwarder {
-        let mut forwarder = dialled(intervals);
+    fn running() -> Forwarder {
+        let mut forwarder = dialled();
         forwarder.tick(at(0.0));
         forwarder.on_event(at(0.1), beat(ADDRESS));
         forwarder.on_control(at(0.1), CONTROL_ACK, &[]);
@@ -376,7 +336,7 @@ mod tests {
 
     #[test]
     fn the_dialling_end_sends_the_first_heartbeat() {
-        let mut forwarder = dialled(Intervals::WEAVE_NET);
+        let mut forwarder = dialled();
         assert_eq!(
             forwarder.limits(),
             Limits {
@@ -419,12 +379,12 @@ mod tests {
         assert_eq!(forwarder.next_deadline(), at(10.0), "the interval is longer now");
         assert_eq!(forwarder.tick(at(10.0)), [BEAT]);
         assert_eq!(forwarder.next_deadline(), verify);
-        assert_eq!(forwarder.problem(), None);
+        assert!(forwarder.usable());
     }
 
     #[test]
     fn the_accepting_end_learns_the_address_from_the_first_heartbeat() {
-        let mut forwarder = Forwarder::new(at(0.0), UID, None, SEALED, Intervals::WEAVE_NET);
+        let mut forwarder = Forwarder::new(at(0.0), UID, None, SEALED);
         assert_eq!(forwarder.tick(at(0.0)), [], "the remote's address is not known");
         let wrong_uid = PathEvent::Heartbeat {
             conn_uid: 1,
@@ -440,7 +400,7 @@ mod tests {
 
     #[test]
     fn a_path_without_remote_address_is_not_usable() {
-        let mut forwarder = Forwarder::new(at(0.0), UID, None, SEALED, Intervals::WEAVE_NET);
+        let mut forwarder = Forwarder::new(at(0.0), UID, None, SEALED);
         assert_eq!(
             forwarder.on_control(at(0.1), CONTROL_ACK, &[]),
             [Action::Established]
@@ -453,7 +413,7 @@ mod tests {
 
     #[test]
     fn a_heartbeat_from_another_address_starts_the_tests_again() {
-        let mut forwarder = running(Intervals::WEAVE_NET);
+        let mut forwarder = running();
         let [fragmentation, provocation] = TESTS;
         assert_eq!(
             forwarder.on_event(at(9.0), beat(OTHER_ADDRESS)),
@@ -466,40 +426,24 @@ mod tests {
 
     #[test]
     fn a_silent_path_is_unhealthy_until_the_next_heartbeat() {
-        for (intervals, timeout) in [(Intervals::WEAVE_NET, 60.0), (Intervals::QUICK, 1.25)] {
-            let mut forwarder = running(intervals);
-            forwarder.on_event(at(1.0), beat(ADDRESS));
-            let reported = intervals == Intervals::QUICK;
-            forwarder.tick(at(1.0 + timeout - 0.05));
-            assert!(forwarder.usable());
-            let silent = forwarder.tick(at(1.0 + timeout));
-            assert!(silent.contains(&Action::Changed) && !forwarder.usable());
-            assert_eq!(silent.contains(&Action::ReportReception(false)), reported);
-            assert!(forwarder.problem().is_some());
-            assert!(
-                forwarder.tick(at(5000.0)).contains(&BEAT),
-                "heartbeats are still sent"
-            );
-            let back = forwarder.on_event(at(5001.0), beat(ADDRESS));
-            assert!(back.contains(&Action::Changed) && forwarder.usable());
-            assert_eq!(back.contains(&Action::ReportReception(true)), reported);
-            assert!(back.contains(&TESTS[1]), "the path may be another one");
-            assert_eq!(forwarder.last_heartbeat(), at(5001.0));
-        }
-    }
-
-    #[test]
-    fn a_path_is_unusable_while_the_peer_receives_no_heartbeats() {
-        let mut forwarder = running(Intervals::QUICK);
-        assert_eq!(forwarder.on_reception_report(false), [Action::Changed]);
-        assert_eq!(forwarder.problem(), Some(HeartbeatProblem::NotDelivered));
-        assert_eq!(forwarder.on_reception_report(true), [Action::Changed]);
+        let mut forwarder = running();
+        forwarder.on_event(at(1.0), beat(ADDRESS));
+        forwarder.tick(at(60.95));
         assert!(forwarder.usable());
+        let silent = forwarder.tick(at(61.0));
+        assert!(silent.contains(&Action::Changed) && !forwarder.usable());
+        assert!(
+            forwarder.tick(at(5000.0)).contains(&BEAT),
+            "heartbeats are still sent"
+        );
+        let back = forwarder.on_event(at(5001.0), beat(ADDRESS));
+        assert!(back.contains(&Action::Changed) && forwarder.usable());
+        assert!(back.contains(&TESTS[1]), "the path may be another one");
     }
 
     #[test]
     fn tests_are_repeated_only_while_heartbeats_arrive() {
-        let mut forwarder = running(Intervals::WEAVE_NET);
+        let mut forwarder = running();
         let mut repeated = Vec::new();
         while forwarder.next_deadline() < at(1000.0) {
             let now = forwarder.next_deadline();
@@ -534,7 +478,7 @@ mod tests {
 
     #[test]
     fn acknowledgements_of_tests_are_rate_limited() {
-        let mut forwarder = running(Intervals::WEAVE_NET);
+        let mut forwarder = running();
         let reply = |tag, data: &[u8]| {
             let data = data.to_vec();
             [Action::Control { tag, data }]
@@ -563,10 +507,10 @@ mod tests {
 
     #[test]
     fn invalid_control_messages_are_ignored() {
-        let mut forwarder = dialled(Intervals::WEAVE_NET);
+        let mut forwarder = dialled();
         forwarder.on_control(at(0.1), CONTROL_FRAGMENTATION, &[]);
         assert!(!forwarder.limits().fragmentation, "no test was sent yet");
-        let mut forwarder = running(Intervals::WEAVE_NET);
+        let mut forwarder = running();
         for (tag, data) in [
             (0, &[][..]),
             (4, &[1, 2]),

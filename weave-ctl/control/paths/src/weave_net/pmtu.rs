@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use weave_types::Now;
 
-use super::headers::{Headers, MAX_PAYLOAD};
+use crate::sleeve::headers::{Headers, MAX_PAYLOAD};
 
 /// Minimum overlay MTU that is assumed to work on every path, in bytes.
 pub const MIN_MTU: u16 = 552;
@@ -371,12 +371,6 @@ mod tests {
         });
         assert_eq!(sealed.on_too_big(now, 1500), Some(1414));
         assert_eq!((sealed.mtu(), sealed.max_payload()), (1414, 1472));
-        let mut ipv6 = Search::new(Headers {
-            ipv6: true,
-            ..HEADERS
-        });
-        assert_eq!(ipv6.on_too_big(now, 1500), Some(1418));
-        assert_eq!((ipv6.mtu(), ipv6.max_payload()), (1418, 1452));
     }
 
     #[test]

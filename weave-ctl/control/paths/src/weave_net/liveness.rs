@@ -1,9 +1,9 @@
-//! Liveness check of sleeve, for as long as it carries frames. The tests are those of the path MTU, which every peer
+//! Liveness check of sleeve, for as long as it carries frames. The tests are those of the path MTU, which Weave Net
 //! acknowledges over TCP (wire.md 6.7). Pure state machine.
 //!
 //! # States
-//! The path is *idle* without traffic, and *tested* with it. It is *suspect* after a missed test, and has
-//! *failed* after `MAX_UNANSWERED` in a row, or when it replaces a broken fast path.
+//! The path is *idle* without traffic, and *tested* with it. It has *failed* after
+//! `MAX_UNANSWERED` missed tests in a row, or when it replaces a broken fast path.
 //!
 //! # Invariants
 //! - Only the acknowledgement of a full-size test clears the count while sleeve is in use.
@@ -37,11 +37,6 @@ impl LivenessCheck {
         self.unanswered >= MAX_UNANSWERED
     }
 
-    /// Returns whether the failure has outlasted the first retry, and so is worth telling the peer.
-    pub(crate) fn is_lasting(&self) -> bool {
-        self.unanswered > MAX_UNANSWERED + 1
-    }
-
     /// Time at which [`LivenessCheck::tick`] is due.
     pub(crate) fn next_deadline(&self) -> Option<Now> {
         self.due
@@ -63,11 +58,6 @@ impl LivenessCheck {
         if mtu >= self.mtu {
             self.unanswered = 0;
         }
-    }
-
-    /// Returns whether a test has been missed, so that a router may have given this host another address.
-    pub(crate) fn is_suspect(&self) -> bool {
-        self.unanswered > 1
     }
 
     /// Returns whether a test has to be sent. `is_in_use`: frames go by sleeve.

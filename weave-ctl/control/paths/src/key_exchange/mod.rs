@@ -1,0 +1,374 @@
+//! Key exchange between two weave peers: TLS 1.3, one flight a message, over a channel that may lose, repeat and reorder
+//! them (wire.md 14.2). No I/O. Its random bytes come from the operating system, but decide neither a step nor the length
+//! of a message, so a simulation repeats.
+//!
+//! # States
+//! As the *initiator*, a host has sent `hello`, has sent `proof`, or pauses after a failure. As the *responder* it has sent
+//! `reply`. Only the host with the higher name can be both: it gives up its own attempt when the peer's has succeeded,
+//! because a `hello` may be stale.
+//!
+//! # Invariants
+//! - An attempt gives each end at most one agreement, the responder first.
+//! - An initiator repeats its flight, and begins again only after a failure, so slow round trips cause no livelock.
+//! - No secret outlives its attempt.
+
+mod handshake;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use weave_membership::passwords::Passwords;
+use weave_membership::roster::{self, Hex};
+use weave_mesh::crypto::SessionKey;
+use weave_mesh::secrets::{fresh, with_wiped_tls_stack};
+use weave_types::Now;
+use weave_types::name::PeerName;
+
+use self::handshake::{Failure, Handshake, Names};
+
+/// Time after which the initiator first repeats a flight. It doubles with each repetition.
+const FIRST_RETRY: Duration = Duration::from_millis(250);
+/// Longest interval between repetitions. The responder always uses it, to learn whether the initiator is still there.
+const MAX_RETRY: Duration = Duration::from_secs(4);
+/// Time after the latest `hello` at which a responder gives up.
+const RESPONDER_TIMEOUT: Duration = Duration::from_secs(60);
+/// Minimum interval between the handshakes that a peer can cause.
+const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Means by which this host authenticates itself and its peers. The default accepts nobody.
+#[derive(Clone, Default)]
+pub struct Credentials {
+    /// `None` once the roster is locked.
+    passwords: Option<Passwords>,
+    host: Option<Arc<roster::Credentials>>,
+}
+
+impl Credentials {
+    /// Creates the credentials of a host from its passwords, and from its key and roster.
+    #[must_use]
+    pub fn new(passwords: Option<Passwords>, host: Option<Arc<roster::Credentials>>) -> Self {
+        let mut credentials = Self { passwords, host };
+        if credentials.has_host_keys() {
+            credentials.passwords = None;
+        }
+        credentials
+    }
+
+    /// Returns whether only host keys count: the roster is locked.
+    #[must_use]
+    pub fn has_host_keys(&self) -> bool {
+        self.host.as_ref().is_some_and(|host| host.is_locked())
+    }
+}
+
+/// Message of the key exchange.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Flight {
+    /// Random ID, chosen by the initiator.
+    attempt: Hex<8>,
+    kind: Kind,
+    /// TLS records, in Base64.
+    records: String,
+}
+
+impl Flight {
+    /// Returns another flight of the same attempt.
+    fn next(&self, kind: Kind, records: String) -> Self {
+        Self {
+            attempt: self.attempt,
+            kind,
+            records,
+        }
+    }
+
+    fn abort(&self) -> Vec<Step> {
+        vec![Step::Send(self.next(Kind::Abort, String::new()))]
+    }
+}
+
+/// The four flights of an attempt in their order, and its premature end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Kind {
+    Hello,
+    Reply,
+    Proof,
+    Accept,
+    /// The attempt has failed at the sender, or is unknown there.
+    Abort,
+}
+
+/// Properties of one end, which it sends inside TLS.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Parameters {
+    /// UID of the daemon.
+    pub uid: u64,
+    /// Whether the processor has instructions for AES.
+    pub aes: bool,
+    /// Overlay MTU, in bytes.
+    pub mtu: u16,
+    /// Port of the mesh and of sleeve.
+    pub port: u16,
+    pub has_fast_path: bool,
+    pub has_sleeve: bool,
+}
+
+/// Result of a key exchange.
+pub(crate) struct Agreement {
+    pub(crate) is_initiator: bool,
+    pub(crate) theirs: Parameters,
+    pub(crate) sleeve_key: SessionKey,
+    pub(crate) esp_secret: SessionKey,
+    /// Session IDs of the packets that are sent, and of those that arrive. Their first bit is clear.
+    pub(crate) session_ids: (PeerName, PeerName),
+    /// Number by which both ends know the session.
+    pub(crate) tag: u32,
+}
+
+/// Action that the caller must carry out, in order.
+pub(crate) enum Step {
+    Send(Flight),
+    Agreed(Agreement),
+}
+
+/// One end of a handshake in progress, with its latest flight.
+struct Attempt {
+    handshake: Handshake,
+    sent: Flight,
+}
+
+struct Initiator {
+    /// `None` after a failure.
+    attempt: Option<Attempt>,
+    retry_at: Now,
+    interval: Duration,
+}
+
+struct Responder {
+    attempt: Attempt,
+    retry_at: Now,
+    expires_at: Now,
+}
+
+/// Key exchanges with one peer.
+pub(crate) struct KeyExchange {
+    names: Names,
+    initiator: Option<Initiator>,
+    responder: Option<Responder>,
+    /// Last flight of the latest attempt that this host has accepted, in case it gets lost.
+    accepted: Option<Flight>,
+    /// Earliest time at which a `hello` causes another handshake.
+    next_handshake: Now,
+}
+
+impl KeyExchange {
+    pub(crate) fn new(own: PeerName, peer: PeerName) -> Self {
+        Self {
+            names: Names { own, peer },
+            initiator: None,
+            responder: None,
+            accepted: None,
+            next_handshake: Now::ZERO,
+        }
+    }
+
+    /// Returns whether an exchange is in progress. One that the peer has begun may end without an agreement.
+    pub(crate) fn is_running(&self) -> bool {
+        self.initiator.is_some() || self.responder.is_some()
+    }
+
+    /// Returns the time at which [`Self::tick`] has to be called.
+    pub(crate) fn next_deadline(&self) -> Option<Now> {
+        let initiator = self.initiator.iter().map(|one| one.retry_at);
+        let responder = self.responder.iter().map(|one| one.retry_at);
+        initiator.chain(responder).min()
+    }
+
+    /// Begins an exchange, unless one is running.
+    pub(crate) fn start(&mut self, now: Now, credentials: &Credentials, ours: Parameters) -> Vec<Step> {
+        if self.is_running() {
+            return Vec::new();
+        }
+        self.initiator = Some(Initiator {
+            attempt: None,
+            retry_at: now,
+            interval: FIRST_RETRY,
+        });
+        self.tick(now, credentials, ours)
+    }
+
+    /// Handles expired timers.
+    pub(crate) fn tick(&mut self, now: Now, credentials: &Credentials, _: Parameters) -> Vec<Step> {
+        let mut steps = Vec::new();
+        if let Some(initiator) = &mut self.initiator
+            && initiator.retry_at <= now
+        {
+            initiator.retry_at = now + initiator.interval;
+            initiator.interval = MAX_RETRY.min(initiator.interval * 2);
+            steps.extend(self.initiate(credentials));
+        }
+        self.responder.take_if(|responder| responder.expires_at <= now);
+        if let Some(responder) = &mut self.responder
+            && responder.retry_at <= now
+        {
+            responder.retry_at = now + MAX_RETRY;
+            steps.push(Step::Send(responder.attempt.sent.clone()));
+        }
+        steps
+    }
+
+    /// Handles a flight of the peer.
+    pub(crate) fn on_flight(
+        &mut self,
+        now: Now,
+        credentials: &Credentials,
+        ours: Parameters,
+        flight: Flight,
+    ) -> Vec<Step> {
+        let result = with_wiped_tls_stack(|| match flight.kind {
+            Kind::Hello => self.on_hello(now, credentials, &flight),
+            Kind::Reply => self.on_reply(credentials, ours, &flight),
+            Kind::Proof => self.on_proof(credentials, ours, &flight),
+            Kind::Accept => self.on_accept(credentials, &flight),
+            Kind::Abort => {
+                self.abandon(&flight);
+                Ok(Vec::new())
+            }
+        });
+        match result {
+            Ok(steps) => steps,
+            Err(error) => {
+                tracing::debug!(peer = %self.names.peer, %error, "a key exchange has failed");
+                self.abandon(&flight);
+                flight.abort()
+            }
+        }
+    }
+
+    /// Repeats the initiator's flight, or begins its next attempt.
+    fn initiate(&mut self, credentials: &Credentials) -> Option<Step> {
+        let names = self.names;
+        let initiator = self.initiator.as_mut()?;
+        if initiator.attempt.is_none() {
+            match with_wiped_tls_stack(|| Handshake::initiate(names, credentials)) {
+                Ok((handshake, records)) => {
+                    let sent = Flight {
+                        attempt: Hex(fresh()),
+                        kind: Kind::Hello,
+                        records,
+                    };
+                    initiator.attempt = Some(Attempt { handshake, sent });
+                }
+                Err(error) => tracing::warn!(peer = %names.peer, %error, "cannot begin a key exchange"),
+            }
+        }
+        Some(Step::Send(initiator.attempt.as_ref()?.sent.clone()))
+    }
+
+    /// Returns this host's own attempt, if the flight belongs to it.
+    fn initiated(&mut self, flight: &Flight) -> Option<&mut Attempt> {
+        let attempt = self.initiator.as_mut()?.attempt.as_mut();
+        attempt.filter(|one| one.sent.attempt == flight.attempt)
+    }
+
+    /// Drops the attempt to which a flight belongs.
+    fn abandon(&mut self, flight: &Flight) {
+        if let Some(initiator) = &mut self.initiator {
+            initiator
+                .attempt
+                .take_if(|one| one.sent.attempt == flight.attempt);
+        }
+        self.responder
+            .take_if(|one| one.attempt.sent.attempt == flight.attempt);
+    }
+
+    fn on_hello(
+        &mut self,
+        now: Now,
+        credentials: &Credentials,
+        hello: &Flight,
+    ) -> Result<Vec<Step>, Failure> {
+        if let Some(responder) = &mut self.responder
+            && responder.attempt.sent.attempt == hello.attempt
+        {
+            responder.expires_at = now + RESPONDER_TIMEOUT;
+            return Ok(vec![Step::Send(responder.attempt.sent.clone())]);
+        }
+        let is_accepted = self
+            .accepted
+            .as_ref()
+            .is_some_and(|one| one.attempt == hello.attempt);
+        if is_accepted || now < self.next_handshake {
+            return Ok(Vec::new());
+        }
+        self.next_handshake = now + HANDSHAKE_INTERVAL;
+        if self.initiator.is_some() && self.names.own < self.names.peer {
+            // This host's attempt wins, and the peer may have missed it.
+            return Ok(Vec::from_iter(self.initiate(credentials)));
+        }
+        let (handshake, records) = Handshake::respond(self.names, credentials, &hello.records)?;
+        let reply = hello.next(Kind::Reply, records);
+        self.responder = Some(Responder {
+            attempt: Attempt {
+                handshake,
+                sent: reply.clone(),
+            },
+            retry_at: now + MAX_RETRY,
+            expires_at: now + RESPONDER_TIMEOUT,
+        });
+        Ok(vec![Step::Send(reply)])
+    }
+
+    fn on_reply(
+        &mut self,
+        credentials: &Credentials,
+        ours: Parameters,
+        reply: &Flight,
+    ) -> Result<Vec<Step>, Failure> {
+        let Some(attempt) = self.initiated(reply) else {
+            return Ok(reply.abort());
+        };
+        if attempt.sent.kind != Kind::Hello {
+            return Ok(Vec::new());
+        }
+        let records = attempt.handshake.prove(credentials, ours, &reply.records)?;
+        attempt.sent = reply.next(Kind::Proof, records);
+        Ok(vec![Step::Send(attempt.sent.clone())])
+    }
+
+    fn on_proof(
+        &mut self,
+        credentials: &Credentials,
+        ours: Parameters,
+        proof: &Flight,
+    ) -> Result<Vec<Step>, Failure> {
+        if let Some(accept) = &self.accepted
+            && accept.attempt == proof.attempt
+        {
+            return Ok(vec![Step::Send(accept.clone())]);
+        }
+        let responder = self
+            .responder
+            .take_if(|one| one.attempt.sent.attempt == proof.attempt);
+        let Some(Responder { mut attempt, .. }) = responder else {
+            return Ok(proof.abort());
+        };
+        let (agreement, records) = attempt.handshake.accept(credentials, ours, &proof.records)?;
+        let accept = proof.next(Kind::Accept, records);
+        self.accepted = Some(accept.clone());
+        self.initiator = None;
+        Ok(vec![Step::Agreed(agreement), Step::Send(accept)])
+    }
+
+    fn on_accept(&mut self, credentials: &Credentials, accept: &Flight) -> Result<Vec<Step>, Failure> {
+        let Some(attempt) = self.initiated(accept).filter(|one| one.sent.kind == Kind::Proof) else {
+            return Ok(Vec::new());
+        };
+        let agreement = attempt.handshake.finish(credentials, &accept.records)?;
+        self.initiator = None;
+        Ok(vec![Step::Agreed(agreement)])
+    }
+}
