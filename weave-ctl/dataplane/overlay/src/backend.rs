@@ -105,12 +105,6 @@ pub trait Backend: Send + Sync {
     /// If the backend keeps them in a BPF map that cannot be read.
     fn learnt_macs(&self) -> Result<Vec<LearntMac>>;
 
-    /// Returns whether a frame has been sent to a neighbour since the last call.
-    ///
-    /// # Errors
-    /// If the backend cannot read or reset the flag in the kernel.
-    fn take_sent_flag(&mut self, short_id: u16) -> Result<bool>;
-
     /// Returns a neighbour's traffic counters, counted since the neighbour got this short ID.
     ///
     /// # Errors

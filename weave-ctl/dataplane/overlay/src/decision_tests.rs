@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use aya::programs::{SchedClassifier, TestRun, TestRunOptions};
 use weave_common::{Config, FloodHops, MacEntry, MacKey, NextHop, Sender, ipv4_mapped};
 use weave_linux::Mac;
+use weave_paths::SessionId;
 use weave_testkit::{in_new_netns, run};
 use weave_types::name::PeerName;
 use weave_types::sources::Sources;
@@ -309,7 +310,7 @@ fn start_sleeve() -> engine::Engine {
     for peer in [2, 3] {
         let connection = sleeve::SleeveConnection {
             session_ids: None,
-            conn: peer.into(),
+            id: SessionId::Connection(peer.into()),
             remote: name(peer),
             session: None,
             strict_source: true,
@@ -332,7 +333,7 @@ fn start_sleeve() -> engine::Engine {
             },
         );
     }
-    let hop = |via: u8| sleeve::NextHop::Sleeve(via.into());
+    let hop = |via: u8| sleeve::NextHop::Sleeve(SessionId::Connection(via.into()));
     let tree = |from: Option<u8>, to: &[u8]| sleeve::FloodTree {
         from: from.map(name),
         hops: to.iter().map(|via| (name(*via), hop(*via))).collect(),

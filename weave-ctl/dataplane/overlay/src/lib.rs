@@ -9,5 +9,6 @@ pub mod fastdp;
 pub mod ovs;
 pub mod policy;
 pub mod sleeve;
+pub mod traffic;
 
 pub use weave_paths::forwarding;

@@ -9,18 +9,26 @@ use std::sync::{Arc, Mutex, PoisonError};
 use anyhow::Context as _;
 use aya::maps::{MapData, RingBuf};
 use tokio::io::unix::AsyncFd;
+use tokio::task::JoinSet;
 use weave_common::Heartbeat;
 use weave_mesh::core::Input as MeshInput;
 use weave_node::Input;
 use weave_node::multicast::Filters;
 use weave_node::policy::PolicyOutput;
+use weave_node_handle::NodeHandle;
 use weave_overlay::fastdp::maps;
 use weave_overlay::fastdp::sender::Sender;
+use weave_overlay::traffic::bpf::BpfMeter;
+use weave_overlay::traffic::{Meter, Sampler, Wakeups};
+use weave_paths::esp::TunnelEvent;
 use weave_paths::forwarding::Tables;
-use weave_paths::{KernelCommand, PathCommand, PathInput, SendError, SleeveCommand};
+use weave_paths::{
+    KernelCommand, PathCommand, PathInput, SendError, SessionId, SleeveCommand, TrafficSource,
+};
 use weave_transport::Stream;
 use weave_types::address::Cidr;
 use weave_types::connection::ConnectionError;
+use weave_types::name::ShortId;
 
 use crate::handle::Shared;
 use crate::overlays::{Overlays, Sleeve};
@@ -54,6 +62,49 @@ pub struct PathDriver {
     sleeve: Option<Sleeve>,
     streams: Streams,
     tables: NewTables,
+    /// Wakes the sampler of the fast path.
+    wakeups: Option<Arc<Wakeups>>,
+    _samplers: JoinSet<()>,
+}
+
+/// Returns the traffic counters of the fast path, if there is one.
+fn fast_path_meter(host: &Shared, overlays: &Overlays) -> anyhow::Result<Option<Box<dyn Meter>>> {
+    let Some(backend) = overlays.backend() else {
+        return Ok(None);
+    };
+    if let Some(open_vswitch) = backend.open_vswitch() {
+        return Ok(Some(open_vswitch.meter()));
+    }
+    let meter = BpfMeter::open(&host.config.paths.bpf_dir, backend.next_hops()?.into_keys())?;
+    Ok(Some(Box::new(meter)))
+}
+
+async fn report_traffic(mut sampler: Sampler, node: NodeHandle) {
+    loop {
+        let samples = sampler.next_samples().await;
+        node.tell(Input::Path(PathInput::Traffic(samples))).await;
+    }
+}
+
+/// Returns the answer that refuses a command while the worker is overloaded; `None` if it must be carried out anyway.
+fn refusal(command: &KernelCommand) -> Option<Input> {
+    const REASON: &str = "the kernel of this host is too slow for further changes";
+    let session = match command {
+        KernelCommand::Open(session, _) | KernelCommand::Reroute(session, _) => *session,
+        KernelCommand::WeaveNetKey(conn, _) => SessionId::Connection(*conn),
+        KernelCommand::OpenTunnel(id, _) => {
+            let event = TunnelEvent::Unusable(REASON.to_owned());
+            return Some(Input::Path(PathInput::Tunnel(*id, event)));
+        }
+        _ => return None,
+    };
+    Some(match session {
+        SessionId::Connection(conn) => Input::Mesh(MeshInput::Closed {
+            conn,
+            error: ConnectionError::other(REASON),
+        }),
+        SessionId::Exchange(_) => Input::Path(PathInput::NoRoute(session, REASON.to_owned())),
+    })
 }
 
 impl PathDriver {
@@ -65,7 +116,16 @@ impl PathDriver {
                 .map_err(io::Error::from)
                 .context("cannot wait for heartbeats")
         };
+        let fast_path = fast_path_meter(&host, overlays)?;
+        let wakeups = fast_path.as_ref().map(|meter| meter.wakeups());
+        let sleeve = overlays.engine().map(|engine| engine.meter());
+        let mut samplers = JoinSet::new();
+        for meter in fast_path.into_iter().chain(sleeve) {
+            samplers.spawn(report_traffic(Sampler::new(meter), host.node.clone()));
+        }
         Ok(Self {
+            wakeups,
+            _samplers: samplers,
             ring: overlays.programs().map(open).transpose()?,
             sleeve: overlays.sleeve.as_ref().ok().cloned(),
             sender: Sender::default(),
@@ -76,7 +136,7 @@ impl PathDriver {
         })
     }
 
-    /// Waits for heartbeats and traffic notifications of the BPF programs. Cancel-safe.
+    /// Waits for events of the BPF programs, and returns the heartbeats among them. Cancel-safe.
     ///
     /// # Errors
     /// Fails if the runtime ends.
@@ -93,14 +153,24 @@ impl PathDriver {
         if items.len() < BATCH {
             guard.clear_ready();
         }
-        Ok(items.into_iter().flatten().collect())
+        let mut heartbeats = Vec::new();
+        for event in items.into_iter().flatten() {
+            if event.frame_len != 0 {
+                heartbeats.push(event);
+            } else if let Some(wakeups) = &self.wakeups
+                && let Some(id) = ShortId::new(event.dst.into())
+            {
+                wakeups.add(TrafficSource::Kernel(id));
+            }
+        }
+        Ok(heartbeats)
     }
 
     /// Carries out a command. Returns the input with which the node has to be answered, if any.
     pub fn execute(&mut self, command: PathCommand) -> Option<Input> {
         match command {
             PathCommand::Heartbeat {
-                conn,
+                session,
                 hop,
                 mut packet,
             } => {
@@ -115,7 +185,7 @@ impl PathDriver {
                     Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => Err(SendError::TooBig),
                     Err(error) => Err(SendError::Other(error.to_string())),
                 };
-                return Some(Input::Path(PathInput::HeartbeatSent(conn, result)));
+                return Some(Input::Path(PathInput::HeartbeatSent(session, result)));
             }
             PathCommand::Sleeve(command) => self.drive_sleeve(command),
             PathCommand::Kernel(KernelCommand::Tables(mut tables)) => {
@@ -126,22 +196,23 @@ impl PathDriver {
                 }
                 *waiting = Some(tables);
             }
-            PathCommand::Kernel(
-                KernelCommand::Open(conn, _) | KernelCommand::Keys(conn, _) | KernelCommand::Reroute(conn, _),
-            ) if self.host.backlog.load(Ordering::Relaxed) >= MAX_BACKLOG => {
-                let error = ConnectionError::other("the kernel of this host is too slow for further changes");
-                return Some(Input::Mesh(MeshInput::Closed { conn, error }));
+            PathCommand::Kernel(command) => {
+                if self.host.backlog.load(Ordering::Relaxed) >= MAX_BACKLOG
+                    && let Some(refusal) = refusal(&command)
+                {
+                    return Some(refusal);
+                }
+                self.host.send(Command::Kernel(Box::new(command)));
             }
-            PathCommand::Kernel(command) => self.host.send(Command::Kernel(Box::new(command))),
         }
         None
     }
 
     /// Takes a TCP stream that a neighbour has opened, or closes it if its ticket is not known.
     pub fn accept_stream(&mut self, ticket: u64, stream: Stream) {
-        if let Some((conn, sleeve)) = self.streams.redeem(ticket).zip(self.sleeve.clone()) {
+        if let Some((peer, sleeve)) = self.streams.redeem(ticket).zip(self.sleeve.clone()) {
             let stream = std::future::ready(Ok(stream));
-            self.streams.start(conn, sleeve, self.host.node.clone(), stream);
+            self.streams.start(peer, sleeve, self.host.node.clone(), stream);
         }
     }
 
@@ -150,27 +221,31 @@ impl PathDriver {
         let engine = sleeve.engine();
         match command {
             SleeveCommand::Add(connection, state) => engine.add(connection, state),
-            SleeveCommand::Update(conn, state) => engine.update(conn, state),
-            SleeveCommand::Send(conn, special) => {
-                if let Err(error) = engine.send(conn, special) {
+            SleeveCommand::Update(session, state) => engine.update(session, state),
+            SleeveCommand::Send(session, special) => {
+                if let Err(error) = engine.send(session, special) {
                     tracing::debug!(%error, frame = ?special, "cannot send a control frame");
                 }
             }
-            SleeveCommand::Probe(conn, to, probe, ttl) => {
-                if let Err(error) = engine.probe(conn, to, probe, ttl) {
-                    tracing::debug!(%error, %to, "cannot send a probe");
+            SleeveCommand::Probe {
+                session,
+                route,
+                local,
+                ttl,
+                probe,
+            } => {
+                if let Err(error) = engine.probe(session, route, local, ttl, probe) {
+                    tracing::debug!(%error, ?route, "cannot send a probe");
                 }
             }
-            SleeveCommand::Dial(conn, from, to, ticket) => {
+            SleeveCommand::Dial(peer, from, to, ticket) => {
                 let stream = Stream::dial(from, to, ticket);
                 self.streams
-                    .start(conn, sleeve.clone(), self.host.node.clone(), stream);
+                    .start(peer, sleeve.clone(), self.host.node.clone(), stream);
             }
-            SleeveCommand::Expect(conn, ticket) => drop(self.streams.tickets.insert(conn, ticket)),
-            SleeveCommand::Remove(conn) => {
-                self.streams.remove(conn);
-                engine.remove(conn);
-            }
+            SleeveCommand::Expect(peer, ticket) => drop(self.streams.tickets.insert(peer, ticket)),
+            SleeveCommand::CloseStream(peer) => self.streams.remove(peer),
+            SleeveCommand::Remove(session) => engine.remove(session),
             SleeveCommand::Tables(tables) => engine.set_tables(*tables),
             SleeveCommand::ForgetPeer(peer) => engine.forget_peer(peer),
         }

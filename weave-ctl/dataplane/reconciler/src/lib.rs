@@ -4,6 +4,7 @@
 //! | task | waits for | does |
 //! |---|---|---|
 //! | the caller's loop, through [`PathDriver`] | nothing | heartbeats, sleeve's tables |
+//! | samplers | nothing | tell the node of traffic on the fast path and on sleeve |
 //! | worker | netlink, BPF | devices, ports, routes, tunnels, maps |
 //! | firewall | `nft`, `iptables`, `firewall-cmd` | rules |
 //! | multicast | netlink, namespaces | finds the groups of the containers |

@@ -32,15 +32,6 @@ use crate::{Config, Repairs};
 /// Maximum number of sleeve threads. More gain nothing, as each flow stays on one thread.
 const MAX_WORKERS: usize = 8;
 
-/// Occasion on which the traffic flags are read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum TrafficPoll {
-    /// A reporting period ends.
-    EndOfPeriod,
-    /// Only the start of traffic matters.
-    WithinPeriod,
-}
-
 /// Threads between the TAP device and UDP, which the daemon's loop shares with the worker.
 #[derive(Clone)]
 pub(crate) struct Sleeve(Arc<RwLock<Engine>>);
@@ -65,8 +56,6 @@ pub(crate) struct Overlays {
     short_id: ShortId,
     /// Latest forwarding tables of the fast path.
     tables: Option<Tables>,
-    /// Short IDs of the neighbours with traffic in the current period, and in the one before.
-    used: [BTreeSet<u16>; 2],
 }
 
 /// Finds an interface by index.
@@ -124,7 +113,6 @@ impl Overlays {
             standalone: None,
             short_id,
             tables: None,
-            used: Default::default(),
         };
         if networks::are_pinned(&config.paths.bpf_dir) {
             overlays.load_port_programs(config);
@@ -229,31 +217,6 @@ impl Overlays {
         if let Ok(sleeve) = &self.sleeve {
             sleeve.engine().set_container_macs(macs);
         }
-    }
-
-    /// Returns the short IDs of the neighbours to which the fast path has sent frames, if the node has to hear of them.
-    /// The BPF programs report the start of traffic themselves, so they are asked only when a period ends.
-    pub(crate) fn poll_traffic(&mut self, poll: TrafficPoll) -> anyhow::Result<Option<BTreeSet<u16>>> {
-        let ends_period = poll == TrafficPoll::EndOfPeriod;
-        if !ends_period && self.is_bpf() {
-            return Ok(None);
-        }
-        let (Ok(backend), Some(tables)) = (&mut self.fastdp, &self.tables) else {
-            return Ok(None);
-        };
-        let [current, previous] = &mut self.used;
-        let mut has_started = false;
-        let neighbours = tables.peers.iter().filter(|(id, hop)| hop.via == **id);
-        for id in neighbours.filter_map(|(id, _)| u16::try_from(*id).ok()) {
-            if backend.take_sent_flag(id)? {
-                let is_new = current.insert(id);
-                has_started |= is_new && !previous.contains(&id);
-            }
-        }
-        if ends_period {
-            *previous = std::mem::take(current);
-        }
-        Ok((ends_period || has_started).then(|| &*current | &*previous))
     }
 
     /// Restores entries of the BPF maps that another program has changed, and replaces one port's clsact filter by a link.

@@ -41,7 +41,7 @@ pub(crate) fn complete(
     };
     for (connection, path) in report.router.connections.iter_mut().zip(&node.paths) {
         if let Some((remote, path)) = connection.remote.as_mut().zip(*path) {
-            remote.traffic = traffic(overlays, path);
+            remote.traffic = traffic(overlays, remote.name.parse().ok(), path);
         }
     }
     report.router.interface = match overlays.fastdp {
@@ -156,10 +156,10 @@ impl Peers<'_> {
 }
 
 /// Returns the traffic counters of a neighbour, by overlay.
-fn traffic(overlays: &Overlays, path: ReportedPath) -> BTreeMap<String, Traffic> {
+fn traffic(overlays: &Overlays, peer: Option<PeerName>, path: ReportedPath) -> BTreeMap<String, Traffic> {
     let fastdp = overlays.backend().zip(path.fast_path);
     let fastdp = fastdp.and_then(|(backend, id)| backend.traffic(id.get()).ok());
-    let sleeve = overlays.engine().and_then(|engine| engine.traffic(path.conn));
+    let sleeve = overlays.engine().and_then(|engine| engine.traffic(peer?));
     let fastdp = fastdp.map(|t| (FASTDP, [t.packets_in, t.bytes_in, t.packets_out, t.bytes_out]));
     let sleeve = sleeve.map(|t| (SLEEVE, [t.packets_in, t.bytes_in, t.packets_out, t.bytes_out]));
     let entry = |(overlay, [packets_in, bytes_in, packets_out, bytes_out]): (&str, [u64; 4])| {

@@ -1,83 +1,82 @@
 //! TCP streams that carry sleeve's packets where UDP does not pass (wire.md 14.1).
 //!
-//! States of a connection's stream: *opening* until both ends have sent an empty packet, *open*, and *ended*
+//! States of a peer's stream: *opening* until both ends have sent an empty packet, *open*, and *ended*
 //! after the first error.
 //!
-//! Invariants: a connection has at most one stream, and a ticket is redeemed at most once.
+//! Invariants: a peer has at most one stream, and a ticket is redeemed at most once.
 
 use std::collections::BTreeMap;
 use std::io;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinSet;
-use weave_mesh::ConnId;
 use weave_node::Input;
 use weave_node_handle::NodeHandle;
+use weave_overlay::sleeve::stream::StreamQueue;
 use weave_paths::PathInput;
-use weave_paths::sleeve::PathEvent;
 use weave_transport::Stream;
+use weave_types::name::PeerName;
 
 use crate::overlays::Sleeve;
 
 /// Length of the buffer for received packets, in bytes. It exceeds that of the longest packet.
 const BUFFER_LEN: usize = 128 << 10;
 
-/// Streams of all connections.
+/// Streams of all peers.
 #[derive(Default)]
 pub(crate) struct Streams {
     /// Ticket with which the neighbour may open a stream, once.
-    pub(crate) tickets: BTreeMap<ConnId, u64>,
+    pub(crate) tickets: BTreeMap<PeerName, u64>,
     /// Dropping a task closes its stream.
-    tasks: BTreeMap<ConnId, JoinSet<()>>,
+    tasks: BTreeMap<PeerName, JoinSet<()>>,
 }
 
 impl Streams {
-    /// Uses up a ticket, and returns its connection.
-    pub(crate) fn redeem(&mut self, ticket: u64) -> Option<ConnId> {
-        let (&conn, _) = self.tickets.iter().find(|(_, known)| **known == ticket)?;
-        self.tickets.remove(&conn);
-        Some(conn)
+    /// Uses up a ticket, and returns its peer.
+    pub(crate) fn redeem(&mut self, ticket: u64) -> Option<PeerName> {
+        let (&peer, _) = self.tickets.iter().find(|(_, known)| **known == ticket)?;
+        self.tickets.remove(&peer);
+        Some(peer)
     }
 
-    /// Replaces the stream of a connection. The node hears when it opens and when it ends.
+    /// Replaces the stream of a peer. The node hears when it opens and when it ends.
     pub(crate) fn start(
         &mut self,
-        conn: ConnId,
+        peer: PeerName,
         sleeve: Sleeve,
         node: NodeHandle,
         stream: impl Future<Output = io::Result<Stream>> + Send + 'static,
     ) {
         let mut task = JoinSet::new();
         task.spawn(async move {
-            let tell = |event| node.tell(Input::Path(PathInput::Sleeve(conn, event)));
+            let tell = |input| node.tell(Input::Path(input));
+            let state = sleeve.engine().peer(peer);
             let carry = async {
                 let mut stream = stream.await?;
                 // Each end begins with an empty packet, so the one that has dialled knows that its ticket was good.
                 stream.writer.write_u16(0).await?;
                 stream.reader.read_u16().await?;
-                tell(PathEvent::Stream(true)).await;
-                carry(conn, &sleeve, stream).await
+                // These packets were meant for an earlier stream.
+                state.stream.clear();
+                tell(PathInput::Stream { peer, is_open: true }).await;
+                carry(peer, &sleeve, &state.stream, stream).await
             };
             if let Err(error) = carry.await {
                 tracing::info!(%error, "a TCP stream for frames has ended");
             }
-            tell(PathEvent::Stream(false)).await;
+            tell(PathInput::Stream { peer, is_open: false }).await;
         });
-        self.tasks.insert(conn, task);
+        self.tasks.insert(peer, task);
     }
 
-    pub(crate) fn remove(&mut self, conn: ConnId) {
-        self.tickets.remove(&conn);
-        self.tasks.remove(&conn);
+    pub(crate) fn remove(&mut self, peer: PeerName) {
+        self.tickets.remove(&peer);
+        self.tasks.remove(&peer);
     }
 }
 
 /// Moves packets in both directions until the stream fails.
-async fn carry(conn: ConnId, sleeve: &Sleeve, mut stream: Stream) -> io::Result<()> {
-    let queue = sleeve
-        .engine()
-        .stream_queue(conn)
-        .ok_or(io::ErrorKind::NotConnected)?;
+async fn carry(peer: PeerName, sleeve: &Sleeve, queue: &StreamQueue, mut stream: Stream) -> io::Result<()> {
     let send = async {
         let mut batch = Vec::new();
         loop {
@@ -88,7 +87,7 @@ async fn carry(conn: ConnId, sleeve: &Sleeve, mut stream: Stream) -> io::Result<
     let receive = async {
         let mut buffer = Vec::with_capacity(BUFFER_LEN);
         while stream.reader.read_buf(&mut buffer).await? > 0 {
-            let used = sleeve.engine().receive(conn, &mut buffer);
+            let used = sleeve.engine().receive(peer, &mut buffer);
             buffer.drain(..used);
             // The other direction, and the tasks of gossip, get their turn.
             tokio::task::yield_now().await;

@@ -31,7 +31,7 @@ use crate::drops::DropHistory;
 use crate::esp::Esp;
 use crate::failures::Failures;
 use crate::handle::Shared;
-use crate::overlays::{Overlays, TrafficPoll};
+use crate::overlays::Overlays;
 use crate::ports::Ports;
 use crate::repairs::REPAIR_LIMIT;
 use crate::routes::Routes;
@@ -41,7 +41,7 @@ use crate::{PortHold, Repairs};
 const MAX_CHANGES: usize = 64;
 /// Interval at which the BPF maps are compared with their expected content.
 const CHECK_MAPS: Duration = Duration::from_secs(1);
-/// Interval at which the BPF clock advances (MAC addresses age by it), and idle paths, drops and ESP tunnels are checked.
+/// Interval at which the BPF clock advances (MAC addresses age by it), and drops and ESP tunnels are checked.
 const CLOCK_STEP: Duration = Duration::from_secs(5);
 /// Interval between reconciliations if no notification arrives. The kernel does not report detached programs.
 const RECONCILE: Duration = Duration::from_secs(5);
@@ -399,7 +399,6 @@ impl Worker {
         }
         if is_due(&mut self.due.maps, CHECK_MAPS) {
             self.overlays.check_maps(now);
-            self.report_traffic(TrafficPoll::WithinPeriod).await?;
         }
         if is_due(&mut self.due.clock, CLOCK_STEP) {
             for (overlay, counters) in crate::report::counters(&self.overlays) {
@@ -409,7 +408,6 @@ impl Worker {
                 let seconds = u32::try_from(now.as_secs()).unwrap_or(u32::MAX);
                 datapath.set_clock(self.clock_base.wrapping_add(seconds))?;
             }
-            self.report_traffic(TrafficPoll::EndOfPeriod).await?;
             if self.esp.has_tunnels() {
                 self.check_tunnels(GRACE).await?;
             }
@@ -436,13 +434,6 @@ impl Worker {
         self.routes
             .resolve(&self.host, &mut self.overlays, has_tunnels, only)
             .await
-    }
-
-    async fn report_traffic(&mut self, poll: TrafficPoll) -> anyhow::Result<()> {
-        if let Some(used) = self.overlays.poll_traffic(poll)? {
-            self.host.node.tell(Input::Path(PathInput::Traffic(used))).await;
-        }
-        Ok(())
     }
 
     /// `grace`: time for which a tunnel outlasts its last use.

@@ -788,10 +788,6 @@ impl Backend for Datapath {
         Ok(macs.collect())
     }
 
-    fn take_sent_flag(&mut self, short_id: u16) -> anyhow::Result<bool> {
-        Ok(self.maps.take_sent_flag(short_id.into())?)
-    }
-
     fn traffic(&self, short_id: u16) -> anyhow::Result<NeighbourTraffic> {
         Ok(self.maps.neighbour(short_id.into())?)
     }

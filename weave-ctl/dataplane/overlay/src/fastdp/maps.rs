@@ -40,7 +40,6 @@ pub struct Maps {
     members: Table<Member, u32>,
     owners: Hash<Ipv6, Owner>,
     counters: PerCpuArray<MapData, Counters>,
-    traffic: Array<MapData, u32>,
     neighbours: PerCpuArray<MapData, NeighbourTraffic>,
 }
 
@@ -73,6 +72,19 @@ pub(crate) fn open<T: TryFrom<Map, Error = MapError>>(
 /// If a pin is missing or inaccessible, or holds a map of another type.
 pub fn open_events(bpf_dir: &Path) -> Result<RingBuf<MapData>, MapsError> {
     open(bpf_dir, "EVENTS")
+}
+
+/// Returns the traffic with a neighbour, summed over the CPUs.
+pub(crate) fn sum_traffic(
+    neighbours: &PerCpuArray<MapData, NeighbourTraffic>,
+    short_id: u32,
+) -> Result<NeighbourTraffic, MapsError> {
+    let cpus = neighbours.get(&short_id, 0).map_err(failed("NEIGHBOURS"))?;
+    let mut sum = NeighbourTraffic::default();
+    for cpu in cpus.iter() {
+        sum.add(cpu);
+    }
+    Ok(sum)
 }
 
 /// Usage of a map.
@@ -112,7 +124,6 @@ impl Maps {
             members: Table::open(bpf_dir, "MEMBERS")?,
             owners: Hash::open(bpf_dir, "OWNERS")?,
             counters: open(bpf_dir, "COUNTERS")?,
-            traffic: open(bpf_dir, "TRAFFIC")?,
             neighbours: open(bpf_dir, "NEIGHBOURS")?,
         })
     }
@@ -332,29 +343,12 @@ impl Maps {
         }
     }
 
-    /// Returns whether a frame has been sent to a neighbour since the last call.
-    ///
-    /// # Errors
-    /// If the short ID is out of range, or the kernel refuses access to the map.
-    pub fn take_sent_flag(&mut self, short_id: u32) -> Result<bool, MapsError> {
-        let used = self.traffic.get(&short_id, 0).map_err(failed("TRAFFIC"))? != 0;
-        if used {
-            self.traffic.set(short_id, 0, 0).map_err(failed("TRAFFIC"))?;
-        }
-        Ok(used)
-    }
-
     /// Returns the traffic with a neighbour, summed over the CPUs.
     ///
     /// # Errors
     /// If the kernel refuses to read the map.
     pub fn neighbour(&self, short_id: u32) -> Result<NeighbourTraffic, MapsError> {
-        let cpus = self.neighbours.get(&short_id, 0).map_err(failed("NEIGHBOURS"))?;
-        let mut sum = NeighbourTraffic::default();
-        for cpu in cpus.iter() {
-            sum.add(cpu);
-        }
-        Ok(sum)
+        sum_traffic(&self.neighbours, short_id)
     }
 
     /// Resets the traffic counters of a short ID, so that they start at zero for the next peer with this ID.

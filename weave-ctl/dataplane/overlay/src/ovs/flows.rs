@@ -3,15 +3,19 @@
 //! counters show traffic. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use weave_common::{MAX_MACS, MacEntry, NeighbourTraffic};
 use weave_linux::Mac;
+use weave_paths::TrafficSource;
 use weave_types::Now;
+use weave_types::name::ShortId;
 
 use super::quota::Quota;
 use super::rules::{Decision, Key, Location, Rules};
 use crate::forwarding::Tables;
+use crate::traffic::tally::{Tallies, Tally};
 
 /// Maximum number of flows that are rewritten when an address moves. Further ones are deleted, so that a sender who moves
 /// an address back and forth has to cause a miss for each of them again.
@@ -36,8 +40,9 @@ pub(super) struct Statistics {
     pub verdicts: BTreeMap<&'static str, u64>,
     /// Traffic by short ID of the neighbour.
     pub traffic: BTreeMap<u32, NeighbourTraffic>,
-    /// Neighbours to which frames were sent, with the time at which that was noticed.
-    pub sent: BTreeMap<u32, Now>,
+    /// The sampler's view of `tallies`, which it reads without the lock that is held during netlink calls.
+    pub meter: Arc<Tallies>,
+    tallies: BTreeMap<ShortId, Arc<Tally>>,
 }
 
 impl Statistics {
@@ -45,7 +50,18 @@ impl Statistics {
         *self.verdicts.entry(verdict).or_default() += packets;
     }
 
-    fn record(&mut self, now: Now, decision: &Decision, [packets, bytes]: [u64; 2]) {
+    /// Returns whether the sampler follows the traffic with any neighbour.
+    pub(super) fn is_sampled(&self) -> bool {
+        self.tallies.values().any(|tally| tally.is_awake())
+    }
+
+    fn tally(&mut self, neighbour: u32) -> Option<&Arc<Tally>> {
+        let id = ShortId::new(neighbour.into())?;
+        let add = || self.meter.add(TrafficSource::Kernel(id));
+        Some(self.tallies.entry(id).or_insert_with(add))
+    }
+
+    fn record(&mut self, decision: &Decision, [packets, bytes]: [u64; 2]) {
         // Heartbeats are counted when they reach the daemon.
         if decision.to_daemon {
             return;
@@ -55,12 +71,17 @@ impl Statistics {
             let traffic = self.traffic.entry(from).or_default();
             traffic.packets_in += packets;
             traffic.bytes_in += bytes;
+            if let Some(tally) = self.tally(from) {
+                tally.count_received(packets);
+            }
         }
         for tunnel in &decision.tunnels {
             let traffic = self.traffic.entry(tunnel.via).or_default();
             traffic.packets_out += packets;
             traffic.bytes_out += bytes;
-            self.sent.insert(tunnel.via, now);
+            if let Some(tally) = self.tally(tunnel.via) {
+                tally.count_sent(packets, bytes);
+            }
         }
     }
 }
@@ -91,7 +112,7 @@ impl Flows {
     /// Handles a frame of `bytes` bytes that has matched no flow, and returns the decision for it.
     pub(super) fn on_miss(&mut self, now: Now, key: Key, bytes: usize) -> Decision {
         let decision = self.add(now, key, [0; 2]);
-        self.statistics.record(now, &decision, [1, bytes as u64]);
+        self.statistics.record(&decision, [1, bytes as u64]);
         decision
     }
 
@@ -234,7 +255,7 @@ impl Flows {
             return;
         }
         flow.last_used = now;
-        self.statistics.record(now, &flow.decision, added);
+        self.statistics.record(&flow.decision, added);
         if let Some((mac, peer)) = flow.decision.source {
             self.learn(now, mac, peer);
         }

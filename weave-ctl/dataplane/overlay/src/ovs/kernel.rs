@@ -29,8 +29,6 @@ pub(super) struct Kernel {
     pub flows: Flows,
     /// State for reports, with the latest failure.
     pub status: Status,
-    /// Time at which the flows were last read back.
-    pub read_at: Now,
     /// Whether flows that could not be deleted may still forward frames.
     pub has_stale_flows: bool,
     /// Flows that were written to the kernel.
@@ -48,7 +46,6 @@ impl Kernel {
             client,
             flows: Flows::default(),
             status: Status::default(),
-            read_at: Now::ZERO,
             written: HashMap::new(),
             heartbeats,
             senders: HashMap::new(),
@@ -125,12 +122,12 @@ impl Kernel {
         self.status.lookups = self.client.check()?;
         let mut missing = self.written.clone();
         let mut result = Ok(());
-        self.read_at = self.now();
+        let now = self.now();
         let listed = self.client.flows(FlowKeys::Omit)?;
         self.has_stale_flows = false;
         for flow in listed {
             if let Some(key) = missing.remove(flow.id.as_slice()) {
-                self.flows.on_counters(self.read_at, &key, flow.used);
+                self.flows.on_counters(now, &key, flow.used);
             } else {
                 self.status.repairs += 1;
                 result = result.and(self.delete(&flow.id, &flow.key));
@@ -138,7 +135,7 @@ impl Kernel {
         }
         self.status.repairs += missing.len() as u64;
         self.flows.changed.extend(missing.into_values());
-        self.flows.expire(self.read_at);
+        self.flows.expire(now);
         result.and(self.write())
     }
 

@@ -27,6 +27,7 @@ use weave_linux::openvswitch::{Client, Lookups, Upcalls};
 use crate::backend::{Backend, LearntMac};
 use crate::fastdp::datapath::{Datapath, DatapathError, vxlan_name};
 use crate::forwarding::Tables;
+use crate::traffic::Meter;
 use kernel::Kernel;
 pub use quota::MAX_FLOWS;
 use upcalls::{Queue, Receiver, Thread};
@@ -118,6 +119,12 @@ impl OpenVswitch {
     #[must_use]
     pub fn status(&self) -> Status {
         lock(&self.kernel).status.clone()
+    }
+
+    /// Returns the counts of frames, for one sampler.
+    #[must_use]
+    pub fn meter(&self) -> Box<dyn Meter> {
+        Box::new(Arc::clone(&lock(&self.kernel).flows.statistics.meter))
     }
 
     fn set_port(&self, number: u32, name: &str, ifindex: u32, queue: Queue) -> Result<()> {
@@ -237,14 +244,6 @@ impl Backend for OpenVswitch {
             age: now.saturating_sub(location.last_seen),
         });
         Ok(macs.collect())
-    }
-
-    fn take_sent_flag(&mut self, short_id: u16) -> Result<bool> {
-        let kernel = &mut *lock(&self.kernel);
-        let sent = &mut kernel.flows.statistics.sent;
-        let id = short_id.into();
-        // Traffic counts as going on until the counters are read again.
-        Ok(sent.get(&id).is_some_and(|at| *at >= kernel.read_at) || sent.remove(&id).is_some())
     }
 
     fn traffic(&self, short_id: u16) -> Result<NeighbourTraffic> {

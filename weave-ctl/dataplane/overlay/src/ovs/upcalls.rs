@@ -7,6 +7,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use weave_linux::openvswitch::Upcalls;
+use weave_paths::SAMPLE_INTERVAL;
 
 use super::kernel::Kernel;
 use super::{OnHeartbeat, lock};
@@ -15,7 +16,7 @@ use super::{OnHeartbeat, lock};
 const BATCH: usize = 64;
 /// If serving all sockets once takes longer than this, the thread pauses as in a flood, however few upcalls there were.
 const LONG_TURN: Duration = Duration::from_millis(5);
-/// Interval at which the flows are read back.
+/// Interval at which the flows are read back while no frames are sent.
 const READ_BACK_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum pause after reading back, as a multiple of its duration. Large tables are read less often.
 const READ_BACK_PAUSE_FACTOR: u32 = 50;
@@ -85,7 +86,13 @@ impl Receiver {
             if due <= started {
                 self.read_back();
                 earliest = Instant::now() + (started.elapsed() * READ_BACK_PAUSE_FACTOR).min(MAX_PAUSE);
-                due = earliest.max(started + READ_BACK_INTERVAL);
+                let is_sampled = lock(&self.kernel).flows.statistics.is_sampled();
+                let interval = if is_sampled {
+                    SAMPLE_INTERVAL
+                } else {
+                    READ_BACK_INTERVAL
+                };
+                due = earliest.max(started + interval);
             }
         }
     }

@@ -139,6 +139,8 @@ counters! {
     drop_own_source,
     /// Dropped: the next hop is the neighbour from which the frame came.
     drop_returning,
+    /// Dropped: a fragment has passed too many relays.
+    drop_hop_limit,
     /// Dropped: special frame that is malformed, not from a neighbour, or not for this host.
     drop_special,
     /// Special frames dropped: rate limit exceeded.

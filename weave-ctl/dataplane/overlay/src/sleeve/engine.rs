@@ -3,30 +3,32 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, PipeReader, PipeWriter};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use weave_mesh::ConnId;
+use weave_paths::SessionId;
 use weave_types::Now;
 use weave_types::name::PeerName;
 
 use super::counters::{Counters, ThreadCounters, Traffic};
+use super::esp_socket::{EspSockets, inherited_workers};
 use super::frame_sender::FrameSender;
 use super::incoming::Incoming;
 use super::macs::{Location, Mac, Macs};
 use super::outgoing::Outgoing;
-use super::packet::{self, Df, append_special, special_df};
+use super::packet::{Df, special_df};
+use super::peer::{Peer, Peers};
+use super::probe::ProbePacket;
 use super::send_queue::report_path_mtu;
 use super::shared::{OnPathEvent, Sockets, ThreadContext};
 use super::snapshot::{Connection, SharedSnapshot, SnapshotReader};
 use super::socket::{DualSocket, Message};
-use super::stream::StreamQueue;
 use super::tap::Tap;
-use super::{FrameSource, PathState, Probe, SleeveConnection, SpecialFrame, Tables};
+use super::{FrameSource, PathState, Probe, Route, SleeveConnection, SpecialFrame, Tables};
+use crate::traffic::Meter;
 
 /// Settings of the engine.
 #[derive(Debug, Clone)]
@@ -41,7 +43,7 @@ pub struct Config {
     pub tap: String,
     /// Source of the forwarding decisions.
     pub source: FrameSource,
-    /// Number of TAP queues, each with two threads. At least one.
+    /// Number of TAP queues, each with two threads. At least one, and as many as the previous daemon had.
     pub workers: usize,
     /// Whether packets get the DSCP of their frames.
     pub copy_dscp: bool,
@@ -78,8 +80,8 @@ pub struct Engine {
     ifindex: u32,
     /// Sockets of each worker, by queue of the TAP.
     sockets: Vec<Arc<Sockets>>,
-    /// Socket through which the kernel receives NAT-T packets, once a neighbour needs it.
-    esp: Option<socket2::Socket>,
+    esp: EspSockets,
+    peers: Peers,
     published: Arc<SharedSnapshot>,
     macs: Arc<Macs>,
     /// Context for special frames, which the event loop sends itself.
@@ -106,7 +108,8 @@ impl Engine {
     pub fn start(config: Config, events: OnPathEvent) -> Result<Self, EngineError> {
         let port = config.port;
         let socket_error = |error| EngineError::Socket { port, error };
-        let sockets = (0..config.workers.max(1))
+        let workers = config.workers.max(inherited_workers(port)).max(1);
+        let sockets = (0..workers)
             .map(|worker| {
                 Ok(Arc::new(Sockets {
                     df: DualSocket::shared(config.host, port, 2 * worker, Df::Set)?,
@@ -116,14 +119,15 @@ impl Engine {
             })
             .collect::<io::Result<Vec<_>>>()
             .map_err(socket_error)?;
-        // The previous daemon may have had more workers, whose sockets would get a share of the packets.
-        weave_sockets::release(
-            |key, _| matches!(key, weave_sockets::Key::Udp(address, _) if address.port() == port),
-        );
         let first = sockets
             .first()
             .ok_or(io::ErrorKind::InvalidInput)
             .map_err(io::Error::from)?;
+        let esp = EspSockets::adopt(&first.df, workers).map_err(socket_error)?;
+        // The previous daemon may have listened on another address, whose sockets would still get packets.
+        weave_sockets::release(
+            |key, _| matches!(key, weave_sockets::Key::Udp(address, _) if address.port() == port),
+        );
         let context = ThreadContext {
             own_name: config.own_name,
             source: config.source,
@@ -137,7 +141,8 @@ impl Engine {
             tap: config.tap,
             ifindex: 0,
             sockets,
-            esp: None,
+            esp,
+            peers: Peers::default(),
             published: Arc::default(),
             macs: Arc::new(Macs::default()),
             context,
@@ -249,21 +254,18 @@ impl Engine {
         self.ifindex
     }
 
-    /// Makes the kernel decrypt the packets of ESP that arrive at sleeve's port over IPv4. Returns the interface index of the TAP.
+    /// Makes the kernel decrypt the packets of ESP that arrive at sleeve's port on the address `local`, also between two daemons.
     ///
     /// # Errors
     ///
-    /// Returns an error if the kernel has no IPsec, or this host no IPv4.
-    pub fn receive_esp(&mut self) -> io::Result<u32> {
-        if self.esp.is_none() {
-            self.esp = Some(
-                self.context
-                    .sockets
-                    .df
-                    .open_for_esp(2 * self.sockets.len() as u32)?,
-            );
-        }
-        Ok(self.ifindex)
+    /// Returns an error if the kernel has no IPsec, or if sleeve does not listen there.
+    pub fn receive_esp(&mut self, local: IpAddr) -> io::Result<()> {
+        let [ipv4, ipv6] = self.context.sockets.df.both();
+        let socket = if local.is_ipv4() { ipv4 } else { ipv6 };
+        let socket =
+            socket.filter(|socket| socket.address.ip().is_unspecified() || socket.address.ip() == local);
+        self.esp
+            .open_beside(socket.ok_or(io::ErrorKind::AddrNotAvailable)?)
     }
 
     /// Error of a thread that has ended, or `None` while all threads run. After an error, sleeve does not work until
@@ -280,21 +282,22 @@ impl Engine {
         })
     }
 
-    /// Adds a connection. Packets of the neighbour belong to this connection from now on, and no longer to an
+    /// Adds a session. Packets with its session ID, or else its peer's name, belong to it from now on, and no longer to an
     /// earlier one (wire.md 6.5).
     pub fn add(&self, connection: SleeveConnection, state: PathState) {
+        let peer = self.peer(connection.remote);
         self.published
-            .change(|snapshot| snapshot.add(Connection::new(connection, state)));
+            .change(|snapshot| snapshot.add(Connection::new(connection, state, peer)));
     }
 
     /// Changes the addresses or limits of a connection. Unknown connections are ignored.
-    pub fn update(&self, conn: ConnId, state: PathState) {
-        self.published.change(|snapshot| snapshot.update(conn, state));
+    pub fn update(&self, id: SessionId, state: PathState) {
+        self.published.change(|snapshot| snapshot.update(id, state));
     }
 
     /// Removes a connection.
-    pub fn remove(&self, conn: ConnId) {
-        self.published.change(|snapshot| snapshot.remove(conn));
+    pub fn remove(&self, id: SessionId) {
+        self.published.change(|snapshot| snapshot.remove(id));
     }
 
     /// Replaces the forwarding tables.
@@ -316,15 +319,12 @@ impl Engine {
     ///
     /// Returns an error if the connection or the neighbour's address is not known, or if the kernel refuses
     /// to send.
-    pub fn send(&self, conn: ConnId, special: SpecialFrame) -> io::Result<()> {
+    pub fn send(&self, id: SessionId, special: SpecialFrame) -> io::Result<()> {
         let snapshot = self.published.get();
-        let connection = snapshot
-            .connections
-            .get(&conn)
-            .ok_or(io::ErrorKind::NotConnected)?;
+        let connection = snapshot.connections.get(&id).ok_or(io::ErrorKind::NotConnected)?;
         let remote = connection.state.remote.ok_or(io::ErrorKind::NotConnected)?;
         let df = Df::from(special_df(special));
-        let packet = self.special_packet(connection, special)?;
+        let packet = connection.special_packet(self.context.own_name, special, df)?;
         let message = Message {
             remote,
             local: connection.state.local,
@@ -334,7 +334,7 @@ impl Engine {
         };
         match self.context.socket(df).send(&[message]) {
             Ok(_) => {
-                connection.shared.traffic.record_sent(1, packet.len() as u64);
+                connection.peer.traffic.record_sent(1, packet.len() as u64);
                 Ok(())
             }
             Err(error) if df == Df::Set && error.raw_os_error() == Some(libc::EMSGSIZE) => {
@@ -345,55 +345,51 @@ impl Engine {
         }
     }
 
-    /// Sends a probe at once, with the usual TTL or this one.
+    /// Sends a probe at once. Must be called in the engine's network namespace. `local` and `ttl` apply to UDP.
     ///
     /// # Errors
     ///
-    /// Returns an error if the connection is not known, or if the kernel refuses to send.
-    pub fn probe(&self, conn: ConnId, to: SocketAddr, probe: Probe, ttl: Option<u8>) -> io::Result<()> {
+    /// Returns an error if the session or the relay is not known, or if the route refuses the packet.
+    pub fn probe(
+        &self,
+        id: SessionId,
+        route: Route,
+        local: Option<IpAddr>,
+        ttl: Option<u8>,
+        probe: Probe,
+    ) -> io::Result<()> {
         let snapshot = self.published.get();
-        let connection = snapshot
-            .connections
-            .get(&conn)
-            .ok_or(io::ErrorKind::NotConnected)?;
-        let packet = self.special_packet(connection, SpecialFrame::Probe(probe))?;
-        self.context.socket(Df::Set).send_with_ttl(&packet, to, ttl)
-    }
-
-    fn special_packet(&self, connection: &Connection, special: SpecialFrame) -> io::Result<Vec<u8>> {
-        connection.shared.has_sent.store(false, Ordering::Relaxed);
-        let own_name = self.context.own_name;
-        let mut packet = Vec::new();
-        packet::start(
-            &mut packet,
-            connection.our_session_id(own_name),
-            connection.sealed(),
-        );
-        append_special(&mut packet, own_name, connection.remote, special);
-        if let Some(sealer) = &connection.shared.sealer {
-            sealer
-                .seal(Df::from(special_df(special)), &mut packet)
-                .map_err(io::Error::other)?;
+        let connection = snapshot.connections.get(&id).ok_or(io::ErrorKind::NotConnected)?;
+        let packet = ProbePacket::new(&self.context, connection, probe)?;
+        match route {
+            Route::Udp(to) => packet.send_udp(to, local, ttl),
+            Route::Tcp => packet.send_tcp(),
+            Route::Relay(relay) => {
+                packet.send_through(snapshot.relay(relay).ok_or(io::ErrorKind::HostUnreachable)?)
+            }
         }
-        Ok(packet)
     }
 
-    /// Returns the queue of the packets that a connection sends over TCP.
+    /// Returns the state that all present and future sessions with a peer share while the caller keeps it.
     #[must_use]
-    pub fn stream_queue(&self, conn: ConnId) -> Option<Arc<StreamQueue>> {
-        Some(Arc::clone(
-            &self.published.get().connections.get(&conn)?.shared.stream,
-        ))
+    pub fn peer(&self, name: PeerName) -> Arc<Peer> {
+        self.peers.get_or_add(name)
     }
 
-    /// Handles the complete packets at the start of what has arrived on a connection's TCP stream, and returns their length in
+    /// Returns the counts of frames, for one sampler.
+    #[must_use]
+    pub fn meter(&self) -> Box<dyn Meter> {
+        Box::new(Arc::clone(&self.peers.tallies))
+    }
+
+    /// Handles the complete packets at the start of what has arrived on a peer's TCP stream, and returns their length in
     /// bytes.
-    pub fn receive(&self, conn: ConnId, bytes: &mut [u8]) -> usize {
+    pub fn receive(&self, peer: PeerName, bytes: &mut [u8]) -> usize {
         let mut incoming = self.from_streams.lock().unwrap_or_else(PoisonError::into_inner);
         let packets = super::stream::packets(bytes);
         let end = packets.last().map_or(0, |last| last.end);
         if let Some(incoming) = incoming.as_mut() {
-            incoming.process_stream(conn, bytes, &packets);
+            incoming.process_stream(peer, bytes, &packets);
         }
         end
     }
@@ -408,14 +404,10 @@ impl Engine {
         total
     }
 
-    /// Returns the traffic counters of a connection.
+    /// Returns the traffic counters of a peer.
     #[must_use]
-    pub fn traffic(&self, conn: ConnId) -> Option<Traffic> {
-        let snapshot = self.published.get();
-        snapshot
-            .connections
-            .get(&conn)
-            .map(|connection| connection.shared.traffic.get())
+    pub fn traffic(&self, peer: PeerName) -> Option<Traffic> {
+        Some(self.peers.get(peer)?.traffic.get())
     }
 
     /// Returns the MAC addresses that the threads have learnt, after removing the expired ones from the table.

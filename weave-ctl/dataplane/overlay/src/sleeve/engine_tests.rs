@@ -1,6 +1,8 @@
 //! Tests of complete sleeve engines in network namespaces. The TAP is an ordinary interface with an IP address.
 #![allow(clippy::unwrap_used)]
 
+mod probes;
+
 use std::collections::{HashMap, HashSet};
 use std::io::{IoSlice, IoSliceMut, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -14,6 +16,7 @@ use rand::{RngExt, SeedableRng};
 use weave_linux::netns::Netns;
 use weave_mesh::ConnId;
 use weave_mesh::crypto::SessionKey;
+use weave_paths::SessionId;
 use weave_testkit::in_new_netns;
 use weave_types::name::PeerName;
 
@@ -32,7 +35,7 @@ struct Host {
     ns: Netns,
     name: PeerName,
     engine: Arc<Engine>,
-    events: Arc<Mutex<Vec<(ConnId, PathEvent)>>>,
+    events: Arc<Mutex<Vec<(SessionId, PathEvent)>>>,
 }
 
 impl Host {
@@ -143,7 +146,7 @@ impl Host {
             });
             let connection = SleeveConnection {
                 session_ids: None,
-                conn,
+                id: SessionId::Connection(conn),
                 remote: remote.name,
                 session,
                 strict_source: true,
@@ -211,7 +214,10 @@ impl Host {
     /// Sends a special frame in the host's namespace, as the daemon does.
     async fn send(&self, conn: ConnId, special: SpecialFrame) -> std::io::Result<()> {
         let engine = Arc::clone(&self.engine);
-        self.ns.run(move || engine.send(conn, special)).await.unwrap()
+        self.ns
+            .run(move || engine.send(SessionId::Connection(conn), special))
+            .await
+            .unwrap()
     }
 
     /// Waits until `done` returns true.
@@ -227,7 +233,8 @@ impl Host {
         }
     }
 
-    async fn wait_event(&self, event: (ConnId, PathEvent)) {
+    async fn wait_event(&self, (conn, event): (ConnId, PathEvent)) {
+        let event = (SessionId::Connection(conn), event);
         self.wait_for(&format!("{event:?}"), |host| {
             host.events.lock().unwrap().contains(&event)
         })
@@ -250,7 +257,7 @@ async fn move_interface(from: &Netns, to: &Netns, dev: &str) {
 /// Builds forwarding tables. `unicast` has the connection for each destination; `floods` has, for each origin of
 /// broadcasts, the neighbours that get a copy.
 fn tables(peers: &[&Host], unicast: &[(&Host, ConnId)], floods: &[(&Host, &[(&Host, ConnId)])]) -> Tables {
-    let hop = |conn: &ConnId| NextHop::Sleeve(*conn);
+    let hop = |conn: &ConnId| NextHop::Sleeve(SessionId::Connection(*conn));
     let hops = |to: &[(&Host, ConnId)]| to.iter().map(|(host, conn)| (host.name, hop(conn))).collect();
     Tables {
         known: peers.iter().map(|host| host.name).collect::<HashSet<_>>(),
@@ -318,7 +325,7 @@ async fn check_transfers(headers: Headers) {
     let received = b.engine.counters();
     assert!(received.coalesced > 1000, "{received:?}");
     assert!(sent.sent_batches * 4 < sent.sent_packets, "{sent:?}");
-    let traffic = a.engine.traffic(1).unwrap();
+    let traffic = a.engine.traffic(b.name).unwrap();
     assert!(
         traffic.bytes_out > 8 << 20 && traffic.bytes_in > 8 << 20,
         "{traffic:?}"
@@ -392,7 +399,7 @@ async fn a_smaller_path_mtu_is_reported_to_daemon_and_containers() {
             remote,
             limits,
         };
-        host.engine.update(1, state);
+        host.engine.update(SessionId::Connection(1), state);
     }
     let (ok, text) = a.command("ping", "-M do -c 1 -w 10 -s 1386 10.9.0.2").await;
     assert!(!ok && text.contains("mtu") && text.contains("1314"), "{text}");
@@ -523,7 +530,7 @@ async fn malformed_and_forged_datagrams_are_dropped() {
     b.engine.add(
         SleeveConnection {
             session_ids: None,
-            conn: 9,
+            id: SessionId::Connection(9),
             remote: absent_peer,
             session,
             strict_source: false,
@@ -568,7 +575,13 @@ async fn malformed_and_forged_datagrams_are_dropped() {
         counters.drop_malformed > 0 && counters.drop_forged > 0 && counters.drop_unknown_sender > 0
     })
     .await;
-    assert!(b.events.lock().unwrap().iter().all(|(conn, _)| *conn == 1));
+    assert!(
+        b.events
+            .lock()
+            .unwrap()
+            .iter()
+            .all(|(conn, _)| *conn == SessionId::Connection(1))
+    );
     assert_eq!(b.engine.error(), None);
 }
 
@@ -589,7 +602,7 @@ async fn unencrypted_data_from_another_address_is_dropped() {
         },
     };
     let moved = IpAddr::from([192, 0, 1, 7]);
-    a.engine.update(1, state(moved));
+    a.engine.update(SessionId::Connection(1), state(moved));
     let (ok, _) = a.command("ping", "-c 1 -W 0.2 10.9.0.2").await;
     assert!(!ok);
     b.wait_for("the drop", |b| b.engine.counters().drop_wrong_source > 0)
@@ -830,7 +843,12 @@ async fn frames_are_relayed_to_the_fast_path() {
     let remote = SocketAddr::from(([192, 0, 2, 2], 6784));
     let local = IpAddr::from([192, 0, 2, 1]);
     let mtu = 1000;
-    let fast = NextHop::Vxlan { remote, local, mtu };
+    let fast = NextHop::Vxlan {
+        remote,
+        local,
+        mtu,
+        tunnel: 0,
+    };
     relay_tables.unicast.insert(b.name, fast);
     let tree = FloodTree {
         from: Some(a.name),

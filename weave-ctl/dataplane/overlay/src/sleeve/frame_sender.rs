@@ -3,7 +3,6 @@
 
 use std::io::IoSlice;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use weave_common::{ip_addr, multicast};
 
@@ -11,13 +10,13 @@ use super::coalesce::{Sink, write_single};
 use super::fragment::{self, Kind};
 use super::icmp::{self, IPV6_MIN_MTU};
 use super::packet::{Df, ETH_LEN};
-use super::reassembly::Fragment;
+use super::reassembly::{Content, Fragment};
 use super::segment::Frames;
 use super::send_queue::{PeerPair, ResolvedNextHop, SendQueue};
 use super::shared::ThreadContext;
 use super::snapshot::{Connection, Snapshot};
 use super::tap::Tap;
-use super::{FrameSource, Limits, NextHop, PathEvent, Transport, ecn};
+use super::{FrameSource, Limits, NextHop, Transport, ecn};
 
 /// Why frames go to a next hop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -155,7 +154,7 @@ impl FrameSender {
     ) {
         let class = ecn::class(frames.head()) & self.context.copied;
         let (resolved, limits) = match next_hop {
-            NextHop::Sleeve(conn) => match snapshot.connections.get(&conn) {
+            NextHop::Sleeve(id) => match snapshot.connections.get(&id) {
                 Some(connection) => {
                     // Routers must drop, not mark, the packets for a neighbour that would discard the mark.
                     let class = if connection.ecn {
@@ -163,7 +162,9 @@ impl FrameSender {
                     } else {
                         class & !weave_common::ecn::MASK
                     };
-                    self.report_traffic(connection);
+                    let count = frames.count() as u64;
+                    let bytes: u64 = (0..frames.count()).map(|index| frames.len(index) as u64).sum();
+                    connection.peer.frames.count_sent(count, bytes);
                     let resolved = match connection.state.transport {
                         Transport::Udp | Transport::Tcp => ResolvedNextHop::Sleeve(connection, class),
                         Transport::MtuLimited => ResolvedNextHop::Fragments(connection, connection),
@@ -171,7 +172,7 @@ impl FrameSender {
                             let Some(relay) = snapshot.relay(connection.remote) else {
                                 return self.context.counters.drop_no_route.count();
                             };
-                            self.report_traffic(relay);
+                            relay.peer.frames.count_sent(count, bytes);
                             ResolvedNextHop::Fragments(connection, relay)
                         }
                     };
@@ -235,16 +236,10 @@ impl FrameSender {
         fragment: Fragment,
         data: &[u8],
     ) {
-        self.report_traffic(next);
-        self.send_queue.push_fragments(next, peers, fragment, data);
-    }
-
-    /// Tells the daemon's loop of the first frame on a connection.
-    fn report_traffic(&self, connection: &Connection) {
-        let has_sent = &connection.shared.has_sent;
-        if !has_sent.load(Ordering::Relaxed) && !has_sent.swap(true, Ordering::Relaxed) {
-            (self.context.events)(connection.conn, PathEvent::Traffic);
+        if fragment.content == Content::Frames {
+            next.peer.frames.count_sent(1, data.len() as u64);
         }
+        self.send_queue.push_fragments(next, peers, fragment, data);
     }
 
     fn fragment_and_queue(

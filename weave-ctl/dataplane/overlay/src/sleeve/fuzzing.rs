@@ -28,6 +28,9 @@ pub fn packet(data: &[u8]) {
     let mut written = Vec::new();
     for record in &read {
         let _ = packet::kind(record.frame);
+        if let Some(probe) = super::probe::decode(record.frame) {
+            assert_eq!(super::probe::decode(&super::probe::encode(probe)), Some(probe));
+        }
         if let Some((fragment, data)) = super::reassembly::Fragment::parse(record.frame) {
             assert!(record.frame.starts_with(&fragment.header()));
             assert!(
@@ -171,6 +174,8 @@ mod tests {
         let mut packet = a.to_bytes().to_vec();
         super::packet::append_special(&mut packet, a, b, SpecialFrame::Heartbeat { conn_uid: 1 });
         super::packet::append_record(&mut packet, b, a, &[7; 60]).unwrap();
+        let probe = SpecialFrame::Probe(super::super::Probe::default());
+        super::packet::append_special(&mut packet, a, b, probe);
         vec![packet[..42].to_vec(), packet]
     }
 

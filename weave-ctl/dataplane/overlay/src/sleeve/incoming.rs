@@ -10,7 +10,6 @@ use std::sync::Arc;
 use quinn_udp::RecvMeta;
 use weave_common::LEAF_TAG;
 use weave_common::ecn::may_mark;
-use weave_mesh::ConnId;
 use weave_types::name::PeerName;
 
 use super::coalesce::Coalescer;
@@ -18,13 +17,13 @@ use super::frame_sender::{Delivery, FrameSender};
 use super::macs::{Location, Macs, Spoofed};
 use super::outgoing::macs;
 use super::packet::{self, Kind, NAME_LEN, Record, SEALED_OVERHEAD};
-use super::reassembly::{Fragment, Reassembler};
+use super::reassembly::{Content, Fragment, Reassembler};
 use super::seal::OpenError;
 use super::segment::Frames;
 use super::send_queue::PeerPair;
 use super::snapshot::{Connection, Origin, Snapshot, SnapshotReader};
 use super::socket::{Socket, wait};
-use super::{FrameSource, NextHop, OVS_LEAF_TAG, PathEvent, SpecialFrame, ecn};
+use super::{FrameSource, NextHop, OVS_LEAF_TAG, PathEvent, Route, SpecialFrame, ecn};
 
 /// Maximum number of messages received by one system call.
 const MAX_MESSAGES: usize = 16;
@@ -40,8 +39,8 @@ pub(crate) struct Incoming {
     coalescer: Coalescer,
     batch: BatchCache,
     reassembler: Reassembler,
-    /// Packets that have been reassembled from fragments in this batch, with their source peers.
-    reassembled: Vec<(PeerName, Range<usize>)>,
+    /// Packets that have been reassembled from fragments in this batch.
+    reassembled: Vec<(Arrival, Range<usize>)>,
     reassembled_bytes: Vec<u8>,
 }
 
@@ -50,10 +49,20 @@ pub(crate) struct Incoming {
 enum Arrival {
     /// In UDP from this address, with this ECN field.
     Udp(SocketAddr, u8),
-    /// On the TCP stream of this connection.
-    Stream(ConnId),
-    /// In fragments that name this source peer.
-    Fragments(PeerName),
+    /// On the TCP stream of this peer.
+    Stream(PeerName),
+    /// In fragments that name the source peer `src`, and that `relay` has handed over.
+    Fragments { src: PeerName, relay: PeerName },
+}
+
+impl Arrival {
+    fn route(self) -> Route {
+        match self {
+            Self::Udp(from, _) => Route::Udp(from),
+            Self::Stream(_) => Route::Tcp,
+            Self::Fragments { relay, .. } => Route::Relay(relay),
+        }
+    }
 }
 
 /// Results of lookups, reused within one batch.
@@ -142,12 +151,12 @@ impl Incoming {
         self.finish_batch(&snapshot, buffer);
     }
 
-    /// Processes the packets at these positions of a buffer, which have come over the TCP stream of a connection.
-    pub(crate) fn process_stream(&mut self, conn: ConnId, buffer: &mut [u8], packets: &[Range<usize>]) {
+    /// Processes the packets at these positions of a buffer, which have come over the TCP stream of a peer.
+    pub(crate) fn process_stream(&mut self, peer: PeerName, buffer: &mut [u8], packets: &[Range<usize>]) {
         let snapshot = self.reader.latest();
         self.batch = BatchCache::default();
         for range in packets {
-            self.on_packet(&snapshot, Arrival::Stream(conn), buffer, range.clone());
+            self.on_packet(&snapshot, Arrival::Stream(peer), buffer, range.clone());
         }
         self.finish_batch(&snapshot, buffer);
     }
@@ -156,8 +165,8 @@ impl Incoming {
         self.coalescer.flush(buffer, &mut self.sender);
         if !self.reassembled.is_empty() {
             let mut buffer = std::mem::take(&mut self.reassembled_bytes);
-            for (src, range) in std::mem::take(&mut self.reassembled) {
-                self.on_packet(snapshot, Arrival::Fragments(src), &mut buffer, range);
+            for (arrival, range) in std::mem::take(&mut self.reassembled) {
+                self.on_packet(snapshot, arrival, &mut buffer, range);
             }
             self.coalescer.flush(&buffer, &mut self.sender);
             buffer.clear();
@@ -189,10 +198,8 @@ impl Incoming {
         };
         let (from, mark) = match arrival {
             Arrival::Udp(from, mark) => (Some(from), mark),
-            Arrival::Stream(conn) if conn == connection.conn => (None, 0),
-            Arrival::Fragments(src) if src == connection.remote && connection.session_ids.is_some() => {
-                (None, 0)
-            }
+            Arrival::Stream(peer) if peer == connection.remote => (None, 0),
+            Arrival::Fragments { src, .. } if src == connection.remote && connection.sealed() => (None, 0),
             _ => return counters.drop_unknown_sender.count(),
         };
         let mut trusted = true;
@@ -214,7 +221,7 @@ impl Incoming {
                 NAME_LEN
             }
         };
-        connection.shared.traffic.record_received(1, range.len() as u64);
+        connection.peer.traffic.record_received(1, range.len() as u64);
         if may_mark(mark) {
             ecn::mark_all(bytes.get_mut(start..).unwrap_or_default(), mark);
         }
@@ -253,16 +260,10 @@ impl Incoming {
         };
         let is_between_ends = src == connection.remote && dst == context.own_name;
         if let Some(special) = special {
-            return match arrival {
-                Arrival::Udp(from, _) if is_between_ends => {
-                    self.on_special_frame(connection, from, trusted, special)
-                }
-                _ => counters.drop_special.count(),
-            };
-        }
-        // An indirect peer is nobody's relay.
-        if connection.session_ids.is_some() && !is_between_ends {
-            return counters.drop_unknown_peer.count();
+            if !is_between_ends {
+                return counters.drop_special.count();
+            }
+            return self.on_special_frame(connection, arrival.route(), trusted, special);
         }
         if !trusted {
             return counters.drop_wrong_source.count();
@@ -270,6 +271,17 @@ impl Incoming {
         if src == context.own_name {
             return counters.drop_own_source.count();
         }
+        if let Some((fragment, data)) = Fragment::parse(frame) {
+            // The peer's own frames count once they are reassembled.
+            if fragment.content == Content::Frames && !is_between_ends {
+                connection.peer.frames.count_received(1);
+            }
+            return match arrival {
+                Arrival::Fragments { .. } => counters.drop_malformed.count(),
+                _ => self.on_fragment(snapshot, connection, PeerPair { src, dst }, fragment, data),
+            };
+        }
+        connection.peer.frames.count_received(1);
         let tag = match self.batch.known {
             Some((known, tag)) if known == src => tag,
             _ => {
@@ -289,12 +301,7 @@ impl Incoming {
                 tag
             }
         };
-        if let Some((fragment, data)) = Fragment::parse(frame) {
-            match arrival {
-                Arrival::Fragments(_) => counters.drop_malformed.count(),
-                _ => self.on_fragment(snapshot, connection, PeerPair { src, dst }, fragment, data),
-            }
-        } else if dst == context.own_name {
+        if dst == context.own_name {
             self.deliver(snapshot, connection, src, tag, frame, buffer);
         } else {
             self.relay(snapshot, connection, PeerPair { src, dst }, frame);
@@ -311,15 +318,30 @@ impl Incoming {
         data: &[u8],
     ) {
         let counters = &self.sender.context.counters;
+        // Probes may come before the topology does.
+        if fragment.content == Content::Frames && !snapshot.tables.known.contains(&peers.src) {
+            return counters.drop_unknown_peer.count();
+        }
         if peers.dst == self.sender.context.own_name {
             if let Some(packet) = self.reassembler.add(peers.src, fragment, data) {
                 let start = self.reassembled_bytes.len();
                 self.reassembled_bytes.extend(packet);
+                let arrival = Arrival::Fragments {
+                    src: peers.src,
+                    relay: connection.remote,
+                };
                 self.reassembled
-                    .push((peers.src, start..self.reassembled_bytes.len()));
+                    .push((arrival, start..self.reassembled_bytes.len()));
             }
             return;
         }
+        let Some(hop_limit) = fragment.hop_limit.checked_sub(1) else {
+            return counters.drop_hop_limit.count();
+        };
+        let fragment = Fragment {
+            hop_limit,
+            ..fragment
+        };
         match snapshot.relay(peers.dst) {
             None => counters.drop_no_route.count(),
             Some(next) if next.remote == connection.remote => counters.drop_returning.count(),
@@ -330,22 +352,18 @@ impl Incoming {
         }
     }
 
-    fn on_special_frame(
-        &self,
-        connection: &Connection,
-        from: SocketAddr,
-        trusted: bool,
-        special: SpecialFrame,
-    ) {
+    fn on_special_frame(&self, connection: &Connection, route: Route, trusted: bool, special: SpecialFrame) {
         let context = &self.sender.context;
-        let event = match special {
-            SpecialFrame::Heartbeat { conn_uid } => PathEvent::Heartbeat { conn_uid, from },
-            // A neighbour announces a changed address by a heartbeat, not by other special frames.
+        let event = match (special, route) {
+            (SpecialFrame::Probe(probe), _) if connection.has_probes() => PathEvent::Probe(probe, route),
+            (SpecialFrame::Heartbeat { conn_uid }, Route::Udp(from)) => {
+                PathEvent::Heartbeat { conn_uid, from }
+            }
+            // Only probes and heartbeats contain a secret, and may come from a new address.
             _ if !trusted => return context.counters.drop_wrong_source.count(),
-            SpecialFrame::FragmentationTest => PathEvent::FragmentationTest,
-            SpecialFrame::MtuTest { mtu } => PathEvent::MtuTest { mtu },
-            SpecialFrame::Probe(probe) if connection.sealed() => PathEvent::Probe(probe, from),
-            SpecialFrame::MtuProvocation | SpecialFrame::Probe(_) => return,
+            (SpecialFrame::FragmentationTest, Route::Udp(_)) => PathEvent::FragmentationTest,
+            (SpecialFrame::MtuTest { mtu }, Route::Udp(_)) => PathEvent::MtuTest { mtu },
+            _ => return context.counters.drop_special.count(),
         };
         let origin = if trusted {
             Origin::Neighbour
@@ -356,7 +374,7 @@ impl Incoming {
             return context.counters.drop_special_rate.count();
         }
         context.counters.special.count();
-        (context.events)(connection.conn, event);
+        (context.events)(connection.id, event);
     }
 
     fn relay(&mut self, snapshot: &Snapshot, connection: &Connection, peers: PeerPair, frame: &[u8]) {
@@ -369,9 +387,9 @@ impl Incoming {
             };
         };
         let returning = match next_hop {
-            NextHop::Sleeve(conn) => snapshot
+            NextHop::Sleeve(id) => snapshot
                 .connections
-                .get(conn)
+                .get(id)
                 .is_some_and(|next| next.remote == connection.remote),
             // The address alone does not tell neighbours apart, as several may share one.
             NextHop::Vxlan { remote, .. } => {

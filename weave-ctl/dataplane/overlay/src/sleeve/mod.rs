@@ -3,11 +3,11 @@
 //! ```text
 //! containers -- bridge/BPF -- TAP -- worker threads -- UDP 6783 -- other peers
 //!                                        ^
-//!          forwarder (pure, in the daemon's event loop): heartbeats, path MTU, remote address
+//!          path selection (pure, in the daemon's event loop): probes, path MTU, remote address
 //! ```
 //!
 //! The module has pure logic (`packet`, `seal`, `icmp`, `fragment`, `macs`) and the worker threads (`engine` and its
-//! parts). The forwarder, and the types exchanged with it, are in [`weave_paths::sleeve`].
+//! parts). The types exchanged with path selection are in [`weave_paths::sleeve`].
 //!
 //! # Design
 //!
@@ -31,9 +31,7 @@
 //! The other host receives them at once (UDP_GRO) and combines them again. Threads look up routes in a snapshot that
 //! the main loop publishes, without a lock.
 //!
-//! Pure state machines make all decisions that do not concern single packets:
-//! `weave-ctl/control/paths/src/weave_net/forwarder.rs` (heartbeats, addresses of peers) and
-//! `weave-ctl/control/paths/src/weave_net/pmtu.rs` (path MTU).
+//! The state machines of [`weave_paths`] make all decisions that do not concern single packets.
 //!
 //! Packets are also relayed between the overlays: from VXLAN to sleeve by the BPF programs and the TAP, from sleeve
 //! to VXLAN by sleeve's threads, which write the VXLAN header.
@@ -46,6 +44,7 @@ mod ecn;
 pub mod engine;
 #[cfg(test)]
 pub(crate) mod engine_tests;
+mod esp_socket;
 pub(crate) mod fragment;
 mod frame_sender;
 #[doc(hidden)]
@@ -59,6 +58,8 @@ pub(crate) mod macs;
 mod offload_tests;
 mod outgoing;
 pub mod packet;
+pub mod peer;
+mod probe;
 mod reassembly;
 pub(crate) mod seal;
 mod segment;
@@ -72,8 +73,8 @@ mod vxlan;
 
 pub use cipher::gcm::has_aes_instructions;
 pub use weave_paths::sleeve::{
-    FloodTree, Limits, NextHop, PathEvent, PathState, Probe, Session, SleeveConnection, SpecialFrame, Tables,
-    Transport,
+    FloodTree, Limits, NextHop, PathEvent, PathState, Probe, Route, Session, SleeveConnection, SpecialFrame,
+    Tables, Transport,
 };
 
 /// Destination MAC address of spanning tree frames.

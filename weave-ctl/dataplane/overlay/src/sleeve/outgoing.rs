@@ -122,6 +122,10 @@ impl Outgoing {
         let Some(frames) = frame.and_then(|frame| Frames::new(header, frame).ok()) else {
             return context.counters.drop_malformed_capture.count();
         };
+        // With the source address zero, a container could forge this host's probes and fragments.
+        if macs(frames.head()).is_some_and(|(_, src_mac)| src_mac == [0; 6] || src_mac[0] & 1 != 0) {
+            return context.counters.drop_bad_source_mac.count();
+        }
         match prefix {
             Some(prefix) => self.send_by_prefix(snapshot, prefix, &frames),
             None => self.send_by_mac(snapshot, &frames),
@@ -151,9 +155,6 @@ impl Outgoing {
         let Some((dst_mac, src_mac)) = macs(frames.head()) else {
             return counters.drop_malformed_capture.count();
         };
-        if src_mac == [0; 6] || src_mac[0] & 1 != 0 {
-            return counters.drop_bad_source_mac.count();
-        }
         if self
             .macs
             .learn_local(src_mac, self.sender.context.now())

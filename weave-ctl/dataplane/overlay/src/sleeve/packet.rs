@@ -4,7 +4,7 @@
 pub use weave_paths::sleeve::headers::*;
 use weave_types::name::PeerName;
 
-use super::{Probe, SpecialFrame};
+use super::{SpecialFrame, probe};
 
 /// Length of the frame of a fragmentation test, in bytes.
 pub(crate) const FRAGMENTATION_TEST_LEN: usize = 60001;
@@ -12,8 +12,6 @@ pub(crate) const FRAGMENTATION_TEST_LEN: usize = 60001;
 pub(crate) const MTU_PROVOCATION_LEN: usize = 60000;
 /// Length of the frame of a heartbeat, in bytes.
 pub(crate) const HEARTBEAT_LEN: usize = ETH_LEN + 8;
-/// Length of a probe behind the Ethernet header and without padding, in bytes: 1 for a request or 2 for a reply, and the token.
-const PROBE_LEN: u16 = 9;
 
 /// "Don't fragment" flag of a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -158,7 +156,10 @@ pub(crate) fn special_len(special: SpecialFrame) -> u16 {
         SpecialFrame::FragmentationTest => FRAGMENTATION_TEST_LEN as u16,
         SpecialFrame::MtuProvocation => MTU_PROVOCATION_LEN as u16,
         SpecialFrame::MtuTest { mtu } => mtu.saturating_add(ETH_LEN as u16),
-        SpecialFrame::Probe(probe) => probe.mtu.max(PROBE_LEN).saturating_add(ETH_LEN as u16),
+        SpecialFrame::Probe(probe) => {
+            let unpadded = probe::encode(probe).len() as u16;
+            probe.mtu.saturating_add(ETH_LEN as u16).max(unpadded)
+        }
     }
 }
 
@@ -174,14 +175,12 @@ pub(crate) fn append_special(packet: &mut Vec<u8>, src: PeerName, dst: PeerName,
     let len = special_len(special);
     packet.extend_from_slice(&record_header(src, dst, len));
     let end = packet.len() + usize::from(len);
-    packet.extend_from_slice(&[0; ETH_LEN]);
     match special {
-        SpecialFrame::Heartbeat { conn_uid } => packet.extend(conn_uid.to_be_bytes()),
-        SpecialFrame::Probe(probe) => packet.extend(
-            [1 + u8::from(probe.is_reply)]
-                .into_iter()
-                .chain(probe.token.to_be_bytes()),
-        ),
+        SpecialFrame::Heartbeat { conn_uid } => {
+            packet.extend_from_slice(&[0; ETH_LEN]);
+            packet.extend(conn_uid.to_be_bytes());
+        }
+        SpecialFrame::Probe(probe) => packet.extend(probe::encode(probe)),
         _ => {}
     }
     packet.resize(end, 0);
@@ -199,14 +198,14 @@ pub(crate) enum Kind {
     Damaged,
 }
 
-/// Returns the type of a frame. Special frames have zero MAC addresses and type zero (wire.md 6.4).
+/// Returns the type of a frame. Special frames other than probes have zero MAC addresses and type zero (wire.md 6.4).
 #[must_use]
 pub(crate) fn kind(frame: &[u8]) -> Kind {
     let Some((head, rest)) = frame.split_first_chunk::<ETH_LEN>() else {
         return Kind::Damaged;
     };
     if *head != [0; ETH_LEN] {
-        return Kind::Data;
+        return probe::decode(frame).map_or(Kind::Data, |probe| Kind::Special(SpecialFrame::Probe(probe)));
     }
     if let Ok(conn_uid) = rest.try_into().map(u64::from_be_bytes) {
         return Kind::Special(SpecialFrame::Heartbeat { conn_uid });
@@ -217,15 +216,6 @@ pub(crate) fn kind(frame: &[u8]) -> Kind {
         } else {
             Kind::Damaged
         };
-    }
-    if let [kind @ (1 | 2), token @ ..] = rest
-        && let Some(token) = token.first_chunk().copied().map(u64::from_be_bytes)
-    {
-        return Kind::Special(SpecialFrame::Probe(Probe {
-            token,
-            is_reply: *kind == 2,
-            mtu: 0,
-        }));
     }
     u16::try_from(rest.len()).map_or(Kind::Damaged, |mtu| Kind::Special(SpecialFrame::MtuTest { mtu }))
 }

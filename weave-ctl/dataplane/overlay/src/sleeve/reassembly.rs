@@ -1,4 +1,4 @@
-//! Fragments: frames that carry parts of the encrypted packets of indirect peers, so that these fit any path (wire.md 14.3).
+//! Fragments: frames that carry parts of encrypted packets, so that these fit any path (wire.md 14.9).
 //!
 //! States of a packet: *incomplete* from offset 0 on, until it is *complete* and returned, or *discarded*
 //! because data arrived out of order or newer packets displaced it.
@@ -15,11 +15,24 @@ use super::packet::ETH_LEN;
 /// Maximum number of packets that one thread puts together at a time. A further one replaces the oldest.
 const MAX_INCOMPLETE: usize = 32;
 
+/// Number of relays that a fragment may pass. Each host chooses its relays itself, so routes may form a loop.
+pub(crate) const HOP_LIMIT: u8 = 32;
+
+/// Content of a fragmented packet. Relays cannot read it, but must not count probes as traffic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Content {
+    Frames = 0,
+    Probe = 1,
+}
+
 /// Header of a fragment. It takes the place of an Ethernet header, with the source address zero that no container may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Fragment {
+    pub(crate) content: Content,
+    /// Number of relays that the fragment may still pass.
+    pub(crate) hop_limit: u8,
     /// Number that the sender has given the packet.
-    pub(crate) id: u32,
+    pub(crate) id: u16,
     /// Position of the fragment in the packet, in bytes.
     pub(crate) offset: u16,
     /// Length of the packet, in bytes; not zero.
@@ -29,12 +42,20 @@ pub(crate) struct Fragment {
 impl Fragment {
     /// Splits a frame into header and data; `None` if it is not a fragment.
     pub(crate) fn parse(frame: &[u8]) -> Option<(Self, &[u8])> {
-        let (&[a, b, c, d, e, f, 0, 0, 0, 0, 0, 0, g, h], data) = frame.split_first_chunk::<ETH_LEN>()?
+        let (&[content, hop_limit, c, d, e, f, 0, 0, 0, 0, 0, 0, g, h], data) =
+            frame.split_first_chunk::<ETH_LEN>()?
         else {
             return None;
         };
+        let content = match content {
+            0 => Content::Frames,
+            1 => Content::Probe,
+            _ => return None,
+        };
         let fragment = Self {
-            id: u32::from_be_bytes([a, b, c, d]),
+            content,
+            hop_limit,
+            id: u16::from_be_bytes([c, d]),
             offset: u16::from_be_bytes([e, f]),
             total: u16::from_be_bytes([g, h]),
         };
@@ -43,29 +64,49 @@ impl Fragment {
     }
 
     pub(crate) fn header(self) -> [u8; ETH_LEN] {
-        let [a, b, c, d] = self.id.to_be_bytes();
+        let [c, d] = self.id.to_be_bytes();
         let [e, f] = self.offset.to_be_bytes();
         let [g, h] = self.total.to_be_bytes();
-        [a, b, c, d, e, f, 0, 0, 0, 0, 0, 0, g, h]
+        [
+            self.content as u8,
+            self.hop_limit,
+            c,
+            d,
+            e,
+            f,
+            0,
+            0,
+            0,
+            0,
+            0,
+            0,
+            g,
+            h,
+        ]
     }
 }
 
 /// Packets that one thread is reassembling. Their fragments must arrive in order.
 #[derive(Default)]
-pub(crate) struct Reassembler(VecDeque<(PeerName, u32, Vec<u8>)>);
+pub(crate) struct Reassembler(VecDeque<(PacketId, Vec<u8>)>);
+
+/// Source peer, content and ID of a packet.
+type PacketId = (PeerName, Content, u16);
 
 impl Reassembler {
     /// Adds a fragment from the peer `src`, and returns the packet if that is complete.
     pub(crate) fn add(&mut self, src: PeerName, fragment: Fragment, data: &[u8]) -> Option<Vec<u8>> {
-        let earlier = self
-            .0
-            .iter()
-            .position(|(peer, id, _)| (*peer, *id) == (src, fragment.id));
+        let id = (src, fragment.content, fragment.id);
+        let earlier = self.0.iter().position(|(known, _)| *known == id);
         let earlier = match earlier {
             Some(at) => self.0.remove(at),
             None => None,
         };
         let mut packet = earlier.map(|(.., packet)| packet).unwrap_or_default();
+        // IDs repeat, so the rest of an earlier packet may still wait.
+        if fragment.offset == 0 {
+            packet.clear();
+        }
         if packet.len() != usize::from(fragment.offset) {
             return None;
         }
@@ -74,7 +115,7 @@ impl Reassembler {
             return Some(packet);
         }
         self.0.truncate(MAX_INCOMPLETE - 1);
-        self.0.push_front((src, fragment.id, packet));
+        self.0.push_front((id, packet));
         None
     }
 }

@@ -12,7 +12,7 @@ use super::packet::{
     self, Df, ETH_LEN, MAX_PAYLOAD, NAME_LEN, NUMBER_LEN, RECORD_HEADER_LEN, SEALED_OVERHEAD,
     packet_overhead, record_header,
 };
-use super::reassembly::Fragment;
+use super::reassembly::{Content, Fragment, HOP_LIMIT};
 use super::shared::ThreadContext;
 use super::snapshot::{Connection, Origin};
 use super::socket::{MAX_SEGMENTS, Message, path_mtu};
@@ -152,32 +152,35 @@ impl SendQueue {
             return;
         };
         let mut whole = std::mem::take(&mut self.whole);
-        if connection
-            .shared
-            .sealer
-            .as_ref()
-            .is_some_and(|sealer| sealer.seal(Df::Set, &mut whole).is_ok())
+        if let Some(sealer) = &connection.shared.sealer
+            && sealer.seal(Df::Set, &mut whole).is_ok()
         {
-            // The end of the packet number tells packets apart.
-            let id = whole
-                .first_chunk::<{ NAME_LEN + NUMBER_LEN }>()
-                .and_then(|head| head.last_chunk().copied());
-            let fragment = Fragment {
-                id: id.map_or(0, u32::from_be_bytes),
-                offset: 0,
-                total: whole.len() as u16,
-            };
-            self.push_fragments(
-                &next,
-                PeerPair {
-                    src: self.context.own_name,
-                    dst: connection.remote,
-                },
-                fragment,
-                &whole,
-            );
+            self.push_packet(&next, connection.remote, Content::Frames, &whole);
         }
         self.whole = whole;
+    }
+
+    /// Queues the fragments of an encrypted packet for `dst`, which has at most 65,535 bytes.
+    pub(crate) fn push_packet(
+        &mut self,
+        next: &Arc<Connection>,
+        dst: PeerName,
+        content: Content,
+        packet: &[u8],
+    ) {
+        // The end of the packet number tells packets apart.
+        let Some(&[.., high, low]) = packet.first_chunk::<{ NAME_LEN + NUMBER_LEN }>() else {
+            return;
+        };
+        let fragment = Fragment {
+            content,
+            hop_limit: HOP_LIMIT,
+            id: u16::from_be_bytes([high, low]),
+            offset: 0,
+            total: packet.len() as u16,
+        };
+        let src = self.context.own_name;
+        self.push_fragments(next, PeerPair { src, dst }, fragment, packet);
     }
 
     /// Queues data that begin at `fragment`. They are cut so that they fill packets, of which one system call then sends many.
@@ -311,7 +314,7 @@ impl PacketBuilder {
         let count = self.buffer.len().div_ceil(self.segment.max(1)) as u64;
         context.counters.sent_packets.add(count);
         self.connection
-            .shared
+            .peer
             .traffic
             .record_sent(count, self.buffer.len() as u64);
         self.buffer.clear();
@@ -420,8 +423,8 @@ fn transmit(
 ) {
     let count = packets.len().div_ceil(segment.max(1)) as u64;
     if connection.state.transport == Transport::Tcp {
-        return if connection.shared.stream.push(packets.chunks(segment.max(1))) {
-            connection.shared.traffic.record_sent(count, packets.len() as u64)
+        return if connection.peer.stream.push(packets.chunks(segment.max(1))) {
+            connection.peer.traffic.record_sent(count, packets.len() as u64)
         } else {
             context.counters.drop_busy.add(count)
         };
@@ -437,7 +440,7 @@ fn transmit(
         segment,
         class,
     };
-    connection.shared.traffic.record_sent(count, packets.len() as u64);
+    connection.peer.traffic.record_sent(count, packets.len() as u64);
     if count > 1 && socket.supports_gso() {
         let error = match socket.send(&[message(packets, u16::try_from(segment).ok())]) {
             Ok(_) => {
@@ -497,7 +500,7 @@ fn watch_path_mtu(context: &ThreadContext, connection: &Connection) {
         // Before the first search there is no size in use.
         && connection.limits().max_payload < MAX_PAYLOAD
     {
-        (context.events)(connection.conn, PathEvent::MtuHint { path_mtu });
+        (context.events)(connection.id, PathEvent::MtuHint { path_mtu });
     }
 }
 
@@ -506,6 +509,6 @@ pub(crate) fn report_path_mtu(context: &ThreadContext, connection: &Connection) 
     if let Some(remote) = connection.state.remote
         && let Ok(path_mtu) = path_mtu(connection.state.local, remote)
     {
-        (context.events)(connection.conn, PathEvent::TooBig { path_mtu });
+        (context.events)(connection.id, PathEvent::TooBig { path_mtu });
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use weave_mesh::ConnId;
+use weave_paths::SessionId;
 use weave_types::Now;
 use weave_types::name::PeerName;
 
@@ -13,7 +13,7 @@ use super::socket::DualSocket;
 use super::{FrameSource, PathEvent};
 
 /// Callback for special frames and path MTU changes, called by the worker threads.
-pub(crate) type OnPathEvent = Arc<dyn Fn(ConnId, PathEvent) + Send + Sync>;
+pub(crate) type OnPathEvent = Arc<dyn Fn(SessionId, PathEvent) + Send + Sync>;
 
 /// Sockets of one worker.
 pub(crate) struct Sockets {

@@ -2,18 +2,19 @@
 //! a whole, and each thread adopts the new one between two batches, so that no packet takes a lock.
 
 use std::collections::{BTreeSet, HashMap};
+use std::io;
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use weave_mesh::ConnId;
+use weave_paths::SessionId;
 use weave_types::Now;
 use weave_types::name::PeerName;
 
-use super::counters::TrafficCounters;
+use super::packet::{self, Df};
+use super::peer::Peer;
 use super::seal::{Opener, Sealer};
-use super::stream::StreamQueue;
-use super::{Limits, PathState, SleeveConnection, Tables};
+use super::{Limits, PathState, SleeveConnection, SpecialFrame, Tables, Transport};
 
 /// Sender of the packet that causes a report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,11 +25,10 @@ pub(crate) enum Origin {
     Unauthenticated,
 }
 
-/// Connection, as the worker threads see it.
+/// Session, as the worker threads see it.
 #[derive(Clone)]
 pub(crate) struct Connection {
-    /// Connection number.
-    pub(crate) conn: ConnId,
+    pub(crate) id: SessionId,
     /// Name of the neighbour.
     pub remote: PeerName,
     /// See [`SleeveConnection::session_ids`].
@@ -41,6 +41,8 @@ pub(crate) struct Connection {
     pub(crate) state: PathState,
     /// Parts shared by all versions of this connection.
     pub(crate) shared: Arc<Shared>,
+    /// Parts shared by all sessions with the peer.
+    pub(crate) peer: Arc<Peer>,
 }
 
 /// Parts of a connection that outlive a change of its addresses or limits.
@@ -49,11 +51,6 @@ pub(crate) struct Shared {
     pub(crate) sealer: Option<Sealer>,
     /// `None` if the connection is not encrypted.
     pub(crate) opener: Option<Opener>,
-    pub(crate) stream: Arc<StreamQueue>,
-    /// Traffic counters.
-    pub(crate) traffic: TrafficCounters,
-    /// Whether the daemon has been told of a frame since it last sent a special frame or an update.
-    pub(crate) has_sent: AtomicBool,
     /// Number of events reported to the daemon in the current period, with the period in the upper 32 bits.
     /// Unauthenticated senders and the neighbour are counted separately.
     reports: [AtomicU64; 2],
@@ -63,28 +60,26 @@ pub(crate) struct Shared {
 
 /// Maximum number of events reported for one connection in [`REPORT_PERIOD_MS`], counted separately for the neighbour
 /// and for unauthenticated senders. Without encryption, any host can send special frames.
-const MAX_REPORTS: u64 = 32;
+const MAX_REPORTS: u64 = 64;
 /// Length of the rate limit's period, in milliseconds.
 const REPORT_PERIOD_MS: u64 = 100;
 
 impl Connection {
     /// Creates a connection.
     #[must_use]
-    pub(crate) fn new(connection: SleeveConnection, state: PathState) -> Self {
+    pub(crate) fn new(connection: SleeveConnection, state: PathState, peer: Arc<Peer>) -> Self {
         let session = connection.session.as_ref();
         Self {
-            conn: connection.conn,
+            id: connection.id,
             remote: connection.remote,
             session_ids: connection.session_ids,
             strict_source: connection.strict_source,
             ecn: connection.ecn,
             state,
+            peer,
             shared: Arc::new(Shared {
                 sealer: session.map(Sealer::new),
                 opener: session.map(Opener::new),
-                stream: Arc::default(),
-                traffic: TrafficCounters::default(),
-                has_sent: AtomicBool::new(false),
                 reports: Default::default(),
                 mtu_checked: AtomicU64::default(),
             }),
@@ -113,6 +108,27 @@ impl Connection {
         self.shared.sealer.is_some()
     }
 
+    /// Returns whether the peer knows probes, which Weave Net does not.
+    pub(crate) fn has_probes(&self) -> bool {
+        self.session_ids.is_some() || self.strict_source
+    }
+
+    /// Returns a packet with one special frame. `sequence` selects the packet numbers of encryption.
+    pub(crate) fn special_packet(
+        &self,
+        own_name: PeerName,
+        special: SpecialFrame,
+        sequence: Df,
+    ) -> io::Result<Vec<u8>> {
+        let mut packet = Vec::new();
+        packet::start(&mut packet, self.our_session_id(own_name), self.sealed());
+        packet::append_special(&mut packet, own_name, self.remote, special);
+        if let Some(sealer) = &self.shared.sealer {
+            sealer.seal(sequence, &mut packet).map_err(io::Error::other)?;
+        }
+        Ok(packet)
+    }
+
     /// Returns whether another event may be reported to the daemon, and counts it. Unauthenticated senders
     /// do not use up the neighbour's quota. Threads that race may exceed the limit by a few.
     #[must_use]
@@ -138,8 +154,8 @@ impl Connection {
 /// Connections and forwarding tables at one moment.
 #[derive(Clone, Default)]
 pub(crate) struct Snapshot {
-    /// Connections by number.
-    pub(crate) connections: HashMap<ConnId, Arc<Connection>>,
+    /// All sessions.
+    pub(crate) connections: HashMap<SessionId, Arc<Connection>>,
     /// Connection on which the packets with each name or session ID are received: the newest.
     pub(crate) by_peer: HashMap<PeerName, Arc<Connection>>,
     /// Forwarding tables.
@@ -151,7 +167,9 @@ pub(crate) struct Snapshot {
 impl Snapshot {
     /// Returns the connection to the neighbour that gets the fragments for a peer.
     pub(crate) fn relay(&self, peer: PeerName) -> Option<&Arc<Connection>> {
-        self.connections.get(self.tables.relays.get(&peer)?)
+        let next = self.connections.get(self.tables.relays.get(&peer)?)?;
+        // The tables may lag behind an update of the session.
+        (next.state.transport != Transport::Relay).then_some(next)
     }
 
     /// Adds a connection. Packets of its neighbour are received on this connection from now on.
@@ -159,15 +177,14 @@ impl Snapshot {
         let connection = Arc::new(connection);
         self.by_peer
             .insert(connection.their_session_id(), Arc::clone(&connection));
-        self.connections.insert(connection.conn, connection);
+        self.connections.insert(connection.id, connection);
     }
 
     /// Changes the state of a connection. Unknown connections are ignored.
-    pub(crate) fn update(&mut self, conn: ConnId, state: PathState) {
-        let Some(connection) = self.connections.get_mut(&conn) else {
+    pub(crate) fn update(&mut self, id: SessionId, state: PathState) {
+        let Some(connection) = self.connections.get_mut(&id) else {
             return;
         };
-        connection.shared.has_sent.store(false, Ordering::Relaxed);
         *connection = Arc::new(Connection {
             state,
             ..Connection::clone(connection)
@@ -175,21 +192,21 @@ impl Snapshot {
         if let Some(current) = self
             .by_peer
             .get_mut(&connection.their_session_id())
-            .filter(|l| l.conn == conn)
+            .filter(|l| l.id == id)
         {
             *current = Arc::clone(connection);
         }
     }
 
     /// Removes a connection.
-    pub(crate) fn remove(&mut self, conn: ConnId) {
-        let Some(connection) = self.connections.remove(&conn) else {
+    pub(crate) fn remove(&mut self, id: SessionId) {
+        let Some(connection) = self.connections.remove(&id) else {
             return;
         };
         if self
             .by_peer
             .get(&connection.their_session_id())
-            .is_some_and(|known| known.conn == conn)
+            .is_some_and(|known| known.id == id)
         {
             self.by_peer.remove(&connection.their_session_id());
         }

@@ -9,14 +9,10 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use libc::{in_pktinfo, in6_pktinfo};
-use nix::sys::socket::{
-    ControlMessage, MsgFlags, SockaddrStorage, getsockopt, sendmsg, setsockopt,
-    sockopt::{AttachReusePortCbpf, IpMtu},
-};
+use nix::sys::socket::{ControlMessage, MsgFlags, SockaddrStorage, getsockopt, sendmsg, sockopt::IpMtu};
 use nix::{getsockopt_impl, sockopt_impl};
 use quinn_udp::{RecvMeta, UdpSocketState};
 use socket2::{Domain, Protocol, SockAddr, Socket as RawSocket, Type};
-use weave_paths::esp::NAT_T_SPI_BITS;
 use weave_sockets::{Claim, Key};
 use weave_types::sockopt::{self, set};
 
@@ -30,6 +26,8 @@ const SOCKET_BUFFER_SIZE: usize = 4 << 20;
 /// UDP socket for one address family.
 pub(crate) struct Socket {
     socket: RawSocket,
+    /// Local address; its port is 0 if the kernel has chosen one.
+    pub(crate) address: SocketAddr,
     state: UdpSocketState,
     _claim: Claim,
 }
@@ -98,44 +96,6 @@ impl DualSocket {
         Ok(Self { ipv4, ipv6, gso })
     }
 
-    /// Opens a further IPv4 socket on this port, after the `count` that share it, for NAT-T (RFC 3948). The kernel takes nearly
-    /// all that such a socket gets for ESP, so a filter gives it only what begins with [`NAT_T_SPI_BITS`].
-    pub(crate) fn open_for_esp(&self, count: u32) -> io::Result<RawSocket> {
-        use libc::{BPF_A, BPF_ABS, BPF_ALU, BPF_JGE, BPF_JMP, BPF_K, BPF_LD, BPF_MOD, BPF_RET, BPF_W};
-        /// Option `UDP_ENCAP`, and its value `UDP_ENCAP_ESPINUDP`.
-        const ENCAP: (i32, i32) = (100, 2);
-        let first = &self.ipv4.as_ref().ok_or(io::ErrorKind::Unsupported)?.socket;
-        // The result is the number of the socket. The end of the sender's name spreads the other packets.
-        let mut program = [
-            (BPF_LD | BPF_W | BPF_ABS, 0, 0),
-            (BPF_JMP | BPF_JGE | BPF_K, 1, NAT_T_SPI_BITS),
-            (BPF_RET | BPF_K, 0, count),
-            (BPF_LD | BPF_W | BPF_ABS, 0, 2),
-            (BPF_ALU | BPF_MOD | BPF_K, 0, count),
-            (BPF_RET | BPF_A, 0, 0),
-        ]
-        .map(|(code, jf, k)| libc::sock_filter {
-            code: code as u16,
-            jt: 0,
-            jf,
-            k,
-        });
-        setsockopt(
-            first,
-            AttachReusePortCbpf,
-            &libc::sock_fprog {
-                len: program.len() as u16,
-                filter: program.as_mut_ptr(),
-            },
-        )?;
-        let socket = RawSocket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::UDP))?;
-        socket.set_reuse_port(true)?;
-        sockopt::set_freebind(&socket)?;
-        set(&socket, libc::SOL_UDP, ENCAP.0, ENCAP.1)?;
-        socket.bind(&first.local_addr()?)?;
-        Ok(socket)
-    }
-
     /// Returns the socket for each family: IPv4, IPv6.
     pub(crate) fn both(&self) -> [Option<&Socket>; 2] {
         [self.ipv4.as_ref(), self.ipv6.as_ref()]
@@ -151,13 +111,44 @@ impl DualSocket {
         self.gso.store(false, Ordering::Relaxed);
     }
 
-    /// Sends one packet from the address that the kernel chooses, with the usual TTL or this one.
-    pub(crate) fn send_with_ttl(&self, packet: &[u8], to: SocketAddr, ttl: Option<u8>) -> io::Result<()> {
+    /// Sends one packet from `local` and with this TTL. The kernel chooses what is `None`.
+    pub(crate) fn send_with_ttl(
+        &self,
+        packet: &[u8],
+        to: SocketAddr,
+        local: Option<IpAddr>,
+        ttl: Option<u8>,
+    ) -> io::Result<()> {
         let hops = ttl.map(libc::c_int::from);
         let (socket, control) = match to {
             SocketAddr::V4(_) => (&self.ipv4, hops.as_ref().map(ControlMessage::Ipv4Ttl)),
             SocketAddr::V6(_) => (&self.ipv6, hops.as_ref().map(ControlMessage::Ipv6HopLimit)),
         };
+        let mut controls = Vec::from_iter(control);
+        let ipv4_source;
+        let ipv6_source;
+        match (local, to) {
+            (Some(IpAddr::V4(local)), SocketAddr::V4(_)) => {
+                ipv4_source = in_pktinfo {
+                    ipi_ifindex: 0,
+                    ipi_spec_dst: libc::in_addr {
+                        s_addr: local.to_bits().to_be(),
+                    },
+                    ipi_addr: libc::in_addr { s_addr: 0 },
+                };
+                controls.push(ControlMessage::Ipv4PacketInfo(&ipv4_source));
+            }
+            (Some(IpAddr::V6(local)), SocketAddr::V6(_)) => {
+                ipv6_source = in6_pktinfo {
+                    ipi6_ifindex: 0,
+                    ipi6_addr: libc::in6_addr {
+                        s6_addr: local.octets(),
+                    },
+                };
+                controls.push(ControlMessage::Ipv6PacketInfo(&ipv6_source));
+            }
+            _ => {}
+        }
         let socket = socket
             .as_ref()
             .ok_or(io::ErrorKind::Unsupported)?
@@ -166,7 +157,7 @@ impl DualSocket {
         sendmsg(
             socket,
             &[IoSlice::new(packet)],
-            control.as_slice(),
+            &controls,
             MsgFlags::empty(),
             Some(&SockaddrStorage::from(to)),
         )?;
@@ -223,6 +214,7 @@ impl Socket {
         }
         Ok(Self {
             socket,
+            address,
             state,
             _claim: claim,
         })
@@ -348,10 +340,12 @@ sockopt_impl!(Ipv6Mtu, GetOnly, libc::IPPROTO_IPV6, libc::IPV6_MTU, libc::c_int)
 pub(crate) fn path_mtu(local: IpAddr, remote: SocketAddr) -> io::Result<u16> {
     let socket = RawSocket::new(Domain::for_address(remote), Type::DGRAM, Some(Protocol::UDP))?;
     sockopt::set_df(&socket, remote.ip(), true)?;
-    // The source address is built from `remote` to keep its scope ID, which a link-local address needs.
-    let mut from = weave_types::socket_address::with_port(remote, 0);
-    from.set_ip(local);
-    socket.bind(&from.into())?;
+    if !local.is_unspecified() {
+        // The source address is built from `remote` to keep its scope ID, which a link-local address needs.
+        let mut from = weave_types::socket_address::with_port(remote, 0);
+        from.set_ip(local);
+        socket.bind(&from.into())?;
+    }
     socket.connect(&remote.into())?;
     let mtu = match remote {
         SocketAddr::V4(_) => getsockopt(&socket, IpMtu)?,

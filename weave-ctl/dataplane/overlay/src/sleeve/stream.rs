@@ -1,4 +1,4 @@
-//! Queue of the packets that wait for the TCP stream of a connection (wire.md 14.1).
+//! Queue of the packets that wait for the TCP stream to a peer (wire.md 14.1).
 
 use std::ops::Range;
 use std::sync::{Mutex, PoisonError};
@@ -7,6 +7,8 @@ use tokio::sync::Notify;
 
 /// Number of waiting bytes from which packets are dropped, so that containers' TCP slows down and delays stay short.
 const CAPACITY: usize = 128 << 10;
+/// The same for probes. It is higher, so that a busy stream does not seem to have failed.
+const PROBE_CAPACITY: usize = 2 * CAPACITY;
 
 /// Packets, each behind its length as a big-endian u16.
 #[derive(Default)]
@@ -18,8 +20,22 @@ pub struct StreamQueue {
 impl StreamQueue {
     /// Appends packets of at most 65,535 bytes. Returns `false`, and drops them, if the queue is full.
     pub(crate) fn push<'a>(&self, packets: impl Iterator<Item = &'a [u8]>) -> bool {
+        self.push_below(CAPACITY, packets)
+    }
+
+    /// Like [`Self::push`], for the packet of a probe.
+    pub(crate) fn push_probe(&self, packet: &[u8]) -> bool {
+        self.push_below(PROBE_CAPACITY, std::iter::once(packet))
+    }
+
+    /// Drops the waiting packets.
+    pub fn clear(&self) {
+        self.bytes.lock().unwrap_or_else(PoisonError::into_inner).clear();
+    }
+
+    fn push_below<'a>(&self, capacity: usize, packets: impl Iterator<Item = &'a [u8]>) -> bool {
         let mut bytes = self.bytes.lock().unwrap_or_else(PoisonError::into_inner);
-        let has_room = bytes.len() < CAPACITY;
+        let has_room = bytes.len() < capacity;
         for packet in packets.take_while(|_| has_room) {
             bytes.extend_from_slice(&(packet.len() as u16).to_be_bytes());
             bytes.extend_from_slice(packet);

@@ -2,6 +2,10 @@
 
 use weave_overlay::backend::Backend;
 use weave_overlay::fastdp::loader::HostNat;
+use weave_overlay::traffic::Meter as _;
+use weave_overlay::traffic::bpf::BpfMeter;
+use weave_paths::TrafficSource;
+use weave_types::name::ShortId;
 
 use super::*;
 
@@ -12,7 +16,8 @@ fn traffic_to_a_neighbour_is_reported_once_after_each_check() {
     let mut events = maps::open_events(&fixture.dir.0).unwrap();
     fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
     let via = fixture.maps.peers().unwrap()[&THEIR_ID].via;
-    assert!(!fixture.maps.take_sent_flag(via).unwrap(), "no traffic yet");
+    let source = TrafficSource::Kernel(ShortId::new(via.into()).unwrap());
+    let mut meter = BpfMeter::open(&fixture.dir.0, [via]).unwrap();
     for turn in ["at first", "after a check"] {
         for _ in 0..3 {
             let frame = ipv4_frame(REMOTE_MAC, LOCAL_MAC, 100, true);
@@ -21,8 +26,8 @@ fn traffic_to_a_neighbour_is_reported_once_after_each_check() {
         let event = events.next().and_then(|item| Heartbeat::read(&item));
         assert_eq!(event, Some(Heartbeat::traffic(via)), "{turn}");
         assert!(events.next().is_none(), "once only");
-        assert!(fixture.maps.take_sent_flag(via).unwrap());
-        assert!(!fixture.maps.take_sent_flag(via).unwrap());
+        assert_eq!(meter.take(source).unwrap().sent_packets, 3);
+        meter.rearm(source);
     }
     // A frame for a local container is not traffic to a neighbour.
     let packet = vxlan(

@@ -1,0 +1,119 @@
+//! Sockets through which the kernel receives NAT-T (RFC 3948) on sleeve's port. Nobody reads them, so they also work while
+//! only the standby process holds them (control.md 8.7).
+//!
+//! The kernel takes nearly all that such a socket gets for ESP. A filter on the port therefore gives it only what begins with
+//! [`NAT_T_SPI_BITS`]. The filter selects a socket by its position in the order of binding, and when a socket closes, the last
+//! one takes its position.
+//!
+//! Invariant: the sockets of one address close all together or not at all. Position and filter thus stay valid for later daemons.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+
+use libc::{BPF_A, BPF_ABS, BPF_ALU, BPF_JGE, BPF_JMP, BPF_K, BPF_LD, BPF_MOD, BPF_RET, BPF_W};
+use nix::sys::socket::setsockopt;
+use nix::sys::socket::sockopt::AttachReusePortCbpf;
+use socket2::{Domain, Protocol, Socket as RawSocket, Type};
+use weave_paths::esp::NAT_T_SPI_BITS;
+use weave_sockets::{Claim, Key};
+use weave_types::sockopt;
+
+use super::socket::{DualSocket, Socket};
+
+/// Index in [`Key::Udp`], above those of all workers.
+const INDEX: usize = 0xffff;
+// From `linux/udp.h`.
+const UDP_ENCAP: i32 = 100;
+const UDP_ENCAP_ESPINUDP: i32 = 2;
+
+/// Returns the number of workers whose sockets an earlier daemon has left on a port. This one must not have fewer.
+pub(crate) fn inherited_workers(port: u16) -> usize {
+    let held = weave_sockets::snapshot().into_keys();
+    let workers = held.filter_map(|key| match key {
+        Key::Udp(address, index) if address.port() == port && index != INDEX => Some(index / 2 + 1),
+        _ => None,
+    });
+    workers.max().unwrap_or(0)
+}
+
+/// At most one socket for each address family. They are opened on demand, as they take GRO from some of sleeve's senders.
+pub(crate) struct EspSockets {
+    /// Number of sleeve's sockets on each address.
+    count: u32,
+    by_address: BTreeMap<SocketAddr, (RawSocket, Claim)>,
+}
+
+impl EspSockets {
+    /// Claims the sockets of an earlier daemon, whose tunnels may still carry traffic. `sleeve` is of one of the `workers`.
+    pub(crate) fn adopt(sleeve: &DualSocket, workers: usize) -> io::Result<Self> {
+        let mut sockets = Self {
+            count: 2 * workers as u32,
+            by_address: BTreeMap::new(),
+        };
+        let held = weave_sockets::snapshot();
+        for socket in sleeve.both().into_iter().flatten() {
+            if held.contains_key(&Key::Udp(socket.address, INDEX)) {
+                sockets.open_beside(socket)?;
+            }
+        }
+        Ok(sockets)
+    }
+
+    /// Opens the socket on the address of one of sleeve's, unless it is open.
+    pub(crate) fn open_beside(&mut self, sleeve: &Socket) -> io::Result<()> {
+        // Sleeve takes an ephemeral port if a user occupies its own.
+        if sleeve.address.port() == 0 {
+            return Err(io::ErrorKind::AddrInUse.into());
+        }
+        if self.by_address.contains_key(&sleeve.address) {
+            return Ok(());
+        }
+        let opened = weave_sockets::open(Key::Udp(sleeve.address, INDEX), || bind(sleeve, self.count))?;
+        self.by_address.insert(sleeve.address, opened);
+        Ok(())
+    }
+}
+
+/// Binds a socket behind the `count` that share the address of `sleeve`.
+fn bind(sleeve: &Socket, count: u32) -> io::Result<RawSocket> {
+    let address = sleeve.address;
+    let socket = RawSocket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
+    socket.set_reuse_port(true)?;
+    if address.is_ipv6() {
+        socket.set_only_v6(true)?;
+    }
+    sockopt::set_freebind(&socket)?;
+    sockopt::set(&socket, libc::SOL_UDP, UDP_ENCAP, UDP_ENCAP_ESPINUDP)?;
+    // The filter comes first, so that the new socket never gets a packet of sleeve.
+    attach_filter(sleeve, count)?;
+    socket.bind(&address.into())?;
+    Ok(socket)
+}
+
+fn attach_filter(sleeve: &Socket, count: u32) -> io::Result<()> {
+    // The result is the number of the socket. The end of the sender's name spreads the other packets.
+    let mut program = [
+        (BPF_LD | BPF_W | BPF_ABS, 0, 0),
+        (BPF_JMP | BPF_JGE | BPF_K, 1, NAT_T_SPI_BITS),
+        (BPF_RET | BPF_K, 0, count),
+        (BPF_LD | BPF_W | BPF_ABS, 0, 2),
+        (BPF_ALU | BPF_MOD | BPF_K, 0, count),
+        (BPF_RET | BPF_A, 0, 0),
+    ]
+    .map(|(code, jf, k)| libc::sock_filter {
+        code: code as u16,
+        jt: 0,
+        jf,
+        k,
+    });
+    setsockopt(
+        sleeve,
+        AttachReusePortCbpf,
+        &libc::sock_fprog {
+            len: program.len() as u16,
+            filter: program.as_mut_ptr(),
+        },
+    )?;
+    Ok(())
+}

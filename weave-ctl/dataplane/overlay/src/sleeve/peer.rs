@@ -1,0 +1,50 @@
+//! State of sleeve that belongs to a peer and not to one session, so that it outlasts a renewal of keys.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use weave_paths::TrafficSource;
+use weave_types::name::PeerName;
+
+use super::counters::TrafficCounters;
+use super::stream::StreamQueue;
+use crate::traffic::tally::{Tallies, Tally};
+
+/// State of one peer. It exists as long as a session or a TCP stream does.
+pub struct Peer {
+    /// Packets that wait for the TCP stream.
+    pub stream: StreamQueue,
+    /// Packets of all kinds, for the report.
+    pub(crate) traffic: TrafficCounters,
+    /// Frames other than probes, for the sampler.
+    pub(crate) frames: Arc<Tally>,
+}
+
+/// All peers, by name.
+#[derive(Default)]
+pub(crate) struct Peers {
+    by_name: Mutex<BTreeMap<PeerName, Weak<Peer>>>,
+    pub(crate) tallies: Arc<Tallies>,
+}
+
+impl Peers {
+    pub(crate) fn get(&self, name: PeerName) -> Option<Arc<Peer>> {
+        let by_name = self.by_name.lock().unwrap_or_else(PoisonError::into_inner);
+        by_name.get(&name)?.upgrade()
+    }
+
+    pub(crate) fn get_or_add(&self, name: PeerName) -> Arc<Peer> {
+        let mut by_name = self.by_name.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(peer) = by_name.get(&name).and_then(Weak::upgrade) {
+            return peer;
+        }
+        let peer = Arc::new(Peer {
+            stream: StreamQueue::default(),
+            traffic: TrafficCounters::default(),
+            frames: self.tallies.add(TrafficSource::Sleeve(name)),
+        });
+        by_name.retain(|_, peer| peer.strong_count() > 0);
+        by_name.insert(name, Arc::downgrade(&peer));
+        peer
+    }
+}
