@@ -43,7 +43,7 @@ pub struct Config {
     pub tap: String,
     /// Source of the forwarding decisions.
     pub source: FrameSource,
-    /// Number of TAP queues, each with two threads. At least one, and as many as the previous daemon had.
+    /// Number of TAP queues, each with a thread. At least one, and as many as the previous daemon had.
     pub workers: usize,
     /// Whether packets get the DSCP of their frames.
     pub copy_dscp: bool,
@@ -207,11 +207,9 @@ impl Engine {
             if let Some((sender, reader, macs)) = (number == 0).then(thread_state) {
                 self.from_streams = Mutex::new(Some(Incoming::new(sender, reader, macs)));
             }
-            self.spawn(format!("sleeve-out-{number}"), &stop_reader, |stop| {
-                outgoing.run(stop)
-            })?;
-            self.spawn(format!("sleeve-in-{number}"), &stop_reader, |stop| {
-                incoming.run(stop)
+            let sockets = Arc::clone(self.sockets.get(number).unwrap_or(&self.context.sockets));
+            self.spawn(format!("sleeve-{number}"), &stop_reader, move |stop| {
+                super::worker::run(&tap, &sockets, outgoing, incoming, stop)
             })?;
         }
         Ok(())

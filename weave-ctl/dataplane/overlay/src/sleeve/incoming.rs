@@ -1,10 +1,9 @@
-//! Receiving thread of sleeve: reads packets from the UDP sockets of a worker, writes frames for this host to the TAP,
+//! Incoming half of a worker: reads packets from its UDP sockets, writes frames for this host to the TAP,
 //! and relays other frames.
 
-use std::io::{self, IoSliceMut};
+use std::io::IoSliceMut;
 use std::net::SocketAddr;
 use std::ops::Range;
-use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 
 use quinn_udp::RecvMeta;
@@ -22,7 +21,7 @@ use super::seal::OpenError;
 use super::segment::Frames;
 use super::send_queue::PeerPair;
 use super::snapshot::{Connection, Origin, Snapshot, SnapshotReader};
-use super::socket::{Socket, wait};
+use super::socket::Socket;
 use super::{FrameSource, NextHop, OVS_LEAF_TAG, PathEvent, Route, SpecialFrame, ecn};
 
 /// Maximum number of messages received by one system call.
@@ -30,6 +29,8 @@ const MAX_MESSAGES: usize = 16;
 /// Length of the buffer for one message, in bytes: several coalesced packets, or one packet of maximum
 /// length.
 const MESSAGE_BUFFER_LEN: usize = 64 << 10;
+/// Length of the buffer for one batch, in bytes.
+pub(crate) const RECEIVE_BUFFER_LEN: usize = MAX_MESSAGES * MESSAGE_BUFFER_LEN;
 
 /// State of the thread.
 pub(crate) struct Incoming {
@@ -83,10 +84,6 @@ fn on_tree(snapshot: &Snapshot, connection: &Connection, src: PeerName) -> bool 
     tree.is_some_and(|tree| tree.from == Some(connection.remote))
 }
 
-fn fd(socket: Option<&Socket>) -> Option<BorrowedFd<'_>> {
-    socket.map(Socket::as_fd)
-}
-
 impl Incoming {
     /// Creates the state before the thread starts.
     #[must_use]
@@ -104,29 +101,8 @@ impl Incoming {
         }
     }
 
-    /// Moves packets until `stop` is closed.
-    pub(crate) fn run(mut self, stop: BorrowedFd<'_>) -> io::Result<()> {
-        let mut buffer = vec![0; MAX_MESSAGES * MESSAGE_BUFFER_LEN];
-        let sockets = Arc::clone(&self.sender.context.sockets);
-        let [df, df6] = sockets.df.both();
-        let [fragmenting, fragmenting6] = sockets.fragmenting.both();
-        loop {
-            let [stopped, ready @ ..] =
-                wait([Some(stop), fd(df), fd(df6), fd(fragmenting), fd(fragmenting6)])?;
-            if stopped {
-                return Ok(());
-            }
-            let ready = [df, df6, fragmenting, fragmenting6].into_iter().zip(ready);
-            for (socket, is_ready) in ready {
-                if is_ready && let Some(socket) = socket {
-                    self.process_batch(socket, &mut buffer);
-                }
-            }
-        }
-    }
-
     /// Receives and processes one batch. Receive errors refer to packets sent earlier and are ignored.
-    fn process_batch(&mut self, socket: &Socket, buffer: &mut [u8]) {
+    pub(crate) fn process_batch(&mut self, socket: &Socket, buffer: &mut [u8]) {
         let mut meta = [RecvMeta::default(); MAX_MESSAGES];
         let mut chunks = buffer.chunks_exact_mut(MESSAGE_BUFFER_LEN);
         let mut buffers: [IoSliceMut<'_>; MAX_MESSAGES] =

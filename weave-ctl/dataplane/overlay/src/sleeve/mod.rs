@@ -12,7 +12,7 @@
 //! # Design
 //!
 //! ```text
-//! container ── tc: peer on sleeve? ──▶ TAP ──▶ outgoing thread ──▶ UDP 6783 ══▶ incoming thread ──▶ TAP ──▶ tc ── container
+//! container ── tc: peer on sleeve? ──▶ TAP ──▶ worker thread ────▶ UDP 6783 ══▶ worker thread ────▶ TAP ──▶ tc ── container
 //!              (or the bridge)               segment, checksum,               decrypt, check for
 //!                                            encrypt, GSO                     replays, combine (GRO)
 //! ```
@@ -26,10 +26,10 @@
 //! - **Without BPF** (missing permissions, an old kernel, `--no-fastdp`) the TAP is an ordinary port of the bridge,
 //!   and sleeve's threads learn MAC addresses and flood packets themselves.
 //!
-//! One read from the TAP returns up to 64 KB of one TCP connection. The outgoing thread splits these data into
+//! One read from the TAP returns up to 64 KB of one TCP connection. A worker thread splits these data into
 //! packets that fit the path, in Weave Net's format, and passes up to 64 of them to the kernel at once (UDP_SEGMENT).
 //! The other host receives them at once (UDP_GRO) and combines them again. Threads look up routes in a snapshot that
-//! the main loop publishes, without a lock.
+//! the main loop publishes, without a lock. After a packet they poll briefly, as long as that pays.
 //!
 //! The state machines of [`weave_paths`] make all decisions that do not concern single packets.
 //!
@@ -70,6 +70,7 @@ mod socket;
 pub mod stream;
 mod tap;
 mod vxlan;
+mod worker;
 
 pub use cipher::gcm::has_aes_instructions;
 pub use weave_paths::sleeve::{

@@ -1,8 +1,7 @@
-//! Sending thread of sleeve: reads containers' frames from one queue of the TAP, and sends them to other peers over
+//! Outgoing half of a worker: reads containers' frames from one queue of the TAP, and sends them to other peers over
 //! UDP.
 
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,12 +13,11 @@ use super::macs::{Location, Macs};
 use super::segment::{Frames, VnetHeader};
 use super::send_queue::PeerPair;
 use super::snapshot::{Snapshot, SnapshotReader};
-use super::socket::wait;
 use super::tap::Tap;
 use super::{FrameSource, SPANNING_TREE};
 
 /// Length of the read buffer, in bytes: headers, prefix, VLAN tag and a GSO packet.
-const READ_BUFFER_LEN: usize = 80 << 10;
+pub(crate) const READ_BUFFER_LEN: usize = 80 << 10;
 /// Maximum number of reads before the queued packets are sent.
 const BATCH: usize = 64;
 /// Maximum number of bytes read before the queued packets are sent.
@@ -53,23 +51,12 @@ impl Outgoing {
         }
     }
 
-    /// Moves frames until `stop` is closed.
+    /// Reads and sends one batch.
     ///
     /// # Errors
     ///
     /// Returns an error if the TAP has been removed.
-    pub(crate) fn run(mut self, stop: BorrowedFd<'_>) -> io::Result<()> {
-        let mut buffer = vec![0; READ_BUFFER_LEN];
-        loop {
-            let [_, stopped] = wait([self.tap.as_fd(), stop].map(Some))?;
-            if stopped {
-                return Ok(());
-            }
-            self.process_batch(&mut buffer)?;
-        }
-    }
-
-    fn process_batch(&mut self, buffer: &mut [u8]) -> io::Result<()> {
+    pub(crate) fn process_batch(&mut self, buffer: &mut [u8]) -> io::Result<()> {
         let snapshot = self.reader.latest();
         let mut bytes = 0;
         let mut result = Ok(());
@@ -102,7 +89,7 @@ impl Outgoing {
     }
 
     fn on_tap_frame(&mut self, snapshot: &Snapshot, data: &mut [u8]) {
-        let context = Arc::clone(&self.sender.context);
+        let context = &self.sender.context;
         context.counters.captured.count();
         let Some((mut header, data)) = VnetHeader::split(data) else {
             return context.counters.drop_malformed_capture.count();

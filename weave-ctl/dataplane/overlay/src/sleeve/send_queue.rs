@@ -266,6 +266,9 @@ impl SendQueue {
     /// Sends the packets for several neighbours in one system call. Packets that the kernel refuses stay
     /// queued: they are then sent one neighbour at a time, which shows which of them cannot be reached.
     fn send_together(&mut self, df: Df) {
+        if self.builders.len() < 2 {
+            return;
+        }
         let context = &self.context;
         let socket = context.socket(df);
         let can_send = |builder: &&mut PacketBuilder| {

@@ -34,7 +34,7 @@ pub(crate) struct ThreadContext {
     pub(crate) source: FrameSource,
     /// Bits of a frame's traffic class that its packet gets.
     pub(crate) copied: u8,
-    /// Sockets shared by the two threads of a worker.
+    /// Sockets of the worker.
     pub(crate) sockets: Arc<Sockets>,
     /// Counters of this thread.
     pub(crate) counters: Arc<ThreadCounters>,

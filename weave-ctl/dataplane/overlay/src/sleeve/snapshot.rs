@@ -1,7 +1,7 @@
 //! Snapshot of connections and forwarding tables for sleeve's worker threads. The daemon replaces the snapshot as
 //! a whole, and each thread adopts the new one between two batches, so that no packet takes a lock.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -155,13 +155,13 @@ impl Connection {
 #[derive(Clone, Default)]
 pub(crate) struct Snapshot {
     /// All sessions.
-    pub(crate) connections: HashMap<SessionId, Arc<Connection>>,
+    pub(crate) connections: BTreeMap<SessionId, Arc<Connection>>,
     /// Connection on which the packets with each name or session ID are received: the newest.
-    pub(crate) by_peer: HashMap<PeerName, Arc<Connection>>,
+    pub(crate) by_peer: BTreeMap<PeerName, Arc<Connection>>,
     /// Forwarding tables.
     pub(crate) tables: Arc<Tables>,
     /// Multicast groups that each neighbour needs. Those that are not listed need all.
-    pub(crate) groups: Arc<HashMap<PeerName, BTreeSet<IpAddr>>>,
+    pub(crate) groups: Arc<BTreeMap<PeerName, BTreeSet<IpAddr>>>,
 }
 
 impl Snapshot {

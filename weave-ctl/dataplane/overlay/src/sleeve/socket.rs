@@ -354,9 +354,19 @@ pub(crate) fn path_mtu(local: IpAddr, remote: SocketAddr) -> io::Result<u16> {
     Ok(u16::try_from(mtu).unwrap_or(u16::MAX))
 }
 
+/// Time limit of [`wait`], as `poll` takes it.
+#[derive(Clone, Copy)]
+pub(crate) enum Timeout {
+    Immediate = 0,
+    Never = -1,
+}
+
 /// Waits until a descriptor is readable or closed, or a signal arrives. Returns which descriptors are ready. An entry
 /// that is `None` is never ready.
-pub(crate) fn wait<const N: usize>(on: [Option<BorrowedFd<'_>>; N]) -> io::Result<[bool; N]> {
+pub(crate) fn wait<const N: usize>(
+    on: [Option<BorrowedFd<'_>>; N],
+    timeout: Timeout,
+) -> io::Result<[bool; N]> {
     let mut polled = on.map(|fd| libc::pollfd {
         // The kernel ignores negative descriptors.
         fd: fd.map_or(-1, |fd| fd.as_raw_fd()),
@@ -364,7 +374,7 @@ pub(crate) fn wait<const N: usize>(on: [Option<BorrowedFd<'_>>; N]) -> io::Resul
         revents: 0,
     });
     // SAFETY: `polled` has N entries.
-    let result = unsafe { libc::poll(polled.as_mut_ptr(), N as libc::nfds_t, -1) };
+    let result = unsafe { libc::poll(polled.as_mut_ptr(), N as libc::nfds_t, timeout as libc::c_int) };
     if result < 0 {
         let error = io::Error::last_os_error();
         if error.kind() != io::ErrorKind::Interrupted {

@@ -1,0 +1,164 @@
+//! Loop of a worker thread. One thread serves both directions: the TAP returns a flow's replies on the queue that has
+//! delivered its requests, so acknowledgements wake no second thread.
+
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::time::{Duration, Instant};
+
+use weave_types::Now;
+
+use super::incoming::{Incoming, RECEIVE_BUFFER_LEN};
+use super::outgoing::{Outgoing, READ_BUFFER_LEN};
+use super::shared::Sockets;
+use super::socket::{Socket, Timeout, wait};
+use super::tap::Tap;
+
+/// Time for which a thread polls after a packet, as waking it costs more than handling the next one.
+const POLL_TIME: Duration = Duration::from_micros(60);
+/// Delay which shows that another task has had the core for a time slice. A sleeping thread would have preempted it.
+const CONTENDED: Duration = Duration::from_millis(1);
+/// Pause of polling after such a delay, as a multiple of the delay.
+const PAUSE_FACTOR: u32 = 100;
+const MAX_PAUSE: Duration = Duration::from_secs(1);
+/// Number of fruitless attempts in a row at which the back-off stops growing.
+const MAX_MISSES: u32 = 8;
+
+/// Decides when polling pays.
+#[derive(Default)]
+struct Backoff {
+    misses: u32,
+    /// Number of waits that are still to go without polling.
+    skips: u32,
+    paused_until: Now,
+}
+
+impl Backoff {
+    /// Counts a wait, and returns whether it begins with polling.
+    fn begin_wait(&mut self, now: Now) -> bool {
+        let polls = self.skips == 0 && now >= self.paused_until;
+        self.skips = self.skips.saturating_sub(1);
+        polls
+    }
+
+    fn on_hit(&mut self) {
+        self.misses = 0;
+    }
+
+    fn on_miss(&mut self) {
+        self.misses = (self.misses + 1).min(MAX_MISSES);
+        // The first two are free: a local reply may be quick although the remote one is not.
+        self.skips = 2u32.pow(self.misses) / 8;
+    }
+
+    fn on_contention(&mut self, now: Now, delay: Duration) {
+        self.paused_until = now + (delay * PAUSE_FACTOR).min(MAX_PAUSE);
+    }
+}
+
+/// Waits for descriptors, by polling at first.
+struct Poller {
+    backoff: Backoff,
+    start: Instant,
+    /// With one core, or the quota of one, polling would take its time from the sender of the next packet.
+    has_several_cores: bool,
+}
+
+impl Poller {
+    fn wait<const N: usize>(&mut self, on: [Option<BorrowedFd<'_>>; N]) -> io::Result<[bool; N]> {
+        let began = self.start.elapsed();
+        if !self.has_several_cores || !self.backoff.begin_wait(began) {
+            return wait(on, Timeout::Never);
+        }
+        let ready = wait(on, Timeout::Immediate)?;
+        if ready.contains(&true) {
+            return Ok(ready);
+        }
+        loop {
+            std::thread::yield_now();
+            let now = self.start.elapsed();
+            let waited = now.saturating_sub(began);
+            if waited >= CONTENDED {
+                self.backoff.on_contention(now, waited);
+            }
+            let ready = wait(on, Timeout::Immediate)?;
+            if ready.contains(&true) {
+                self.backoff.on_hit();
+                return Ok(ready);
+            }
+            if waited >= POLL_TIME {
+                self.backoff.on_miss();
+                return wait(on, Timeout::Never);
+            }
+        }
+    }
+}
+
+/// Moves packets until `stop` is closed.
+///
+/// # Errors
+///
+/// Returns an error if the TAP has been removed.
+pub(crate) fn run(
+    tap: &Tap,
+    sockets: &Sockets,
+    mut outgoing: Outgoing,
+    mut incoming: Incoming,
+    stop: BorrowedFd<'_>,
+) -> io::Result<()> {
+    let mut frame = vec![0; READ_BUFFER_LEN];
+    let mut packets = vec![0; RECEIVE_BUFFER_LEN];
+    let [df, df6] = sockets.df.both();
+    let [fragmenting, fragmenting6] = sockets.fragmenting.both();
+    let sockets = [df, df6, fragmenting, fragmenting6];
+    let [a, b, c, d] = sockets.map(|socket| socket.map(Socket::as_fd));
+    let descriptors = [Some(stop), Some(tap.as_fd()), a, b, c, d];
+    let mut poller = Poller {
+        backoff: Backoff::default(),
+        start: Instant::now(),
+        has_several_cores: std::thread::available_parallelism().is_ok_and(|cores| cores.get() > 1),
+    };
+    loop {
+        let [is_stopped, has_frames, ready @ ..] = poller.wait(descriptors)?;
+        if is_stopped {
+            return Ok(());
+        }
+        for (socket, is_ready) in sockets.into_iter().zip(ready) {
+            if is_ready && let Some(socket) = socket {
+                incoming.process_batch(socket, &mut packets);
+            }
+        }
+        if has_frames {
+            outgoing.process_batch(&mut frame)?;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fruitless_polling_becomes_rare_until_it_pays_again() {
+        let mut backoff = Backoff::default();
+        let mut waits = 0;
+        for _ in 0..100 {
+            backoff.on_miss();
+            while !backoff.begin_wait(Now::ZERO) {
+                waits += 1;
+            }
+        }
+        assert!(waits > 2500, "{waits}");
+        backoff.on_hit();
+        backoff.on_miss();
+        assert!(backoff.begin_wait(Now::ZERO));
+    }
+
+    #[test]
+    fn polling_pauses_while_other_tasks_need_the_core() {
+        let mut backoff = Backoff::default();
+        backoff.on_contention(Now::ZERO, Duration::from_millis(4));
+        backoff.on_hit();
+        assert!(!backoff.begin_wait(Duration::from_millis(399)));
+        assert!(backoff.begin_wait(Duration::from_millis(400)));
+    }
+}
