@@ -195,6 +195,18 @@ pub fn wait_answers(ping: &Background, count: usize) -> Result<()> {
     })
 }
 
+/// Starts endless large pings in both directions. Hosts probe an idle path rarely, and its MTU not at all.
+///
+/// # Errors
+/// If ping cannot be started.
+pub fn keep_busy(one: &Endpoint, two: &Endpoint) -> Result<[Background; 2]> {
+    let start = |from: &Endpoint, to: &Endpoint| {
+        from.container
+            .spawn(&["ping", "-nq", "-i", "0.1", "-s", "1388", &to.ip.to_string()])
+    };
+    Ok([start(one, two)?, start(two, one)?])
+}
+
 /// Ends the ping and checks that no response is missing before the last one.
 ///
 /// # Errors

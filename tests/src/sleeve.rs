@@ -1,6 +1,13 @@
 //! Options and connection states for tests of sleeve.
 
-use crate::lab::Options;
+use std::net::UdpSocket;
+
+use anyhow::Result;
+use socket2::{Domain, Protocol, Socket, Type};
+
+use crate::lab::firewall::SLEEVE_PORT;
+use crate::lab::{Host, Options, netns};
+use crate::process::{LIMIT, wait_for_without_backoff};
 
 /// Password of the encrypted case.
 pub const PASSWORD: &str = "correct horse battery staple";
@@ -8,6 +15,35 @@ pub const PASSWORD: &str = "correct horse battery staple";
 pub const PLAIN: &str = "established sleeve";
 /// State of an encrypted connection in `status connections`.
 pub const ENCRYPTED: &str = "established encrypted sleeve";
+
+/// Returns the start of the next sleeve packet that a host receives: the session ID, or without encryption the sender's
+/// peer name.
+///
+/// # Errors
+/// If no packet arrives in time.
+pub fn next_sender_id(host: &Host) -> Result<[u8; 6]> {
+    let domain = Domain::for_address((host.address(), 0).into());
+    // Raw sockets deliver the IP header only for IPv4.
+    let ip_header = if domain == Domain::IPV4 { 20 } else { 0 };
+    let raw = netns::inside(host.netns(), || {
+        Ok(Socket::new(
+            domain,
+            Type::from(libc::SOCK_RAW),
+            Some(Protocol::UDP),
+        )?)
+    })?;
+    let socket = UdpSocket::from(raw);
+    socket.set_read_timeout(Some(LIMIT))?;
+    wait_for_without_backoff("a packet of sleeve", LIMIT, || {
+        let mut packet = [0; 64];
+        let length = socket.recv(&mut packet)?;
+        let udp = packet.get(ip_header..length).unwrap_or_default();
+        if udp.get(2..4) != Some(SLEEVE_PORT.to_be_bytes().as_slice()) {
+            return Ok(None);
+        }
+        Ok(udp.get(8..).and_then(<[u8]>::first_chunk::<6>).copied())
+    })
+}
 
 /// Returns two cases, without and with a password: name of the lab, options, and state in `status connections`.
 pub fn cases(name: &str) -> [(String, Options, &'static str); 2] {

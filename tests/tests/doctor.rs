@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
+use weave_tests::endpoints::keep_busy;
 use weave_tests::engine::{directory, need};
 use weave_tests::lab::{Host, Lab, Plan, netns};
 use weave_tests::process::{Output, wait_for};
@@ -111,6 +112,9 @@ fn doctor_explains_why_the_fast_path_is_not_used() {
         };
         lab.launch_all(&[])?;
         first.wait_connections(1, "established fastdp")?;
+        let one = first.endpoint("c")?;
+        let two = second.endpoint("c")?;
+        let _traffic = keep_busy(&one, &two)?;
 
         // While VXLAN is blocked, doctor names the peer, the missing heartbeats and the ports to open.
         let block = lab.block_vxlan(first, second)?;

@@ -5,6 +5,7 @@ use std::net::{TcpListener, TcpStream};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
+use weave_tests::endpoints::keep_busy;
 use weave_tests::engine::need;
 use weave_tests::lab::{Host, Lab, Options, Plan};
 use weave_tests::policy::{
@@ -89,9 +90,15 @@ fn ping_names_faults_of_containers() {
                     &format!("default h3 running {}", server.ip),
                 ],
             )?;
-            wait_text(lab.host(1)?, "hosts", &["this host", "fastdp", "via h2 ~"])?;
+            wait_text(lab.host(1)?, "hosts", &["this host", "fastdp", "via h2"])?;
+            wait_text(
+                lab.host(1)?,
+                "status paths",
+                &["h2 * bypass", "h3 * relay via h2 working"],
+            )?;
             wait_json(lab.host(1)?, "hosts", |found| {
                 found["hosts"][2]["version"] == weave_types::VERSION
+                    && found["hosts"][2]["round_trip_micros"].is_u64()
             })?;
             wait_text(host, "ping h3", &["OK h2 reaches h3 in"])?;
             wait_text(host, "ping h1 h3", &["hop h1 -> h2", "hop h3 -> h2", "OK"])?;
@@ -162,6 +169,9 @@ fn ping_and_doctor_name_faults_of_hosts() {
                 "doctor --all",
                 &["1 h1 · B 2 h2 B ·", "nothing to repair; 2 of 2"],
             )?;
+            let one = first.endpoint("busy")?;
+            let two = second.endpoint("busy")?;
+            let _traffic = keep_busy(&one, &two)?;
             let (_streams, blocked) = (lab.block_streams()?, second.drop_incoming("udp dport 6783-6784")?);
             wait_cause(first, "client server", "udp-blocked", "allow UDP")?;
             wait_json(first, "doctor --all", |found| {
@@ -200,10 +210,12 @@ fn ping_and_doctor_name_faults_of_hosts() {
 /// `WEAVE_CONNECTIONS=1000000` makes more connections.
 fn check_counts(lab: &Lab, overlay: &str) -> Result<()> {
     let count: u64 = std::env::var("WEAVE_CONNECTIONS").map_or(Ok(1000), |text| text.parse())?;
-    let ([client, stranger, server], first, last) = (App::launch_trio(lab)?, lab.host(1)?, lab.host(2)?);
+    let first = lab.host(1)?;
+    let last = lab.host(2)?;
     let _block = (overlay == "sleeve")
         .then(|| lab.block_vxlan(first, last))
         .transpose()?;
+    let [client, stranger, server] = App::launch_trio(lab)?;
     first.wait_connection_to(last, &["established", overlay])?;
     last.wait_connection_to(first, &["established", overlay])?;
     let (listener, sink) = (server.listen(80)?, server.udp(53)?);

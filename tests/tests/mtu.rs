@@ -2,7 +2,7 @@
 //! their size.
 
 use anyhow::{Result, ensure};
-use weave_tests::endpoints::{Endpoint, attach_all, first_and_last, ping_size, wait_all_pings};
+use weave_tests::endpoints::{Endpoint, attach_all, first_and_last, keep_busy, ping_size, wait_all_pings};
 use weave_tests::lab::{Container, Host, Lab, Plan};
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::traffic::bulk_tcp;
@@ -129,6 +129,7 @@ fn the_fast_path_adapts_to_a_smaller_path_mtu() {
             } else {
                 "mtu=1330"
             };
+            let _traffic = keep_busy(one, two)?;
             let block = lab.drop_longer_than(1400)?;
             for (host, other) in [(first, second), (second, first)] {
                 host.wait_connection_to(other, &[FAST, mtu, "mtu-limited=\"the path's MTU is 1400\""])?;
@@ -158,9 +159,7 @@ fn the_fast_path_adapts_to_a_smaller_mtu_of_an_interface() {
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
         let (one, two) = first_and_last(&ends)?;
-        let _traffic = one
-            .container
-            .spawn(&["ping", "-q", "-i", "0.2", &two.ip.to_string()])?;
+        let _traffic = keep_busy(one, two)?;
 
         // One host's kernel knows the new MTU. The other host measures it; its port may pass the length of a VLAN tag more.
         lab.set_mtu(second, 1300)?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use socket2::{Domain, Protocol, Socket, Type};
 use weave_tests::endpoints::{
-    Endpoint, attach_all, both_families, first_and_last, implied_ipv6, ping_size, wait_all_pings,
+    Endpoint, attach_all, both_families, first_and_last, implied_ipv6, keep_busy, ping_size, wait_all_pings,
 };
 use weave_tests::lab::{Container, Host, Lab, Link, MtuLimit, Options, Plan, Underlay, Wiring, netns};
 use weave_tests::process::{LIMIT, wait_for};
@@ -133,9 +133,7 @@ fn a_path_that_sends_icmp_errors_is_followed() {
             let ends = attach_all(lab)?;
             wait_all_pings(&ends)?;
             let (one, two) = first_and_last(&ends)?;
-            let _traffic = one
-                .container
-                .spawn(&["ping", "-q", "-i", "0.2", &two.ip.to_string()])?;
+            let _traffic = keep_busy(one, two)?;
             first.wait_connection_to(second, &[FAST, "mtu=1416"])?;
             site.rewire(site.wiring().mtu_limit(MtuLimit::WithIcmp(1300)))?;
             first.wait_connection_to(second, &[FAST, "mtu=1250"])?;
@@ -173,7 +171,7 @@ fn a_forged_icmp_error_changes_no_mtu() {
         (
             "forged-sleeve",
             Options::new().no_fastdp(),
-            ["sleeve", "mtu=1438"],
+            ["sleeve", "mtu=1416"],
         ),
     ] {
         let plan = Plan::mesh(2)

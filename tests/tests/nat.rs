@@ -114,6 +114,7 @@ fn every_pair_passes_traffic_and_is_direct_where_that_is_possible() {
         )?;
         says(&hosts[6], &["doctor"], "so traffic goes over TCP")?;
         says(&hosts[6], &["doctor"], "same ports as TCP: 198.51.1.2:6783")?;
+        says(&hosts[4], &["status", "paths", "h6"], "h6 * relay via h1 working")?;
         let target = format!("{}", ends[5].ip);
         says(
             &hosts[4],
@@ -178,7 +179,10 @@ fn traffic_leaves_the_relay_without_a_loss_and_survives_a_new_address() {
 #[test]
 #[ignore = "needs root"]
 fn the_first_packets_are_relayed_and_none_is_lost_by_the_move() {
-    plan(3).test("nat-first", |lab: &Lab| {
+    // Hosts with room for another connection would punch before the first packet.
+    let limited = || Options::new().password(PASSWORD).arg("--conn-limit=1");
+    let plan = plan(3).host_options(2, limited()).host_options(3, limited());
+    plan.test("nat-first", |lab: &Lab| {
         let internet = lab.internet(&[Place::Public, Place::Bare, Place::Bare])?;
         let [_, left, right] = lab.hosts() else {
             unreachable!()
@@ -252,6 +256,12 @@ fn another_relay_stands_in_for_one_that_hangs() {
         }
         let pings = secret_pings(&one.container, two.ip)?;
         wait_answers(&pings, 25)?;
+        // Either relay may have the shorter round trip.
+        let mut relays = [first, second];
+        if left.wait_connection_to(right, &["relayed"])?.contains("via h4") {
+            relays.reverse();
+        }
+        let [first, second] = relays;
         let before = relayed(second)?;
         first
             .daemon_pids()
@@ -260,6 +270,7 @@ fn another_relay_stands_in_for_one_that_hangs() {
         wait_for("the second relay", LIMIT, || {
             Ok((relayed(second)? > before + 50).then_some(()))
         })?;
+        left.wait_connection_to(right, &[&format!("via {}", second.name())])?;
         ensure!(left.connection_to(first)?.is_some(), "the mesh has noticed first");
         wait_answers(&pings, 5)
     });

@@ -28,7 +28,8 @@ fn hosts_behind_one_nat_address_reach_each_other_through_a_relay() {
             let _site = lab.site(&[first, second], Wiring::default().nat(Nat::ForwardsPorts))?;
             public.launch(&[INIT])?;
             for (host, state) in [(first, FAST), (second, "established sleeve")] {
-                host.launch(&[INIT, &public.address().to_string()])?;
+                // With discovery, the two would connect over their LAN.
+                host.launch(&[INIT, "--no-discovery", &public.address().to_string()])?;
                 public.wait_connection_to(host, &[state])?;
             }
             check_traffic(lab)

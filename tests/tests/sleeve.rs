@@ -5,11 +5,13 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use weave_tests::endpoints::{
-    attach_all, bulk_tcp_both_ways, first_and_last, flush_neighbour_table, wait_all_pings, wait_answers,
-    wait_broadcast_answers, wait_large_ping,
+    attach_all, bulk_tcp_both_ways, check_no_loss, first_and_last, flush_neighbour_table, wait_all_pings,
+    wait_answers, wait_broadcast_answers, wait_large_ping,
 };
 use weave_tests::lab::{Host, Lab, Options, Plan, netns};
 use weave_tests::process::{LIMIT, wait_for};
+use weave_tests::sleeve::next_sender_id;
+use weave_tests::wiretap::secret_pings;
 
 /// Bytes that each TCP test sends.
 const TCP_BYTES: usize = 16 << 20;
@@ -79,6 +81,22 @@ fn capture_pings(lab: &Lab, state: &str) -> Result<String> {
     Ok(seen)
 }
 
+/// Checks that a new session replaces the current one, and that this costs no packet.
+fn check_key_renewal(first: &Host, second: &Host) -> Result<()> {
+    let one = first.endpoint("renewal")?;
+    let two = second.endpoint("renewal")?;
+    one.container.wait_ping(two.ip)?;
+    let pings = secret_pings(&one.container, two.ip)?;
+    for host in [first, second] {
+        let old = next_sender_id(host)?;
+        wait_for("a new session ID", LIMIT, || {
+            Ok((next_sender_id(host)? != old).then_some(()))
+        })?;
+    }
+    wait_answers(&pings, 25)?;
+    check_no_loss(pings)
+}
+
 /// Text in the payload of captured pings.
 const PAYLOAD: &str = "weave-in-clear";
 
@@ -127,14 +145,17 @@ fn only_the_control_connection_is_encrypted_in_trusted_subnets() {
 #[ignore = "needs root"]
 fn packets_are_encrypted_with_a_password() {
     // The fast path stays enabled, but cannot encrypt with `--no-esp`, so the daemons must choose sleeve themselves.
-    let options = Options::new().password(PASSWORD).arg("--no-esp");
+    let options = Options::new()
+        .password(PASSWORD)
+        .arg("--no-esp")
+        .arg("--rekey-after=5s");
     Plan::mesh(2)
         .without_keys()
         .options(options)
         .test("overheard", |lab: &Lab| {
             let seen = capture_pings(lab, "established encrypted")?;
             ensure!(!seen.contains(PAYLOAD), "the payload is not encrypted");
-            Ok(())
+            check_key_renewal(lab.host(1)?, lab.host(2)?)
         });
 
     // Without a password, the same capture must find the text.

@@ -10,8 +10,9 @@ use weave_tests::lab::firewall::SLEEVE_PORT;
 use weave_tests::lab::{Host, Lab, Plan, netns};
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::random::Random;
-use weave_tests::sleeve::{ENCRYPTED, cases};
+use weave_tests::sleeve::{ENCRYPTED, cases, next_sender_id};
 use weave_tests::traffic::{Stream, bulk_tcp};
+use weave_tests::wiretap::secret_pings;
 
 /// Returns the bytes of the host's peer name, as in packets of sleeve.
 fn peer_bytes(host: &Host) -> Result<Vec<u8>> {
@@ -41,7 +42,7 @@ fn random_packet(random: &mut Random, from: &[u8], to: &[u8]) -> Vec<u8> {
         1 => return random_bytes(random, 1472),
         // The maximum length of a UDP payload.
         2 => return random_bytes(random, 65_507),
-        // Random content after a valid peer name, as in an encrypted packet.
+        // Random content after a valid session ID, as in an encrypted packet.
         3 => packet.extend(random_bytes(random, 200)),
         // Special frame of various lengths, for example a heartbeat of an unknown connection or an unexpected MTU
         // probe.
@@ -92,12 +93,13 @@ fn sleeve_survives_random_packets() {
                 first.wait_connection_to(second, &[state])?;
                 let connection = connection_address(first, second)?;
                 let daemons = (first.daemon_pids(), second.daemon_pids());
-                let (from, to) = (peer_bytes(second)?, peer_bytes(first)?);
+                let to = peer_bytes(first)?;
                 let target = SocketAddr::from((first.address(), SLEEVE_PORT));
 
                 // Container traffic continues while both hosts send random packets.
                 let stop = AtomicBool::new(false);
                 let stream = Stream::start(one.netns(), two.netns(), address)?;
+                let from = next_sender_id(first)?;
                 let sent = std::thread::scope(|scope| {
                     let attacks = [attacker, second].map(|host| {
                         let (stop, from, to) = (&stop, &from, &to);
@@ -207,7 +209,11 @@ fn forged_packets_do_not_reach_containers() {
                     netns::inside(one.container.netns(), || Ok(UdpSocket::bind(("0.0.0.0", PORT))?))?;
                 receiver.set_read_timeout(Some(Duration::from_millis(100)))?;
                 let sender = netns::inside(two.container.netns(), || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
-                let packet = forged_packet(&peer_bytes(second)?, &peer_bytes(first)?, &one, PORT, b"forged");
+                let mut packet =
+                    forged_packet(&peer_bytes(second)?, &peer_bytes(first)?, &one, PORT, b"forged");
+                // An eavesdropper knows the session ID.
+                let _pings = secret_pings(&two.container, one.ip)?;
+                packet.splice(..6, next_sender_id(first)?);
                 let target = SocketAddr::from((first.address(), SLEEVE_PORT));
                 let forge_on = |host: &Host| {
                     let socket = netns::inside(host.netns(), || Ok(UdpSocket::bind("0.0.0.0:0")?))?;

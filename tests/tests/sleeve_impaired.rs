@@ -116,6 +116,10 @@ fn sleeve_works_if_fragments_are_dropped() {
                 wait_large_ping(&one.container, two.ip)?;
                 wait_large_ping(&two.container, one.ip)?;
                 bulk_tcp_both_ways(one, two, 4 << 20)?;
+                // Sleeve need not send any fragment, so a ping between the hosts shows that the rule works.
+                let other = lab.host(2)?.address().to_string();
+                lab.host(1)?
+                    .exec(&["ping", "-c", "1", "-W", "0.2", "-s", "3000", &other])?;
                 ensure!(block.dropped()? > 0, "the firewall dropped no fragments");
                 Ok(())
             });

@@ -8,7 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use weave_paths::heartbeat;
 use weave_tests::endpoints::{
-    attach_all, bulk_tcp_between, connection_address, first_and_last, longest_ping_gap, wait_all_pings,
+    attach_all, bulk_tcp_between, connection_address, first_and_last, keep_busy, longest_ping_gap,
+    wait_all_pings,
 };
 use weave_tests::lab::firewall::VXLAN_PORT;
 use weave_tests::lab::{Block, Host, Lab, Options, Plan, netns};
@@ -187,6 +188,7 @@ fn a_tcp_transfer_survives_the_change_of_the_overlay() {
         first.wait_connection_to(second, &[FAST])?;
         second.wait_connection_to(first, &[FAST])?;
         let (one, two) = first_and_last(&ends)?;
+        let _traffic = keep_busy(one, two)?;
 
         // VXLAN is blocked halfway through the first transfer.
         let mut block = None;
@@ -237,6 +239,9 @@ fn the_daemon_still_receives_heartbeats_after_a_burst() {
         signal(libc::SIGCONT);
         sent?;
 
+        let one = first.endpoint("c")?;
+        let two = second.endpoint("c")?;
+        let _traffic = keep_busy(&one, &two)?;
         // Returning to the fast path after a block requires heartbeats, so it shows that the daemon still reads them.
         let block = lab.block_vxlan(first, second)?;
         second.wait_connection_to(first, &[SLEEVE])?;
@@ -254,6 +259,7 @@ fn the_connection_recovers_after_both_overlays_were_blocked() {
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
         let (one, two) = first_and_last(&ends)?;
+        let _traffic = keep_busy(one, two)?;
         let blocks = [lab.block_vxlan(first, second)?, lab.block_sleeve(first, second)?];
         one.container.no_ping(two.ip)?;
         for block in blocks {

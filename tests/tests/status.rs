@@ -82,6 +82,13 @@ fn status_pages_json_metrics_and_watch() {
                 connections[0]["Remote"]["Name"] == second.peer_name(),
                 "{connections}"
             );
+            let paths = json(first, &["paths", "h2"])?;
+            let rows = paths["hosts"][0]["paths"].as_array().context("no paths")?;
+            ensure!(
+                rows.iter().filter(|row| row["selected"] == true).count() == 1,
+                "{paths}"
+            );
+            first.weave(&["status", "paths", "nobody"])?.fails_with(1)?;
             ensure!(json(second, &["targets"])? == Value::from(vec![address]));
             let mut command = first.command("weave-ctl")?;
             command.env("WEAVE_HTTP_ADDR", socket);
@@ -92,7 +99,7 @@ fn status_pages_json_metrics_and_watch() {
             let mode = std::fs::metadata(socket)?.permissions().mode();
             ensure!(mode & 0o777 == 0o660, "{mode:o}");
 
-            // Packets on both overlays are counted. On sleeve, heartbeats are sent even without traffic.
+            // Packets on both overlays are counted. On sleeve, probes are sent even without traffic.
             let (here, _) = first.attached("here")?;
             let (there_container, there) = second.attached("there")?;
             let encap = || {

@@ -4,8 +4,8 @@ use std::fs;
 
 use anyhow::ensure;
 use weave_tests::endpoints::{
-    attach_all, bulk_tcp_both_ways, first_and_last, implied_ipv6, wait_all_pings, wait_broadcast_answers,
-    wait_large_ping,
+    attach_all, bulk_tcp_both_ways, first_and_last, implied_ipv6, keep_busy, wait_all_pings,
+    wait_broadcast_answers, wait_large_ping,
 };
 use weave_tests::lab::{Lab, Plan, Underlay, netns};
 
@@ -157,11 +157,12 @@ fn the_fast_path_adapts_to_a_smaller_path_mtu_over_ipv6() {
             first.wait_connection_to(second, &[FAST, "mtu=1416"])?;
 
             // Both hosts detect a smaller path MTU and stay on the fast path: 1330 = 1400 - 70 (VXLAN over IPv6).
+            let (one, two) = first_and_last(&ends)?;
+            let _traffic = keep_busy(one, two)?;
             let _block = lab.drop_longer_than(1400)?;
             let mtu_limit = [FAST, "mtu=1330", "mtu-limited=\"the path's MTU is 1400\""];
             first.wait_connection_to(second, &mtu_limit)?;
             second.wait_connection_to(first, &mtu_limit)?;
-            let (one, two) = first_and_last(&ends)?;
             wait_large_ping(&one.container, two.ip)
         });
 }

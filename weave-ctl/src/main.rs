@@ -21,6 +21,7 @@ mod logs;
 mod network;
 mod options;
 mod password;
+mod path_table;
 mod policy;
 mod proxy_env;
 mod ps;

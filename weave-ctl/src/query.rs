@@ -8,17 +8,20 @@ use weave_compat::status::Page;
 
 use super::client::{Client, Reply, segment};
 use super::terminal::{self, Format, READ_TIMEOUT, Terminal};
-use super::{Env, Failure, Outcome, out};
+use super::{Env, Failure, Outcome, out, path_table};
 
-/// The only status page that Weave Net does not have.
+// Status pages that Weave Net does not have.
+const PATHS: &str = "paths";
 const SERVICES: &str = "services";
 
 /// Show the state of this host's daemon
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:\n  weave status\n  weave status dns\n  \
-    weave status --watch\n  weave status ipam --json")]
+#[command(
+    after_help = "Examples:\n  weave status\n  weave status dns\n  weave status paths host2\n  \
+    weave status --watch\n  weave status ipam --json"
+)]
 pub(crate) struct StatusArgs {
-    /// Page: dns, ipam, services, or Weave Net's targets, connections and peers; see also 'weave hosts' [default: a summary]
+    /// Page: dns, ipam, paths [HOST], services, or Weave Net's targets, connections and peers; see also 'weave hosts' [default: a summary]
     page: Vec<String>,
     #[command(flatten)]
     pub format: Format,
@@ -107,6 +110,16 @@ impl StatusArgs {
 
 /// Requests a status page and formats it for output.
 async fn page(args: &StatusArgs, client: &Client, terminal: Terminal) -> Result<String, Failure> {
+    if let Some((first, hosts)) = args.page.split_first()
+        && first == PATHS
+        && hosts.len() <= 1
+    {
+        let list = path_table::request(client, hosts.first().map(String::as_str)).await?;
+        return Ok(match args.output {
+            Output::Json => format!("{:#}\n", serde_json::json!(list)),
+            Output::Text => path_table::render(&list, terminal),
+        });
+    }
     if args.page == [SERVICES] {
         let list = client
             .send(&ListServices)
@@ -143,7 +156,7 @@ pub(super) fn status_pages() -> impl Iterator<Item = &'static str> {
     let paths = Page::ALL.iter();
     paths
         .filter_map(|(path, _)| path.strip_prefix("/status/"))
-        .chain([SERVICES])
+        .chain([PATHS, SERVICES])
 }
 
 /// Line that suggests the most similar page name.

@@ -591,7 +591,12 @@ impl Host {
     /// Returns the daemon's status and the end of its log, for the output of a failed test.
     pub(super) fn diagnose(&self) -> String {
         let mut text = format!("---- {} ----\n", self.name());
-        for args in [["status", "connections"], ["status", "peers"], ["status", "ipam"]] {
+        for args in [
+            ["status", "connections"],
+            ["status", "paths"],
+            ["status", "peers"],
+            ["status", "ipam"],
+        ] {
             let _infallible = match self.weave(&args) {
                 Ok(output) => writeln!(text, "{output}"),
                 Err(error) => writeln!(text, "{error:#}"),

@@ -40,8 +40,15 @@ pub enum Page {
 }
 
 /// Attributes of a connection that Weave Net does not have: conflict of the address rings, different password,
-/// reason for not using the fast path, and reason for a smaller MTU than this host's.
-const REASONS: [&str; 4] = ["conflict", "password", "reason", "mtu-limited"];
+/// relay or other address of the frames, reason for not using the fast path, and reason for a smaller MTU than this host's.
+const REASONS: [&str; 6] = [
+    "conflict",
+    "password",
+    "via",
+    "path-address",
+    "reason",
+    "mtu-limited",
+];
 
 impl Page {
     /// All pages with their paths.
@@ -412,28 +419,32 @@ fn connections_aligned(report: &Report) -> String {
         let _ = writeln!(out, "{}", row.trim_end());
     }
     for peer in &report.router.indirect_peers {
-        out += &indirect(peer, addresses);
+        out += &indirect(peer, addresses, Layout::Aligned);
     }
     out
 }
 
-/// Returns the line of a peer without a connection. `width` is that of the address.
-fn indirect(peer: &weave_api_types::IndirectPeer, width: usize) -> String {
-    let (place, state) = match peer.address {
-        Some(address) => (address.to_string(), "established"),
-        None => (format!("via {}", peer.relay), "relayed"),
+/// Returns the line of a peer without a TCP connection. `width` is that of the address.
+fn indirect(peer: &weave_api_types::IndirectPeer, width: usize, layout: Layout) -> String {
+    let (place, state) = match (peer.address, &peer.relay) {
+        (Some(address), _) => (address.to_string(), "established"),
+        (None, Some(relay)) => (format!("via {}", relay.nick_name), "relayed"),
+        (None, None) => ("-".to_owned(), "pending"),
     };
-    let name = format!("{}({})", peer.name, peer.nick_name);
-    let info = if peer.is_end_to_end {
-        Connection::peer_info(Some(true), "sleeve", &name)
-    } else {
-        name
-    };
-    let last = peer
-        .reason
-        .as_ref()
-        .map_or("path=direct".to_owned(), |why| format!("reason=\"{why}\""));
-    format!("<> {place:<width$} {state:<11} {info} {last}\n")
+    let mut info = format!("{}({})", peer.name, peer.nick_name);
+    if peer.is_end_to_end {
+        let overlay = if peer.is_fast { "fastdp" } else { "sleeve" };
+        info = Connection::peer_info(Some(true), overlay, &info);
+    }
+    if peer.address.is_some() {
+        info += " path=direct";
+    }
+    if layout == Layout::Aligned {
+        let round_trip = peer.round_trip_micros.map(std::time::Duration::from_micros);
+        info.extend(round_trip.map(|time| format!(" rtt={}", units::latency(time))));
+    }
+    info.extend(peer.explanation().map(|why| format!(" reason=\"{why}\"")));
+    format!("<> {place:<width$} {state:<11} {info}\n")
 }
 
 fn connections(report: &Report) -> String {
@@ -455,7 +466,7 @@ fn connections(report: &Report) -> String {
         .indirect_peers
         .iter()
         .filter(|peer| peer.is_end_to_end);
-    out.extend(peers.map(|peer| indirect(peer, 21)));
+    out.extend(peers.map(|peer| indirect(peer, 21, Layout::Fixed)));
     out
 }
 

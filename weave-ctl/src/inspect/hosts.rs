@@ -19,7 +19,7 @@ use crate::{Env, Outcome, note};
     via HOST    relayed by another host\n  \
     blocked     connected, but container traffic does not pass\n  \
     down        not reachable\n\n\
-    A round-trip time with ~ is measured through another host. 'weave ping HOST' explains a path.\n\n\
+    'weave ping HOST' explains a path; 'weave status paths' lists the others.\n\n\
     Examples:\n  weave hosts\n  weave hosts --keys\n  weave hosts --json | jq -r '.hosts[].version'")]
 pub(crate) struct HostsArgs {
     /// Show each host's key and peer name instead of its path
@@ -34,7 +34,7 @@ pub(crate) async fn hosts(args: HostsArgs, env: &Env) -> Outcome {
     let report = within(READ_TIMEOUT, client.report()).await?;
     let mut rows = hosts::list(&report, &ClusterView::default());
     // Only neighbours announce their version. The others have to be asked, which needs more privileges.
-    if rows.iter().any(|row| row.via.is_some()) {
+    if !report.router.indirect_peers.is_empty() {
         match query_cluster(&client, Wanted::default()).await {
             Ok(view) => rows = hosts::list(&report, &view),
             Err(failure) => note(&format!(
@@ -102,16 +102,12 @@ fn path_cells(row: &Row) -> [String; 6] {
         ),
         Path::Excluded => "-",
     };
-    let estimate = if row.via.is_some() { "~" } else { "" };
-    let round_trip = row
-        .round_trip_micros
-        .map(|micros| format!("{estimate}{}", latency(micros)));
     [
         row.name.clone(),
         or_dash(row.role.as_ref()),
         or_dash(row.address),
         path.to_owned(),
-        or_dash(round_trip),
+        or_dash(row.round_trip_micros.map(latency)),
         or_dash(row.version.as_ref()),
     ]
 }

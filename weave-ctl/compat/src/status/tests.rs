@@ -182,6 +182,28 @@ fn a_changed_peer_name_has_its_reason() {
 }
 
 #[test]
+fn an_indirect_peer_shows_its_overlay_or_its_failure() {
+    let mut peer = weave_api_types::IndirectPeer {
+        address: "192.0.2.1:6783".parse().ok(),
+        is_fast: true,
+        is_end_to_end: true,
+        round_trip_micros: Some(20_000),
+        ..Default::default()
+    };
+    assert_eq!(
+        indirect(&peer, 0, Layout::Aligned),
+        "<> 192.0.2.1:6783 established encrypted   fastdp () path=direct rtt=20 ms\n"
+    );
+    peer.address = None;
+    peer.is_fast = false;
+    peer.failure = Some("why".to_owned());
+    assert_eq!(
+        indirect(&peer, 0, Layout::Fixed),
+        "<> - pending     encrypted   sleeve () reason=\"no overlay works: why\"\n"
+    );
+}
+
+#[test]
 fn aligned_columns_are_as_wide_as_needed() {
     let mut report: Report = golden::report("04-three-dns.h1");
     let [first, second] = &mut report.router.connections[..] else {

@@ -1,5 +1,7 @@
 //! The node's part of the report. The daemon adds what only the kernel and its other parts know.
 
+mod paths;
+
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -19,7 +21,7 @@ use weave_mesh::status::{ConnectionStatus, Retry};
 use weave_names::entry::{Id, State as NameState};
 use weave_paths::FASTDP;
 use weave_paths::sleeve::SLEEVE;
-use weave_paths::{PathStatus, Paths};
+use weave_paths::{FASTDP, PathStatus, Paths};
 use weave_types::address::IpNetwork;
 use weave_types::fallback::Fallback;
 use weave_types::name::{PeerName, ShortId};
@@ -87,7 +89,9 @@ impl Sources<'_> {
         });
         let mesh = &gossip.mesh;
         let mtu = self.paths.mtu();
-        let statuses = mesh.connections_status(self.time.now).into_iter();
+        let statuses = mesh.connections_status(self.time.now);
+        let indirect_peers = self.indirect_peers(mesh, &statuses);
+        let statuses = statuses.into_iter().filter(|status| !status.is_over_udp);
         let (connections, paths) = statuses.map(|status| self.connection(gossip, status)).unzip();
         let waits_for_ring = gossip.allocator().is_some_and(|allocator| !allocator.has_ring());
         let is_data_lost = self.identity.had_ring && self.identity.renamed.is_none() && waits_for_ring;
@@ -99,6 +103,7 @@ impl Sources<'_> {
                 protocol_min_version: if is_locked { KEYS } else { CLASSIC },
                 protocol_max_version: if ours.is_some() { KEYS } else { CLASSIC },
                 connections,
+                indirect_peers,
                 broadcast_routes: broadcast_routes.collect(),
                 ..self.router(mesh, detail)
             },
@@ -167,22 +172,6 @@ impl Sources<'_> {
             dest: dest.to_string(),
             via: via.map_or_else(|| "00:00:00:00:00:00".to_owned(), |via| via.to_string()),
         });
-        let indirect = |(peer, via): (PeerName, Option<PeerName>)| {
-            let via = via?;
-            if mesh.connection_to(peer).is_some() {
-                return None;
-            }
-            let status = self.paths.indirect_status(now, peer);
-            Some(weave_api_types::IndirectPeer {
-                name: peer.to_string(),
-                nick_name: nickname(peer),
-                relay: nickname(via),
-                address: status.direct.ok(),
-                reason: status.direct.err().map(str::to_owned),
-                is_end_to_end: self.paths.is_end_to_end(),
-                mtu: status.mtu,
-            })
-        };
         let collisions = mesh.collisions(now).map(|collision| weave_api_types::Collision {
             name: self.identity.name.to_string(),
             nick_name: collision.nickname.clone(),
@@ -213,7 +202,7 @@ impl Sources<'_> {
                 .map(|(target, error)| (target.to_owned(), error.map(str::to_owned)))
                 .collect(),
             overlay_diagnostics: diagnostics.collect(),
-            indirect_peers: mesh.unicast_routes().filter_map(indirect).collect(),
+            paths: self.path_tables(mesh),
             translated_addresses: self.paths.translated_addresses().into_iter().collect(),
             renamed: self.identity.renamed.clone(),
             collisions: collisions.collect(),
@@ -222,7 +211,8 @@ impl Sources<'_> {
     }
 
     fn connection(&self, gossip: &Gossip, status: ConnectionStatus) -> (Connection, Option<ReportedPath>) {
-        let path = status.conn.and_then(|conn| self.paths.status(conn));
+        let peer = status.remote.as_ref().map(|(name, _)| *name);
+        let path = peer.and_then(|peer| self.paths.status(self.time.now, peer));
         let wait = match status.retry {
             Some(Retry::In(wait)) => Some(wait),
             _ => None,
@@ -283,12 +273,18 @@ impl Sources<'_> {
             }
         });
         let password = self.keyring.password_of(conn);
+        let mut remote = self.remote(name, nickname, path.clone());
+        if path.failure.is_none() {
+            self.add_other_route(&mut remote, &gossip.mesh, name, status.address.ip());
+        }
         let attrs = [
             ("name", json!(path.name)),
             ("mtu", json!(path.mtu)),
             ("mtu-limited", json!(path.mtu_limited)),
             ("encrypted", json!(path.sealed.filter(|sealed| *sealed))),
             ("reason", json!(reason)),
+            ("via", json!(remote.relay.as_ref().map(|relay| &relay.nick_name))),
+            ("path-address", json!(remote.path_address)),
             (Transport::ATTRIBUTE, json!(transport.map(Transport::as_str))),
             ("password", json!(password.and_then(|how| how.as_str()))),
             ("conflict", json!(conflict.map(|conflict| &conflict.text))),
@@ -300,7 +296,7 @@ impl Sources<'_> {
         } else {
             None
         };
-        connection.remote = Some(self.remote(name, nickname, path));
+        connection.remote = Some(remote);
         (connection, Some(ReportedPath { conn, fast_path }))
     }
 

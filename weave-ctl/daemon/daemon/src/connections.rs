@@ -246,7 +246,8 @@ impl Connections {
             let live = path.and_then(|path| self.live.get(&path.conn));
             if let Some((remote, live)) = connection.remote.as_mut().zip(live) {
                 let micros = live.round_trip.load(Ordering::Relaxed);
-                remote.round_trip_micros = (micros > 0).then_some(micros.into());
+                let of_connection = (micros > 0).then_some(u64::from(micros));
+                remote.round_trip_micros = remote.round_trip_micros.or(of_connection);
             }
         }
     }

@@ -147,11 +147,7 @@ async fn warn_of_sleeve(env: &Env) {
         let neighbours = remotes.filter(|remote| remote.needs_daemon);
         let mut hosts = Vec::from_iter(neighbours.map(|one| one.nick_name.as_str()));
         let indirect = report.router.indirect_peers.iter();
-        hosts.extend(
-            indirect
-                .filter(|one| one.is_end_to_end)
-                .map(|one| &*one.nick_name),
-        );
+        hosts.extend(indirect.filter(|one| one.needs_daemon).map(|one| &*one.nick_name));
         let relayed = report.sleeve.as_ref().and_then(|one| one.counters.get("relayed"));
         hosts.extend((relayed > Some(&0)).then_some("and between those for which this host relays"));
         if !hosts.is_empty() {

@@ -99,7 +99,13 @@ pub struct Remote {
     /// Reason why no overlay works any more.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
-    /// Shortest round trip over TCP in the last minutes, in microseconds.
+    /// Host through which frames go, in spite of the connection.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub relay: Option<crate::Relay>,
+    /// Address to which frames go, if its IP address is not that of the connection.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub path_address: Option<std::net::SocketAddr>,
+    /// Shortest recent round trip, in microseconds: over TCP, or of probes if frames take another route.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub round_trip_micros: Option<u64>,
     /// Traffic to and from the neighbour, by overlay.

@@ -24,8 +24,12 @@ impl Report {
             .indirect_peers
             .iter()
             .filter_map(|peer| Some(peer.address?.ip()));
+        let others = self
+            .router
+            .remotes()
+            .filter_map(|(_, remote)| Some(remote.path_address?.ip()));
         let texts = connected.chain(&self.router.targets).chain(latest);
-        texts.filter_map(parse).chain(direct).collect()
+        texts.filter_map(parse).chain(direct).chain(others).collect()
     }
 }
 

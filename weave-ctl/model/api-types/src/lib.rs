@@ -25,6 +25,8 @@ use serde_json::Value;
 pub use sleeve::Sleeve;
 pub use traffic::{Channel, Gossip, MapFill, MapRepairs, Traffic, Volume};
 pub use weave_types::connection::ConnectionState as State;
+use weave_types::fallback::Fallback;
+use weave_types::path_table::RelayReason;
 
 use crate::password::PasswordChange;
 
@@ -224,15 +226,24 @@ pub struct Router {
     /// Extension: peers with the name of this peer, seen within the last ten minutes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub collisions: Vec<Collision>,
-    /// Extension: peers that are reachable without a connection.
+    /// Extension: peers that are reachable without a TCP connection.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub indirect_peers: Vec<IndirectPeer>,
+    /// Extension: all paths to each weave peer, as at `/v1/paths`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub paths: Vec<v1::paths::PathTable>,
     /// Extension: addresses at which neighbours see this host's UDP packets, if NAT has changed them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub translated_addresses: Vec<std::net::SocketAddr>,
 }
 
 impl Router {
+    /// Returns whether this host has a connection to some peer, over TCP or UDP.
+    #[must_use]
+    pub fn has_connection(&self) -> bool {
+        self.remotes().next().is_some() || self.indirect_peers.iter().any(|peer| peer.is_connected)
+    }
+
     /// Returns the connections whose neighbour is known.
     pub fn remotes(&self) -> impl Iterator<Item = (&Connection, &Remote)> {
         let connections = self.connections.iter();
@@ -246,23 +257,56 @@ impl Router {
     }
 }
 
-/// Peer to which this host has a route, but no connection.
+/// Peer to which this host has a route, but no TCP connection.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct IndirectPeer {
     pub name: String,
     pub nick_name: String,
-    /// Nickname of the neighbour through which the route leads.
-    pub relay: String,
-    /// UDP address of the direct path; `None` while frames are relayed.
+    /// Whether the hosts have a mesh connection over UDP.
+    pub is_connected: bool,
+    /// `None` while the path is direct, or none works.
+    pub relay: Option<Relay>,
+    /// Address of the direct path; `None` while frames are relayed, or no path works.
     pub address: Option<std::net::SocketAddr>,
     /// Reason why frames are relayed.
-    pub reason: Option<String>,
+    pub reason: Option<RelayReason>,
+    /// Whether the direct path uses the fast path.
+    pub is_fast: bool,
+    /// Reason why the fast path is not in use.
+    pub fallback: Option<Fallback>,
+    /// Reason why no overlay works any more.
+    pub failure: Option<String>,
+    /// Whether frames pass only while the daemon runs.
+    pub needs_daemon: bool,
+    /// Shortest recent round trip on the selected path, in microseconds.
+    pub round_trip_micros: Option<u64>,
     /// Whether frames are encrypted with a key that no relay has.
     pub is_end_to_end: bool,
-    /// Overlay MTU of the two hosts, in bytes, once they have such a key.
+    /// Largest inner packet, in bytes, once the hosts have such a key.
     #[serde(rename = "MTU")]
-    pub mtu: Option<u16>,
+    pub mtu: Option<u32>,
+}
+
+impl IndirectPeer {
+    /// Returns, for people, why frames do not take a direct fast path.
+    #[must_use]
+    pub fn explanation(&self) -> Option<String> {
+        match (&self.failure, self.reason) {
+            (Some(why), _) => Some(format!("no overlay works: {why}")),
+            (None, Some(reason)) => Some(reason.to_string()),
+            (None, None) if self.is_fast => None,
+            (None, None) => self.fallback.as_ref().map(ToString::to_string),
+        }
+    }
+}
+
+/// Host that passes on the frames for a peer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Relay {
+    pub name: String,
+    pub nick_name: String,
 }
 
 /// Known peer.

@@ -27,6 +27,22 @@ pub enum PathTransport {
     Relay,
 }
 
+impl PathTransport {
+    /// Returns the code, as in JSON.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Bypass => "bypass",
+            Self::Vxlan => "vxlan",
+            Self::Esp => "esp",
+            Self::EspInUdp => "nat-t",
+            Self::Sleeve => "sleeve",
+            Self::SleeveInTcp => "sleeve-in-tcp",
+            Self::Relay => "relay",
+        }
+    }
+}
+
 /// What probes have shown about a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -38,6 +54,19 @@ pub enum PathHealth {
     Blocked,
     /// It no longer answers, although the peer does on another path.
     Failed,
+}
+
+impl PathHealth {
+    /// Returns the code, as in JSON.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Validating => "validating",
+            Self::Working => "working",
+            Self::Blocked => "blocked",
+            Self::Failed => "failed",
+        }
+    }
 }
 
 /// One row of the table.

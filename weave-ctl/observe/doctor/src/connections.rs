@@ -56,6 +56,19 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         }
         found.extend(without_overlay(view, connection));
     }
+    for peer in &router.indirect_peers {
+        let Some(why) = &peer.failure else { continue };
+        let name = view.names.display(&peer.name);
+        found.push(
+            Finding::problem(
+                Code::PathBroken,
+                format!("no overlay works between this host and {name}: {why}"),
+            )
+            .about([&peer.name])
+            .why("container traffic gets through neither directly nor through a relay")
+            .run("weave status paths, on both hosts"),
+        );
+    }
     if let Some(change) = &router.password_change {
         let finding = Finding::warning(
             Code::PasswordChange,
@@ -84,7 +97,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             lost_peers.insert(attempt.peer.as_ref().unwrap_or(&connection.address));
         }
     }
-    if view.remotes().next().is_none() && !lost.is_empty() {
+    if !router.has_connection() && !lost.is_empty() {
         let what = format!("no peer answers at its last address: {}", list(&lost));
         let lost = Finding::problem(Code::PeersLost, what)
             .why("this host has lost all its peers, and keeps trying to reach them");
@@ -114,7 +127,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     }
     // A target that has never answered may just not be set up yet.
     let has_had_peers = !lost.is_empty() || unreached.keys().any(|(_, peer)| peer.is_some());
-    let severity = if has_had_peers && view.remotes().next().is_none() {
+    let severity = if has_had_peers && !router.has_connection() {
         Severity::Problem
     } else {
         Severity::Warning

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weave_api_types::Remote;
 use weave_api_types::fastdp::{FastDatapath, UNCHECKED};
-use weave_types::ALIASES;
 use weave_types::fallback::Fallback;
 
 use super::connections::allow_udp;
@@ -125,7 +124,9 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     }
     let mut stuck: BTreeMap<&Fallback, Vec<&Remote>> = BTreeMap::new();
     for remote in view.remotes() {
-        if remote.overlay == "sleeve" && !remote.is_over_tcp && remote.overlay_seconds >= MIN_AGE {
+        // TCP and relays have findings of their own.
+        let is_direct_udp = !remote.is_over_tcp && remote.relay.is_none();
+        if remote.overlay == "sleeve" && is_direct_udp && remote.overlay_seconds >= MIN_AGE {
             let reason = remote.fallback.as_ref().unwrap_or(&Fallback::Unknown);
             stuck.entry(reason).or_default().push(remote);
         }
@@ -148,6 +149,11 @@ fn on_sleeve(view: &View<'_>, reason: &Fallback, remotes: &[&Remote]) -> Finding
             .shared_cause(reason.to_string())
             .why("the options or kernels of the two hosts allow no fast path between them");
     }
+    if matches!(reason, Fallback::Outranked | Fallback::TooNarrow { .. }) {
+        return Finding::note(Code::OnSleeve, what)
+            .why("the fast path works, but sleeve has the better path")
+            .run("weave status paths");
+    }
     let finding = Finding::warning(Code::StuckOnSleeve, what)
         .why("traffic to these peers goes through userspace, which is much slower");
     let recent = remotes.iter().any(|one| one.overlay_seconds < MTU_PROBE_TIME);
@@ -163,12 +169,19 @@ fn on_sleeve(view: &View<'_>, reason: &Fallback, remotes: &[&Remote]) -> Finding
     let affected = router.remotes().filter(|(_, remote)| remotes.contains(remote));
     let udp = allow_udp(router.port, affected.map(|(connection, _)| connection));
     let finding = match (reason, reason.symptom()) {
-        (Fallback::MtuTooLarge { .. } | Fallback::MtuBelowWeaveNet { .. }, _) => finding.run("weave options set --mtu auto on all hosts, or raise the MTU of the path"),
-        (_, Fallback::EspBlocked { .. }) => finding.run(udp).run(format!(
-            "allow these ports from and to {}/{} too, in the firewalls on this host and on those peers: docs/nat.md has the commands",
-            ALIASES.0, ALIASES.1
-        )),
-        (_, Fallback::NativeEspBlocked { .. } | Fallback::SharedAddress | Fallback::AwaitingKeys) => finding
+        (Fallback::MtuTooLarge { .. } | Fallback::MtuBelowWeaveNet { .. }, _) => {
+            finding.run("weave options set --mtu auto on all hosts, or raise the MTU of the path")
+        }
+        (_, Fallback::EspBlocked { .. }) => finding
+            .run(format!(
+                "allow ESP (IP protocol 50) or UDP {} between the hosts, in both directions",
+                router.port
+            ))
+            .run(format!(
+                "allow outgoing UDP {} in both hosts' own firewalls, which see VXLAN before it is encrypted",
+                router.port.wrapping_add(1)
+            )),
+        (_, Fallback::NativeEspBlocked { .. } | Fallback::AwaitingKeys) => finding
             .run("allow ESP (IP protocol 50) between the hosts, in both directions")
             .run(udp),
         _ => finding.run(udp),

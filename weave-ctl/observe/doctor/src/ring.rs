@@ -124,7 +124,7 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
         let name = view.names.argument(name);
         format!("weave rmpeer {name}, on exactly one host, if it will not return")
     };
-    let is_isolated = view.remotes().next().is_none();
+    let is_isolated = !view.report.router.has_connection();
     let total = ipam.range_num_ips.max(1);
     if unreachable.len() == owner_count(ipam) {
         let names: Vec<String> = unreachable.keys().map(|name| view.names.display(name)).collect();

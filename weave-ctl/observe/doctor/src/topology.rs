@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weave_api_types::{Peer, State};
+use weave_types::fallback::Fallback;
 
 use super::{Code, Finding, View, list};
 
@@ -11,6 +12,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     one_sided(view, &mut found);
     limit(view, &mut found);
     unconnected(view, &mut found);
+    relayed_neighbours(view, &mut found);
     found
 }
 
@@ -61,9 +63,12 @@ fn limit(view: &View<'_>, found: &mut Vec<Finding>) {
         return;
     };
     let connections = view.report.router.connections.iter();
-    let count = connections
+    let over_tcp = connections
         .filter(|c| matches!(c.state, State::Established | State::Pending))
-        .count() as u64;
+        .count();
+    let indirect = view.report.router.indirect_peers.iter();
+    let over_udp = indirect.filter(|peer| peer.is_connected).count();
+    let count = (over_tcp + over_udp) as u64;
     let limit = process.connection_limit;
     if limit > 0 && count >= limit {
         let what = format!("this host has {count} connections of at most {limit}");
@@ -71,6 +76,34 @@ fn limit(view: &View<'_>, found: &mut Vec<Finding>) {
             Finding::warning(Code::ConnectionLimit, what)
                 .why("no more peers can connect; traffic to other peers is relayed")
                 .run("weave options set --conn-limit COUNT (0 for no limit)"),
+        );
+    }
+}
+
+/// Reports neighbours whose frames go through another host.
+fn relayed_neighbours(view: &View<'_>, found: &mut Vec<Finding>) {
+    let mut relayed = Vec::new();
+    for remote in view.remotes() {
+        let Some(relay) = &remote.relay else { continue };
+        let mut line = format!(
+            "{} (through {})",
+            view.names.display(&remote.name),
+            relay.nick_name
+        );
+        if let Some(Fallback::Relayed { reason }) = &remote.fallback {
+            line += &format!(": {reason}");
+        }
+        relayed.push(line);
+    }
+    if !relayed.is_empty() {
+        let port = view.report.router.port;
+        found.push(
+            Finding::note(Code::Relayed, format!("traffic is relayed to {}", list(&relayed)))
+                .why("the hosts are connected, but their direct path is blocked, or worse than the relay's")
+                .run("weave status paths")
+                .run(format!(
+                    "if the direct path is blocked, allow UDP {port} between the hosts"
+                )),
         );
     }
 }
@@ -95,11 +128,12 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
             .iter()
             .find(|one| one.name == peer.name && one.is_end_to_end)
         {
+            let Some(relay) = &indirect.relay else { continue };
             let line = |why| {
                 format!(
                     "{} (through {}): {why}",
                     view.names.display(&peer.name),
-                    indirect.relay
+                    relay.nick_name
                 )
             };
             match indirect.mtu {

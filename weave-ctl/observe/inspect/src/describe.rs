@@ -26,16 +26,6 @@ pub(crate) fn host(report: &Report, world: &World) -> Host {
         .iter()
         .flat_map(|ipam| &ipam.entries)
         .filter(|entry| entry.peer == router.name);
-    let relayed = router
-        .unicast_routes
-        .iter()
-        .filter(|route| route.via != route.dest && route.dest != router.name)
-        .filter(|route| {
-            !router
-                .indirect_peers
-                .iter()
-                .any(|peer| peer.name == route.dest && peer.address.is_some())
-        });
     let findings = serde_json::to_value(Vec::from_iter(weave_doctor::lasting_findings(
         report,
         HostFacts::default(),
@@ -69,9 +59,7 @@ pub(crate) fn host(report: &Report, world: &World) -> Host {
             .filter_map(link)
             .chain(router.indirect_peers.iter().map(indirect_link))
             .collect(),
-        relays: relayed
-            .map(|route| (route.dest.clone(), route.via.clone()))
-            .collect(),
+        relays: relays(report),
         exported: report
             .services
             .iter()
@@ -171,19 +159,42 @@ fn container(end: End, host: &str, mut addresses: Vec<IpAddr>, names: &Names<'_>
     }
 }
 
+/// Returns the peer name of the next hop for each peer whose frames are relayed.
+pub(crate) fn relays(report: &Report) -> BTreeMap<String, String> {
+    let router = &report.router;
+    let mut relays = BTreeMap::new();
+    for route in &router.unicast_routes {
+        if route.via != route.dest && route.dest != router.name {
+            relays.insert(route.dest.clone(), route.via.clone());
+        }
+    }
+    // A selected path takes precedence over the mesh's route.
+    for peer in &router.indirect_peers {
+        match &peer.relay {
+            Some(relay) => relays.insert(peer.name.clone(), relay.name.clone()),
+            None => relays.remove(&peer.name),
+        };
+    }
+    for (_, remote) in router.remotes() {
+        if let Some(relay) = &remote.relay {
+            relays.insert(remote.name.clone(), relay.name.clone());
+        }
+    }
+    relays
+}
+
 fn indirect_link(peer: &weave_api_types::IndirectPeer) -> (String, Link) {
     let link = Link {
-        path: if peer.address.is_some() {
-            PathKind::Sleeve
-        } else {
-            PathKind::Relayed
+        path: match (peer.address, &peer.relay) {
+            (Some(_), _) if peer.is_fast => PathKind::Stack,
+            (Some(_), _) => PathKind::Sleeve,
+            (None, Some(_)) => PathKind::Relayed,
+            (None, None) => PathKind::Down,
         },
         encrypted: peer.is_end_to_end,
         mtu: peer.mtu.map(u64::from),
-        reason: peer
-            .address
-            .map(|address| format!("direct to {address}, without a connection"))
-            .or(peer.reason.clone()),
+        round_trip_micros: peer.round_trip_micros,
+        reason: peer.explanation(),
         ..Link::default()
     };
     (peer.name.clone(), link)
@@ -195,6 +206,7 @@ fn link(connection: &Connection) -> Option<(String, Link)> {
     let text = |key: &str| Some(attrs.get(key)?.as_str()?.to_owned());
     let path = match remote.overlay.as_str() {
         _ if connection.state != State::Established => PathKind::Down,
+        _ if remote.relay.is_some() => PathKind::Relayed,
         "sleeve" => PathKind::Sleeve,
         _ if connection.bypasses_stack() => PathKind::Bypass,
         _ => PathKind::Stack,

@@ -41,7 +41,7 @@ pub struct Row {
     /// Address at which this host reaches it, or last did.
     pub address: Option<IpAddr>,
     pub path: Path,
-    /// Nickname of the next hop, if this host has no connection to it. The round trip is measured through that hop.
+    /// Nickname of the relay.
     pub via: Option<String>,
     /// Why the path is not the fastest, or is down.
     pub reason: Option<String>,
@@ -51,7 +51,7 @@ pub struct Row {
     pub down_seconds: Option<u64>,
 }
 
-/// Lists all hosts that a report names, sorted by name. `view` adds the versions and round trips of those that are not
+/// Lists all hosts that a report names, sorted by name. `view` adds the versions of those that are not
 /// neighbours, and may be empty.
 #[must_use]
 pub fn list(report: &Report, view: &ClusterView) -> Vec<Row> {
@@ -93,12 +93,18 @@ pub fn list(report: &Report, view: &ClusterView) -> Vec<Row> {
             known.insert(&host.name, row);
         }
     }
+    let relays = crate::describe::relays(report);
     for (peer, mut row) in known {
         row.peer = Some(peer.to_owned());
         if row.name.is_empty() {
             row.name = peer.to_owned();
         }
         add_path(&mut row, peer, report, view);
+        if let Some(relay) = relays.get(peer) {
+            let host = report.router.peers.iter().find(|host| host.name == *relay);
+            row.path = Path::Relayed;
+            row.via = Some(host.map_or(relay, |host| &host.nick_name).clone());
+        }
         rows.push(row);
     }
     add_failed_attempts(&mut rows, report);
@@ -129,11 +135,13 @@ fn add_path(row: &mut Row, peer: &str, report: &Report, view: &ClusterView) {
     {
         row.version = Some(WEAVE_NET.to_owned());
     }
-    let neighbour = |name: &str| router.remotes().find(|(_, remote)| remote.name == name);
-    if let Some((connection, remote)) = neighbour(peer) {
+    if let Some((connection, remote)) = router.remotes().find(|(_, remote)| remote.name == peer) {
         let program = remote.implementation.as_deref().unwrap_or(WEAVE_NET);
         row.version = Some(program.trim_start_matches("weave-ctl ").to_owned());
-        row.address = ip_of(&connection.address);
+        row.address = remote
+            .path_address
+            .map(|address| address.ip())
+            .or(ip_of(&connection.address));
         row.round_trip_micros = remote.round_trip_micros;
         row.reason = remote
             .failure
@@ -147,21 +155,15 @@ fn add_path(row: &mut Row, peer: &str, report: &Report, view: &ClusterView) {
             };
         }
     }
-    let route = router
-        .unicast_routes
-        .iter()
-        .find(|route| route.dest == peer && route.via != peer);
-    if let Some((_, relay)) = route.and_then(|route| neighbour(&route.via)) {
-        let answer = view.hosts.iter().find(|host| host.peer == relay.name);
-        let onward = answer.and_then(|host| view.round_trip(host, peer));
-        row.path = Path::Relayed;
-        row.via = Some(relay.nick_name.clone());
-        row.round_trip_micros = onward.and_then(|onward| onward.checked_add(relay.round_trip_micros?));
-    }
     if let Some(indirect) = router.indirect_peers.iter().find(|one| one.name == peer) {
-        row.reason.clone_from(&indirect.reason);
+        row.reason = indirect.explanation();
+        row.round_trip_micros = indirect.round_trip_micros;
         if let Some(address) = indirect.address {
-            row.path = Path::Sleeve;
+            row.path = if indirect.is_fast {
+                Path::Fastdp
+            } else {
+                Path::Sleeve
+            };
             row.address = Some(address.ip());
         }
     }
@@ -247,5 +249,17 @@ mod tests {
         );
         assert_eq!(rows[1].version.as_deref(), Some(WEAVE_NET));
         assert_eq!(rows[1].round_trip_micros, Some(70));
+
+        // A direct path takes precedence over the route.
+        report.router.indirect_peers.push(weave_api_types::IndirectPeer {
+            name: "c".to_owned(),
+            address: "192.0.2.1:6783".parse().ok(),
+            is_fast: true,
+            round_trip_micros: Some(90),
+            ..Default::default()
+        });
+        let rows = list(&report, &ClusterView::default());
+        assert_eq!(rows[2].path, Path::Fastdp);
+        assert_eq!(rows[2].round_trip_micros, Some(90));
     }
 }

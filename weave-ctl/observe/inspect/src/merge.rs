@@ -189,9 +189,13 @@ impl ClusterView {
         hops.take(self.hosts.len()).collect()
     }
 
-    /// Returns the round trip to a peer in microseconds: the sum over all hops, if each is known.
+    /// Returns the round trip to a peer in microseconds: as measured, or else the sum over all hops, if each is known.
     #[must_use]
     pub fn round_trip(&self, from: &Host, to: &str) -> Option<u64> {
+        let link = from.links.get(to).filter(|link| link.path != PathKind::Down);
+        if let Some(measured) = link.and_then(|link| link.round_trip_micros) {
+            return Some(measured);
+        }
         let hops = self.route(from, to);
         let (_, last, _) = hops.last()?;
         if *last != to {

@@ -104,7 +104,7 @@ function hosts() {
       const link = host.links[to.id] ?? {}, via = nodes.get(host.relays[to.id]), from = nodes.get(host.peer);
       const path = via ? 'relayed' : rank.includes(link.path) ? link.path : 'down', id = [from.id, to.id].sort().join();
       const facts = [via ? `relayed by ${via.name}` : path === 'stack' ? 'fast path by the stack' : path];
-      if (!via && path !== 'down') facts.push(link.round_trip_micros && latency(link.round_trip_micros), link.mtu && `MTU ${link.mtu}`);
+      if (path !== 'down' && link.path !== 'down') facts.push(link.round_trip_micros && latency(link.round_trip_micros), link.mtu && `MTU ${link.mtu}`);
       const way = { title: `${from.name} → ${to.name}`, path, label: facts.filter(Boolean).join(' · '), link };
       if (!edges.has(id)) edges.set(id, { id, from, to, ways: [], title: `${from.name} ↔ ${to.name}`, isLink: true });
       edges.get(id).ways.push(way);

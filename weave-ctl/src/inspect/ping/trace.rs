@@ -180,7 +180,7 @@ impl<'a> Trace<'a> {
         }
     }
 
-    /// Checks the path between two hosts in both directions. Their heartbeats validate it continuously, so this needs no probe.
+    /// Checks the path between two hosts in both directions. Their daemons keep validating it, so this sends nothing.
     fn between_hosts(&mut self, first: &'a Host, other: &Container) -> Result<String, Fault> {
         let view = self.view;
         let last = self.host_of(other)?;
@@ -522,7 +522,7 @@ impl<'a> Trace<'a> {
                 return Err(Fault::new(Cause::UdpBlocked, what, [run]));
             };
             let mut text = match link.path {
-                PathKind::Sleeve => format!("{ends}: sleeve"),
+                PathKind::Sleeve | PathKind::Relayed => format!("{ends}: sleeve"),
                 _ => format!("{ends}: fast path"),
             };
             text.extend(reason.map(|why| format!(" ({why})")));

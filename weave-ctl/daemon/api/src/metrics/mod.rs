@@ -7,6 +7,7 @@ mod process;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use page::Page;
 use weave_api_types::network::count_by_state;
@@ -27,6 +28,7 @@ pub(crate) fn render(report: &Report) -> String {
     router(&mut page, report);
     neighbours(&mut page, report);
     fallbacks(&mut page, report);
+    paths(&mut page, report);
     if let Some(dns) = &report.dns {
         let us = &report.router.name;
         let ours = || dns.entries.iter().filter(|e| e.tombstone == 0 && e.origin == *us);
@@ -146,7 +148,7 @@ fn neighbours(page: &mut Page, report: &Report) {
         #[allow(clippy::cast_precision_loss)] // far below 2^52
         Some((labels, micros as f64 / 1e6))
     });
-    let help = "Round-trip time to a neighbour over TCP, measured with its latest message.";
+    let help = "Shortest recent round-trip time to a neighbour.";
     page.samples(("weave_peer_round_trip_seconds", help, GAUGE), round_trips);
 }
 
@@ -165,6 +167,42 @@ fn fallbacks(page: &mut Page, report: &Report) {
     });
     let help = "Connections that do not use the fast path, by reason.";
     page.samples(("weave_connection_fallback", help, GAUGE), samples);
+}
+
+/// The selected path of each peer. The others are only counted, so that addresses and relays create no series.
+fn paths(page: &mut Page, report: &Report) {
+    let mut counts: BTreeMap<_, u64> = BTreeMap::new();
+    let mut round_trips = Vec::new();
+    let mut losses = Vec::new();
+    for table in &report.router.paths {
+        for path in &table.paths {
+            let labels = vec![
+                ("health", path.health.as_str()),
+                ("transport", path.transport.as_str()),
+            ];
+            *counts.entry(labels).or_default() += 1;
+        }
+        let Some(path) = table.paths.iter().find(|path| path.selected) else {
+            continue;
+        };
+        let labels = vec![
+            ("nickname", table.name.as_str()),
+            ("peer", table.peer.as_str()),
+            ("transport", path.transport.as_str()),
+        ];
+        if let Some(micros) = path.round_trip_micros {
+            round_trips.push((labels.clone(), Duration::from_micros(micros).as_secs_f64()));
+        }
+        losses.push((labels, f64::from(path.loss_percent) / 100.0));
+    }
+    page.samples(
+        ("weave_known_paths", "Number of paths to all peers.", GAUGE),
+        counts,
+    );
+    let help = "Shortest recent round-trip time of probes on the selected path to a peer.";
+    page.samples(("weave_path_round_trip_seconds", help, GAUGE), round_trips);
+    let help = "Share of the recent probes that were lost on the selected path to a peer.";
+    page.samples(("weave_path_loss_ratio", help, GAUGE), losses);
 }
 
 fn fast_datapath(page: &mut Page, fastdp: &FastDatapath) {

@@ -117,6 +117,11 @@ fn full() -> Report {
     });
     let attrs = [("name", "sleeve"), ("reason", "no heartbeat for 3 s, \"why\"")];
     connection.attrs = Some(attrs.map(|(k, v)| (k.to_owned(), v.into())).into());
+    let paths = serde_json::json!([{"name": "h2", "peer": "2", "paths": [
+        {"transport": "esp", "health": "blocked", "selected": false, "loss_percent": 100},
+        {"transport": "relay", "health": "working", "selected": true, "loss_percent": 25, "round_trip_micros": 9},
+    ]}]);
+    report.router.paths = serde_json::from_value(paths).unwrap();
     let counters = |names: &[&str]| names.iter().map(|n| ((*n).to_owned(), 7)).collect();
     report.fast_datapath = Some(FastDatapath {
         open_vswitch: Some(weave_api_types::fastdp::OpenVswitch::default()),
@@ -263,6 +268,8 @@ fn neighbours_have_traffic_and_round_trip_time() {
     for line in [
         "direction=\"in\",nickname=\"host \\\"two\\\"\\n\\\\\",overlay=\"sleeve\",peer=\"7a:00:00:00:00:02\"} 2\n",
         "weave_peer_round_trip_seconds{nickname=\"host \\\"two\\\"\\n\\\\\",peer=\"7a:00:00:00:00:02\"} 0.0015\n",
+        "weave_known_paths{health=\"blocked\",transport=\"esp\"} 1\n",
+        "weave_path_loss_ratio{nickname=\"h2\",peer=\"2\",transport=\"relay\"} 0.25\n",
         "weave_bpf_map_max_entries{map=\"MACS\"} 65536\n",
         "weave_gossip_sent_bytes_total{channel=\"topology\",kind=\"full\"} 99\n",
         "weave_ipam_owned_ips{nickname=\"host3\",peer=\"7a:00:00:00:00:03\",reachable=\"no\"} ",

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use tokio::sync::watch;
+use weave_api_types::v1::paths::{ListPaths, PathList};
 use weave_api_types::v1::services::{ListServices, ServiceList};
 use weave_api_types::v1::{CheckReady, Done, Error, ErrorCode};
 use weave_compat::http::Status;
@@ -22,10 +23,11 @@ pub struct Health {
 }
 
 pub(crate) fn routes() -> Routes<Health> {
-    Routes::new()
-        .with(ready)
-        .with(services)
-        .with_raw(openapi::ROUTE, openapi::describe, openapi::serve)
+    Routes::new().with(ready).with(paths).with(services).with_raw(
+        openapi::ROUTE,
+        openapi::describe,
+        openapi::serve,
+    )
 }
 
 async fn ready(health: Health, _: CheckReady) -> Result<Done, Error> {
@@ -47,6 +49,11 @@ async fn ready(health: Health, _: CheckReady) -> Result<Done, Error> {
         Some(why) => Err(ErrorCode::NotReady.error(why)),
         None => Ok(Done {}),
     }
+}
+
+async fn paths(health: Health, _: ListPaths) -> Result<PathList, Error> {
+    let hosts = (health.status.report)(Detail::Metrics).await?.router.paths;
+    Ok(PathList { hosts })
 }
 
 async fn services(health: Health, _: ListServices) -> Result<ServiceList, Error> {

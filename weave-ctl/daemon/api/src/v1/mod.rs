@@ -178,7 +178,9 @@ mod tests {
         routes.extend(health::routes().handlers.iter().map(|(route, _)| *route));
         for route in routes {
             let needed = match route.path {
-                "/v1/ready" | "/v1/networks" | "/v1/services" | "/v1/openapi.json" => Access::Reader,
+                "/v1/ready" | "/v1/networks" | "/v1/paths" | "/v1/services" | "/v1/openapi.json" => {
+                    Access::Reader
+                }
                 path if path == "/v1/cni" || path.starts_with("/v1/endpoints/") => Access::Root,
                 _ => Access::Operator,
             };

@@ -8,6 +8,7 @@ pub mod addresses;
 pub mod cluster;
 mod error;
 pub mod networks;
+pub mod paths;
 pub mod policy;
 pub mod schema;
 pub mod services;
