@@ -10,7 +10,7 @@ use weave_mesh::{ConnId, reconcile};
 use weave_types::name::{PeerName, ShortId};
 
 use super::link::{conn_id, end_of};
-use super::{PORT, Process, Settings, World, name, targets};
+use super::{PORT, Process, Protocol, Settings, World, name};
 
 /// Channels on top of a bare mesh.
 pub trait Application: Channels {
@@ -148,7 +148,7 @@ impl<A: Application> MeshWorld<A> {
 
     /// Gives a peer new targets, like `weave connect`.
     pub fn connect(&mut self, node: usize, to: &[usize]) {
-        let peers = targets(to);
+        let peers = self.underlay.targets(node, to);
         let replace = false;
         self.input(node, Input::Connect { peers, replace });
     }
@@ -173,7 +173,7 @@ impl<A: Application> MeshWorld<A> {
     fn carry_out(&mut self, node: usize, outputs: Vec<Output>) {
         for output in outputs {
             match output {
-                Output::Dial { target } => self.dial(node, target),
+                Output::Dial { target } => self.dial(node, Protocol::Tcp, target),
                 Output::Added { conn, .. } => {
                     for (side, host) in self.start_reading(conn).into_iter().flatten().enumerate() {
                         let wait = Duration::from_millis(self.rng.random_range(1..700));
@@ -191,6 +191,8 @@ impl<A: Application> MeshWorld<A> {
                 | Output::RoutesChanged
                 | Output::ShortIdsChanged
                 | Output::SendAndClose { .. }
+                | Output::DialUdp { .. }
+                | Output::OpenUdp { .. }
                 | Output::Resolve { .. }
                 | Output::NameTaken(_)
                 | Output::OwnShortIdChanged(_) => {}

@@ -63,7 +63,13 @@ impl<P: Process> World<P> {
             for link in &self.nodes[here].mesh().own().unwrap().connections {
                 let back = self.nodes[here].mesh().peer(link.name).unwrap();
                 let mirrored = back.connections.iter().find(|l| l.name == name(here));
-                if !link.established || mirrored.is_none_or(|l| l.outbound == link.outbound) {
+                // Both ends publish a connection over UDP as inbound.
+                let mesh = self.nodes[here].mesh();
+                let is_over_udp = mesh
+                    .connection_to(link.name)
+                    .is_some_and(|conn| mesh.is_over_udp(conn));
+                let is_outbound_there = !link.outbound && !is_over_udp;
+                if !link.established || mirrored.is_none_or(|l| l.outbound != is_outbound_there) {
                     return Err(format!(
                         "peer {here} and {} do not agree on their connection",
                         link.name

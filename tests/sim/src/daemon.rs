@@ -5,6 +5,7 @@ mod data_path;
 mod disk;
 mod requests;
 
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use rand::RngExt;
@@ -28,11 +29,13 @@ use weave_types::name::PeerName;
 
 pub(crate) use containers::{Containers, document};
 pub(crate) use data_path::DataPath;
+pub use data_path::{Echo, Path};
 use disk::Disk;
 pub use disk::DiskHealth;
 
 use super::link::end_of;
-use super::{Ledger, PORT, Process, Settings, World, address, log, name, targets};
+use super::underlay::INTERFACE_MTU;
+use super::{Ledger, PORT, Process, Protocol, Settings, World, log, name};
 
 /// Domain of WeaveDNS.
 pub(crate) const DOMAIN: &str = "weave.local.";
@@ -54,11 +57,22 @@ pub struct Launch {
     pub has_fast_path: bool,
 }
 
+/// Reason why a daemon handles nothing for a while. Its kernel goes on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stall {
+    /// The event loop is busy, while sleeve's threads still forward.
+    Busy,
+    /// The whole process is stopped.
+    Paused,
+}
+
 /// Daemon of a simulated host, with the parts of the host that outlive it.
 pub struct Daemon {
     pub(crate) launch: Launch,
     /// Default subnet at the next launch. It is the whole range at first, which leaves no pool for named networks.
     pub default_subnet: Cidr,
+    /// Age at which the next process renews keys.
+    pub rekey_after: Duration,
     /// State of the latest process; `None` before the first launch.
     memory: Option<Memory>,
     disk: Disk,
@@ -76,6 +90,9 @@ struct Memory {
     /// Number of flushes since the last input that have left the deadline in the past.
     spins: u32,
     is_stopping: bool,
+    stall: Option<Stall>,
+    /// Inputs that wait for the end of the stall.
+    backlog: Vec<Input>,
 }
 
 /// Event of a simulated daemon.
@@ -113,6 +130,10 @@ impl Daemon {
     /// Returns whether the process takes requests, which it does until it is told to stop.
     pub(crate) fn is_serving(&self) -> bool {
         !self.memory().is_stopping
+    }
+
+    fn is_paused(&self) -> bool {
+        self.memory().stall == Some(Stall::Paused)
     }
 
     fn memory(&self) -> &Memory {
@@ -163,11 +184,16 @@ impl Process for Daemon {
             session.as_ref().zip(passwords)
         };
         let key_holder = if uses_keys { remote } else { None };
+        let local = if mesh.is_over_udp {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            world.underlay.source(node, mesh.remote.ip())
+        };
         let handshake = Handshake {
             proofs: proofs.map(|(key, passwords)| Proofs::new(key, mesh.outbound, &passwords.current)),
             key: key_holder.map(|theirs| (theirs.key.public(), theirs.roster.chain(theirs.key.public()))),
             mesh,
-            local: address(node).ip(),
+            local,
             session,
             is_trusted: false,
         };
@@ -209,6 +235,7 @@ impl World<Daemon> {
             world.add_host(Daemon {
                 default_subnet: launch(node).range,
                 launch: launch(node),
+                rekey_after: Duration::from_secs(3600),
                 memory: None,
                 disk: Disk::default(),
                 data_path: DataPath::default(),
@@ -232,11 +259,16 @@ impl World<Daemon> {
             crash_after: None,
             spins: 0,
             is_stopping: false,
+            stall: None,
+            backlog: Vec::new(),
         });
         self.mark_started(node);
         self.start_data_path(node);
         self.start_containers(node);
-        self.tell(node, Input::HostAddresses([address(node).ip()].into()));
+        self.tell(
+            node,
+            Input::HostAddresses(self.underlay.addresses(node).into_iter().collect()),
+        );
         self.flush(node);
     }
 
@@ -252,7 +284,7 @@ impl World<Daemon> {
             discovery: self.settings.discovery,
             conn_limit: self.settings.conn_limit,
             targets: Targets {
-                known: targets(to),
+                known: self.underlay.targets(node, to),
                 ..Targets::default()
             },
             host_key: match credentials {
@@ -288,10 +320,11 @@ impl World<Daemon> {
                 has_aes: true,
                 sleeve_enforces_mtu: false,
                 mtu: Mtu::auto(
-                    Some((data_path::UNDERLAY_MTU.into(), "eth0")),
+                    Some((INTERFACE_MTU.into(), "eth0")),
                     Headers { ipv6: false, sealed },
                 ),
-                inherited: host.data_path.next_hops.clone(),
+                inherited: host.data_path.next_hops().clone(),
+                rekey_after: host.rekey_after,
             },
             seed,
             secrets: weave_mesh::secrets::SecretSource::simulated(!seed),
@@ -302,6 +335,20 @@ impl World<Daemon> {
     pub fn stop(&mut self, node: usize) {
         self.nodes[node].memory_mut().is_stopping = true;
         self.tell(node, Input::Stop { will_restart: false });
+    }
+
+    /// Keeps a daemon from handling anything until [`Self::resume`].
+    pub fn stall(&mut self, node: usize, stall: Stall) {
+        self.nodes[node].memory_mut().stall = Some(stall);
+    }
+
+    /// Ends a stall. The expired timers come before the inputs that have waited, which is the harder order.
+    pub fn resume(&mut self, node: usize) {
+        self.nodes[node].memory_mut().stall = None;
+        self.flush(node);
+        for input in std::mem::take(&mut self.nodes[node].memory_mut().backlog) {
+            self.tell(node, input);
+        }
     }
 
     /// Makes a daemon crash when it has carried out this number of further outputs.
@@ -334,6 +381,10 @@ impl World<Daemon> {
     fn tell(&mut self, node: usize, input: Input) {
         let time = self.time(node);
         let memory = self.nodes[node].memory_mut();
+        if memory.stall.is_some() {
+            memory.backlog.push(input);
+            return;
+        }
         memory.node.handle(time, input);
         memory.spins = 0;
         let at = self.now + self.delay(MAX_TURN);
@@ -343,6 +394,9 @@ impl World<Daemon> {
     fn flush(&mut self, node: usize) {
         let time = self.time(node);
         let memory = self.nodes[node].memory_mut();
+        if memory.stall.is_some() {
+            return;
+        }
         memory.node.flush(time);
         let outputs = memory.node.take_outputs();
         let deadline = memory.node.next_deadline();
@@ -386,7 +440,9 @@ impl World<Daemon> {
     fn carry_out(&mut self, node: usize, output: Output) {
         match output {
             Output::Connection(command) => match command {
-                ConnectionCommand::Dial { target, .. } => self.dial(node, target),
+                ConnectionCommand::Dial { target, .. } => self.dial(node, Protocol::Tcp, target),
+                ConnectionCommand::DialUdp { target } => self.dial(node, Protocol::Udp, target),
+                ConnectionCommand::OpenUdp { target } => self.open_udp(node, target),
                 ConnectionCommand::Start(conn) => drop(self.start_reading(conn)),
                 ConnectionCommand::Send(conn, body) => self.write(conn, body),
                 ConnectionCommand::SendAndClose(conn, _) | ConnectionCommand::Close(conn) => self.close(conn),

@@ -20,6 +20,11 @@
 //! sim --peers 100 --conn-limit 30` runs a large one and prints its costs (`--compare`: against complete-state
 //! gossip); `cargo xtask soak` runs one seed after another. Tests of the mesh or of one channel use the same network
 //! with a bare mesh (`tests/sim/src/bare.rs`).
+//!
+//! **Packets** cross an [`Underlay`] of links and NAT routers. They arrive only if the receiver has their session or
+//! tunnel, and containers' pings follow the forwarding tables. Keys are really random, so nothing here may depend on
+//! their bytes. Bandwidth, floods and IPv6 are not modelled. A failed test of paths prints the last packets of its pair;
+//! `WEAVE_SIM_PACKETS` sets their number.
 // The simulator may panic on its own errors.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
@@ -32,6 +37,7 @@ mod daemon;
 mod ledger;
 mod link;
 mod log;
+mod nat;
 mod options;
 mod outages;
 mod scenarios;
@@ -39,20 +45,22 @@ mod soak;
 mod statistics;
 pub mod test_channel;
 mod traffic;
+mod underlay;
 mod world;
 
 use std::net::SocketAddr;
 
 pub use bare::{Application, BareMesh, MeshWorld};
-pub use daemon::{Daemon, DiskHealth, Launch};
+pub use daemon::{Daemon, DiskHealth, Echo, Launch, Path, Stall};
 pub use ledger::{ClientRequest, Ledger};
 pub use link::Faults;
+pub use nat::{Nat, Router};
 pub use options::{Options, Scenario};
 pub use scenarios::run;
 pub use soak::soak;
 pub use statistics::{Phase, RunStatistics};
 pub use traffic::{Kind, Sent, Traffic};
-use weave_mesh::targets::ResolvedPeer;
+pub use underlay::{Interface, Link, Protocol, Underlay};
 use weave_types::name::PeerName;
 pub use world::{Host, Process, World};
 
@@ -90,24 +98,8 @@ fn ip(node: usize) -> [u8; 4] {
     [10, 0, (node / 250) as u8, (node % 250) as u8 + 1]
 }
 
-/// Returns the listen address of a simulated peer.
+/// Returns the listen address of a simulated peer, unless a test has placed it elsewhere.
 #[must_use]
 pub fn address(node: usize) -> SocketAddr {
     SocketAddr::from((ip(node), PORT))
-}
-
-/// Returns the targets that a user gives as the addresses of these peers.
-fn targets(nodes: &[usize]) -> Vec<ResolvedPeer> {
-    let resolved = |node: &usize| ResolvedPeer {
-        text: address(*node).ip().to_string(),
-        addr: SocketAddr::new(address(*node).ip(), 0),
-        port_given: false,
-    };
-    nodes.iter().map(resolved).collect()
-}
-
-fn node_at(addr: SocketAddr) -> Option<usize> {
-    let SocketAddr::V4(v4) = addr else { return None };
-    let [_, _, high, low] = v4.ip().octets();
-    (addr.port() == PORT).then(|| usize::from(high) * 250 + usize::from(low) - 1)
 }

@@ -1,4 +1,4 @@
-//! Simulated TCP connections. They deliver all messages in order until they break, unless [`Faults`] are active.
+//! Simulated connections. They deliver all messages in order until they break, unless [`Faults`] are active.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,8 +10,9 @@ use weave_mesh::message::Message;
 use weave_types::Now;
 use weave_types::connection::ConnectionError;
 
+use super::underlay::Header;
 use super::world::Event;
-use super::{Process, World, address, ip, node_at};
+use super::{Interface, Process, Protocol, World, address};
 
 /// Bandwidth of a connection, in bytes per second.
 const BANDWIDTH: u64 = 50_000_000;
@@ -19,6 +20,18 @@ const BANDWIDTH: u64 = 50_000_000;
 const NOT_GOSSIP: [u8; 3] = [0, 7, 18];
 /// Maximum delay of a message that later ones overtake, in milliseconds.
 const MAX_DELAY: u64 = 2000;
+/// Interval at which a packet without an answer is repeated, in milliseconds.
+const RETRANSMISSION: u64 = 1000;
+/// Number of packets after which a dial fails.
+const DIAL_ATTEMPTS: u8 = 5;
+/// Interval between the packets of a dial over UDP, in milliseconds.
+const HELLO_INTERVAL: u64 = 300;
+/// Interval between the keepalives of a connection over UDP, in milliseconds.
+const KEEPALIVE: u64 = 10_000;
+/// Time after which a TCP connection ends whose packets get no answer.
+const TCP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same over UDP.
+pub(super) const UDP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Probabilities of faults for each gossip message, in thousandths. Real TCP connections have no such faults, but the
 /// gossip protocol tolerates them.
@@ -32,7 +45,15 @@ pub struct Faults {
     pub delayed: u32,
 }
 
-/// One end of a TCP connection.
+/// Attempt to connect.
+pub(super) struct Dial {
+    node: usize,
+    incarnation: u64,
+    header: Header,
+    attempts: u8,
+}
+
+/// One end of a connection.
 pub(super) struct End {
     pub node: usize,
     incarnation: u64,
@@ -45,14 +66,34 @@ pub(super) struct End {
     inbox: Vec<Vec<u8>>,
     /// Time at which the last message is written.
     written: Now,
+    /// Address of the other end, as this one sees it.
+    remote: SocketAddr,
+    /// Messages for this end that the underlay has not passed yet, with the times of their first attempts.
+    stalled: Vec<(Now, Vec<u8>)>,
 }
 
-/// TCP connection between two simulated peers.
+/// Connection between two simulated peers.
 pub(super) struct Pipe {
     pub ends: [End; 2],
     /// Address that the first end dialled.
     target: SocketAddr,
     latency: Duration,
+    protocol: Protocol,
+    interface: Interface,
+}
+
+impl Pipe {
+    fn timeout(&self) -> Duration {
+        if self.is_over_udp() {
+            UDP_TIMEOUT
+        } else {
+            TCP_TIMEOUT
+        }
+    }
+
+    pub(super) fn is_over_udp(&self) -> bool {
+        self.protocol == Protocol::Udp
+    }
 }
 
 impl<P: Process> World<P> {
@@ -83,29 +124,61 @@ impl<P: Process> World<P> {
         was_open
     }
 
-    pub(super) fn on_dialled(&mut self, node: usize, incarnation: u64, target: SocketAddr) {
-        if !self.nodes[node].up || self.nodes[node].incarnation != incarnation {
+    pub(super) fn on_dialled(&mut self, mut dial: Dial) {
+        let node = dial.node;
+        if !self.nodes[node].up || self.nodes[node].incarnation != dial.incarnation {
             return;
         }
-        let Some(other) = node_at(target)
-            .filter(|n| self.nodes.get(*n).is_some_and(|o| o.up))
-            .filter(|n| self.nodes[*n].group == self.nodes[node].group)
-        else {
-            let error = ConnectionError::other(format!("dial tcp {target}: connect: connection refused"));
-            let connected = false;
-            self.input(
-                node,
-                Input::DialFailed {
-                    target,
-                    error,
-                    connected,
-                },
-            );
-            return;
-        };
+        let Header {
+            protocol, to: target, ..
+        } = dial.header;
+        dial.attempts += 1;
+        let reached = self.underlay.connect(self.now, node, &dial.header);
+        let is_silent = self.underlay.is_routed && (reached.is_err() || protocol == Protocol::Udp);
+        match reached {
+            Ok((other, source))
+                if self.nodes[other].up && self.nodes[other].group == self.nodes[node].group =>
+            {
+                self.open_pipe(&dial, other, source)
+            }
+            _ if is_silent && dial.attempts < DIAL_ATTEMPTS => {
+                let wait = if protocol == Protocol::Udp {
+                    HELLO_INTERVAL
+                } else {
+                    RETRANSMISSION
+                };
+                self.schedule_after(wait, Event::Dialled(dial));
+            }
+            _ if protocol == Protocol::Udp => self.input(node, Input::UdpDialFailed { target }),
+            _ => {
+                let why = if is_silent {
+                    "i/o timeout"
+                } else {
+                    "connect: connection refused"
+                };
+                let error = ConnectionError::other(format!("dial tcp {target}: {why}"));
+                self.input(
+                    node,
+                    Input::DialFailed {
+                        target,
+                        error,
+                        connected: false,
+                    },
+                );
+            }
+        }
+    }
+
+    fn open_pipe(&mut self, dial: &Dial, other: usize, mut source: SocketAddr) {
+        let Header {
+            protocol, to: target, ..
+        } = dial.header;
+        if protocol == Protocol::Tcp {
+            source.set_port(source.port() + (self.next_pipe % 40_000) as u16);
+        }
         let a = self.rng.random();
         let b = self.rng.random();
-        let end = |node: usize, conn_id, incarnation| End {
+        let end = |node: usize, conn_id, incarnation, remote| End {
             node,
             incarnation,
             conn_id,
@@ -114,11 +187,18 @@ impl<P: Process> World<P> {
             writing: 0,
             inbox: Vec::new(),
             written: Duration::ZERO,
+            remote,
+            stalled: Vec::new(),
         };
-        let latency = Duration::from_micros(self.rng.random_range(200..30_000));
+        let interface = self.underlay.interface(dial.node, target.ip());
+        let latency = if self.underlay.is_routed {
+            self.underlay.link(dial.node, other, interface).delay
+        } else {
+            Duration::from_micros(self.rng.random_range(200..30_000))
+        };
         let ends = [
-            end(node, a, incarnation),
-            end(other, b, self.nodes[other].incarnation),
+            end(dial.node, a, dial.incarnation, target),
+            end(other, b, self.nodes[other].incarnation, source),
         ];
         let pipe = self.next_pipe;
         self.next_pipe += 1;
@@ -128,11 +208,24 @@ impl<P: Process> World<P> {
                 ends,
                 target,
                 latency,
+                protocol,
+                interface,
             },
         );
         for side in 0..2 {
             let wait = self.rng.random_range(1..60);
             self.schedule_after(wait, Event::HandshakeDone { pipe, side });
+            if protocol == Protocol::Udp {
+                self.schedule_after(KEEPALIVE, Event::Keepalive { pipe, side });
+            }
+        }
+    }
+
+    /// Sends an empty message, which the other end's process never sees.
+    pub(super) fn on_keepalive(&mut self, pipe: usize, side: usize) {
+        if self.running_end(pipe, side).is_some() {
+            self.on_arrived(pipe, 1 - side, Vec::new());
+            self.schedule_after(KEEPALIVE, Event::Keepalive { pipe, side });
         }
     }
 
@@ -150,7 +243,6 @@ impl<P: Process> World<P> {
         let other = &pipe.ends[1 - side];
         let mut features = self.nodes[other.node].features();
         features.conn_id = other.conn_id;
-        let ephemeral = SocketAddr::from((ip(other.node), 20_000 + (number % 40_000) as u16));
         // Weave Net peers neither announce further features nor support them.
         if self.nodes[end.node].is_weave_net || self.nodes[other.node].is_weave_net {
             features.extra.clear();
@@ -159,19 +251,71 @@ impl<P: Process> World<P> {
             conn: conn_id(number, side),
             outbound: side == 0,
             dialled: (side == 0).then_some(pipe.target),
-            remote: if side == 0 { pipe.target } else { ephemeral },
+            remote: end.remote,
+            is_over_udp: pipe.is_over_udp(),
             features,
             our_conn_id: end.conn_id,
         }
     }
 
+    /// Returns whether the underlay passes a packet to an end, and its acknowledgement.
+    fn passes(&mut self, pipe: usize, side: usize) -> bool {
+        let pipe = &self.pipes[&pipe];
+        let sender = &pipe.ends[1 - side];
+        let receiver = &pipe.ends[side];
+        if !pipe.is_over_udp() {
+            return self
+                .underlay
+                .tcp_link(sender.node, receiver.node, pipe.interface)
+                .is_ok();
+        }
+        let header = Header::new(Protocol::Udp, sender.remote);
+        self.underlay.connect(self.now, sender.node, &header) == Ok((receiver.node, receiver.remote))
+    }
+
     pub(super) fn on_arrived(&mut self, pipe: usize, side: usize, body: Vec<u8>) {
+        if !self.underlay.is_routed {
+            return self.receive(pipe, side, body);
+        }
+        let now = self.now;
+        if let Some(end) = self.end(pipe, side) {
+            end.stalled.push((now, body));
+            if end.stalled.len() == 1 {
+                self.on_retransmitted(pipe, side);
+            }
+        }
+    }
+
+    pub(super) fn on_retransmitted(&mut self, pipe: usize, side: usize) {
+        let Some(since) = self.end(pipe, side).map(|end| end.stalled[0].0) else {
+            return;
+        };
+        if self.passes(pipe, side) {
+            let stalled = std::mem::take(&mut self.end(pipe, side).unwrap().stalled);
+            for (_, body) in stalled {
+                self.receive(pipe, side, body);
+            }
+        } else if self.now < since + self.pipes[&pipe].timeout() {
+            self.schedule_after(RETRANSMISSION, Event::Retransmitted { pipe, side });
+        } else {
+            self.break_connection(pipe, RETRANSMISSION, "i/o timeout");
+        }
+    }
+
+    fn receive(&mut self, pipe: usize, side: usize, body: Vec<u8>) {
         let Some(sender) = self.end(pipe, 1 - side).map(|end| end.node) else {
             return;
         };
         let Some(end) = self.running_end(pipe, side) else {
+            // A daemon resets a connection over UDP that it does not know.
+            if self.pipes[&pipe].is_over_udp() && self.nodes[self.pipes[&pipe].ends[side].node].up {
+                self.close(conn_id(pipe, side));
+            }
             return;
         };
+        if body.is_empty() {
+            return;
+        }
         let node = end.node;
         let added = end.added;
         if !added {
@@ -194,23 +338,25 @@ impl<P: Process> World<P> {
             .then(|| [ends[side].node, ends[1 - side].node])
     }
 
-    /// Returns the time that a packet takes between the hosts of a connection, while that exists.
-    pub(super) fn latency(&self, conn: ConnId) -> Option<Duration> {
-        Some(self.pipes.get(&end_of(conn).0)?.latency)
+    /// Starts to dial, in TCP or in UDP.
+    pub(super) fn dial(&mut self, node: usize, protocol: Protocol, target: SocketAddr) {
+        let wait = self.rng.random_range(1..50);
+        let dial = Dial {
+            node,
+            incarnation: self.nodes[node].incarnation,
+            header: Header::new(protocol, target),
+            attempts: 0,
+        };
+        self.schedule_after(wait, Event::Dialled(dial));
     }
 
-    /// Starts to dial.
-    pub(super) fn dial(&mut self, node: usize, target: SocketAddr) {
-        let wait = self.rng.random_range(1..50);
-        let incarnation = self.nodes[node].incarnation;
-        self.schedule_after(
-            wait,
-            Event::Dialled {
-                node,
-                incarnation,
-                target,
-            },
-        );
+    /// Sends a datagram that passes only the host's own router.
+    pub(super) fn open_udp(&mut self, node: usize, target: SocketAddr) {
+        let header = Header {
+            ttl: Some(2),
+            ..Header::new(Protocol::Udp, target)
+        };
+        let _ = self.underlay.depart(self.now, node, &header);
     }
 
     pub(super) fn on_broken(&mut self, pipe: usize, side: usize, error: &'static str) {
@@ -220,6 +366,7 @@ impl<P: Process> World<P> {
         let node = end.node;
         let added = end.added;
         let target = self.pipes[&pipe].target;
+        let is_over_udp = self.pipes[&pipe].is_over_udp();
         self.close_end(pipe, side);
         let error = ConnectionError::other(error);
         let input = match (added, side) {
@@ -227,6 +374,7 @@ impl<P: Process> World<P> {
                 conn: conn_id(pipe, side),
                 error,
             },
+            (false, 0) if is_over_udp => Input::UdpDialFailed { target },
             (false, 0) => Input::DialFailed {
                 target,
                 error,
@@ -244,13 +392,18 @@ impl<P: Process> World<P> {
     pub(super) fn close(&mut self, conn: ConnId) {
         let (pipe, side) = end_of(conn);
         if let Some(latency) = self.pipes.get(&pipe).map(|pipe| pipe.latency) {
+            let delay = if self.passes(pipe, 1 - side) {
+                latency
+            } else {
+                self.pipes[&pipe].timeout()
+            };
             self.close_end(pipe, side);
             let event = Event::Broken {
                 pipe,
                 side: 1 - side,
                 error: "connection reset by peer",
             };
-            self.schedule_at(self.now + latency, event);
+            self.schedule_at(self.now + delay, event);
         }
     }
 

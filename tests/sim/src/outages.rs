@@ -7,18 +7,18 @@ use rand::seq::IndexedRandom;
 use weave_paths::forwarding::Overlay;
 
 use super::cluster::Cluster;
-use super::{ClientRequest, Daemon, DiskHealth, Process, World, name};
+use super::{ClientRequest, Daemon, DiskHealth, Process, Protocol, World, name};
 
 /// Time limit in seconds for both ends to leave a blocked fast path that is in use.
 const FAIL_OVER_LIMIT: u64 = 2;
-/// Time limit in seconds for the return to the fast path: a heartbeat at the slowest rate, and its report.
+/// Time limit in seconds for the return to the fast path.
 const RETURN_LIMIT: u64 = 12;
-/// Time in seconds after which a path without traffic has slow heartbeats.
+/// Time in seconds after which a path without traffic has rare probes.
 const SLOW_DOWN_TIME: u64 = 15;
 /// Time in seconds for which disks stay broken. It exceeds the minute after which silent connections are closed.
 const BROKEN_TIME: u64 = 70;
 
-/// Returns random neighbours between which the fast path has quick heartbeats, if there are any.
+/// Returns random neighbours that run weave and have the fast path, if there are any.
 fn choose_pair(world: &mut World<Daemon>) -> Option<[usize; 2]> {
     let mut hosts = world.policy_hosts();
     hosts.retain(|node| world.nodes[*node].launch.has_fast_path);
@@ -51,15 +51,13 @@ fn fail_over(world: &mut World<Daemon>, [a, b]: [usize; 2]) {
         .choose(&mut world.rng)
         .unwrap();
     for &(from, to) in blocked {
-        world.nodes[from].data_path.fast_path_blocked.insert(to);
+        world.underlay.block(from, to, &Protocol::FAST_PATH);
     }
     wait_overlay(world, [a, b], Overlay::Sleeve, FAIL_OVER_LIMIT);
     let outage = world.rng.random_range(0..20);
     world.run(outage);
     wait_overlay(world, [a, b], Overlay::Sleeve, 0);
-    for node in [a, b] {
-        world.nodes[node].data_path.fast_path_blocked.clear();
-    }
+    world.underlay.repair();
     wait_overlay(world, [a, b], Overlay::Fastdp, RETURN_LIMIT);
     world.set_flow(from, to, false);
     if world.nodes[a].mesh().connection_to(name(b)) != conn {
@@ -69,7 +67,7 @@ fn fail_over(world: &mut World<Daemon>, [a, b]: [usize; 2]) {
     }
 }
 
-/// Blocks the fast path between two peers. Afterwards their idle path must have slow heartbeats, and need no sleeve.
+/// Blocks the fast path between two peers. Afterwards their idle path must have rare probes, and need no sleeve.
 pub(crate) fn block_fast_path(cluster: &mut Cluster) {
     let world = &mut cluster.world;
     let Some([a, b]) = choose_pair(world) else {
@@ -77,20 +75,22 @@ pub(crate) fn block_fast_path(cluster: &mut Cluster) {
     };
     fail_over(world, [a, b]);
     world.run(SLOW_DOWN_TIME);
-    for (from, to) in [(a, b), (b, a)] {
-        world.nodes[from].data_path.heartbeats.clear();
-        world.nodes[from].data_path.sleeve_blocked.insert(to);
-    }
-    world.run(20);
+    let probes = |world: &World<Daemon>| {
+        let is_fast = |_, protocol| Protocol::FAST_PATH.contains(&protocol);
+        world.probes(a, b, is_fast).messages + world.probes(b, a, is_fast).messages
+    };
+    let before = probes(world);
+    world.underlay.block(a, b, &[Protocol::Udp]);
+    world.underlay.block(b, a, &[Protocol::Udp]);
+    world.run(30);
     wait_overlay(world, [a, b], Overlay::Fastdp, 0);
-    for (from, to) in [(a, b), (b, a)] {
-        world.nodes[from].data_path.sleeve_blocked.clear();
-        let sent = world.nodes[from].data_path.heartbeats.get(&to).copied();
-        if sent != Some(2) {
-            world.fail(&format!(
-                "peer {from} has sent {sent:?} heartbeats in 20 s on its idle path to {to}"
-            ));
-        }
+    world.underlay.repair();
+    let sent = probes(world) - before;
+    // Each end sends up to two small probes and a full one, and the other answers.
+    if !(2..=12).contains(&sent) {
+        world.fail(&format!(
+            "peers {a} and {b} have sent {sent} probes and replies in 30 s on their idle fast path"
+        ));
     }
     cluster.wait_agreement("path blocked");
 }

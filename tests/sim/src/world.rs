@@ -2,7 +2,6 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
-use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
@@ -15,8 +14,9 @@ use weave_types::Now;
 use weave_types::name::PeerName;
 
 use super::Settings;
-use super::link::{Faults, Pipe};
+use super::link::{Dial, Faults, Pipe, UDP_TIMEOUT};
 use super::traffic::Traffic;
+use super::underlay::Underlay;
 
 /// Program that runs on each host, as the network sees it.
 pub trait Process: Sized {
@@ -83,10 +83,19 @@ pub(super) enum Event<E> {
         incarnation: u64,
         event: E,
     },
-    Dialled {
+    /// Event that happens whether or not the host's process runs.
+    Host {
         node: usize,
-        incarnation: u64,
-        target: SocketAddr,
+        event: E,
+    },
+    Dialled(Dial),
+    Keepalive {
+        pipe: usize,
+        side: usize,
+    },
+    Retransmitted {
+        pipe: usize,
+        side: usize,
     },
     HandshakeDone {
         pipe: usize,
@@ -120,6 +129,8 @@ pub struct World<P: Process> {
     pub nodes: Vec<Host<P>>,
     /// Record of what clients have been told.
     pub ledger: P::Ledger,
+    /// Addresses, routers and links.
+    pub underlay: Underlay,
     /// Faults of gossip messages.
     pub faults: Faults,
     /// Statistics of sent messages.
@@ -147,6 +158,7 @@ impl<P: Process> World<P> {
             rng: SmallRng::seed_from_u64(settings.seed),
             nodes: Vec::new(),
             ledger: P::Ledger::default(),
+            underlay: Underlay::default(),
             faults: Faults::default(),
             traffic: Traffic::default(),
             handled: 0,
@@ -164,6 +176,7 @@ impl<P: Process> World<P> {
 
     /// Adds a host that is down.
     pub(super) fn add_host(&mut self, process: P) {
+        self.underlay.add_host(self.settings.seed);
         self.nodes.push(Host {
             process,
             up: false,
@@ -192,14 +205,30 @@ impl<P: Process> World<P> {
 
     /// Ends a peer's process. The other ends of its connections notice this within three seconds.
     pub fn crash(&mut self, node: usize) {
+        self.end_process(node, 3000);
+    }
+
+    /// Ends a peer's process, whose kernel resets its TCP connections at once.
+    pub fn kill(&mut self, node: usize) {
+        self.end_process(node, 20);
+    }
+
+    /// Ends a peer's process. The other ends of its TCP connections notice this within `within` milliseconds.
+    pub(super) fn end_process(&mut self, node: usize, within: u64) {
         self.nodes[node].up = false;
         let ends = self.pipes.iter().flat_map(|(pipe, p)| {
             let sides = (0..2).filter(|side| p.ends[*side].node == node);
             sides.map(|side| (*pipe, side))
         });
         for (pipe, side) in ends.collect::<Vec<_>>() {
+            // No kernel resets a connection over UDP.
+            let is_over_udp = self.pipes.get(&pipe).is_some_and(Pipe::is_over_udp);
             self.close_end(pipe, side);
-            let wait = self.rng.random_range(0..3000);
+            let wait = if is_over_udp {
+                UDP_TIMEOUT.as_millis() as u64
+            } else {
+                self.rng.random_range(0..within)
+            };
             let event = Event::Broken {
                 pipe,
                 side: 1 - side,
@@ -232,7 +261,7 @@ impl<P: Process> World<P> {
     }
 
     /// Breaks a connection. Each end notices this within `within` milliseconds.
-    fn break_connection(&mut self, pipe: usize, within: u64, error: &'static str) {
+    pub(super) fn break_connection(&mut self, pipe: usize, within: u64, error: &'static str) {
         for side in 0..2 {
             let wait = self.rng.random_range(0..within);
             self.schedule_after(wait, Event::Broken { pipe, side, error });
@@ -274,6 +303,11 @@ impl<P: Process> World<P> {
             event,
         };
         self.schedule_at(self.now + delay, event);
+    }
+
+    /// Schedules an event that does not end with the process.
+    pub(super) fn post_to_host(&mut self, node: usize, delay: Duration, event: P::Event) {
+        self.schedule_at(self.now + delay, Event::Host { node, event });
     }
 
     /// Sets a host's timer, unless it expires earlier anyway.
@@ -352,11 +386,10 @@ impl<P: Process> World<P> {
                     P::on_event(self, node, event);
                 }
             }
-            Event::Dialled {
-                node,
-                incarnation,
-                target,
-            } => self.on_dialled(node, incarnation, target),
+            Event::Host { node, event } => P::on_event(self, node, event),
+            Event::Dialled(dial) => self.on_dialled(dial),
+            Event::Keepalive { pipe, side } => self.on_keepalive(pipe, side),
+            Event::Retransmitted { pipe, side } => self.on_retransmitted(pipe, side),
             Event::HandshakeDone { pipe, side } => self.on_handshake(pipe, side),
             Event::Arrived { pipe, side, body } => self.on_arrived(pipe, side, body),
             Event::Written { pipe, side } => self.on_written(pipe, side),

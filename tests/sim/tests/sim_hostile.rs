@@ -68,6 +68,7 @@ fn forged_input(rng: &mut SmallRng) -> Input {
     let target = address(rng.random_range(0..20));
     match rng.random_range(0..14) {
         0 | 1 => Input::HandshakeDone(Box::new(CompletedHandshake {
+            is_over_udp: false,
             conn,
             outbound: rng.random(),
             dialled: rng.random::<bool>().then_some(target),

@@ -12,7 +12,7 @@ use weave_policy::workload::Workload;
 use weave_types::address::Cidr;
 
 use super::{DOMAIN, Daemon, Event, document};
-use crate::{ClientRequest, World, address, name, targets};
+use crate::{ClientRequest, World, address, name};
 
 /// Owner of all DNS names.
 const NAME_OWNER: &str = "weave:extern";
@@ -68,7 +68,7 @@ impl World<Daemon> {
                 force: false,
             },
             ClientRequest::Connect(to) => Request::Connect(Targets {
-                known: targets(&to),
+                known: self.underlay.targets(node, &to),
                 ..Targets::default()
             }),
             ClientRequest::Name { name, exists: true } => Request::AddName {

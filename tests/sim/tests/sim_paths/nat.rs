@@ -1,0 +1,171 @@
+//! Hosts behind NAT: hole punching, restarts, and the loss of the hub.
+
+use std::time::Duration;
+
+use weave_sim::{Interface, Nat, Path, Protocol};
+
+use super::net::{A, B, ESP, HUB, NAT_T, Net, RELAY, SLEEVE, Security};
+
+#[test]
+fn each_pair_of_routers_gets_its_best_path_without_loss() {
+    let all = [Nat::Filtering, Nat::Masquerade, Nat::PortChanging, Nat::OneToOne];
+    let pairs = all.into_iter().flat_map(|a| all.map(|b| [a, b]));
+    for (seed, nats) in (0..).zip(pairs) {
+        let is_relayed = nats.contains(&Nat::PortChanging) && !nats.contains(&Nat::OneToOne);
+        let mut net = Net::behind(seed, 3, nats);
+        net.start();
+        net.always("no loss", 10, |echo| echo.is_some());
+        net.hold(if is_relayed { RELAY } else { NAT_T }, 40);
+    }
+}
+
+#[test]
+fn a_punched_pair_uses_native_esp_if_its_routers_pass_it() {
+    let mut net = Net::leading_to(0, NAT_T);
+    net.world.underlay.router(A).passes_esp = true;
+    net.world.underlay.router(B).passes_esp = true;
+    net.start();
+    net.reach(ESP, 10);
+    net.hold(ESP, 30);
+}
+
+#[test]
+fn two_hosts_behind_one_router_both_get_the_fast_path() {
+    let mut net = Net::new(0, 4, Security::Password);
+    net.world.underlay.add_site(Nat::Masquerade, &[A, 3]);
+    net.world.underlay.router(A).passes_esp = true;
+    net.start();
+    net.send(10);
+    let numbers = [A, 3].map(|node| (node, net.world.ping(node, B, 84)));
+    net.world.run(1);
+    for (node, number) in numbers {
+        let echo = net.world.echo(node, number);
+        if !echo.is_some_and(|echo| matches!(echo.paths, [ESP | NAT_T, ESP | NAT_T])) {
+            net.fail(&format!("host {node} has {echo:?}"));
+        }
+    }
+}
+
+#[test]
+fn an_idle_pair_keeps_short_lived_mappings() {
+    for path in [NAT_T, SLEEVE] {
+        let mut net = Net::on(0, path);
+        for node in [A, B] {
+            net.world.underlay.router(node).timeout = Duration::from_secs(30);
+        }
+        for _ in 0..3 {
+            net.world.run(310);
+            net.hold(path, 1);
+        }
+    }
+}
+
+#[test]
+fn traffic_returns_within_two_seconds_of_a_restart_behind_nat() {
+    for path in [SLEEVE, RELAY, NAT_T] {
+        let mut net = Net::on(1, path);
+        for node in [A, B] {
+            net.world.kill(node);
+            net.launch(node);
+            net.send(2);
+            net.always("no loss from 2 s after the restart", 45, |echo| echo.is_some());
+            net.hold(path, 1);
+        }
+    }
+}
+
+#[test]
+fn a_restart_loses_nothing_on_esp() {
+    for path in [ESP, NAT_T] {
+        let mut net = Net::on(2, path);
+        net.interval = Duration::from_millis(20);
+        for node in [A, B, HUB] {
+            net.world.kill(node);
+            net.hold(path, 1);
+            net.launch(node);
+            // Inherited next hops have expired by the end.
+            net.hold(path, 80);
+        }
+    }
+}
+
+#[test]
+fn a_public_host_follows_a_new_nat_port() {
+    let mut net = Net::new(3, 2, Security::Password);
+    net.world.underlay.add_site(Nat::PortChanging, &[A]);
+    net.start();
+    net.reach(NAT_T, 5);
+    net.world.underlay.router(A).rebind();
+    net.recover(4);
+    net.reach(NAT_T, 10);
+    net.hold(NAT_T, 30);
+}
+
+#[test]
+fn a_punched_pair_follows_a_new_nat_port() {
+    for path in [NAT_T, SLEEVE] {
+        for node in [A, B] {
+            let mut net = Net::on(3, path);
+            net.note(&format!("new NAT port for {node}"));
+            net.world.underlay.router(node).rebind();
+            net.recover(10);
+            net.reach(path, 60);
+            net.hold(path, 60);
+        }
+    }
+}
+
+fn outlive_the_hub(mut net: Net, path: Path) {
+    net.start();
+    // The pair has had no traffic yet.
+    net.world.run(60);
+    net.note("the hub dies");
+    net.world.power_off(HUB);
+    net.hold(path, 150);
+    for rebooted in [&[A][..], &[B], &[A, B]] {
+        for node in rebooted {
+            net.world.power_off(*node);
+        }
+        net.world.run(150);
+        for node in rebooted {
+            net.launch(*node);
+        }
+        net.reach(path, 60);
+        net.hold(path, 30);
+        net.world
+            .run_until("a mesh without the hub", 10, |world| world.full_mesh());
+    }
+}
+
+#[test]
+fn hosts_on_one_lan_need_no_hub() {
+    let mut net = Net::new(4, 3, Security::Password);
+    net.world.underlay.add_site(Nat::Filtering, &[A, B]);
+    outlive_the_hub(net, ESP);
+}
+
+#[test]
+fn a_punched_pair_needs_no_hub() {
+    for path in [NAT_T, SLEEVE] {
+        outlive_the_hub(Net::leading_to(4, path), path);
+    }
+}
+
+#[test]
+fn a_long_partition_heals_within_ten_seconds() {
+    for path in [ESP, NAT_T, RELAY] {
+        for node in [A, B] {
+            let mut net = Net::on(5, path);
+            for other in [A + B - node, HUB] {
+                net.shape([node, other], Interface::Primary, |link| {
+                    link.blocked = Protocol::ALL.to_vec()
+                });
+            }
+            net.interval = Duration::from_secs(1);
+            net.always("no echo", 3600, |echo| echo.is_none());
+            net.world.underlay.repair();
+            net.recover(10);
+            net.reach(path, 60);
+        }
+    }
+}
