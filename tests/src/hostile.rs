@@ -321,6 +321,7 @@ fn forged_topology(attacker: &Features, victims: &[(Ipv4Addr, PeerName)], random
         version,
         short_id: ShortId::new(random.clone().below(4096)),
         connections,
+        addresses: Vec::new(),
     };
     let links = victims.iter().map(|(address, name)| ConnectionSummary {
         name: *name,

@@ -3,6 +3,7 @@
 //! All need root, so `cargo test` ignores them and `cargo xtask test` runs them.
 #![allow(clippy::unwrap_used)]
 
+mod addresses;
 mod api;
 mod attach;
 mod bandwidth;

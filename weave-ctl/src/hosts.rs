@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use weave_api_types::Router;
 use weave_api_types::hosts::Cluster;
 use weave_api_types::v1::cluster::{ListInvitations, LockCluster};
-use weave_client::output::progress;
+use weave_client::output::{note, progress};
 use weave_client::within;
 use weave_config::duration;
 use weave_launcher::trust::{self, Invitation, Issued};
@@ -85,12 +86,12 @@ pub(crate) struct RecoverArgs {
     recovery_key_file: Option<PathBuf>,
 }
 
-async fn cluster(client: &Client) -> Result<(Cluster, u16), Failure> {
+async fn cluster(client: &Client) -> Result<(Cluster, Router), Failure> {
     let report = client.report().await?;
     let Some(cluster) = report.cluster else {
         bail!("This cluster has no host keys: see 'weave init --help'.");
     };
-    Ok((cluster, report.router.port))
+    Ok((cluster, report.router))
 }
 
 pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
@@ -104,16 +105,21 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
         args.format.show(&list);
         return Ok(());
     }
-    let (cluster, port) = cluster(&client).await?;
+    let (cluster, router) = cluster(&client).await?;
     let uses = args.uses;
     let is_admin = args.admin;
+    let is_address_given = !args.address.is_empty();
     let invitation = Invitation {
         uses,
         is_admin,
         lifetime: args.expires,
         addresses: args.address,
     };
-    let Issued { id, token } = trust::invite(invitation, &cluster, port, env).await?;
+    let Issued {
+        id,
+        token,
+        has_only_private_addresses,
+    } = trust::invite(invitation, &cluster, &router, env).await?;
     let command = if args.token_only { "" } else { "weave join " };
     let json = serde_json::json!({"id": id, "token": token});
     args.format.print(&json, &format!("{command}{token}\n"));
@@ -127,6 +133,11 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
         units::duration(args.expires.as_secs())
     );
     progress(&valid);
+    if has_only_private_addresses && !is_address_given {
+        note(
+            "NOTE: the token has only private addresses. For a host elsewhere, add --address PUBLIC_ADDRESS.",
+        );
+    }
     Ok(())
 }
 

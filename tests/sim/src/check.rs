@@ -30,6 +30,7 @@ impl<P: Process> World<P> {
     }
 
     fn topology_agrees(&self, group: &[usize]) -> Result<(), String> {
+        let has_weave_net = self.nodes.iter().any(|node| node.is_weave_net);
         for &here in group {
             let known: Vec<PeerName> = self.nodes[here].mesh().peers().map(|p| p.name).collect();
             let expected: Vec<PeerName> = group.iter().map(|n| name(*n)).collect();
@@ -54,9 +55,13 @@ impl<P: Process> World<P> {
         for &here in group {
             for &there in group {
                 let own = self.nodes[there].mesh().own().unwrap();
+                let mut seen = self.nodes[here].mesh().peer(own.name).unwrap().clone();
+                // Weave Net does not pass on the addresses that a peer announces.
+                if has_weave_net {
+                    seen.addresses.clone_from(&own.addresses);
+                }
                 assert_eq!(
-                    self.nodes[here].mesh().peer(own.name),
-                    Some(own),
+                    &seen, own,
                     "two peers have different entries with the same version"
                 );
             }

@@ -281,6 +281,7 @@ impl World<Daemon> {
         Config {
             nickname: format!("host{node}"),
             is_name_given: false,
+            advertised: Vec::new(),
             discovery: self.settings.discovery,
             conn_limit: self.settings.conn_limit,
             targets: Targets {

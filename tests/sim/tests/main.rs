@@ -1,6 +1,7 @@
 //! Tests in the simulator, one module for each subject. They are one program, which is linked once.
 #![allow(clippy::unwrap_used)]
 
+mod sim_addresses;
 mod sim_boot;
 mod sim_cluster;
 mod sim_data_loss;

@@ -61,10 +61,7 @@ fn reconciling_peers_send_no_full_state_and_little_when_idle() {
     world.run(300);
     let rest = world.traffic.since(&before);
     let each = sent_of(&rest, RECONCILE).bytes / 24 / 5;
-    assert!(
-        (1..2000).contains(&each),
-        "{each} bytes per peer and minute without changes"
-    );
+    assert!(each < 2000, "{each} bytes per peer and minute without changes");
     assert_eq!(sent_of(&world.traffic, TOPOLOGY), Sent::default());
     check_no_skipped(&world);
 }

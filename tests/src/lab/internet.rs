@@ -24,7 +24,7 @@ pub enum Place {
     TwoRouters,
     /// Behind a filtering router that passes no UDP.
     NoUdp,
-    /// On the LAN of the previous host, which takes no connections from it.
+    /// On the LAN of the previous host.
     SameLan,
 }
 

@@ -29,7 +29,6 @@ const NO_DISCOVERY: FlagAction = Note("there is no discovery service any more");
 const NO_CONTAINER: FlagAction = Note("weave runs on the host itself");
 
 const FLAGS: &[(&str, ArgumentKind, FlagAction)] = &[
-    ("advertise-address", Value, NO_DISCOVERY),
     (
         "awsvpc",
         Boolean,

@@ -47,6 +47,12 @@ pub struct KnownPeer {
     pub nickname: String,
     /// Listening addresses, the latest first.
     pub addresses: Vec<SocketAddr>,
+    /// Addresses that the peer has announced itself.
+    #[serde(default)]
+    pub(crate) announced: Vec<SocketAddr>,
+    /// Address at which this host has reached the peer, unless the peer has connected from another one since.
+    #[serde(default)]
+    pub(crate) dialled: Option<SocketAddr>,
     /// Time at which the peer was last seen, in Unix seconds. While it is reachable, this is accurate to some hours.
     pub seen: i64,
     /// Time at which the peer became unreachable, in Unix seconds. `None` while it is reachable, and if it left while
@@ -124,12 +130,34 @@ impl AddressBook {
     ) {
         self.update(name, nickname, &[addr], Source::Connection, unix_now);
         if let Some(peer) = self.peers.get_mut(&name) {
+            if peer.dialled.is_some_and(|dialled| dialled.ip() != addr.ip()) {
+                peer.dialled = None;
+                self.changed = true;
+            }
             let back = peer.standing == DialPermission::Left
                 || requested && peer.standing == DialPermission::Forgotten;
             if back {
                 peer.standing = DialPermission::Wanted;
                 self.changed = true;
             }
+        }
+    }
+
+    /// Records that this host has reached a remembered peer by dialling an address.
+    pub(crate) fn record_dialled(&mut self, name: PeerName, addr: SocketAddr) {
+        if let Some(peer) = self.peers.get_mut(&name) {
+            self.changed |= peer.dialled != Some(addr);
+            peer.dialled = Some(addr);
+        }
+    }
+
+    /// Records the addresses that a remembered peer announces. A peer that has just started knows none yet.
+    pub(crate) fn record_announced(&mut self, name: PeerName, addrs: Vec<SocketAddr>) {
+        if let Some(peer) = self.peers.get_mut(&name)
+            && !addrs.is_empty()
+        {
+            self.changed |= peer.announced != addrs;
+            peer.announced = addrs;
         }
     }
 
@@ -189,6 +217,8 @@ impl AddressBook {
             name,
             nickname: String::new(),
             addresses: Vec::new(),
+            announced: Vec::new(),
+            dialled: None,
             seen: unix_now,
             lost: None,
             met,
@@ -237,11 +267,16 @@ impl AddressBook {
         self.changed |= self.peers.len() < before;
     }
 
-    /// Possible addresses of all peers that are unreachable.
+    /// Peers that are unreachable, and may be dialled.
+    pub(crate) fn absent(&self, is_reachable: impl Fn(PeerName) -> bool) -> impl Iterator<Item = &KnownPeer> {
+        let peers = self.peers.values();
+        peers.filter(move |peer| peer.standing == DialPermission::Wanted && !is_reachable(peer.name))
+    }
+
+    /// Addresses at which the peers that are unreachable had connections.
     #[must_use]
     pub(crate) fn absent_addresses(&self, is_reachable: impl Fn(PeerName) -> bool) -> BTreeSet<SocketAddr> {
-        let peers = self.peers.values();
-        let absent = peers.filter(|peer| peer.standing == DialPermission::Wanted && !is_reachable(peer.name));
+        let absent = self.absent(is_reachable);
         absent.flat_map(|peer| &peer.addresses).copied().collect()
     }
 
@@ -252,12 +287,12 @@ impl AddressBook {
 
     fn drop_address(&mut self, which: impl Fn(&KnownPeer, &SocketAddr) -> bool) {
         for peer in self.peers.values_mut() {
-            let (kept, gone) = peer.addresses.iter().partition(|addr| !which(peer, addr));
-            let (kept, gone): (Vec<SocketAddr>, Vec<SocketAddr>) = (kept, gone);
-            if !gone.is_empty() {
-                peer.addresses = kept;
-                self.changed = true;
-            }
+            let all = peer.addresses.iter().chain(&peer.announced).chain(&peer.dialled);
+            let gone = Vec::from_iter(all.filter(|addr| which(peer, addr)).copied());
+            peer.addresses.retain(|addr| !gone.contains(addr));
+            peer.announced.retain(|addr| !gone.contains(addr));
+            peer.dialled = peer.dialled.filter(|addr| !gone.contains(addr));
+            self.changed |= !gone.is_empty();
         }
     }
 
@@ -270,7 +305,11 @@ impl AddressBook {
     /// Handles `weave forget`: no longer dials the peer at that address. Peers that have moved since only
     /// lose the address.
     pub(crate) fn forget(&mut self, ip: IpAddr) {
-        let is_at_address = |peer: &KnownPeer| peer.addresses.first().is_some_and(|addr| addr.ip() == ip);
+        let is_at_address = |peer: &KnownPeer| {
+            // An announcement alone proves nothing: another site may use the same private subnet.
+            let mut current = peer.addresses.iter().filter(|addr| peer.announced.contains(addr));
+            peer.addresses.first().is_some_and(|addr| addr.ip() == ip) || current.any(|addr| addr.ip() == ip)
+        };
         self.set(DialPermission::Forgotten, is_at_address);
         self.drop_address(|peer, addr| addr.ip() == ip && !is_at_address(peer));
     }

@@ -36,6 +36,8 @@ pub(super) struct Connection {
     /// True if the neighbours exchange single records instead of full states.
     pub(super) reconciles: bool,
     pub(super) heartbeat_at: Now,
+    /// Checksum of the remote's records, from its latest heartbeat.
+    pub(super) checksum: Option<u64>,
     pub(super) queue: Queue,
     /// Rate limit of the messages relayed for the remote.
     pub(super) relays: TokenBucket,

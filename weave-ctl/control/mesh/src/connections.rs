@@ -1,4 +1,4 @@
-//! Connections of the mesh: admission, tie-break, closing, dialling (wire.md 2.7, 2.8, 2.10).
+//! Connections of the mesh: admission, tie-break, closing (wire.md 2.7, 2.8, 2.10).
 //!
 //! # States
 //! The mesh learns of a connection when its handshake is complete, and *refuses* or *admits* it. An admitted
@@ -9,18 +9,17 @@
 //! - Of two connections to one peer, a dead one loses; otherwise the lower connection UID wins, so both ends
 //!   keep the same one.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use weave_types::Now;
 use weave_types::connection::{ConnectionError, ErrorKind};
 use weave_types::name::PeerName;
-use weave_types::socket_address::is_link_local;
 
 use super::ConnId;
 use super::connection_table::Connection;
-use super::core::{Call, CompletedHandshake, GARBAGE_DELAY, HEARTBEAT, Mesh, Output};
+use super::core::{Call, CompletedHandshake, GARBAGE_DELAY, Mesh, Output};
 use super::gossip::{PendingGossip, TOPOLOGY};
 use super::handshake::Dialect;
 use super::message::Message;
@@ -31,7 +30,7 @@ use super::reconcile::pending::DigestSize;
 use super::reconcile::{FEATURE, FEATURE_VALUE};
 use super::routes::Edges;
 use super::summary::{ConnectionSummary, PeerSummary};
-use super::targets::{self, AttemptEnd, OpenConnection};
+use super::targets::{self, AttemptEnd, Effort, OpenConnection};
 use super::token_bucket::TokenBucket;
 
 /// Key of the feature that lists connections which the sender has lost (wire.md 2.8).
@@ -85,6 +84,7 @@ impl Mesh {
         let conn = handshake.conn;
         let dialled = handshake.dialled.map(targets::canonical);
         let remote = handshake.features.name;
+        let remote_uid = handshake.features.uid;
         if self.connections.contains(conn) {
             return;
         }
@@ -101,15 +101,18 @@ impl Mesh {
             } else {
                 targets::Admission::Refused
             };
-            self.targets.record_answer(target, remote, admission);
+            self.targets.record_answer(call.now, target, remote, admission);
         }
         if let Err(refusal) = verdict {
             self.refuse(call.now, conn, dialled, &refusal);
             self.timers.garbage.get_or_insert(call.now + GARBAGE_DELAY);
-            return;
+        } else {
+            tracing::info!(%remote, outbound = handshake.outbound, "connection added");
+            self.add_connection(call, handshake, dialled, replaced_uid);
         }
-        tracing::info!(%remote, outbound = handshake.outbound, "connection added");
-        self.add_connection(call, handshake, dialled, replaced_uid);
+        if let Some(target) = dialled {
+            self.record_responder(target, remote, remote_uid);
+        }
     }
 
     /// Runs all admission checks in order; may close an earlier connection in favour of this one.
@@ -275,6 +278,9 @@ impl Mesh {
         let nickname = &features.nickname;
         self.address_book
             .record_connection(remote, nickname, listen_addr, requested, call.unix_now);
+        if let Some(target) = dialled {
+            self.address_book.record_dialled(remote, target);
+        }
         let known = self.peers.len();
         // A peer inserted just now has the same UID, but no route leads to it yet.
         let record = PeerSummary::unpublished(remote, nickname, features.uid, features.short_id);
@@ -290,7 +296,7 @@ impl Mesh {
         let uid = handshake.our_conn_id ^ features.conn_id;
         let unix = u64::try_from(call.unix_now).unwrap_or_default();
         let reconciles = features.extra.get(FEATURE).is_some_and(|f| f == FEATURE_VALUE);
-        let connection = Connection {
+        let mut connection = Connection {
             remote,
             remote_addr,
             remote_uid: features.uid,
@@ -306,11 +312,13 @@ impl Mesh {
             added_at: call.now,
             is_weave_net: features.dialect() == Dialect::WeaveNet,
             reconciles,
-            heartbeat_at: call.now + HEARTBEAT,
+            heartbeat_at: call.now,
+            checksum: None,
             queue: Queue::default(),
             relays: TokenBucket::new(call.now),
             paths_relays: TokenBucket::new(call.now),
         };
+        connection.start_heartbeats(call.now);
         self.connections.insert(conn, connection);
         self.peers.change_own(|own| {
             own.connections.push(ConnectionSummary {
@@ -431,7 +439,9 @@ impl Mesh {
         connected: bool,
     ) {
         let target = targets::canonical(target);
-        tracing::info!(%target, %error, "dial failed");
+        if connected || self.targets.effort(target) == Effort::Full {
+            tracing::info!(%target, %error, "dial failed");
+        }
         self.statistics.terminations += u64::from(connected);
         let how = if connected {
             AttemptEnd::Failed
@@ -452,42 +462,7 @@ impl Mesh {
         self.pending_gossip = PendingGossip::default();
     }
 
-    pub(super) fn send_heartbeats(&mut self, now: Now) {
-        for (conn, connection) in self.connections.iter_mut() {
-            if connection.heartbeat_at <= now {
-                connection.heartbeat_at = now + HEARTBEAT;
-                connection.queue.push_heartbeat();
-                if !std::mem::replace(&mut connection.queue.announced, true) {
-                    self.out.push(Output::Ready { conn });
-                }
-            }
-        }
-    }
-
-    /// Updates the dial targets and dials those that are due (wire.md 5.2).
-    pub(super) fn refresh_targets(&mut self, now: Now) {
-        self.timers.dial = None;
-        let links = self.links();
-        let mut discovered = BTreeSet::new();
-        let mut remembered = BTreeSet::new();
-        if self.config.discovery {
-            if self.targets.room(links.len()) > 0 {
-                discovered.extend(self.reported_addresses(&links).into_values().flatten());
-            }
-            remembered = self.absent_addresses();
-            // A connected peer may have had another name before.
-            remembered
-                .retain(|addr| !discovered.contains(addr) && links.iter().all(|l| l.addr.ip() != addr.ip()));
-            // Zones are not remembered, as interfaces have other indexes after a reboot.
-            remembered.retain(|addr| !is_link_local(addr.ip()));
-        }
-        self.targets.remember(remembered, links.is_empty());
-        let dial = self.targets.refresh(now, &links, discovered, &mut self.rng);
-        self.out
-            .extend(dial.into_iter().map(|target| Output::Dial { target }));
-    }
-
-    fn links(&self) -> Vec<OpenConnection> {
+    pub(super) fn links(&self) -> Vec<OpenConnection> {
         let link = |c: &Connection| OpenConnection {
             addr: c.remote_addr,
             outbound: c.outbound,
@@ -500,38 +475,6 @@ impl Mesh {
     pub(super) fn absent_addresses(&self) -> BTreeSet<SocketAddr> {
         self.address_book
             .absent_addresses(|name| self.peers.get(name).is_some())
-    }
-
-    /// Addresses of peers that are connected to other peers, but not to this one (wire.md 5.1).
-    fn reported_addresses(&self, links: &[OpenConnection]) -> BTreeMap<PeerName, BTreeSet<SocketAddr>> {
-        let mut reported: BTreeMap<PeerName, BTreeSet<SocketAddr>> = BTreeMap::new();
-        if self.connections.len() + 1 >= self.peers.len() {
-            return reported;
-        }
-        let own_port = self.config.port;
-        let ports = self.targets.ports(links);
-        for link in self.peers.iter().flat_map(|peer| &peer.connections) {
-            let is_indirect = link.name != self.config.name && self.connections.id_of(link.name).is_none();
-            if is_indirect && self.peers.get(link.name).is_some() {
-                let addr = targets::dialable_address(&link.remote_addr, link.outbound, own_port, &ports);
-                reported.entry(link.name).or_default().extend(addr);
-            }
-        }
-        reported
-    }
-
-    /// Updates the remembered peers from the topology.
-    pub(super) fn update_address_book(&mut self, unix_now: i64) {
-        let reported = self.reported_addresses(&self.links());
-        for peer in self.peers.iter() {
-            match reported.get(&peer.name) {
-                Some(addrs) => self
-                    .address_book
-                    .record_reported(peer.name, &peer.nickname, addrs, unix_now),
-                None => self.address_book.mark_seen(peer.name, unix_now),
-            }
-        }
-        self.address_book.expire(unix_now);
     }
 
     /// Removes peers, given as in `weave connect`, from the peers to be dialled, including remembered ones.

@@ -22,11 +22,14 @@ use weave_types::name::PeerName;
 
 use super::ConnId;
 use super::address_book::{AddressBook, KnownPeer};
+use super::candidates::{AddressSettings, OwnAddresses};
 use super::channel::Channels;
 use super::channel_traffic::ChannelCounters;
 use super::connection_table::ConnectionTable;
+use super::dialling::Dialling;
 pub use super::events::{CompletedHandshake, Config, Counters, Input, Output};
 use super::gossip::PendingGossip;
+use super::heartbeats::Checksum;
 use super::name_collisions::NameConflict;
 use super::peers::Peers;
 use super::reconcile::exchange::PendingRequests;
@@ -36,8 +39,6 @@ use super::short_ids::Effect;
 use super::summary::PeerSummary;
 use super::targets::{ResolvedPeer, Targets};
 
-/// Interval of heartbeats on every connection (wire.md 2.6).
-pub(crate) const HEARTBEAT: Duration = Duration::from_secs(30);
 /// Interval at which the full state of every channel goes to random neighbours (wire.md 4.2.4).
 pub(crate) const GOSSIP_INTERVAL: Duration = Duration::from_secs(30);
 /// Longest delay between a local event and the topology update (wire.md 4.2.4).
@@ -125,6 +126,10 @@ pub struct Mesh {
     pub(super) name_conflict: NameConflict,
     pub(super) targets: Targets,
     pub(super) address_book: AddressBook,
+    pub(super) address_settings: AddressSettings,
+    pub(super) own_addresses: OwnAddresses,
+    pub(super) dialling: Dialling,
+    pub(super) checksum: Checksum,
     pub(super) connections: ConnectionTable,
     pub(super) relayed_channels: RelayedChannels,
     pub(super) pending_gossip: PendingGossip,
@@ -154,6 +159,10 @@ impl Mesh {
             name_conflict: NameConflict::default(),
             targets: Targets::new(config.port, config.conn_limit),
             address_book: AddressBook::default(),
+            address_settings: AddressSettings::default(),
+            own_addresses: OwnAddresses::default(),
+            dialling: Dialling::default(),
+            checksum: Checksum::default(),
             connections: ConnectionTable::default(),
             relayed_channels: RelayedChannels::default(),
             pending_gossip: PendingGossip::default(),
@@ -162,6 +171,12 @@ impl Mesh {
             out: Vec::new(),
             config,
         }
+    }
+
+    /// Starts the version of this peer's record at the time in Unix milliseconds, so that it supersedes the records of
+    /// earlier processes wherever they have survived (wire.md 4.2.5). Must precede the first input.
+    pub fn start_version_at(&mut self, unix_ms: u64) {
+        self.peers.change_own(|own| own.version = unix_ms);
     }
 
     /// Restores the peers known from an earlier run. They are dialled while the topology lacks them.
@@ -246,7 +261,9 @@ impl Mesh {
                 self.targets.families = families;
                 self.timers.dial = Some(call.now);
             }
+            Input::OwnAddresses(own) => self.set_own_addresses(call.now, own),
             Input::NetworkChanged => {
+                self.dialling.taken.retain(|_, conn| conn.is_some());
                 self.targets.retry_soon(call.now);
                 self.timers.dial = Some(call.now);
             }
@@ -314,6 +331,7 @@ impl Mesh {
         }
         if garbage {
             self.collect_garbage(call);
+            self.request_missing_peers();
         }
         if update {
             self.send_update(call);
@@ -330,14 +348,19 @@ impl Mesh {
         if !(due(&mut self.timers.scan) || dial) {
             return;
         }
-        self.send_heartbeats(call.now);
+        self.send_heartbeats(call);
         let names = self.targets.unresolved.due(now).into_iter();
         self.out.extend(names.map(|name| Output::Resolve { name }));
-        if dial || self.targets.next_try().is_some_and(|at| at <= call.now) {
-            self.refresh_targets(call.now);
+        if dial || self.next_dial().is_some_and(|at| at <= call.now) {
+            self.refresh_targets(call);
         }
         let heartbeats = self.connections.values().map(|c| c.heartbeat_at);
-        self.timers.scan = heartbeats.chain(self.targets.next_try()).min();
+        self.timers.scan = heartbeats.chain(self.next_dial()).min();
+    }
+
+    fn next_dial(&self) -> Option<Now> {
+        let deadlines = [self.targets.next_try(), self.dialling.next_deadline()];
+        deadlines.into_iter().flatten().min()
     }
 
     /// Closes the connections marked for closing and returns the outputs.

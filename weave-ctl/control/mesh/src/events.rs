@@ -7,6 +7,7 @@ use weave_types::connection::ConnectionError;
 use weave_types::name::{PeerName, ShortId};
 
 use super::ConnId;
+use super::candidates::OwnAddresses;
 use super::handshake::Features;
 use super::message::Message;
 use super::targets::{Families, ResolvedPeer};
@@ -102,6 +103,8 @@ pub enum Input {
     NetworkChanged,
     /// Address families of this host. Discovered and remembered addresses of another family are not dialled.
     Families(Families),
+    /// Current addresses of this host, which are announced to all peers.
+    OwnAddresses(OwnAddresses),
     /// Direct peers to forget (`weave forget`), as given by the user. Closes no connection.
     Forget {
         /// Unknown peers are ignored.
@@ -158,7 +161,7 @@ pub enum Output {
         /// Payload, defined by the overlay.
         data: Vec<u8>,
     },
-    /// Next hops of data frames may have changed.
+    /// Next hops of data frames may have changed, or a reachable peer has restarted.
     RoutesChanged,
     /// Owners of short IDs have changed.
     ShortIdsChanged,

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use rand::RngExt;
 use weave_types::Now;
 use weave_types::name::PeerName;
 
@@ -30,6 +29,8 @@ const MAX_PENDING: usize = 16 << 20;
 pub(super) enum Relay {
     /// To random neighbours other than `except`.
     Gossip { except: PeerName },
+    /// To random neighbours, unless their heartbeats show that they have the same records.
+    Periodic,
     /// Along the broadcast tree of this originator.
     Broadcast { origin: PeerName },
 }
@@ -214,6 +215,10 @@ impl Mesh {
         let verdict = match message {
             // The driver handles the proofs of neighbours.
             Message::Heartbeat | Message::Password(_) | Message::Key(_) => Ok(()),
+            Message::Checksum { clock, checksum } => {
+                self.on_checksum(call, conn, clock, checksum);
+                Ok(())
+            }
             Message::NameTaken(holder) => {
                 // A heartbeat proves to the neighbour that this process is alive.
                 if let Some(connection) = self.connections.get_mut(conn) {
@@ -475,7 +480,8 @@ impl Mesh {
 
     /// Sends the full state of every channel, each to a new random choice of neighbours.
     pub(super) fn gossip_everything(&mut self, call: &mut Call<'_>) {
-        let relay = self.to_any_neighbour();
+        self.update_checksum(call.now, call.channels);
+        let relay = Relay::Periodic;
         self.relay(call, TOPOLOGY.into(), relay, Item::AllPeers);
         for name in call.channels.names() {
             if let Some(data) = self.full_state(call, name) {
@@ -524,7 +530,8 @@ impl Mesh {
 
     fn relay_now(&mut self, call: &mut Call<'_>, channel: &Arc<str>, relay: Relay, item: Item) {
         let (hops, slot) = match relay {
-            Relay::Gossip { except } => (self.random_neighbours(except), Slot::Gossip),
+            Relay::Gossip { except } => (self.neighbours_for_news(except), Slot::Gossip),
+            Relay::Periodic => (self.neighbours_to_compare(call, channel), Slot::Gossip),
             Relay::Broadcast { origin } => (
                 self.routes.broadcast(origin, Edges::All).to_vec(),
                 Slot::Broadcast(origin),
@@ -535,28 +542,5 @@ impl Mesh {
                 self.put(call, conn, (Arc::clone(channel), slot), item.clone());
             }
         }
-    }
-
-    /// Chooses up to `2·log2 n` random neighbours, where `n` is the number of reachable peers. Each neighbour is
-    /// weighted by the number of peers behind it (wire.md 4.3).
-    fn random_neighbours(&mut self, except: PeerName) -> Vec<PeerName> {
-        let mut left = self.routes.weights().to_vec();
-        left.retain(|(name, _)| *name != except);
-        let wanted = (2.0 * (self.routes.gossip_entries().max(1) as f64).log2()) as usize;
-        let mut total: u32 = left.iter().map(|(_, weight)| weight).sum();
-        let mut chosen = Vec::new();
-        while chosen.len() < wanted && total > 0 {
-            let mut ticket = self.rng.random_range(0..total);
-            let drawn = left.iter().position(|(_, weight)| {
-                let hit = ticket < *weight;
-                ticket = ticket.saturating_sub(*weight);
-                hit
-            });
-            let Some(drawn) = drawn else { break };
-            let (name, weight) = left.swap_remove(drawn);
-            total -= weight;
-            chosen.push(name);
-        }
-        chosen
     }
 }

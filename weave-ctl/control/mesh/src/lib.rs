@@ -19,7 +19,7 @@
 //!    BPF map.
 //! 5. Gossip then runs over the TCP connection: topology, address ring, names.
 //!
-//! **Dead hosts** are detected by TCP keepalive within 10 s, without additional messages.
+//! **Dead hosts** are detected by TCP, when a message or a keepalive probe stays unacknowledged (wire.md 12.5).
 //!
 //! **Encryption.** With a password, both peers exchange new X25519 keys. The session key is the SHA-256 hash of the
 //! shared secret and the password. It encrypts the TCP messages and sleeve's packets, and is wiped from memory when
@@ -40,7 +40,7 @@
 //! - **Weave Net peers** receive the complete state of every channel when they connect and every 30 s, and each
 //!   change as a whole record or ring.
 //! - **weave peers** (feature `Gossip=reconcile`, TCP tag 17, `mesh/reconcile`) exchange only differences. Every 30 s
-//!   each neighbour receives a digest of all (key, version) pairs. If it has another digest, both peers find the
+//!   neighbours whose heartbeats show another state receive a digest of all (key, version) pairs. Both peers find the
 //!   differing buckets, list their pairs, and send the missing records. A change is announced by key and version;
 //!   peers that lack it ask for it. The answer is the record, or only the connections that have changed since the
 //!   version that the peer has.
@@ -73,6 +73,7 @@
 //! The report (`Gossip`) and the metrics (`weave_gossip_*`) count messages and bytes for each channel and kind.
 
 pub mod address_book;
+pub mod candidates;
 pub mod channel;
 pub mod channel_traffic;
 mod connection_limit;
@@ -80,12 +81,15 @@ mod connection_table;
 mod connections;
 pub mod core;
 pub mod crypto;
+mod dialling;
 pub mod events;
+mod fan_out;
 #[doc(hidden)]
 pub mod fuzzing;
 pub mod gob;
 pub mod gossip;
 pub mod handshake;
+pub mod heartbeats;
 mod ipv6_address;
 pub mod message;
 pub mod name_claim;

@@ -31,6 +31,13 @@ impl Envelope {
 pub enum Message {
     /// Tag 0.
     Heartbeat,
+    /// Tag 0 between neighbours with the feature `Gossip`: a heartbeat that describes the sender's state.
+    Checksum {
+        /// Clock of the sender, in Unix seconds.
+        clock: i64,
+        /// Checksum of all its records.
+        checksum: u64,
+    },
     /// Tag 4.
     Gossip(Envelope),
     /// Tag 5: message to one peer.
@@ -90,7 +97,7 @@ impl Message {
             return Ok(None);
         };
         Ok(match *tag {
-            HEARTBEAT => Some(Self::Heartbeat),
+            HEARTBEAT => Some(decode_checksum(payload).unwrap_or(Self::Heartbeat)),
             GOSSIP => decode_envelope(payload, *tag)?.map(|(_, envelope)| Self::Gossip(envelope)),
             BROADCAST => decode_envelope(payload, *tag)?.map(|(_, envelope)| Self::Broadcast(envelope)),
             UNICAST => decode_envelope(payload, *tag)?.map(|(to, envelope)| {
@@ -114,6 +121,12 @@ impl Message {
     pub fn encode(&self) -> Vec<u8> {
         match self {
             Self::Heartbeat => vec![HEARTBEAT],
+            Self::Checksum { clock, checksum } => [
+                [HEARTBEAT].as_slice(),
+                &clock.to_be_bytes(),
+                &checksum.to_be_bytes(),
+            ]
+            .concat(),
             Self::Gossip(envelope) => encode_envelope(GOSSIP, None, envelope),
             Self::Unicast { raw: Some(raw), .. } => raw.clone(),
             Self::Unicast { to, envelope, .. } => envelope.encode_unicast(*to),
@@ -127,6 +140,14 @@ impl Message {
             Self::Key(proof) => [&[KEY], proof.as_bytes()].concat(),
         }
     }
+}
+
+fn decode_checksum(payload: &[u8]) -> Option<Message> {
+    let (clock, checksum) = payload.split_first_chunk::<8>()?;
+    Some(Message::Checksum {
+        clock: i64::from_be_bytes(*clock),
+        checksum: u64::from_be_bytes(checksum.try_into().ok()?),
+    })
 }
 
 /// Returns the destination (or the source if there is none) and the envelope.
@@ -253,6 +274,13 @@ mod tests {
     fn short_messages() {
         for (hex, message) in [
             ("00", Some(Message::Heartbeat)),
+            (
+                "00 0000000000000007 0000000000000009",
+                Some(Message::Checksum {
+                    clock: 7,
+                    checksum: 9,
+                }),
+            ),
             (
                 "07 01 03 059e",
                 Some(Message::OverlayControl {

@@ -92,6 +92,13 @@ impl Mesh {
                 return None;
             };
             let body = match next {
+                Next::Heartbeat if connection.reconciles => {
+                    let heartbeat = Message::Checksum {
+                        clock: unix_now,
+                        checksum: self.checksum.value,
+                    };
+                    Some(heartbeat.encode())
+                }
                 Next::Heartbeat => Some(Message::Heartbeat.encode()),
                 Next::Body(body) => Some(body),
                 Next::Slot(key, item) => self.encode(conn, unix_now, channels, key, item),

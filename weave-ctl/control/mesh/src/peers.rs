@@ -208,6 +208,13 @@ impl Peers {
         let name = summary.name;
         let old = self.get(name);
         let (old_id, old_links) = old.map_or((None, 0), |p| (p.short_id, p.connections.len()));
+        // A record that has passed through Weave Net has lost its addresses.
+        if let Some(old) = old
+            && old.uid == summary.uid
+            && summary.addresses.is_empty()
+        {
+            summary.addresses.clone_from(&old.addresses);
+        }
         if old_id != summary.short_id {
             let released = old_id.map(|id| self.short_ids.release(id, name));
             let claimed = summary.short_id.map(|id| self.short_ids.claim(id, name));
@@ -339,6 +346,7 @@ mod tests {
             version,
             short_id: short.and_then(ShortId::new),
             connections: links.iter().map(link).collect(),
+            addresses: Vec::new(),
         }
     }
 

@@ -63,6 +63,8 @@ type Hops = Vec<Option<u32>>;
 #[derive(Debug, Default)]
 pub(crate) struct Routes {
     names: Vec<PeerName>,
+    /// UIDs of the peers' processes.
+    uids: Vec<u64>,
     own: Option<u32>,
     established: Graph,
     all: Graph,
@@ -104,6 +106,7 @@ impl Routes {
         let own = names.binary_search(&own).ok().map(|i| i as u32);
         let mut routes = Self {
             names,
+            uids: peers.iter().map(|p| p.uid).collect(),
             own,
             established,
             all,
@@ -117,10 +120,15 @@ impl Routes {
         routes
     }
 
-    /// Returns whether data frames take the same paths in both tables.
+    /// Returns whether data frames take the same paths to the same processes in both tables.
     #[must_use]
     pub(crate) fn same_for_data(&self, other: &Self) -> bool {
-        self.data_edges().eq(other.data_edges())
+        self.data_edges().eq(other.data_edges()) && self.reachable_uids().eq(other.reachable_uids())
+    }
+
+    fn reachable_uids(&self) -> impl Iterator<Item = u64> {
+        let peers = self.uids.iter().zip(&self.unicast);
+        peers.filter(|(_, hop)| hop.is_some()).map(|(uid, _)| *uid)
     }
 
     fn data_edges(&self) -> impl Iterator<Item = (Option<&PeerName>, Option<&PeerName>)> {
@@ -282,6 +290,7 @@ mod tests {
                     established: c.is_uppercase(),
                 })
                 .collect(),
+            addresses: Vec::new(),
         };
         let own_summary = links.iter().find(|l| l.0 == own).map(summary).unwrap();
         let mut peers = Peers::new(own_summary);

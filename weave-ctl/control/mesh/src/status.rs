@@ -211,8 +211,11 @@ impl Mesh {
             remote: Some((c.remote, self.peers.nickname(c.remote).to_owned())),
             conn: Some(conn),
         });
-        // Remembered peers are listed only while this host has no connection at all.
-        let is_hidden = |address| !self.connections.is_empty() && self.targets.is_remembered(address);
+        // Remembered and announced addresses are guesses, and listed only while this host has no connection at all.
+        let is_guess = |address: SocketAddr| {
+            !self.targets.is_direct(address) && !self.dialling.reported.contains(&address)
+        };
+        let is_hidden = |address| !self.connections.is_empty() && is_guess(address);
         let targets = self.targets.iter().filter(|(address, _)| !is_hidden(*address));
         let targets = targets.filter_map(|(address, target)| {
             let state = match (target.state, &target.error) {

@@ -1,5 +1,7 @@
 //! Topology payload: peers and their connections (wire.md 3.5.3).
 
+use std::net::SocketAddr;
+
 use weave_types::name::{PeerName, ShortId};
 
 use super::gob::{Decoder, Encoder, Fields, GobError, Type, Value, put_uint};
@@ -18,6 +20,8 @@ pub struct PeerSummary {
     pub short_id: Option<ShortId>,
     /// Connections as reported by this peer; sorted by name in records stored by the mesh.
     pub connections: Vec<ConnectionSummary>,
+    /// Addresses at which the peer says that it listens. Weave Net's format has no room for them.
+    pub addresses: Vec<SocketAddr>,
 }
 
 impl PeerSummary {
@@ -30,6 +34,7 @@ impl PeerSummary {
             version: 0,
             short_id,
             connections: Vec::new(),
+            addresses: Vec::new(),
         }
     }
 
@@ -144,6 +149,7 @@ pub(crate) fn decode_topology(payload: &[u8], skipped: &mut u64) -> Result<Vec<P
                 None
             },
             connections,
+            addresses: Vec::new(),
         });
     }
     Ok(peers)

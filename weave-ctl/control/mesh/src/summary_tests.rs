@@ -69,6 +69,7 @@ fn host1() -> PeerSummary {
             outbound: true,
             established: true,
         }],
+        addresses: Vec::new(),
     }
 }
 
@@ -81,6 +82,7 @@ fn worked_example() {
         version: 3,
         short_id: ShortId::new(0xabc),
         connections: vec![],
+        addresses: Vec::new(),
     };
     assert_eq!(
         decode_topology(&vector("topology-one"), &mut 0).unwrap(),
@@ -241,7 +243,7 @@ prop_compose! {
               connections in prop::collection::vec(connection(), 0..5)) -> PeerSummary
     {
         let short_id = short_id.and_then(ShortId::new);
-        PeerSummary { name, nickname, uid, version, short_id, connections }
+        PeerSummary { name, nickname, uid, version, short_id, connections, addresses: Vec::new() }
     }
 }
 

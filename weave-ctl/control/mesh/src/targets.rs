@@ -10,6 +10,8 @@
 //! - A target that is attempting or connected is not dialled.
 //! - After a permanent failure, no further attempt is scheduled.
 
+mod extra_attempts;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -23,6 +25,7 @@ use weave_types::name::PeerName;
 pub use weave_types::socket_address::canonical;
 use weave_types::socket_address::with_port;
 
+pub use self::extra_attempts::Effort;
 use super::name_resolution::PendingLookups;
 use super::token_bucket::{Rate, TokenBucket};
 
@@ -44,6 +47,8 @@ pub(crate) const MAX_DISCOVERED: usize = 4096;
 /// Maximum number of simultaneous attempts to discovered addresses, so that gossip cannot cause a flood of
 /// connections.
 const MAX_ATTEMPTS: usize = 128;
+/// Replaces [`MAX_ATTEMPTS`] when only the reserve of the connection limit is left, which lost peers may use.
+const MAX_RESERVE_ATTEMPTS: usize = 2;
 
 /// Fate of a connection whose handshake has succeeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -112,6 +117,9 @@ pub(crate) struct Target {
     longest: Duration,
     /// Peer that last answered at this address.
     answered: Option<PeerName>,
+    /// End of the latest attempt; `None` before the first one, and after a stable connection.
+    ended: Option<AttemptEnd>,
+    effort: Effort,
 }
 
 impl Target {
@@ -123,6 +131,8 @@ impl Target {
             interval: FIRST_INTERVAL,
             longest: LONGEST_INTERVAL,
             answered: None,
+            ended: None,
+            effort: Effort::Full,
         }
     }
 
@@ -287,9 +297,14 @@ impl Targets {
     }
 
     /// Sets the former addresses of peers that are unreachable. They are retried at longer intervals unless
-    /// this peer is `alone`.
-    pub(crate) fn remember(&mut self, remembered: BTreeSet<SocketAddr>, alone: bool) {
+    /// this peer has no connection.
+    pub(crate) fn remember(&mut self, now: Now, remembered: BTreeSet<SocketAddr>, links: &[OpenConnection]) {
+        let alone = links.is_empty();
         for (addr, target) in &mut self.targets {
+            let has_returned = self.remembered.contains(addr) && !remembered.contains(addr);
+            if has_returned && target.ended == Some(AttemptEnd::Unanswered) {
+                target.retry_now(now);
+            }
             target.longest = if !alone && remembered.contains(addr) {
                 LONGEST_REMEMBERED_INTERVAL
             } else {
@@ -300,10 +315,10 @@ impl Targets {
         self.is_alone = alone;
     }
 
-    /// Returns whether the address is dialled only because a peer was there earlier.
+    /// Returns whether this host can reach addresses of this one's family.
     #[must_use]
-    pub(crate) fn is_remembered(&self, addr: SocketAddr) -> bool {
-        self.remembered.contains(&addr) && !self.is_direct(addr)
+    pub(crate) fn has_family_of(&self, addr: SocketAddr, links: &[OpenConnection]) -> bool {
+        !self.families.excludes(addr) || links.iter().any(|link| link.addr.is_ipv4() == addr.is_ipv4())
     }
 
     /// Retries failed targets soon, because the host's network has changed.
@@ -331,6 +346,7 @@ impl Targets {
     pub(crate) fn update_address(&mut self, peer: &ResolvedPeer) {
         if let Some(direct) = self.direct.iter_mut().find(|d| d.text == peer.text) {
             direct.addr = canonical(peer.addr);
+            direct.port_given = peer.port_given;
         }
     }
 
@@ -343,10 +359,14 @@ impl Targets {
     }
 
     /// Records that a peer has answered at the target.
-    pub(crate) fn record_answer(&mut self, addr: SocketAddr, by: PeerName, admission: Admission) {
+    pub(crate) fn record_answer(&mut self, now: Now, addr: SocketAddr, by: PeerName, admission: Admission) {
         if let Some(target) = self.targets.get_mut(&addr) {
             if target.answered.replace(by).is_none() {
                 self.dials.give_back(DIAL_RATE);
+            }
+            // A poll comes before the scheduled time, from which the age of a connection counts.
+            if target.effort == Effort::Brief {
+                target.retry_now(now);
             }
             if admission == Admission::Admitted {
                 target.state = State::Connected;
@@ -369,6 +389,13 @@ impl Targets {
             return;
         };
         target.state = State::Waiting;
+        target.ended = Some(how);
+        let effort = std::mem::replace(&mut target.effort, Effort::Full);
+        if effort == Effort::Brief && how == AttemptEnd::Unanswered {
+            // The schedule stands, and so does the error of an attempt that has waited long enough.
+            target.error.get_or_insert(error);
+            return;
+        }
         target.error = Some(error);
         match how {
             AttemptEnd::Permanent => {
@@ -376,7 +403,8 @@ impl Targets {
                 target.interval = LONGEST_INTERVAL;
             }
             AttemptEnd::Lost if target.try_at.is_some_and(|at| now > at + STABLE_AFTER) => {
-                target.retry_now(now)
+                target.ended = None;
+                target.retry_now(now);
             }
             AttemptEnd::Unanswered if is_urgent => {
                 let longest = LONGEST_LONELY_INTERVAL + Duration::from_secs(self.direct.len() as u64);
@@ -399,11 +427,7 @@ impl Targets {
         // A quarter of the limit stays free, so that a new peer that knows only this one can still join.
         let room = self.room(links.len());
         let mut valid = if room > 0 { discovered } else { BTreeSet::new() };
-        if room > 0 {
-            valid.extend(&self.remembered);
-        }
-        let is_in_use = |addr: &SocketAddr| links.iter().any(|link| link.addr.is_ipv4() == addr.is_ipv4());
-        valid.retain(|addr| !self.families.excludes(*addr) || is_in_use(addr));
+        valid.extend(&self.remembered);
         let mut direct = BTreeSet::new();
         for peer in &self.direct {
             let addr = self.address(peer);
@@ -424,9 +448,11 @@ impl Targets {
         };
         let attempts = self.targets.values().filter(|t| t.state == State::Attempting);
         // Only half of the room is used, because about as many peers dial this one as it dials itself.
-        let max_dials = MAX_ATTEMPTS
-            .min(room.div_ceil(2))
-            .saturating_sub(attempts.count());
+        let max_attempts = match room {
+            0 => MAX_RESERVE_ATTEMPTS,
+            _ => MAX_ATTEMPTS.min(room.div_ceil(2)),
+        };
+        let max_dials = max_attempts.saturating_sub(attempts.count());
         let others = self
             .targets
             .iter()
@@ -496,12 +522,10 @@ impl Targets {
         // only repeat the tie-break of wire.md 2.8 for ever.
         // Behind NAT, the one that has dialled may be another peer than the one that answers.
         let same_peer = |link: &OpenConnection| answered.map_or(!peer.port_given, |name| name == link.remote);
-        // The same for a peer that is connected over the other of IPv4 and IPv6.
-        let other_family =
-            |link: &OpenConnection| link.addr.is_ipv4() != addr.is_ipv4() && answered == Some(link.remote);
+        // The same for a peer that is connected at another of its addresses.
         !links
             .iter()
-            .any(|l| !l.outbound && l.addr.ip() == addr.ip() && same_peer(l) || other_family(l))
+            .any(|l| !l.outbound && l.addr.ip() == addr.ip() && same_peer(l) || answered == Some(l.remote))
     }
 
     /// Ports known to be used by peers of this cluster: the local one, those of direct peers, and those where
@@ -531,7 +555,13 @@ pub(crate) fn dialable_address(
     ports: &BTreeSet<u16>,
 ) -> Option<SocketAddr> {
     let addr = canonical(recorded.parse().ok()?);
-    let usable = match addr.ip() {
+    let port = if they_dialled { addr.port() } else { own_port };
+    (is_plausible(addr.ip()) && ports.contains(&port)).then(|| SocketAddr::new(addr.ip(), port))
+}
+
+/// Returns whether an address can belong to one other host.
+pub(crate) fn is_plausible(address: IpAddr) -> bool {
+    match address {
         IpAddr::V4(ip) => {
             let here = ip.is_loopback() || ip.is_link_local();
             !here && ip.octets()[0] != 0 && !ip.is_broadcast() && !ip.is_multicast()
@@ -540,9 +570,7 @@ pub(crate) fn dialable_address(
             let here = ip.is_loopback() || ip.is_unicast_link_local();
             !here && !ip.is_unspecified() && !ip.is_multicast()
         }
-    };
-    let port = if they_dialled { addr.port() } else { own_port };
-    (usable && ports.contains(&port)).then(|| SocketAddr::new(addr.ip(), port))
+    }
 }
 
 #[cfg(test)]

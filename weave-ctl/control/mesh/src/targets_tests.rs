@@ -116,7 +116,7 @@ fn an_inbound_connection_satisfies_a_direct_peer_without_a_port() {
         "with a port it may be another peer"
     );
     w.targets
-        .record_answer(addr("10.0.0.1:6784"), peer(1), Admission::Refused);
+        .record_answer(at(0), addr("10.0.0.1:6784"), peer(1), Admission::Refused);
     w.fails(at(1), "10.0.0.1:6784", AttemptEnd::Failed);
     assert_eq!(w.dials(100), [""; 0], "it was the same peer");
     assert_eq!(w.state("10.0.0.1:6784"), Some(State::Suspended));
@@ -172,14 +172,14 @@ fn only_a_stable_connection_resets_the_backoff() {
     w.connect(0, &["10.0.0.1"]);
     w.dials(0);
     w.targets
-        .record_answer(addr("10.0.0.1:6783"), peer(1), Admission::Admitted);
+        .record_answer(at(0), addr("10.0.0.1:6783"), peer(1), Admission::Admitted);
     assert_eq!(w.state("10.0.0.1:6783"), Some(State::Connected));
     w.fails(at(5), "10.0.0.1:6783", AttemptEnd::Lost);
     assert_ne!(w.targets.next_try(), Some(at(5)), "not more than 5 s");
     let tried = w.targets.next_try().unwrap();
     assert_eq!(w.dials_at(tried), ["10.0.0.1:6783"]);
     w.targets
-        .record_answer(addr("10.0.0.1:6783"), peer(1), Admission::Admitted);
+        .record_answer(at(0), addr("10.0.0.1:6783"), peer(1), Admission::Admitted);
     w.fails(tried + at(61), "10.0.0.1:6783", AttemptEnd::Lost);
     assert_eq!(w.dials_at(tried + at(61)), ["10.0.0.1:6783"]);
 }
@@ -337,7 +337,7 @@ fn a_connected_peer_that_is_given_again_is_not_missing() {
     assert_eq!(world.dials(0), ["10.0.0.1:6783"]);
     world
         .targets
-        .record_answer(addr("10.0.0.1:6783"), peer(1), Admission::Admitted);
+        .record_answer(at(0), addr("10.0.0.1:6783"), peer(1), Admission::Admitted);
     world.connect(1, &["10.0.0.1"]);
     assert!(!world.targets.has_unreached_direct_peer() && !world.targets.has_pending_first_attempt());
 }

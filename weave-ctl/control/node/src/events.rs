@@ -142,6 +142,7 @@ pub enum ConnectionCommand {
     Dial {
         target: SocketAddr,
         names: Vec<String>,
+        effort: weave_mesh::targets::Effort,
     },
     /// Looks up the host name of a configured peer.
     Resolve(String),

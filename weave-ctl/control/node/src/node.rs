@@ -27,6 +27,7 @@ use weave_ipam::allocator::{self, Allocator, Changes, Persisted};
 use weave_ipam::mode::InitMode;
 use weave_membership::passwords::Passwords;
 use weave_membership::roster::Applicant;
+use weave_mesh::candidates::AddressSettings;
 use weave_mesh::core::{self as mesh, Mesh};
 use weave_mesh::message::Message;
 use weave_mesh::name_claim::Claim;
@@ -71,6 +72,8 @@ pub struct Config {
     pub is_name_given: bool,
     /// Whether peers that other peers report are dialled.
     pub discovery: bool,
+    /// Further addresses at which other hosts reach this one.
+    pub advertised: Vec<SocketAddr>,
     /// Maximum number of connections; 0 for no limit.
     pub conn_limit: usize,
     /// Peers to dial at the start.
@@ -168,6 +171,7 @@ impl Node {
             seed: rng.random(),
         };
         let mut mesh = Mesh::new(settings, time.now);
+        mesh.start_version_at(time.unix_ms);
         mesh.restore_known_peers(saved.prefixed(KNOWN_PEERS_KEY)?.remove("").unwrap_or_default());
         let mut saving = Saving::default();
         let has_old_name = |earlier: &mut Persisted| identity.renamed.is_some() && earlier.peer != name;
@@ -196,6 +200,11 @@ impl Node {
         let domain = config.domain.as_ref();
         let mut ranges = Vec::from_iter(config.addresses.iter().map(|addresses| addresses.range.into()));
         ranges.extend(config.ipv6.map(|range| IpNetwork::V6(range.prefix())));
+        mesh.configure_addresses(AddressSettings {
+            advertised: config.advertised.clone(),
+            container_ranges: ranges.clone(),
+            is_authenticated: config.paths.is_encrypted,
+        });
         let remote = RemoteNames::restore(time.now, saved.prefixed(remote::PREFIX)?, ranges);
         let nickname = config.nickname.clone();
         let parts = Parts {
@@ -463,6 +472,7 @@ impl Node {
         self.gossip.names(time, |names, out| names.channel().tick(out));
         self.gossip.multicast(time, Multicast::tick);
         self.gossip.with_networks(time, Registry::tick);
+        self.announce_own_addresses(time);
         self.tick_roster(time);
         self.give_notice(time, Occasion::Tick);
         self.update_claim();
@@ -513,7 +523,12 @@ impl Node {
         match output {
             mesh::Output::Dial { target } => {
                 let names = self.gossip.mesh.direct_at(target).map(str::to_owned).collect();
-                self.connection(ConnectionCommand::Dial { target, names });
+                let effort = self.gossip.mesh.dial_effort(target);
+                self.connection(ConnectionCommand::Dial {
+                    target,
+                    names,
+                    effort,
+                });
             }
             mesh::Output::Resolve { name } => self.connection(ConnectionCommand::Resolve(name)),
             mesh::Output::Added {

@@ -190,6 +190,7 @@ impl Sources<'_> {
             encryption: self.config.paths.is_encrypted,
             password_change: self.keyring.progress(),
             peer_discovery: self.config.discovery,
+            public_addresses: mesh.public_addresses(),
             name: self.identity.name.to_string(),
             nick_name: nickname(self.identity.name),
             port: self.config.paths.port,

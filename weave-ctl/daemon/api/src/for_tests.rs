@@ -31,6 +31,7 @@ pub fn config() -> Config {
     Config {
         nickname: "host1".to_owned(),
         is_name_given: true,
+        advertised: Vec::new(),
         discovery: true,
         conn_limit: 0,
         targets: weave_node::Targets::default(),

@@ -18,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum time until the mesh notices that a host is dead, with a margin. The TCP timeout of 10 s begins again if a
 /// message is sent just before its end, and the other peers then have to report the loss.
-const FAILURE_DETECTION_TIME: Duration = Duration::from_secs(30);
+const FAILURE_DETECTION_TIME: Duration = Duration::from_secs(38);
 /// Time limit for a live peer to accept a connection.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of a peer's addresses that `rmpeer` probes.
@@ -112,8 +112,8 @@ pub async fn resolve(report: Option<&Report>) -> BTreeMap<String, Vec<IpAddr>> {
         return resolved;
     };
     let is_ip = |text: &str| text.parse::<IpAddr>().is_ok();
-    for target in &router.targets {
-        let host = target.rsplit_once(':').map_or(target.as_str(), |(host, _)| host);
+    for target in router.targets.iter().flat_map(|target| target.split(',')) {
+        let host = target.rsplit_once(':').map_or(target, |(host, _)| host);
         if target.parse::<SocketAddr>().is_ok() || is_ip(target) || is_ip(host) {
             continue;
         }

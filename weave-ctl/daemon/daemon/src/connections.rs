@@ -19,7 +19,9 @@ use weave_membership::passwords::Passwords;
 use weave_mesh::ConnId;
 use weave_mesh::core::{CompletedHandshake, Input as MeshInput};
 use weave_mesh::crypto::Password;
+use weave_mesh::handshake::Dialect;
 use weave_mesh::sanitize::STRANGER;
+use weave_mesh::targets::Effort;
 use weave_node::{ConnectionCommand, Handshake, HandshakeConfig, Input, NodeReport};
 use weave_node_handle::peer_names;
 use weave_transport::{Accepted, Connected, HandshakeFailure, Reader, Reservation, Stream, Writer};
@@ -152,6 +154,9 @@ impl Connections {
             Event::Refused(records) => return Some((Input::Refused(records), None)),
             Event::Connected(done, dialled, our_conn_id) => (*done, dialled, our_conn_id),
         };
+        if matches!(&accepted, Accepted::Peer(features) if features.dialect() == Dialect::Weave) {
+            connected.reader.rely_on_heartbeats();
+        }
         self.next += 1;
         let input = match accepted {
             Accepted::Stream(ticket) => {
@@ -183,11 +188,15 @@ impl Connections {
     pub(crate) fn execute(&mut self, command: ConnectionCommand) {
         let shared = &self.shared;
         match command {
-            ConnectionCommand::Dial { target, names } => {
+            ConnectionCommand::Dial {
+                target,
+                names,
+                effort,
+            } => {
                 if !names.is_empty() {
                     shared.known.remember([target.ip()]);
                 }
-                tokio::spawn(Arc::clone(shared).dial(target, names));
+                tokio::spawn(Arc::clone(shared).dial(target, names, effort));
             }
             ConnectionCommand::Resolve(name) => drop(tokio::spawn(Arc::clone(shared).resolve(name))),
             ConnectionCommand::Start(conn) => {
@@ -276,7 +285,11 @@ impl Shared {
     /// Dials a target. `names` are the configured peers at this address, as the user wrote them. Host names are looked up
     /// first, and an address that none of them has any more is not dialled.
     #[tracing::instrument(skip_all, fields(address = %target))]
-    async fn dial(self: Arc<Self>, target: SocketAddr, names: Vec<String>) {
+    async fn dial(self: Arc<Self>, target: SocketAddr, names: Vec<String>, effort: Effort) {
+        if effort == Effort::Brief {
+            // A lookup would cost more than the attempt.
+            return self.send(self.connect(target, effort).await).await;
+        }
         let mut moved = 0;
         for text in &names {
             if let Some(peer) = peer_names::resolve_again(text, target, self.port, self.host).await {
@@ -289,17 +302,17 @@ impl Shared {
             let error = ConnectionError::other(format!("{} has another address now", names.join(", ")));
             return self.send(dial_failed(target, error, Stage::Connect)).await;
         }
-        self.send(self.connect(target).await).await;
+        self.send(self.connect(target, effort).await).await;
     }
 
     /// Connects and performs the handshake. A peer that refuses is dialled again with what else it may accept: the password
     /// while the cluster moves to keys, and the previous password during a change.
-    async fn connect(&self, target: SocketAddr) -> Event {
+    async fn connect(&self, target: SocketAddr, effort: Effort) -> Event {
         let handshake_config = self.handshake_config.borrow().clone();
         let (mut password, mut previous) = both(handshake_config.passwords.as_ref());
         let mut credentials = handshake_config.credentials.as_deref();
         loop {
-            let stream = match weave_transport::dial(target, self.host).await {
+            let stream = match weave_transport::dial_with(target, self.host, effort).await {
                 Ok(stream) => stream,
                 Err(error) => {
                     let kind = match error.kind() {
@@ -583,6 +596,7 @@ mod tests {
             }
         });
         connections.execute(ConnectionCommand::Dial {
+            effort: Effort::Full,
             target,
             names: Vec::new(),
         });
@@ -616,6 +630,7 @@ mod tests {
 
             let remote_listener = weave_transport::listen(Some(host), 0).unwrap();
             connections.execute(ConnectionCommand::Dial {
+                effort: Effort::Full,
                 target: remote_listener.local_addr().unwrap(),
                 names: Vec::new(),
             });

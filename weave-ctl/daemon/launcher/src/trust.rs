@@ -4,6 +4,7 @@ use std::io::{self, IsTerminal as _};
 use std::path::Path;
 use std::time::Duration;
 
+use weave_api_types::Router;
 use weave_api_types::hosts::Cluster;
 use weave_api_types::v1::cluster::{
     self, Recover, Recovered, RevokeHost, Revoked, Secret, WithdrawInvitation,
@@ -13,7 +14,7 @@ use weave_linux::{Netlink, underlay};
 use weave_membership::roster::token::{MAX_ADDRESSES, TOKEN_PREFIX, Token, is_address};
 use weave_membership::roster::{Hex, PublicKey, SecretKey};
 use weave_node_handle::peer_names::ParsedPeers;
-use weave_types::socket_address::is_link_local;
+use weave_types::socket_address::{is_link_local, is_private};
 
 use crate::launch::{read_password, saved};
 use crate::{Env, Failure};
@@ -68,6 +69,24 @@ async fn own_addresses(env: &Env, only: Option<std::net::IpAddr>, port: u16) -> 
     Ok(all.into_iter().take(MAX_ADDRESSES).map(text).collect())
 }
 
+/// Returns the addresses for a token: the advertised ones, the public ones that neighbours know, and those of interfaces.
+async fn known_addresses(
+    env: &Env,
+    config: weave_config::Config,
+    router: &Router,
+) -> Result<Vec<String>, Failure> {
+    let mut all = config.advertise_address;
+    all.extend(router.public_addresses.iter().map(ToString::to_string));
+    all.extend(own_addresses(env, config.host, router.port).await?);
+    let mut distinct = Vec::new();
+    for address in all {
+        if distinct.len() < MAX_ADDRESSES && !distinct.contains(&address) {
+            distinct.push(address);
+        }
+    }
+    Ok(distinct)
+}
+
 /// What a token allows.
 pub struct Invitation {
     /// Number of hosts that can join.
@@ -76,7 +95,7 @@ pub struct Invitation {
     pub is_admin: bool,
     /// How long the token is valid.
     pub lifetime: Duration,
-    /// Where they reach this host, as `HOST[:PORT]`; empty for the addresses of its interfaces.
+    /// Where they reach this host, as `HOST[:PORT]`; empty for all of its known addresses.
     pub addresses: Vec<String>,
 }
 
@@ -86,26 +105,28 @@ pub struct Issued {
     pub id: String,
     /// The secret text.
     pub token: String,
+    /// Whether no address in the token can be reached from the internet.
+    pub has_only_private_addresses: bool,
 }
 
-/// Issues a token for the cluster of this host, which listens on `port`.
+/// Issues a token for the cluster of this host.
 ///
 /// # Errors
 /// If the addresses or the lifetime are invalid, or this host is not an admin.
 pub async fn invite(
     invitation: Invitation,
     cluster: &Cluster,
-    port: u16,
+    router: &Router,
     env: &Env,
 ) -> Result<Issued, Failure> {
     let options = saved::read(&env.paths)?.unwrap_or_default();
     let addresses = if invitation.addresses.is_empty() {
-        own_addresses(env, options.config()?.host, port).await?
+        known_addresses(env, options.config()?, router).await?
     } else {
         invitation.addresses
     };
-    let are_valid =
-        addresses.iter().all(|one| is_address(one)) && ParsedPeers::new(&addresses, port).errors.is_empty();
+    let parsed = ParsedPeers::new(&addresses, router.port);
+    let are_valid = addresses.iter().all(|one| is_address(one)) && parsed.errors.is_empty();
     if !(1..=MAX_ADDRESSES).contains(&addresses.len()) || !are_valid {
         bail!("Give 1 to {MAX_ADDRESSES} addresses of this host with --address, each as HOST or HOST:PORT.");
     }
@@ -130,6 +151,8 @@ pub async fn invite(
     Ok(Issued {
         id: token.id().to_string(),
         token: token.encode().to_string(),
+        has_only_private_addresses: parsed.names.is_empty()
+            && parsed.known.iter().all(|peer| is_private(peer.addr.ip())),
     })
 }
 

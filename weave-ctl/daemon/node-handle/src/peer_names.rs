@@ -1,4 +1,5 @@
-//! Peer addresses as users write them, `host[:port]` (wire.md 5.1), and their resolution.
+//! Peer addresses as users write them, `host[:port]` (wire.md 5.1), and their resolution. Commas separate several addresses
+//! of one peer, as a token has them.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::time::Duration;
@@ -17,6 +18,8 @@ const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time after which the next address of a name is tried, while the previous attempt still runs (RFC 8305 section 8).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+/// Maximum number of addresses that are tried for one peer.
+const MAX_ADDRESSES: usize = 16;
 
 /// A peer cannot be dialled.
 #[derive(Debug, thiserror::Error)]
@@ -49,12 +52,11 @@ impl ParsedPeers {
     pub fn new(peers: &[String], our_port: u16) -> Self {
         let mut parsed = Self::default();
         for text in peers {
-            let classified = split(text).and_then(|(host, port)| match parse_ip(host) {
-                None => Ok(None),
-                Some(ip) if is_link_local(ip) => Err(PeerError::NoInterface(text.clone(), ip)),
-                Some(ip) => Ok(usable::server(ip).map(|()| Some(resolved(text, ip, port, our_port)))?),
-            });
-            match classified {
+            let all: Result<Vec<_>, _> = text
+                .split(',')
+                .map(|part| classify(text, part, our_port))
+                .collect();
+            match all.map(|all| all.into_iter().next().flatten()) {
                 Ok(Some(peer)) => parsed.known.push(peer),
                 Ok(None) => parsed.names.push(text.clone()),
                 Err(error) => parsed.errors.push(error.to_string()),
@@ -62,6 +64,17 @@ impl ParsedPeers {
         }
         parsed
     }
+}
+
+/// Checks one address of the peer `text`. Returns `None` for a host name.
+fn classify(text: &str, part: &str, our_port: u16) -> Result<Option<ResolvedPeer>, PeerError> {
+    let (host, port) = split(part)?;
+    let Some(ip) = parse_ip(host) else { return Ok(None) };
+    if is_link_local(ip) {
+        return Err(PeerError::NoInterface(text.to_owned(), ip));
+    }
+    usable::server(ip)?;
+    Ok(Some(resolved(text, ip, port, our_port)))
 }
 
 /// Splits a link-local address from the name or index of its interface: `fe80::1%eth0` (RFC 4007 section 11). Such a
@@ -89,53 +102,79 @@ fn resolved(text: &str, ip: IpAddr, port: Option<u16>, our_port: u16) -> Resolve
 /// # Errors
 /// Fails if the text is invalid, or the name has no address.
 pub async fn resolve(text: &str, our_port: u16, from: Option<IpAddr>) -> Result<ResolvedPeer, PeerError> {
-    let (host, port) = split(text)?;
-    let failed = |why: String| PeerError::Unresolved {
-        host: host.to_owned(),
-        why,
-    };
-    if let Some((ip, interface)) = split_zone(host) {
-        let zone = interface.parse().or_else(|_| if_nametoindex(interface));
-        let zone = zone.map_err(|_| failed(format!("this host has no interface {interface}")))?;
-        return Ok(ResolvedPeer {
-            addr: SocketAddrV6::new(ip, port.unwrap_or(our_port), 0, zone).into(),
-            ..resolved(text, ip.into(), port, our_port)
-        });
-    }
-    let found = tokio::time::timeout(FIRST_LOOKUP_TIMEOUT, lookup(host, from)).await;
-    let found = found.map_err(|_| failed("the name servers do not answer".to_owned()))?;
-    let found = found.map_err(|error| failed(error.to_string()))?;
-    let none = || failed("no address found".to_owned());
-    let first = *found.first().ok_or_else(none)?;
-    let fastest = first_to_answer(&found, port.unwrap_or(our_port), from).await;
-    Ok(resolved(text, fastest.unwrap_or(first), port, our_port))
+    let found = candidates(text, our_port, from, FIRST_LOOKUP_TIMEOUT).await?;
+    let fastest = first_to_answer(&found, None, from).await;
+    fastest
+        .or(found.into_iter().next())
+        .ok_or_else(|| PeerError::Unresolved {
+            host: text.to_owned(),
+            why: "no address found".to_owned(),
+        })
 }
 
-/// Resolves a host name again and returns the new address if the name no longer leads to `known` (wire.md 12.6), or if
-/// another of its addresses answers sooner. Returns `None` if the name cannot be resolved.
+/// Resolves a peer again and returns the new address if it no longer has the address `known` (wire.md 12.6), or if
+/// another of its addresses answers sooner. Returns `None` if it cannot be resolved.
 pub async fn resolve_again(
     text: &str,
     known: SocketAddr,
     our_port: u16,
     from: Option<IpAddr>,
 ) -> Option<ResolvedPeer> {
-    let (host, port) = split(text).ok()?;
-    if parse_ip(host).is_some() {
-        return None;
-    }
-    if split_zone(host).is_some() {
-        // An interface that is created again has another index.
-        let peer = resolve(text, our_port, from).await.ok();
-        return peer.filter(|peer| peer.addr != known);
-    }
-    let found = tokio::time::timeout(LOOKUP_TIMEOUT, lookup(host, from)).await;
-    let found = found.ok()?.ok()?;
-    let ip = match first_to_answer(&found, known.port(), from).await {
-        Some(ip) => ip,
-        None if found.contains(&known.ip()) => return None,
-        None => *found.first()?,
+    let found = candidates(text, our_port, from, LOOKUP_TIMEOUT).await.ok()?;
+    let peer = match first_to_answer(&found, Some(known), from).await {
+        Some(peer) => peer,
+        None if found.iter().any(|peer| peer.addr == known) => return None,
+        None => found.into_iter().next()?,
     };
-    (ip != known.ip()).then(|| resolved(text, ip, port, our_port))
+    (peer.addr != known).then_some(peer)
+}
+
+/// Returns all addresses of a peer. A name that cannot be resolved is an error only if the peer has no other address.
+async fn candidates(
+    text: &str,
+    our_port: u16,
+    from: Option<IpAddr>,
+    limit: Duration,
+) -> Result<Vec<ResolvedPeer>, PeerError> {
+    let mut all: Vec<ResolvedPeer> = Vec::new();
+    let mut failure = None;
+    for part in text.split(',') {
+        let (host, port) = split(part)?;
+        match addresses_of_host(host, port.unwrap_or(our_port), from, limit).await {
+            Ok(found) => all.extend(found.into_iter().map(|addr| ResolvedPeer {
+                text: text.to_owned(),
+                addr,
+                port_given: port.is_some(),
+            })),
+            Err(error) => failure = Some(error),
+        }
+    }
+    match failure {
+        Some(error) if all.is_empty() => Err(error),
+        _ => Ok(all),
+    }
+}
+
+async fn addresses_of_host(
+    host: &str,
+    port: u16,
+    from: Option<IpAddr>,
+    limit: Duration,
+) -> Result<Vec<SocketAddr>, PeerError> {
+    let failed = |why: String| PeerError::Unresolved {
+        host: host.to_owned(),
+        why,
+    };
+    if let Some((ip, interface)) = split_zone(host) {
+        // An interface that is created again has another index.
+        let zone = interface.parse().or_else(|_| if_nametoindex(interface));
+        let zone = zone.map_err(|_| failed(format!("this host has no interface {interface}")))?;
+        return Ok(vec![SocketAddrV6::new(ip, port, 0, zone).into()]);
+    }
+    let found = tokio::time::timeout(limit, lookup(host, from)).await;
+    let found = found.map_err(|_| failed("the name servers do not answer".to_owned()))?;
+    let found = found.map_err(|error| failed(error.to_string()))?;
+    Ok(found.into_iter().map(|ip| SocketAddr::new(ip, port)).collect())
 }
 
 /// Returns the addresses of a name that can be dialled from the address `from`, in the order in which the C library
@@ -153,26 +192,36 @@ async fn lookup(host: &str, from: Option<IpAddr>) -> std::io::Result<Vec<IpAddr>
     Ok(addresses)
 }
 
-/// Dials the first IPv6 address and, shortly afterwards, the first IPv4 address, and returns the one that accepts the
-/// connection first (RFC 8305). Returns `None` if neither does, or if `found` has only one family: the order of the
-/// name server then applies.
-async fn first_to_answer(found: &[IpAddr], port: u16, from: Option<IpAddr>) -> Option<IpAddr> {
-    let first_in_family = |ipv6: bool| found.iter().find(|ip| ip.is_ipv6() == ipv6).copied();
-    let (ipv6, ipv4) = first_in_family(true).zip(first_in_family(false))?;
+/// Dials the addresses shortly after each other, and returns the one that accepts the connection first (RFC 8305). Returns
+/// `None` if none does, or if there is no choice. IPv6 goes before IPv4, and `known` before both, so that a name server
+/// which rotates its answers does not move the peer with each lookup.
+async fn first_to_answer(
+    found: &[ResolvedPeer],
+    known: Option<SocketAddr>,
+    from: Option<IpAddr>,
+) -> Option<ResolvedPeer> {
+    if found.len() < 2 {
+        return None;
+    }
+    let mut ordered = found.to_vec();
+    ordered.sort_by_key(|peer| (Some(peer.addr) != known, peer.addr.is_ipv4()));
+    ordered.truncate(MAX_ADDRESSES);
     let mut attempts = JoinSet::new();
-    for ip in [ipv6, ipv4] {
+    for peer in ordered {
         attempts.spawn(async move {
-            let dialled = transport::dial(SocketAddr::new(ip, port), from).await;
-            dialled.is_ok().then_some(ip)
+            let stream = transport::dial(peer.addr, from).await.ok()?;
+            // Another site may use the same private subnet, and this host may have the peer's address in it.
+            let is_own = stream.local_addr().ok()?.ip() == peer.addr.ip() && !peer.addr.ip().is_loopback();
+            (!is_own).then_some(peer)
         });
         // A failure starts the next attempt at once.
-        if let Ok(Some(Ok(Some(ip)))) = tokio::time::timeout(ATTEMPT_DELAY, attempts.join_next()).await {
-            return Some(ip);
+        if let Ok(Some(Ok(Some(peer)))) = tokio::time::timeout(ATTEMPT_DELAY, attempts.join_next()).await {
+            return Some(peer);
         }
     }
     while let Some(attempt) = attempts.join_next().await {
-        if let Ok(Some(ip)) = attempt {
-            return Some(ip);
+        if let Ok(Some(peer)) = attempt {
+            return Some(peer);
         }
     }
     None
@@ -213,19 +262,19 @@ mod tests {
     #[tokio::test]
     async fn the_address_that_answers_is_chosen() {
         let [v4, v6] = ["127.0.0.1", "::1"].map(|text| text.parse::<IpAddr>().unwrap());
-        let both = [v4, v6];
         let listener = transport::listen(Some(v4), 0).unwrap();
         let port = listener.local_addr().unwrap().port();
-        assert_eq!(first_to_answer(&both, port, None).await, Some(v4), "IPv6 refuses");
+        let text = "127.0.0.9,127.0.0.1,::1";
+        let first = ParsedPeers::new(&[text.to_owned()], port).known.remove(0);
+        assert_eq!(first.addr, SocketAddr::from(([127, 0, 0, 9], port)));
+        let moved = resolve_again(text, first.addr, port, None).await.unwrap();
+        assert_eq!((moved.text.as_str(), moved.addr.ip()), (text, v4));
         if let Ok(_ipv6) = transport::listen(Some(v6), port) {
-            assert_eq!(
-                first_to_answer(&both, port, None).await,
-                Some(v6),
-                "IPv6 comes first"
-            );
+            let peer = resolve(text, port, None).await.unwrap();
+            assert_eq!(peer.addr.ip(), v6, "IPv6 comes first");
+            let again = resolve_again(text, moved.addr, port, None).await;
+            assert_eq!(again, None, "an address that answers is kept");
         }
-        drop(listener);
-        assert_eq!(first_to_answer(&[v4], port, None).await, None, "one family");
     }
 
     #[tokio::test]

@@ -21,7 +21,7 @@ use std::time::Duration;
 use budget::MessageMemory;
 pub use budget::Reservation;
 pub use establish::{Accepted, Connected, Direction, HandshakeFailure, negotiate, perform_handshake};
-pub use socket::{canonical, dial, listen};
+pub use socket::{canonical, dial, dial_with, listen};
 pub use stream::Stream;
 pub use tls::fuzz_hello;
 pub use tls::{Issuer, join_answer};
@@ -120,6 +120,12 @@ impl Reader {
     #[must_use]
     pub fn round_trip(&self) -> Option<Duration> {
         socket::round_trip(&self.socket)
+    }
+
+    /// Delays TCP's keepalive probes until a heartbeat of a weave peer is overdue.
+    pub fn rely_on_heartbeats(&self) {
+        // After a failure the probes stay more frequent, which costs only traffic.
+        let _ = socket::delay_probes(&self.socket);
     }
 
     /// Takes the memory reservation of the latest message, which ends when the result is dropped. Small

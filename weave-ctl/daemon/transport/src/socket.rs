@@ -11,11 +11,15 @@ use nix::errno::Errno;
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::timeout;
+use weave_mesh::heartbeats::TURN;
+use weave_mesh::targets::Effort;
 pub use weave_types::socket_address::canonical;
 use weave_types::sockopt;
 
 /// Timeout of a connection attempt. Weave Net waits for the kernel's timeout, some minutes (wire.md 12.6).
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout of a brief attempt. The kernel would repeat the SYN after a second.
+const BRIEF_TIMEOUT: Duration = Duration::from_millis(900);
 /// Maximum time that sent data or keepalive probes may stay unacknowledged. Detects a dead or unreachable
 /// host long before the limit of 60 s without a message (wire.md 12.5). The remote's kernel answers, so Weave
 /// Net needs no support for this.
@@ -60,6 +64,18 @@ pub(crate) const TIMEOUT: &str = "i/o timeout";
 ///
 /// The error text has the format of Weave Net: `dial tcp :0->IP:PORT: connect: no route to host`.
 pub async fn dial(address: SocketAddr, bind: Option<IpAddr>) -> io::Result<TcpStream> {
+    dial_with(address, bind, Effort::Full).await
+}
+
+/// Like [`dial`], with a choice of the timeout.
+///
+/// # Errors
+/// As [`dial`].
+pub async fn dial_with(address: SocketAddr, bind: Option<IpAddr>, effort: Effort) -> io::Result<TcpStream> {
+    let limit = match effort {
+        Effort::Full => CONNECT_TIMEOUT,
+        Effort::Brief => BRIEF_TIMEOUT,
+    };
     let from = bind.map_or_else(|| ":0".to_owned(), |ip| SocketAddr::new(ip, 0).to_string());
     let failed = |kind, text: String| io::Error::new(kind, format!("dial tcp {from}->{address}: {text}"));
     let connect = async {
@@ -73,7 +89,7 @@ pub async fn dial(address: SocketAddr, bind: Option<IpAddr>) -> io::Result<TcpSt
         }
         socket.connect(address).await
     };
-    match timeout(CONNECT_TIMEOUT, connect).await {
+    match timeout(limit, connect).await {
         Ok(result) => result.map_err(|e| failed(e.kind(), format!("connect: {}", reason(&e)))),
         Err(_) => Err(failed(io::ErrorKind::TimedOut, TIMEOUT.to_owned())),
     }
@@ -128,6 +144,14 @@ pub(crate) fn configure(stream: &TcpStream) -> io::Result<()> {
         .with_interval(PROBE_EVERY);
     socket.set_tcp_keepalive(&probes)?;
     socket.set_tcp_user_timeout(Some(USER_TIMEOUT))
+}
+
+/// Makes the first keepalive probe wait until a heartbeat is a second late. The kernel gives up when the next probe is due,
+/// as [`USER_TIMEOUT`] has passed by then, so that interval leaves time for retransmissions of the heartbeat.
+pub(crate) fn delay_probes(socket: &impl AsRawFd) -> io::Result<()> {
+    let turn = TURN.as_secs() as i32;
+    sockopt::set(socket, libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, turn - 1)?;
+    sockopt::set(socket, libc::IPPROTO_TCP, libc::TCP_KEEPIDLE, turn + 1)
 }
 
 /// Cause of an error in Go's wording, which is the C library's in lower case.

@@ -15,7 +15,7 @@ impl Report {
         let hosts = self.cluster.iter().flat_map(|cluster| &cluster.hosts);
         let members = hosts.filter(|host| ["admin", "member"].contains(&host.role.as_str()));
         let latest = members.filter_map(|host| host.addresses.first());
-        let parse = |text: &String| match text.parse::<SocketAddr>() {
+        let parse = |text: &str| match text.parse::<SocketAddr>() {
             Ok(address) => Some(address.ip()),
             Err(_) => text.parse().ok(),
         };
@@ -29,7 +29,8 @@ impl Report {
             .remotes()
             .filter_map(|(_, remote)| Some(remote.path_address?.ip()));
         let texts = connected.chain(&self.router.targets).chain(latest);
-        texts.filter_map(parse).chain(direct).chain(others).collect()
+        let addresses = texts.flat_map(|text| text.split(','));
+        addresses.filter_map(parse).chain(direct).chain(others).collect()
     }
 }
 

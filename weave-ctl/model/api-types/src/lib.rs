@@ -235,6 +235,9 @@ pub struct Router {
     /// Extension: addresses at which neighbours see this host's UDP packets, if NAT has changed them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub translated_addresses: Vec<std::net::SocketAddr>,
+    /// Extension: public addresses beyond NAT at which neighbours have dialled this host, or see it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub public_addresses: Vec<std::net::SocketAddr>,
 }
 
 impl Router {

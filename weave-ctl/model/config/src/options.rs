@@ -74,6 +74,9 @@ pub struct Config {
     /// Peers to connect to, each as HOST or HOST:PORT. Hosts that use 'weave init' and 'weave join' need none
     #[arg(long, value_name = "PEER", help_heading = "Other hosts")]
     pub peers: Vec<String>,
+    /// Further address at which other hosts reach this one, such as that of a forwarded port; can be repeated
+    #[arg(long, value_name = "HOST[:PORT]", help_heading = "Other hosts")]
+    pub advertise_address: Vec<String>,
     /// Connect only to the given peers, not to those that they report
     #[arg(long, help_heading = "Other hosts")]
     pub no_discovery: bool,

@@ -9,6 +9,15 @@ pub fn is_link_local(address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
 
+/// Returns whether an address is reserved for private networks (RFC 1918, RFC 4193) or carrier-grade NAT (RFC 6598).
+#[must_use]
+pub fn is_private(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(ip) => ip.is_private() || matches!(ip.octets(), [100, 64..=127, ..]),
+        IpAddr::V6(ip) => ip.is_unique_local(),
+    }
+}
+
 /// Returns the index of the interface that a link-local address belongs to.
 #[must_use]
 pub fn zone(address: SocketAddr) -> Option<u32> {

@@ -17,19 +17,23 @@ impl View<'_> {
     pub(super) fn target(&self, address: &str) -> Option<String> {
         let router = &self.report.router;
         let dialled: SocketAddr = address.parse().ok()?;
-        let resolves_to_address = |target: &&String| {
+        let resolves_to_address = |target: &str| {
             let (host, port) = match target.parse::<SocketAddr>() {
                 Ok(both) => return both == dialled,
                 Err(_) => match target.rsplit_once(':') {
                     Some((host, port)) if !host.contains(':') => (host, port.parse().ok()),
-                    _ => (target.as_str(), Some(router.port)),
+                    _ => (target, Some(router.port)),
                 },
             };
             let found = self.facts.resolved.get(host).cloned();
             let ips = host.parse::<IpAddr>().map(|ip| vec![ip]).ok().or(found);
             port == Some(dialled.port()) && ips.is_some_and(|ips| ips.contains(&dialled.ip()))
         };
-        router.targets.iter().find(resolves_to_address).cloned()
+        router
+            .targets
+            .iter()
+            .find(|target| target.split(',').any(resolves_to_address))
+            .cloned()
     }
 }
 

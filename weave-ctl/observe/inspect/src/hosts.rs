@@ -181,7 +181,8 @@ fn add_failed_attempts(rows: &mut Vec<Row>, report: &Report) {
             Some(_) => row.peer == attempt.peer,
             None => row.address == address,
         };
-        let is_target = |target: &String| *target == connection.address || target.parse().ok() == address;
+        let is_address = |text: &str| text == connection.address || text.parse().ok() == address;
+        let is_target = |target: &String| target.split(',').any(is_address);
         let reason = Some(attempt.error.clone());
         if let Some(row) = rows.iter_mut().find(is_dialled) {
             if row.path == Path::Down {

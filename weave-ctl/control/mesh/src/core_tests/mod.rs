@@ -18,6 +18,7 @@ use super::super::summary::{ConnectionSummary, decode_topology, encode_topology}
 use super::super::targets::ResolvedPeer;
 use super::*;
 
+mod candidates;
 mod connections;
 mod dialling;
 mod messages;
@@ -53,6 +54,7 @@ fn summary(n: u64, uid: u64, version: u64, to: &[u64]) -> PeerSummary {
         version,
         short_id: Some(short(n)),
         connections: to.iter().map(link).collect(),
+        addresses: Vec::new(),
     }
 }
 
@@ -277,7 +279,7 @@ impl Fixture {
 
 fn show(message: &Message) -> String {
     match message {
-        Message::Heartbeat => "heartbeat".to_owned(),
+        Message::Heartbeat | Message::Checksum { .. } => "heartbeat".to_owned(),
         Message::Gossip(e) if e.channel == "topology" => {
             let peers = decode_topology(&e.payload, &mut 0).unwrap();
             let list: Vec<String> = peers

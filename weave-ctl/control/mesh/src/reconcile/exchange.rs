@@ -312,6 +312,9 @@ impl Mesh {
             }
             Body::Announce { origin, versions } => {
                 let origin = origin.filter(|o| *o != self.config.name);
+                if *channel == *TOPOLOGY {
+                    self.return_superseding_records(conn, &versions);
+                }
                 self.request_newer(call, exchange, origin, versions);
             }
             Body::Records(payload) => self.on_records(call, exchange, &payload),

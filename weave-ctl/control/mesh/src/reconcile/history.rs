@@ -87,6 +87,7 @@ mod tests {
             version,
             short_id: None,
             connections: links.iter().map(link).collect(),
+            addresses: Vec::new(),
         }
     }
 

@@ -9,6 +9,7 @@
 pub(super) mod exchange;
 pub(crate) mod history;
 pub(crate) mod pending;
+mod repair;
 pub(crate) mod topology;
 pub mod wire;
 
@@ -91,7 +92,7 @@ pub trait Reconcile {
     }
     /// Called when a neighbour has no newer records.
     fn up_to_date(&mut self, _neighbour: PeerName) {}
-    /// Called when a neighbour sends a digest of this channel. `_clocks` are the neighbour's clock and the local one at
+    /// Called when a neighbour sends a heartbeat, or a digest of this channel. `_clocks` are the neighbour's clock and the local one at
     /// the same time, in Unix seconds.
     fn on_digest(&mut self, _neighbour: PeerName, _nickname: &str, _clocks: (i64, i64)) {}
 }
@@ -128,7 +129,10 @@ fn buckets_for(records: usize) -> usize {
 }
 
 /// Returns one checksum per bucket, which depends only on the versions in it.
-fn digest<'a>(versions: impl IntoIterator<Item = (&'a u64, &'a Version)>, buckets: usize) -> Vec<u64> {
+pub(crate) fn digest<'a>(
+    versions: impl IntoIterator<Item = (&'a u64, &'a Version)>,
+    buckets: usize,
+) -> Vec<u64> {
     let mut sums = vec![0_u64; buckets];
     for (key, version) in versions {
         let number = mix(mix(mix(*key).wrapping_add(version.number)) ^ u64::from(version.tag));

@@ -1,24 +1,27 @@
 //! Wire format of topology records: one for each peer, complete or with only the changed connections.
 //!
 //! ```text
-//! flags (1): 1 has a short ID, 2 incomplete | name (6) | nickname | UID (8) | version | [short ID (2)]
+//! flags (1): 1 has a short ID, 2 incomplete, 4 has addresses | name (6) | nickname | UID (8) | version | [short ID (2)]
+//! [number of addresses | for each: length of the IP address | IP address | port (2)]
 //! [base version | hash of the resulting connections (8) | names of removed connections], if incomplete
 //! connections: name (6) | flags (1): 1 dialled, 2 established, 4 IPv4, 8 IPv6, 12 text | address
 //! ```
 
 use std::collections::BTreeMap;
-use std::net::{SocketAddr, SocketAddrV4, SocketAddrV6};
+use std::net::{IpAddr, SocketAddr, SocketAddrV4, SocketAddrV6};
 
 use weave_types::name::{PeerName, ShortId};
 
 use super::wire::{Reader, WireError, Writer};
 use super::{Version, Versions, hash, mix};
+use crate::candidates::MAX_ANNOUNCED;
 use crate::peers::Peers;
 use crate::sanitize::printable;
 use crate::summary::{ConnectionSummary, PeerSummary};
 
 const SHORT_ID: u8 = 1;
 const CHANGES: u8 = 2;
+const ADDRESSES: u8 = 4;
 const OUTBOUND: u8 = 1;
 const ESTABLISHED: u8 = 2;
 const IPV4: u8 = 4;
@@ -115,13 +118,18 @@ fn put<'a>(
     changes: Option<&Changes>,
 ) {
     let short = if peer.short_id.is_some() { SHORT_ID } else { 0 };
-    out.0.push(short | if changes.is_some() { CHANGES } else { 0 });
+    let addresses = if peer.addresses.is_empty() { 0 } else { ADDRESSES };
+    out.0
+        .push(short | addresses | if changes.is_some() { CHANGES } else { 0 });
     out.0.extend(peer.name.to_bytes());
     out.bytes(peer.nickname.as_bytes());
     out.0.extend(peer.uid.to_be_bytes());
     out.uint(peer.version);
     if let Some(id) = peer.short_id {
         out.0.extend(id.get().to_be_bytes());
+    }
+    if !peer.addresses.is_empty() {
+        put_addresses(out, &peer.addresses);
     }
     if let Some(changes) = changes {
         out.uint(changes.base);
@@ -136,6 +144,34 @@ fn put<'a>(
     for link in links.iter() {
         put_link(out, link);
     }
+}
+
+fn put_addresses(out: &mut Writer, addresses: &[SocketAddr]) {
+    out.uint(addresses.len() as u64);
+    for address in addresses {
+        match address.ip() {
+            IpAddr::V4(ip) => out.bytes(&ip.octets()),
+            IpAddr::V6(ip) => out.bytes(&ip.octets()),
+        }
+        out.0.extend(address.port().to_be_bytes());
+    }
+}
+
+fn read_addresses(input: &mut Reader<'_>) -> Result<Vec<SocketAddr>, WireError> {
+    let count = input.count(1)?;
+    if count > MAX_ANNOUNCED {
+        return Err(WireError::OutOfRange("number of addresses"));
+    }
+    let mut addresses = Vec::new();
+    for _ in 0..count {
+        let ip = match input.byte()? {
+            4 => IpAddr::from(input.array::<4>()?),
+            16 => IpAddr::from(input.array::<16>()?),
+            _ => return Err(WireError::OutOfRange("length of an address")),
+        };
+        addresses.push(SocketAddr::new(ip, u16::from_be_bytes(input.array()?)));
+    }
+    Ok(addresses)
 }
 
 fn put_link(out: &mut Writer, link: &ConnectionSummary) {
@@ -178,6 +214,10 @@ pub(crate) fn decode(payload: &[u8]) -> Result<Vec<Record>, WireError> {
             0 => None,
             _ => ShortId::new(u16::from_be_bytes(input.array()?).into()),
         };
+        let addresses = match flags & ADDRESSES {
+            0 => Vec::new(),
+            _ => read_addresses(&mut input)?,
+        };
         let changes = if flags & CHANGES == 0 {
             None
         } else {
@@ -198,6 +238,7 @@ pub(crate) fn decode(payload: &[u8]) -> Result<Vec<Record>, WireError> {
                 version,
                 short_id,
                 connections,
+                addresses,
             },
             changes,
         }));
@@ -307,6 +348,7 @@ mod tests {
                         version,
                         short_id: if short { ShortId::new(5) } else { None },
                         connections,
+                        addresses: Vec::new(),
                     }
                 };
             steps.into_iter().map(state).collect()
@@ -321,6 +363,7 @@ mod tests {
             version: 0,
             short_id: None,
             connections: Vec::new(),
+            addresses: Vec::new(),
         })
     }
 
@@ -383,6 +426,7 @@ mod tests {
             version: 1,
             short_id: None,
             connections: (2..100).map(link).collect(),
+            addresses: Vec::new(),
         };
         let mut peers = table();
         peers.apply(vec![record.clone()]);
@@ -413,6 +457,7 @@ mod tests {
             version,
             short_id: ShortId::new(0x123),
             connections: links.iter().copied().map(link).collect(),
+            addresses: Vec::new(),
         };
         let hex = |peers: &Peers, has| {
             let mut wanted = Versions::from([(0x0200_0000_0001, has)]);

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use weave_mesh::ConnId;
+use weave_mesh::candidates::OwnAddresses;
 use weave_mesh::core as mesh;
 use weave_mesh::handshake::Dialect;
 use weave_mesh::message::Message;
@@ -104,6 +105,17 @@ impl Node {
             );
         }
         self.gossip.parts.policy.set_host_addresses(addresses);
+        self.announce_own_addresses(time);
+    }
+
+    /// Tells the mesh the addresses of this host, as the paths know them.
+    pub(super) fn announce_own_addresses(&mut self, time: Time) {
+        let translated = self.paths.translated_addresses();
+        let own = OwnAddresses {
+            interfaces: self.paths.own_addresses().to_vec(),
+            translated: translated.iter().map(|address| address.ip()).collect(),
+        };
+        self.gossip.handle(time, mesh::Input::OwnAddresses(own));
     }
 
     pub(super) fn retarget(&mut self, time: Time, change: TargetChange) {

@@ -8,6 +8,7 @@ use weave_config::Mtu;
 use weave_membership::passwords::Passwords;
 use weave_node::{AddressConfig, HostKey};
 use weave_node_handle::NodeHandle;
+use weave_node_handle::peer_names::ParsedPeers;
 use weave_types::name::PeerName;
 
 use super::saved_state::InitialPeers;
@@ -49,10 +50,13 @@ pub(super) fn node(
     paths: &weave_paths::Config,
     has_rules: bool,
 ) -> weave_node::Config {
+    // Host names go only into tokens.
+    let advertised = ParsedPeers::new(&options.config.advertise_address, options.config.port).known;
     weave_node::Config {
         nickname: options.nickname.clone(),
         is_name_given: options.name.is_some(),
         discovery: !options.config.no_discovery,
+        advertised: advertised.iter().map(|peer| peer.addr).collect(),
         conn_limit: options.config.conn_limit as usize,
         targets: initial.targets.clone(),
         passwords,

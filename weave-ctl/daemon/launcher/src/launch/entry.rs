@@ -289,7 +289,7 @@ impl Entry {
                 if own.is_member() && roster.root().fingerprint() == token.cluster =>
             {
                 note("NOTE: this host is a member already, so the token is not used.");
-                return Ok(token.addresses.clone());
+                return Ok(vec![token.addresses.join(",")]);
             }
             (Self::Rejoin, _) => return Ok(Vec::new()),
             (Self::Create, Some((own, _))) if own.role == Role::Admin => {
@@ -339,7 +339,10 @@ impl Entry {
         progress("Asking the host that issued the token...");
         let (roster, address) = block_on(redeem(token, &key, host, options))?;
         save(roster)?;
-        Ok(vec![address])
+        // All addresses make one direct peer, so that the host finds the issuer from other places too.
+        let mut addresses = token.addresses.clone();
+        addresses.sort_by_key(|other| *other != address);
+        Ok(vec![addresses.join(",")])
     }
 }
 

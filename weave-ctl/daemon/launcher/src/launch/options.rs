@@ -10,7 +10,7 @@ use weave_daemon::saved_password::SavedPassword;
 use weave_ipam::mode::InitMode;
 use weave_ipam::reclaim::MIN_RECLAIM_AFTER;
 use weave_kube::settings::Settings;
-use weave_membership::roster::token::TOKEN_PREFIX;
+use weave_membership::roster::token::{TOKEN_PREFIX, is_address};
 use weave_node_handle::peer_names::ParsedPeers;
 use weave_overlay::backend::Choice;
 use weave_overlay::fastdp::esp::KeyLifetime;
@@ -23,6 +23,8 @@ use super::proxy::{docker_address, docker_daemons};
 use super::{conflicts, dns, password, plugin, proxy, saved};
 use crate::{Env, Failure};
 
+/// Maximum number of values of `advertise-address`. It leaves room for other addresses in gossip and in tokens.
+const MAX_ADVERTISED: usize = 4;
 /// Longest value of `reclaim-after`: ten years.
 const MAX_RECLAIM_AFTER: Duration = Duration::from_hours(10 * 365 * 24);
 
@@ -114,6 +116,18 @@ pub(crate) fn checked(layers: &Layers, env: &Env) -> Result<LaunchOptions, Failu
     Ok(options)
 }
 
+fn check_advertised(config: &Config) -> Result<(), Invalid> {
+    let given = &config.advertise_address;
+    let is_valid = |text: &String| is_address(text) && !text.contains(TOKEN_PREFIX);
+    let errors = ParsedPeers::new(given, config.port).errors;
+    if given.len() <= MAX_ADVERTISED && given.iter().all(is_valid) && errors.is_empty() {
+        return Ok(());
+    }
+    let reason =
+        format!("Give --advertise-address at most {MAX_ADVERTISED} times, each as HOST or HOST:PORT.");
+    Err(invalid(&["advertise-address"], reason))
+}
+
 fn derive(config: Config, effective: &Layer, env: &Env) -> Result<LaunchOptions, Invalid> {
     let name = config
         .name
@@ -163,6 +177,7 @@ fn derive(config: Config, effective: &Layer, env: &Env) -> Result<LaunchOptions,
     if let Some(error) = ParsedPeers::new(&config.peers, config.port).errors.first() {
         return Err(invalid(&["peers"], error));
     }
+    check_advertised(&config)?;
     check_names(&config)?;
     let datapath = Choice::from_name(&config.datapath);
     let datapath = datapath.ok_or_else(|| invalid(&["datapath"], "datapath must be auto, bpf or ovs"))?;

@@ -503,6 +503,7 @@ fn an_invalid_value_in_the_file_is_reported_with_its_line() {
     for mistake in [
         "name = 'zz'",
         "peers-behind = 'lan'",
+        "advertise-address = ['a b']",
         "peers = ['a:x']",
         "proxy-listen = ['what://x']",
         "hostname-match = '('",

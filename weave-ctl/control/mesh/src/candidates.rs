@@ -1,0 +1,214 @@
+//! Candidate addresses (wire.md 5.1): those that this peer announces, and all that it knows of another.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use weave_types::Now;
+use weave_types::address::IpNetwork;
+use weave_types::name::PeerName;
+use weave_types::socket_address::{canonical, is_private};
+
+use super::core::Mesh;
+use super::summary::{ConnectionSummary, PeerSummary};
+use super::targets::{dialable_address, is_plausible};
+
+/// Maximum number of addresses that a peer announces.
+pub const MAX_ANNOUNCED: usize = 8;
+/// Maximum number of those that are translated by NAT.
+const MAX_TRANSLATED: usize = 2;
+/// Maximum number of a peer's addresses that are taken from the connections of others.
+const MAX_REPORTED: usize = 4;
+/// Maximum number of candidates for one peer.
+const MAX_CANDIDATES: usize = 16;
+/// Ports below this one belong to well-known services.
+const FIRST_USER_PORT: u16 = 1024;
+
+/// Addresses at which peers are connected to others, by peer.
+pub(super) type Reported = BTreeMap<PeerName, BTreeSet<SocketAddr>>;
+
+/// Settings that decide which addresses are announced and believed.
+#[derive(Debug, Clone, Default)]
+pub struct AddressSettings {
+    /// Addresses from `--advertise-address`.
+    pub advertised: Vec<SocketAddr>,
+    /// Ranges of containers, in which no peer listens.
+    pub container_ranges: Vec<IpNetwork>,
+    /// Whether peers need a password or a key. Only then may they announce a port that no other peer uses.
+    pub is_authenticated: bool,
+}
+
+/// Addresses of this host.
+#[derive(Debug, Clone, Default)]
+pub struct OwnAddresses {
+    /// Those of the interfaces on which it listens.
+    pub interfaces: Vec<IpAddr>,
+    /// Those at which peers beyond NAT see it.
+    pub translated: BTreeSet<IpAddr>,
+}
+
+/// Returns the first `limit` different addresses.
+fn distinct(addresses: impl IntoIterator<Item = SocketAddr>, limit: usize) -> Vec<SocketAddr> {
+    let mut list = Vec::new();
+    for address in addresses {
+        if list.len() < limit && !list.contains(&address) {
+            list.push(address);
+        }
+    }
+    list
+}
+
+impl Mesh {
+    /// Sets the rules for addresses. Must precede the first input.
+    pub fn configure_addresses(&mut self, settings: AddressSettings) {
+        self.address_settings = settings;
+    }
+
+    /// Returns the known addresses of a peer with its listening port: at most 16, the most promising first.
+    #[must_use]
+    pub fn addresses_of(&self, peer: PeerName) -> Vec<SocketAddr> {
+        let ports = self.targets.ports(&self.links());
+        let links = self.peers.iter().filter_map(|other| other.connection_with(peer));
+        let reported = BTreeSet::from_iter(links.filter_map(|link| self.reported_address(link, &ports)));
+        let connection = self.connections.with_peer(peer);
+        let in_use = connection.map(|(_, c)| self.listen_address(c.remote_addr, c.outbound));
+        let in_use = in_use.filter(|address| is_plausible(address.ip()));
+        let others = self.candidates(peer, Some(&reported), &ports);
+        distinct(in_use.into_iter().chain(others), MAX_CANDIDATES)
+    }
+
+    /// Returns whether discovery is on, and the connection limit has room for this peer. It always has for a peer that is
+    /// reachable in no other way.
+    #[must_use]
+    pub fn wants_connection(&self, peer: PeerName) -> bool {
+        let is_lost = self.peers.get(peer).is_none() && self.address_book.may_dial(peer);
+        self.config.discovery && (is_lost || self.targets.room(self.connections.len()) > 0)
+    }
+
+    /// Returns the public addresses of this host that are on none of its interfaces: first those at which neighbours have
+    /// dialled it, then those at which they see it.
+    #[must_use]
+    pub fn public_addresses(&self) -> Vec<SocketAddr> {
+        let neighbours = self.connections.peers().filter_map(|name| self.peers.get(name));
+        let links = neighbours.filter_map(|peer| peer.connection_with(self.config.name));
+        let dialled = links.filter(|link| link.outbound);
+        let dialled = dialled.filter_map(|link| link.remote_addr.parse().ok());
+        let mut all = Vec::from_iter(dialled.map(canonical).chain(self.translated_addresses()));
+        all.retain(|address| is_plausible(address.ip()) && !is_private(address.ip()));
+        all.retain(|address| !self.own_addresses.interfaces.contains(&address.ip()));
+        distinct(all, MAX_TRANSLATED)
+    }
+
+    fn translated_addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        let translated = self.own_addresses.translated.iter().take(MAX_TRANSLATED);
+        translated.map(|ip| SocketAddr::new(*ip, self.config.port))
+    }
+
+    /// Announces the addresses of this host, if they have changed.
+    pub(super) fn set_own_addresses(&mut self, now: Now, own: OwnAddresses) {
+        // A public address is needed most when the peers that have seen it are gone.
+        if !own.translated.is_empty() || own.interfaces != self.own_addresses.interfaces {
+            self.own_addresses = own;
+        }
+        let mut all = self.address_settings.advertised.clone();
+        if self.config.discovery {
+            let mut interfaces = self.own_addresses.interfaces.clone();
+            interfaces.retain(|ip| self.may_be_peer(*ip));
+            interfaces.truncate(MAX_ANNOUNCED.saturating_sub(all.len() + MAX_TRANSLATED));
+            all.extend(interfaces.iter().map(|ip| SocketAddr::new(*ip, self.config.port)));
+            all.extend(self.translated_addresses());
+        }
+        let addresses = distinct(all, MAX_ANNOUNCED);
+        if self.own().is_some_and(|record| record.addresses != addresses) {
+            self.peers.change_own(|record| record.addresses = addresses);
+            self.schedule_update(now, None);
+        }
+    }
+
+    fn may_be_peer(&self, ip: IpAddr) -> bool {
+        let ranges = &self.address_settings.container_ranges;
+        is_plausible(ip) && !ranges.iter().any(|range| range.contains(ip))
+    }
+
+    fn reported_address(&self, link: &ConnectionSummary, ports: &BTreeSet<u16>) -> Option<SocketAddr> {
+        let address = dialable_address(&link.remote_addr, link.outbound, self.config.port, ports)?;
+        self.may_be_peer(address.ip()).then_some(address)
+    }
+
+    /// Returns the plausible addresses in a peer's own record.
+    fn announced_addresses(&self, peer: &PeerSummary, ports: &BTreeSet<u16>) -> Vec<SocketAddr> {
+        let is_authenticated = self.address_settings.is_authenticated;
+        let is_allowed = |port: u16| ports.contains(&port) || is_authenticated && port >= FIRST_USER_PORT;
+        let all = peer.addresses.iter().copied().map(canonical);
+        all.filter(|address| self.may_be_peer(address.ip()) && is_allowed(address.port()))
+            .collect()
+    }
+
+    /// Returns the addresses of a peer in the order of dialling. Those in use come before those that it merely has, so
+    /// that connections stay on the network that the user has chosen.
+    pub(super) fn candidates(
+        &self,
+        peer: PeerName,
+        reported: Option<&BTreeSet<SocketAddr>>,
+        ports: &BTreeSet<u16>,
+    ) -> Vec<SocketAddr> {
+        let mut all = Vec::from_iter(reported.into_iter().flatten().take(MAX_REPORTED).copied());
+        if let Some(record) = self.peers.get(peer) {
+            all.extend(self.announced_addresses(record, ports));
+        }
+        let mut proven = None;
+        if let Some(known) = self.address_book.get(peer) {
+            proven = known
+                .dialled
+                .filter(|address| all.is_empty() || all.contains(address));
+            all.extend(&known.addresses);
+            all.extend(&known.announced);
+        }
+        all.sort_by_key(|address| !self.targets.is_direct(*address));
+        // Another site may use the same private subnet.
+        let is_own = |address: &SocketAddr| {
+            address.port() == self.config.port && self.own_addresses.interfaces.contains(&address.ip())
+        };
+        let all = proven.into_iter().chain(all).filter(|address| !is_own(address));
+        distinct(all, MAX_CANDIDATES)
+    }
+
+    /// Addresses of peers that are connected to other peers, but not to this one.
+    pub(super) fn reported_addresses(&self, ports: &BTreeSet<u16>) -> Reported {
+        let mut reported = Reported::new();
+        if self.connections.len() + 1 >= self.peers.len() {
+            return reported;
+        }
+        for link in self.peers.iter().flat_map(|peer| &peer.connections) {
+            let is_indirect = link.name != self.config.name && self.connections.id_of(link.name).is_none();
+            if is_indirect && self.peers.get(link.name).is_some() {
+                let address = self.reported_address(link, ports);
+                reported.entry(link.name).or_default().extend(address);
+            }
+        }
+        reported
+    }
+
+    /// Copies the addresses in the topology to the address book.
+    pub(super) fn remember_addresses(&mut self, reported: &Reported, ports: &BTreeSet<u16>, unix_now: i64) {
+        // A placeholder has no nickname yet.
+        for peer in self.peers.iter().filter(|peer| peer.uid != 0) {
+            if let Some(addresses) = reported.get(&peer.name) {
+                self.address_book
+                    .record_reported(peer.name, &peer.nickname, addresses, unix_now);
+            }
+            let announced = self.announced_addresses(peer, ports);
+            self.address_book.record_announced(peer.name, announced);
+        }
+    }
+
+    /// Updates the remembered peers from the topology, and removes those that have expired.
+    pub(super) fn update_address_book(&mut self, unix_now: i64) {
+        let ports = self.targets.ports(&self.links());
+        let reported = self.reported_addresses(&ports);
+        self.remember_addresses(&reported, &ports, unix_now);
+        for peer in self.peers.iter() {
+            self.address_book.mark_seen(peer.name, unix_now);
+        }
+        self.address_book.expire(unix_now);
+    }
+}

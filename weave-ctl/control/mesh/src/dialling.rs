@@ -1,0 +1,251 @@
+//! Choice of the addresses to dial (wire.md 5.2, 5.3).
+//!
+//! The first candidate address of each peer is a target with a retry schedule. After each attempt there, the peer's
+//! *alternatives* are tried one by one, until it is connected.
+//!
+//! Lost peers are also *polled* at a constant rate, with a single SYN, so that a long partition heals as fast as a short
+//! one. Waiting traffic would be no substitute: it may wait on the side that cannot dial, or for a name that has expired.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use weave_types::Now;
+use weave_types::name::PeerName;
+use weave_types::socket_address::is_link_local;
+
+use super::ConnId;
+use super::candidates::Reported;
+use super::core::{Call, Mesh, Output};
+use super::targets::{Effort, MAX_DISCOVERED, OpenConnection};
+use super::token_bucket::{Rate, TokenBucket};
+
+/// Time that an attempt gets before the peer's next address is dialled as well. It covers a handshake, because two
+/// connections to one peer displace each other.
+const HEAD_START: Duration = Duration::from_secs(1);
+/// Limit of attempts at alternatives, which anybody may have invented.
+const ALTERNATIVE_RATE: Rate = Rate {
+    burst: 32,
+    every: Duration::from_secs(1),
+};
+/// One in this many rounds through the alternatives waits long enough for a slow or lossy path.
+const FULL_ROUND_EVERY: u32 = 4;
+/// Interval at which lost peers are polled.
+const POLL_INTERVAL: Duration = Duration::from_secs(6);
+
+/// Progress through the addresses of one peer without a connection.
+#[derive(Debug, Default)]
+struct Round {
+    /// All candidates, beginning with the target.
+    addresses: Vec<SocketAddr>,
+    untried: VecDeque<SocketAddr>,
+    /// End of the head start of the latest attempt.
+    next_at: Now,
+    /// Number of earlier rounds since the latest new address.
+    repeats: u32,
+}
+
+/// State of dialling beyond the schedules of the targets.
+#[derive(Debug, Default)]
+pub(super) struct Dialling {
+    rounds: BTreeMap<PeerName, Round>,
+    alternatives: TokenBucket,
+    /// Time before which the rate limit allows no alternative.
+    paused_until: Now,
+    /// Addresses that lead to the neighbour on a connection, or (`None`) to this peer itself.
+    pub(super) taken: BTreeMap<SocketAddr, Option<ConnId>>,
+    /// Targets at which other peers are connected. Unlike a failed guess, a failure there is worth showing.
+    pub(super) reported: BTreeSet<SocketAddr>,
+    poll_at: Option<Now>,
+    polls: usize,
+}
+
+impl Dialling {
+    /// Time at which the next alternative or poll is due.
+    pub(super) fn next_deadline(&self) -> Option<Now> {
+        let open = self.rounds.values().filter(|round| !round.untried.is_empty());
+        let due = open.map(|round| round.next_at.max(self.paused_until));
+        due.chain(self.poll_at).min()
+    }
+}
+
+impl Mesh {
+    /// Returns how long the running attempt at an address may wait for TCP.
+    #[must_use]
+    pub fn dial_effort(&self, target: SocketAddr) -> Effort {
+        self.targets.effort(target)
+    }
+
+    /// Records which process has answered at an address, once its connection is admitted or refused.
+    pub(super) fn record_responder(&mut self, target: SocketAddr, peer: PeerName, uid: u64) {
+        if let Some(round) = self.dialling.rounds.get_mut(&peer) {
+            round.untried.clear();
+        }
+        let conn = self.connections.id_of(peer);
+        if (conn.is_some() || uid == self.config.uid) && self.dialling.taken.len() < MAX_DISCOVERED {
+            self.dialling.taken.insert(target, conn);
+        }
+    }
+
+    /// Updates the dial targets and dials those that are due.
+    pub(super) fn refresh_targets(&mut self, call: &Call<'_>) {
+        self.timers.dial = None;
+        let connections = &self.connections;
+        self.dialling
+            .taken
+            .retain(|_, conn| conn.is_none_or(|conn| connections.contains(conn)));
+        let links = self.links();
+        let ports = self.targets.ports(&links);
+        let mut reported = Reported::new();
+        if self.config.discovery && self.targets.room(links.len()) > 0 {
+            reported = self.reported_addresses(&ports);
+        }
+        self.remember_addresses(&reported, &ports, call.unix_now);
+        let wanted = self.wanted_peers(&links, &reported, &ports);
+        let mut discovered = BTreeSet::new();
+        let mut remembered = BTreeSet::new();
+        for (peer, addresses) in &wanted {
+            if reported.contains_key(peer) {
+                discovered.extend(addresses.first().copied());
+            } else {
+                remembered.extend(addresses.first().copied());
+            }
+        }
+        remembered.retain(|address| !discovered.contains(address));
+        let reported = reported.into_values().flatten();
+        self.dialling.reported = reported.filter(|address| discovered.contains(address)).collect();
+        self.targets.remember(call.now, remembered, &links);
+        let dialled = self.targets.refresh(call.now, &links, discovered, &mut self.rng);
+        self.update_rounds(call.now, wanted, &dialled);
+        self.out
+            .extend(dialled.into_iter().map(|target| Output::Dial { target }));
+        self.dial_alternatives(call.now);
+        self.poll_lost_peers(call.now);
+    }
+
+    /// Returns the reported and the lost peers, each with the addresses that are worth dialling.
+    fn wanted_peers(
+        &self,
+        links: &[OpenConnection],
+        reported: &Reported,
+        ports: &BTreeSet<u16>,
+    ) -> BTreeMap<PeerName, Vec<SocketAddr>> {
+        let mut wanted = BTreeMap::new();
+        if !self.config.discovery {
+            return wanted;
+        }
+        let in_use = links
+            .iter()
+            .map(|link| self.listen_address(link.addr, link.outbound));
+        let in_use = BTreeSet::from_iter(in_use);
+        let lost = self.address_book.absent(|name| self.peers.get(name).is_some());
+        for peer in lost.map(|known| known.name).chain(reported.keys().copied()) {
+            let reported = reported.get(&peer);
+            let mut addresses = self.candidates(peer, reported, ports);
+            // A neighbour may have had another name before. But peers behind one NAT router do share an address.
+            addresses.retain(|one| !in_use.contains(one) || reported.is_some_and(|all| all.contains(one)));
+            addresses.retain(|one| !self.dialling.taken.contains_key(one));
+            // Zones are not remembered, as interfaces have other indexes after a reboot.
+            addresses.retain(|one| !is_link_local(one.ip()) && self.targets.has_family_of(*one, links));
+            wanted.insert(peer, addresses);
+        }
+        wanted
+    }
+
+    /// Starts a round for each peer whose target has just been dialled, or that has a new address after a failure.
+    fn update_rounds(
+        &mut self,
+        now: Now,
+        wanted: BTreeMap<PeerName, Vec<SocketAddr>>,
+        dialled: &[SocketAddr],
+    ) {
+        let mut earlier = std::mem::take(&mut self.dialling.rounds);
+        for (peer, addresses) in wanted {
+            let Some((target, alternatives)) = addresses.split_first() else {
+                continue;
+            };
+            let mut round = earlier.remove(&peer).unwrap_or_default();
+            round.untried.retain(|address| alternatives.contains(address));
+            let has_news = alternatives
+                .iter()
+                .any(|address| !round.addresses.contains(address));
+            let is_dialled = dialled.contains(target);
+            if is_dialled || has_news && self.targets.is_silent(*target) {
+                if round.untried.is_empty() {
+                    round.next_at = now + HEAD_START;
+                }
+                // An unfinished round goes on first, or frequent retries would never get to the last address.
+                for address in alternatives {
+                    if !round.untried.contains(address) {
+                        round.untried.push_back(*address);
+                    }
+                }
+                round.repeats = if has_news {
+                    0
+                } else {
+                    round.repeats.wrapping_add(1)
+                };
+            }
+            round.addresses = addresses;
+            self.dialling.rounds.insert(peer, round);
+        }
+    }
+
+    fn dial_alternatives(&mut self, now: Now) {
+        let mut rounds = Vec::from_iter(self.dialling.rounds.values_mut());
+        rounds.retain(|round| !round.untried.is_empty());
+        rounds.sort_by_key(|round| round.next_at);
+        for round in rounds {
+            let is_busy = round
+                .addresses
+                .iter()
+                .any(|address| self.targets.is_attempting(*address));
+            if is_busy && now < round.next_at {
+                continue;
+            }
+            // A target has a schedule of its own.
+            round.untried.retain(|address| !self.targets.contains(*address));
+            let Some(&target) = round.untried.front() else {
+                continue;
+            };
+            if !self.dialling.alternatives.take(now, ALTERNATIVE_RATE) {
+                self.dialling.paused_until = now + ALTERNATIVE_RATE.every;
+                return;
+            }
+            round.untried.pop_front();
+            round.next_at = now + HEAD_START;
+            let effort = match round.repeats % FULL_ROUND_EVERY {
+                0 => Effort::Full,
+                _ => Effort::Brief,
+            };
+            self.targets.attempt_once(now, target, effort);
+            self.out.push(Output::Dial { target });
+        }
+    }
+
+    /// Polls the peer that was lost last, and one of the others in turn. Only addresses at which this host has reached a
+    /// peer count: each lost connection has one end with such an address, and nobody polls a host behind NAT.
+    fn poll_lost_peers(&mut self, now: Now) {
+        let mut lost = Vec::from_iter(self.address_book.absent(|name| self.peers.get(name).is_some()));
+        lost.sort_by_key(|peer| Reverse((peer.lost.is_none(), peer.seen)));
+        let mut addresses = Vec::from_iter(lost.iter().filter_map(|peer| peer.dialled));
+        addresses.retain(|address| self.targets.may_poll(*address));
+        let Some((latest, others)) = addresses.split_first() else {
+            self.dialling.poll_at = None;
+            return;
+        };
+        if now < *self.dialling.poll_at.get_or_insert(now + POLL_INTERVAL) {
+            return;
+        }
+        self.dialling.poll_at = Some(now + POLL_INTERVAL);
+        self.dialling.polls = self.dialling.polls.wrapping_add(1);
+        let other = others.get(self.dialling.polls % others.len().max(1));
+        for &target in std::iter::once(latest).chain(other) {
+            if !self.targets.is_attempting(target) {
+                self.targets.attempt_once(now, target, Effort::Brief);
+                self.out.push(Output::Dial { target });
+            }
+        }
+    }
+}

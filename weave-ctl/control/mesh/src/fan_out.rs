@@ -1,0 +1,72 @@
+//! Choice of the neighbours that receive gossip (wire.md 4.3).
+
+use rand::RngExt;
+use weave_types::name::PeerName;
+
+use super::core::{Call, Mesh};
+use super::gossip::TOPOLOGY;
+
+impl Mesh {
+    /// Chooses random neighbours, and all weave peers with so few connections that random choices would often miss them,
+    /// such as the hosts behind NAT around one public host.
+    pub(super) fn neighbours_for_news(&mut self, except: PeerName) -> Vec<PeerName> {
+        let mut chosen = self.random_neighbours(except);
+        let few = self.fan_out();
+        for connection in self.connections.values().filter(|c| c.reconciles) {
+            let name = connection.remote;
+            let has_few = self
+                .peers
+                .get(name)
+                .is_some_and(|peer| peer.connections.len() <= few);
+            if has_few && name != except && !chosen.contains(&name) {
+                chosen.push(name);
+            }
+        }
+        chosen
+    }
+
+    /// Chooses random neighbours for the periodic gossip of a channel. One whose latest checksum equals the local one
+    /// needs no digest, and the channel is told that it agrees.
+    pub(super) fn neighbours_to_compare(&mut self, call: &mut Call<'_>, channel: &str) -> Vec<PeerName> {
+        let mut chosen = self.random_neighbours(self.config.name);
+        let agrees = |name: PeerName| {
+            let connection = self.connections.with_peer(name);
+            connection.is_some_and(|(_, c)| c.checksum == Some(self.checksum.value))
+        };
+        if let Some(records) = call.channels.get(channel).and_then(|c| c.reconcile()) {
+            for name in chosen.extract_if(.., |name| agrees(*name)) {
+                records.up_to_date(name);
+            }
+        } else if channel == TOPOLOGY {
+            chosen.retain(|name| !agrees(*name));
+        }
+        chosen
+    }
+
+    fn fan_out(&self) -> usize {
+        (2.0 * (self.routes.gossip_entries().max(1) as f64).log2()) as usize
+    }
+
+    /// Chooses up to `2·log2 n` random neighbours, where `n` is the number of reachable peers. Each neighbour is
+    /// weighted by the number of peers behind it (wire.md 4.3).
+    fn random_neighbours(&mut self, except: PeerName) -> Vec<PeerName> {
+        let mut left = self.routes.weights().to_vec();
+        left.retain(|(name, _)| *name != except);
+        let wanted = self.fan_out();
+        let mut total: u32 = left.iter().map(|(_, weight)| weight).sum();
+        let mut chosen = Vec::new();
+        while chosen.len() < wanted && total > 0 {
+            let mut ticket = self.rng.random_range(0..total);
+            let drawn = left.iter().position(|(_, weight)| {
+                let hit = ticket < *weight;
+                ticket = ticket.saturating_sub(*weight);
+                hit
+            });
+            let Some(drawn) = drawn else { break };
+            let (name, weight) = left.swap_remove(drawn);
+            total -= weight;
+            chosen.push(name);
+        }
+        chosen
+    }
+}

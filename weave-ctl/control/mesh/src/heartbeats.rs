@@ -1,0 +1,100 @@
+//! Heartbeats of the connections (wire.md 2.6). Between weave peers they are all that an idle connection carries: the two
+//! ends take turns, which makes TCP's keepalive probes unnecessary, and a checksum in them replaces the periodic digests.
+
+use std::time::Duration;
+
+use weave_types::Now;
+
+use super::ConnId;
+use super::channel::Channels;
+use super::connection_table::Connection;
+use super::core::{Call, Mesh, Output};
+use super::reconcile::{digest, hash, mix, topology};
+
+/// Interval of heartbeats to Weave Net, and to a peer that misses its turn.
+const INTERVAL: Duration = Duration::from_secs(30);
+/// Time between a heartbeat of one weave peer and that of the other.
+pub const TURN: Duration = Duration::from_secs(8);
+/// Time for which a checksum is reused, because computing it reads all records.
+const CHECKSUM_LIFETIME: Duration = Duration::from_secs(4);
+
+/// Checksum of the versions of all records in all channels.
+#[derive(Debug, Default)]
+pub(super) struct Checksum {
+    pub(super) value: u64,
+    expires: Now,
+}
+
+impl Connection {
+    /// Schedules the first heartbeat.
+    pub(super) fn start_heartbeats(&mut self, now: Now) {
+        self.heartbeat_at = now + if self.sets_pace() { TURN } else { INTERVAL };
+    }
+
+    /// The end that has dialled sends at fixed intervals, and the other one halfway between.
+    fn sets_pace(&self) -> bool {
+        self.reconciles && self.outbound
+    }
+}
+
+impl Mesh {
+    pub(super) fn send_heartbeats(&mut self, call: &mut Call<'_>) {
+        let now = call.now;
+        let mut needs_checksum = false;
+        for (conn, connection) in self.connections.iter_mut() {
+            if connection.heartbeat_at <= now {
+                let interval = if connection.sets_pace() {
+                    TURN * 2
+                } else {
+                    INTERVAL
+                };
+                connection.heartbeat_at = now + interval;
+                connection.queue.push_heartbeat();
+                needs_checksum |= connection.reconciles;
+                if !std::mem::replace(&mut connection.queue.announced, true) {
+                    self.out.push(Output::Ready { conn });
+                }
+            }
+        }
+        if needs_checksum && self.checksum.expires <= now {
+            self.update_checksum(now, call.channels);
+        }
+    }
+
+    /// Handles the heartbeat of a weave peer. `clock` is in Unix seconds.
+    pub(super) fn on_checksum(&mut self, call: &mut Call<'_>, conn: ConnId, clock: i64, checksum: u64) {
+        let Some(connection) = self.connections.get_mut(conn).filter(|c| c.reconciles) else {
+            return;
+        };
+        connection.checksum = Some(checksum);
+        if !connection.sets_pace() {
+            let at = connection.heartbeat_at.min(call.now + TURN);
+            connection.heartbeat_at = at;
+            self.timers.scan = Some(self.timers.scan.map_or(at, |scan| scan.min(at)));
+        }
+        let from = connection.remote;
+        for name in call.channels.names() {
+            if let Some(records) = call.channels.get(name).and_then(|c| c.reconcile()) {
+                records.on_digest(from, self.peers.nickname(from), (clock, call.unix_now));
+            }
+        }
+    }
+
+    pub(super) fn update_checksum(&mut self, now: Now, channels: &mut dyn Channels) {
+        let mut sums = digest(&topology::versions(&self.peers), 1);
+        for name in channels.names() {
+            if let Some(records) = channels.get(name).and_then(|c| c.reconcile()) {
+                let salt = hash(name.as_bytes()) ^ u64::from(records.scope());
+                sums.extend(
+                    digest(&records.versions(), 1)
+                        .into_iter()
+                        .map(|sum| mix(sum ^ salt)),
+                );
+            }
+        }
+        self.checksum = Checksum {
+            value: sums.into_iter().fold(0, u64::wrapping_add),
+            expires: now + CHECKSUM_LIFETIME,
+        };
+    }
+}
