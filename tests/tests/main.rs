@@ -52,6 +52,7 @@ mod mtu;
 mod mtu_limited;
 mod multicast;
 mod nat;
+mod nat_without_hub;
 mod neighbours;
 mod netkit;
 mod networks;

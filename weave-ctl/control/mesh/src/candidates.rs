@@ -69,7 +69,7 @@ impl Mesh {
         let ports = self.targets.ports(&self.links());
         let links = self.peers.iter().filter_map(|other| other.connection_with(peer));
         let reported = BTreeSet::from_iter(links.filter_map(|link| self.reported_address(link, &ports)));
-        let connection = self.connections.with_peer(peer);
+        let connection = self.connections.with_peer(peer).filter(|(_, c)| !c.is_over_udp);
         let in_use = connection.map(|(_, c)| self.listen_address(c.remote_addr, c.outbound));
         let in_use = in_use.filter(|address| is_plausible(address.ip()));
         let others = self.candidates(peer, Some(&reported), &ports);
@@ -175,11 +175,12 @@ impl Mesh {
     /// Addresses of peers that are connected to other peers, but not to this one.
     pub(super) fn reported_addresses(&self, ports: &BTreeSet<u16>) -> Reported {
         let mut reported = Reported::new();
-        if self.connections.len() + 1 >= self.peers.len() {
+        let over_tcp = self.connections.iter().filter(|(_, c)| !c.is_over_udp);
+if over_tcp.count() + 1 >= self.peers.len() {
             return reported;
         }
         for link in self.peers.iter().flat_map(|peer| &peer.connections) {
-            let is_indirect = link.name != self.config.name && self.connections.id_of(link.name).is_none();
+            let is_indirect = link.name != self.config.name && !self.has_tcp_connection(link.name);
             if is_indirect && self.peers.get(link.name).is_some() {
                 let address = self.reported_address(link, ports);
                 reported.entry(link.name).or_default().extend(address);

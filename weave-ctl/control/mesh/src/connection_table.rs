@@ -27,6 +27,7 @@ pub(super) struct Connection {
     /// UID of the process whose connection this one has replaced.
     pub(super) replaced_uid: Option<u64>,
     pub(super) outbound: bool,
+    pub(super) is_over_udp: bool,
     pub(super) dialled: Option<SocketAddr>,
     pub(super) uid: u64,
     pub(super) established: bool,

@@ -6,8 +6,8 @@
 //!
 //! # Invariants
 //! - There is at most one connection to each peer, and none to a peer with this peer's name.
-//! - Of two connections to one peer, a dead one loses; otherwise the lower connection UID wins, so both ends
-//!   keep the same one.
+//! - Of two connections to one peer, a dead one loses; otherwise TCP wins over UDP, and then the lower connection UID,
+//!   so both ends keep the same one.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -32,6 +32,7 @@ use super::routes::Edges;
 use super::summary::{ConnectionSummary, PeerSummary};
 use super::targets::{self, AttemptEnd, Effort, OpenConnection};
 use super::token_bucket::TokenBucket;
+use super::udp::TOPOLOGY_ADDRESS;
 
 /// Key of the feature that lists connections which the sender has lost (wire.md 2.8).
 const FEATURE_LOST: &str = "Lost";
@@ -82,7 +83,14 @@ impl Mesh {
     #[tracing::instrument(name = "handshake", skip_all, fields(address = %handshake.remote))]
     pub(super) fn on_handshake(&mut self, call: &mut Call<'_>, handshake: CompletedHandshake) {
         let conn = handshake.conn;
-        let dialled = handshake.dialled.map(targets::canonical);
+        let mut dialled = handshake.dialled.map(targets::canonical);
+        if handshake.is_over_udp
+            && let Some(target) = handshake.dialled
+        {
+            self.udp.dial_ended(target);
+            // TCP may be dialling the same address.
+            dialled = None;
+        }
         let remote = handshake.features.name;
         let remote_uid = handshake.features.uid;
         if self.connections.contains(conn) {
@@ -125,6 +133,7 @@ impl Mesh {
         let theirs = &handshake.features;
         let own = self.config.name;
         let may_be_unknown = !handshake.outbound
+            || handshake.is_over_udp && self.udp.is_saved(theirs.name)
             || dialled.is_some_and(|target| self.targets.is_direct(target))
             || self.address_book.may_dial(theirs.name);
         let known = self.peers.get(theirs.name).is_some();
@@ -156,7 +165,7 @@ impl Mesh {
         let multiple = Refusal::Multiple(full_name, self.peers.full_name(own));
         let uid = handshake.our_conn_id ^ theirs.conn_id;
         if let Some((old_conn, old)) = self.connections.with_peer(theirs.name) {
-            // A dead connection always loses. Otherwise the lower connection UID wins.
+            // A dead connection always loses. Otherwise TCP wins, and then the lower connection UID.
             let mut lost = theirs
                 .extra
                 .get(FEATURE_LOST)
@@ -164,8 +173,9 @@ impl Mesh {
                 .flat_map(|uids| uids.split(' '));
             let is_dead =
                 old.remote_uid != theirs.uid || lost.any(|uid| u64::from_str_radix(uid, 16) == Ok(old.uid));
-            let loses = uid > old.uid && !is_dead;
-            let wins = uid < old.uid || is_dead;
+            let order = (handshake.is_over_udp, uid).cmp(&(old.is_over_udp, old.uid));
+            let loses = order.is_gt() && !is_dead;
+            let wins = order.is_lt() || is_dead;
             if !loses {
                 self.close(call, old_conn, multiple.to_error());
             }
@@ -276,10 +286,14 @@ impl Mesh {
         let listen_addr = self.listen_address(remote_addr, outbound);
         let requested = dialled.is_some_and(|target| self.targets.is_direct(target));
         let nickname = &features.nickname;
-        self.address_book
-            .record_connection(remote, nickname, listen_addr, requested, call.unix_now);
-        if let Some(target) = dialled {
-            self.address_book.record_dialled(remote, target);
+        let is_over_udp = handshake.is_over_udp;
+        if is_over_udp {
+            // The address is of no use to TCP, but `forget` and `rmpeer` need an entry for the peer.
+            self.update_address_book(call.unix_now);
+        } else {
+            self.address_book
+                .record_connection(remote, nickname, listen_addr, requested, call.unix_now);
+if let Some(target) = dialled { self.address_book.record_dialled(remote, target); }
         }
         let known = self.peers.len();
         // A peer inserted just now has the same UID, but no route leads to it yet.
@@ -306,6 +320,7 @@ impl Mesh {
             contested_at: None,
             replaced_uid,
             outbound,
+            is_over_udp,
             dialled,
             uid,
             established: false,
@@ -323,9 +338,14 @@ impl Mesh {
         self.peers.change_own(|own| {
             own.connections.push(ConnectionSummary {
                 name: remote,
-                // The zone of a link-local address means nothing on other hosts.
-                remote_addr: SocketAddr::new(remote_addr.ip(), remote_addr.port()).to_string(),
-                outbound,
+                remote_addr: if is_over_udp {
+                    TOPOLOGY_ADDRESS.to_owned()
+                } else {
+                    // The zone of a link-local address means nothing on other hosts.
+                    SocketAddr::new(remote_addr.ip(), remote_addr.port()).to_string()
+                },
+                // Weave Net dials the address of an outbound connection without parsing it.
+                outbound: outbound && !is_over_udp,
                 established: false,
             });
         });
@@ -428,6 +448,10 @@ impl Mesh {
         }
         self.collect_garbage(call);
         self.topology_changed(call.now);
+        if connection.is_over_udp {
+            // The messages that repair the path need the relay at once.
+            self.timers.routes = Some(call.now);
+        }
         self.schedule_update(call.now, None);
     }
 
@@ -468,7 +492,11 @@ impl Mesh {
             outbound: c.outbound,
             remote: c.remote,
         };
-        self.connections.values().map(link).collect()
+        self.connections
+            .values()
+            .filter(|c| !c.is_over_udp)
+            .map(link)
+            .collect()
     }
 
     /// Former addresses of the remembered peers that are not in the topology.

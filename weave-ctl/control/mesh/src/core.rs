@@ -38,6 +38,7 @@ use super::routes::Routes;
 use super::short_ids::Effect;
 use super::summary::PeerSummary;
 use super::targets::{ResolvedPeer, Targets};
+use super::udp::UdpPeers;
 
 /// Interval at which the full state of every channel goes to random neighbours (wire.md 4.2.4).
 pub(crate) const GOSSIP_INTERVAL: Duration = Duration::from_secs(30);
@@ -132,6 +133,7 @@ pub struct Mesh {
     pub(super) checksum: Checksum,
     pub(super) connections: ConnectionTable,
     pub(super) relayed_channels: RelayedChannels,
+    pub(super) udp: UdpPeers,
     pub(super) pending_gossip: PendingGossip,
     /// Records and full states requested from neighbours.
     pub(super) requests: PendingRequests,
@@ -165,6 +167,7 @@ impl Mesh {
             checksum: Checksum::default(),
             connections: ConnectionTable::default(),
             relayed_channels: RelayedChannels::default(),
+            udp: UdpPeers::default(),
             pending_gossip: PendingGossip::default(),
             requests: PendingRequests::default(),
             to_close: Vec::new(),
@@ -272,6 +275,8 @@ impl Mesh {
                 self.targets.forget(&peers);
                 self.timers.dial = Some(call.now);
             }
+            Input::UdpDialFailed { target } => self.udp.dial_ended(target),
+            Input::DirectAddress { peer, address } => self.on_direct_address(call, peer, address),
             Input::Established { conn } => self.on_established(call, conn),
             Input::Send { conn, message } => self.send(conn, message.encode()),
             Input::Exclude(peers) => {
@@ -315,6 +320,7 @@ impl Mesh {
             self.timers.dial,
             self.timers.scan,
             self.requests.check,
+            self.udp.deadline,
         ];
         timers.into_iter().flatten().chain([self.timers.gossip]).min()
     }
@@ -328,6 +334,9 @@ impl Mesh {
         let dial = due(&mut self.timers.dial);
         if routes {
             self.recalculate(call);
+        }
+        if due(&mut self.udp.deadline) && !self.lifecycle.stopped {
+            self.poll_udp(call);
         }
         if garbage {
             self.collect_garbage(call);
@@ -403,6 +412,7 @@ impl Mesh {
             self.out.push(Output::RoutesChanged);
         }
         self.routes = routes;
+        self.udp.deadline = Some(call.now);
         self.send_pending_gossip(call);
     }
 

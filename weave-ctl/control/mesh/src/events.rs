@@ -48,6 +48,8 @@ pub struct CompletedHandshake {
     pub features: Features,
     /// `ConnID` in the features sent by this peer.
     pub our_conn_id: u64,
+    /// True if the byte stream runs in UDP (wire.md 14.8).
+    pub is_over_udp: bool,
 }
 
 /// Events that the driver reports to the mesh.
@@ -73,6 +75,13 @@ pub enum Input {
         error: ConnectionError,
         /// True if TCP connected but the handshake failed; counts as a termination.
         connected: bool,
+    },
+    /// An [`Output::DialUdp`] has failed.
+    UdpDialFailed { target: SocketAddr },
+    /// The UDP address at which a peer answers probes has changed; `None` if there is none.
+    DirectAddress {
+        peer: PeerName,
+        address: Option<SocketAddr>,
     },
     /// The handshake of an accepted connection has failed.
     AcceptFailed {
@@ -127,6 +136,10 @@ pub enum Input {
 pub enum Output {
     /// Dial and perform the handshake; answered by exactly one `HandshakeDone` or `DialFailed` with this target.
     Dial { target: SocketAddr },
+    /// Dial over UDP; answered by exactly one `HandshakeDone` or `UdpDialFailed` with this target.
+    DialUdp { target: SocketAddr },
+    /// Send a datagram with a low TTL, which only opens this host's NAT.
+    OpenUdp { target: SocketAddr },
     /// Resolve a direct peer's name; answered by `Resolved` or `ResolveFailed`.
     Resolve {
         /// Name as given by the user.

@@ -112,6 +112,7 @@ pub mod status;
 pub mod summary;
 pub mod targets;
 pub mod token_bucket;
+pub mod udp;
 
 /// Local number of one TCP connection, or of one connection attempt that reached the handshake. Never reused within a
 /// process and never sent.

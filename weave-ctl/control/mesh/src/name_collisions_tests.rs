@@ -62,6 +62,7 @@ fn handshake(conn: ConnId, uid: u64, claim: Option<Claim>, dialled: bool) -> Inp
     let extra = claim.map_or_else(BTreeMap::new, |claim| BTreeMap::from(claim.features()));
     let remote = address(uid);
     Input::HandshakeDone(Box::new(CompletedHandshake {
+        is_over_udp: false,
         conn,
         outbound: dialled,
         dialled: dialled.then_some(remote),

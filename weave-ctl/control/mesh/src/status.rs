@@ -45,6 +45,8 @@ pub struct ConnectionStatus {
     pub remote: Option<(PeerName, String)>,
     /// `established`, `pending`: connection number of the driver.
     pub conn: Option<ConnId>,
+    /// True if the connection runs in UDP (wire.md 14.8).
+    pub is_over_udp: bool,
 }
 
 impl Mesh {
@@ -171,7 +173,9 @@ impl Mesh {
         let neighbours = self.connections.values().filter(|c| c.established);
         // One neighbour of each peer is enough to learn the peer's address.
         let seen_by_neighbour = |peer: &PeerSummary| {
-            let neighbour = self.peers.get(peer.connections.first()?.name)?;
+            let mut links = peer.connections.iter();
+            let over_tcp = links.find(|link| link.remote_addr != crate::udp::TOPOLOGY_ADDRESS)?;
+            let neighbour = self.peers.get(over_tcp.name)?;
             let link = neighbour.connection_with(peer.name)?;
             Some(link.remote_addr.parse::<SocketAddr>().ok()?.ip())
         };
@@ -210,6 +214,7 @@ impl Mesh {
             retry: None,
             remote: Some((c.remote, self.peers.nickname(c.remote).to_owned())),
             conn: Some(conn),
+            is_over_udp: c.is_over_udp,
         });
         // Remembered and announced addresses are guesses, and listed only while this host has no connection at all.
         let is_guess = |address: SocketAddr| {
@@ -235,6 +240,7 @@ impl Mesh {
                 retry: (state == ConnectionState::Failed).then_some(next),
                 remote: None,
                 conn: None,
+                is_over_udp: false,
             })
         });
         connections.chain(targets).collect()

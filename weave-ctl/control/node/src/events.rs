@@ -85,7 +85,7 @@ pub enum Input {
 /// TCP connection whose handshake has succeeded.
 pub struct Handshake {
     pub mesh: CompletedHandshake,
-    /// Address of this host in the connection.
+    /// Address of this host in the connection; unspecified over UDP.
     pub local: IpAddr,
     /// Key of the peer and the admissions that it has presented, if the connection was made with host keys.
     pub key: Option<(PublicKey, Vec<String>)>,
@@ -143,6 +143,14 @@ pub enum ConnectionCommand {
         target: SocketAddr,
         names: Vec<String>,
         effort: weave_mesh::targets::Effort,
+    },
+    /// Dials a target over UDP (wire.md 14.8). Answered by [`Input::Connected`] or [`mesh::Input::UdpDialFailed`].
+    DialUdp {
+        target: SocketAddr,
+    },
+    /// Sends one datagram with a low TTL, which only opens this host's NAT.
+    OpenUdp {
+        target: SocketAddr,
     },
     /// Looks up the host name of a configured peer.
     Resolve(String),

@@ -33,7 +33,7 @@ pub use identity::PeerIdentity;
 pub use node::{AddressConfig, Config, Node};
 pub use report::{Detail, NodeReport, ReportedPath};
 pub use request::{Reply, Request, RequestError, RequestId, Targets};
-pub use saving::{InvalidValue, KNOWN_PEERS_KEY, Save, SaveFailure, Saved, Updates};
+pub use saving::{InvalidValue, KNOWN_PEERS_KEY, Save, SaveFailure, Saved, UDP_ADDRESSES_KEY, Updates};
 pub use trust::{HostKey, TrustRequest};
 
 /// Returns whether the text is a full container ID of Docker: 64 hexadecimal digits.

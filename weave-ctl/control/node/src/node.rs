@@ -55,7 +55,7 @@ use crate::trust::{HostKey, Trust};
 use crate::unicast::{self, Notices, UnicastChannel};
 use crate::{
     ConnectionCommand, Input, InvalidValue, KNOWN_PEERS_KEY, Output, PeerIdentity, Request, RequestError,
-    RequestId, Save, Saved, Targets, Time,
+    RequestId, Save, Saved, Targets, Time, UDP_ADDRESSES_KEY,
 };
 
 /// Interval of the periodic tasks (control.md 1.10).
@@ -173,6 +173,9 @@ impl Node {
         let mut mesh = Mesh::new(settings, time.now);
         mesh.start_version_at(time.unix_ms);
         mesh.restore_known_peers(saved.prefixed(KNOWN_PEERS_KEY)?.remove("").unwrap_or_default());
+        if config.paths.is_encrypted {
+            mesh.restore_udp_addresses(saved.prefixed(UDP_ADDRESSES_KEY)?.remove("").unwrap_or_default());
+        }
         let mut saving = Saving::default();
         let has_old_name = |earlier: &mut Persisted| identity.renamed.is_some() && earlier.peer != name;
         if let Some(earlier) = saved.addresses.take_if(has_old_name) {
@@ -516,6 +519,12 @@ impl Node {
                 self.update_claim();
             }
             PathOutput::Close(conn, reason) => self.close(time, conn, reason),
+            PathOutput::DirectAddress(peer, address) => {
+                if self.config.paths.is_encrypted {
+                    self.gossip
+                        .handle(time, mesh::Input::DirectAddress { peer, address });
+                }
+            }
         }
     }
 
@@ -531,6 +540,8 @@ impl Node {
                 });
             }
             mesh::Output::Resolve { name } => self.connection(ConnectionCommand::Resolve(name)),
+            mesh::Output::DialUdp { target } => self.connection(ConnectionCommand::DialUdp { target }),
+            mesh::Output::OpenUdp { target } => self.connection(ConnectionCommand::OpenUdp { target }),
             mesh::Output::Added {
                 conn,
                 conn_uid,
@@ -549,6 +560,7 @@ impl Node {
                     local,
                     remote,
                     key,
+                    is_over_udp: self.gossip.mesh.is_over_udp(conn),
                 };
                 self.paths.add(time.now, &self.gossip.mesh, new);
                 self.prove_password(time, conn);

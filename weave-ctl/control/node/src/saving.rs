@@ -28,6 +28,8 @@ use crate::{PeerIdentity, Reply, RequestError, RequestId, Targets};
 
 /// Key of the addresses of other peers.
 pub const KNOWN_PEERS_KEY: &str = "remembered-peers";
+/// Key of the addresses at which peers have had connections over UDP.
+pub const UDP_ADDRESSES_KEY: &str = "udp-addresses";
 /// Interval between attempts to save after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum interval between log lines about an unstable disk.

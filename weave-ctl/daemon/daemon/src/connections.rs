@@ -1,4 +1,4 @@
-//! Tokio tasks that dial, accept, read and write the TCP control connections. The node makes all decisions.
+//! Tokio tasks that dial, accept, read and write the control connections. The node makes all decisions.
 //!
 //! A connection is *handshaking* in a task of its own, *unstarted* once it has an ID and awaits the node's decision,
 //! and *live* once the node has started it. Only a live connection has a reader and a writer. IDs are never reused,
@@ -24,7 +24,10 @@ use weave_mesh::sanitize::STRANGER;
 use weave_mesh::targets::Effort;
 use weave_node::{ConnectionCommand, Handshake, HandshakeConfig, Input, NodeReport};
 use weave_node_handle::peer_names;
-use weave_transport::{Accepted, Connected, HandshakeFailure, Reader, Reservation, Stream, Writer};
+use weave_transport::udp::{Endpoint, Incoming};
+use weave_transport::{
+    Accepted, ByteStream, Connected, HandshakeFailure, Reader, Reservation, Stream, Writer,
+};
 use weave_types::connection::{ConnectionError, ErrorKind};
 use weave_types::trusted::TrustedSubnets;
 
@@ -39,6 +42,13 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 const LAST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Capacity of the queue of events; tasks wait when it is full.
 const CAPACITY: usize = 1024;
+
+/// Means of opening a connection.
+#[derive(Clone, Copy)]
+enum Dialler<'a> {
+ Tcp(Effort),
+ Udp(&'a Arc<Endpoint>),
+}
 
 /// Event of a task.
 pub(crate) enum Event {
@@ -70,7 +80,7 @@ struct Shared {
     port: u16,
 }
 
-/// All TCP control connections of this host.
+/// All control connections of this host.
 pub(crate) struct Connections {
     shared: Arc<Shared>,
     events: mpsc::Receiver<Event>,
@@ -78,6 +88,17 @@ pub(crate) struct Connections {
     /// Connections that the mesh has neither accepted nor rejected yet.
     unstarted: BTreeMap<ConnId, Connected>,
     live: BTreeMap<ConnId, Live>,
+    /// Streams over UDP; `None` without encryption or without sleeve.
+    udp: Option<Arc<Endpoint>>,
+}
+
+impl Drop for Connections {
+    fn drop(&mut self) {
+        // The tasks may not run again before the process ends.
+        if let Some(endpoint) = &self.udp {
+            endpoint.reset_all();
+        }
+    }
 }
 
 struct Live {
@@ -114,6 +135,7 @@ impl Connections {
             next: 1 << 32,
             unstarted: BTreeMap::new(),
             live: BTreeMap::new(),
+            udp: None,
         }
     }
 
@@ -122,15 +144,18 @@ impl Connections {
         self.shared.handshake_config.subscribe()
     }
 
-    /// Returns the task that accepts connections. It runs until aborted.
+    /// Returns the task that accepts connections. It runs until aborted. `udp` also serves later dials.
     pub(crate) fn accept(
-        &self,
+        &mut self,
         listener: BoxFuture<'static, (TcpListener, weave_sockets::Claim)>,
+        udp: Option<(Arc<Endpoint>, mpsc::Receiver<Incoming>)>,
     ) -> impl Future<Output = ()> + use<> {
+        let (endpoint, incoming) = udp.unzip();
+        self.udp = endpoint;
         let shared = Arc::clone(&self.shared);
         async move {
             let (listener, _claim) = listener.await;
-            accept(shared, listener).await;
+            accept(shared, listener, incoming).await;
         }
     }
 
@@ -159,6 +184,7 @@ impl Connections {
         }
         self.next += 1;
         let input = match accepted {
+            Accepted::Stream(_) | Accepted::Applicant(..) if connected.is_over_udp() => return None,
             Accepted::Stream(ticket) => {
                 take_stream(ticket, connected.into());
                 return None;
@@ -172,6 +198,7 @@ impl Connections {
                     remote: connected.remote,
                     features,
                     our_conn_id,
+                    is_over_udp: connected.is_over_udp(),
                 },
                 local: connected.local.ip(),
                 key: connected.key.take(),
@@ -199,6 +226,14 @@ impl Connections {
                 tokio::spawn(Arc::clone(shared).dial(target, names, effort));
             }
             ConnectionCommand::Resolve(name) => drop(tokio::spawn(Arc::clone(shared).resolve(name))),
+            ConnectionCommand::DialUdp { target } => {
+                tokio::spawn(Arc::clone(shared).dial_udp(target, self.udp.clone()));
+            }
+            ConnectionCommand::OpenUdp { target } => {
+                if let Some(endpoint) = &self.udp {
+                    endpoint.open_nat(target);
+                }
+            }
             ConnectionCommand::Start(conn) => {
                 let Some(Connected { reader, writer, .. }) = self.unstarted.remove(&conn) else {
                     return;
@@ -275,10 +310,11 @@ impl Shared {
     }
 
     /// Returns the handshake configuration for one connection.
-    fn handshake_config_for(&self, remote: SocketAddr) -> HandshakeConfig {
+    fn handshake_config_for(&self, stream: &ByteStream, remote: SocketAddr) -> HandshakeConfig {
         let mut handshake_config = self.handshake_config.borrow().clone();
         handshake_config.features.conn_id = u64::from_ne_bytes(weave_mesh::secrets::fresh());
-        handshake_config.features.trusted = self.trusted_subnets.contains(remote.ip());
+        handshake_config.features.trusted =
+            matches!(stream, ByteStream::Tcp(_)) && self.trusted_subnets.contains(remote.ip());
         handshake_config
     }
 
@@ -302,17 +338,35 @@ impl Shared {
             let error = ConnectionError::other(format!("{} has another address now", names.join(", ")));
             return self.send(dial_failed(target, error, Stage::Connect)).await;
         }
-        self.send(self.connect(target, effort).await).await;
+        self.send(self.connect(target, Dialler::Tcp(effort)).await).await;
+    }
+
+    #[tracing::instrument(skip_all, fields(address = %target))]
+    async fn dial_udp(self: Arc<Self>, target: SocketAddr, endpoint: Option<Arc<Endpoint>>) {
+        if let Some(endpoint) = &endpoint {
+            match self.connect(target, Dialler::Udp(endpoint)).await {
+                Event::Mesh(MeshInput::DialFailed { error, .. }, _) => {
+                    tracing::debug!(%error, "dial over UDP failed")
+                }
+                connected => return self.send(connected).await,
+            }
+        }
+        self.send(MeshInput::UdpDialFailed { target }).await;
     }
 
     /// Connects and performs the handshake. A peer that refuses is dialled again with what else it may accept: the password
     /// while the cluster moves to keys, and the previous password during a change.
-    async fn connect(&self, target: SocketAddr, effort: Effort) -> Event {
+    async fn connect(&self, target: SocketAddr, dialler: Dialler<'_>) -> Event {
         let handshake_config = self.handshake_config.borrow().clone();
         let (mut password, mut previous) = both(handshake_config.passwords.as_ref());
         let mut credentials = handshake_config.credentials.as_deref();
         loop {
-            let stream = match weave_transport::dial_with(target, self.host, effort).await {
+            let dialled = match dialler { Dialler::Udp(endpoint) => endpoint.dial(target).await.map(ByteStream::Udp),
+                Dialler::Tcp(effort) => weave_transport::dial_with(target, self.host, effort)
+                    .await
+                    .map(ByteStream::Tcp),
+            };
+            let stream = match dialled {
                 Ok(stream) => stream,
                 Err(error) => {
                     let kind = match error.kind() {
@@ -322,7 +376,7 @@ impl Shared {
                     return dial_failed(target, ConnectionError::new(kind, error), Stage::Connect);
                 }
             };
-            let ours = self.handshake_config_for(target).features;
+            let ours = self.handshake_config_for(&stream, target).features;
             let is_moving = password.is_some() && credentials.is_some_and(|ours| !ours.is_locked());
             match weave_transport::negotiate(
                 stream,
@@ -343,8 +397,8 @@ impl Shared {
 
     /// Performs the handshake of an accepted connection.
     #[tracing::instrument(skip_all, fields(address = %remote))]
-    async fn answer(self: Arc<Self>, stream: TcpStream, remote: SocketAddr) -> Event {
-        let ours = self.handshake_config_for(remote);
+    async fn answer(self: Arc<Self>, stream: ByteStream, remote: SocketAddr) -> Event {
+        let ours = self.handshake_config_for(&stream, remote);
         let passwords = both(ours.passwords.as_ref());
         let credentials = ours.credentials.as_deref();
         match weave_transport::negotiate(
@@ -437,9 +491,29 @@ async fn write(
     }
 }
 
+/// Connection that has not been admitted yet.
+enum Arrival {
+    Tcp(TcpStream),
+    Udp(Incoming),
+}
+
+/// Waits for a connection of either kind. Cancel-safe.
+async fn next_arrival(
+    listener: &TcpListener,
+    udp: Option<&mut mpsc::Receiver<Incoming>>,
+) -> std::io::Result<(Arrival, SocketAddr)> {
+    tokio::select! {
+        accepted = listener.accept() => accepted.map(|(stream, remote)| (Arrival::Tcp(stream), remote)),
+        Some(incoming) = async move { udp?.recv().await } => {
+            let remote = incoming.remote();
+            Ok((Arrival::Udp(incoming), remote))
+        }
+    }
+}
+
 /// Accepts connections and performs their handshakes. A source that connects too often is disconnected at once. When
 /// too many handshakes are in progress, a new one replaces the oldest.
-async fn accept(shared: Arc<Shared>, listener: TcpListener) {
+async fn accept(shared: Arc<Shared>, listener: TcpListener, mut udp: Option<mpsc::Receiver<Incoming>>) {
     let started = Instant::now();
     let mut admission = Admission::default();
     let mut logged_at = None::<Instant>;
@@ -455,8 +529,8 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener) {
                     shared.send(event).await;
                 }
             }
-            accepted = listener.accept() => match accepted {
-                Ok((stream, remote)) => {
+            accepted = next_arrival(&listener, udp.as_mut()) => match accepted {
+                Ok((arrival, remote)) => {
                     let source = remote.ip().to_canonical();
                     let class = if shared.known.contains(source) { Class::Known } else { Class::Unknown };
                     let admitted = admission.admit(started.elapsed(), source, class);
@@ -479,6 +553,10 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener) {
                         );
                     }
                     let Some(Admitted { ticket, .. }) = admitted else { continue };
+                    let stream = match arrival {
+                        Arrival::Tcp(stream) => ByteStream::Tcp(stream),
+                        Arrival::Udp(incoming) => ByteStream::Udp(incoming.accept()),
+                    };
                     active.insert(ticket, handshakes.spawn(Arc::clone(&shared).answer(stream, remote)));
                 }
                 Err(error) => {
@@ -527,7 +605,7 @@ mod tests {
         );
         let (listener, mut tasks) = (weave_transport::listen(None, 0).unwrap(), JoinSet::new());
         let address = SocketAddr::from(([127, 0, 0, 1], listener.local_addr().unwrap().port()));
-        tasks.spawn(accept(Arc::clone(&connections.shared), listener));
+        tasks.spawn(accept(Arc::clone(&connections.shared), listener, None));
         (connections, address, tasks)
     }
 

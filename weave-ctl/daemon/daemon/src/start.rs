@@ -331,14 +331,19 @@ async fn run_once(
     }
 
     let trusted = options.trusted_subnets.clone();
-    let connections = Connections::new(
+    let mut connections = Connections::new(
         node.handshake_config(),
         trusted,
         options.config.host,
         options.config.port,
     );
     let handshake_config = connections.handshake_config();
-    tasks.spawn(connections.accept(listeners.mesh));
+    let udp = if is_encrypted {
+        paths.open_udp_endpoint()
+    } else {
+        None
+    };
+    tasks.spawn(connections.accept(listeners.mesh, udp));
     let storage = Storage {
         store: Arc::clone(store),
         password: options.saved_password.clone(),

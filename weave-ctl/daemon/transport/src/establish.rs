@@ -14,7 +14,6 @@
 use std::io;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
-use std::os::fd::AsRawFd as _;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -25,8 +24,9 @@ use tokio::time::{Instant, timeout};
 use weave_types::connection::ErrorKind;
 
 use super::budget::MessageMemory;
+use super::byte_stream::{ByteStream, Parts};
 use super::tls::{self, Remote};
-use super::{Reader, TransportError, Writer, canonical, socket};
+use super::{Reader, TransportError, Writer, socket};
 use weave_membership::passwords::Proofs;
 use weave_membership::roster::{Applicant, Credentials, Hex, PublicKey, Refusal};
 use weave_mesh::crypto::{KeyPair, LowOrderKey, PUBLIC_KEY, Password, SessionKey, TcpCipher};
@@ -155,23 +155,26 @@ pub enum Accepted {
 }
 
 impl Connected {
-    /// Sets a socket up. The first read ends after `timeout`.
-    pub(crate) fn new(stream: TcpStream, timeout: Duration) -> Result<Self, TransportError> {
+    /// Sets a stream up. The first read ends after `timeout`.
+    pub(crate) fn new(stream: impl Into<ByteStream>, timeout: Duration) -> Result<Self, TransportError> {
         let io_error = |error: io::Error| TransportError::Io(socket::reason(&error));
-        socket::configure(&stream).map_err(io_error)?;
-        let local = canonical(stream.local_addr().map_err(io_error)?);
-        let remote = canonical(stream.peer_addr().map_err(io_error)?);
-        let endpoints = format!("tcp {local}->{remote}");
-        let socket = stream.as_raw_fd();
-        let (read, write) = stream.into_split();
+        let Parts {
+            read,
+            write,
+            socket,
+            local,
+            remote,
+        } = stream.into().into_parts().map_err(io_error)?;
+        let protocol = if socket.is_some() { "tcp" } else { "udp" };
+        let endpoints = format!("{protocol} {local}->{remote}");
         Ok(Self {
             writer: Writer {
-                half: Box::new(write),
+                half: write,
                 endpoints: endpoints.clone(),
                 sealer: None,
             },
             reader: Reader {
-                half: Box::new(read),
+                half: read,
                 socket,
                 endpoints,
                 buffer: Vec::new(),
@@ -189,6 +192,12 @@ impl Connected {
             key: None,
             trusted_by_us: false,
         })
+    }
+
+    /// Returns whether the connection runs in UDP (wire.md 14.8).
+    #[must_use]
+    pub fn is_over_udp(&self) -> bool {
+        self.reader.socket.is_none()
     }
 
     /// Sends a final message and waits until the remote has had time to read it.
@@ -229,7 +238,7 @@ pub async fn perform_handshake(
 /// # Errors
 /// As [`perform_handshake`], and if either end refuses the other's key.
 pub async fn negotiate(
-    stream: TcpStream,
+    stream: impl Into<ByteStream>,
     ours: &Features,
     (password, previous): (Option<&Password>, Option<&Password>),
     credentials: Option<&Credentials>,
@@ -300,7 +309,7 @@ impl<'a> HandshakeParameters<'a> {
     /// Exchanges the headers, and returns the version of the protocol.
     async fn open(
         &self,
-        stream: TcpStream,
+        stream: impl Into<ByteStream>,
         versions: RangeInclusive<u8>,
     ) -> Result<(Connected, u8), HandshakeFailure> {
         let mut link = Connected::new(stream, self.header_timeout)?;

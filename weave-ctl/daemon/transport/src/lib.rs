@@ -3,6 +3,7 @@
 //! Error texts equal those of Weave Net, because `weave status connections` shows them.
 
 mod budget;
+mod byte_stream;
 mod establish;
 #[cfg(test)]
 mod sealed_tests;
@@ -11,6 +12,7 @@ mod stream;
 #[cfg(test)]
 mod tests;
 pub(crate) mod tls;
+pub mod udp;
 
 use std::io;
 use std::os::fd::RawFd;
@@ -20,6 +22,7 @@ use std::time::Duration;
 
 use budget::MessageMemory;
 pub use budget::Reservation;
+pub use byte_stream::ByteStream;
 pub use establish::{Accepted, Connected, Direction, HandshakeFailure, negotiate, perform_handshake};
 pub use socket::{canonical, dial, dial_with, listen};
 pub use stream::Stream;
@@ -81,8 +84,8 @@ impl TransportError {
 pub struct Reader {
     /// TCP, or TLS over it.
     half: Box<dyn AsyncRead + Send + Sync + Unpin>,
-    /// Socket that `half` owns.
-    socket: RawFd,
+    /// Socket that `half` owns; `None` over UDP.
+    socket: Option<RawFd>,
     endpoints: String,
     /// Received part of the current message, including its length.
     buffer: Vec<u8>,
@@ -119,13 +122,14 @@ impl Reader {
     /// Round-trip time as measured by the kernel.
     #[must_use]
     pub fn round_trip(&self) -> Option<Duration> {
-        socket::round_trip(&self.socket)
+        socket::round_trip(&self.socket?)
     }
 
     /// Delays TCP's keepalive probes until a heartbeat of a weave peer is overdue.
     pub fn rely_on_heartbeats(&self) {
-        // After a failure the probes stay more frequent, which costs only traffic.
-        let _ = socket::delay_probes(&self.socket);
+        if let Some(socket) = &self.socket {
+// After a failure the probes stay more frequent, which costs only traffic.
+let _ = socket::delay_probes(socket); }
     }
 
     /// Takes the memory reservation of the latest message, which ends when the result is dropped. Small

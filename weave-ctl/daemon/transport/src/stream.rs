@@ -43,7 +43,9 @@ impl Stream {
 impl From<Connected> for Stream {
     fn from(link: Connected) -> Self {
         // Without the option, frames only wait longer.
-        let _ = sockopt::set(&link.reader.socket, IPPROTO_TCP, TCP_NOTSENT_LOWAT, MAX_UNSENT);
+        if let Some(socket) = &link.reader.socket {
+            let _ = sockopt::set(socket, IPPROTO_TCP, TCP_NOTSENT_LOWAT, MAX_UNSENT);
+        }
         Self {
             reader: link.reader.half,
             writer: link.writer.half,

@@ -100,7 +100,13 @@ async fn a_reset_is_reported_as_by_weave_net() {
         sa_data: [0; 14],
     };
     // SAFETY: the socket is open, and the address is readable for its size.
-    unsafe { libc::connect(a.reader.socket, &raw const nowhere, size_of_val(&nowhere) as _) };
+    unsafe {
+        libc::connect(
+            a.reader.socket.unwrap(),
+            &raw const nowhere,
+            size_of_val(&nowhere) as _,
+        )
+    };
     assert_eq!(b.reader.next().await.unwrap_err().to_string(), text);
     let error = b.writer.send(&[0]).await.unwrap_err().to_string();
     assert_eq!(
@@ -304,7 +310,7 @@ async fn an_announced_length_allocates_no_memory() {
 async fn socket_options() {
     let (a, _b) = connected().await;
     // SAFETY: `a` keeps the socket open.
-    let stream = unsafe { std::os::fd::BorrowedFd::borrow_raw(a.reader.socket) };
+    let stream = unsafe { std::os::fd::BorrowedFd::borrow_raw(a.reader.socket.unwrap()) };
     let socket = socket2::SockRef::from(&stream);
     assert_eq!(socket.linger().unwrap(), Some(Duration::ZERO));
     assert!(socket.tcp_nodelay().unwrap());

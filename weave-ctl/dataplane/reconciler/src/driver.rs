@@ -26,6 +26,7 @@ use weave_paths::{
     KernelCommand, PathCommand, PathInput, SendError, SessionId, SleeveCommand, TrafficSource,
 };
 use weave_transport::Stream;
+use weave_transport::udp;
 use weave_types::address::Cidr;
 use weave_types::connection::ConnectionError;
 use weave_types::name::ShortId;
@@ -249,6 +250,25 @@ impl PathDriver {
             SleeveCommand::Tables(tables) => engine.set_tables(*tables),
             SleeveCommand::ForgetPeer(peer) => engine.forget_peer(peer),
         }
+    }
+
+    /// Serves streams over UDP on sleeve's port (wire.md 14.8); `None` without sleeve. Must be called only once.
+    #[must_use]
+    pub fn open_udp_endpoint(
+        &self,
+    ) -> Option<(Arc<udp::Endpoint>, tokio::sync::mpsc::Receiver<udp::Incoming>)> {
+        let engine = self.sleeve.as_ref()?.engine();
+        let send = Box::new(engine.datagram_sender());
+        let (endpoint, incoming) = udp::Endpoint::new(weave_mesh::secrets::fresh(), send);
+        let receiver = Arc::clone(&endpoint);
+        engine.divert(move |from, datagram| {
+            let is_stream = datagram.starts_with(&udp::PREFIX);
+            if is_stream {
+                receiver.receive(from, datagram);
+            }
+            is_stream
+        });
+        Some((endpoint, incoming))
     }
 
     /// Has the rules of network policy written.

@@ -23,6 +23,7 @@ mod connections;
 mod dialling;
 mod messages;
 mod topology;
+mod udp;
 
 const OWN: u64 = 0x10;
 const OWN_UID: u64 = 1000;
@@ -212,6 +213,7 @@ impl Fixture {
                 extra: BTreeMap::new(),
             },
             our_conn_id: 0xff,
+            is_over_udp: false,
         }
     }
 

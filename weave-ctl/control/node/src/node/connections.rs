@@ -15,7 +15,7 @@ use weave_types::socket_address::is_link_local;
 use super::Node;
 use crate::passwords::REVOKED;
 use crate::saving::TargetChange;
-use crate::{ConnectionCommand, Handshake, KNOWN_PEERS_KEY, Targets, Time};
+use crate::{ConnectionCommand, Handshake, KNOWN_PEERS_KEY, Targets, Time, UDP_ADDRESSES_KEY};
 
 /// Minimum interval between writes of the addresses of peers: many appear when a cluster starts.
 const SAVE_PEERS_INTERVAL: Duration = Duration::from_secs(2);
@@ -28,6 +28,8 @@ impl Node {
             let advice =
                 "the peer runs an incompatible build of weave: install the same version on both hosts";
             Err(ConnectionError::new(ErrorKind::IncompatibleVersion, advice))
+        } else if done.is_over_udp && handshake.session.is_none() {
+            Err(ConnectionError::other("a connection over UDP must be encrypted"))
         } else if self.keyring.admit(done.conn, &done.features, handshake.proofs) {
             trust
                 .admit(done.conn, done.features.name, handshake.key)
@@ -44,6 +46,7 @@ impl Node {
                     remote: done.remote,
                     error,
                 },
+                Some(target) if done.is_over_udp => mesh::Input::UdpDialFailed { target },
                 Some(target) => mesh::Input::DialFailed {
                     target,
                     error,
@@ -55,7 +58,7 @@ impl Node {
         // The peer may have shown its own admission, after which its name is no longer excluded.
         self.follow_roster(time);
         // The overlays are not encrypted if both ends trust the network between them (wire.md 2.7).
-        let is_trusted = handshake.is_trusted && done.features.trusted;
+        let is_trusted = handshake.is_trusted && done.features.trusted && !done.is_over_udp;
         let key = if is_trusted { None } else { handshake.session };
         self.links.add(done.conn, handshake.local, done.remote, key);
         self.gossip
@@ -96,7 +99,9 @@ impl Node {
     /// Closes connections whose local address has gone. The peers are dialled again from another address, without
     /// waiting for a TCP timeout.
     pub(super) fn on_host_addresses(&mut self, time: Time, addresses: BTreeSet<IpAddr>) {
-        let is_gone = |(_, local): &(ConnId, IpAddr)| !addresses.contains(local) && !is_link_local(*local);
+        let is_gone = |(_, local): &(ConnId, IpAddr)| {
+            !addresses.contains(local) && !is_link_local(*local) && !local.is_unspecified()
+        };
         for (conn, local) in Vec::from_iter(self.links.local_addresses().filter(is_gone)) {
             self.close(
                 time,
@@ -143,6 +148,11 @@ impl Node {
     }
 
     pub(super) fn save_known_peers(&mut self, time: Time) {
+        if let Some(addresses) = self.gossip.mesh.take_udp_addresses() {
+            self.saving
+                .update([(UDP_ADDRESSES_KEY.to_owned(), Some(serde_json::json!(addresses)))]);
+            self.save_peers_at = time.now + SAVE_PEERS_INTERVAL;
+        }
         if let Some(peers) = self.gossip.mesh.take_known_peers() {
             self.saving
                 .update([(KNOWN_PEERS_KEY.to_owned(), Some(serde_json::json!(peers)))]);

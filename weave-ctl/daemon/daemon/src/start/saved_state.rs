@@ -10,7 +10,7 @@ use weave_compat::data::{self as legacy, RETURNED};
 use weave_ipam::allocator::Changes;
 use weave_linux::link::Link;
 use weave_linux::{Netlink, expose};
-use weave_node::{KNOWN_PEERS_KEY, PeerIdentity, Targets, names};
+use weave_node::{KNOWN_PEERS_KEY, PeerIdentity, Targets, UDP_ADDRESSES_KEY, names};
 use weave_node_handle::peer_names::ParsedPeers;
 use weave_store::{self as store, Store, Stored};
 use weave_types::name::{PeerName, ShortId};
@@ -346,6 +346,7 @@ impl InitialPeers {
     /// Saves the peers, and then the flags.
     pub(super) fn save(&self, store: &Store, run_dir: &Path) -> Result<(), store::StoreError> {
         if self.forgets_peers {
+            store.save_updates(&[(UDP_ADDRESSES_KEY.to_owned(), None)].into());
             store.save_updates(&[(KNOWN_PEERS_KEY.to_owned(), None)].into());
         }
         // The file is missing unless `weave stop` has run.

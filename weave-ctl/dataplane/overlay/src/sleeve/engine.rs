@@ -135,6 +135,7 @@ impl Engine {
             sockets: Arc::clone(first),
             counters: Arc::default(),
             events,
+            divert: Arc::default(),
             start: Instant::now(),
         };
         let mut engine = Self {
@@ -244,6 +245,23 @@ impl Engine {
         self.threads
             .push(std::thread::Builder::new().name(name).spawn(work)?);
         Ok(())
+    }
+
+    /// Offers each datagram to `divert` first, which returns whether it has taken it, and must not block. Only the first call
+    /// has an effect.
+    pub fn divert(&self, divert: impl Fn(SocketAddr, &[u8]) -> bool + Send + Sync + 'static) {
+        let _ = self.context.divert.set(Box::new(divert));
+    }
+
+    /// Returns a function that sends a datagram from sleeve's port while the engine exists, with the usual TTL or a given one.
+    pub fn datagram_sender(&self) -> impl Fn(&[u8], SocketAddr, Option<u8>) + Send + Sync + use<> {
+        let sockets = Arc::downgrade(&self.context.sockets);
+        move |datagram: &[u8], to: SocketAddr, ttl: Option<u8>| {
+            if let Some(sockets) = sockets.upgrade() {
+                // An error is packet loss.
+                let _ = sockets.fragmenting.send_with_ttl(datagram, to, None, ttl);
+            }
+        }
     }
 
     /// Interface index of the TAP.

@@ -120,6 +120,11 @@ impl Incoming {
             while at < end {
                 let range = at..(at + stride).min(end);
                 at = range.end;
+                if let Some(divert) = self.sender.context.divert.get()
+                    && divert(meta.addr, buffer.get(range.clone()).unwrap_or_default())
+                {
+                    continue;
+                }
                 let arrival = Arrival::Udp(meta.addr, meta.ecn.map_or(0, |mark| mark as u8));
                 self.on_packet(&snapshot, arrival, buffer, range);
             }

@@ -1,6 +1,7 @@
 //! Context of a sleeve worker thread: sockets, counters and settings.
 
-use std::sync::Arc;
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use weave_paths::SessionId;
@@ -14,6 +15,9 @@ use super::{FrameSource, PathEvent};
 
 /// Callback for special frames and path MTU changes, called by the worker threads.
 pub(crate) type OnPathEvent = Arc<dyn Fn(SessionId, PathEvent) + Send + Sync>;
+
+/// Receiver of the datagrams of another protocol on sleeve's port, which it tells by returning true. It must not block.
+pub(crate) type Divert = Box<dyn Fn(SocketAddr, &[u8]) -> bool + Send + Sync>;
 
 /// Sockets of one worker.
 pub(crate) struct Sockets {
@@ -40,6 +44,8 @@ pub(crate) struct ThreadContext {
     pub(crate) counters: Arc<ThreadCounters>,
     /// Events for the daemon's event loop.
     pub(crate) events: OnPathEvent,
+    /// Gets each datagram before sleeve does.
+    pub(crate) divert: Arc<OnceLock<Divert>>,
     /// Start time of the engine.
     pub(crate) start: Instant,
 }

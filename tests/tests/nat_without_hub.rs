@@ -1,0 +1,69 @@
+//! Hosts behind different NATs depend on no third (wire.md 14.8).
+
+use anyhow::Result;
+use weave_tests::lab::{Host, Lab, Options, Place, Plan};
+use weave_tests::process::{LIMIT, wait_for};
+use weave_tests::sleeve::PASSWORD;
+
+/// Waits until a host's topology has this many peers, and both ends of a connection over UDP.
+fn wait_topology(host: &Host, count: usize) -> Result<()> {
+    wait_for(
+        &format!("{count} peers, two of them connected over UDP"),
+        LIMIT,
+        || {
+            let peers = host.report()?.router.peers;
+            let links = peers.iter().flat_map(|peer| &peer.connections);
+            let ends = links
+                .filter(|link| link.address == "udp" && link.established)
+                .count();
+            Ok((peers.len() == count && ends == 2).then_some(()))
+        },
+    )
+}
+
+fn check_new_name(from: &Host, to: &Host, name: &str) -> Result<()> {
+    from.weave(&["dns-add", "192.0.2.7", "-h", name])?.ok()?;
+    wait_for(name, LIMIT, || {
+        let found = to.weave(&["dns-lookup", name])?;
+        Ok(found.stdout.contains("192.0.2.7").then_some(()))
+    })
+}
+
+#[test]
+#[ignore = "needs root"]
+fn hosts_behind_nat_need_no_hub_even_after_a_reboot() {
+    let plan = Plan::mesh(3)
+        .without_keys()
+        .options(Options::new().password(PASSWORD));
+    plan.test("nat-no-hub", |lab: &Lab| {
+        let internet = lab.internet(&[Place::Public, Place::Filtering, Place::Filtering])?;
+        let [hub, left, right] = lab.hosts() else {
+            unreachable!()
+        };
+        internet.launch_all(&[])?;
+        let one = left.endpoint("c")?;
+        let two = right.endpoint("c")?;
+        one.container.wait_ping(two.ip)?;
+        wait_topology(left, 3)?;
+
+        hub.kill_daemon()?;
+        wait_topology(left, 2)?;
+        // Its kernel would go on relaying.
+        hub.sh("ip link set eth1 down")?;
+        check_new_name(left, right, "first.weave.local")?;
+        one.container.wait_ping(two.ip)?;
+
+        for host in [left, right] {
+            host.weave(&["stop"])?.ok()?;
+        }
+        // Each router keeps its address, and forgets its mappings.
+        for host in [left, right] {
+            internet.renumber(host, 2)?;
+        }
+        for host in [left, right] {
+            host.launch(&["--resume"])?;
+        }
+        check_new_name(right, left, "second.weave.local")?;
+        one.container.wait_ping(two.ip)
+    });
+}

@@ -1,0 +1,339 @@
+//! When to open and close connections over UDP, which join peers behind different NATs (wire.md 14.8).
+//!
+//! # States
+//! A peer in the topology is dialled at its *direct address*, where it answers probes. The address of a working connection is
+//! *saved*, and is tried while the peer is not in the topology.
+//!
+//! # Invariants
+//! - At most one dial to an address is in progress.
+//! - Nothing reaches a saved address while a host that could coordinate hole punching is in the topology.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use weave_types::Now;
+use weave_types::connection::ConnectionError;
+use weave_types::name::PeerName;
+
+use super::ConnId;
+use super::core::{Call, Mesh, Output};
+use super::peers::MAX_PEERS;
+
+/// Address of such a connection in the topology. It is no socket address, so nobody dials it.
+pub const TOPOLOGY_ADDRESS: &str = "udp";
+/// Time that TCP gets before the peer with the lower name dials.
+const DIAL_DELAY: Duration = Duration::from_secs(2);
+/// Replaces [`DIAL_DELAY`] at the other end, which dials only if the first does not.
+const SECOND_DIAL_DELAY: Duration = Duration::from_secs(6);
+/// Longest delay between dials. A connection that lasts as long ends the back-off.
+const MAX_DIAL_DELAY: Duration = Duration::from_secs(60);
+/// Time after its start by which a connection needs a direct address.
+const VALIDATION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for a coordinator to connect before a saved address is tried.
+const SEARCH_DELAY: Duration = Duration::from_millis(500);
+/// Interval between attempts at a saved address, during [`FAST_SEARCH`].
+const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
+const FAST_SEARCH: Duration = Duration::from_secs(60);
+/// Length of the cycle of later attempts, in seconds. It follows the wall clock, so that both ends pause together.
+const CYCLE: i64 = 100;
+/// Seconds of the cycle with an attempt. The first only opens the NAT. The pause before it frees a port that an early
+/// datagram has occupied in a Linux router, which takes 30 s; the other intervals keep a mapping alive.
+const CYCLE_STEPS: [i64; 5] = [0, 5, 25, 45, 63];
+/// Maximum number of saved addresses.
+const MAX_SAVED: usize = 256;
+/// Maximum number of coordinators of one saved address.
+const MAX_COORDINATORS: usize = 8;
+/// Resolution of the age of a saved address, in seconds. Coarse, because each change is written to disk.
+const DAY: i64 = 24 * 3600;
+/// Age at which a saved address is forgotten, in days.
+const RETENTION: i64 = 14;
+
+/// Address at which a peer has had a connection over UDP.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedAddress {
+    peer: PeerName,
+    address: SocketAddr,
+    /// Hosts with which the peer last had TCP connections, and through which it will return.
+    coordinators: Vec<PeerName>,
+    /// Last day with a connection, since the Unix epoch.
+    day: i64,
+}
+
+/// Address at which a peer answers probes.
+struct Direct {
+    address: SocketAddr,
+    /// Number of dials since a connection has lasted.
+    dials: u32,
+    dial_at: Option<Now>,
+}
+
+/// Attempts at the saved address of an absent peer.
+struct Search {
+    since: Now,
+    due: Now,
+}
+
+/// State of all peers that have, or may get, a connection over UDP.
+#[derive(Default)]
+pub(super) struct UdpPeers {
+    direct: BTreeMap<PeerName, Direct>,
+    saved: BTreeMap<PeerName, SavedAddress>,
+    has_unsaved: bool,
+    searches: BTreeMap<PeerName, Search>,
+    dialling: BTreeSet<SocketAddr>,
+    /// Connections whose remote process has been seen in the topology. Until then, another UID there is an earlier process.
+    published: BTreeSet<ConnId>,
+    /// Time at which [`Mesh::poll_udp`] is due.
+    pub(super) deadline: Option<Now>,
+}
+
+impl UdpPeers {
+    pub(super) fn is_saved(&self, peer: PeerName) -> bool {
+        self.saved.contains_key(&peer)
+    }
+
+    pub(super) fn dial_ended(&mut self, target: SocketAddr) {
+        self.dialling.remove(&target);
+    }
+
+    fn wake_at(&mut self, at: Now) {
+        self.deadline = Some(self.deadline.map_or(at, |earlier| earlier.min(at)));
+    }
+}
+
+impl Mesh {
+    /// Restores the addresses that an earlier run has saved.
+    pub fn restore_udp_addresses(&mut self, addresses: Vec<SavedAddress>) {
+        for saved in addresses.into_iter().take(MAX_SAVED) {
+            self.udp.saved.insert(saved.peer, saved);
+            self.udp.wake_at(Now::ZERO);
+        }
+    }
+
+    /// Returns all addresses to save for the next run, or `None` if nothing has changed since the last call.
+    pub fn take_udp_addresses(&mut self) -> Option<Vec<SavedAddress>> {
+        let has_unsaved = std::mem::take(&mut self.udp.has_unsaved);
+        has_unsaved.then(|| self.udp.saved.values().cloned().collect())
+    }
+
+    /// Returns whether a connection runs in UDP.
+    #[must_use]
+    pub fn is_over_udp(&self, conn: ConnId) -> bool {
+        self.connections.get(conn).is_some_and(|c| c.is_over_udp)
+    }
+
+    /// Returns whether a peer has a TCP connection. One over UDP does not end the attempts to make one.
+    pub(super) fn has_tcp_connection(&self, peer: PeerName) -> bool {
+        self.connections
+            .with_peer(peer)
+            .is_some_and(|(_, c)| !c.is_over_udp)
+    }
+
+    pub(super) fn on_direct_address(
+        &mut self,
+        call: &mut Call<'_>,
+        peer: PeerName,
+        address: Option<SocketAddr>,
+    ) {
+        let earlier = self.udp.direct.get(&peer).map(|direct| direct.address);
+        if earlier == address {
+            return;
+        }
+        self.udp.direct.remove(&peer);
+        if let Some(address) = address
+            && self.udp.direct.len() < MAX_PEERS
+        {
+            let direct = Direct {
+                address,
+                dials: 0,
+                dial_at: None,
+            };
+            self.udp.direct.insert(peer, direct);
+        }
+        // Without a relay, the peer leaves the topology with its connection, and only the saved address is dialled.
+        if let Some((saved, address)) = self.udp.saved.get_mut(&peer).zip(address) {
+            self.udp.has_unsaved |= saved.address != address;
+            saved.address = address;
+        }
+        if let Some((conn, connection)) = self.connections.with_peer(peer)
+            && connection.is_over_udp
+            && earlier.is_some()
+            && address != Some(connection.remote_addr)
+        {
+            self.close(
+                call,
+                conn,
+                ConnectionError::other("the direct UDP path has ended"),
+            );
+        }
+        self.udp.wake_at(call.now);
+    }
+
+    /// Acts on expired timers and on changes of the topology.
+    pub(super) fn poll_udp(&mut self, call: &mut Call<'_>) {
+        self.udp.published.retain(|conn| self.connections.contains(*conn));
+        let over_udp = self.connections.iter().filter(|(_, c)| c.is_over_udp);
+        for conn in Vec::from_iter(over_udp.map(|(conn, _)| conn)) {
+            self.check_udp_connection(call, conn);
+        }
+        for peer in Vec::from_iter(self.udp.direct.keys().copied()) {
+            self.try_direct_address(call.now, peer);
+        }
+        for peer in Vec::from_iter(self.udp.saved.keys().copied()) {
+            self.try_saved_address(call, peer);
+        }
+    }
+
+    fn check_udp_connection(&mut self, call: &mut Call<'_>, conn: ConnId) {
+        let Some(connection) = self.connections.get(conn) else {
+            return;
+        };
+        let peer = connection.remote;
+        let added_at = connection.added_at;
+        if self
+            .peers
+            .get(peer)
+            .is_some_and(|record| record.uid == connection.remote_uid)
+        {
+            self.udp.published.insert(conn);
+        } else if self.udp.published.contains(&conn) {
+            // No kernel resets the streams of a process that was killed.
+            return self.close(call, conn, ConnectionError::other("the peer has restarted"));
+        }
+        if let Some(direct) = self.udp.direct.get_mut(&peer) {
+            if added_at + MAX_DIAL_DELAY <= call.now {
+                direct.dials = 0;
+            }
+            let address = direct.address;
+            self.save_udp_address(call.unix_now, peer, address);
+            self.udp.wake_at(call.now + MAX_DIAL_DELAY);
+        } else if call.now < added_at + VALIDATION_TIMEOUT {
+            self.udp.wake_at(added_at + VALIDATION_TIMEOUT);
+        } else {
+            self.close(
+                call,
+                conn,
+                ConnectionError::other("the peer answers no probe in UDP"),
+            );
+        }
+    }
+
+    fn save_udp_address(&mut self, unix_now: i64, peer: PeerName, address: SocketAddr) {
+        let links = self
+            .peers
+            .get(peer)
+            .into_iter()
+            .flat_map(|record| &record.connections);
+        let over_tcp =
+            links.filter(|link| link.remote_addr != TOPOLOGY_ADDRESS && link.name != self.config.name);
+        let mut coordinators = Vec::from_iter(over_tcp.map(|link| link.name).take(MAX_COORDINATORS));
+        let earlier = self.udp.saved.get(&peer);
+        match earlier {
+            Some(earlier)
+                if coordinators
+                    .iter()
+                    .all(|name| earlier.coordinators.contains(name)) =>
+            {
+                coordinators.clone_from(&earlier.coordinators);
+            }
+            None if self.udp.saved.len() >= MAX_SAVED => return,
+            _ => {}
+        }
+        let saved = SavedAddress {
+            peer,
+            address,
+            coordinators,
+            day: unix_now / DAY,
+        };
+        self.udp.has_unsaved |= earlier != Some(&saved);
+        self.udp.saved.insert(peer, saved);
+    }
+
+    fn try_direct_address(&mut self, now: Now, peer: PeerName) {
+        let is_indirect = self.connections.id_of(peer).is_none() && self.peers.get(peer).is_some();
+        let is_wanted = is_indirect && self.wants_connection(peer);
+        let Some(direct) = self.udp.direct.get_mut(&peer) else {
+            return;
+        };
+        if !is_wanted {
+            direct.dial_at = None;
+            return;
+        }
+        let is_due = direct.dial_at.is_some_and(|at| at <= now);
+        if is_due {
+            direct.dials = direct.dials.saturating_add(1);
+            direct.dial_at = None;
+        }
+        let first = if self.config.name < peer {
+            DIAL_DELAY
+        } else {
+            SECOND_DIAL_DELAY
+        };
+        let delay = first.saturating_mul(2_u32.saturating_pow(direct.dials));
+        let next = *direct.dial_at.get_or_insert(now + delay.min(MAX_DIAL_DELAY));
+        let target = direct.address;
+        self.udp.wake_at(next);
+        if is_due {
+            self.dial_udp(target);
+        }
+    }
+
+    fn is_obsolete(&self, saved: &SavedAddress, unix_now: i64) -> bool {
+        let peer = saved.peer;
+        if self.peers.get(peer).is_some() {
+            return self.has_tcp_connection(peer);
+        }
+        let is_forbidden = self.address_book.get(peer).is_some() && !self.address_book.may_dial(peer);
+        is_forbidden || self.peers.excluded.contains(&peer) || saved.day < unix_now / DAY - RETENTION
+    }
+
+    fn try_saved_address(&mut self, call: &Call<'_>, peer: PeerName) {
+        let search = self.udp.searches.remove(&peer);
+        let Some(saved) = self.udp.saved.get(&peer) else {
+            return;
+        };
+        if self.is_obsolete(saved, call.unix_now) {
+            self.udp.saved.remove(&peer);
+            self.udp.has_unsaved = true;
+            return;
+        }
+        if self.peers.get(peer).is_some() || !self.wants_connection(peer) {
+            return;
+        }
+        let target = saved.address;
+        let has_coordinator = saved
+            .coordinators
+            .iter()
+            .any(|name| self.peers.get(*name).is_some());
+        let mut search = search.unwrap_or(Search {
+            since: call.now,
+            due: call.now + SEARCH_DELAY,
+        });
+        if search.due <= call.now {
+            let is_fast = call.now < search.since + FAST_SEARCH;
+            let second = call.unix_now.rem_euclid(CYCLE);
+            // The open NAT also lets in a peer that cannot reach the coordinator.
+            if has_coordinator || !is_fast && second < CYCLE_STEPS[1] {
+                self.out.push(Output::OpenUdp { target });
+            } else {
+                self.dial_udp(target);
+            }
+            let next_step = CYCLE_STEPS
+                .into_iter()
+                .find(|step| *step > second)
+                .unwrap_or(CYCLE);
+            let until_step = Duration::from_secs(next_step.abs_diff(second));
+            search.due = call.now + if is_fast { SEARCH_INTERVAL } else { until_step };
+        }
+        self.udp.wake_at(search.due);
+        self.udp.searches.insert(peer, search);
+    }
+
+    fn dial_udp(&mut self, target: SocketAddr) {
+        if self.udp.dialling.insert(target) {
+            self.out.push(Output::DialUdp { target });
+        }
+    }
+}

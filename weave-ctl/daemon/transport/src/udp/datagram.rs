@@ -1,0 +1,63 @@
+//! Encoding of the datagrams of streams (wire.md 14.8).
+
+/// Start of each datagram. As a peer name it would be a multicast address, session IDs have the first bit clear, and the
+/// SPIs of NAT-T begin with twelve set bits.
+pub const PREFIX: [u8; 6] = *b"\xf7weave";
+/// Maximum length of a TCP segment with its header, in bytes. Its datagram fits any path that carries IPv6.
+pub(super) const MAX_SEGMENT: usize = 1176;
+
+/// Content of a datagram, after the prefix and the stream ID.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Body {
+    /// Request for a cookie, padded to the length of the reply.
+    Hello,
+    Cookie(u64),
+    /// Cookie and TCP segment, from a dialling end that has received no segment yet.
+    Open(u64, Vec<u8>),
+    Segment(Vec<u8>),
+    Reset,
+    Ping,
+    Pong,
+}
+
+impl Body {
+    pub(super) fn encode(&self, id: u64) -> Vec<u8> {
+        let join = |kind: u8, cookie: &[u8], segment: &[u8]| {
+            [&PREFIX[..], &id.to_be_bytes(), &[kind], cookie, segment].concat()
+        };
+        match self {
+            Self::Hello => join(1, &[0; 8], &[]),
+            Self::Cookie(cookie) => join(2, &cookie.to_be_bytes(), &[]),
+            Self::Open(cookie, segment) => join(3, &cookie.to_be_bytes(), segment),
+            Self::Segment(segment) => join(4, &[], segment),
+            Self::Reset => join(5, &[], &[]),
+            Self::Ping => join(6, &[], &[]),
+            Self::Pong => join(7, &[], &[]),
+        }
+    }
+
+    /// Returns the stream ID and the body; `None` if the datagram is malformed.
+    pub(super) fn decode(datagram: &[u8]) -> Option<(u64, Self)> {
+        let (id, rest) = split_number(datagram.strip_prefix(&PREFIX)?)?;
+        let (kind, rest) = rest.split_first()?;
+        if rest.len() > MAX_SEGMENT {
+            return None;
+        }
+        let body = match (kind, split_number(rest)) {
+            (1, Some(_)) => Self::Hello,
+            (2, Some((cookie, _))) => Self::Cookie(cookie),
+            (3, Some((cookie, segment))) => Self::Open(cookie, segment.to_vec()),
+            (4, _) => Self::Segment(rest.to_vec()),
+            (5, _) => Self::Reset,
+            (6, _) => Self::Ping,
+            (7, _) => Self::Pong,
+            _ => return None,
+        };
+        Some((id, body))
+    }
+}
+
+fn split_number(bytes: &[u8]) -> Option<(u64, &[u8])> {
+    let (number, rest) = bytes.split_first_chunk()?;
+    Some((u64::from_be_bytes(*number), rest))
+}

@@ -1,0 +1,199 @@
+//! Reliable byte streams in datagrams on sleeve's port, for peers that TCP cannot connect (wire.md 14.8).
+//!
+//! # Invariants
+//! - Nothing is stored for a source address until it has returned a cookie.
+//! - A datagram of no known stream gets at most one reply, which is not longer.
+//! - A stream is known by its remote address and a random ID, so only somebody on its path can disturb it.
+
+mod datagram;
+mod stream;
+mod tcp;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use ring::hmac;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout};
+
+use datagram::Body;
+pub use datagram::PREFIX;
+pub use stream::UdpStream;
+
+/// Maximum number of new streams that wait to be accepted.
+const BACKLOG: usize = 256;
+/// Maximum number of datagrams that wait for one stream: a full window, and the acknowledgements of one.
+const MAX_QUEUED: usize = 128;
+/// Number of requests for a cookie in one dial.
+const HELLOS: usize = 5;
+const HELLO_INTERVAL: Duration = Duration::from_millis(300);
+/// A cookie is valid in the period in which it was made, and in the next one.
+const COOKIE_PERIOD: Duration = Duration::from_secs(30);
+/// TTL that passes this host's router, and ends before the peer's.
+const LOW_TTL: u8 = 2;
+
+/// Sends a datagram without waiting, with the usual TTL or this one.
+pub type SendDatagram = Box<dyn Fn(&[u8], SocketAddr, Option<u8>) + Send + Sync>;
+
+/// Queue of each stream, by remote address and ID.
+type Streams = HashMap<(SocketAddr, u64), mpsc::Sender<Body>>;
+
+/// All streams of this host.
+pub struct Endpoint {
+    send: SendDatagram,
+    /// Key of cookies and stream IDs.
+    key: hmac::Key,
+    started: Instant,
+    dials: AtomicU64,
+    streams: Mutex<Streams>,
+    backlog: mpsc::Sender<Incoming>,
+}
+
+/// Stream from a verified address, which has no buffers or task yet. Dropping it resets it.
+pub struct Incoming {
+    registration: Registration,
+    queue: mpsc::Receiver<Body>,
+}
+
+impl Incoming {
+    /// Returns the address of the remote end.
+    #[must_use]
+    pub fn remote(&self) -> SocketAddr {
+        self.registration.0.remote
+    }
+
+    /// Starts the stream. Must be called within a tokio runtime.
+    #[must_use]
+    pub fn accept(self) -> UdpStream {
+        UdpStream::start(self.registration, self.queue, None)
+    }
+}
+
+/// Destination of the datagrams of one stream.
+#[derive(Clone)]
+struct Route {
+    endpoint: Arc<Endpoint>,
+    remote: SocketAddr,
+    id: u64,
+}
+
+impl Route {
+    fn send(&self, body: &Body) {
+        (self.endpoint.send)(&body.encode(self.id), self.remote, None);
+    }
+}
+
+/// Entry in the table of streams. Dropping it resets the stream, and ends its task.
+struct Registration(Route);
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        let route = &self.0;
+        route.endpoint.streams().remove(&(route.remote, route.id));
+        route.send(&Body::Reset);
+    }
+}
+
+impl Endpoint {
+    /// Returns an endpoint, and the streams that other hosts open. `secret` must be random.
+    #[must_use]
+    pub fn new(secret: [u8; 32], send: SendDatagram) -> (Arc<Self>, mpsc::Receiver<Incoming>) {
+        let (backlog, incoming) = mpsc::channel(BACKLOG);
+        let endpoint = Self {
+            send,
+            key: hmac::Key::new(hmac::HMAC_SHA256, &secret),
+            started: Instant::now(),
+            dials: AtomicU64::new(0),
+            streams: Mutex::default(),
+            backlog,
+        };
+        (Arc::new(endpoint), incoming)
+    }
+
+    /// Opens a stream.
+    ///
+    /// # Errors
+    /// Fails if the remote does not answer within 1.5 s.
+    pub async fn dial(self: &Arc<Self>, remote: SocketAddr) -> io::Result<UdpStream> {
+        let serial = self.dials.fetch_add(1, Ordering::Relaxed);
+        let route = self.route(remote, self.sign(&format!("stream {serial}")));
+        let (sender, mut queue) = mpsc::channel(MAX_QUEUED);
+        self.streams().insert((remote, route.id), sender);
+        let registration = Registration(route);
+        for _ in 0..HELLOS {
+            registration.0.send(&Body::Hello);
+            if let Ok(Some(Body::Cookie(cookie))) = timeout(HELLO_INTERVAL, queue.recv()).await {
+                return Ok(UdpStream::start(registration, queue, Some(cookie)));
+            }
+        }
+        Err(io::ErrorKind::TimedOut.into())
+    }
+
+    /// Makes this host's NAT accept datagrams from an address, without sending any that far.
+    pub fn open_nat(&self, remote: SocketAddr) {
+        (self.send)(&Body::Reset.encode(0), remote, Some(LOW_TTL));
+    }
+
+    /// Resets all streams, as the kernel does with the TCP connections of a process that ends.
+    pub fn reset_all(self: &Arc<Self>) {
+        let streams = std::mem::take(&mut *self.streams());
+        for (remote, id) in streams.into_keys() {
+            self.route(remote, id).send(&Body::Reset);
+        }
+    }
+
+    /// Handles a datagram without waiting, in any thread.
+    pub fn receive(self: &Arc<Self>, from: SocketAddr, datagram: &[u8]) {
+        let Some((id, body)) = Body::decode(datagram) else {
+            return;
+        };
+        if let Some(queue) = self.streams().get(&(from, id)) {
+            // A full queue is packet loss.
+            let _ = queue.try_send(body);
+            return;
+        }
+        let route = self.route(from, id);
+        let period = self.started.elapsed().as_secs() / COOKIE_PERIOD.as_secs();
+        let cookie_in = |period: u64| self.sign(&format!("cookie {period} {from} {id}"));
+        let is_valid = |cookie| cookie == cookie_in(period) || cookie == cookie_in(period.saturating_sub(1));
+        match body {
+            Body::Hello => route.send(&Body::Cookie(cookie_in(period))),
+            Body::Open(cookie, _) if is_valid(cookie) => self.add_incoming(route, body),
+            Body::Open(..) | Body::Segment(_) | Body::Ping => route.send(&Body::Reset),
+            // Replies get no reply, or two hosts could be made to answer each other for ever.
+            Body::Cookie(_) | Body::Pong | Body::Reset => {}
+        }
+    }
+
+    fn add_incoming(&self, route: Route, first: Body) {
+        // The remote repeats its datagram.
+        let Ok(slot) = self.backlog.try_reserve() else {
+            return;
+        };
+        let (sender, queue) = mpsc::channel(MAX_QUEUED);
+        let _ = sender.try_send(first);
+        self.streams().insert((route.remote, route.id), sender);
+        let registration = Registration(route);
+        slot.send(Incoming { registration, queue });
+    }
+
+    fn route(self: &Arc<Self>, remote: SocketAddr, id: u64) -> Route {
+        let endpoint = Arc::clone(self);
+        Route { endpoint, remote, id }
+    }
+
+    fn sign(&self, text: &str) -> u64 {
+        let tag = hmac::sign(&self.key, text.as_bytes());
+        u64::from_be_bytes(tag.as_ref().first_chunk().copied().unwrap_or_default())
+    }
+
+    fn streams(&self) -> MutexGuard<'_, Streams> {
+        self.streams.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
