@@ -176,7 +176,7 @@ impl Mesh {
     pub(super) fn reported_addresses(&self, ports: &BTreeSet<u16>) -> Reported {
         let mut reported = Reported::new();
         let over_tcp = self.connections.iter().filter(|(_, c)| !c.is_over_udp);
-if over_tcp.count() + 1 >= self.peers.len() {
+        if over_tcp.count() + 1 >= self.peers.len() {
             return reported;
         }
         for link in self.peers.iter().flat_map(|peer| &peer.connections) {

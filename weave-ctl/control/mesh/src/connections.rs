@@ -293,7 +293,9 @@ impl Mesh {
         } else {
             self.address_book
                 .record_connection(remote, nickname, listen_addr, requested, call.unix_now);
-if let Some(target) = dialled { self.address_book.record_dialled(remote, target); }
+            if let Some(target) = dialled {
+                self.address_book.record_dialled(remote, target);
+            }
         }
         let known = self.peers.len();
         // A peer inserted just now has the same UID, but no route leads to it yet.

@@ -253,7 +253,7 @@ impl Node {
             next_tick: time.now + TICK,
             save_peers_at: time.now,
         };
-        node.update_path_credentials(time);
+        node.update_path_credentials();
         node.output_networks();
         node.update_claim();
         node.announce_own_ranges();

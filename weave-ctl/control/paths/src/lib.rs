@@ -51,7 +51,10 @@ mod tables;
 pub mod weave_net;
 
 pub use adjacency::PathStatus;
-pub use events::{KernelCommand, NewPath, PathCommand, PathInput, PathOutput, Protection, SAMPLE_INTERVAL, SendError, SessionId, SleeveCommand, TrafficSample, TrafficSource, UnderlayRoute};
+pub use events::{
+    KernelCommand, NewPath, PathCommand, PathInput, PathOutput, Protection, SAMPLE_INTERVAL, SendError,
+    SessionId, SleeveCommand, TrafficSample, TrafficSource, UnderlayRoute,
+};
 pub use paths::{Config, NewConnection, Paths};
 
 /// Name of the fast path in the feature `Overlays` (wire.md 7.1).

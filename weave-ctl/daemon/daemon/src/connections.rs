@@ -46,8 +46,8 @@ const CAPACITY: usize = 1024;
 /// Means of opening a connection.
 #[derive(Clone, Copy)]
 enum Dialler<'a> {
- Tcp(Effort),
- Udp(&'a Arc<Endpoint>),
+    Tcp(Effort),
+    Udp(&'a Arc<Endpoint>),
 }
 
 /// Event of a task.
@@ -361,7 +361,8 @@ impl Shared {
         let (mut password, mut previous) = both(handshake_config.passwords.as_ref());
         let mut credentials = handshake_config.credentials.as_deref();
         loop {
-            let dialled = match dialler { Dialler::Udp(endpoint) => endpoint.dial(target).await.map(ByteStream::Udp),
+            let dialled = match dialler {
+                Dialler::Udp(endpoint) => endpoint.dial(target).await.map(ByteStream::Udp),
                 Dialler::Tcp(effort) => weave_transport::dial_with(target, self.host, effort)
                     .await
                     .map(ByteStream::Tcp),

@@ -128,8 +128,9 @@ impl Reader {
     /// Delays TCP's keepalive probes until a heartbeat of a weave peer is overdue.
     pub fn rely_on_heartbeats(&self) {
         if let Some(socket) = &self.socket {
-// After a failure the probes stay more frequent, which costs only traffic.
-let _ = socket::delay_probes(socket); }
+            // After a failure the probes stay more frequent, which costs only traffic.
+            let _ = socket::delay_probes(socket);
+        }
     }
 
     /// Takes the memory reservation of the latest message, which ends when the result is dropped. Small

@@ -17,8 +17,8 @@ pub enum PathTransport {
     Vxlan,
     /// VXLAN in ESP, as IP protocol 50.
     Esp,
-    /// VXLAN in ESP in UDP (NAT-T).
-    EspInUdp,
+    /// VXLAN in ESP, with NAT-T.
+    NatT,
     /// Sleeve in UDP.
     Sleeve,
     /// Sleeve in a TCP stream.
@@ -35,7 +35,7 @@ impl PathTransport {
             Self::Bypass => "bypass",
             Self::Vxlan => "vxlan",
             Self::Esp => "esp",
-            Self::EspInUdp => "nat-t",
+            Self::NatT => "nat-t",
             Self::Sleeve => "sleeve",
             Self::SleeveInTcp => "sleeve-in-tcp",
             Self::Relay => "relay",

@@ -37,11 +37,11 @@ impl Node {
     }
 
     /// Puts the passwords, the key and the roster in force for key exchanges.
-    pub(super) fn update_path_credentials(&mut self, time: Time) {
+    pub(super) fn update_path_credentials(&mut self) {
         let passwords = self.keyring.passwords().cloned();
         let host = self.gossip.parts.trust.credentials().cloned();
         self.paths
-            .set_credentials(time.now, Credentials::new(passwords, host));
+            .set_credentials(Credentials::new(passwords, host));
     }
 
     /// Outputs this host's part of future handshakes.

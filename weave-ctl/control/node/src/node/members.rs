@@ -54,7 +54,7 @@ impl Node {
                 self.prove_key(time, conn);
             }
             self.evict(time);
-            self.update_path_credentials(time);
+            self.update_path_credentials();
             if self.gossip.parts.policy.set_credentials(time, credentials) {
                 self.gossip.handle(time, mesh::Input::Reconcile);
             }

@@ -359,7 +359,7 @@ impl Node {
             return When::Now(reply);
         };
         self.publish_handshake_config();
-        self.update_path_credentials(time);
+        self.update_path_credentials();
         self.saving
             .start(Save::Passwords(passwords), Then::Tell(id, reply));
         When::Later

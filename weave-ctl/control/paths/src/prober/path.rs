@@ -41,7 +41,7 @@ impl PathId {
             Self::Bypass => Some(PathTransport::Bypass),
             Self::Vxlan => Some(PathTransport::Vxlan),
             Self::Esp(Encapsulation::Native) => Some(PathTransport::Esp),
-            Self::Esp(Encapsulation::Udp) => Some(PathTransport::EspInUdp),
+            Self::Esp(Encapsulation::Udp) => Some(PathTransport::NatT),
             Self::Udp(_) => Some(PathTransport::Sleeve),
             Self::Tcp => Some(PathTransport::SleeveInTcp),
             Self::Relay(_) => Some(PathTransport::Relay),
