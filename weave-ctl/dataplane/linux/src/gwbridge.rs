@@ -4,6 +4,8 @@
 //! Two filters at the host's end of its interface do that, so they need no daemon and vanish with the container. The
 //! port flag `isolated` would not separate it from containers that are not on weave, and with `br_netfilter` would
 //! cut it off from its own published ports.
+//!
+//! A port whose filters the kernel refuses is set down, which the container cannot undo.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -37,6 +39,13 @@ const GROUP_BIT: i32 = 0x0100_0000;
 const LINK_LOCAL_PREFIX: u8 = 0xfe;
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
+
+/// What happens to the filters that a port already has.
+#[derive(Clone, Copy)]
+enum Existing {
+    Keep,
+    Replace,
+}
 
 /// A container's port of the bridge.
 #[derive(Debug)]
@@ -79,11 +88,32 @@ impl Port {
     /// Confines the container to the addresses that Docker has given it, in place of any earlier ones.
     ///
     /// # Errors
-    /// If the port is gone, or the kernel lacks `cls_bpf`.
+    /// If the port is gone, or the kernel lacks `cls_bpf`. The port is then down until a later call succeeds.
     pub async fn confine(&self, mac: Mac, addresses: &[IpNetwork]) -> Result<(), NetError> {
+        self.filter_or_close(mac, addresses, Existing::Replace).await?;
+        self.host.set_up(&self.link).await
+    }
+
+    async fn filter_or_close(
+        &self,
+        mac: Mac,
+        addresses: &[IpNetwork],
+        existing: Existing,
+    ) -> Result<(), NetError> {
+        let installed = self.install(mac, addresses, existing).await;
+        if installed.is_err() {
+            self.host.set_down(&self.link).await?;
+        }
+        installed
+    }
+
+    async fn install(&self, mac: Mac, addresses: &[IpNetwork], existing: Existing) -> Result<(), NetError> {
         self.host.add_clsact(ACTION, &self.link).await?;
         for filter in self.filters(mac, addresses) {
-            self.host.replace(ACTION, filter).await?;
+            match existing {
+                Existing::Keep => self.host.create(ACTION, filter).await?,
+                Existing::Replace => self.host.replace(ACTION, filter).await?,
+            }
         }
         Ok(())
     }
@@ -123,10 +153,7 @@ pub async fn confine_starting(container: &Netns) -> Result<bool, NetError> {
     let mut addresses = guest.all_addresses_in(None, index).await?;
     // Docker gives one address of each family.
     addresses.dedup_by_key(|address| address.is_ipv4());
-    port.host.add_clsact(ACTION, &port.link).await?;
-    for filter in port.filters(mac, &addresses) {
-        port.host.create(ACTION, filter).await?;
-    }
+    port.filter_or_close(mac, &addresses, Existing::Keep).await?;
     Ok(true)
 }
 
@@ -204,4 +231,35 @@ fn to_container(bridge: Mac, mac: Mac) -> Program {
         discard(),
     ]
     .concat()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::testing::{ip, new_host, tc};
+
+    #[tokio::test]
+    #[ignore = "needs root"]
+    async fn a_port_is_down_while_the_kernel_refuses_its_filters() {
+        const MAC: Mac = [2, 0, 0, 0, 0, 7];
+        let host = new_host().await;
+        ip(host.ns(), "link add port up type veth peer name guest").await;
+        tc(host.ns(), "qdisc add dev port clsact").await;
+        // All filters of one priority must be of the same kind.
+        let obstacle = format!("filter add dev port ingress prio {PRIORITY} u32 match u32 0 0");
+        tc(host.ns(), &obstacle).await;
+        let port = Port {
+            host: host.clone(),
+            link: host.link("port").await.unwrap(),
+            bridge_mac: [2, 0, 0, 0, 0, 1],
+        };
+        let addresses: [IpNetwork; 1] = ["172.18.0.2/16".parse().unwrap()];
+        assert!(port.confine(MAC, &addresses).await.is_err());
+        assert!(!host.link("port").await.unwrap().up);
+
+        tc(host.ns(), "qdisc del dev port clsact").await;
+        port.confine(MAC, &addresses).await.unwrap();
+        assert!(host.link("port").await.unwrap().up);
+    }
 }

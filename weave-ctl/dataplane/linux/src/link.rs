@@ -394,6 +394,18 @@ impl Netlink {
         self.change_link(&format!("set {} up", link.name), message).await
     }
 
+    /// Sets a device down. A missing device is not an error.
+    ///
+    /// # Errors
+    /// If the kernel refuses.
+    pub async fn set_down(&self, link: &Link) -> Result<(), NetError> {
+        let message = LinkUnspec::new_with_index(link.index).down().build();
+        let changed = self
+            .change_link(&format!("set {} down", link.name), message)
+            .await;
+        ignore_errno(changed, libc::ENODEV)
+    }
+
     /// Gives a device another name, and sets it up. Before Linux 6.2 it has to be down for that.
     ///
     /// # Errors

@@ -376,6 +376,8 @@ impl Watcher {
         let id = &turn.id;
         let control = self.endpoints.control();
         let found = self.find(id).await.map_err(Error::from)?;
+        let gateway_port = format!("gwbridge:{id}");
+        crate::notices::set(&gateway_port, None);
         match &found {
             Some(found) if found.running => self.known.update(found).await,
             Some(_) => {}
@@ -432,6 +434,11 @@ impl Watcher {
             && let Err(error) = confinement::confirm(&self.docker, &found.id, &opened.ns).await
         {
             tracing::warn!(%error, "cannot confine a container on docker_gwbridge, trying again later");
+            // Neither a silent engine nor the end of the container closes the port.
+            if error.errno().is_some_and(|errno| errno != libc::ENODEV) {
+                let text = format!("container {id:.12} has no outbound traffic or published ports: {error}");
+                crate::notices::set(&gateway_port, Some(weave_api_types::Notice::NotAttached(text)));
+            }
             self.failed.lock().await.insert(id.clone());
         }
         result
