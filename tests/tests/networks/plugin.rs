@@ -117,6 +117,9 @@ fn docker_networks_are_named_networks() {
             engine.run("twin", "planned")?;
         }
         wait_printed(&one, &["doctor"], |found| found.contains("duplicate-address"))?;
+        wait_printed(&one, &["doctor"], |found| {
+            found.contains("planned is not isolated") && !found.contains("back is not isolated")
+        })?;
 
         // A network that Docker removes while the daemon is away is released.
         wait_printed(&one, &["network", "ls"], |listed| listed.contains("spare"))?;

@@ -156,6 +156,8 @@ pub enum Notice {
     LocalBridges(String),
     /// A subnet overlaps the default subnet.
     NotIsolated(String),
+    /// An internal network of Docker is a part of the default network.
+    NotInternal(String),
     /// The Docker API proxy has left a container alone, because it is on a network of Docker.
     PassedOver(String),
     /// Weave's own firewall rules drop the packets of a sender that may be a peer.

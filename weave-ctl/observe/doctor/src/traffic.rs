@@ -61,6 +61,9 @@ fn noticed(notice: &Notice) -> Finding {
             .why("containers that ask for no subnet may get an address in this one, and then reach its containers")
             .run("use a named network: weave network create NAME")
             .run("or use a subnet outside the default subnet, or give all hosts a smaller --ipalloc-default-subnet: see docs/isolation.md"),
+        Notice::NotInternal(text) => Finding::warning(Code::SubnetNotIsolated, text)
+            .why("its containers have no default route, but with NET_RAW or NET_ADMIN they can send to the whole default network")
+            .run("remove it, and use a named network: weave network create NAME --internal"),
         Notice::Lost(item) => Finding::warning(Code::ConfigurationLost, format!("{item} was lost with this host's data"))
             .why("the data file was missing, or is an older backup, and no other host keeps a copy")
             .run("add it again with 'weave service', 'weave dns-add' or 'weave expose'")

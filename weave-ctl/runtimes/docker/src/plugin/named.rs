@@ -385,12 +385,16 @@ impl<B: Backend> Plugin<B> {
         for (id, known) in self.networks.all() {
             let Some(name) = &known.name else { continue };
             let checked = match known.kind {
-                Kind::Foreign => check_disjoint(&self.backend.networks(), &known.subnets),
-                _ => self.settle(&id).await.map(drop),
+                Kind::Foreign => check_disjoint(&self.backend.networks(), &known.subnets).map(|()| None),
+                _ => self.settle(&id).await,
             };
             let notice = match checked {
                 _ if self.networks.get(&id).is_none() => None,
-                Ok(()) => self.not_isolated(&known),
+                // Weave Net accepts such a network, so it is not refused.
+                Ok(None) if known.internal => Some(Notice::NotInternal(format!(
+                    "Docker's network {name} is not isolated despite --internal, because it is a part of the default network"
+                ))),
+                Ok(_) => self.not_isolated(&known),
                 Err(why) => Some(Notice::FaultyNetwork(format!(
                     "containers cannot start on Docker's network {name}: {why}"
                 ))),
