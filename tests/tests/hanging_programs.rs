@@ -10,10 +10,17 @@ use weave_tests::engine::{self, Engine};
 use weave_tests::lab::{Lab, Options, Plan};
 use weave_tests::process::{LIMIT, run, wait_for};
 
-/// Stands in for a program while the file `hang` exists beside it, and notes its process ID in `hanging`.
+/// Stands in for a program while the file `hang` exists beside it, and notes its process ID in `hanging`. While `refuse`
+/// exists, it refuses the rules of WeaveDNS, and creates `refused`.
 const WRAPPER: &str = r#"#!/bin/sh
 dir=${0%/*}
 if [ -e "$dir/hang" ]; then echo $$ >>"$dir/hanging"; sleep 300; fi
+if [ -e "$dir/refuse" ]; then
+    input=$(cat)
+    case $input in *weave-dns*) touch "$dir/refused"; exit 1;; esac
+    printf '%s\n' "$input" | PATH=${PATH#*:} "${0##*/}" "$@"
+    exit
+fi
 PATH=${PATH#*:} exec "${0##*/}" "$@"
 "#;
 
@@ -37,6 +44,25 @@ fn the_watchdog_spares_a_start_that_waits_for_a_hanging_program() -> Result<()> 
         fs::remove_file(dir.join("hang"))?;
         wait_for("the new daemon to answer", LIMIT, || host.report().map(Some))?;
         ensure!(!host.log().contains("the watchdog killed"), "{}", host.log());
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_failed_installation_of_firewall_rules_is_retried() -> Result<()> {
+    with_wrappers("retry", |lab, dir| {
+        let host = lab.host(1)?;
+        host.launch(&[])?;
+        fs::write(dir.join("refuse"), "")?;
+        host.sh("nft delete table ip weave-dns")?;
+        wait_for("the repair to fail", LIMIT, || {
+            Ok(fs::exists(dir.join("refused"))?.then_some(()))
+        })?;
+        fs::remove_file(dir.join("refuse"))?;
+        wait_for("the rules", LIMIT, || {
+            host.sh("nft list table ip weave-dns").map(Some)
+        })?;
         Ok(())
     })
 }

@@ -271,7 +271,7 @@ async fn run_once(
     if let HostKey::Saved(credentials) = &host_key {
         is_encrypted = true;
         options.name = credentials.own().map(|own| own.name).or(options.name);
-        listeners::leave_dns_port_free(&mut options, &nl, &mut tasks).await;
+        listeners::leave_dns_port_free(&mut options, &nl).await;
     }
     let saved = SavedState::load(&options, store, &nl, bridge.as_ref(), is_encrypted).await?;
     let initial = InitialPeers::choose(&mut options, &saved, matches!(host_key, HostKey::Saved(_)))?;

@@ -1,6 +1,7 @@
 //! Addresses of the weave bridge (`weave expose`): saved, restored at start, and changed on request (control.md 7.4).
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::{Mutex, watch};
@@ -67,6 +68,8 @@ pub(crate) struct Exposure {
     local: Mutex<Vec<Cidr>>,
     /// Firewall rules as the kernel listed them after they were installed.
     rules: Mutex<Option<String>>,
+    /// Whether the latest installation has failed, so that `rules` may not be the wanted ones.
+    has_failed: AtomicBool,
     support: Mutex<Support>,
 }
 
@@ -117,6 +120,7 @@ impl Exposure {
             published: watch::Sender::new(list.clone()),
             local: Mutex::default(),
             rules: Mutex::default(),
+            has_failed: AtomicBool::new(false),
             support: Mutex::default(),
         };
         if let Err(error) = exposure.apply(&list).await {
@@ -292,13 +296,21 @@ impl Exposure {
         tolerate_unsupported(&mut self.support.lock().await.marking, installed)
     }
 
-    /// Reinstalls the rules if another program has changed or deleted them.
+    /// Returns whether the latest installation of the rules has failed.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.has_failed.load(Ordering::Relaxed)
+    }
+
+    /// Reinstalls the rules if their installation has failed, or another program has changed or deleted them.
     pub(crate) async fn repair_rules(&self, repairs: &mut Repairs) {
         let list = self.list.lock().await;
         let wanted = self.rules.lock().await.clone();
         if list.is_empty() && wanted.is_none() {
             // The host may lack nftables, which the start has logged and `doctor` reports.
             let _ = self.apply(&list).await;
+        } else if self.has_failed() {
+            let what = "the firewall rules between this host and the weave network were out of date";
+            repairs.add("rules", what, self.apply(&list).await);
         } else if wanted.is_none() || gateway::rules(self.nl.ns()).await != wanted {
             let what =
                 "the firewall rules between this host and the weave network had been changed".to_owned();
@@ -372,6 +384,8 @@ impl Exposure {
     async fn apply(&self, list: &[Exposed]) -> Result<(), NetError> {
         let addresses = expose::complete(list, self.ipv6);
         let applied = self.apply_rules(&addresses).await;
+        let has_failed = !matches!(applied, Ok(()) | Err(NetError::NoProgram(_)));
+        self.has_failed.store(has_failed, Ordering::Relaxed);
         *self.rules.lock().await = gateway::rules(self.nl.ns()).await;
         self.apply_barrier(list).await?;
         match applied {

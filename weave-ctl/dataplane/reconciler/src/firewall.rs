@@ -98,10 +98,13 @@ pub(crate) async fn follow(host: Arc<Shared>) {
 
 /// Restores rules that another program has changed or deleted, and admits container traffic in a firewall that was
 /// started later. The rules are checked when nftables reports a change, and periodically for legacy iptables, which
-/// reports none. Runs until aborted.
+/// reports none. A failed installation is retried, with a delay that doubles up to [`MAX_PAUSE`].
+/// Runs until aborted.
 pub(crate) async fn repair(host: Arc<Shared>) {
     let traffic_rules = &host.firewall.traffic_rules;
     let mut subscription = None;
+    let mut retry_delay = INTERVAL;
+    let mut retry_at = Instant::now();
     loop {
         let is_poll = subscription.is_some();
         if !is_poll {
@@ -126,18 +129,31 @@ pub(crate) async fn repair(host: Arc<Shared>) {
             pause = pause.max(REPAIR_DELAY);
             host.repairs.record(&repairs);
         }
+        if !has_failed(&host).await {
+            retry_delay = INTERVAL;
+            retry_at = Instant::now();
+        } else if !is_poll {
+            pause = pause.min(retry_delay);
+            retry_at = Instant::now() + retry_delay;
+            retry_delay = (retry_delay * 2).min(MAX_PAUSE);
+        }
         // The pause begins now: after a flush the host is open, so a quiet host must repair it without a long wait.
         let checked = Instant::now();
-        if wait_for_change(subscription.as_ref(), traffic_rules).await {
+        if wait_for_change(subscription.as_ref(), &host, retry_at).await {
             subscription = None;
         }
         tokio::time::sleep(pause.saturating_sub(checked.elapsed()).max(PAUSE)).await;
     }
 }
 
-/// Waits until the rules may have changed. Returns `true` if all rules have to be checked, and `false` if only legacy
-/// iptables is due for its periodic check.
-async fn wait_for_change(subscription: Option<&Subscription>, traffic_rules: &TrafficRules) -> bool {
+/// Returns whether an installation has to be retried. [`follow`] does that for the rules of the mesh ports.
+async fn has_failed(host: &Shared) -> bool {
+    host.exposure.has_failed() || host.firewall.traffic_rules.has_failed().await
+}
+
+/// Waits until the rules may have changed, or a retry is due. Returns `true` if all rules have to be checked, and `false`
+/// if only legacy iptables is due for its periodic check.
+async fn wait_for_change(subscription: Option<&Subscription>, host: &Shared, retry_at: Instant) -> bool {
     let Some(subscription) = subscription else {
         tokio::time::sleep(INTERVAL).await;
         return true;
@@ -149,7 +165,8 @@ async fn wait_for_change(subscription: Option<&Subscription>, traffic_rules: &Tr
                 tracing::debug!(%error, "the subscription to firewall changes has failed");
                 return true;
             }
-            Err(_) if traffic_rules.needs_polling().await => return false,
+            Err(_) if retry_at <= Instant::now() && has_failed(host).await => return true,
+            Err(_) if host.firewall.traffic_rules.needs_polling().await => return false,
             Err(_) => {}
         }
     }

@@ -12,11 +12,10 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use weave_dns_server::answer::LocalDomain;
 use weave_dns_server::server::{Config, Listen, PORT, REDIRECTED_PORT, Server};
 use weave_http::{CONTROL_SOCKET, Guard, Listener};
-use weave_linux::firewall::{Traffic, dns_redirect};
+use weave_linux::firewall::dns_redirect;
 use weave_linux::{NetError, Netlink};
 use weave_node_handle::NodeHandle;
 use weave_sockets::{Claim, Key, ports};
@@ -25,7 +24,7 @@ use weave_transport as transport;
 use crate::options::LaunchOptions;
 use crate::standby::host_dns::{Record, release_dns_port};
 
-/// Interval between attempts to get a port that another user occupies, or to run `nft`.
+/// Interval between attempts to get a port that another user occupies.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Ports for WeaveDNS if its preferred one is occupied. They are above the kernel's default range of ephemeral ports.
 const SPARE_DNS_PORTS: RangeInclusive<u16> = 61_000..=u16::MAX;
@@ -216,7 +215,7 @@ pub(super) fn start_dns(options: &LaunchOptions, node: &NodeHandle) -> anyhow::R
 
 /// Keeps WeaveDNS from binding port 53, unless the user has chosen its address. For hosts with a key, which need not behave
 /// like Weave Net.
-pub(super) async fn leave_dns_port_free(options: &mut LaunchOptions, nl: &Netlink, tasks: &mut JoinSet<()>) {
+pub(super) async fn leave_dns_port_free(options: &mut LaunchOptions, nl: &Netlink) {
     let traffic = options.traffic();
     let Some(dns) = options.dns.as_mut().filter(|dns| dns.listen.is_none()) else {
         return;
@@ -230,24 +229,9 @@ pub(super) async fn leave_dns_port_free(options: &mut LaunchOptions, nl: &Netlin
         );
         return;
     }
-    let port = choose_dns_port(REDIRECTED_PORT);
-    dns.redirected_port = Some(port);
+    dns.redirected_port = Some(choose_dns_port(REDIRECTED_PORT));
     if let Err(error) = support {
         tracing::warn!(%error, "WeaveDNS may get no queries for port {PORT} until nft works again");
-        tasks.spawn(retry_dns_redirect(nl.clone(), traffic, port));
-    }
-}
-
-/// Installs the rules as soon as `nft` works again. The reconciler waits for a change of the firewall, and takes over
-/// after this one.
-async fn retry_dns_redirect(nl: Netlink, traffic: Traffic, port: u16) {
-    let mut rules = dns_redirect::DnsRedirect::new(Some(port));
-    while let Err(error) = rules.reconcile(nl.ns(), &traffic).await {
-        if !is_transient(&error) {
-            tracing::warn!(%error, "WeaveDNS gets no queries for port {PORT}. Run 'weave restart'");
-            return;
-        }
-        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 

@@ -27,6 +27,8 @@ struct State {
     traffic: Traffic,
     chains: Chains,
     dns: DnsRedirect,
+    /// Whether the latest update of all rules has failed.
+    has_failed: bool,
     /// Whether the failure to install the rules has been logged.
     failure_logged: bool,
 }
@@ -42,6 +44,7 @@ impl TrafficRules {
             },
             chains: Chains::default(),
             dns: DnsRedirect::new(config.dns_redirect),
+            has_failed: false,
             failure_logged: false,
         };
         let rules = Self {
@@ -104,6 +107,11 @@ impl TrafficRules {
         }
     }
 
+    /// Returns whether the latest installation has failed.
+    pub(crate) async fn has_failed(&self) -> bool {
+        self.state.lock().await.has_failed
+    }
+
     /// Returns whether legacy iptables is in use, which has to be checked periodically.
     pub(crate) async fn needs_polling(&self) -> bool {
         iptables::has_legacy(self.nl.ns()).await
@@ -122,6 +130,7 @@ impl State {
         }
         let dns = self.dns.reconcile(nl.ns(), &self.traffic).await;
         let zone = firewalld::add_bridge(nl.ns(), &self.traffic.bridge).await;
+        self.has_failed = chains.is_err() || dns.is_err() || zone.is_err();
         Ok(chains? | dns? | zone?)
     }
 
