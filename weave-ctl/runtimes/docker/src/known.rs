@@ -27,6 +27,9 @@ const CONFIG: &str = "config.v2.json";
 const HOST_CONFIG: &str = "hostconfig.json";
 /// Time beyond its own stop timeout after which a container has evidently ignored its stop signal, in seconds.
 const STOP_MARGIN: u64 = 120;
+/// Signals that stop a container besides its own stop signal. Docker's event for `docker stop --signal` is the same as
+/// for `docker kill --signal`, so only the signal tells the intent.
+const TERMINATION_SIGNALS: [i32; 4] = [libc::SIGTERM, libc::SIGINT, libc::SIGQUIT, libc::SIGKILL];
 
 /// Saved facts about one container.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -58,6 +61,10 @@ impl Entry {
             stop_timeout: found.stop_timeout,
             signalled: same_run.and_then(|earlier| earlier.signalled),
         }
+    }
+
+    fn is_stopped_by(&self, signal: i32) -> bool {
+        signal == self.stop_signal || TERMINATION_SIGNALS.contains(&signal)
     }
 
     fn has_survived(&self) -> bool {
@@ -138,7 +145,7 @@ impl Known {
     pub(crate) async fn on_signal(&self, id: &str, signal: i32) {
         let mut entries = self.entries.lock().await;
         if let Some(entry) = entries.get_mut(id)
-            && [entry.stop_signal, libc::SIGKILL].contains(&signal)
+            && entry.is_stopped_by(signal)
         {
             entry.signalled = Some(now());
             self.set_readiness(id, Readiness::Unready).await;
@@ -249,6 +256,20 @@ mod tests {
             };
             let entry = Entry::of(&DockerContainer::default(), Some(&earlier));
             assert_eq!(entry.signalled.is_some(), is_stopping);
+        }
+    }
+
+    #[test]
+    fn termination_signals_count_as_a_stop_but_reloads_do_not() {
+        let entry = Entry {
+            stop_signal: libc::SIGWINCH,
+            ..Entry::default()
+        };
+        for signal in [libc::SIGWINCH, libc::SIGTERM, libc::SIGINT, libc::SIGQUIT] {
+            assert!(entry.is_stopped_by(signal), "{signal}");
+        }
+        for signal in [libc::SIGHUP, libc::SIGUSR1, libc::SIGUSR2] {
+            assert!(!entry.is_stopped_by(signal), "{signal}");
         }
     }
 }
