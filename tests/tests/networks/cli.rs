@@ -170,6 +170,7 @@ fn docker_gets_and_loses_a_network_with_it() {
         engine.docker(&["network", "connect", "weave", "fixed"])?.ok()?;
         wait_text(engine.host(), "ls fixed", &["running 10.44.0.9 db 10.32."])?;
         engine.docker(&["kill", "fixed"])?.ok()?;
+        wait_text(engine.host(), "ls fixed", &["fixed default", "stopped"])?;
         let refusal = engine.weave(&["network", "rm", "db"])?.fails_with(1)?;
         ensure!(refusal.contains("still use"), "{refusal}");
         engine.docker(&["rm", "--force", "fixed"])?.ok()?;

@@ -12,8 +12,7 @@ use crate::{Env, Outcome};
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "The state is running, unhealthy, paused or stopped, or unknown if the host does not respond.\n\
-    A stopped container is listed only if weave will attach it again. For those on a Docker network,\n\
-    as with Compose, use 'docker ps -a'.\n\n\
+    A stopped container is listed, without address and network, if its next start puts it on weave.\n\n\
     Examples:\n  weave ls\n  weave ls shop/\n  weave ls --json | jq -r '.containers[].name'"
 )]
 pub(crate) struct LsArgs {

@@ -1,5 +1,6 @@
 //! What the container runtimes know about this host's containers, for cluster queries (control.md 9.1).
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -14,11 +15,11 @@ use weave_types::address::IpNetwork;
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the inspector's source. `docker` is the address of the engine, or empty.
-pub(crate) fn source(endpoints: Endpoints, docker: String) -> Attachments {
-    Box::new(move |wanted| list(endpoints.clone(), docker.clone(), wanted).boxed())
+pub(crate) fn source(endpoints: Endpoints, docker: String, data_dir: PathBuf) -> Attachments {
+    Box::new(move |wanted| list(endpoints.clone(), docker.clone(), data_dir.clone(), wanted).boxed())
 }
 
-async fn list(endpoints: Endpoints, docker: String, wanted: Wanted) -> Vec<Attachment> {
+async fn list(endpoints: Endpoints, docker: String, data_dir: PathBuf, wanted: Wanted) -> Vec<Attachment> {
     let matching = async |key: &'static str, value: &'static str| {
         if !wanted.states || docker.is_empty() {
             return Vec::new();
@@ -34,8 +35,16 @@ async fn list(endpoints: Endpoints, docker: String, wanted: Wanted) -> Vec<Attac
         TIMEOUT,
         endpoints.records(|record| wanted.states || !record.is_stopped()),
     );
-    let (records, paused, unhealthy) = tokio::join!(
+    let stopped = async {
+        if !wanted.states || docker.is_empty() {
+            return Vec::new();
+        }
+        let listed = timeout(TIMEOUT, weave_docker::plugin::stopped::list(&docker, &data_dir)).await;
+        listed.ok().and_then(Result::ok).unwrap_or_default()
+    };
+    let (records, stopped, paused, unhealthy) = tokio::join!(
         records,
+        stopped,
         matching("status", "paused"),
         matching("health", "unhealthy")
     );
@@ -70,5 +79,11 @@ async fn list(endpoints: Endpoints, docker: String, wanted: Wanted) -> Vec<Attac
             inherited: ips(&record.inherited),
         }
     };
-    records.unwrap_or_default().iter().map(describe).collect()
+    let mut records = records.unwrap_or_default();
+    // A record without a port is that of a stopped container. These come last, so that one with a record is listed once.
+    records.extend(stopped.into_iter().map(|container| Record {
+        container,
+        ..Record::default()
+    }));
+    records.iter().map(describe).collect()
 }

@@ -486,6 +486,7 @@ fn serve_http(
         attachments: crate::attachments::source(
             containers.endpoints.clone(),
             parts.options.docker_api.clone(),
+            parts.options.paths.data_dir.clone(),
         ),
     };
     let (inspector, task) = Inspector::new(&parts.node, &parts.host, status.report.clone(), own);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use hyper::Method;
 use serde::Deserialize;
+use serde_json::Value;
 use weave_linux::NetError;
 
 use super::client::{self, DockerError, default_host};
@@ -32,6 +33,8 @@ struct ContainerSummary {
     #[serde(rename = "ImageID")]
     image_id: Option<String>,
     state: Option<String>,
+    #[serde(default)]
+    network_settings: Value,
 }
 
 /// Inspects a container by name, ID or beginning of its ID, at `DOCKER_HOST` or the default socket.
@@ -172,7 +175,16 @@ pub(crate) async fn list(host: &str, selection: Selection) -> Result<Vec<String>
 
 /// Returns ID, name and labels of the containers that do not run. The engine lists even those that it has locked.
 pub(crate) async fn list_stopped(host: &str) -> Result<Vec<DockerContainer>, DockerError> {
-    let all: Vec<ContainerSummary> = client::get(host, "/containers/json?all=true").await?;
+    list_stopped_on(host, |_| true).await
+}
+
+/// Like [`list_stopped`], for the containers whose `NetworkSettings.Networks` are accepted by `is_wanted`.
+pub(crate) async fn list_stopped_on(
+    host: &str,
+    is_wanted: impl Fn(&Value) -> bool,
+) -> Result<Vec<DockerContainer>, DockerError> {
+    let mut all: Vec<ContainerSummary> = client::get(host, "/containers/json?all=true").await?;
+    all.retain(|one| is_wanted(&one.network_settings["Networks"]));
     let is_stopped = |one: &ContainerSummary| !matches!(one.state.as_deref(), Some("running" | "paused"));
     let describe = |one: ContainerSummary| {
         // The names of links have a second slash.

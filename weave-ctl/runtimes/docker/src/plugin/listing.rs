@@ -20,7 +20,7 @@ const BUILT_IN_POOLS: [(&str, u64); 2] = [("172.16.0.0/12", 16), ("192.168.0.0/1
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct Listed {
     pub(super) id: String,
-    name: String,
+    pub(super) name: String,
     driver: String,
     scope: String,
     internal: bool,

@@ -21,6 +21,7 @@ pub mod record;
 mod routes;
 pub(crate) mod server;
 pub(crate) mod standby;
+pub mod stopped;
 mod strays;
 mod successor;
 

@@ -1,0 +1,51 @@
+//! Stopped containers on the plugin's networks. Docker has deleted their endpoints, so weave has no record of them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use serde_json::Value;
+use weave_endpoints::Container;
+
+use super::listing;
+use super::options::{FILE_NAME, Networks};
+use crate::image::ImageResponse;
+use crate::{DockerError, client, lookup};
+
+/// Returns the ID, name and labels of each such container of the engine at `host`.
+///
+/// # Errors
+/// The engine's message, or the reason why there is no answer.
+pub async fn list(host: &str, data_dir: &Path) -> Result<Vec<Container>, DockerError> {
+    let ours = Networks::load(data_dir.join(FILE_NAME)).ids();
+    if ours.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut networks = listing::list(host).await?;
+    networks.retain(|network| ours.contains(&network.id));
+    let is_on_ours = |joined: &Value| networks.iter().any(|network| joined.get(&network.name).is_some());
+    let stopped = lookup::list_stopped_on(host, is_on_ours).await?;
+
+    // The image tells which labels may choose a container's namespace.
+    let image_ids = BTreeSet::from_iter(stopped.iter().map(|found| found.image_id.clone()));
+    let mut images = BTreeMap::new();
+    for id in image_ids {
+        let image = client::get::<ImageResponse>(host, &format!("/images/{id}/json")).await;
+        if let Ok(image) = image {
+            images.insert(id, image.config.unwrap_or_default());
+        }
+    }
+
+    let mut containers = Vec::new();
+    for mut found in stopped {
+        found.image = images.get(&found.image_id).cloned();
+        let mut container = Container {
+            id: found.id.clone(),
+            name: found.name.clone(),
+            ..Container::default()
+        };
+        // With invalid labels, it is listed by its name alone.
+        let _ = found.label(&mut container);
+        containers.push(container);
+    }
+    Ok(containers)
+}
