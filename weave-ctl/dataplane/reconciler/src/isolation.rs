@@ -71,6 +71,12 @@ impl Isolation {
         }
     }
 
+    /// Returns whether a port is on a named network; `None` until the node's table is complete.
+    pub(crate) fn is_needed_for(&self, port: &PortInfo) -> Option<bool> {
+        let networks = self.networks.as_ref()?;
+        Some(addresses(port).iter().any(|ip| networks.at(*ip).is_some()))
+    }
+
     /// Forgets a deleted port.
     pub(crate) fn remove(&mut self, ifindex: u32) {
         self.ports.remove(&ifindex);
@@ -132,5 +138,52 @@ impl Isolation {
             Err(_) if nix::net::if_::if_nametoindex(name.as_str()) != Ok(*ifindex) => Ok(()),
             result => result.context("cannot keep a container apart from other networks"),
         }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use weave_node::policy::Sender;
+    use weave_types::network::{Entry, Network, State};
+    use weave_types::sources::Sources;
+
+    use super::*;
+
+    fn port(addresses: &[&str]) -> PortInfo {
+        let sender = Sender {
+            mac: [2, 0, 0, 0, 0, 7],
+            addresses: addresses.iter().map(|text| text.parse().unwrap()).collect(),
+            sources: Sources::None,
+        };
+        PortInfo {
+            sender: Some(sender),
+            ..PortInfo::default()
+        }
+    }
+
+    #[test]
+    fn one_address_on_a_named_network_needs_isolation() {
+        let on_both = port(&["10.32.0.1", "10.40.0.1"]);
+        assert_eq!(Isolation::default().is_needed_for(&on_both), None);
+        let shop = Entry {
+            network: Network {
+                name: "shop".parse().unwrap(),
+                subnet: "10.40.0.0/22".parse().unwrap(),
+                internal: false,
+            },
+            state: State::Active,
+            created: 0,
+            users: Vec::new(),
+            local: BTreeSet::new(),
+        };
+        let isolation = Isolation {
+            networks: Some(Arc::new(Networks::new(None, None, vec![shop]))),
+            ..Isolation::default()
+        };
+        assert_eq!(isolation.is_needed_for(&on_both), Some(true));
+        assert_eq!(isolation.is_needed_for(&port(&["10.32.0.1"])), Some(false));
     }
 }

@@ -110,6 +110,17 @@ fn forget(datapath: &mut Datapath, ifindex: u32) {
     }
 }
 
+/// Sets a port down whose networks this host cannot isolate. [`Isolation::write`] reports the cause.
+async fn close(host: &Shared, link: &Link) {
+    if !link.up {
+        return;
+    }
+    match host.nl.set_down(link).await {
+        Ok(()) => tracing::warn!(port = %link.name, "closed a port, because named networks need BPF"),
+        Err(error) => tracing::warn!(%error, "a port of a named network is not isolated"),
+    }
+}
+
 async fn tell(host: &Shared, change: PortChange) {
     host.node.tell(Input::Policy(PolicyInput::Ports(change))).await;
 }
@@ -308,16 +319,18 @@ impl Ports {
     }
 
     /// Puts ports back into the bridge and brings them up. Those that this daemon has never seen in the bridge are
-    /// recognised by name.
+    /// recognised by name. Without the BPF programs, the ports of named networks are kept down instead.
     pub(crate) async fn repair(
         &mut self,
         host: &Shared,
+        overlays: &mut Overlays,
         now: Now,
         bridge: &Link,
         links: &[Link],
         repairs: &mut Repairs,
     ) {
         self.admitting.retain(|_, token| token.strong_count() > 0);
+        let can_isolate = overlays.port_programs().is_ok();
         let mut misconfigured = std::mem::take(&mut self.misconfigured);
         let is_attached = |link: &&Link| !link.is_unfinished && !self.admitting.contains_key(&link.index);
         for link in links.iter().filter(is_attached) {
@@ -326,6 +339,17 @@ impl Ports {
                 || is_port(&link.name) && link.master.is_none_or(|master| master == bridge.index);
             if !is_ours {
                 continue;
+            }
+            if !can_isolate {
+                match self.isolation.is_needed_for(&info(link)) {
+                    Some(true) => {
+                        close(host, link).await;
+                        continue;
+                    }
+                    // An earlier daemon may have closed it.
+                    None if !link.up => continue,
+                    Some(false) | None => {}
+                }
             }
             let Some(fault) = bridge_check::port_fault(Some(link), bridge, None) else {
                 continue;

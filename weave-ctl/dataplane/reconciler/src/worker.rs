@@ -214,7 +214,14 @@ impl Worker {
             Command::Admit(port, answer) => {
                 drop(answer.send(self.ports.admit(host, &mut self.overlays, &port).await))
             }
-            Command::Networks => return self.ports.isolation.refresh(host, &mut self.overlays),
+            Command::Networks => {
+                let refreshed = self.ports.isolation.refresh(host, &mut self.overlays);
+                if refreshed.is_err() {
+                    // The reconciliation closes the ports that cannot be isolated.
+                    self.due.reconcile = now;
+                }
+                return refreshed;
+            }
             Command::Isolate(ifindex, answer) => {
                 let isolated = self.ports.isolation.confirm(host, &mut self.overlays, ifindex);
                 drop(answer.send(isolated));
@@ -496,7 +503,9 @@ impl Worker {
         {
             repairs.add("ipsec", "NAT-T had lost its route".to_owned(), Err(error));
         }
-        self.ports.repair(host, now, &bridge, &links, repairs).await;
+        self.ports
+            .repair(host, overlays, now, &bridge, &links, repairs)
+            .await;
         if let Some(at) = self.ports.next_deadline() {
             self.due.reconcile = self.due.reconcile.min(at);
         }
