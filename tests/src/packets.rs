@@ -238,16 +238,6 @@ fn set_receive_timeout(socket: &OwnedFd) -> io::Result<()> {
     }
 }
 
-/// Sends a datagram without a checksum through the stack of a network namespace, as the VXLAN device does.
-///
-/// # Errors
-/// If the kernel refuses.
-pub fn send_unchecked(netns: &str, to: (Ipv4Addr, u16), payload: &[u8]) -> Result<()> {
-    let socket = netns::inside(netns, || Ok(std::net::UdpSocket::bind("0.0.0.0:0")?))?;
-    set_socket_option(&socket, libc::SOL_SOCKET, libc::SO_NO_CHECK, 1)?;
-    Ok(socket.send_to(payload, to).map(drop)?)
-}
-
 fn set_socket_option(
     socket: &impl AsRawFd,
     level: libc::c_int,

@@ -2,7 +2,7 @@
 //! ESP, these tests run in a virtual machine: `cargo xtask test --kernel 6.1 esp`.
 
 use std::fs;
-use std::net::{Ipv4Addr, UdpSocket};
+use std::net::UdpSocket;
 
 use anyhow::{Context, Result, ensure};
 use weave_overlay::fastdp::maps::Maps;
@@ -16,14 +16,12 @@ use weave_tests::packets::{self, Sender};
 use weave_tests::process::{Background, LIMIT, wait_for};
 use weave_tests::traffic::bulk_tcp;
 use weave_tests::wiretap::{SECRET, Wiretap, secret_pings};
-use weave_types::ALIASES;
 
 const PASSWORD: &str = "correct horse battery staple";
 /// Texts in `status connections` for the encrypted fast path (`ESP`) and for its fallback (`SLEEVE`).
 const ESP: &str = "established encrypted fastdp";
 const SLEEVE: &str = "established encrypted sleeve";
-const NAT_T: &str = "ESP uses NAT-T";
-/// Number of IPsec states for one neighbour: four parallel ones (lanes) in each direction.
+/// Number of IPsec states of one tunnel: four parallel ones (lanes) in each direction.
 const STATES: usize = 8;
 
 fn with_password() -> Options {
@@ -65,6 +63,21 @@ fn spis(host: &Host) -> Result<Vec<String>> {
         .skip(1)
         .map(|rest| rest.chars().take(10).collect())
         .collect())
+}
+
+fn short_id(host: &Host) -> Result<u32> {
+    Ok(Maps::open(host.bpf_dir())?.config()?.short_id)
+}
+
+/// Returns whether the kernel's next hop towards a host selects a tunnel with NAT-T.
+fn sends_nat_t(from: &Host, to: &Host) -> Result<bool> {
+    let hops = Maps::open(from.bpf_dir())?.peers()?;
+    let hop = hops.get(&short_id(to)?).context("no next hop")?;
+    let selector = format!("udp sport {} ", weave_common::esp::source_port(hop.tunnel, 0));
+    let states = from.sh("ip -o xfrm state")?;
+    Ok(states
+        .lines()
+        .any(|state| state.contains(&selector) && state.contains("espinudp")))
 }
 
 /// Sends `SECRET`, which the wiretap looks for, in 200 UDP flows, enough to use every lane. No answer is needed.
@@ -111,7 +124,7 @@ fn check_traffic(lab: &Lab) -> Result<()> {
     )?;
     send_flows(&one, &two)?;
     send_flows(&two, &one)?;
-    wait_until("packets in all lanes", || Ok(tap.summary()?.spis.len() == STATES))?;
+    wait_until("packets in all lanes", || Ok(tap.summary()?.spis.len() >= STATES))?;
     check_no_loss(pings)?;
 
     check_offloads(lab, &one, &two)?;
@@ -244,7 +257,8 @@ fn a_crash_and_an_upgrade_lose_no_packet_and_leave_no_state() {
                 wait_until("the deletion of the earlier daemons' states", || {
                     wait_answers(&pings, 50)?;
                     let now = spis(host)?;
-                    Ok(now.len() == STATES && now.iter().all(|spi| !earlier.contains(spi)))
+                    Ok((STATES..=2 * STATES).contains(&now.len())
+                        && now.iter().all(|spi| !earlier.contains(spi)))
                 })?;
             }
             check_no_loss(pings)?;
@@ -264,7 +278,7 @@ fn nothing_is_in_clear_from_launch_to_reset() {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         // Another program's IPsec policy must survive, although it has the mark that weave uses (`DECRYPTED_MARK`).
         let foreign = "ip xfrm policy add dst 192.0.2.1 dir out mark 0x20000 tmpl proto esp reqid 7";
-        let list = "ip xfrm state; ip xfrm policy";
+        let list = "ip xfrm state; ip xfrm policy; ip -o link | grep weave-esp || true";
         let before = first.sh(&format!("{foreign}; {list}"))?;
         let (one, two, pings) = launch(lab)?;
         let _back = secret_pings(&two.container, one.ip)?;
@@ -284,9 +298,9 @@ fn nothing_is_in_clear_from_launch_to_reset() {
         check_no_loss(pings)?;
         let pings = secret_pings(&one.container, two.ip)?;
 
-        // While ESP is blocked, traffic falls back to encrypted sleeve, and the status gives the reason.
+        // While native ESP is blocked, NAT-T takes over.
         let block = lab.block_esp()?;
-        first.wait_connection_to(second, &[SLEEVE, "ESP (IP protocol 50)"])?;
+        wait_until("NAT-T", || sends_nat_t(first, second))?;
         wait_answers(&pings, 10)?;
         block.unblock()?;
         wait_both(first, second, ESP)?;
@@ -323,6 +337,7 @@ fn other_programs_cannot_turn_the_encryption_off() {
                 (first, "ip xfrm policy flush"),
                 (second, "ip xfrm policy flush; ip xfrm state flush"),
                 (first, "ip xfrm state flush"),
+                (first, "ip link delete weave-esp"),
                 (first, "iptables -t mangle -A OUTPUT -j MARK --set-mark 5"),
                 (first, "nft flush ruleset"),
                 (first, "nft flush ruleset; ip xfrm policy flush"),
@@ -333,9 +348,10 @@ fn other_programs_cannot_turn_the_encryption_off() {
                 wait_until(&format!("the repair after {damage}"), || {
                     // The command fails until the nftables table is restored. Each outgoing lane has a policy with an
                     // SPI.
-                    let policies = host.sh("nft list table inet weave; ip xfrm policy")?;
+                    let policies =
+                        host.sh("nft list table inet weave; ip link show weave-esp; ip xfrm policy")?;
                     Ok(
-                        policies.matches("proto esp spi").count() == STATES / 2
+                        policies.matches("proto esp spi").count() >= STATES / 2
                             && spis(host)?.len() >= STATES,
                     )
                 })?;
@@ -344,10 +360,10 @@ fn other_programs_cannot_turn_the_encryption_off() {
                 ensure!(tap.summary()?.clear == 0, "packets in clear after {damage}");
             }
 
-            // Without the VXLAN device, the kernel answers with ICMP errors that quote the decrypted packet. These must
-            // not leave in clear. The daemon is killed so that it cannot restore the device.
+            // Without the devices, no ICMP error may quote a decrypted packet. The daemon is killed so that it cannot
+            // restore them.
             second.kill_daemon()?;
-            second.sh("ip link delete vxlan-6784")?;
+            second.sh("ip link delete vxlan-6784; ip link delete weave-esp")?;
             send_flows(&one, &two)?;
             one.container.no_ping(two.ip)?;
             tap.check_encrypted()
@@ -388,8 +404,7 @@ fn deleted_states_are_replaced_while_an_ike_daemon_listens() {
 /// Returns a VXLAN packet with `text` for UDP port 9000 of a container. Its header has the I flag (8), and as VNI the short
 /// IDs of destination and source, 12 bits each. An Ethernet frame with IPv4 (0x0800) follows.
 fn vxlan(from: (&Host, &Endpoint), to: (&Host, &Endpoint), text: &str) -> Result<Vec<u8>> {
-    let id = |host: &Host| Ok::<_, anyhow::Error>(Maps::open(host.bpf_dir())?.config()?.short_id);
-    let vni = id(to.0)? << 12 | id(from.0)?;
+    let vni = short_id(to.0)? << 12 | short_id(from.0)?;
     let parts = [
         &[8, 0, 0, 0][..],
         &(vni << 8).to_be_bytes(),
@@ -446,78 +461,110 @@ fn unencrypted_packets_from_the_address_of_a_neighbour_are_refused() {
     });
 }
 
+/// Makes a host's firewall drop all that arrives, except for `open`, answers to its TCP connections, and ICMPv6.
+fn admit_only(host: &Host, open: &str) -> Result<()> {
+    let rules = format!("iif lo accept; meta l4proto icmpv6 accept; tcp sport 6783 accept; {open} accept");
+    let chain = format!("chain input {{ type filter hook input priority 0; policy drop; {rules}; }}");
+    host.sh(&format!("nft 'table inet strict {{ {chain}; }}'"))
+        .map(drop)
+}
+
+/// Checks that two hosts without a connection get the kernel's path, and keep it while their supervised daemons restart.
+fn check_punched_pair([first, second]: [&Host; 2], [one, two]: [&Endpoint; 2]) -> Result<()> {
+    let wait_for_kernel = || -> Result<()> {
+        for (from, to) in [(first, second), (second, first)] {
+            from.wait_connection_to(to, &["<>", "encrypted fastdp"])?;
+            wait_until("NAT-T", || sends_nat_t(from, to))?;
+        }
+        Ok(())
+    };
+    one.container.wait_ping(two.ip)?;
+    // Traffic starts the hole punching.
+    let traffic = secret_pings(&one.container, two.ip)?;
+    wait_for_kernel()?;
+    drop(traffic);
+    bulk_tcp_both_ways(one, two, 100_000)?;
+    wait_large_ping(&one.container, two.ip)?;
+
+    let pings = secret_pings(&one.container, two.ip)?;
+    wait_answers(&pings, 5)?;
+    first.weave(&["restart"])?.ok()?;
+    wait_for_kernel()?;
+    let killed = second.reported_pid()?;
+    second.sh(&format!("kill -KILL {killed}"))?;
+    wait_until("the next daemon", || Ok(second.reported_pid()? != killed))?;
+    wait_for_kernel()?;
+    wait_answers(&pings, 10)?;
+    check_no_loss(pings)
+}
+
 #[test]
 #[ignore = "needs root, ESP"]
-fn esp_passes_nat_for_two_hosts_behind_one_address() {
-    Plan::mesh(3).without_keys().dual_stack().options(with_password().arg("--no-discovery")).test("esp-nat", |lab: &Lab| {
-        let [public, left, right] = lab.hosts() else { unreachable!() };
-        let internet = lab.internet(&[Place::Public, Place::Filtering, Place::SameLan])?;
-        internet.at_router(left, "nft add rule inet nat passing udp dport 6784 drop")?;
+fn esp_passes_nat_for_hosts_behind_one_address_and_for_a_punched_pair() {
+    let plan = Plan::mesh(4).options(Options::new().arg("--no-discovery"));
+    plan.test("esp-nat", |lab: &Lab| {
+        let [public, left, right, far] = lab.hosts() else {
+            unreachable!()
+        };
+        let internet = lab.internet(&[Place::Public, Place::Filtering, Place::SameLan, Place::Filtering])?;
         let address = internet.address(public);
-        // The public host's own firewall admits only the router's address, which the decrypted packets do not have.
-        let peer = internet.address(left);
-        public.sh(&format!("iptables -F INPUT; iptables -A INPUT -i lo -j ACCEPT; iptables -A INPUT -s {peer} -j ACCEPT; iptables -P INPUT DROP"))?;
+        admit_only(
+            public,
+            "meta l4proto 50 accept; meta l4proto { tcp, udp } th dport 6783",
+        )?;
+        admit_only(left, "meta l4proto 50 accept; udp dport 6783")?;
+        admit_only(right, "udp dport 6783")?;
+        admit_only(far, "udp dport 6783")?;
         public.launch(&[])?;
         left.launch(&[&address])?;
         let mut ends = vec![public.endpoint("c1")?, left.endpoint("c2")?];
         wait_both(public, left, ESP)?;
         ends[1].container.wait_ping(ends[0].ip)?;
 
-        // The router passes native ESP for one host. The second one leaves it to the first, whose keys stay in use.
-        let (pings, states) = (secret_pings(&ends[1].container, ends[0].ip)?, spis(left)?);
-        right.launch(&[&address])?;
+        // The router passes native ESP for one host, which a second one does not disturb.
+        let pings = secret_pings(&ends[1].container, ends[0].ip)?;
+        right.launch(&["--no-restart=false", &address])?;
         ends.push(right.endpoint("c3")?);
-        wait_both(public, right, NAT_T)?;
+        ends[2].container.wait_ping(ends[0].ip)?;
+        wait_until("NAT-T to the second host", || sends_nat_t(public, right))?;
         wait_answers(&pings, 10)?;
         check_no_loss(pings)?;
-        let (line, kept) = (public.wait_connection_to(left, &[ESP])?, spis(public)?);
-        ensure!(!line.contains(NAT_T) && states.iter().all(|spi| kept.contains(spi)), "{line}");
-
-        // The kernel encrypts nothing that it forwards to an alias. Root's own packet shows that the forged one would pass.
-        let alias = Ipv4Addr::from_bits(ALIASES.0.to_bits() | Maps::open(right.bpf_dir())?.config()?.short_id);
-        let outside = internet.core();
-        public.enable_forwarding()?;
-        public.sh("iptables -P FORWARD ACCEPT")?;
-        public.sh(&format!("ip -n {outside} route add {alias} via {address}"))?;
-        let socket = netns::inside(ends[2].container.netns(), || Ok(UdpSocket::bind("0.0.0.0:9000")?))?;
-        socket.set_read_timeout(Some(LIMIT))?;
-        for (sender, text) in [(outside.as_str(), "forged"), (public.netns(), "honest")] {
-            let packet = vxlan((public, &ends[0]), (right, &ends[2]), text)?;
-            packets::send_unchecked(sender, (alias, VXLAN_PORT), &packet)?;
-        }
-        let mut first = [0; 6];
-        socket.recv(&mut first).context("root's own packet")?;
-        ensure!(&first == b"honest", "a forged packet has arrived");
-
-        // An alias as the source of a packet in clear does not open that firewall, so only the peer's packet arrives.
-        let socket = netns::inside(public.netns(), || Ok(UdpSocket::bind("0.0.0.0:9000")?))?;
-        socket.set_read_timeout(Some(LIMIT))?;
-        public.sh("sysctl -w net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.eth1.rp_filter=0")?;
-        public.sh(&format!("ip -n {outside} address add {alias}/32 dev lo"))?;
-        for (sender, source, text) in [(outside.as_str(), alias, "forged"), (left.netns(), Ipv4Addr::UNSPECIFIED, "honest")] {
-            netns::inside(sender, || Ok(UdpSocket::bind((source, 0))?.send_to(text.as_bytes(), (address.as_str(), 9000))?))?;
-        }
-        socket.recv(&mut first).context("the peer's packet")?;
-        ensure!(&first == b"honest", "a forged packet has passed the firewall");
 
         // A router that no longer passes native ESP moves the first host into UDP, too.
+        let traffic = secret_pings(&ends[1].container, ends[0].ip)?;
         internet.at_router(left, "nft insert rule inet nat passing meta l4proto 50 drop")?;
-        let captured = || Ok::<_, anyhow::Error>(public.report()?.sleeve.context("no sleeve")?.counters["captured"]);
-        for (host, end) in [(left, &ends[1]), (right, &ends[2])] {
-            wait_both(public, host, NAT_T).with_context(|| public.sh("grep -vw 0 /proc/net/xfrm_stat; ip -s xfrm state | head -40; ip xfrm policy | head -30; ip route").unwrap_or_default())?;
-            end.container.wait_ping(ends[0].ip)?;
-        }
+        wait_until("NAT-T for the first host", || {
+            Ok(sends_nat_t(public, left)? && sends_nat_t(left, public)?)
+        })?;
+        drop(traffic);
+        let captured = || anyhow::Ok(public.report()?.sleeve.context("no sleeve")?.counters["captured"]);
         let before = captured()?;
         for end in &ends[1..] {
             bulk_tcp_both_ways(&ends[0], end, 200_000)?;
         }
         ensure!(captured()? < before + 10, "the traffic has gone by sleeve");
-        // The route to the aliases ends with the TAP.
-        public.sh("ip link del $(ip route show 255.119.0.0/16 | cut -d' ' -f3)")?;
-        wait_for("the route to the aliases", LIMIT, || Ok(public.sh("ip route")?.contains("255.119.").then_some(())))?;
-        wait_both(public, left, NAT_T)?;
-        // Sleeve still has its port: it carries the fragments between the two.
-        ends[1].container.wait_ping(ends[2].ip)
+
+        far.launch(&["--no-restart=false", &address])?;
+        check_punched_pair([right, far], [&ends[2], &far.endpoint("c4")?])
+    });
+}
+
+#[test]
+#[ignore = "needs root, ESP"]
+fn esp_passes_stateful_firewalls_over_ipv6() {
+    let plan = Plan::mesh(3)
+        .underlay(Underlay::Ipv6)
+        .options(Options::new().arg("--no-discovery"));
+    plan.test("esp-punch6", |lab: &Lab| {
+        let [public, left, right] = lab.hosts() else {
+            unreachable!()
+        };
+        public.launch(&[])?;
+        for host in [left, right] {
+            admit_only(host, "udp dport 6783 ct state established")?;
+            host.launch(&["--no-restart=false", &public.address().to_string()])?;
+        }
+        check_punched_pair([left, right], [&left.endpoint("c2")?, &right.endpoint("c3")?])
     });
 }
 

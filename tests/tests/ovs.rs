@@ -415,7 +415,13 @@ fn traffic_is_encrypted_and_never_in_clear() {
             .dual_stack()
             .underlay(underlay)
             .options(bpf_forbidden().password(password));
-        plan.host_options(1, explicit_ovs().password(password).arg("--rekey-after=4s"))
+        // Over IPv6, the first host forwards with BPF, so that its tunnel has a slot and that of its peer has none.
+        let options = if matches!(underlay, Underlay::Ipv4) {
+            explicit_ovs()
+        } else {
+            Options::new()
+        };
+        plan.host_options(1, options.password(password).arg("--rekey-after=4s"))
             .test("ovs-esp", |lab: &Lab| {
                 let (first, second) = (lab.host(1)?, lab.host(2)?);
                 let (tap, ends) = (Wiretap::start(lab, first)?, launch(lab)?);

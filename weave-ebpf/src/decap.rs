@@ -9,7 +9,8 @@ use crate::maps::{count, count_received};
 use crate::outer::{Outer, OuterIp};
 use crate::packet::{DROP, NEXT, Size, eth_words, redirect_peer, set_eth_words, start_mut};
 
-const FLAGS: u64 = BPF_F_ADJ_ROOM_FIXED_GSO as u64 | BPF_F_ADJ_ROOM_NO_CSUM_RESET as u64;
+/// Flags of `adjust_room`: segments keep their size, and a verified checksum stays so.
+pub const FLAGS: u64 = BPF_F_ADJ_ROOM_FIXED_GSO as u64 | BPF_F_ADJ_ROOM_NO_CSUM_RESET as u64;
 
 /// Destination and sender of a VXLAN packet that goes straight into a container.
 #[repr(C)]

@@ -8,12 +8,15 @@ use aya_ebpf::bindings::{
     bpf_adj_room_mode, bpf_tunnel_key, bpf_tunnel_key__bindgen_ty_1, bpf_tunnel_key__bindgen_ty_2,
     bpf_tunnel_key__bindgen_ty_3,
 };
-use aya_ebpf::helpers::generated::{bpf_get_hash_recalc, bpf_redirect_neigh, bpf_skb_set_tunnel_key};
+use aya_ebpf::helpers::generated::{
+    bpf_get_hash_recalc, bpf_redirect_neigh, bpf_set_hash, bpf_skb_set_tunnel_key,
+};
 use aya_ebpf::programs::TcContext;
 use network_types::eth::EthHdr;
 use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
 use network_types::udp::UdpHdr;
 use network_types::vxlan::VxlanHdr;
+use weave_common::esp::packet_hash;
 use weave_common::{Ipv6, MAX_PEERS, NextHop, ROUTED, ipv4};
 
 use crate::ecn;
@@ -205,6 +208,10 @@ impl Egress {
 #[inline(never)]
 pub fn set_key(ctx: &TcContext, hop: &NextHop, vni: u32, ttl: u8, fragment: bool) -> bool {
     count_sent(hop.via, Size::inner(ctx));
+    if hop.flags & NextHop::ENCRYPTED != 0 {
+        // SAFETY: plain helper call.
+        unsafe { bpf_set_hash(ctx.skb.skb, packet_hash(hop.tunnel, flow_hash(ctx))) };
+    }
     let ipv6 = hop.flags & NextHop::IPV6 != 0;
     // Every field is written, as the verifier would have to follow a call of memset for each hop of a flood.
     let mut key = bpf_tunnel_key {

@@ -1,15 +1,14 @@
 //! Heartbeats of connections (wire.md 8.6). They validate a path, so they leave by the code that sends containers' frames,
-//! and count only after they have passed the receiver's stack, which is the longest path that a frame takes.
+//! and count only after they have reached the receiver's VXLAN device, which is the longest path that a frame takes.
 
 use aya_ebpf::programs::TcContext;
 use network_types::eth::EthHdr;
 use weave_common::{Heartbeat, Ipv6, MAX_PEERS, MIN_HEARTBEAT_LEN, NextHop};
 
 use crate::encap;
-use crate::maps::{EVENTS, config, count, sender, usable_next_hop};
+use crate::maps::{EVENTS, config, count, usable_next_hop};
 use crate::outer::TTL;
 use crate::packet::{DROP, ETH_LEN, NEXT, OK, store_at, vni};
-use crate::receive::is_protected;
 
 /// Source address that a heartbeat may get on its way to the receiver's VXLAN device.
 pub const SOURCE: [u8; 6] = [2, 0, 0, 0, 0, 0];
@@ -18,7 +17,7 @@ pub const SOURCE: [u8; 6] = [2, 0, 0, 0, 0, 0];
 /// drop frames without a source address.
 ///
 /// The frame contains the next hop to test, because a path must be validated before it is in the map. Once it is in use
-/// ([`NextHop::USABLE`]), the map's entry is tested instead.
+/// ([`NextHop::USABLE`]), the map's entry is tested instead, unless that still has another tunnel.
 #[inline(never)]
 pub fn send(ctx: &TcContext, eth: &EthHdr) -> i32 {
     let (Some(config), Ok(mut hop), Ok(kind)) = (
@@ -33,6 +32,7 @@ pub fn send(ctx: &TcContext, eth: &EthHdr) -> i32 {
         && let Some(in_use) = usable_next_hop(neighbour)
         && in_use.via == neighbour
         && in_use.flags & NextHop::SLEEVE == 0
+        && in_use.tunnel == hop.tunnel
     {
         hop = *in_use;
     }
@@ -55,22 +55,17 @@ pub fn send(ctx: &TcContext, eth: &EthHdr) -> i32 {
     }
 }
 
-/// Passes a heartbeat that the VXLAN device has received on to the daemon. An unknown source address `outer_src` is
-/// accepted here and left to the daemon, because the address of a peer may change. `dst` and `src` are the short IDs of
-/// the peers. The frame itself is always dropped.
+/// Passes a heartbeat that the VXLAN device has received on to the daemon. `dst` and `src` are the short IDs of the peers.
 #[inline(always)]
-pub fn report(ctx: &TcContext, eth: &EthHdr, outer_src: Ipv6, (dst, src): (u32, u32)) -> i32 {
-    if sender(&outer_src).is_some_and(|sender| !is_protected(ctx, sender)) {
-        return DROP;
-    }
+pub fn report(ctx: &TcContext, eth: &EthHdr, outer_src: Ipv6, (dst, src): (u32, u32)) {
     let frame_len = ctx.len();
     if eth.ether_type != 0 || frame_len < MIN_HEARTBEAT_LEN {
         count!(ctx, drop_malformed);
-        return DROP;
+        return;
     }
     let (Ok(uid), Ok(claimed)) = (ctx.load::<[u8; 8]>(ETH_LEN), ctx.load::<[u8; 2]>(ETH_LEN + 8)) else {
         count!(ctx, drop_malformed);
-        return DROP;
+        return;
     };
     let event = Heartbeat {
         conn_uid: u64::from_be_bytes(uid),
@@ -86,5 +81,4 @@ pub fn report(ctx: &TcContext, eth: &EthHdr, outer_src: Ipv6, (dst, src): (u32, 
     } else {
         count!(ctx, drop_events_full);
     }
-    DROP
 }

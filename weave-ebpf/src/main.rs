@@ -11,6 +11,7 @@
 //! other interfaces  --egress---> weave_exit        Kubernetes: the same, for overlays without BPF, and behind IPVS
 //! underlay device   --ingress--> weave_underlay    VXLAN packets for this host or for others
 //! underlay device   --egress---> weave_guard       only with ESP: drops VXLAN packets that should be encrypted
+//! xfrm device       --ingress--> weave_esp         only with ESP: decapsulates decrypted packets for weave_vxlan_in
 //! VXLAN device      --ingress--> weave_vxlan_in    frames that the host's stack has decapsulated: floods, ARP, heartbeats
 //! VXLAN device      --egress---> weave_vxlan_out   frames that the bridge floods or sends to the overlay, heartbeats
 //! TAP of sleeve     --ingress--> weave_sleeve_in   frames that userspace has received for this host
@@ -26,6 +27,7 @@ mod answer;
 mod decap;
 mod ecn;
 mod encap;
+mod esp;
 mod flood;
 mod flow_cache;
 mod guard;
@@ -133,6 +135,12 @@ pub fn weave_underlay(ctx: TcContext) -> i32 {
 #[classifier]
 pub fn weave_guard(ctx: TcContext) -> i32 {
     guard::egress(&ctx)
+}
+
+/// Ingress of the xfrm device.
+#[classifier]
+pub fn weave_esp(ctx: TcContext) -> i32 {
+    esp::ingress(&ctx)
 }
 
 /// Ingress of a VXLAN device.

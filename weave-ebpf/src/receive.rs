@@ -48,8 +48,8 @@ pub fn is_protected(ctx: &TcContext, sender: &Sender) -> bool {
 /// Transport by which a frame arrived.
 #[derive(Clone, Copy)]
 pub enum Transport {
-    /// VXLAN, from the neighbour with short ID `from`, with this TTL.
-    Vxlan { from: u32, ttl: u8 },
+    /// VXLAN, from the neighbour with short ID `from`, with this TTL, in this number of packets.
+    Vxlan { from: u32, ttl: u8, packets: u32 },
     /// Sleeve. A `leaf` of the spanning tree does not pass floods on.
     Sleeve { leaf: bool },
 }
@@ -64,8 +64,9 @@ pub fn deliver(ctx: &TcContext, config: &Config, eth: &EthHdr, src: u32, transpo
     if resolve::is_message(ctx, eth, 0) {
         resolve::learn_owner(ctx, eth);
     }
-    if let Transport::Vxlan { from, .. } = transport {
-        maps::count_received(from, Size::inner(ctx));
+    if let Transport::Vxlan { from, packets, .. } = transport {
+        let bytes = ctx.len();
+        maps::count_received(from, Size { packets, bytes });
     }
     if !is_group(eth.dst_addr)
         && let Some(to) = mac(eth.dst_addr)
@@ -86,7 +87,7 @@ pub fn deliver(ctx: &TcContext, config: &Config, eth: &EthHdr, src: u32, transpo
         count!(flood_relay);
         match transport {
             // The TTL decreases, so that a loop ends (wire.md 12.13).
-            Transport::Vxlan { from, ttl } => flood::send_copies(ctx, src, from, ttl.saturating_sub(1)),
+            Transport::Vxlan { from, ttl, .. } => flood::send_copies(ctx, src, from, ttl.saturating_sub(1)),
             Transport::Sleeve { leaf: false } => flood::send_copies(ctx, src, flood::CHECKED, TTL),
             Transport::Sleeve { leaf: true } => count!(flood_astray),
         }

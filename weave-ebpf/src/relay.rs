@@ -3,21 +3,21 @@
 use aya_ebpf::programs::TcContext;
 use network_types::eth::EthHdr;
 use network_types::udp::UdpHdr;
-use weave_common::{Config, Ipv6, NextHop, Sender};
+use weave_common::{Config, Ipv6, NextHop};
 
 use crate::maps::{count, usable_next_hop};
 use crate::outer::{Outer, OuterIp, outer_eth};
 
-/// Returns the next hop towards peer `dst`. Returns `None` and counts a drop if the packet cannot be relayed. `sender`
-/// is the neighbour at `ip` that sent the packet with this `ttl`.
+/// Returns the next hop towards peer `dst`. Returns `None` and counts a drop if the packet cannot be relayed. `from`
+/// is the short ID of the neighbour at `ip` that sent the packet with this `ttl`.
 #[inline(always)]
-pub fn next_hop(ctx: &TcContext, sender: &Sender, ip: &Ipv6, ttl: u8, dst: u32) -> Option<&'static NextHop> {
+pub fn next_hop(ctx: &TcContext, from: u32, ip: &Ipv6, ttl: u8, dst: u32) -> Option<&'static NextHop> {
     let Some(hop) = usable_next_hop(dst) else {
         count!(ctx, drop_no_route);
         return None;
     };
     // Peers whose topologies differ could otherwise send a packet back and forth (wire.md 12.13).
-    if leads_back(hop, sender, ip) {
+    if leads_back(hop, from, ip) {
         count!(ctx, drop_returning);
         return None;
     }
@@ -29,9 +29,9 @@ pub fn next_hop(ctx: &TcContext, sender: &Sender, ip: &Ipv6, ttl: u8, dst: u32) 
 }
 
 #[inline(always)]
-fn leads_back(hop: &NextHop, sender: &Sender, ip: &Ipv6) -> bool {
-    if hop.flags & NextHop::SLEEVE != 0 {
-        hop.via == sender.short_id
+fn leads_back(hop: &NextHop, from: u32, ip: &Ipv6) -> bool {
+    if hop.flags & NextHop::SLEEVE != 0 || hop.tunnel != 0 {
+        hop.via == from
     } else {
         hop.flags & NextHop::SHARED == 0 && is_same_ip(&hop.remote_ip, ip)
     }

@@ -141,7 +141,7 @@ fn look_up<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) -> Co
         return Break(NEXT);
     }
     if dst != config.short_id {
-        let Some(hop) = relay::next_hop(ctx, sender, &ip, outer.ip.ttl(), dst) else {
+        let Some(hop) = relay::next_hop(ctx, sender.short_id, &ip, outer.ip.ttl(), dst) else {
             return Break(DROP);
         };
         if !can_relay_directly::<I>(hop)

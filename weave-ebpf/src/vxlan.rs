@@ -4,56 +4,146 @@
 use aya_ebpf::bindings::{BPF_F_TUNINFO_IPV6, bpf_tunnel_key};
 use aya_ebpf::helpers::generated::bpf_skb_get_tunnel_key;
 use aya_ebpf::programs::TcContext;
-use weave_common::{Ipv6, ROUTED, VXLAN_PRIORITY, ipv4_mapped};
+use network_types::eth::EthHdr;
+use weave_common::ecn::may_mark;
+use weave_common::{Config, Ipv6, ROUTED, VXLAN_PRIORITY, ipv4_mapped};
 
-use crate::maps::{config, count, count_received};
+use crate::esp::{self, Decrypted};
+use crate::maps::{config, count, count_received, peer, sender};
 use crate::packet::{
-    DROP, OK, Size, eth, is_heartbeat, mark, set_priority, set_tc_index, tc_index, vni, vni_peers,
+    DROP, ETH_P_IP, ETH_P_IPV6, OK, Size, eth, is_heartbeat, mark, protocol, set_priority, set_tc_index,
+    tc_index, vni_peers,
 };
 use crate::receive::Transport;
-use crate::{encap, heartbeat, receive, relay, sleeve, too_big, transmit};
+use crate::{ecn, encap, heartbeat, receive, relay, sleeve, too_big, transmit};
 
-/// Handles a frame that the host's network stack has decapsulated: a flood, ARP, or one that only the device can
-/// receive.
+/// Origin of a frame whose sender has been accepted.
+#[derive(Clone, Copy, Default)]
+struct Arrival {
+    /// Short ID of the neighbour.
+    from: u32,
+    /// Address of the neighbour; zero if a tunnel has identified it.
+    ip: Ipv6,
+    vni: u32,
+    ttl: u8,
+    /// Number of packets in which the frame has arrived.
+    packets: u32,
+}
+
+/// Handles a frame from an ESP tunnel, or one that the host's network stack has decapsulated: a flood, ARP, or one that
+/// only the device can receive.
 #[inline(always)]
 pub fn ingress(ctx: &TcContext) -> i32 {
     let (Some(config), Some(eth)) = (config(), eth(ctx)) else {
         return DROP;
     };
-    let Some((key, ip)) = tunnel_key(ctx) else {
-        count!(ctx, drop_malformed);
+    let mut arrival = Arrival::default();
+    if !accept(ctx, config, &eth, &mut arrival) {
         return DROP;
-    };
-    let (dst, src) = vni_peers(key.tunnel_id);
-    if is_heartbeat(&eth) || eth.dst_addr == [0; 6] && eth.src_addr == heartbeat::SOURCE {
-        return heartbeat::report(ctx, &eth, ip, (dst, src));
     }
-    let Some(neighbour) = receive::sender(ctx, config, &ip, src) else {
+    let Arrival {
+        from,
+        ip,
+        vni,
+        ttl,
+        packets,
+    } = arrival;
+    let (dst, src) = vni_peers(vni);
+    if dst == config.short_id {
+        return receive::deliver(ctx, config, &eth, src, Transport::Vxlan { from, ttl, packets });
+    }
+    let Some(hop) = relay::next_hop(ctx, from, &ip, ttl, dst) else {
         return DROP;
     };
+    let bytes = ctx.len();
+    count_received(from, Size { packets, bytes });
+    if too_big::is_for_userspace(ctx, &eth, 0, hop) {
+        count!(ctx, relay_sleeve);
+        return sleeve::send(ctx, config, dst, src);
+    }
+    if !encap::set_key(ctx, hop, vni, ttl - 1, true) {
+        count!(ctx, drop_error);
+        return DROP;
+    }
+    count!(ctx, relay);
+    encap::send_by_device(ctx, hop)
+}
+
+/// Sets `arrival`, or returns `false` if the frame is refused or a heartbeat.
+///
+/// This function is not inlined, to save stack space. The verifier would refuse the undefined bytes of an `Option`.
+#[inline(never)]
+fn accept(ctx: &TcContext, config: &Config, eth: &EthHdr, arrival: &mut Arrival) -> bool {
+    let accepted = match tunnel_key(ctx) {
+        Some((key, ip)) => accept_from_stack(ctx, config, eth, &key, ip),
+        None => accept_from_tunnel(ctx, config, eth),
+    };
+    let Some(accepted) = accepted else {
+        return false;
+    };
+    *arrival = accepted;
+    true
+}
+
+#[inline(always)]
+fn accept_from_stack(
+    ctx: &TcContext,
+    config: &Config,
+    eth: &EthHdr,
+    key: &bpf_tunnel_key,
+    ip: Ipv6,
+) -> Option<Arrival> {
+    let (dst, src) = vni_peers(key.tunnel_id);
+    if is_heartbeat(eth) || eth.dst_addr == [0; 6] && eth.src_addr == heartbeat::SOURCE {
+        // An unknown address is left to the daemon, because the address of a peer may change. It must not pass for
+        // that of a tunnel.
+        if ip != [0; 2] && sender(&ip).is_none_or(|sender| receive::is_protected(ctx, sender)) {
+            heartbeat::report(ctx, eth, ip, (dst, src));
+        }
+        return None;
+    }
+    let neighbour = receive::sender(ctx, config, &ip, src)?;
     // The mark of decrypted packets is cleared: it must not influence routes and firewall rules for the inner packet.
     ctx.set_mark(mark(ctx) & !neighbour.mark);
-    if dst != config.short_id {
-        let Some(hop) = relay::next_hop(ctx, neighbour, &ip, key.tunnel_ttl, dst) else {
-            return DROP;
-        };
-        count_received(neighbour.short_id, Size::inner(ctx));
-        if too_big::is_for_userspace(ctx, &eth, 0, hop) {
-            count!(ctx, relay_sleeve);
-            return sleeve::send(ctx, config, dst, src);
-        }
-        if !encap::set_key(ctx, hop, vni(dst, src), key.tunnel_ttl - 1, true) {
-            count!(ctx, drop_error);
-            return DROP;
-        }
-        count!(ctx, relay);
-        return encap::send_by_device(ctx, hop);
-    }
-    let transport = Transport::Vxlan {
+    Some(Arrival {
         from: neighbour.short_id,
+        ip,
+        vni: key.tunnel_id,
         ttl: key.tunnel_ttl,
+        packets: Size::inner(ctx).packets,
+    })
+}
+
+#[inline(always)]
+fn accept_from_tunnel(ctx: &TcContext, config: &Config, eth: &EthHdr) -> Option<Arrival> {
+    let Some(decrypted) = Decrypted::read(ctx) else {
+        count!(ctx, drop_malformed);
+        return None;
     };
-    receive::deliver(ctx, config, &eth, src, transport)
+    let (dst, src) = vni_peers(decrypted.vni);
+    if is_heartbeat(eth) {
+        heartbeat::report(ctx, eth, [0; 2], (dst, decrypted.from));
+        return None;
+    }
+    if !receive::accepts(ctx, config, src) {
+        return None;
+    }
+    if peer(decrypted.from).is_none() {
+        count!(ctx, drop_unknown_sender);
+        return None;
+    }
+    let is_ip = matches!(protocol(ctx), ETH_P_IP | ETH_P_IPV6);
+    if may_mark(decrypted.class) && is_ip && !ecn::decapsulate(ctx, decrypted.class) {
+        count!(ctx, drop_congested);
+        return None;
+    }
+    Some(Arrival {
+        from: decrypted.from,
+        ip: [0; 2],
+        vni: decrypted.vni,
+        ttl: decrypted.ttl,
+        packets: decrypted.packets,
+    })
 }
 
 /// Returns the tunnel key of a frame that the device has received, with the address of its sender.
@@ -77,7 +167,7 @@ fn tunnel_key(ctx: &TcContext) -> Option<(bpf_tunnel_key, Ipv6)> {
     }
 }
 
-/// Handles a frame that leaves through the device: one that already has a tunnel key, a heartbeat, or one from the bridge.
+/// Handles a frame that leaves through the device: one that already has a tunnel key, one of the daemon, or one from the bridge.
 #[inline(always)]
 pub fn egress(ctx: &TcContext) -> i32 {
     let is_routed = tc_index(ctx) == u32::from(ROUTED);
@@ -88,6 +178,7 @@ pub fn egress(ctx: &TcContext) -> i32 {
     set_priority(ctx, VXLAN_PRIORITY);
     set_tc_index(ctx, 0);
     match heartbeat {
+        Some(eth) if !is_routed && eth.ether_type != 0 => esp::send_for_sleeve(ctx),
         Some(eth) if !is_routed => heartbeat::send(ctx, &eth),
         _ => OK,
     }

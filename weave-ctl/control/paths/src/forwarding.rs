@@ -362,26 +362,34 @@ impl Forwarding {
 
     fn senders(&self, view: &View) -> BTreeMap<Ipv6, Sender> {
         let mut senders = BTreeMap::<_, Sender>::new();
-        // If several neighbours have one address, encryption is demanded as soon as one of them needs it.
-        let mut add = |ip, short_id, encrypted: bool, bypass: Option<u32>| {
-            let sender = senders.entry(ip).or_default();
-            sender.short_id = short_id;
-            sender.ifindex = bypass.unwrap_or(0);
-            sender.mark |= if encrypted { DECRYPTED_MARK } else { 0 };
+        let mut add = |ip, short_id, tunnel: Option<u16>, bypass: Option<u32>| {
+            let sender = senders.entry(ip).or_insert(Sender {
+                short_id,
+                ..Sender::default()
+            });
+            // A tunnel with a slot identifies its peer itself. Its entry only refuses unencrypted packets.
+            if tunnel.is_none_or(|slot| slot == 0) {
+                sender.short_id = short_id;
+                sender.ifindex = bypass.unwrap_or(0);
+            }
+            // If several neighbours have one address, encryption is demanded as soon as one of them needs it.
+            sender.mark |= tunnel.map_or(0, |_| DECRYPTED_MARK);
         };
-        for (id, retained) in self.replaced.iter().chain(&self.retained) {
-            add(
-                retained.hop.remote_ip,
-                *id,
-                retained.hop.flags & NextHop::ENCRYPTED != 0,
-                (retained.hop.flags & NextHop::NO_BYPASS == 0).then_some(retained.hop.ifindex),
-            );
+        for RetainedNextHop { hop, .. } in self.replaced.values().chain(self.retained.values()) {
+            let tunnel = (hop.flags & NextHop::ENCRYPTED != 0).then_some(hop.tunnel);
+            let bypass = (hop.flags & NextHop::NO_BYPASS == 0).then_some(hop.ifindex);
+            add(hop.remote_ip, hop.via, tunnel, bypass);
         }
         for (name, path) in &view.fast_paths {
             let short_id = view.peers.get(name).map_or(0, |id| id.get().into());
             // Until heartbeats have passed the stack, the host's firewall may be against this traffic.
             let bypass = (path.usable && path.bypasses_on_receive).then_some(path.ifindex);
-            add(host_ip(path.remote), short_id, path.encrypted, bypass);
+            add(
+                host_ip(path.remote),
+                short_id,
+                path.encrypted.then_some(path.tunnel),
+                bypass,
+            );
         }
         senders
     }
@@ -389,9 +397,7 @@ impl Forwarding {
 
 /// Returns whether a next hop keeps working after the daemon at either end has died.
 fn survives_daemon(hop: &NextHop) -> bool {
-    // NAT-T arrives through a socket of the daemon.
     hop.flags & (NextHop::USABLE | NextHop::SLEEVE) == NextHop::USABLE
-        && !crate::esp::is_alias(weave_common::ip_addr(hop.remote_ip))
 }
 
 fn next_hop(view: &View, via: PeerName) -> Option<NextHop> {

@@ -19,6 +19,7 @@ fn fast_path(n: u8) -> FastPath {
         mtu: 1416,
         mtu_limited: false,
         encrypted: false,
+        tunnel: 0,
         bypasses_on_receive: true,
         bypasses_on_send: true,
         macs: Some(([n; 6], [1; 6])),
@@ -45,6 +46,7 @@ fn view() -> View {
         .into(),
         routes: [(name(2), name(2)), (name(3), name(2))].into(),
         fast_paths: [(name(2), fast_path(2))].into(),
+        tries_fast_path: [name(2)].into(),
         sleeve_paths: [(
             name(2),
             SleevePath {
@@ -332,4 +334,27 @@ fn a_neighbour_may_send_directly_for_a_while_after_a_relay_has_replaced_it() {
             "after {seconds} s"
         );
     }
+}
+
+#[test]
+fn tunnels_tell_peers_at_one_address_apart_and_outlast_the_daemon() {
+    let mut view = view();
+    for peer in [2, 3] {
+        let path = FastPath {
+            encrypted: true,
+            tunnel: peer as u16,
+            ..fast_path(2)
+        };
+        view.fast_paths.insert(name(peer), path);
+        view.routes.insert(name(peer), name(peer));
+        view.overlays.insert(name(peer), Overlay::Fastdp);
+    }
+    view.floods.insert(name(3), tree(3, &[2]));
+    let before = Forwarding::default().update(at(0), &view);
+    assert_eq!(before.floods[&103].from, 103);
+    assert_eq!(before.peers[&103].tunnel, 3);
+
+    let after = Forwarding::adopt(at(0), before.peers.clone()).update(at(1), &View::default());
+    assert_eq!(after.peers, before.peers);
+    assert_eq!(after.senders[&ipv4_mapped([172, 31, 0, 2])].mark, DECRYPTED_MARK);
 }

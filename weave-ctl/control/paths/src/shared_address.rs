@@ -1,4 +1,5 @@
-//! Neighbours that share an address, as behind NAT. A VXLAN packet shows only the address of the neighbour that sent it.
+//! Neighbours that share an address, as behind NAT. A VXLAN packet shows only the address of the neighbour that sent it,
+//! unless it arrives in an ESP tunnel with a slot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,9 +10,10 @@ use crate::forwarding::Tables;
 /// Attributes the packets from each address to the neighbour whose fast path is in use. If there are several, which
 /// needs a port for each, one of them stands for all.
 pub(crate) fn tell_apart(tables: &mut Tables) {
-    let is_fast = |hop: &NextHop| hop.flags & (NextHop::USABLE | NextHop::SLEEVE) == NextHop::USABLE;
+    let is_by_address =
+        |hop: &NextHop| hop.flags & (NextHop::USABLE | NextHop::SLEEVE) == NextHop::USABLE && hop.tunnel == 0;
     let mut at_address = BTreeMap::<Ipv6, BTreeSet<u32>>::new();
-    for hop in tables.peers.values().filter(|hop| is_fast(hop)) {
+    for hop in tables.peers.values().filter(|hop| is_by_address(hop)) {
         at_address.entry(hop.remote_ip).or_default().insert(hop.via);
     }
     let mut stand_ins = BTreeMap::new();
@@ -23,7 +25,7 @@ pub(crate) fn tell_apart(tables: &mut Tables) {
             stand_ins.extend(neighbours.iter().map(|id| (*id, sender.short_id)));
         }
     }
-    for hop in tables.peers.values_mut().filter(|hop| is_fast(hop)) {
+    for hop in tables.peers.values_mut().filter(|hop| is_by_address(hop)) {
         let is_shared = at_address.get(&hop.remote_ip).is_some_and(|all| all.len() > 1);
         hop.flags = hop.flags & !NextHop::SHARED | if is_shared { NextHop::SHARED } else { 0 };
     }

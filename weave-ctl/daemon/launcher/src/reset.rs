@@ -182,6 +182,7 @@ pub(super) async fn withdraw(nl: &Netlink, bridge: &str) -> Result<(), NetError>
         }
         warn_on_error(xfrm.clear());
     }
+    warn_on_error(weave_linux::xfrm::device::remove(nl).await);
     for link in nl.links().await? {
         attach::remove_filter(&link.name);
         weave_overlay::policy::remove_filters(&link.name);

@@ -5,6 +5,7 @@ use netlink_packet_route::link::{BridgeStpState, InfoKind, InfoVxlan, LinkAttrib
 use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Message};
 use rtnetlink::{LinkBridge, LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVxlan};
+use weave_common::esp::SOURCE_PORTS;
 use weave_types::ipv6_range::Ipv6Range;
 
 use super::link::{Link, Vxlan, check_name};
@@ -257,6 +258,7 @@ pub(crate) async fn ensure_vxlan_for(
         let message = LinkMessageBuilder::<LinkVxlan>::new(name)
             .append_info_data(InfoVxlan::CollectMetadata(true))
             .append_info_data(InfoVxlan::Port(port))
+            .append_info_data(InfoVxlan::PortRange(SOURCE_PORTS))
             .append_info_data(InfoVxlan::Learning(false))
             .append_info_data(InfoVxlan::UDPZeroCsumRX(true))
             .build();

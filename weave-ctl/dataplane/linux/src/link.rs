@@ -9,6 +9,7 @@ use netlink_packet_route::link::{
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Message};
 use rtnetlink::{AddressMessageBuilder, LinkUnspec};
+use weave_common::esp::SOURCE_PORTS;
 use weave_types::address::{Cidr, IpNetwork, Ipv6Network, ipv4, ipv6};
 
 use super::bandwidth::{self, Limits};
@@ -21,7 +22,8 @@ use super::{Mac, NetError, Netlink, pair, underlay};
 pub struct Vxlan {
     /// UDP port.
     pub port: u16,
-    /// Whether the tunnel key comes from packet metadata, and IPv6 packets without UDP checksum are received.
+    /// Whether the tunnel key comes from packet metadata, IPv6 packets without UDP checksum are received, and the source
+    /// ports are those that select ESP tunnels.
     pub suits_fast_path: bool,
 }
 
@@ -199,7 +201,9 @@ impl Link {
                 }
                 self.vxlan = Some(Vxlan {
                     port,
-                    suits_fast_path: metadata && without_checksum,
+                    suits_fast_path: metadata
+                        && without_checksum
+                        && data.contains(&InfoVxlan::PortRange(SOURCE_PORTS)),
                 });
             }
             _ => {}

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteHeader, RouteMetric, RouteProtocol, RouteScope, RouteType,
+    RouteAddress, RouteAttribute, RouteHeader, RouteProtocol, RouteScope, RouteType,
 };
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use rtnetlink::RouteMessageBuilder;
@@ -91,25 +91,6 @@ pub(crate) async fn add_by_source(
         nl.create(&action, Message::NewRule(rule)).await?;
     }
     Ok(())
-}
-
-/// Adds a route to a network through an interface of this host, unless it exists. It has the highest MTU, as IPsec obeys that
-/// even though it sends by another route.
-///
-/// # Errors
-/// If the kernel refuses.
-pub async fn add_for_ipsec(
-    nl: &Netlink,
-    (network, length): (Ipv4Addr, u8),
-    ifindex: u32,
-) -> Result<(), NetError> {
-    let route = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(network, length);
-    let mut route = route.output_interface(ifindex).scope(RouteScope::Link).build();
-    route
-        .attributes
-        .push(RouteAttribute::Metrics(vec![RouteMetric::Mtu(65_520)]));
-    nl.create(&format!("add route {network}/{length}"), Message::NewRoute(route))
-        .await
 }
 
 /// Returns the routes of all tables of a namespace, direct ones first. With `interface`, only those that were added

@@ -1,16 +1,19 @@
 //! IPsec in the kernel (XFRM): the ESP states and policies that protect VXLAN (wire.md 8.9). All of them have weave's
 //! request ID, by which they are found again. Those of other programs are never changed.
 
+pub mod device;
+mod entries;
+
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 use netlink_packet_xfrm::{
     Address, AlgAead, EncapTmpl, Id, ReplayEsn, Selector, UDP_ENCAP_ESPINUDP, UserOffloadDev, UserPolicyId,
-    UserPolicyInfo, UserSaId, UserSaInfo, UserTemplate, XFRM_MODE_BEET, XFRM_MSG_GETPOLICY, XFRM_MSG_GETSA,
-    XFRM_POLICY_ALLOW, XFRM_POLICY_BLOCK, XFRM_POLICY_FWD, XFRM_POLICY_IN, XFRM_POLICY_OUT, XFRM_STATE_ESN,
-    XfrmAttrs, XfrmMessage, policy, state,
+    UserPolicyInfo, UserSaId, UserSaInfo, UserTemplate, XFRM_MSG_GETPOLICY, XFRM_MSG_GETSA,
+    XFRM_POLICY_ALLOW, XFRM_POLICY_IN, XFRM_POLICY_OUT, XFRM_STATE_ESN, XfrmAttrs, XfrmMessage, policy,
+    state,
 };
 use netlink_sys::{Socket, protocols::NETLINK_XFRM};
 
@@ -18,11 +21,11 @@ use crate::raw_netlink;
 use weave_common::DECRYPTED_MARK;
 use weave_types::address::IpNetwork;
 
+use crate::link::ignore_errno;
 use crate::{NetError, Netns};
 
-/// Number of lanes into which the traffic to a neighbour is divided. Each lane has an outbound policy, and may have a
-/// state of its own. The lowest bits of the UDP source port, which is a hash of the inner flow, select the lane.
-pub const LANES: usize = 4;
+pub use entries::{Direction, Packets, Policy, State};
+
 /// Request ID of weave's states and policies: "weav" in ASCII.
 const REQUEST_ID: u32 = 0x7765_6176;
 /// AES-GCM for ESP (RFC 4106), by the kernel's name.
@@ -31,89 +34,6 @@ const ALGORITHM: &[u8] = b"rfc4106(gcm(aes))";
 const REPLAY_WINDOW: u32 = 1024;
 const ESP: u8 = libc::IPPROTO_ESP as u8;
 const UDP: u8 = libc::IPPROTO_UDP as u8;
-
-/// Direction of packets, seen from this host.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Direction {
-    In,
-    Out,
-}
-
-/// Identity of a state (security association).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct State {
-    /// Whether the state decrypts inbound or encrypts outbound packets.
-    pub direction: Direction,
-    /// Address of this host.
-    pub local: IpAddr,
-    /// Address of the neighbour, with the UDP port of VXLAN.
-    pub remote: SocketAddr,
-    /// Address of the neighbour on the wire, if ESP uses NAT-T. `remote` is then an alias, which exists only inside this host.
-    pub outer: Option<IpAddr>,
-    /// Security parameter index, in host byte order.
-    pub spi: u32,
-}
-
-/// Policy that requires ESP for VXLAN from or to a neighbour. Without a matching state, the kernel drops such packets.
-///
-/// A policy depends neither on a packet mark nor on the local address: other programs' firewall rules and routes can
-/// change both, and a packet that matches no policy is not encrypted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Policy {
-    /// Address of the neighbour, with the UDP port of VXLAN.
-    pub remote: SocketAddr,
-    /// Packets to which the policy applies.
-    pub packets: Packets,
-}
-
-/// Packets to which a [`Policy`] applies.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Packets {
-    /// Those that this host would forward to an alias; they are blocked. In the mode BEET, the kernel encrypts packets with
-    /// any source, so other machines could send frames in the name of this host.
-    Forwarded,
-    /// Those that are sent in a lane, whose number is below [`LANES`].
-    Out(u16),
-    In,
-}
-
-impl Policy {
-    /// Returns all policies for a neighbour, in the order in which they are set. `ends`: see
-    /// [`Xfrm::set_policy`].
-    pub fn all(remote: SocketAddr, ends: Option<[IpAddr; 2]>) -> impl Iterator<Item = Self> {
-        let lanes = (0..LANES as u16).map(Packets::Out);
-        let all = ends
-            .is_some()
-            .then_some(Packets::Forwarded)
-            .into_iter()
-            .chain(lanes)
-            .chain([Packets::In]);
-        all.map(move |packets| Self { remote, packets })
-    }
-
-    fn info(self) -> UserPolicyInfo {
-        let mut info = UserPolicyInfo {
-            selector: selector(Direction::Out, self.remote),
-            direction: XFRM_POLICY_OUT,
-            ..UserPolicyInfo::default()
-        };
-        match self.packets {
-            Packets::Forwarded => {
-                info.direction = XFRM_POLICY_FWD;
-                info.action = XFRM_POLICY_BLOCK;
-            }
-            Packets::Out(lane) => {
-                info.selector.sport = lane;
-                info.selector.sport_mask = LANES as u16 - 1;
-            }
-            Packets::In => {
-                info.direction = XFRM_POLICY_IN;
-                info.selector = selector(Direction::In, self.remote);
-            }
-        }
-        info
-    }
-}
 
 /// Policy of another program that encrypts or blocks packets from or to this host.
 #[derive(Clone, Debug)]
@@ -168,12 +88,31 @@ impl Xfrm {
         ns.try_run("configure IPsec", open).await
     }
 
-    /// Adds a state. `key`: 32 bytes for AES-256, then 4 bytes of salt. Packets that the state decrypts get
-    /// [`DECRYPTED_MARK`]. `ports`: the UDP ports of this host and of the neighbour, with [`State::outer`] (RFC 3948).
+    /// Tries whether the kernel has ESP with AES-GCM, with a state that no policy selects.
+    ///
+    /// # Errors
+    /// If it has not; see [`is_unsupported`].
+    pub fn check_support(&self) -> Result<(), NetError> {
+        let state = State {
+            direction: Direction::Out,
+            local: Ipv4Addr::LOCALHOST.into(),
+            remote: (Ipv4Addr::LOCALHOST, 1).into(),
+            slot: 0,
+            short_id: None,
+            // With NAT-T, no offloads are requested.
+            ports: Some([1; 2]),
+            spi: REQUEST_ID,
+        };
+        ignore_errno(self.add_state(state, &[0; 36]), libc::EEXIST)?;
+        self.delete_state(state)
+    }
+
+    /// Adds a state. `key`: 32 bytes for AES-256, then 4 bytes of salt. Decrypted packets that enter the host's stack get
+    /// [`DECRYPTED_MARK`].
     ///
     /// # Errors
     /// `EEXIST` if the SPI is in use; see also [`is_unsupported`].
-    pub fn add_state(&self, state: State, key: &[u8; 36], ports: Option<[u16; 2]>) -> Result<(), NetError> {
+    pub fn add_state(&self, state: State, key: &[u8; 36]) -> Result<(), NetError> {
         let mut alg_name = [0; 64];
         alg_name[..ALGORITHM.len()].copy_from_slice(ALGORITHM);
         let words = REPLAY_WINDOW / u32::BITS;
@@ -191,12 +130,8 @@ impl Xfrm {
                 ..ReplayEsn::default()
             }),
         ];
-        if let Some([own, theirs]) = ports {
-            let (encap_sport, encap_dport) = if state.direction == Direction::In {
-                (theirs, own)
-            } else {
-                (own, theirs)
-            };
+        if let Some(ports) = state.ports {
+            let [encap_sport, encap_dport] = state.direction.orient(ports);
             nlas.push(XfrmAttrs::EncapsulationTemplate(EncapTmpl {
                 encap_type: UDP_ENCAP_ESPINUDP,
                 encap_sport,
@@ -204,14 +139,16 @@ impl Xfrm {
                 encap_oa: Address::default(),
             }));
         }
-        if state.direction == Direction::In {
+        if state.short_id.is_some() {
+            nlas.push(XfrmAttrs::IfId(device::INTERFACE_ID));
+        } else if state.direction == Direction::In {
             nlas.extend([
                 XfrmAttrs::MarkVal(DECRYPTED_MARK),
                 XfrmAttrs::MarkMask(DECRYPTED_MARK),
             ]);
         }
         let add = |nlas| {
-            let user_sa_info = state_info(state);
+            let user_sa_info = state.info();
             let message = state::ModifyMessage { user_sa_info, nlas };
             self.change("add an ESP state", XfrmMessage::AddSa(message))
         };
@@ -219,7 +156,7 @@ impl Xfrm {
         // The loopback device offloads nothing itself, so the state is an ordinary one. With the module, all new states use
         // GSO and GRO, also those of other programs: if there are any, the choice is left to the administrator.
         static HAS_ASKED: [AtomicBool; 2] = [const { AtomicBool::new(false) }; 2];
-        if ports.is_none()
+        if state.ports.is_none()
             && !HAS_ASKED[usize::from(state.local.is_ipv6())].swap(true, Ordering::Relaxed)
             && self.foreign_policies().is_ok_and(|policies| policies.is_empty())
         {
@@ -237,7 +174,7 @@ impl Xfrm {
     /// # Errors
     /// If the kernel refuses the deletion.
     pub fn delete_state(&self, state: State) -> Result<(), NetError> {
-        self.delete_listed_state(&state_info(state))
+        self.delete_listed_state(&state.info())
     }
 
     fn delete_listed_state(&self, info: &UserSaInfo) -> Result<(), NetError> {
@@ -256,23 +193,16 @@ impl Xfrm {
     }
 
     /// Adds a policy, or replaces it atomically. `spi` selects the state; 0 allows any of weave's states.
-    /// `ends`: this host's address and [`State::outer`], if the states have that.
     ///
     /// # Errors
     /// If the kernel rejects the policy.
-    pub fn set_policy(&self, policy: Policy, spi: u32, ends: Option<[IpAddr; 2]>) -> Result<(), NetError> {
-        let outbound = if policy.packets != Packets::In { ends } else { None };
-        let [saddr, daddr] = outbound
-            .map(|ends| ends.map(|ip| Address::from_ip(&ip)))
-            .unwrap_or_default();
+    pub fn set_policy(&self, policy: Policy, spi: u32) -> Result<(), NetError> {
         let template = UserTemplate {
             id: Id {
-                daddr,
+                daddr: Address::default(),
                 spi,
                 proto: ESP,
             },
-            saddr,
-            mode: if ends.is_some() { XFRM_MODE_BEET } else { 0 },
             family: family(policy.remote.ip()),
             reqid: REQUEST_ID,
             ..UserTemplate::default()
@@ -310,25 +240,17 @@ impl Xfrm {
     pub fn states(&self) -> Result<Vec<(State, u64)>, NetError> {
         // While an IKE daemon listens, the kernel replaces a missing state by a placeholder with the same request ID
         // and SPI (`XFRM_STATE_ACQ`). It has neither key nor flags, and expires by itself.
-        let ours = self
-            .all_states()?
-            .filter(|info| info.reqid == REQUEST_ID && info.flags & XFRM_STATE_ESN != 0);
-        let state = |info: UserSaInfo| {
-            let (direction, remote) = parse_selector(&info.selector);
-            let (local, outer) = if direction == Direction::In {
-                (info.id.daddr, info.saddr)
-            } else {
-                (info.saddr, info.id.daddr)
-            };
-            let outer = (info.mode == XFRM_MODE_BEET).then(|| ip(info.family, outer));
-            let state = State {
-                direction,
-                local: ip(info.family, local),
-                remote,
-                outer,
-                spi: info.id.spi,
-            };
-            (state, info.lifetime_cur.packets)
+        let ours = self.all_states()?.filter(|message| {
+            let info = &message.user_sa_info;
+            info.reqid == REQUEST_ID && info.flags & XFRM_STATE_ESN != 0
+        });
+        let state = |message: state::ModifyMessage| {
+            let ports = message.nlas.iter().find_map(|attribute| match attribute {
+                XfrmAttrs::EncapsulationTemplate(udp) => Some([udp.encap_sport, udp.encap_dport]),
+                _ => None,
+            });
+            let info = &message.user_sa_info;
+            (State::from_info(info, ports), info.lifetime_cur.packets)
         };
         Ok(ours.map(state).collect())
     }
@@ -340,14 +262,7 @@ impl Xfrm {
     pub fn policies(&self) -> Result<Vec<(Policy, u32)>, NetError> {
         let policy = |message: policy::ModifyMessage| {
             let template = template(&message).filter(|template| template.reqid == REQUEST_ID)?;
-            let selector = &message.user_policy_info.selector;
-            let (_, remote) = parse_selector(selector);
-            let packets = match message.user_policy_info.direction {
-                XFRM_POLICY_IN => Packets::In,
-                XFRM_POLICY_OUT => Packets::Out(selector.sport),
-                _ => Packets::Forwarded,
-            };
-            Some((Policy { remote, packets }, template.id.spi))
+            Some((Policy::from_info(&message.user_policy_info), template.id.spi))
         };
         Ok(self.all_policies()?.filter_map(policy).collect())
     }
@@ -403,17 +318,18 @@ impl Xfrm {
             }
         }
         self.all_states()?
+            .map(|message| message.user_sa_info)
             .filter(|info| info.reqid == 0 && info.flags & XFRM_STATE_ESN != 0)
             .filter(|info| pairs.contains(&(info.saddr, info.id.daddr)))
             .try_for_each(|info| self.delete_listed_state(&info))
     }
 
-    fn all_states(&self) -> Result<impl Iterator<Item = UserSaInfo>, NetError> {
+    fn all_states(&self) -> Result<impl Iterator<Item = state::ModifyMessage>, NetError> {
         Ok(self
             .dump(XFRM_MSG_GETSA)?
             .into_iter()
             .filter_map(|message| match message {
-                XfrmMessage::AddSa(state) => Some(state.user_sa_info),
+                XfrmMessage::AddSa(state) => Some(state),
                 _ => None,
             }))
     }
@@ -479,73 +395,6 @@ fn ip(family: u16, address: Address) -> IpAddr {
     match i32::from(family) {
         libc::AF_INET => address.to_ipv4().into(),
         _ => address.to_ipv6().into(),
-    }
-}
-
-/// Returns the selector of VXLAN packets from or to a neighbour.
-fn selector(direction: Direction, remote: SocketAddr) -> Selector {
-    let address = Address::from_ip(&remote.ip());
-    let bits = if remote.is_ipv4() { 32 } else { 128 };
-    let vxlan = Selector {
-        family: family(remote.ip()),
-        proto: UDP,
-        dport: remote.port(),
-        dport_mask: u16::MAX,
-        ..Selector::default()
-    };
-    match direction {
-        Direction::In => Selector {
-            saddr: address,
-            prefixlen_s: bits,
-            ..vxlan
-        },
-        Direction::Out => Selector {
-            daddr: address,
-            prefixlen_d: bits,
-            ..vxlan
-        },
-    }
-}
-
-/// Returns the arguments from which [`selector`] has made a selector.
-fn parse_selector(selector: &Selector) -> (Direction, SocketAddr) {
-    let (direction, address) = match selector.prefixlen_d {
-        0 => (Direction::In, selector.saddr),
-        _ => (Direction::Out, selector.daddr),
-    };
-    (
-        direction,
-        SocketAddr::new(ip(selector.family, address), selector.dport),
-    )
-}
-
-/// Describes a state in transport mode, or in mode BEET, which is the same on the wire. It has sequence numbers of 64 bits,
-/// and no lifetime: traffic must continue while no daemon runs.
-fn state_info(state: State) -> UserSaInfo {
-    let [local, remote] =
-        [state.local, state.outer.unwrap_or(state.remote.ip())].map(|ip| Address::from_ip(&ip));
-    let (saddr, daddr) = match state.direction {
-        Direction::In => (remote, local),
-        Direction::Out => (local, remote),
-    };
-    let mut selector = selector(state.direction, state.remote);
-    // Decrypted packets get the addresses of the selector.
-    if state.outer.is_some() && state.direction == Direction::In {
-        selector.daddr = local;
-    }
-    UserSaInfo {
-        selector,
-        mode: if state.outer.is_some() { XFRM_MODE_BEET } else { 0 },
-        id: Id {
-            daddr,
-            spi: state.spi,
-            proto: ESP,
-        },
-        saddr,
-        reqid: REQUEST_ID,
-        family: family(state.local),
-        flags: XFRM_STATE_ESN,
-        ..UserSaInfo::default()
     }
 }
 

@@ -17,6 +17,8 @@ use weave_overlay::fastdp::xdp::XdpPolicy;
 use weave_overlay::forwarding::Tables;
 use weave_types::sources::Sources;
 
+#[path = "bpf_programs/esp.rs"]
+mod esp;
 #[path = "bpf_programs/flow_cache.rs"]
 mod flow_cache;
 #[path = "bpf_programs/forwarding.rs"]
@@ -133,7 +135,8 @@ impl Fixture {
             port: PORT,
             dst_mac: NEIGHBOUR_MAC,
             src_mac: OWN_MAC,
-            zero: [0; 3],
+            tunnel: 0,
+            zero: [0; 2],
         };
         maps.sync_peers(&[(THEIR_ID, hop(THEIR_IP)), (OTHER_ID, hop(OTHER_IP))].into())
             .unwrap();

@@ -1,37 +1,31 @@
-//! Encryption of the fast path: opens the tunnels of new connections, and carries out the exchange of keys.
+//! Encryption of the fast path: carries out the commands for ESP tunnels, and provides what they need on the host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::time::Duration;
 
 use weave_common::{NextHop, ip_addr};
-use weave_linux::{NetError, Netlink, xfrm};
-use weave_mesh::ConnId;
+use weave_linux::link::Link;
+use weave_linux::xfrm::device;
+use weave_linux::{NetError, Netlink};
+use weave_mesh::crypto::SessionKey;
+use weave_mesh::{ConnId, secrets};
 use weave_node::Input;
-use weave_paths::esp::Message;
-use weave_paths::{NewPath, PathInput, TunnelEvent};
+use weave_overlay::fastdp::datapath::Datapath;
+use weave_paths::esp::{Encapsulation, KeyParameters, MIN_SPI, Tunnel, TunnelEvent, TunnelId};
+use weave_paths::{NewPath, PathInput, SessionId, weave_net};
 use weave_types::Now;
 
-use crate::Config;
 use crate::handle::Shared;
-use crate::tunnels::{Session, Tunnels};
+use crate::overlays::{Overlays, one_line};
+use crate::tunnels::table::{Owner, selector_of};
+use crate::tunnels::{Failure, Mode, NewTunnel, Tunnels};
+use crate::{Config, Repairs};
 
 /// First version of Linux in which BPF chooses the source address of a VXLAN device's packets (commit 26101f5ab6bd).
 const MIN_KERNEL_FOR_SOURCE_IP: [u32; 2] = [5, 19];
 
-fn explain(error: &NetError) -> String {
-    if xfrm::is_unsupported(error) {
-        "the kernel of this host lacks ESP with AES-GCM".to_owned()
-    } else {
-        error.to_string()
-    }
-}
-
-fn remote_of(hop: &NextHop) -> SocketAddr {
-    SocketAddr::new(ip_addr(hop.remote_ip), hop.port)
-}
-
-/// Returns whether the VXLAN device sends from `local`. Otherwise heartbeats would match the tunnel's IPsec
-/// state, but frames would not.
+/// Returns whether the VXLAN device sends from `local`. Otherwise its packets match none of the tunnel's states.
 fn device_sends_from(local: IpAddr, remote: SocketAddr) -> bool {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let by_route = || {
@@ -45,151 +39,347 @@ fn device_sends_from(local: IpAddr, remote: SocketAddr) -> bool {
     version.ge(MIN_KERNEL_FOR_SOURCE_IP) || by_route().is_ok_and(|source| source.ip() == local)
 }
 
-fn input(conn: ConnId, event: TunnelEvent) -> Input {
-    Input::Path(PathInput::Tunnel(conn, event))
+/// Returns the input that tells the owner of a tunnel to get new keys.
+fn lost(owner: Owner) -> PathInput {
+    match owner {
+        Owner::Weave(id) => PathInput::Tunnel(id, TunnelEvent::Lost),
+        Owner::WeaveNet(conn) => PathInput::WeaveNetTunnel(conn, weave_net::TunnelEvent::Deleted),
+    }
 }
 
-/// Tunnels of this host, or the reason why it can have none.
-pub(crate) struct Esp(Result<Tunnels, NetError>);
+fn failed(owner: Owner, failure: Failure) -> PathInput {
+    match (owner, failure) {
+        (_, Failure::SpiTaken) => lost(owner),
+        (Owner::Weave(id), Failure::Unusable(why)) => PathInput::Tunnel(id, TunnelEvent::Unusable(why)),
+        (Owner::WeaveNet(conn), Failure::Unusable(why)) => {
+            PathInput::WeaveNetTunnel(conn, weave_net::TunnelEvent::Unusable(why))
+        }
+    }
+}
+
+/// Creates the xfrm device if it is missing, and attaches its program.
+async fn connect_device(nl: &Netlink, datapath: &mut Datapath) -> anyhow::Result<()> {
+    let link = device::ensure(nl).await?;
+    Ok(datapath.set_esp_device(link.index)?)
+}
+
+/// Tunnels of this host.
+pub(crate) struct Esp {
+    /// The tunnels, or the reason why this host can have none.
+    tunnels: Result<Tunnels, NetError>,
+    /// Reason why this host has no xfrm device, once that has been tried.
+    no_device: Option<String>,
+}
 
 impl Esp {
-    /// Adopts the tunnels that an earlier daemon has left.
-    pub(crate) async fn adopt(nl: &Netlink) -> Self {
-        Self(Tunnels::adopt(nl.ns()).await)
+    /// Adopts the tunnels that an earlier daemon has left, with their sockets for NAT-T.
+    pub(crate) async fn adopt(nl: &Netlink, config: &Config, overlays: &Overlays) -> Self {
+        let tunnels = Tunnels::adopt(nl.ns(), config.name).await;
+        let states = tunnels.iter().flat_map(Tunnels::states);
+        let locals: BTreeSet<IpAddr> = states
+            .filter(|state| state.ports.is_some())
+            .map(|state| state.local)
+            .collect();
+        for local in locals {
+            if let Err(error) = overlays.receive_esp(local) {
+                tracing::warn!(%error, "cannot receive NAT-T for the tunnels of an earlier daemon");
+            }
+        }
+        Self {
+            tunnels,
+            no_device: None,
+        }
     }
 
-    /// Returns the neighbours that have a tunnel.
+    /// Returns the addresses and VXLAN ports of all tunnels.
     pub(crate) fn remotes(&self) -> BTreeSet<SocketAddr> {
-        self.0.as_ref().map(Tunnels::remotes).unwrap_or_default()
+        self.tunnels.as_ref().map(Tunnels::remotes).unwrap_or_default()
     }
 
     pub(crate) fn has_tunnels(&self) -> bool {
-        !self.remotes().is_empty()
+        self.tunnels.as_ref().is_ok_and(|tunnels| !tunnels.is_empty())
     }
 
     /// Returns whether a next hop of an earlier daemon matches this daemon's encryption options, and still has its tunnel.
     pub(crate) fn may_keep(&self, config: &Config, hop: &NextHop) -> bool {
-        match hop.flags & NextHop::ENCRYPTED {
-            0 => !config.is_encrypted || config.trusted_subnets.contains(ip_addr(hop.remote_ip)),
-            _ => {
-                config.is_encrypted
-                    && self
-                        .0
-                        .as_ref()
-                        .is_ok_and(|tunnels| tunnels.protects(remote_of(hop)))
-            }
+        if hop.flags & NextHop::ENCRYPTED == 0 {
+            return !config.is_encrypted || config.trusted_subnets.contains(ip_addr(hop.remote_ip));
         }
+        let tunnels = self.tunnels.as_ref();
+        config.is_encrypted && tunnels.is_ok_and(|tunnels| tunnels.protects(selector_of(hop)))
     }
 
-    /// Opens the tunnel of a new connection. If its overlays are not encrypted, an earlier tunnel to the neighbour is
-    /// removed instead; the result is then `true`, and [`Self::check`] has to follow.
+    fn tunnels(&mut self) -> Result<&mut Tunnels, Failure> {
+        self.tunnels.as_mut().map_err(|error| Failure::of(error))
+    }
+
+    /// Fails if this host can have no tunnel between these addresses.
+    fn check_possible(
+        &mut self,
+        config: &Config,
+        overlays: &Overlays,
+        local: IpAddr,
+        remote: SocketAddr,
+    ) -> Result<(), Failure> {
+        if config.options.no_esp {
+            return Err(Failure::because("--no-esp"));
+        }
+        self.tunnels()?.check_support()?;
+        if overlays.is_bpf() && !device_sends_from(local, remote) {
+            let why =
+                format!("before Linux 5.19, {local} must be the source address of the route to the peer");
+            return Err(Failure::Unusable(why));
+        }
+        Ok(())
+    }
+
+    /// Provides the xfrm device, or returns the reason why there is none.
+    async fn provide_device(&mut self, nl: &Netlink, overlays: &mut Overlays) -> Result<(), String> {
+        let is_bpf = overlays.is_bpf();
+        let Some(datapath) = overlays.programs_mut().filter(|_| is_bpf) else {
+            return Err("the fast path does not use BPF".to_owned());
+        };
+        if datapath.esp_device().is_some() {
+            return Ok(());
+        }
+        if self.no_device.is_none()
+            && let Err(error) = connect_device(nl, datapath).await
+        {
+            let error = one_line(&error);
+            tracing::warn!(%error, "No xfrm device on this host; ESP needs IP protocol 50 and the VXLAN port");
+            self.no_device = Some(error);
+        }
+        self.no_device.clone().map_or(Ok(()), Err)
+    }
+
+    /// Opens a tunnel to a weave peer.
     pub(crate) async fn open(
         &mut self,
         host: &Shared,
+        overlays: &mut Overlays,
+        now: Now,
+        id: TunnelId,
+        tunnel: &Tunnel,
+    ) {
+        let opened = self.try_open(host, overlays, now, id, tunnel).await;
+        let answer = opened.map(|()| PathInput::Tunnel(id, TunnelEvent::Decrypting));
+        self.announce(host, Owner::Weave(id), answer).await;
+    }
+
+    async fn try_open(
+        &mut self,
+        host: &Shared,
+        overlays: &mut Overlays,
+        now: Now,
+        id: TunnelId,
+        tunnel: &Tunnel,
+    ) -> Result<(), Failure> {
+        let remote = SocketAddr::new(tunnel.remote.ip(), host.config.vxlan_port());
+        self.check_possible(&host.config, overlays, tunnel.local, remote)?;
+        let is_nat_t = id.encapsulation == Encapsulation::Udp;
+        let no_nat_t = |why: String| Failure::Unusable(format!("NAT-T is not available: {why}"));
+        let mode = match self.provide_device(&host.nl, overlays).await {
+            Ok(()) => Mode::Device {
+                short_id: tunnel.short_id.get(),
+            },
+            Err(why) if is_nat_t => return Err(no_nat_t(why)),
+            Err(_) => {
+                let inbound_port = tunnel.inbound_vxlan_port;
+                let created = overlays.ensure_vxlan(host, inbound_port).await;
+                created.map_err(|error| Failure::Unusable(one_line(&error)))?;
+                Mode::Address { inbound_port }
+            }
+        };
+        if is_nat_t {
+            overlays.receive_esp(tunnel.local).map_err(no_nat_t)?;
+        }
+        let new = NewTunnel {
+            owner: Owner::Weave(id),
+            peer: tunnel.peer,
+            secret: tunnel.secret.clone(),
+            local: tunnel.local,
+            remote,
+            ports: is_nat_t.then_some([host.config.options.port, tunnel.remote.port()]),
+            mode,
+        };
+        self.tunnels()?.open(now, new, None)
+    }
+
+    /// Opens the tunnel of a new connection with Weave Net.
+    pub(crate) async fn open_for_weave_net(
+        &mut self,
+        host: &Shared,
+        overlays: &Overlays,
         now: Now,
         conn: ConnId,
         path: &NewPath,
-        is_open_vswitch: bool,
-    ) -> bool {
-        let NewPath { local, remote, .. } = *path;
-        let key = match &path.key {
-            None => {
-                let Ok(tunnels) = &mut self.0 else {
-                    return false;
-                };
-                return tunnels.remove(remote);
-            }
-            Some(_) if !path.has_fast_path => return false,
-            Some(key) => key.clone(),
+        key: &SessionKey,
+    ) {
+        let owner = Owner::WeaveNet(conn);
+        let remote = SocketAddr::new(path.remote.ip(), path.remote.port());
+        let offer = KeyParameters {
+            nonce: secrets::fresh(),
+            spi: rand::random_range(MIN_SPI..=u32::MAX),
         };
-        let session = Session {
-            conn,
-            key,
-            local,
-            udp: path.outer.map(|outer| (host.config.options.port, outer)),
-            own_name: host.config.name,
-            remote_name: path.peer,
-            is_weave_net: path.is_weave_net,
-        };
-        let why = match &mut self.0 {
-            _ if host.config.options.no_esp => "--no-esp".to_owned(),
-            _ if !is_open_vswitch && path.outer.is_none() && !device_sends_from(local, remote) => {
-                format!("before Linux 5.19, {local} must be the source address of the route to the peer")
-            }
-            Err(error) => explain(error),
-            Ok(tunnels) => match tunnels.open(now, remote, session) {
-                Err(error) => explain(&error),
-                Ok(offer) => {
-                    // The keys are announced once the firewall refuses unencrypted VXLAN from the neighbour.
-                    let demanded = host.firewall.port_rules.demand_encryption(tunnels.remotes());
-                    let node = host.node.clone();
-                    let missing =
-                        "the nftables rules against unencrypted packets are missing: see weave doctor";
-                    tokio::spawn(async move {
-                        let event = if demanded.await {
-                            TunnelEvent::Offer(offer)
-                        } else {
-                            TunnelEvent::Unusable(missing.to_owned())
-                        };
-                        node.tell(input(conn, event)).await;
-                    });
-                    return false;
-                }
+        let new = NewTunnel {
+            owner,
+            peer: path.peer,
+            secret: key.clone(),
+            local: path.local,
+            remote,
+            ports: None,
+            mode: Mode::Address {
+                inbound_port: remote.port(),
             },
         };
-        host.node.tell(input(conn, TunnelEvent::Unusable(why))).await;
-        false
-    }
-
-    /// Handles a neighbour's message about keys.
-    pub(crate) async fn on_message(&mut self, host: &Shared, now: Now, conn: ConnId, message: &Message) {
-        let Ok(tunnels) = &mut self.0 else { return };
-        let event = match message {
-            Message::NatT => return,
-            Message::InUse => return tunnels.confirm(now, conn),
-            Message::Refused => return tunnels.end_session(conn),
-            Message::Keys(keys) => match tunnels.use_keys(now, conn, keys) {
-                Ok(false) => return,
-                Ok(true) => TunnelEvent::Encrypting,
-                Err(error) => TunnelEvent::Unusable(explain(&error)),
-            },
+        self.close(now, owner.session());
+        let open = || -> Result<PathInput, Failure> {
+            self.check_possible(&host.config, overlays, path.local, remote)?;
+            self.tunnels()?.open(now, new, Some(offer))?;
+            Ok(PathInput::WeaveNetTunnel(
+                conn,
+                weave_net::TunnelEvent::Offer(offer),
+            ))
         };
-        host.node.tell(input(conn, event)).await;
+        let answer = open();
+        self.announce(host, owner, answer).await;
     }
 
-    /// Ends the exchange of keys on a connection.
-    pub(crate) fn end_session(&mut self, conn: ConnId) {
-        if let Ok(tunnels) = &mut self.0 {
-            tunnels.end_session(conn);
+    /// Tells the node of a new tunnel once the firewall refuses unencrypted VXLAN from its peer, or of a failure at once.
+    async fn announce(&self, host: &Shared, owner: Owner, answer: Result<PathInput, Failure>) {
+        let opened = match answer {
+            Ok(opened) => opened,
+            Err(failure) => {
+                host.node.tell(Input::Path(failed(owner, failure))).await;
+                return;
+            }
+        };
+        let demanded = host.firewall.port_rules.demand_encryption(self.remotes());
+        let node = host.node.clone();
+        let missing = "the nftables rules against unencrypted packets are missing: see weave doctor";
+        tokio::spawn(async move {
+            let input = if demanded.await {
+                opened
+            } else {
+                failed(owner, Failure::because(missing))
+            };
+            node.tell(Input::Path(input)).await;
+        });
+    }
+
+    /// Begins to encrypt. `announced` is the key of a Weave Net peer.
+    pub(crate) async fn activate(
+        &mut self,
+        host: &Shared,
+        now: Now,
+        owner: Owner,
+        announced: Option<KeyParameters>,
+    ) {
+        let Ok(tunnels) = &mut self.tunnels else { return };
+        let input = match (tunnels.activate(now, owner, announced), owner) {
+            (Ok(None), _) => return,
+            (Ok(Some(slot)), Owner::Weave(id)) => PathInput::Tunnel(id, TunnelEvent::Encrypting { slot }),
+            (Ok(Some(_)), Owner::WeaveNet(conn)) => {
+                PathInput::WeaveNetTunnel(conn, weave_net::TunnelEvent::Encrypting)
+            }
+            (Err(failure), _) => failed(owner, failure),
+        };
+        host.node.tell(Input::Path(input)).await;
+    }
+
+    /// Closes the tunnels of a session.
+    pub(crate) fn close(&mut self, now: Now, session: SessionId) {
+        if let Ok(tunnels) = &mut self.tunnels {
+            tunnels.close(now, session);
         }
     }
 
-    /// Replaces old keys, repairs tunnels, and deletes those that neither a connection nor one of `hops` has used within
+    /// Removes the closed tunnels to an address that now has an unencrypted path. If the result is `true`, [`Self::check`]
+    /// has to follow.
+    pub(crate) fn remove(&mut self, remote: SocketAddr) -> bool {
+        let Ok(tunnels) = &mut self.tunnels else {
+            return false;
+        };
+        tunnels.remove(SocketAddr::new(remote.ip(), remote.port()))
+    }
+
+    /// Repairs tunnels, reports those that need new keys, and deletes the closed ones that none of `hops` has used within
     /// `grace`.
     pub(crate) async fn check(
         &mut self,
         host: &Shared,
         now: Now,
         hops: &BTreeMap<u32, NextHop>,
-        grace: std::time::Duration,
+        grace: Duration,
     ) -> Result<(), NetError> {
-        let Ok(tunnels) = &mut self.0 else { return Ok(()) };
+        let Ok(tunnels) = &mut self.tunnels else {
+            return Ok(());
+        };
         let encrypted = hops.values().filter(|hop| hop.flags & NextHop::ENCRYPTED != 0);
-        let in_use = tunnels.connected().chain(encrypted.map(remote_of)).collect();
-        let checked = tunnels.check(now, host.config.key_lifetime, &in_use, grace)?;
+        let in_use = encrypted.map(selector_of).collect();
+        let checked = tunnels.check(now, host.config.key_lifetime.packets, &in_use, grace)?;
         host.repairs.record(&checked.repairs);
         tokio::spawn(host.firewall.port_rules.demand_encryption(tunnels.remotes()));
-        for (conn, offer) in checked.offers {
-            host.node.tell(input(conn, TunnelEvent::Offer(offer))).await;
+        for owner in checked.worn {
+            // Weave Net cannot replace keys.
+            if let Owner::Weave(id) = owner {
+                host.node
+                    .tell(Input::Path(PathInput::Tunnel(id, TunnelEvent::Worn)))
+                    .await;
+            }
         }
-        for conn in checked.broken {
-            host.node.tell(input(conn, TunnelEvent::Deleted)).await;
+        if !checked.lost.is_empty() {
+            tracing::warn!(
+                count = checked.lost.len(),
+                "another program has deleted the IPsec states of tunnels"
+            );
+        }
+        for owner in checked.lost {
+            host.node.tell(Input::Path(lost(owner))).await;
         }
         Ok(())
     }
 
-    /// Deletes all tunnels. All VXLAN traffic must have stopped, as it would leave unencrypted.
-    pub(crate) fn clear(self) -> Result<(), NetError> {
-        self.0.map_or(Ok(()), Tunnels::clear)
+    /// Restores the xfrm device, or takes over that of an earlier daemon.
+    pub(crate) async fn repair_device(
+        &mut self,
+        nl: &Netlink,
+        overlays: &mut Overlays,
+        links: &[Link],
+        repairs: &mut Repairs,
+    ) {
+        let Some(datapath) = overlays.programs_mut() else {
+            return;
+        };
+        let Some(index) = datapath.esp_device() else {
+            let has_slots = self
+                .tunnels
+                .as_ref()
+                .is_ok_and(|tunnels| tunnels.states().any(|state| state.slot != 0));
+            if has_slots {
+                let _already_logged = self.provide_device(nl, overlays).await;
+            }
+            return;
+        };
+        let found = links.iter().find(|link| link.index == index);
+        let fault = match found {
+            None => "was missing",
+            Some(link) if link.name != device::NAME => "had been renamed",
+            Some(link) if !link.up => "was down",
+            Some(_) => return,
+        };
+        let result = async {
+            if let Some(renamed) = found.filter(|link| link.name != device::NAME) {
+                nl.rename(renamed, device::NAME).await?;
+            }
+            connect_device(nl, datapath).await
+        };
+        repairs.add("ipsec", format!("{} {fault}", device::NAME), result.await);
+    }
+
+    /// Deletes all tunnels and their device. All VXLAN traffic must have stopped, as it would leave unencrypted.
+    pub(crate) async fn clear(self, nl: &Netlink) -> Result<(), NetError> {
+        self.tunnels.map_or(Ok(()), Tunnels::clear)?;
+        device::remove(nl).await
     }
 }

@@ -174,10 +174,12 @@ impl Overlays {
         self.fastdp.as_ref().ok()?.open_vswitch()
     }
 
-    /// Returns whether the interface with this index is a VXLAN device or the TAP.
+    /// Returns whether the interface with this index is a VXLAN device, the xfrm device or the TAP.
     pub(crate) fn has_device(&self, index: u32) -> bool {
         let has_vxlan = |backend: &dyn Backend| backend.vxlans().values().any(|vxlan| *vxlan == index);
-        self.backend().is_some_and(has_vxlan) || self.engine().is_some_and(|engine| engine.ifindex() == index)
+        self.backend().is_some_and(has_vxlan)
+            || self.programs().and_then(Datapath::esp_device) == Some(index)
+            || self.engine().is_some_and(|engine| engine.ifindex() == index)
     }
 
     pub(crate) fn set_short_id(&mut self, id: ShortId) -> anyhow::Result<()> {
@@ -244,12 +246,13 @@ impl Overlays {
         Ok(())
     }
 
-    /// Lets ESP arrive at sleeve's port, and gives the aliases of neighbours the route that the kernel needs before it looks at
-    /// IPsec policies. It leads to the TAP, so it ends with the daemon, and no packet without a policy leaves by it.
-    pub(crate) async fn prepare_nat_t(&self, host: &Shared) -> anyhow::Result<()> {
-        let Ok(sleeve) = &self.sleeve else { return Ok(()) };
-        let tap = sleeve.engine_mut().receive_esp()?;
-        Ok(weave_linux::routes::add_for_ipsec(&host.nl, weave_types::ALIASES, tap).await?)
+    /// Lets NAT-T arrive at sleeve's port, in the family of `local`, or returns the reason why it cannot.
+    pub(crate) fn receive_esp(&self, local: std::net::IpAddr) -> Result<(), String> {
+        let sleeve = self.sleeve.as_ref().map_err(String::clone)?;
+        sleeve
+            .engine_mut()
+            .receive_esp(local)
+            .map_err(|error| error.to_string())
     }
 
     /// Restores the VXLAN devices. Returns whether any was broken, and may have another index now.

@@ -2,19 +2,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::ops::Bound;
 
 use weave_linux::steering::Steering;
 use weave_linux::{Mac, NetError, Netlink, underlay};
-use weave_mesh::ConnId;
 use weave_node::Input;
-use weave_paths::{NewPath, PathInput, UnderlayRoute};
+use weave_paths::{NewPath, PathInput, SessionId, UnderlayRoute};
 
 use crate::handle::Shared;
 use crate::overlays::Overlays;
 
 /// Neighbour whose route is followed.
 struct Followed {
-    local: IpAddr,
+    /// Source address; `None` if the route decides.
+    local: Option<IpAddr>,
     /// Address and UDP port of VXLAN.
     remote: SocketAddr,
     /// Index of the interface, if the remote address is link-local.
@@ -24,30 +25,30 @@ struct Followed {
     route: Option<(UnderlayRoute, IpAddr)>,
 }
 
-/// Routes of all connections, and the rules and policies with which they were looked up.
+/// Routes of all sessions, and the rules and policies with which they were looked up.
 #[derive(Default)]
-pub(crate) struct Routes(BTreeMap<ConnId, Followed>, Option<Steering>);
+pub(crate) struct Routes(BTreeMap<SessionId, Followed>, Option<Steering>);
 
 impl Routes {
-    pub(crate) fn add(&mut self, conn: ConnId, path: &NewPath) {
+    pub(crate) fn add(&mut self, session: SessionId, path: &NewPath) {
         let followed = Followed {
-            local: path.local,
-            remote: SocketAddr::new(path.outer.unwrap_or(path.remote).ip(), path.remote.port()),
+            local: Some(path.local).filter(|local| !local.is_unspecified()),
+            remote: SocketAddr::new(path.remote.ip(), path.remote.port()),
             zone: path.zone,
             has_fast_path: path.has_fast_path,
             route: None,
         };
-        self.0.insert(conn, followed);
+        self.0.insert(session, followed);
     }
 
-    pub(crate) fn remove(&mut self, conn: ConnId, overlays: &mut Overlays) -> anyhow::Result<()> {
-        self.0.remove(&conn);
+    pub(crate) fn remove(&mut self, session: SessionId, overlays: &mut Overlays) -> anyhow::Result<()> {
+        self.0.remove(&session);
         self.write_local_addresses(overlays)
     }
 
-    pub(crate) fn set_remote(&mut self, conn: ConnId, remote: IpAddr) {
+    pub(crate) fn set_remote(&mut self, session: SessionId, remote: IpAddr) {
         self.0
-            .entry(conn)
+            .entry(session)
             .and_modify(|followed| followed.remote.set_ip(remote));
     }
 
@@ -66,14 +67,14 @@ impl Routes {
         self.iter().any(|route| route.ifindex == ifindex)
     }
 
-    /// Looks up the route of one connection (`Some`) or of all, and attaches the fast path to new underlay interfaces.
+    /// Looks up the route of one session (`Some`) or of all, and attaches the fast path to new underlay interfaces.
     /// `has_tunnels`: unencrypted VXLAN may have to be refused on them.
     pub(crate) async fn resolve(
         &mut self,
         host: &Shared,
         overlays: &mut Overlays,
         has_tunnels: bool,
-        only: Option<ConnId>,
+        only: Option<SessionId>,
     ) -> anyhow::Result<()> {
         if only.is_none() {
             self.1 = None;
@@ -87,8 +88,8 @@ impl Routes {
             (false, _) => Some(""),
             (true, no_stack_bypass) => no_stack_bypass.then_some("--no-stack-bypass"),
         };
-        let wanted = only.unwrap_or(ConnId::MIN)..=only.unwrap_or(ConnId::MAX);
-        for (conn, followed) in self.0.range_mut(wanted) {
+        let bound = only.map_or(Bound::Unbounded, Bound::Included);
+        for (session, followed) in self.0.range_mut((bound, bound)) {
             let vxlan = overlays
                 .backend()
                 .and_then(|backend| backend.vxlans().get(&followed.remote.port()).copied());
@@ -108,11 +109,11 @@ impl Routes {
                             "cannot attach the fast path to an interface; VXLAN packets take the kernel's path"
                         );
                     }
-                    PathInput::Route(*conn, route.clone())
+                    PathInput::Route(*session, route.clone())
                 }
                 Err(error) => {
                     followed.route = None;
-                    PathInput::NoRoute(*conn, error.to_string())
+                    PathInput::NoRoute(*session, error.to_string())
                 }
             };
             host.node.tell(Input::Path(input)).await;
@@ -120,9 +121,19 @@ impl Routes {
         self.write_local_addresses(overlays)
     }
 
+    /// Keeps unencrypted VXLAN from leaving by the interface of a session that has got a tunnel.
+    pub(crate) fn guard(&self, session: SessionId, overlays: &mut Overlays) -> anyhow::Result<()> {
+        if let Some((route, _)) = self.0.get(&session).and_then(|followed| followed.route.as_ref())
+            && let Some(datapath) = overlays.programs_mut()
+        {
+            datapath.guard_underlay(route.ifindex, true)?;
+        }
+        Ok(())
+    }
+
     /// Makes the kernel forget an MTU for a neighbour that is less than the length of a packet that has arrived, in bytes.
-    pub(crate) async fn correct_mtu(&self, nl: &Netlink, conn: ConnId, arrived: u32) {
-        let Some(flow) = self.0.get(&conn).map(Followed::flow) else {
+    pub(crate) async fn correct_mtu(&self, nl: &Netlink, session: SessionId, arrived: u32) {
+        let Some(flow) = self.0.get(&session).map(Followed::flow) else {
             return;
         };
         match underlay::forget_mtu_below(nl, flow, arrived).await {
@@ -138,7 +149,7 @@ impl Routes {
     /// Tells the BPF programs the underlay addresses of this host that are in use.
     fn write_local_addresses(&self, overlays: &mut Overlays) -> anyhow::Result<()> {
         if let Some(datapath) = overlays.programs_mut() {
-            let addresses = BTreeSet::from_iter(self.0.values().map(|followed| followed.local));
+            let addresses = BTreeSet::from_iter(self.0.values().filter_map(Followed::source));
             datapath.set_local_ips(&Vec::from_iter(addresses))?;
         }
         Ok(())
@@ -146,13 +157,13 @@ impl Routes {
 
     /// Updates routes after a change in the kernel's neighbour table.
     pub(crate) async fn on_neighbour(&mut self, host: &Shared, ip: IpAddr, ifindex: u32, mac: Option<Mac>) {
-        for (conn, followed) in &mut self.0 {
+        for (session, followed) in &mut self.0 {
             if let Some((route, next_hop)) = &mut followed.route
                 && (*next_hop, route.ifindex) == (ip, ifindex)
                 && std::mem::replace(&mut route.dst_mac, mac) != mac
             {
                 host.node
-                    .tell(Input::Path(PathInput::Route(*conn, route.clone())))
+                    .tell(Input::Path(PathInput::Route(*session, route.clone())))
                     .await;
             }
         }
@@ -160,9 +171,14 @@ impl Routes {
 }
 
 impl Followed {
+    /// Returns the source address, once it is known.
+    fn source(&self) -> Option<IpAddr> {
+        self.local.or(self.route.as_ref().map(|(route, _)| route.local))
+    }
+
     fn flow(&self) -> underlay::Flow {
         underlay::Flow {
-            local: Some(self.local),
+            local: self.local,
             zone: self.zone,
             ports: Some((underlay::FIRST_SOURCE_PORT, self.remote.port())),
             ..underlay::Flow::to(self.remote.ip())
@@ -177,7 +193,11 @@ impl Followed {
         steering: &Steering,
         always: Option<&str>,
     ) -> Result<(UnderlayRoute, IpAddr), NetError> {
-        let flow = self.flow();
+        let mut flow = self.flow();
+        if flow.local.is_none() {
+            // Packets will name this address, by which a rule may choose another route.
+            flow.local = Some(underlay::path_of(nl, flow).await?.source);
+        }
         let path = underlay::path_of(nl, flow).await?;
         let needs_stack = match always {
             Some(why) => Some(why.to_owned()),
@@ -195,6 +215,7 @@ impl Followed {
         }
         let dst_mac = neighbour.and_then(|neighbour| neighbour.mac);
         let route = UnderlayRoute {
+            local: path.source,
             ifindex: path.oif,
             device: path.device,
             mtu: path.mtu,

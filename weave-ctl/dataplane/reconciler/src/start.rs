@@ -136,7 +136,7 @@ impl Guarded {
             // The operator has asked for another MTU, or the containers' own is of no use.
             set_guest_mtu(nl, &config.options.weave_bridge, mtu.bytes());
         }
-        let esp = Esp::adopt(nl).await;
+        let esp = Esp::adopt(nl, &config, &overlays).await;
         let inherited = overlays.backend().map(|backend| backend.inherited_next_hops());
         let mut inherited = inherited.transpose()?.unwrap_or_default();
         if !inherited.is_empty() {

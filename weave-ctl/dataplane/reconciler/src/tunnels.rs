@@ -1,189 +1,231 @@
-//! ESP tunnels of this host: keeps the kernel's IPsec states and policies in line with the keys of each neighbour
-//! (docs/encryption.md). A tunnel exists before the first VXLAN packet to its neighbour, and until after the last.
+//! Keeps the kernel's IPsec states and policies in line with the ESP tunnels of this host (docs/encryption.md). A tunnel
+//! exists before the first VXLAN packet to its peer, and until after the last.
 //!
-//! States of a tunnel: *connected* while it has a session, over which keys are exchanged; *detached* after the
-//! connection has ended, or when adopted from an earlier daemon. A new connection makes it connected again. It
-//! is deleted once it has been out of use for a grace period, or when it is detached and an unencrypted
-//! connection replaces it.
-//!
-//! Invariants: a connection has at most one tunnel. Missing policies are restored, but missing states never
-//! are, because their sequence numbers would repeat: the connection is reported as broken instead.
+//! Missing policies are restored, but missing states never are, because their sequence numbers would repeat: the tunnel
+//! is reported as lost instead.
+
+pub(crate) mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
-use weave_linux::xfrm::{Direction, LANES, Packets, Policy, State, Xfrm};
+use weave_common::esp::LANES;
+use weave_linux::xfrm::{Direction, State, Xfrm};
 use weave_linux::{NetError, Netns};
-use weave_mesh::ConnId;
 use weave_mesh::crypto::SessionKey;
 use weave_mesh::secrets;
-use weave_overlay::fastdp::esp::{KeyLifetime, States, derive_key};
-use weave_paths::esp::{KeyParameters, MIN_SPI, Message, NAT_T_SPI_BITS};
+use weave_overlay::fastdp::esp::{derive_key, lane_parameters};
+use weave_paths::SessionId;
+use weave_paths::esp::KeyParameters;
 use weave_types::Now;
 use weave_types::name::PeerName;
 
 use super::repairs::Repairs;
+use table::{Owner, Selector, Session, Table, Tunnel};
 
-/// Connection over which the keys of a tunnel are exchanged.
-pub(crate) struct Session {
-    pub(crate) conn: ConnId,
-    pub(crate) key: SessionKey,
-    /// Address of this host.
-    pub(crate) local: IpAddr,
-    /// UDP port of this host and address of the neighbour, if ESP uses NAT-T.
-    pub(crate) udp: Option<(u16, SocketAddr)>,
-    pub(crate) own_name: PeerName,
-    pub(crate) remote_name: PeerName,
-    /// Weave Net 2 has one key for each direction, which it neither confirms nor replaces.
-    pub(crate) is_weave_net: bool,
+/// How the kernel tells the packets of a tunnel from those of others.
+#[derive(Clone, Copy)]
+pub(crate) enum Mode {
+    /// By a slot of its own, and by the label of this short ID at the xfrm device.
+    Device { short_id: u16 },
+    /// By the peer's address, in slot 0. Decrypted packets pass the host's stack to this VXLAN port.
+    Address { inbound_port: u16 },
 }
 
-#[derive(Default)]
-struct Tunnel {
-    /// `None` after the connection has ended.
-    session: Option<Session>,
-    states: States,
-    /// Policies, with the SPI that each selects.
-    policies: BTreeMap<Policy, u32>,
-    /// Addresses of both ends on the wire, if ESP uses NAT-T.
-    ends: Option<[IpAddr; 2]>,
-    /// Last time at which a connection or a next hop needed the tunnel.
-    needed_at: Now,
+/// Tunnel that is to be opened.
+pub(crate) struct NewTunnel {
+    pub(crate) owner: Owner,
+    pub(crate) peer: PeerName,
+    pub(crate) secret: SessionKey,
+    /// Address of this host.
+    pub(crate) local: IpAddr,
+    /// Address of the peer, with the UDP port of outbound VXLAN.
+    pub(crate) remote: SocketAddr,
+    /// See [`State::ports`].
+    pub(crate) ports: Option<[u16; 2]>,
+    pub(crate) mode: Mode,
+}
+
+/// Reason why a tunnel cannot be opened or activated.
+pub(crate) enum Failure {
+    /// Other keys may work.
+    SpiTaken,
+    Unusable(String),
+}
+
+impl Failure {
+    pub(crate) fn because(why: &str) -> Self {
+        Self::Unusable(why.to_owned())
+    }
+
+    pub(crate) fn of(error: &NetError) -> Self {
+        if weave_linux::xfrm::is_unsupported(error) {
+            Self::because("the kernel of this host lacks ESP with AES-GCM")
+        } else if error.errno() == Some(libc::EEXIST) {
+            Self::SpiTaken
+        } else {
+            Self::Unusable(error.to_string())
+        }
+    }
+}
+
+impl From<NetError> for Failure {
+    fn from(error: NetError) -> Self {
+        Self::of(&error)
+    }
 }
 
 /// Result of [`Tunnels::check`].
 #[derive(Default)]
 pub(crate) struct TunnelCheck {
-    /// New keys to announce.
-    pub(crate) offers: Vec<(ConnId, Message)>,
-    /// Connections whose states were deleted by another program. A key must not be installed twice, because its sequence
-    /// numbers would repeat; a new connection brings new keys.
-    pub(crate) broken: Vec<ConnId>,
+    /// Tunnels with a key that has protected enough packets.
+    pub(crate) worn: Vec<Owner>,
+    /// Tunnels whose states were deleted by another program.
+    pub(crate) lost: Vec<Owner>,
     pub(crate) repairs: Repairs,
 }
 
-/// Tunnels, by address and VXLAN port of the neighbour.
+/// Tunnels, and the connection to the kernel.
 pub(crate) struct Tunnels {
     xfrm: Xfrm,
-    tunnels: BTreeMap<SocketAddr, Tunnel>,
+    own_name: PeerName,
+    table: Table,
 }
 
 impl Tunnels {
     /// Adopts the tunnels that an earlier daemon has left.
-    pub(crate) async fn adopt(ns: &Netns) -> Result<Self, NetError> {
+    pub(crate) async fn adopt(ns: &Netns, own_name: PeerName) -> Result<Self, NetError> {
         let xfrm = Xfrm::open(ns).await?;
-        let mut tunnels = BTreeMap::<_, Tunnel>::new();
-        for (state, _) in xfrm.states()? {
-            tunnels.entry(state.remote).or_default().states.adopt(state);
-        }
-        for (policy, spi) in xfrm.policies()? {
-            tunnels
-                .entry(policy.remote)
-                .or_default()
-                .policies
-                .insert(policy, spi);
-        }
-        Ok(Self { xfrm, tunnels })
-    }
-
-    /// Returns the neighbours that have a tunnel.
-    pub(crate) fn remotes(&self) -> BTreeSet<SocketAddr> {
-        self.tunnels.keys().copied().collect()
-    }
-
-    /// Returns the neighbours with which keys are being exchanged.
-    pub(crate) fn connected(&self) -> impl Iterator<Item = SocketAddr> {
-        self.tunnels
-            .iter()
-            .filter(|(_, tunnel)| tunnel.session.is_some())
-            .map(|(remote, _)| *remote)
-    }
-
-    /// Returns whether all policies for a neighbour are installed.
-    pub(crate) fn protects(&self, remote: SocketAddr) -> bool {
-        let tunnel = self.tunnels.get(&remote);
-        tunnel.is_some_and(|tunnel| {
-            Policy::all(remote, None).all(|policy| tunnel.policies.contains_key(&policy))
+        let states = xfrm.states()?.into_iter().map(|(state, _)| state).collect();
+        let table = Table::adopt(states, xfrm.policies()?);
+        Ok(Self {
+            xfrm,
+            own_name,
+            table,
         })
     }
 
-    /// Opens the tunnel of a new connection, and returns the message that announces its inbound keys. The keys of an
-    /// earlier connection stay in use until the new ones have been exchanged.
+    /// Fails if the kernel has no ESP.
+    pub(crate) fn check_support(&self) -> Result<(), NetError> {
+        if self.is_empty() {
+            self.xfrm.check_support()
+        } else {
+            Ok(())
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.table.tunnels.is_empty()
+    }
+
+    /// Returns the addresses and VXLAN ports of all tunnels.
+    pub(crate) fn remotes(&self) -> BTreeSet<SocketAddr> {
+        self.table.tunnels.iter().flat_map(Tunnel::remotes).collect()
+    }
+
+    pub(crate) fn states(&self) -> impl Iterator<Item = &State> {
+        self.table.tunnels.iter().flat_map(|tunnel| &tunnel.states)
+    }
+
+    /// Returns whether all lanes of a slot have their policy.
+    pub(crate) fn protects(&self, selector: Selector) -> bool {
+        let mut tunnels = self.table.tunnels.iter();
+        tunnels.any(|tunnel| tunnel.selector == selector && tunnel.spis.len() == usize::from(LANES))
+    }
+
+    /// Prepares to decrypt. `announced` is the key for Weave Net; those of other tunnels follow from the secret.
     pub(crate) fn open(
         &mut self,
         now: Now,
-        remote: SocketAddr,
-        session: Session,
-    ) -> Result<Message, NetError> {
-        self.end_session(session.conn);
-        let (states, offer) = session.add_inbound(&self.xfrm, remote)?;
-        let tunnel = self.tunnels.entry(remote).or_default();
-        tunnel.needed_at = now;
-        tunnel.ends = session.udp.map(|(_, outer)| [session.local, outer.ip()]);
-        tunnel.states.offer(now, states);
-        if session.is_weave_net {
-            tunnel.states.confirm(now);
+        new: NewTunnel,
+        announced: Option<KeyParameters>,
+    ) -> Result<(), Failure> {
+        let slot = match new.mode {
+            Mode::Device { .. } => self.table.assign_slot(new.remote),
+            Mode::Address { .. } => (!self.table.is_address_taken(new.remote, new.peer)).then_some(0),
+        };
+        let slot = slot.ok_or_else(|| Failure::because("another peer with ESP has the same address"))?;
+        let outbound = State {
+            direction: Direction::Out,
+            local: new.local,
+            remote: new.remote,
+            slot,
+            short_id: None,
+            ports: new.ports,
+            spi: 0,
+        };
+        let mut inbound = State {
+            direction: Direction::In,
+            ..outbound
+        };
+        match new.mode {
+            Mode::Device { short_id } => inbound.short_id = Some(short_id),
+            Mode::Address { inbound_port } => inbound.remote.set_port(inbound_port),
         }
-        for policy in Policy::all(remote, tunnel.ends) {
-            self.xfrm
-                .set_policy(policy, *tunnel.policies.entry(policy).or_default(), tunnel.ends)?;
-        }
+        let session = Session {
+            owner: new.owner,
+            peer: new.peer,
+            secret: new.secret,
+            outbound,
+            is_activated: false,
+            is_worn: false,
+        };
+        let mut tunnel = Tunnel::new(now, (new.remote, slot));
+        tunnel.states = add_states(&self.xfrm, &session, inbound, self.own_name, announced)?;
         tunnel.session = Some(session);
-        tunnel.delete_expired(&self.xfrm, now);
-        Ok(offer)
+        let written = set_policies(&self.xfrm, &tunnel);
+        self.table.tunnels.push(tunnel);
+        Ok(written?)
     }
 
-    /// Encrypts with the keys that a neighbour has announced. Returns `false` if the connection has no tunnel.
-    pub(crate) fn use_keys(
+    /// Begins to encrypt, and returns the slot; `None` if the tunnel is not open. `announced` is the key of Weave Net.
+    pub(crate) fn activate(
         &mut self,
         now: Now,
-        conn: ConnId,
-        keys: &[KeyParameters],
-    ) -> Result<bool, NetError> {
-        let Some((&remote, tunnel)) = self.tunnels.iter_mut().find(|(_, tunnel)| tunnel.has(conn)) else {
-            return Ok(false);
-        };
-        let Some(session) = &tunnel.session else {
-            return Ok(false);
-        };
-        let add = |key| session.add_state(&self.xfrm, Direction::Out, remote, key);
-        tunnel
-            .states
-            .replace_outbound(now, keys.iter().map(add).collect::<Result<_, _>>()?);
-        let outbound = (0..LANES as u16)
-            .map(Packets::Out)
-            .map(|packets| Policy { remote, packets });
-        for (policy, key) in outbound.zip(keys.iter().cycle()) {
-            tunnel.policies.insert(policy, key.spi);
-            self.xfrm.set_policy(policy, key.spi, tunnel.ends)?;
-        }
-        tunnel.delete_expired(&self.xfrm, now);
-        Ok(true)
-    }
-
-    /// Handles a neighbour's confirmation that it uses the latest keys.
-    pub(crate) fn confirm(&mut self, now: Now, conn: ConnId) {
-        if let Some(tunnel) = self.tunnels.values_mut().find(|tunnel| tunnel.has(conn)) {
-            tunnel.states.confirm(now);
-        }
-    }
-
-    /// Ends the key exchange on a connection. The tunnel remains while next hops use it.
-    pub(crate) fn end_session(&mut self, conn: ConnId) {
-        if let Some(tunnel) = self.tunnels.values_mut().find(|tunnel| tunnel.has(conn)) {
-            tunnel.session = None;
-        }
-    }
-
-    /// Removes the tunnel to a neighbour with which this host now has an unencrypted connection, unless another
-    /// connection still uses the tunnel. Returns whether it was removed. The next [`Tunnels::check`] deletes it in the
-    /// kernel.
-    pub(crate) fn remove(&mut self, remote: SocketAddr) -> bool {
-        let is_unused = self
+        owner: Owner,
+        announced: Option<KeyParameters>,
+    ) -> Result<Option<u16>, Failure> {
+        let Some(tunnel) = self
+            .table
             .tunnels
-            .get(&remote)
-            .is_some_and(|tunnel| tunnel.session.is_none());
-        is_unused && self.tunnels.remove(&remote).is_some()
+            .iter_mut()
+            .find(|tunnel| tunnel.owner() == Some(owner))
+        else {
+            return Ok(None);
+        };
+        let Some(session) = &mut tunnel.session else {
+            return Ok(None);
+        };
+        let selector = tunnel.selector;
+        // A key that is installed twice repeats its nonces.
+        if session.is_activated {
+            return Ok((!tunnel.spis.is_empty()).then_some(selector.1));
+        }
+        session.is_activated = true;
+        let states = add_states(&self.xfrm, session, session.outbound, session.peer, announced)?;
+        tunnel.spis = (0..LANES)
+            .zip(states.iter().map(|state| state.spi).cycle())
+            .collect();
+        tunnel.states.extend(states);
+        let written = set_policies(&self.xfrm, tunnel);
+        self.table.take_over(now, selector, owner);
+        written?;
+        Ok(Some(selector.1))
+    }
+
+    /// Closes the tunnels of a session. They remain while next hops use them.
+    pub(crate) fn close(&mut self, now: Now, session: SessionId) {
+        self.table.close(now, session);
+    }
+
+    /// Removes the closed tunnels whose policies would stop unencrypted VXLAN with `remote`. Returns whether there were any.
+    /// The next [`Tunnels::check`] deletes them in the kernel.
+    pub(crate) fn remove(&mut self, remote: SocketAddr) -> bool {
+        let tunnels = &mut self.table.tunnels;
+        let before = tunnels.len();
+        tunnels.retain(|tunnel| tunnel.session.is_some() || !tunnel.remotes().contains(&remote));
+        tunnels.len() < before
     }
 
     /// Deletes all tunnels. The caller must have stopped all VXLAN traffic, which would otherwise leave unencrypted.
@@ -191,61 +233,48 @@ impl Tunnels {
         self.xfrm.clear()
     }
 
-    /// Replaces old keys, restores policies, and deletes everything that is no longer needed. `in_use`: neighbours to
-    /// which this host may send encrypted VXLAN. Other tunnels remain for `grace`.
+    /// Restores policies, and deletes the closed tunnels that none of `hops` has needed within `grace`. A key is worn after
+    /// `max_packets`.
     pub(crate) fn check(
         &mut self,
         now: Now,
-        lifetime: KeyLifetime,
-        in_use: &BTreeSet<SocketAddr>,
-        grace: std::time::Duration,
+        max_packets: u64,
+        hops: &BTreeSet<Selector>,
+        grace: Duration,
     ) -> Result<TunnelCheck, NetError> {
         // Entries that belong to a tunnel are taken out of these two; the rest is deleted.
         let mut states = BTreeMap::from_iter(self.xfrm.states()?);
         let mut policies = BTreeMap::from_iter(self.xfrm.policies()?);
-        self.tunnels.retain(|remote, tunnel| {
-            if in_use.contains(remote) {
-                tunnel.needed_at = now;
-            }
-            now <= tunnel.needed_at + grace
-        });
+        self.table.expire(now, hops, grace);
         let mut checked = TunnelCheck::default();
-        for (remote, tunnel) in &mut self.tunnels {
-            let mut restored = Vec::new();
-            for (policy, spi) in &tunnel.policies {
-                if policies.remove(policy) != Some(*spi) {
-                    restored.push(self.xfrm.set_policy(*policy, *spi, tunnel.ends));
-                }
+        let mut restored = BTreeMap::new();
+        for (policy, spi) in BTreeMap::from_iter(self.table.tunnels.iter().flat_map(Tunnel::policies)) {
+            if policies.remove(&policy) != Some(spi) {
+                let result = self.xfrm.set_policy(policy, spi);
+                let earlier = restored.remove(&policy.remote.ip()).unwrap_or(Ok(()));
+                restored.insert(policy.remote.ip(), result.and(earlier));
             }
-
-            if let Some(result) = restored.into_iter().reduce(Result::and) {
-                let fault = format!("the IPsec policies for {} had been changed", remote.ip());
-                checked.repairs.add("ipsec", fault, result);
+        }
+        for (address, result) in restored {
+            let fault = format!("the IPsec policies for {address} had been changed");
+            checked.repairs.add("ipsec", fault, result);
+        }
+        for tunnel in &mut self.table.tunnels {
+            let before = tunnel.states.len();
+            tunnel.states.retain(|state| states.contains_key(state));
+            let mut packets = 0_u64;
+            for state in &tunnel.states {
+                packets = packets.max(states.remove(state).unwrap_or(0));
             }
-            let is_broken = tunnel.states.forget_missing(|state| states.contains_key(state));
-            let packets = |state: &State| states.get(state).copied().unwrap_or_default();
-            match &tunnel.session {
-                Some(session) if is_broken => checked.broken.push(session.conn),
-                Some(session)
-                    if !session.is_weave_net && tunnel.states.needs_keys(now, lifetime, packets) =>
-                {
-                    match session.add_inbound(&self.xfrm, *remote) {
-                        Ok((added, offer)) => {
-                            tunnel.states.offer(now, added);
-                            checked.offers.push((session.conn, offer));
-                        }
-                        Err(error) => {
-                            let fault = format!("the ESP keys for {} are due to be replaced", remote.ip());
-                            checked.repairs.add("ipsec", fault, Err(error));
-                        }
-                    }
-                }
-                _ => {}
+            let Some(session) = &mut tunnel.session else {
+                continue;
+            };
+            if tunnel.states.len() < before {
+                checked.lost.push(session.owner);
+            } else if packets >= max_packets && !session.is_worn {
+                session.is_worn = true;
+                checked.worn.push(session.owner);
             }
-            for state in tunnel.states.all() {
-                states.remove(state);
-            }
-            tunnel.delete_expired(&self.xfrm, now);
         }
         for state in states.into_keys() {
             log_leftover(self.xfrm.delete_state(state));
@@ -264,66 +293,43 @@ fn log_leftover(deleted: Result<(), NetError>) {
     }
 }
 
-impl Tunnel {
-    fn has(&self, conn: ConnId) -> bool {
-        self.session.as_ref().is_some_and(|session| session.conn == conn)
+fn set_policies(xfrm: &Xfrm, tunnel: &Tunnel) -> Result<(), NetError> {
+    for (policy, spi) in tunnel.policies() {
+        xfrm.set_policy(policy, spi)?;
     }
-
-    fn delete_expired(&mut self, xfrm: &Xfrm, now: Now) {
-        for state in self.states.take_expired(now) {
-            log_leftover(xfrm.delete_state(state));
-        }
-    }
+    Ok(())
 }
 
-impl Session {
-    /// Adds inbound states with new keys, and returns them with the message that announces them.
-    fn add_inbound(&self, xfrm: &Xfrm, remote: SocketAddr) -> Result<(Vec<State>, Message), NetError> {
-        let add = || {
-            let key = KeyParameters {
-                nonce: secrets::fresh(),
-                spi: rand::random_range(self.udp.map_or(MIN_SPI, |_| NAT_T_SPI_BITS)..=u32::MAX),
+/// Adds all states of one direction, or none. They differ from `template` in their SPI.
+fn add_states(
+    xfrm: &Xfrm,
+    session: &Session,
+    template: State,
+    receiver: PeerName,
+    announced: Option<KeyParameters>,
+) -> Result<Vec<State>, NetError> {
+    let refused = || NetError::kernel("derive a key for ESP", std::io::ErrorKind::InvalidInput);
+    let mut added = Vec::new();
+    let result = secrets::with_wiped_stack(|| -> Result<(), NetError> {
+        let lanes = match session.owner {
+            Owner::Weave(id) => lane_parameters(&session.secret, id.encapsulation, receiver),
+            Owner::WeaveNet(_) => announced.map(|parameters| vec![parameters]),
+        };
+        for parameters in lanes.ok_or_else(refused)? {
+            let key = derive_key(&parameters, &session.secret, receiver).ok_or_else(refused)?;
+            let state = State {
+                spi: parameters.spi,
+                ..template
             };
-            Ok((self.add_state(xfrm, Direction::In, remote, &key)?, key))
-        };
-        // A random SPI (the ID of an IPsec state) is rarely in use already, so one retry is enough.
-        let retry = |error: NetError| {
-            if error.errno() == Some(libc::EEXIST) {
-                add()
-            } else {
-                Err(error)
-            }
-        };
-        let count = if self.is_weave_net { 1 } else { LANES };
-        let (states, keys) = (0..count)
-            .map(|_| add().or_else(retry))
-            .collect::<Result<_, _>>()?;
-        Ok((states, Message::Keys(keys)))
+            xfrm.add_state(state, &key)?;
+            added.push(state);
+        }
+        Ok(())
+    });
+    if result.is_err() {
+        for state in &added {
+            log_leftover(xfrm.delete_state(*state));
+        }
     }
-
-    fn add_state(
-        &self,
-        xfrm: &Xfrm,
-        direction: Direction,
-        remote: SocketAddr,
-        key: &KeyParameters,
-    ) -> Result<State, NetError> {
-        let receiver = match direction {
-            Direction::In => self.own_name,
-            Direction::Out => self.remote_name,
-        };
-        let state = State {
-            direction,
-            local: self.local,
-            remote,
-            outer: self.udp.map(|(_, outer)| outer.ip()),
-            spi: key.spi,
-        };
-        let refused = || NetError::kernel("derive a key for ESP", std::io::ErrorKind::InvalidInput);
-        secrets::with_wiped_stack(|| {
-            let secret = derive_key(key, &self.key, receiver).ok_or_else(refused)?;
-            xfrm.add_state(state, &secret, self.udp.map(|(port, outer)| [port, outer.port()]))
-        })?;
-        Ok(state)
-    }
+    result.map(|()| added)
 }

@@ -13,7 +13,6 @@ use weave_linux::bridge::is_port;
 use weave_linux::link::{Link, container_bridges};
 use weave_linux::watch::{Change, Watcher};
 use weave_linux::{NetError, bandwidth, underlay};
-use weave_mesh::ConnId;
 use weave_mesh::core::Input as MeshInput;
 use weave_mesh::targets::Families;
 use weave_node::policy::PolicyOutput;
@@ -21,7 +20,7 @@ use weave_node::{Input, NodeReport};
 use weave_overlay::backend::Backend;
 use weave_overlay::fastdp::datapath::Datapath;
 use weave_overlay::fastdp::esp::GRACE;
-use weave_paths::{KernelCommand, PathInput};
+use weave_paths::{KernelCommand, NewPath, PathInput, Protection, SessionId};
 use weave_types::Now;
 use weave_types::next_multiple;
 
@@ -35,6 +34,7 @@ use crate::overlays::Overlays;
 use crate::ports::Ports;
 use crate::repairs::REPAIR_LIMIT;
 use crate::routes::Routes;
+use crate::tunnels::table::Owner;
 use crate::{PortHold, Repairs};
 
 /// Maximum number of changes that are handled before the next command.
@@ -185,7 +185,7 @@ impl Worker {
         if !keeps_traffic {
             // Sleeve's threads also send VXLAN packets, so they must stop before the ESP tunnels are removed.
             self.overlays.stop()?;
-            self.esp.clear()?;
+            self.esp.clear(&self.host.nl).await?;
         }
         Ok(())
     }
@@ -248,34 +248,27 @@ impl Worker {
         let host = &Arc::clone(&self.host);
         let now = self.now();
         match command {
-            KernelCommand::Open(conn, path) => {
-                if path.outer.is_some()
-                    && let Err(error) = self.overlays.prepare_nat_t(host).await
-                {
-                    tracing::warn!(%error, "ESP cannot go in UDP");
-                }
-                let is_ovs = self.overlays.open_vswitch().is_some();
-                if self.esp.open(host, now, conn, &path, is_ovs).await {
-                    let checked = self.check_tunnels(GRACE).await;
-                    self.record_failure(checked);
-                }
-                if path.has_fast_path
-                    && let Err(error) = self.overlays.ensure_vxlan(host, path.remote.port()).await
-                {
-                    tracing::warn!(%error, "no VXLAN device for a neighbour's port");
-                }
-                self.routes.add(conn, &path);
-                self.resolve_routes(Some(conn)).await?;
+            KernelCommand::Open(session, path) => self.open_path(session, &path).await?,
+            KernelCommand::Reroute(session, remote) => {
+                self.routes.set_remote(session, remote);
+                self.resolve_routes(Some(session)).await?;
             }
-            KernelCommand::Reroute(conn, remote) => {
-                self.routes.set_remote(conn, remote);
-                self.resolve_routes(Some(conn)).await?;
+            KernelCommand::Carries(session, bytes) => self.routes.correct_mtu(&host.nl, session, bytes).await,
+            KernelCommand::OpenTunnel(id, tunnel) => {
+                self.esp.open(host, &mut self.overlays, now, id, &tunnel).await;
+                if self.esp.has_tunnels() {
+                    self.routes.guard(id.session, &mut self.overlays)?;
+                }
             }
-            KernelCommand::Carries(conn, bytes) => self.routes.correct_mtu(&host.nl, conn, bytes).await,
-            KernelCommand::Keys(conn, message) => self.esp.on_message(host, now, conn, &message).await,
-            KernelCommand::Close(conn) => {
-                self.esp.end_session(conn);
-                self.routes.remove(conn, &mut self.overlays)?;
+            KernelCommand::ActivateTunnel(id) => self.esp.activate(host, now, Owner::Weave(id), None).await,
+            KernelCommand::WeaveNetKey(conn, key) => {
+                self.esp
+                    .activate(host, now, Owner::WeaveNet(conn), Some(key))
+                    .await
+            }
+            KernelCommand::Close(session) => {
+                self.esp.close(now, session);
+                self.routes.remove(session, &mut self.overlays)?;
             }
             KernelCommand::Tables(tables) => self.overlays.set_tables(tables)?,
             KernelCommand::DropUnusedTunnels if self.esp.has_tunnels() => {
@@ -285,6 +278,27 @@ impl Worker {
             KernelCommand::ShortId(id) => self.overlays.set_short_id(id)?,
         }
         Ok(())
+    }
+
+    async fn open_path(&mut self, session: SessionId, path: &NewPath) -> anyhow::Result<()> {
+        let host = &Arc::clone(&self.host);
+        let now = self.now();
+        if path.has_fast_path {
+            if let (Protection::WeaveNet(key), SessionId::Connection(conn)) = (&path.protection, session) {
+                self.esp
+                    .open_for_weave_net(host, &self.overlays, now, conn, path, key)
+                    .await;
+            }
+            if matches!(path.protection, Protection::None) && self.esp.remove(path.remote) {
+                let checked = self.check_tunnels(GRACE).await;
+                self.record_failure(checked);
+            }
+            if let Err(error) = self.overlays.ensure_vxlan(host, path.remote.port()).await {
+                tracing::warn!(%error, "no VXLAN device for a neighbour's port");
+            }
+        }
+        self.routes.add(session, path);
+        self.resolve_routes(Some(session)).await
     }
 
     /// Handles the changes that the kernel has already reported.
@@ -435,8 +449,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Looks up the underlay route of one connection (`Some`) or of all.
-    async fn resolve_routes(&mut self, only: Option<ConnId>) -> anyhow::Result<()> {
+    /// Looks up the underlay route of one session (`Some`) or of all.
+    async fn resolve_routes(&mut self, only: Option<SessionId>) -> anyhow::Result<()> {
         let has_tunnels = self.esp.has_tunnels();
         self.routes
             .resolve(&self.host, &mut self.overlays, has_tunnels, only)
@@ -494,18 +508,8 @@ impl Worker {
             self.due.resolve = Now::ZERO;
         }
         overlays.repair_tap(host, &bridge, &links, repairs).await;
-        if self
-            .esp
-            .remotes()
-            .iter()
-            .any(|remote| weave_paths::esp::is_alias(remote.ip()))
-            && let Err(error) = overlays.prepare_nat_t(host).await
-        {
-            repairs.add("ipsec", "NAT-T had lost its route".to_owned(), Err(error));
-        }
-        self.ports
-            .repair(host, overlays, now, &bridge, &links, repairs)
-            .await;
+        self.esp.repair_device(&host.nl, overlays, &links, repairs).await;
+        self.ports.repair(host, overlays, now, &bridge, &links, repairs).await;
         if let Some(at) = self.ports.next_deadline() {
             self.due.reconcile = self.due.reconcile.min(at);
         }

@@ -26,10 +26,6 @@ pub mod usable;
 /// Version of this program, as displayed and as sent to peers.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Network and prefix length of the *aliases*: the addresses that stand for neighbours inside a host while ESP uses NAT-T.
-/// It is part of the reserved block 240.0.0.0/4.
-pub const ALIASES: (std::net::Ipv4Addr, u8) = (std::net::Ipv4Addr::new(255, 119, 0, 0), 16);
-
 /// Returns the text of an error with all its causes.
 #[must_use]
 pub fn error_chain(error: &dyn std::error::Error) -> String {

@@ -5,9 +5,6 @@
 use std::fmt::Write as _;
 use std::path::Path;
 
-use weave_common::DECRYPTED_MARK;
-use weave_types::ALIASES;
-
 use super::{Traffic, nft};
 use crate::gateway::Use;
 use crate::{NetError, Netns};
@@ -260,14 +257,6 @@ impl Table {
                         text += &accept(&format!("-i {bridge} -p tcp -m tcp --dport {port}"));
                     }
                 }
-                if traffic.has_aliases && !self.ipv6 {
-                    // Without the mark, anyone could pass the firewall with such a source address.
-                    let (network, length) = ALIASES;
-                    let mark = DECRYPTED_MARK;
-                    text += &accept(&format!(
-                        "-s {network}/{length} -p udp -m mark --mark {mark:#x}/{mark:#x}"
-                    ));
-                }
                 continue;
             }
             text += &accept(&format!("-i {weave} -o {weave}"));
@@ -381,7 +370,6 @@ mod tests {
         Traffic {
             bridge: "weave".to_owned(),
             dns: Some(53),
-            has_aliases: true,
             dns_bridges: set(&["weave", "docker0"]),
             subnets: Vec::from_iter(exposed.iter().map(|network| Subnet {
                 network: network.parse().unwrap(),
@@ -436,7 +424,6 @@ mod tests {
                 let ipv4 = usize::from(!table.ipv6);
                 let family = exposed.iter().filter(|net| net.contains(':') == table.ipv6);
                 assert_eq!(count("--dport 53 -j ACCEPT"), 4 * ipv4, "{rules}");
-                assert_eq!(count("-s 255.119.0.0/16 -p udp -m mark"), ipv4, "{rules}");
                 assert_eq!(count("-A WEAVE-EXPOSE -d"), family.count(), "{rules}");
             }
             for damage in [

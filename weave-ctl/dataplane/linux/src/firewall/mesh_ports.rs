@@ -21,7 +21,7 @@ use super::{nft, refused};
 use crate::bridge::{VETH_PREFIX, VXLAN_PREFIX};
 use crate::link::Link;
 use crate::openvswitch::devices::DATAPATH;
-use crate::{NetError, Netlink, Netns, bandwidth, plugin_pair, underlay};
+use crate::{NetError, Netlink, Netns, bandwidth, plugin_pair, underlay, xfrm};
 
 /// Name of the nftables table.
 pub(super) const TABLE: &str = "weave";
@@ -172,7 +172,7 @@ fn external(links: &[Link], bridge: &str, default_devices: &[u32]) -> External {
     for link in links {
         let is_ours = link.name == bridge || link.name.starts_with("vxlan-") || bandwidth::is_ifb(link);
         // Packets from a bridge port have the bridge as their incoming interface.
-        if is_ours || is_bridge_port(link, links) {
+        if is_ours || link.name == xfrm::device::NAME || is_bridge_port(link, links) {
             continue;
         }
         let is_external = match link.kind.as_deref() {

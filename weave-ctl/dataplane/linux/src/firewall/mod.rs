@@ -38,9 +38,6 @@ pub struct Traffic {
     pub subnets: Vec<Subnet>,
     /// Addresses of services, whose translated connections are accepted.
     pub services: BTreeSet<Frontend>,
-    /// Whether ESP may arrive in UDP. The firewall has then accepted the outer packet by the neighbour's address, but sees
-    /// the decrypted one again, from one of the [`weave_types::ALIASES`].
-    pub has_aliases: bool,
 }
 
 impl Traffic {

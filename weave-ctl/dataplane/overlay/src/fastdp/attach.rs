@@ -57,6 +57,8 @@ pub enum Hook {
     Underlay,
     /// Underlay interface that carries ESP: packets that leave.
     Guard,
+    /// xfrm device: decrypted packets.
+    Esp,
     /// VXLAN device: received frames.
     VxlanIn,
     /// VXLAN device: frames sent by the bridge.
@@ -97,6 +99,7 @@ impl Hook {
             Self::ToPort => "weave_to_port",
             Self::Underlay => "weave_underlay",
             Self::Guard => "weave_guard",
+            Self::Esp => "weave_esp",
             Self::VxlanIn => "weave_vxlan_in",
             Self::VxlanOut => "weave_vxlan_out",
             Self::SleeveIn => "weave_sleeve_in",

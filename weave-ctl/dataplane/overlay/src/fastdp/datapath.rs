@@ -15,7 +15,7 @@ use weave_common::{
     Config, Counters, MAX_LOCAL_IPS, MAX_PORTS, MacEntry, MacKey, NeighbourTraffic, NextHop, Source, Span,
     host_ip,
 };
-use weave_linux::Mac;
+use weave_linux::{Mac, xfrm};
 use weave_types::Now;
 
 use super::attach::{self, AttachError, Hook, Mode};
@@ -84,6 +84,8 @@ pub struct Datapath {
     underlays: BTreeMap<u32, Underlay>,
     vxlans: BTreeMap<u16, u32>,
     sleeve: Option<(String, u32)>,
+    /// Interface index of the xfrm device, once it has [`Hook::Esp`].
+    esp: Option<u32>,
     repairs: Repairs,
     /// Whether the programs forward frames; see [`Datapath::without_forwarding`].
     forwards: bool,
@@ -122,6 +124,7 @@ impl Datapath {
             underlays: BTreeMap::new(),
             vxlans: BTreeMap::new(),
             sleeve: None,
+            esp: None,
             repairs: Repairs::default(),
             forwards: true,
             host_nat,
@@ -416,6 +419,22 @@ impl Datapath {
         Ok(())
     }
 
+    /// Attaches the program to the xfrm device. It is loaded only now, as most hosts never need it.
+    ///
+    /// # Errors
+    /// If the kernel refuses to load or attach the program.
+    pub fn set_esp_device(&mut self, ifindex: u32) -> Result<(), DatapathError> {
+        self.attach(Hook::Esp, xfrm::device::NAME, ifindex)?;
+        self.esp = Some(ifindex);
+        Ok(())
+    }
+
+    /// Returns the interface index of the xfrm device, once it has its program.
+    #[must_use]
+    pub fn esp_device(&self) -> Option<u32> {
+        self.esp
+    }
+
     fn attach_xdp(&mut self, name: &str, ifindex: u32) -> Result<xdp::XdpStatus, DatapathError> {
         let program = loader::xdp_program(&mut self.ebpf)?;
         Ok(xdp::attach(program, &self.bpf_dir, name, ifindex, self.xdp))
@@ -462,6 +481,10 @@ impl Datapath {
         named
             .map(|(hook, name, index)| (hook, name.clone(), index))
             .chain(vxlans)
+            .chain(
+                self.esp
+                    .map(|index| (Hook::Esp, xfrm::device::NAME.to_owned(), index)),
+            )
             .collect()
     }
 

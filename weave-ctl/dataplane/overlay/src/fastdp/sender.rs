@@ -44,13 +44,7 @@ impl Sender {
         let protocol = if bypasses_stack { libc::ETH_P_IP as u16 } else { 0 };
         let socket = match &mut self.frames {
             Some(socket) => socket,
-            none => {
-                // Protocol 0: the socket receives nothing.
-                let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), None)?;
-                // A smaller buffer only loses some heartbeats of a large cluster.
-                let _ = setsockopt(&socket, SndBufForce, &SEND_BUFFER);
-                none.insert(socket)
-            }
+            none => none.insert(packet_socket()?),
         };
         socket
             .send_to(frame, &packet_address(hop.vxlan_ifindex, protocol)?)
@@ -84,6 +78,15 @@ impl Sender {
             other => other.map(drop),
         }
     }
+}
+
+/// Opens a socket that writes frames to a VXLAN device.
+pub(crate) fn packet_socket() -> io::Result<Socket> {
+    // Protocol 0: the socket receives nothing.
+    let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), None)?;
+    // A smaller buffer only loses some frames of a burst.
+    let _ = setsockopt(&socket, SndBufForce, &SEND_BUFFER);
+    Ok(socket)
 }
 
 fn open(local: IpAddr) -> io::Result<UdpSocket> {

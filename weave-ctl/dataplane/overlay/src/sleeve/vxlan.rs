@@ -1,13 +1,22 @@
 //! VXLAN packets written in userspace, for frames relayed from sleeve to the fast path (wire.md 8.1, 8.4).
-//! Each packet is a message of its own, because the kernel segments only packets with a UDP checksum.
+//! Each packet is a message of its own, because the kernel segments only packets with a UDP checksum. Frames for an ESP
+//! tunnel with a slot go through the VXLAN device instead, which gives them the source port that selects the tunnel.
 
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::sync::Arc;
 
+use socket2::Socket;
+use weave_common::esp::Trailer;
+use weave_common::{MAX_PEERS, NextHop as KernelHop, host_ip};
+use weave_linux::arp::packet_address;
+
 use super::NextHop;
 use super::shared::ThreadContext;
 use super::socket::{MAX_MESSAGES, Message};
+use crate::fastdp::datapath::vxlan_name;
+use crate::fastdp::sender::packet_socket;
 
 /// Length of the VXLAN header, in bytes.
 const HEADER_LEN: usize = 8;
@@ -19,6 +28,10 @@ pub(crate) struct VxlanOut {
     context: Arc<ThreadContext>,
     buffer: Vec<u8>,
     packets: Vec<(SocketAddr, IpAddr, u8, Range<usize>)>,
+    /// Frames for tunnels with a slot.
+    tunnelled: Vec<(Trailer, Range<usize>)>,
+    /// Packet socket for these, once there have been any.
+    device: Option<Socket>,
 }
 
 impl VxlanOut {
@@ -29,6 +42,8 @@ impl VxlanOut {
             context,
             buffer: Vec::new(),
             packets: Vec::new(),
+            tunnelled: Vec::new(),
+            device: None,
         }
     }
 
@@ -41,17 +56,46 @@ impl VxlanOut {
         class: u8,
         len: usize,
     ) -> Option<&mut [u8]> {
-        let NextHop::Vxlan { remote, local, .. } = next_hop else {
+        let NextHop::Vxlan {
+            remote,
+            local,
+            tunnel,
+            ..
+        } = next_hop
+        else {
             return None;
         };
         if HEADER_LEN + len > MAX_PAYLOAD {
             self.context.counters.drop_too_big.count();
             return None;
         }
-        if self.packets.len() >= MAX_MESSAGES {
+        if self.packets.len() + self.tunnelled.len() >= MAX_MESSAGES {
             self.flush();
         }
         let start = self.buffer.len();
+        if tunnel != 0 {
+            let family = if remote.is_ipv6() { KernelHop::IPV6 } else { 0 };
+            let hop = KernelHop {
+                flags: KernelHop::ENCRYPTED | family,
+                // No neighbour has this short ID, so the frame is counted by sleeve alone.
+                via: MAX_PEERS,
+                remote_ip: host_ip(remote.ip()),
+                local_ip: host_ip(local),
+                port: remote.port(),
+                tunnel,
+                ..KernelHop::default()
+            };
+            self.buffer.resize(start + len, 0);
+            self.tunnelled.push((
+                Trailer {
+                    hop,
+                    macs: [0; 12],
+                    vni,
+                },
+                start..self.buffer.len(),
+            ));
+            return self.buffer.get_mut(start..);
+        }
         // VXLAN header (RFC 7348): the flag "VNI is valid", then the 24-bit VNI.
         self.buffer.extend_from_slice(&[8, 0, 0, 0]);
         self.buffer.extend_from_slice(&(vni << 8).to_be_bytes());
@@ -63,9 +107,16 @@ impl VxlanOut {
 
     /// Sends all packets.
     pub(crate) fn flush(&mut self) {
-        if self.packets.is_empty() {
+        if self.packets.is_empty() && self.tunnelled.is_empty() {
             return;
         }
+        if self.flush_tunnelled().is_err() {
+            self.context
+                .counters
+                .drop_send_error
+                .add(self.tunnelled.len() as u64);
+        }
+        self.tunnelled.clear();
         let counters = &self.context.counters;
         let messages: Vec<_> = self
             .packets
@@ -99,5 +150,61 @@ impl VxlanOut {
         }
         self.packets.clear();
         self.buffer.clear();
+    }
+
+    /// Sends the frames for tunnels with a slot. Fails if none can be sent.
+    fn flush_tunnelled(&mut self) -> io::Result<()> {
+        let Some((first, _)) = self.tunnelled.first() else {
+            return Ok(());
+        };
+        // All such tunnels use this host's own port. The device gets another index when it is repaired.
+        let ifindex = nix::net::if_::if_nametoindex(vxlan_name(first.hop.port).as_str())?;
+        let address = packet_address(ifindex, 0)?;
+        let socket = match &mut self.device {
+            Some(socket) => socket,
+            none => none.insert(packet_socket()?),
+        };
+        let counters = &self.context.counters;
+        for (trailer, range) in &self.tunnelled {
+            let frame = self.buffer.get(range.clone()).unwrap_or_default();
+            match with_trailer(frame, *trailer) {
+                Some(bytes) if socket.send_to(&bytes, &address).is_ok() => counters.sent_packets.count(),
+                _ => counters.drop_send_error.count(),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns a frame as the program of the VXLAN device expects it. `None` if that would take it for a heartbeat, and so
+/// obey a next hop in the frame's payload.
+fn with_trailer(frame: &[u8], trailer: Trailer) -> Option<Vec<u8>> {
+    let (macs, rest) = frame.split_first_chunk::<12>()?;
+    if *rest.first_chunk::<2>()? == [0; 2] {
+        return None;
+    }
+    let trailer = Trailer {
+        macs: *macs,
+        ..trailer
+    };
+    Some([&[0; 12][..], rest, trailer.as_bytes()].concat())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_frame_passes_for_a_heartbeat_of_the_daemon() {
+        let trailer = Trailer {
+            hop: KernelHop::default(),
+            macs: [0; 12],
+            vni: 1,
+        };
+        let mut frame = [2; 200];
+        assert!(with_trailer(&frame, trailer).is_some());
+        assert!(with_trailer(&frame[..13], trailer).is_none());
+        frame[12..14].fill(0);
+        assert!(with_trailer(&frame, trailer).is_none());
     }
 }

@@ -39,7 +39,6 @@ impl TrafficRules {
         let state = State {
             traffic: Traffic {
                 subnets,
-                has_aliases: config.is_encrypted && !config.options.no_esp && !config.options.no_fastdp,
                 ..config.traffic.clone()
             },
             chains: Chains::default(),

@@ -1,0 +1,300 @@
+//! The ESP tunnels of this host, and how long each has to stay. No I/O.
+//!
+//! A tunnel is *open* until its session ends, and *closed* afterwards, or when adopted from an earlier daemon. A closed
+//! tunnel stays while a next hop uses it. So do the other tunnels of that peer, which may send on any of them.
+//!
+//! Invariants: at most one tunnel sends in a slot of an address, and only slot 0 is shared.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use weave_common::esp::SLOTS;
+use weave_common::{NextHop, ip_addr};
+use weave_linux::xfrm::{Direction, Packets, Policy, State};
+use weave_mesh::ConnId;
+use weave_mesh::crypto::SessionKey;
+use weave_paths::SessionId;
+use weave_paths::esp::TunnelId;
+use weave_types::Now;
+use weave_types::name::PeerName;
+
+/// Maximum number of closed tunnels of one peer that no next hop uses. A peer decides how often keys are renewed.
+const MAX_UNUSED: usize = 16;
+
+/// Recipient of a tunnel's events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Owner {
+    Weave(TunnelId),
+    WeaveNet(ConnId),
+}
+
+impl Owner {
+    pub(crate) fn session(self) -> SessionId {
+        match self {
+            Self::Weave(id) => id.session,
+            Self::WeaveNet(conn) => SessionId::Connection(conn),
+        }
+    }
+}
+
+/// Address of a peer with the UDP port of outbound VXLAN, and a slot: what selects a tunnel.
+pub(crate) type Selector = (SocketAddr, u16);
+
+/// Returns what selects the tunnel of an encrypted next hop.
+pub(crate) fn selector_of(hop: &NextHop) -> Selector {
+    (SocketAddr::new(ip_addr(hop.remote_ip), hop.port), hop.tunnel)
+}
+
+/// Identity of a tunnel's peer, as far as the kernel records it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Peer {
+    ShortId(u16),
+    Address(IpAddr),
+}
+
+/// The part of a tunnel that ends with its session.
+pub(super) struct Session {
+    pub(super) owner: Owner,
+    pub(super) peer: PeerName,
+    pub(super) secret: SessionKey,
+    /// Outbound state, without its SPI.
+    pub(super) outbound: State,
+    /// Whether outbound keys have been given to the kernel.
+    pub(super) is_activated: bool,
+    /// Whether the owner has been told that the keys are worn.
+    pub(super) is_worn: bool,
+}
+
+pub(super) struct Tunnel {
+    pub(super) selector: Selector,
+    /// `None` if the tunnel is closed.
+    pub(super) session: Option<Session>,
+    pub(super) states: Vec<State>,
+    /// SPIs by lane, while the tunnel is the one that sends in its slot.
+    pub(super) spis: BTreeMap<u16, u32>,
+    /// Last time at which a session or a next hop needed the tunnel.
+    needed_at: Now,
+}
+
+impl Tunnel {
+    pub(super) fn new(now: Now, selector: Selector) -> Self {
+        Self {
+            selector,
+            session: None,
+            states: Vec::new(),
+            spis: BTreeMap::new(),
+            needed_at: now,
+        }
+    }
+
+    pub(super) fn owner(&self) -> Option<Owner> {
+        self.session.as_ref().map(|session| session.owner)
+    }
+
+    /// Returns the peer's address with each VXLAN port that the host's stack sees.
+    pub(super) fn remotes(&self) -> BTreeSet<SocketAddr> {
+        let inbound = self
+            .states
+            .iter()
+            .filter(|state| state.direction == Direction::In);
+        inbound
+            .map(|state| state.remote)
+            .chain([self.selector.0])
+            .collect()
+    }
+
+    /// Returns the policies that the tunnel needs, each with the SPI that it selects, or 0.
+    pub(super) fn policies(&self) -> Vec<(Policy, u32)> {
+        let (remote, slot) = self.selector;
+        let policy = |remote, packets| Policy { remote, packets };
+        let mut policies = vec![(policy(remote, Packets::Stray), 0)];
+        for remote in self.remotes() {
+            policies.push((policy(remote, Packets::In), 0));
+        }
+        for (&lane, &spi) in &self.spis {
+            policies.push((policy(remote, Packets::Out { slot, lane }), spi));
+        }
+        policies
+    }
+
+    fn peer(&self) -> Peer {
+        let short_id = self.states.iter().find_map(|state| state.short_id);
+        short_id.map_or(Peer::Address(self.selector.0.ip()), Peer::ShortId)
+    }
+
+    fn is_used(&self, hops: &BTreeSet<Selector>) -> bool {
+        !self.spis.is_empty() && hops.contains(&self.selector)
+    }
+}
+
+pub(super) struct Table {
+    /// Tunnels, oldest first.
+    pub(super) tunnels: Vec<Tunnel>,
+    /// Slot that was assigned last.
+    last_slot: u16,
+}
+
+impl Table {
+    /// Groups what an earlier daemon has left into closed tunnels.
+    pub(super) fn adopt(states: Vec<State>, policies: Vec<(Policy, u32)>) -> Self {
+        fn entry(tunnels: &mut BTreeMap<Selector, Tunnel>, selector: Selector) -> &mut Tunnel {
+            tunnels
+                .entry(selector)
+                .or_insert_with(|| Tunnel::new(Now::ZERO, selector))
+        }
+        let mut tunnels = BTreeMap::new();
+        for state in states {
+            entry(&mut tunnels, (state.remote, state.slot)).states.push(state);
+        }
+        for (policy, spi) in policies {
+            if let Packets::Out { slot, lane } = policy.packets {
+                entry(&mut tunnels, (policy.remote, slot)).spis.insert(lane, spi);
+            } else {
+                // An empty tunnel sees to it that such a policy is deleted if no other needs it.
+                entry(&mut tunnels, (policy.remote, 0));
+            }
+        }
+        Self {
+            last_slot: tunnels.keys().map(|(_, slot)| *slot).max().unwrap_or(0),
+            tunnels: tunnels.into_values().collect(),
+        }
+    }
+
+    /// Returns a slot that no tunnel to `remote` has. Slots take turns, so that a stale next hop finds its own empty.
+    pub(super) fn assign_slot(&mut self, remote: SocketAddr) -> Option<u16> {
+        let to_remote = self.tunnels.iter().filter(|tunnel| tunnel.selector.0 == remote);
+        let taken: BTreeSet<u16> = to_remote.map(|tunnel| tunnel.selector.1).collect();
+        let mut slots = (self.last_slot + 1..SLOTS).chain(1..=self.last_slot);
+        self.last_slot = slots.find(|slot| !taken.contains(slot))?;
+        Some(self.last_slot)
+    }
+
+    /// Returns whether a peer other than `peer` has an open tunnel in slot 0 of an address.
+    pub(super) fn is_address_taken(&self, remote: SocketAddr, peer: PeerName) -> bool {
+        let in_slot = self
+            .tunnels
+            .iter()
+            .filter(|tunnel| tunnel.selector == (remote, 0));
+        let mut sessions = in_slot.filter_map(|tunnel| tunnel.session.as_ref());
+        sessions.any(|session| session.peer != peer)
+    }
+
+    /// Records that only the tunnel of `owner` sends in a slot.
+    pub(super) fn take_over(&mut self, now: Now, selector: Selector, owner: Owner) {
+        for tunnel in &mut self.tunnels {
+            if tunnel.selector == selector && tunnel.owner() != Some(owner) && !tunnel.spis.is_empty() {
+                tunnel.spis.clear();
+                tunnel.needed_at = now;
+            }
+        }
+    }
+
+    pub(super) fn close(&mut self, now: Now, session: SessionId) {
+        for tunnel in &mut self.tunnels {
+            if tunnel.owner().map(Owner::session) == Some(session) {
+                tunnel.session = None;
+                tunnel.needed_at = now;
+            }
+        }
+    }
+
+    /// Removes the closed tunnels that none of `hops` has needed within `grace`.
+    pub(super) fn expire(&mut self, now: Now, hops: &BTreeSet<Selector>, grace: Duration) {
+        let closed = self.tunnels.iter().filter(|tunnel| tunnel.session.is_none());
+        let retained: BTreeSet<Peer> = closed
+            .filter(|tunnel| tunnel.is_used(hops))
+            .map(Tunnel::peer)
+            .collect();
+        let mut unused = BTreeMap::<Peer, usize>::new();
+        for mut tunnel in std::mem::take(&mut self.tunnels).into_iter().rev() {
+            let is_retained = retained.contains(&tunnel.peer());
+            if is_retained {
+                tunnel.needed_at = now;
+            }
+            if tunnel.session.is_none() && !tunnel.is_used(hops) {
+                let count = unused.entry(tunnel.peer()).or_default();
+                *count += 1;
+                if *count > MAX_UNUSED || !is_retained && now >= tunnel.needed_at + grace {
+                    continue;
+                }
+            }
+            self.tunnels.push(tunnel);
+        }
+        self.tunnels.reverse();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+
+    const REMOTE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 2)), 6784);
+    const GRACE: Duration = Duration::from_secs(10);
+
+    /// Adopts tunnels to one address, given by slot and short ID.
+    fn adopted(tunnels: &[(u16, u16)]) -> Table {
+        let state = |&(slot, short_id): &(u16, u16)| State {
+            direction: Direction::In,
+            local: Ipv4Addr::LOCALHOST.into(),
+            remote: REMOTE,
+            slot,
+            short_id: Some(short_id).filter(|_| slot != 0),
+            ports: None,
+            spi: 256,
+        };
+        let policy = |&(slot, _): &(u16, u16)| {
+            let packets = Packets::Out { slot, lane: 0 };
+            (
+                Policy {
+                    remote: REMOTE,
+                    packets,
+                },
+                256,
+            )
+        };
+        Table::adopt(
+            tunnels.iter().map(state).collect(),
+            tunnels.iter().map(policy).collect(),
+        )
+    }
+
+    fn slots(table: &Table) -> Vec<u16> {
+        table.tunnels.iter().map(|tunnel| tunnel.selector.1).collect()
+    }
+
+    #[test]
+    fn a_next_hop_retains_all_tunnels_of_its_peer_and_no_others() {
+        let mut table = adopted(&[(1, 7), (2, 7), (3, 8)]);
+        table.expire(GRACE, &[(REMOTE, 1)].into(), Duration::ZERO);
+        assert_eq!(slots(&table), [1, 2]);
+        table.expire(GRACE + GRACE / 2, &BTreeSet::new(), GRACE);
+        assert_eq!(slots(&table), [1, 2]);
+        table.expire(2 * GRACE, &BTreeSet::new(), GRACE);
+        assert!(table.tunnels.is_empty());
+    }
+
+    #[test]
+    fn a_next_hop_does_not_retain_a_replaced_tunnel_in_slot_zero() {
+        let mut table = adopted(&[(0, 7)]);
+        let hops = [(REMOTE, 0)].into();
+        table.take_over(GRACE, (REMOTE, 0), Owner::WeaveNet(ConnId::MIN));
+        table.expire(GRACE, &hops, GRACE);
+        assert_eq!(slots(&table), [0]);
+        table.expire(2 * GRACE, &hops, GRACE);
+        assert!(table.tunnels.is_empty());
+    }
+
+    #[test]
+    fn slots_in_use_are_not_assigned_and_unused_tunnels_are_limited() {
+        assert_eq!(adopted(&[(1, 7), (SLOTS - 1, 7)]).assign_slot(REMOTE), Some(2));
+        let mut full = adopted(&Vec::from_iter((1..SLOTS).map(|slot| (slot, 7))));
+        assert_eq!(full.assign_slot(REMOTE), None);
+        assert_eq!(full.assign_slot((Ipv4Addr::LOCALHOST, 6784).into()), Some(1));
+        full.expire(Now::ZERO, &[(REMOTE, 1)].into(), GRACE);
+        assert_eq!(slots(&full).len(), 1 + MAX_UNUSED);
+        assert_eq!(slots(&full)[0], 1);
+    }
+}
