@@ -28,8 +28,8 @@ const HOST_CONFIG: &str = "hostconfig.json";
 /// Time beyond its own stop timeout after which a container has evidently ignored its stop signal, in seconds.
 const STOP_MARGIN: u64 = 120;
 /// Signals that stop a container besides its own stop signal. Docker's event for `docker stop --signal` is the same as
-/// for `docker kill --signal`, so only the signal tells the intent.
-const TERMINATION_SIGNALS: [i32; 4] = [libc::SIGTERM, libc::SIGINT, libc::SIGQUIT, libc::SIGKILL];
+/// for `docker kill --signal`, so only the signal tells the intent. SIGQUIT is none: it asks Java for a thread dump.
+const TERMINATION_SIGNALS: [i32; 3] = [libc::SIGTERM, libc::SIGINT, libc::SIGKILL];
 
 /// Saved facts about one container.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -265,7 +265,7 @@ mod tests {
             stop_signal: libc::SIGWINCH,
             ..Entry::default()
         };
-        for signal in [libc::SIGWINCH, libc::SIGTERM, libc::SIGINT, libc::SIGQUIT] {
+        for signal in [libc::SIGWINCH, libc::SIGTERM, libc::SIGINT] {
             assert!(entry.is_stopped_by(signal), "{signal}");
         }
         for signal in [libc::SIGHUP, libc::SIGUSR1, libc::SIGUSR2] {
