@@ -19,7 +19,6 @@ use weave_mesh::gossip::TOPOLOGY;
 use weave_mesh::handshake::{CLASSIC, KEYS};
 use weave_mesh::status::{ConnectionStatus, Retry};
 use weave_names::entry::{Id, State as NameState};
-use weave_paths::FASTDP;
 use weave_paths::sleeve::SLEEVE;
 use weave_paths::{FASTDP, PathStatus, Paths};
 use weave_types::address::IpNetwork;

@@ -324,7 +324,7 @@ impl Shared {
     async fn dial(self: Arc<Self>, target: SocketAddr, names: Vec<String>, effort: Effort) {
         if effort == Effort::Brief {
             // A lookup would cost more than the attempt.
-            return self.send(self.connect(target, effort).await).await;
+            return self.send(self.connect(target, Dialler::Tcp(effort)).await).await;
         }
         let mut moved = 0;
         for text in &names {

@@ -509,7 +509,9 @@ impl Worker {
         }
         overlays.repair_tap(host, &bridge, &links, repairs).await;
         self.esp.repair_device(&host.nl, overlays, &links, repairs).await;
-        self.ports.repair(host, overlays, now, &bridge, &links, repairs).await;
+        self.ports
+            .repair(host, overlays, now, &bridge, &links, repairs)
+            .await;
         if let Some(at) = self.ports.next_deadline() {
             self.due.reconcile = self.due.reconcile.min(at);
         }

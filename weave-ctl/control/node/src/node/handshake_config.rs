@@ -40,8 +40,7 @@ impl Node {
     pub(super) fn update_path_credentials(&mut self) {
         let passwords = self.keyring.passwords().cloned();
         let host = self.gossip.parts.trust.credentials().cloned();
-        self.paths
-            .set_credentials(Credentials::new(passwords, host));
+        self.paths.set_credentials(Credentials::new(passwords, host));
     }
 
     /// Outputs this host's part of future handshakes.

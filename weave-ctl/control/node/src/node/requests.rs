@@ -158,7 +158,7 @@ impl Node {
                 for conn in revoked {
                     self.close(time, conn, ConnectionError::other(REVOKED));
                 }
-                Ok(self.save_passwords(time, id, finished.into()))
+                Ok(self.save_passwords(id, finished.into()))
             }
             Request::AddName {
                 owner,
@@ -350,11 +350,11 @@ impl Node {
             self.prove_password(time, conn);
         }
         let change = self.keyring.progress();
-        Ok(self.save_passwords(time, id, PasswordProgress { change }.into()))
+        Ok(self.save_passwords(id, PasswordProgress { change }.into()))
     }
 
     /// Puts the passwords in force for new connections and sessions, and answers once they are saved.
-    fn save_passwords(&mut self, time: Time, id: RequestId, reply: Reply) -> When {
+    fn save_passwords(&mut self, id: RequestId, reply: Reply) -> When {
         let Some(passwords) = self.keyring.passwords().cloned() else {
             return When::Now(reply);
         };

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, PipeReader, PipeWriter};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
