@@ -8,17 +8,17 @@ use std::path::Path;
 
 use weave_types::trusted::TrustedSubnets;
 
-/// Incoming packets that are not encrypted. `PORTS` stands for the ports of VXLAN.
-const INCOMING: [&str; 1] = ["udp dport { PORTS } meta ipsec missing"];
-/// Outgoing packets that reveal VXLAN. Offsets and lengths are in bits.
-const OUTGOING: [&str; 3] = [
-    // The first word of the payload distinguishes VXLAN from sleeve to a peer with another port.
-    "udp dport { PORTS } @th,64,32 0x08000000 rt ipsec missing",
-    // If the port is closed or a firewall rejects a decrypted packet, the ICMP error quotes that packet. The rules
-    // match the quoted protocol (17: UDP) and destination port. Code 4, "fragmentation needed", is exempt.
-    "icmp type destination-unreachable icmp code != 4 @th,136,8 17 @th,240,16 { PORTS }",
-    "icmpv6 type destination-unreachable @th,112,8 17 @th,400,16 { PORTS }",
-];
+/// Rule for incoming packets that are not encrypted. `PORTS` stands for the ports of VXLAN.
+pub(super) const INCOMING: &str = "udp dport { PORTS } meta ipsec missing jump clear_input\n";
+/// Rule for outgoing VXLAN that is not encrypted. The first word of the payload distinguishes it from sleeve to a peer with
+/// another port. Offsets and lengths are in bits.
+pub(super) const OUTGOING: &str =
+    "udp dport { PORTS } @th,64,32 0x08000000 rt ipsec missing jump clear_output\n";
+/// Rules for ICMP errors, which quote a decrypted packet if the port is closed or a firewall rejects it. They match the
+/// quoted protocol (17: UDP) and destination port. Code 4, "fragmentation needed", is exempt.
+pub(super) const QUOTING: &str = "\
+    icmp type destination-unreachable icmp code != 4 @th,136,8 17 @th,240,16 { PORTS } jump clear_output\n\
+    icmpv6 type destination-unreachable @th,112,8 17 @th,400,16 { PORTS } jump clear_output\n";
 
 /// VXLAN traffic that must be encrypted.
 #[derive(Clone, Debug)]
@@ -41,10 +41,9 @@ impl Encrypted {
         })
     }
 
-    /// Returns the chains for the `ports` of VXLAN, a list with commas. A new neighbour changes them only if it is in a
-    /// trusted subnet.
-    pub(super) fn chains(&self, ports: &str) -> String {
-        let chains = |hook: &str, unencrypted: &[&str], field: &str| {
+    /// Returns the chains to which the rules jump. A new neighbour changes them only if it is in a trusted subnet.
+    pub(super) fn chains(&self) -> String {
+        let chain = |hook: &str, field: &str| {
             let rule = |address: String, verdict: &str| {
                 let family = if address.contains(':') { "ip6" } else { "ip" };
                 format!("{family} {field} {address} {verdict}\n")
@@ -56,14 +55,8 @@ impl Encrypted {
                 .map(|ip| rule(ip.to_string(), "drop"))
                 .chain(self.trusted.texts().map(|subnet| rule(subnet, "return")))
                 .collect();
-            let jump = |packets: &&str| format!("{} jump clear_{hook}\n", packets.replace("PORTS", ports));
-            let jumps: String = unencrypted.iter().map(jump).collect();
-            // The chain runs after all chains that can change the route.
-            format!(
-                "chain clear_{hook} {{\n{rules}drop\n}}\n\
-                 chain vxlan_{hook} {{\ntype filter hook {hook} priority 1000; policy accept;\n{jumps}}}\n"
-            )
+            format!("chain clear_{hook} {{\n{rules}drop\n}}\n")
         };
-        chains("input", &INCOMING, "saddr") + &chains("output", &OUTGOING, "daddr")
+        chain("input", "saddr") + &chain("output", "daddr")
     }
 }

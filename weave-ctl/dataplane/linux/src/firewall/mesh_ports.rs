@@ -16,7 +16,7 @@ use weave_common::VXLAN_PRIORITY;
 use weave_types::socket_address::zone;
 use weave_types::trusted::TrustedSubnets;
 
-use super::clear_vxlan::Encrypted;
+use super::clear_vxlan::{self, Encrypted};
 use super::{nft, refused};
 use crate::bridge::{VETH_PREFIX, VXLAN_PREFIX};
 use crate::link::Link;
@@ -207,15 +207,14 @@ fn is_network_card(link: &Link) -> bool {
     }
 }
 
-/// Returns the chain that closes the ports of the weave bridge. A bridge hands frames for the group addresses of IEEE 802.1D to
+/// Returns the rules that close the ports of the weave bridge. A bridge hands frames for the group addresses of IEEE 802.1D to
 /// the host as if their port were an interface of its own.
-fn bridge_ports_chain() -> String {
+fn bridge_port_rules() -> String {
     let plugin = plugin_pair::HOST_END;
     // VXLAN devices of other programs may have such a name, so only these frames are dropped there.
     format!(
-        "chain bridge_ports {{\ntype filter hook input priority -10; policy accept;\n\
-         iifname \"{VETH_PREFIX}*\" drop\niifname \"{plugin}*\" drop\niifname \"{DATAPATH}\" drop\n\
-         iifname \"{VXLAN_PREFIX}*\" ether daddr 01:80:c2:00:00:00-01:80:c2:00:00:0f drop\n}}\n"
+        "iifname \"{VETH_PREFIX}*\" drop\niifname \"{plugin}*\" drop\niifname \"{DATAPATH}\" drop\n\
+         iifname \"{VXLAN_PREFIX}*\" ether daddr 01:80:c2:00:00:00-01:80:c2:00:00:0f drop\n"
     )
 }
 
@@ -249,12 +248,27 @@ fn script_text(ports: &Ports, external: &External) -> String {
     let vxlan = BTreeSet::from_iter(vxlan.map(|port| port.to_string()));
     let mesh = ports.mesh;
     let vxlan = Vec::from_iter(vxlan).join(", ");
-    let hook = |name: &str, priority: i32, chain: &str| {
+    let hook = |name: &str, priority: i32, first: &str, chain: &str, last: &str| {
         format!(
-            "chain {name} {{\ntype filter hook {name} priority {priority}; policy accept;\n\
-             udp dport {{ {mesh}, {vxlan} }} jump {chain}\ntcp dport {mesh} jump {chain}\n}}\n"
+            "chain {name} {{\ntype filter hook {name} priority {priority}; policy accept;\n{first}\
+             udp dport {{ {mesh}, {vxlan} }} jump {chain}\ntcp dport {mesh} jump {chain}\n{last}}}\n"
         )
     };
+    let if_encrypted = |rules: &str| match ports.encrypted {
+        Some(_) => rules.replace("PORTS", &vxlan),
+        None => String::new(),
+    };
+    // Each segment of ESP passes the hooks, so there is one chain for each, which the overlay's packets leave early.
+    // VXLAN packets of the kernel belong to the sender of the inner packet, and are recognised by their priority.
+    let accept_own = format!("meta priority {:x}:0 accept\n", VXLAN_PRIORITY >> 16);
+    let cards = set(&mut external.devices.iter().filter(|name| *name != DATAPATH));
+    let mut arriving = String::new();
+    if !ports.has_tenants {
+        arriving += &format!("udp dport {mesh} iifname {{ {cards} }} accept\n");
+    }
+    arriving += &if_encrypted(&format!("meta l4proto 50 iifname {{ {cards} }} accept\n"));
+    arriving += &bridge_port_rules();
+    let leaving = if_encrypted(clear_vxlan::OUTGOING) + &accept_own;
     // The first translation of a connection is its only one, and these change nothing. kube-proxy's come at -110 or later.
     let pin = |name: &str, condition: &str| {
         let rules = [("ipv4", "ip"), ("ipv6", "ip6")].map(|(family, ip)| {
@@ -290,8 +304,7 @@ fn script_text(ports: &Ports, external: &External) -> String {
                 "{translated}{from_behind}iifname {{ {with_vrfs} }} return\noifname {{ {devices} }} counter drop\n{to_behind}"
             ),
         ),
-        // VXLAN packets of the kernel belong to the sender of the inner packet, and are recognised by their priority.
-        chain("from_host", &format!("meta skuid != 0 meta priority != {:x}:0 counter drop\n", VXLAN_PRIORITY >> 16)),
+        chain("from_host", "meta skuid != 0 counter drop\n"),
         // Networks behind this host may use the ports with their own addresses, but not with an address of this host.
         chain(
             "after_nat",
@@ -299,15 +312,15 @@ fn script_text(ports: &Ports, external: &External) -> String {
                 "meta skuid 0 return\n{from_behind_before_nat}iifname {{ {devices} }} fib saddr type local counter drop\n"
             ),
         ),
-        ports.encrypted.iter().map(|encrypted| encrypted.chains(&vxlan)).collect(),
-        hook("input", -10, "to_host"),
-bridge_ports_chain(),
-        hook("forward", -10, "through_host"),
-        hook("output", -10, "from_host"),
+        ports.encrypted.iter().map(Encrypted::chains).collect(),
+        hook("input", -10, &arriving, "to_host", &if_encrypted(clear_vxlan::INCOMING)),
+        hook("forward", -10, "", "through_host", ""),
+        // Runs after all chains that can change the route.
+        hook("output", 1000, &leaving, "from_host", &if_encrypted(clear_vxlan::QUOTING)),
         // Runs directly after source NAT (priority 100).
-        hook("postrouting", 101, "after_nat"),
+        hook("postrouting", 101, &accept_own, "after_nat", ""),
         "chain prerouting {\ntype filter hook prerouting priority -300; policy accept;\n\
-         iifname != \"lo\" ip daddr 127.0.0.0/8 fib saddr type != local counter drop\n}\n}\n"
+         ip daddr 127.0.0.0/8 iifname != \"lo\" fib saddr type != local counter drop\n}\n}\n"
             .to_owned(),
     ]
     .concat()
