@@ -206,7 +206,7 @@ fn a_host_without_the_fast_path_notices_that_sleeve_fails() {
             let (_one, _two, pings) = launch(lab)?;
             let (_streams, block) = (lab.block_streams()?, lab.block_one_way(first, second, 6783)?);
             first.wait_connection_to(second, &["pending", BROKEN])?;
-            second.wait_connection_to(first, &["pending", BROKEN, "the peer's full-size packets"])?;
+            second.wait_connection_to(first, &["pending", BROKEN, "probes get through on no path"])?;
             block.unblock()?;
             second.wait_connection_to(first, &["established sleeve"])?;
             first.wait_connection_to(second, &["established sleeve"])?;

@@ -17,7 +17,7 @@ use crate::{Config, KernelCommand, PathCommand, PathOutput, SessionId, SleeveCom
 
 /// Limit for probes to one IP address from which none is answered, whoever has named it.
 const UNVALIDATED: Rate = Rate {
-    burst: 32,
+    burst: 16,
     every: Duration::from_secs(4),
 };
 

@@ -188,7 +188,7 @@ impl KeyExchange {
     }
 
     /// Begins an exchange, unless one is running.
-    pub(crate) fn start(&mut self, now: Now, credentials: &Credentials, ours: Parameters) -> Vec<Step> {
+    pub(crate) fn start(&mut self, now: Now, credentials: &Credentials) -> Vec<Step> {
         if self.is_running() {
             return Vec::new();
         }
@@ -197,11 +197,11 @@ impl KeyExchange {
             retry_at: now,
             interval: FIRST_RETRY,
         });
-        self.tick(now, credentials, ours)
+        self.tick(now, credentials)
     }
 
     /// Handles expired timers.
-    pub(crate) fn tick(&mut self, now: Now, credentials: &Credentials, _: Parameters) -> Vec<Step> {
+    pub(crate) fn tick(&mut self, now: Now, credentials: &Credentials) -> Vec<Step> {
         let mut steps = Vec::new();
         if let Some(initiator) = &mut self.initiator
             && initiator.retry_at <= now

@@ -108,7 +108,7 @@ impl Pair {
     }
 
     fn start(&mut self, host: usize) {
-        let steps = self.hosts[host].start(self.now, &self.credentials[host], parameters(host));
+        let steps = self.hosts[host].start(self.now, &self.credentials[host]);
         self.apply(host, steps);
     }
 
@@ -132,7 +132,7 @@ impl Pair {
             }
             for host in [0, 1] {
                 if self.hosts[host].next_deadline().is_some_and(|at| at <= self.now) {
-                    let steps = self.hosts[host].tick(self.now, &self.credentials[host], parameters(host));
+                    let steps = self.hosts[host].tick(self.now, &self.credentials[host]);
                     self.apply(host, steps);
                 }
             }

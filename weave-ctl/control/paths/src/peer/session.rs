@@ -138,10 +138,10 @@ impl Peer {
         let exchange = &mut self.sessions.exchange;
         let mut steps = Vec::new();
         if exchange.next_deadline().is_some_and(|at| at <= now) {
-            steps = exchange.tick(now, credentials, cx.parameters());
+            steps = exchange.tick(now, credentials);
         }
         if needs_session {
-            steps.extend(exchange.start(now, credentials, cx.parameters()));
+            steps.extend(exchange.start(now, credentials));
         }
         if let Some(at) = exchange.next_deadline() {
             cx.clock.wake_at(at);

@@ -36,7 +36,7 @@ pub enum SpecialFrame {
     Probe(Probe),
 }
 
-/// Test of a path between two weave peers, or the reply to one (wire.md 14.3).
+/// Test of a path between two weave peers, or the reply to one (wire.md 14.4).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Probe {
     /// Number that the reply repeats.

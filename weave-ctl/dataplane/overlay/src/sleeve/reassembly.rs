@@ -1,4 +1,4 @@
-//! Fragments: frames that carry parts of encrypted packets, so that these fit any path (wire.md 14.9).
+//! Fragments: frames that carry parts of encrypted packets, so that these fit any path (wire.md 14.3).
 //!
 //! States of a packet: *incomplete* from offset 0 on, until it is *complete* and returned, or *discarded*
 //! because data arrived out of order or newer packets displaced it.
