@@ -9,7 +9,7 @@ use weave_tests::endpoints::{
 };
 use weave_tests::impair::{Impairments, Relay};
 use weave_tests::lab::{Lab, Options, Plan, netns};
-use weave_tests::sleeve::{ENCRYPTED, PASSWORD, PLAIN, cases};
+use weave_tests::sleeve::{ENCRYPTED, PASSWORD, cases};
 use weave_tests::soak::Soak;
 
 /// Launches all daemons, attaches a container on each host, and waits until all connections have the given state.
@@ -25,10 +25,9 @@ fn launch_and_attach(lab: &Lab, state: &str) -> Result<Vec<Endpoint>> {
 
 #[test]
 #[ignore = "needs root"]
-fn sleeve_is_used_if_packets_over_700_bytes_are_dropped() {
-    // The fast path is enabled, but cannot use a path with this MTU.
+fn traffic_passes_if_packets_over_700_bytes_are_dropped() {
     for (name, options, state) in [
-        ("lowmtu", Options::new(), PLAIN),
+        ("lowmtu", Options::new(), "established fastdp"),
         (
             "lowmtu-sealed",
             Options::new().password(PASSWORD).arg("--no-esp"),

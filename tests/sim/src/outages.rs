@@ -80,12 +80,14 @@ pub(crate) fn block_fast_path(cluster: &mut Cluster) {
         world.probes(a, b, is_fast).messages + world.probes(b, a, is_fast).messages
     };
     let before = probes(world);
+    world.run(30);
+    let sent = probes(world) - before;
     world.underlay.block(a, b, &[Protocol::Udp]);
     world.underlay.block(b, a, &[Protocol::Udp]);
     world.run(30);
     wait_overlay(world, [a, b], Overlay::Fastdp, 0);
     world.underlay.repair();
-    let sent = probes(world) - before;
+
     // Each end sends up to two small probes and a full one, and the other answers.
     if !(2..=12).contains(&sent) {
         world.fail(&format!(

@@ -22,8 +22,8 @@ fn fall_back_and_return(mut net: Net, order: &[Path]) {
     net.reach(order[0], 2);
     for (count, path) in order.iter().enumerate().skip(1) {
         net.block(&protocols[..count]);
-        // A stream has to be dialled first.
-        net.recover(if *path == TCP { 6 } else { 3 });
+        // A stream has to be dialled first, and gets more time before it is given up.
+        net.recover(if matches!(*path, TCP | RELAY) { 6 } else { 3 });
         net.reach(*path, 20);
         net.hold(*path, 3);
     }

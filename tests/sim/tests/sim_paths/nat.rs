@@ -131,6 +131,8 @@ fn outlive_the_hub(mut net: Net, path: Path) {
             net.launch(*node);
         }
         net.reach(path, 60);
+        // If both ends have dialled, one connection replaces the other.
+        net.send(1);
         net.hold(path, 30);
         net.world
             .run_until("a mesh without the hub", 10, |world| world.full_mesh());

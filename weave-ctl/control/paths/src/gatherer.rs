@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use weave_types::socket_address::is_link_local;
+use weave_types::socket_address::{is_link_local, is_private};
 
 use crate::message::{Candidates, Nat};
 
@@ -113,11 +113,4 @@ fn is_reachable(address: &SocketAddr) -> bool {
     let is_special =
         ip.is_unspecified() || ip.is_loopback() || ip.is_multicast() || ip == Ipv4Addr::BROADCAST;
     !is_special && !is_link_local(ip) && ip == ip.to_canonical() && address.port() != 0
-}
-
-pub(crate) fn is_private(ip: IpAddr) -> bool {
-    match ip {
-        IpAddr::V4(ip) => ip.is_private(),
-        IpAddr::V6(ip) => ip.is_unique_local(),
-    }
 }

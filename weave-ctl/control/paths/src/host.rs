@@ -1,6 +1,6 @@
 //! What all peers share: the settings, keys and addresses of this host, and the outputs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -33,6 +33,8 @@ pub(crate) struct Host {
     pub(crate) owners: BTreeMap<SessionId, PeerName>,
     /// Peers that sleeve reaches directly, and that can therefore relay, with their round trips.
     pub(crate) relays: BTreeMap<PeerName, Duration>,
+    /// Relays through which probes go unanswered. The path to the relay itself may be idle, and at fault.
+    pub(crate) suspect_relays: BTreeSet<PeerName>,
     /// Whether the forwarding tables have to be computed.
     pub(crate) is_stale: bool,
     /// Whether hole punching has started although this host knows no public address of its own.
@@ -52,6 +54,7 @@ impl Host {
             is_end_to_end: false,
             owners: BTreeMap::new(),
             relays: BTreeMap::new(),
+            suspect_relays: BTreeSet::new(),
             is_stale: true,
             lacks_address: false,
             out: Vec::new(),

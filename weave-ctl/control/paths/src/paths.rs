@@ -22,10 +22,11 @@ use weave_types::connection::{ConnectionError, ErrorKind};
 use weave_types::fallback::Fallback;
 use weave_types::name::{PeerName, ShortId};
 use weave_types::path_table::{PathEntry, RelayReason};
+use weave_types::socket_address::is_private;
 
 use crate::clock::Clock;
 use crate::forwarding::Forwarding;
-use crate::gatherer::{CandidateGatherer, is_private};
+use crate::gatherer::CandidateGatherer;
 use crate::host::{Context, Host};
 use crate::key_exchange::Credentials;
 use crate::message::{self, Message};
@@ -412,6 +413,9 @@ impl Paths {
     pub fn flush(&mut self, now: Now, mesh: &mut Mesh) {
         if std::mem::take(&mut self.host.lacks_address) {
             self.seek_public_address(now, mesh);
+        }
+        for relay in std::mem::take(&mut self.host.suspect_relays) {
+            self.drive(now, mesh, relay, |peer, _| peer.prober.check_in_use(now));
         }
         if !self.host.is_stale {
             return;

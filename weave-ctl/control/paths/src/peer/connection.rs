@@ -244,7 +244,7 @@ impl Peer {
         if let Some(connection) = &mut self.connection {
             connection.is_stream_requested = true;
             // This end offers a ticket once it has seen the need too.
-            self.prober.on_request(now, PathId::Mesh);
+            self.prober.check_in_use(now);
         }
     }
 

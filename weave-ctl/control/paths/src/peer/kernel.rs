@@ -217,7 +217,10 @@ impl Peer {
     /// Keeps the tunnel in use beyond its session, which is about to be replaced.
     pub(super) fn start_handover(&mut self, cx: &Context<'_>) {
         if let Some(id @ PathId::Esp(_)) = self.prober.in_use.frames
-            && self.prober.is_working(id)
+            && self
+                .prober
+                .get(id)
+                .is_some_and(|path| path.is_working() && !path.is_losing())
             && let Some(path) = self.fast_path(cx.host, id)
         {
             self.handover = Some(Handover {

@@ -10,7 +10,7 @@ use crate::esp::Encapsulation;
 use crate::gatherer::LOW_TTLS;
 use crate::host::{Context, Host};
 use crate::message::Message;
-use crate::prober::{NONCE_BITS, PathId};
+use crate::prober::{NONCE_BITS, Path, PathId};
 use crate::sleeve::{Probe, Route};
 use crate::{KernelCommand, PathCommand, PathOutput, SleeveCommand, heartbeat};
 
@@ -48,6 +48,9 @@ impl Peer {
                 && !cx.host.count_unvalidated(cx.clock.now, address.ip())
             {
                 continue;
+            }
+            if self.prober.get(request.path).is_some_and(Path::is_suspect) {
+                cx.host.suspect_relays.extend(request.path.relay());
             }
             if request.path.is_kernel() {
                 let is_variant = matches!(request.path, PathId::Bypass | PathId::Esp(Encapsulation::Udp));
@@ -184,6 +187,8 @@ impl Peer {
         if !was_working {
             cx.host.mark_validated(address.ip());
             self.surveys.bring_forward();
+            // The new address may have replaced the old one.
+            self.prober.check_in_use(cx.now());
         }
         if size > 0 {
             self.correct_path_mtu(cx, address, size);

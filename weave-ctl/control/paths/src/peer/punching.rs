@@ -120,7 +120,7 @@ impl Peer {
         addresses.sort_unstable();
         addresses.dedup();
         addresses.retain(|address| cx.host.gatherer.may_probe(address));
-        cx.host.lacks_address |= theirs.nat != Nat::None && cx.host.gatherer.nat() == Nat::None;
+        cx.host.lacks_address |= cx.host.gatherer.nat() == Nat::None;
         if step == PunchStep::Call {
             let ttl = cx.host.gatherer.low_ttl();
             for address in addresses {

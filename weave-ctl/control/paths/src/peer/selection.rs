@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use weave_types::Now;
 use weave_types::name::PeerName;
+use weave_types::socket_address::is_private;
 
 use super::Peer;
-use crate::gatherer::{MAX_CANDIDATES, is_private};
+use crate::gatherer::MAX_CANDIDATES;
 use crate::host::Context;
-use crate::prober::quality::{MIN_OUTCOMES, ROUND_TRIPS};
+use crate::prober::quality::{MAX_OUTCOMES, MIN_OUTCOMES, ROUND_TRIPS};
 use crate::prober::{InUse, Path, PathId, Prober};
 use crate::ranking::{self, Choice, Contender};
 
@@ -235,7 +236,14 @@ impl Peer {
                 .filter(|(id, path)| *id != PathId::Mesh && path.is_working())
         };
         let is_overruled = working().any(|(other, _)| other.transport() < id.transport());
-        let is_lossy = working().any(|(_, path)| path.quality.certain_loss() > 0);
+        let samples = if is_overruled && working().any(|(_, path)| path.quality.loss_percent() > 0) {
+            // Only new samples displace the losses of a path that was left.
+            MAX_OUTCOMES
+        } else if self.prober.get(id)?.quality.certain_loss() > 0 {
+            2 * MIN_OUTCOMES
+        } else {
+            ROUND_TRIPS as u32
+        };
         let cost = cost(self.prober.get(id)?);
         let is_worse = cost > 2 * self.surveys.cost + 4 * ranking::MARGIN;
         let interval = if is_worse {
@@ -258,11 +266,7 @@ impl Peer {
             .iter()
             .any(|(other, path)| other != PathId::Mesh && !path.is_down() && route(other) != route(id));
         if has_rival {
-            self.prober.survey(if is_lossy {
-                2 * MIN_OUTCOMES
-            } else {
-                ROUND_TRIPS as u32
-            });
+            self.prober.survey(samples);
         }
         Some(())
     }

@@ -26,6 +26,8 @@ use crate::{KernelCommand, NewConnection, SessionId, SleeveCommand};
 const LINGER: Duration = Duration::from_secs(10);
 /// Maximum number of such sessions.
 const MAX_RETIRED: usize = 4;
+/// Bits that are set in each tag. All tokens then have the same length in JSON, so that a simulation repeats.
+const TAG_BITS: u32 = 0xc000_0000;
 /// Age below which no session is renewed, so that a lasting fault causes no storm of handshakes.
 const MIN_AGE: Duration = Duration::from_secs(1);
 /// Time that a renewal may take before the session ends. The peer's daemon may be restarting.
@@ -233,7 +235,7 @@ impl Peer {
         cx.host.sleeve(SleeveCommand::Add(connection, state));
         let session = Session {
             id,
-            secret: u64::from(agreement.tag) << 32,
+            secret: u64::from(agreement.tag | TAG_BITS) << 32,
             theirs,
             tunnels: Some(Tunnels::new(agreement.esp_secret)),
             state,

@@ -161,6 +161,15 @@ impl Prober {
         }
     }
 
+    /// Probes the paths in use, because there is a sign that one of them may have failed.
+    pub(crate) fn check_in_use(&mut self, now: Now) {
+        for (id, path) in &mut self.paths {
+            if (self.in_use.keeps_alive(*id) || self.in_use.contains(*id)) && path.awaited.is_none() {
+                path.want_probe(now.max(path.probed_at + 2 * INTERVAL));
+            }
+        }
+    }
+
     /// Probes all paths without prejudice, because something has changed that may affect any of them.
     pub(crate) fn check_all(&mut self, now: Now) {
         self.silent_since = None;
@@ -184,15 +193,9 @@ impl Prober {
 
     pub(crate) fn on_traffic(&mut self, now: Now, sample: &TrafficSample) {
         self.traffic_at = Some(now);
-        let (watch, id) = match sample.source {
-            TrafficSource::Kernel(_) => (&mut self.kernel_traffic, self.in_use.kernel()),
-            TrafficSource::Sleeve(_) => (&mut self.sleeve_traffic, self.in_use.sleeve),
-        };
-        watch.record(now, sample);
-        if sample.received_packets > 0
-            && let Some(path) = id.and_then(|id| self.get_mut(id))
-        {
-            path.frames_at = Some(now);
+        match sample.source {
+            TrafficSource::Kernel(_) => self.kernel_traffic.record(now, sample),
+            TrafficSource::Sleeve(_) => self.sleeve_traffic.record(now, sample),
         }
     }
 
@@ -203,13 +206,10 @@ impl Prober {
 
     /// Handles a probe of the peer.
     pub(crate) fn on_request(&mut self, now: Now, id: PathId) {
-        if id == PathId::Mesh {
+        let is_detour = id.relay().is_some() && self.in_use.sleeve.is_some_and(PathId::is_direct);
+        if id == PathId::Mesh || is_detour {
             // The peer misses replies. Probes from this end may be what opens a NAT again.
-            for (id, path) in &mut self.paths {
-                if self.in_use.keeps_alive(*id) && path.probed_at + MIN_RETRY <= now {
-                    path.want_probe(now);
-                }
-            }
+            self.check_in_use(now);
         } else if let Some(path) = self.get_mut(id) {
             let is_first = path.heard_at.replace(now).is_none();
             let is_doubted = !path.is_working() || path.is_suspect();

@@ -2,7 +2,6 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use weave_types::Now;
 use weave_types::name::PeerName;
@@ -17,10 +16,8 @@ use crate::sleeve::Route;
 const MAX_IN_FLIGHT: usize = 48;
 /// Number of losses in a row that fail a path. They take less time than a container's TCP needs for its third retransmission.
 pub(super) const MAX_LOSSES: u32 = 4;
-/// The same for a path on which losses are usual, or on which frames still arrive.
+/// The same for a path on which losses are usual.
 const MAX_EXCUSED_LOSSES: u32 = 14;
-/// Time for which received frames speak for a path.
-const EVIDENCE: Duration = Duration::from_millis(500);
 
 /// Identifies a path to one peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -107,7 +104,6 @@ pub(crate) struct Path {
     pub(crate) answered_at: Option<Now>,
     /// Time of the latest reply, or request of the peer.
     pub(super) heard_at: Option<Now>,
-    pub(super) frames_at: Option<Now>,
     pub(super) probed_at: Now,
     pub(super) down_since: Now,
     /// Time for which a probe has been asked.
@@ -134,7 +130,6 @@ impl Path {
             observed: None,
             answered_at: None,
             heard_at: None,
-            frames_at: None,
             probed_at: now,
             down_since: now,
             wanted_at: Some(now),
@@ -159,6 +154,11 @@ impl Path {
     /// Returns whether a reply is overdue.
     pub(crate) fn is_suspect(&self) -> bool {
         self.unanswered > 1
+    }
+
+    /// Returns whether probes have been lost since the latest reply. A silent peer loses none.
+    pub(crate) fn is_losing(&self) -> bool {
+        self.losses_in_a_row > 0
     }
 
     pub(super) fn want_probe(&mut self, at: Now) {
@@ -247,9 +247,8 @@ impl Path {
                 self.losses_in_a_row = self.losses_in_a_row.saturating_add(1);
             }
         }
-        let has_frames = self.frames_at.is_some_and(|at| now < at + EVIDENCE);
         // A stream delays what it would otherwise lose.
-        let is_excused = has_frames || self.quality.loss_percent() > 0 || id == PathId::Tcp;
+        let is_excused = self.quality.loss_percent() > 0 || id == PathId::Tcp;
         let limit = if is_excused {
             MAX_EXCUSED_LOSSES
         } else {

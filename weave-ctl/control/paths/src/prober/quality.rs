@@ -9,6 +9,8 @@ use weave_types::Now;
 pub(crate) const ROUND_TRIPS: usize = 8;
 /// Number of probes from which on a low loss is believed.
 pub(crate) const MIN_OUTCOMES: u32 = 20;
+/// Number of probes over which the loss is taken.
+pub(crate) const MAX_OUTCOMES: u32 = u64::BITS;
 
 /// Measurements of one path.
 #[derive(Debug, Clone, Default)]
@@ -37,7 +39,7 @@ impl Quality {
 
     fn shift(&mut self) {
         self.losses <<= 1;
-        self.outcomes = u64::BITS.min(self.outcomes + 1);
+        self.outcomes = MAX_OUTCOMES.min(self.outcomes + 1);
     }
 
     pub(crate) fn shortest(&self) -> Option<Duration> {
