@@ -22,6 +22,8 @@ pub(crate) struct ReflexiveAddress {
     pub(crate) mapped: Option<SocketAddr>,
     /// Number of routers on the way, if there are few.
     pub(crate) routers: Option<u8>,
+    /// Whether replies that show the address or the routers are still expected.
+    pub(crate) is_pending: bool,
 }
 
 /// Collects the addresses at which this host may be reachable.
@@ -59,6 +61,12 @@ impl CandidateGatherer {
             () if self.reflexive_addresses.iter().any(|one| one.mapped.is_some()) => Nat::None,
             () => Nat::NoUdp,
         }
+    }
+
+    /// Returns whether the candidates or [`Self::low_ttl`] are likely to change soon.
+    pub(crate) fn is_gathering(&self) -> bool {
+        let all = || self.reflexive_addresses.iter();
+        all().any(|one| one.is_pending) && all().all(|one| one.routers.is_none())
     }
 
     /// Returns what this host tells a peer.

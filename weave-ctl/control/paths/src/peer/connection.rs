@@ -27,6 +27,14 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between attempts to open a stream.
 const STREAM_RETRY: Duration = Duration::from_secs(3);
 
+/// Progress of counting the routers on the way to a neighbour.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum HopCount {
+    Due,
+    Running,
+    Done,
+}
+
 /// Mesh connection to a peer.
 pub(super) struct Connection {
     pub(super) id: ConnId,
@@ -40,6 +48,7 @@ pub(super) struct Connection {
     pub(super) ipv6_prefix: Option<String>,
     /// Number of routers on the way, if there are few.
     pub(super) routers: Option<u8>,
+    pub(super) hop_count: HopCount,
     /// Whether the peer has asked for a stream, and so has given up UDP.
     is_stream_requested: bool,
     next_stream_attempt: Now,
@@ -96,6 +105,7 @@ impl Peer {
             implementation: new.features.extra.get(FEATURE_IMPLEMENTATION).cloned(),
             ipv6_prefix: new.features.extra.get(feature::IPV6_PREFIX).cloned(),
             routers: None,
+            hop_count: HopCount::Due,
             is_stream_requested: false,
             next_stream_attempt: now,
             since: now,

@@ -26,8 +26,8 @@ use std::time::Duration;
 use weave_types::Now;
 use weave_types::name::{PeerName, ShortId};
 
-use self::connection::Connection;
 pub(crate) use self::connection::announced;
+use self::connection::{Connection, HopCount};
 use self::kernel::Handover;
 use self::punching::Punching;
 use self::selection::{Choices, Surveys};
@@ -309,7 +309,7 @@ impl Peer {
         }
     }
 
-    fn compute_reflexive(&self) -> Vec<ReflexiveAddress> {
+    fn compute_reflexive(&self, host: &Host) -> Vec<ReflexiveAddress> {
         let Some(connection) = self.tcp() else {
             return Vec::new();
         };
@@ -322,10 +322,14 @@ impl Peer {
         if seen.is_empty() {
             seen.push(None);
         }
+        let is_pending = self.is_encrypted
+            && connection.hop_count != HopCount::Done
+            && (self.sessions.current.is_none() || !self.lacks_udp(host));
         let reflexive = |mapped| ReflexiveAddress {
             local: connection.local,
             mapped,
             routers: connection.routers,
+            is_pending,
         };
         seen.into_iter().map(reflexive).collect()
     }
@@ -352,7 +356,7 @@ impl Peer {
             self.log_overlay_change(cx.now(), cx.host, before.overlay);
         }
 
-        let reflexive = self.compute_reflexive();
+        let reflexive = self.compute_reflexive(cx.host);
         cx.host.is_stale |= reflexive != self.reflexive;
         self.reflexive = reflexive;
 

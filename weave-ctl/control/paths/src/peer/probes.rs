@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use weave_common::{Heartbeat, ip_addr};
 
 use super::Peer;
+use super::connection::HopCount;
 use super::session::Session;
 use crate::esp::Encapsulation;
 use crate::gatherer::LOW_TTLS;
@@ -197,15 +198,24 @@ impl Peer {
             return;
         };
         let is_news = std::mem::replace(&mut path.observed, observed) != observed;
-        let is_translated = self
-            .tcp_at(address)
-            .zip(observed)
-            .is_some_and(|(tcp, seen)| seen.ip() != tcp.local);
-        if is_news && is_translated && self.is_encrypted {
+        let is_awaiting_reply = path.is_awaiting_reply();
+        if !self.is_encrypted || self.tcp_at(address).is_none() {
+            return;
+        }
+        let Some(connection) = &mut self.connection else {
+            return;
+        };
+        let is_translated = observed.is_some_and(|seen| seen.ip() != connection.local);
+        if is_translated && (is_news || connection.hop_count == HopCount::Due) {
+            connection.hop_count = HopCount::Running;
             // The replies show how many routers lie between this host and one beyond its NAT.
             for ttl in LOW_TTLS {
                 self.send_with_ttl(cx.host, address, ttl);
             }
+            // None of them may arrive. The reply to this probe shows that the count is over.
+            self.prober.check(cx.now(), id);
+        } else if !is_translated || !is_awaiting_reply {
+            connection.hop_count = HopCount::Done;
         }
     }
 

@@ -21,6 +21,10 @@ use crate::prober::PathId;
 
 /// Time that TCP gets to connect an idle pair.
 const IDLE_DELAY: Duration = Duration::from_secs(3);
+/// Longest wait for this host's reflexive address and low TTL.
+const GATHERING_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest time over which busy hosts spread the messages and probes of one attempt.
+const SLOW_ATTEMPT: Duration = Duration::from_secs(15);
 /// First interval between calls that get no answer.
 const RECALL: Duration = Duration::from_millis(500);
 /// Duration of an attempt.
@@ -60,6 +64,12 @@ impl Punching {
         };
     }
 
+    /// Returns whether it is too early to call or to answer. Without its reflexive address this host cannot tell the peer what
+    /// to open, and with a guessed TTL its own opening probe may reach the peer's router.
+    fn awaits_gathering(&self, cx: &mut Context<'_>) -> bool {
+        cx.host.gatherer.is_gathering() && !cx.clock.has_reached(self.resumed_at + GATHERING_TIMEOUT)
+    }
+
     fn is_attempting(&self, now: Now) -> bool {
         self.attempted_at.is_some_and(|at| now < at + ATTEMPT)
     }
@@ -89,11 +99,18 @@ impl Peer {
             IDLE_DOUBLINGS
         };
         let due = match punching.attempted_at {
-            Some(at) => at + FIRST_PAUSE * (1 << punching.repetitions.min(doublings)),
+            Some(at) => {
+                let last_probe = self
+                    .prober
+                    .guessed_at()
+                    .unwrap_or(at)
+                    .clamp(at, at + SLOW_ATTEMPT);
+                last_probe + FIRST_PAUSE * (1 << punching.repetitions.min(doublings))
+            }
             None if is_active => now,
             None => punching.resumed_at + IDLE_DELAY,
         };
-        if is_wanted && cx.clock.has_reached(due.max(punching.next_call)) {
+        if is_wanted && cx.clock.has_reached(due.max(punching.next_call)) && !punching.awaits_gathering(cx) {
             punching.next_call = now + RECALL * (1 << punching.unanswered_calls);
             punching.unanswered_calls = doublings.min(punching.unanswered_calls + 1);
             cx.clock.wake_at(punching.next_call);
@@ -122,6 +139,10 @@ impl Peer {
         addresses.retain(|address| cx.host.gatherer.may_probe(address));
         cx.host.lacks_address |= cx.host.gatherer.nat() == Nat::None;
         if step == PunchStep::Call {
+            if self.punching.awaits_gathering(cx) {
+                // The peer calls again.
+                return;
+            }
             let ttl = cx.host.gatherer.low_ttl();
             for address in addresses {
                 if cx.host.count_unvalidated(now, address.ip()) {
@@ -134,7 +155,8 @@ impl Peer {
             self.try_address(cx, address);
         }
         let punching = &mut self.punching;
-        if !punching.is_attempting(now) && punching.attempted_at.replace(now).is_some() {
+        let is_new_attempt = punching.attempted_at.is_none_or(|at| at + SLOW_ATTEMPT <= now);
+        if is_new_attempt && punching.attempted_at.replace(now).is_some() {
             punching.repetitions = punching.repetitions.saturating_add(1);
         }
         punching.unanswered_calls = 0;

@@ -8,14 +8,11 @@ use weave_types::name::PeerName;
 use weave_types::socket_address::is_private;
 
 use super::Peer;
-use crate::gatherer::MAX_CANDIDATES;
 use crate::host::Context;
 use crate::prober::quality::{MAX_OUTCOMES, MIN_OUTCOMES, ROUND_TRIPS};
 use crate::prober::{InUse, Path, PathId, Prober};
 use crate::ranking::{self, Choice, Contender};
 
-/// Maximum number of UDP addresses in a table: those of one attempt at hole punching, and some that probes have come from.
-const MAX_ADDRESSES: usize = 2 * MAX_CANDIDATES + 4;
 /// Number of relays that are compared. As many again may be down.
 const MAX_RELAYS: usize = 3;
 /// Number of bytes by which the fast path's MTU may fall short of sleeve's.
@@ -118,20 +115,10 @@ impl Peer {
         self.prober.check(cx.now(), id);
     }
 
-    /// Adds an address to the table. In a full table it replaces the one that has been silent longest.
     pub(super) fn learn_address(&mut self, cx: &Context<'_>, address: SocketAddr) {
-        let id = PathId::Udp(address);
-        if !cx.host.config.has_sleeve || self.prober.get(id).is_some() {
-            return;
+        if cx.host.config.has_sleeve {
+            self.prober.insert_address(cx.now(), address);
         }
-        let addresses = || self.prober.iter().filter(|(id, _)| id.udp_address().is_some());
-        if addresses().count() >= MAX_ADDRESSES {
-            let spare = addresses().filter(|(id, _)| Some(*id) != self.prober.in_use.direct);
-            let worst = spare.min_by_key(|(_, path)| (!path.is_guess, !path.is_down(), path.answered_at));
-            let worst = worst.map(|(id, _)| id);
-            self.prober.remove_if(|id, _| Some(id) == worst);
-        }
-        self.prober.insert(cx.now(), id);
     }
 
     /// Probes the public addresses of a neighbour on a private network. The replies may show this host's own.

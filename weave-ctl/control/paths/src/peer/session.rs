@@ -13,6 +13,7 @@ use std::time::Duration;
 use weave_types::Now;
 
 use super::Peer;
+use super::connection::HopCount;
 use super::tunnels::Tunnels;
 use crate::host::{Context, Host};
 use crate::key_exchange::{Agreement, Flight, KeyExchange, Parameters, Step};
@@ -270,6 +271,12 @@ impl Peer {
         if let Some(old) = replaced {
             cx.host.kernel(KernelCommand::Close(old.id));
             self.sessions.retired.push((old.id, now + LINGER));
+        }
+        if let Some(connection) = &mut self.connection
+            && connection.hop_count == HopCount::Running
+        {
+            // Replies in the replaced session are no longer recognised.
+            connection.hop_count = HopCount::Due;
         }
         self.prober.remove_if(|id, _| id.is_kernel());
         self.prober.check_all(now);

@@ -12,9 +12,12 @@
 mod mtu_search;
 mod path;
 pub(crate) mod quality;
+#[cfg(test)]
+mod tests;
 mod traffic;
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use weave_mesh::secrets::SecretSource;
@@ -24,8 +27,11 @@ use weave_types::path_table::PathHealth;
 pub(crate) use self::path::{Path, PathId};
 use self::traffic::{Check, TrafficWatch};
 use crate::clock::Clock;
+use crate::gatherer::MAX_CANDIDATES;
 use crate::{TrafficSample, TrafficSource};
 
+/// Maximum number of UDP addresses in a table: those of one attempt at hole punching, and some that probes have come from.
+const MAX_ADDRESSES: usize = 2 * MAX_CANDIDATES + 4;
 /// Number of bits in the nonce of a probe.
 pub(crate) const NONCE_BITS: u32 = 22;
 /// Shortest interval at which probes are repeated.
@@ -141,6 +147,31 @@ impl Prober {
         self.paths.entry(id).or_insert_with(|| Path::new(now))
     }
 
+    /// Adds an address to the table. In a full table it replaces the one that has been silent longest.
+    pub(crate) fn insert_address(&mut self, now: Now, address: SocketAddr) {
+        let id = PathId::Udp(address);
+        if self.get(id).is_some() {
+            return;
+        }
+        let addresses = || self.iter().filter(|(id, _)| id.udp_address().is_some());
+        if addresses().count() >= MAX_ADDRESSES {
+            let spare = addresses().filter(|(id, _)| Some(*id) != self.in_use.direct);
+            let worst = spare.min_by_key(|(_, path)| (!path.is_guess, !path.is_down(), path.answered_at));
+            let worst = worst.map(|(id, _)| id);
+            self.remove_if(|id, _| Some(id) == worst);
+        }
+        self.insert(now, id);
+    }
+
+    /// Returns the time of the latest probe to a guessed address that does not work.
+    pub(crate) fn guessed_at(&self) -> Option<Now> {
+        let guesses = self
+            .paths
+            .values()
+            .filter(|path| path.is_guess && !path.is_working());
+        guesses.map(|path| path.probed_at).max()
+    }
+
     pub(crate) fn remove_if(&mut self, is_unwanted: impl Fn(PathId, &Path) -> bool) {
         self.paths.retain(|id, path| !is_unwanted(*id, path));
     }
@@ -249,6 +280,11 @@ impl Prober {
     /// Returns the probes that are due.
     pub(crate) fn poll(&mut self, clock: &mut Clock, secrets: &mut SecretSource) -> Vec<Request> {
         let now = clock.now;
+        let owes_reply = |path: &Path| !path.is_down() && path.is_awaiting_reply();
+        if self.silent_since.is_some() && !self.paths.values().any(owes_reply) {
+            // The path that owed the reply has been removed, and only a reply ends the silence.
+            self.check_in_use(now);
+        }
         self.follow_traffic(clock);
         self.call_witnesses(now);
         let mut requests = Vec::new();

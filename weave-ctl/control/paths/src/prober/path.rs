@@ -151,6 +151,11 @@ impl Path {
         matches!(self.health, PathHealth::Blocked | PathHealth::Failed)
     }
 
+    /// Returns whether a probe has been asked for or sent, and is not answered yet.
+    pub(crate) fn is_awaiting_reply(&self) -> bool {
+        self.awaited.is_some() || self.wanted_at.is_some()
+    }
+
     /// Returns whether a reply is overdue.
     pub(crate) fn is_suspect(&self) -> bool {
         self.unanswered > 1
