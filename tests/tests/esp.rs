@@ -469,11 +469,11 @@ fn admit_only(host: &Host, open: &str) -> Result<()> {
         .map(drop)
 }
 
-/// Checks that two hosts without a connection get the kernel's path, and keep it while their supervised daemons restart.
+/// Checks that two hosts without TCP between them get the kernel's path, and keep it while their supervised daemons restart.
 fn check_punched_pair([first, second]: [&Host; 2], [one, two]: [&Endpoint; 2]) -> Result<()> {
     let wait_for_kernel = || -> Result<()> {
         for (from, to) in [(first, second), (second, first)] {
-            from.wait_connection_to(to, &["<>", "encrypted fastdp"])?;
+            from.wait_connection_to(to, &[ESP])?;
             wait_until("NAT-T", || sends_nat_t(from, to))?;
         }
         Ok(())
@@ -501,7 +501,8 @@ fn check_punched_pair([first, second]: [&Host; 2], [one, two]: [&Endpoint; 2]) -
 #[test]
 #[ignore = "needs root, ESP"]
 fn esp_passes_nat_for_hosts_behind_one_address_and_for_a_punched_pair() {
-    let plan = Plan::mesh(4).options(Options::new().arg("--no-discovery"));
+    // The second host punches no holes, so that its only tunnel is that to the public host.
+    let plan = Plan::mesh(4).host_options(2, Options::new().arg("--no-discovery"));
     plan.test("esp-nat", |lab: &Lab| {
         let [public, left, right, far] = lab.hosts() else {
             unreachable!()
@@ -552,9 +553,7 @@ fn esp_passes_nat_for_hosts_behind_one_address_and_for_a_punched_pair() {
 #[test]
 #[ignore = "needs root, ESP"]
 fn esp_passes_stateful_firewalls_over_ipv6() {
-    let plan = Plan::mesh(3)
-        .underlay(Underlay::Ipv6)
-        .options(Options::new().arg("--no-discovery"));
+    let plan = Plan::mesh(3).underlay(Underlay::Ipv6);
     plan.test("esp-punch6", |lab: &Lab| {
         let [public, left, right] = lab.hosts() else {
             unreachable!()

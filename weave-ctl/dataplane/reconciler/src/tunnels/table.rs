@@ -1,7 +1,7 @@
 //! The ESP tunnels of this host, and how long each has to stay. No I/O.
 //!
 //! A tunnel is *open* until its session ends, and *closed* afterwards, or when adopted from an earlier daemon. A closed
-//! tunnel stays while a next hop uses it. So do the other tunnels of that peer, which may send on any of them.
+//! tunnel stays while a next hop uses it. So do the recent tunnels of that peer, which may send on any of them.
 //!
 //! Invariants: at most one tunnel sends in a slot of an address, and only slot 0 is shared.
 
@@ -14,6 +14,7 @@ use weave_common::{NextHop, ip_addr};
 use weave_linux::xfrm::{Direction, Packets, Policy, State};
 use weave_mesh::ConnId;
 use weave_mesh::crypto::SessionKey;
+use weave_overlay::fastdp::esp::GRACE;
 use weave_paths::SessionId;
 use weave_paths::esp::TunnelId;
 use weave_types::Now;
@@ -75,6 +76,8 @@ pub(super) struct Tunnel {
     pub(super) spis: BTreeMap<u16, u32>,
     /// Last time at which a session or a next hop needed the tunnel.
     needed_at: Now,
+    /// Time at which the tunnel was closed, if it is.
+    closed_at: Now,
 }
 
 impl Tunnel {
@@ -85,6 +88,7 @@ impl Tunnel {
             states: Vec::new(),
             spis: BTreeMap::new(),
             needed_at: now,
+            closed_at: now,
         }
     }
 
@@ -194,6 +198,7 @@ impl Table {
         for tunnel in &mut self.tunnels {
             if tunnel.owner().map(Owner::session) == Some(session) {
                 tunnel.session = None;
+                tunnel.closed_at = now;
                 tunnel.needed_at = now;
             }
         }
@@ -202,13 +207,17 @@ impl Table {
     /// Removes the closed tunnels that none of `hops` has needed within `grace`.
     pub(super) fn expire(&mut self, now: Now, hops: &BTreeSet<Selector>, grace: Duration) {
         let closed = self.tunnels.iter().filter(|tunnel| tunnel.session.is_none());
-        let retained: BTreeSet<Peer> = closed
+        let retained: BTreeMap<Peer, Now> = closed
             .filter(|tunnel| tunnel.is_used(hops))
-            .map(Tunnel::peer)
+            .map(|tunnel| (tunnel.peer(), tunnel.closed_at))
+            .rev()
             .collect();
         let mut unused = BTreeMap::<Peer, usize>::new();
         for mut tunnel in std::mem::take(&mut self.tunnels).into_iter().rev() {
-            let is_retained = retained.contains(&tunnel.peer());
+            // Each renewal uses a closed tunnel for a while, which must not prolong the life of much older keys.
+            let is_retained = retained
+                .get(&tunnel.peer())
+                .is_some_and(|closed_at| *closed_at <= tunnel.closed_at + GRACE);
             if is_retained {
                 tunnel.needed_at = now;
             }
@@ -232,7 +241,6 @@ mod tests {
     use super::*;
 
     const REMOTE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 2)), 6784);
-    const GRACE: Duration = Duration::from_secs(10);
 
     /// Adopts tunnels to one address, given by slot and short ID.
     fn adopted(tunnels: &[(u16, u16)]) -> Table {
@@ -274,6 +282,14 @@ mod tests {
         assert_eq!(slots(&table), [1, 2]);
         table.expire(2 * GRACE, &BTreeSet::new(), GRACE);
         assert!(table.tunnels.is_empty());
+    }
+
+    #[test]
+    fn a_next_hop_does_not_retain_much_older_tunnels() {
+        let mut table = adopted(&[(1, 7), (2, 7)]);
+        table.tunnels[1].closed_at = 2 * GRACE;
+        table.expire(2 * GRACE, &[(REMOTE, 2)].into(), GRACE);
+        assert_eq!(slots(&table), [2]);
     }
 
     #[test]
