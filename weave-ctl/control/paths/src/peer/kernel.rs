@@ -174,7 +174,7 @@ impl Peer {
             let is_possible = match id {
                 PathId::Esp(encapsulation) => self
                     .tunnels()
-                    .is_some_and(|tunnels| tunnels.slot(encapsulation).is_some()),
+                    .is_some_and(|tunnels| tunnels.is_ready(encapsulation)),
                 PathId::Bypass => !self.is_encrypted && may_bypass,
                 _ => !self.is_encrypted,
             };

@@ -292,6 +292,7 @@ impl Peer {
         self.choices = choices;
         let if_listed = |id: Option<PathId>| id.filter(|id| self.prober.get(*id).is_some());
         let last_address = || {
+            before.sleeve?;
             let addresses = self
                 .prober
                 .iter()

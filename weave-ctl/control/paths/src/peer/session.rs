@@ -46,7 +46,7 @@ pub(super) struct Session {
     pub(super) tunnels: Option<Tunnels>,
     /// What sleeve's threads were told last.
     pub(super) state: PathState,
-    since: Now,
+    pub(super) since: Now,
     /// Time at which the session ends; set once it has to be renewed.
     expires: Option<Now>,
 }
@@ -310,5 +310,6 @@ impl Peer {
         self.handover = None;
         self.prober
             .remove_if(|id, _| id.is_kernel() || id.relay().is_some());
+        self.prober.revalidate();
     }
 }

@@ -37,6 +37,11 @@ fn refusing_bit(encapsulation: Encapsulation) -> u8 {
     decrypting_bit(encapsulation) << 2
 }
 
+/// Returns the bit that says "I can encrypt, and so reply".
+fn encrypting_bit(encapsulation: Encapsulation) -> u8 {
+    decrypting_bit(encapsulation) << 4
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Stage {
     Closed,
@@ -104,6 +109,11 @@ impl Tunnels {
         }
     }
 
+    /// Returns whether both ends encrypt, so that a lost probe is the network's fault.
+    pub(super) fn is_ready(&self, encapsulation: Encapsulation) -> bool {
+        self.slot(encapsulation).is_some() && self.theirs & encrypting_bit(encapsulation) != 0
+    }
+
     /// Returns the bits for a probe on this path.
     pub(super) fn bits(&self, path: PathId) -> u8 {
         if self.anchor.as_ref().is_none_or(|anchor| anchor.path != path) {
@@ -112,7 +122,8 @@ impl Tunnels {
         let bit = |encapsulation| match self.stage(encapsulation) {
             Stage::Closed | Stage::Opening | Stage::Lost => 0,
             Stage::Unusable(_) => refusing_bit(encapsulation),
-            _ => decrypting_bit(encapsulation),
+            Stage::Decrypting | Stage::Activating => decrypting_bit(encapsulation),
+            Stage::Encrypting { .. } => decrypting_bit(encapsulation) | encrypting_bit(encapsulation),
         };
         bit(Encapsulation::Native) | bit(Encapsulation::Udp)
     }
@@ -199,7 +210,9 @@ impl Peer {
     }
 
     fn choose_anchor(&mut self, cx: &mut Context<'_>) -> Option<()> {
-        let id = self.sessions.current.as_ref()?.id;
+        let session = self.sessions.current.as_ref()?;
+        let id = session.id;
+        let is_fresh = |path: &Path| path.is_working() && path.answered_at >= Some(session.since);
         let tunnels = self.tunnels().filter(|tunnels| tunnels.anchor.is_none())?;
         let path = if !self.is_leader {
             tunnels.proposed?
@@ -209,7 +222,7 @@ impl Peer {
             self.prober.in_use.direct?
         };
         let remote = match path {
-            PathId::Udp(address) if self.prober.is_working(path) => address,
+            PathId::Udp(address) if self.prober.get(path).is_some_and(is_fresh) => address,
             PathId::Mesh => self.tcp()?.remote,
             _ => return None,
         };
@@ -323,10 +336,9 @@ impl Peer {
                 Stage::Lost
             }
         };
-        let is_news = matches!(stage, Stage::Decrypting | Stage::Unusable(_));
         let Some(tunnels) = self.tunnels_mut() else { return };
         tunnels.set_stage(id.encapsulation, stage);
-        if is_news && let Some(anchor) = tunnels.anchor.as_ref().map(|anchor| anchor.path) {
+        if let Some(anchor) = tunnels.anchor.as_ref().map(|anchor| anchor.path) {
             self.prober.check(now, anchor);
         }
     }

@@ -213,6 +213,15 @@ impl Prober {
         }
     }
 
+    /// Uses no path until it has answered again.
+    pub(crate) fn revalidate(&mut self) {
+        self.in_use = InUse::default();
+        for path in self.paths.values_mut().filter(|path| path.is_working()) {
+            path.health = PathHealth::Validating;
+            path.unanswered = 0;
+        }
+    }
+
     /// Measures all paths side by side, so that they can be ranked.
     pub(crate) fn survey(&mut self, samples: u32) {
         for (id, path) in &mut self.paths {
