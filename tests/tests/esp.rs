@@ -392,11 +392,9 @@ fn deleted_states_are_replaced_while_an_ike_daemon_listens() {
             send_flows(&one, &two)?;
             wait_answers(&pings, 10)?;
             wait_both(first, second, ESP)?;
-            ensure!(
-                first.log().contains("has deleted the IPsec states"),
-                "{}",
-                first.log()
-            );
+            wait_until("a warning", || {
+                Ok(first.log().contains("has deleted the IPsec states"))
+            })?;
             tap.check_encrypted()
         });
 }

@@ -85,6 +85,28 @@ fn a_slow_vpn_gives_way_to_a_quick_path() {
 }
 
 #[test]
+fn an_untried_address_takes_over_from_a_dead_link() {
+    let mut net = Net::new(2, 2, Security::Password);
+    net.set_delay([A, B], 1);
+    for node in [A, B] {
+        net.world.underlay.join_vpn(node);
+    }
+    net.start();
+    net.reach(ESP, 2);
+    net.block(&Protocol::ALL);
+    net.recover(4);
+}
+
+#[test]
+fn a_connection_that_only_one_end_has_lost_delays_no_session() {
+    let mut net = Net::on(2, ESP);
+    net.block(&Protocol::ALL);
+    net.world.power_off(A);
+    net.launch(A);
+    net.recover(6);
+}
+
+#[test]
 fn a_lossy_path_gives_way_to_a_relay() {
     let mut net = Net::on(3, NAT_T);
     net.shape([A, B], Interface::Primary, |link| link.loss_percent = 30);

@@ -325,7 +325,7 @@ impl Paths {
     pub fn on_message(&mut self, now: Now, mesh: &Mesh, from: PeerName, message: Message) {
         if self.host.config.is_encrypted && from != self.host.config.name {
             self.ensure(now, from, Privacy::Encrypted);
-            self.drive(now, mesh, from, |peer, cx| peer.on_message(cx, message));
+            self.drive(now, mesh, from, |peer, cx| peer.on_unicast(cx, message));
         }
     }
 
@@ -337,7 +337,7 @@ impl Paths {
             && let Some(name) = self.owner(SessionId::Connection(conn))
             && let Some(message) = Message::decode(data)
         {
-            self.drive(now, mesh, name, |peer, cx| peer.on_message(cx, message));
+            self.drive(now, mesh, name, |peer, cx| peer.on_control(cx, message));
         }
     }
 

@@ -328,9 +328,9 @@ impl Esp {
                     .await;
             }
         }
-        if !checked.lost.is_empty() {
+        if checked.deleted_states > 0 {
             tracing::warn!(
-                count = checked.lost.len(),
+                count = checked.deleted_states,
                 "another program has deleted the IPsec states of tunnels"
             );
         }

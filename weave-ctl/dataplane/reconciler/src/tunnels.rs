@@ -83,6 +83,8 @@ pub(crate) struct TunnelCheck {
     pub(crate) worn: Vec<Owner>,
     /// Tunnels whose states were deleted by another program.
     pub(crate) lost: Vec<Owner>,
+    /// Number of such states, also of closed tunnels: probes may have noticed the damage first.
+    pub(crate) deleted_states: usize,
     pub(crate) repairs: Repairs,
 }
 
@@ -262,6 +264,7 @@ impl Tunnels {
         for tunnel in &mut self.table.tunnels {
             let before = tunnel.states.len();
             tunnel.states.retain(|state| states.contains_key(state));
+            checked.deleted_states += before - tunnel.states.len();
             let mut packets = 0_u64;
             for state in &tunnel.states {
                 packets = packets.max(states.remove(state).unwrap_or(0));

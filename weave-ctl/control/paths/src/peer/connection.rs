@@ -24,6 +24,10 @@ use crate::{
 
 /// Longest time without a direct path. Then the connection is closed, and dialled again.
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// Age of a connection at which no unicast from before it is still on its way.
+const SETTLED: Duration = Duration::from_secs(5);
+/// Time, beyond two round trips, for which only unicasts must arrive before the connection counts as dead.
+const BYPASSED: Duration = Duration::from_millis(600);
 /// Interval between attempts to open a stream.
 const STREAM_RETRY: Duration = Duration::from_secs(3);
 
@@ -55,6 +59,8 @@ pub(super) struct Connection {
     since: Now,
     is_established: bool,
     pathless_since: Option<Now>,
+    /// Time of the peer's first unicast after its latest message on the connection.
+    bypassed_since: Option<Now>,
 }
 
 impl Connection {
@@ -111,6 +117,7 @@ impl Peer {
             since: now,
             is_established: false,
             pathless_since: None,
+            bypassed_since: None,
         });
         self.set_reachable(now);
         if !self.is_encrypted {
@@ -179,6 +186,39 @@ impl Peer {
             },
             None => PathOutput::Unicast(self.name, message),
         });
+    }
+
+    /// Handles a message that has arrived on the connection.
+    pub(crate) fn on_control(&mut self, cx: &mut Context<'_>, message: Message) {
+        if let Some(connection) = &mut self.connection {
+            connection.bypassed_since = None;
+        }
+        self.on_message(cx, message);
+    }
+
+    /// Handles a message that has arrived through others. The peer has no connection then, for example because it has moved, and
+    /// this end would send its answers into a dead one until TCP gives up. A relay can replay unicasts, so a probe gets its chance.
+    pub(crate) fn on_unicast(&mut self, cx: &mut Context<'_>, message: Message) {
+        let now = cx.now();
+        if let Some(connection) = self.connection.as_mut().filter(|one| one.since + SETTLED <= now) {
+            let round_trip = self
+                .prober
+                .iter()
+                .filter_map(|(_, path)| path.quality.recent())
+                .max();
+            match connection.bypassed_since {
+                None => {
+                    connection.bypassed_since = Some(now);
+                    self.prober.check(now, PathId::Mesh);
+                }
+                Some(since) if since + BYPASSED + 2 * round_trip.unwrap_or_default() <= now => {
+                    let error = ConnectionError::other("the peer has lost this connection");
+                    cx.host.out.push(PathOutput::Close(connection.id, error));
+                }
+                Some(_) => {}
+            }
+        }
+        self.on_message(cx, message);
     }
 
     /// Reports the connection as established once a direct path answers, and closes it if none does for long.

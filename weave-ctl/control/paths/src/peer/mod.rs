@@ -155,7 +155,7 @@ impl Peer {
         }
     }
 
-    pub(crate) fn on_message(&mut self, cx: &mut Context<'_>, message: Message) {
+    fn on_message(&mut self, cx: &mut Context<'_>, message: Message) {
         match message {
             Message::Flight(flight) => self.on_flight(cx, flight),
             Message::Probe(probe) => self.on_probe(cx, PathId::Mesh, probe),
@@ -169,6 +169,7 @@ impl Peer {
     pub(crate) fn advance(&mut self, cx: &mut Context<'_>) {
         self.short_id = cx.mesh.short_id_of(self.name);
         if self.sessions.current.is_some() {
+            self.seek_silent_neighbour(cx);
             self.list_addresses(cx);
             self.list_kernel_paths(cx);
             self.select(cx.now());

@@ -49,6 +49,8 @@ pub(super) struct Punching {
     /// Number of attempts before the latest.
     repetitions: u32,
     next_call: Now,
+    /// Earliest time at which a silent neighbour is sought at its other addresses.
+    next_search: Now,
     unanswered_calls: u32,
     theirs: Option<Nat>,
     messages: TokenBucket,
@@ -78,6 +80,25 @@ impl Punching {
 impl Peer {
     pub(crate) fn resume_punching(&mut self, now: Now) {
         self.punching.resume(now);
+    }
+
+    /// Probes all known addresses of a neighbour that has gone silent under traffic. No call would reach it.
+    pub(super) fn seek_silent_neighbour(&mut self, cx: &Context<'_>) {
+        let now = cx.now();
+        let is_silent = self
+            .prober
+            .silent_since()
+            .is_some_and(|since| since + RECALL <= now);
+        let is_needed = is_silent && self.is_encrypted && self.tcp().is_some() && self.prober.is_active(now);
+        if !is_needed || now < self.punching.next_search {
+            return;
+        }
+        self.punching.next_search = now + FIRST_PAUSE;
+        for address in cx.mesh.addresses_of(self.name) {
+            if self.tcp_at(address).is_none() && cx.host.gatherer.may_probe(&address) {
+                self.try_address(cx, address);
+            }
+        }
     }
 
     /// Calls the peer if the pair lacks a good direct path.

@@ -109,8 +109,13 @@ impl Peer {
     /// Probes an address, even if it has failed before.
     pub(super) fn try_address(&mut self, cx: &Context<'_>, address: SocketAddr) {
         let id = PathId::Udp(address);
-        self.prober
-            .remove_if(|listed, path| listed == id && path.is_down() && path.is_guess);
+        if let Some(path) = self
+            .prober
+            .get_mut(id)
+            .filter(|path| path.is_down() && path.is_guess)
+        {
+            path.revalidate();
+        }
         self.learn_address(cx, address);
         self.prober.check(cx.now(), id);
     }
@@ -140,6 +145,9 @@ impl Peer {
     /// Brings the UDP paths in line with the connection and its route.
     pub(super) fn list_addresses(&mut self, cx: &Context<'_>) {
         let best = self.prober.in_use.direct.and_then(PathId::udp_address);
+        if best.is_some() {
+            self.prober.remove_if(|_, path| path.is_obsolete(cx.now()));
+        }
         let addresses: Vec<SocketAddr> = self
             .prober
             .iter()

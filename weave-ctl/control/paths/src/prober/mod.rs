@@ -217,8 +217,7 @@ impl Prober {
     pub(crate) fn revalidate(&mut self) {
         self.in_use = InUse::default();
         for path in self.paths.values_mut().filter(|path| path.is_working()) {
-            path.health = PathHealth::Validating;
-            path.unanswered = 0;
+            path.revalidate();
         }
     }
 

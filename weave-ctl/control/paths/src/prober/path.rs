@@ -166,6 +166,18 @@ impl Path {
         self.losses_in_a_row > 0
     }
 
+    /// Returns whether this is a guess that has long been given up.
+    pub(crate) fn is_obsolete(&self, now: Now) -> bool {
+        self.is_guess && self.is_down() && self.probed_at + super::KEEPALIVE <= now
+    }
+
+    /// Takes the path for neither working nor down.
+    pub(crate) fn revalidate(&mut self) {
+        self.health = PathHealth::Validating;
+        self.unanswered = 0;
+        self.excuse_losses();
+    }
+
     pub(super) fn want_probe(&mut self, at: Now) {
         self.wanted_at = Some(self.wanted_at.map_or(at, |earlier| earlier.min(at)));
     }
