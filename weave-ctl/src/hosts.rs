@@ -119,6 +119,7 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
         id,
         token,
         has_only_private_addresses,
+        unresolved,
     } = trust::invite(invitation, &cluster, &router, env).await?;
     let command = if args.token_only { "" } else { "weave join " };
     let json = serde_json::json!({"id": id, "token": token});
@@ -133,6 +134,11 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
         units::duration(args.expires.as_secs())
     );
     progress(&valid);
+    for name in unresolved {
+        note(&format!(
+            "WARNING: the token names {name}, which this host cannot resolve."
+        ));
+    }
     if has_only_private_addresses && !is_address_given {
         note(
             "NOTE: the token has only private addresses. For a host elsewhere, add --address PUBLIC_ADDRESS.",

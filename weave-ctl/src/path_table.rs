@@ -51,17 +51,40 @@ fn cells(host: &str, path: &PathRow) -> [String; 7] {
         Some(address) => Some(address.to_string()),
         None => path.via.as_ref().map(|relay| format!("via {relay}")),
     };
+    // The figures of any other path are missing or stale.
+    let is_working = path.health == PathHealth::Working;
+    let round_trip = path.round_trip_micros.filter(|_| is_working);
     [
         host.to_owned(),
         format!("{mark} {}", path.transport.as_str()),
         or_dash(place),
         path.health.as_str().to_owned(),
-        or_dash(
-            path.round_trip_micros
-                .map(Duration::from_micros)
-                .map(units::latency),
-        ),
-        format!("{}%", path.loss_percent),
+        or_dash(round_trip.map(Duration::from_micros).map(units::latency)),
+        or_dash(is_working.then(|| format!("{}%", path.loss_percent))),
         or_dash(path.mtu.map(|mtu| mtu.to_string())),
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_working_path_shows_round_trip_and_loss() {
+        let row = |health| PathRow {
+            transport: PathTransport::Esp,
+            address: None,
+            via: None,
+            health,
+            selected: false,
+            round_trip_micros: Some(900),
+            loss_percent: 0,
+            mtu: None,
+        };
+        assert_eq!(cells("h2", &row(PathHealth::Working))[5], "0%");
+        for health in [PathHealth::Validating, PathHealth::Blocked, PathHealth::Failed] {
+            let [.., round_trip, loss, _] = cells("h2", &row(health));
+            assert_eq!([round_trip, loss], ["-", "-"]);
+        }
+    }
 }

@@ -13,6 +13,7 @@ pub mod launch;
 pub mod logs;
 mod losses;
 pub mod options;
+mod own_address;
 pub mod password;
 mod plugin_v2;
 pub mod reset;

@@ -11,13 +11,13 @@ use weave_api_types::v1::cluster::{
 };
 use weave_linux::link::container_bridges;
 use weave_linux::{Netlink, underlay};
-use weave_membership::roster::token::{MAX_ADDRESSES, TOKEN_PREFIX, Token, is_address};
+use weave_membership::roster::token::{MAX_ADDRESSES, TOKEN_PREFIX, Token};
 use weave_membership::roster::{Hex, PublicKey, SecretKey};
 use weave_node_handle::peer_names::ParsedPeers;
 use weave_types::socket_address::{is_link_local, is_private};
 
 use crate::launch::{read_password, saved};
-use crate::{Env, Failure};
+use crate::{Env, Failure, own_address};
 
 /// Beginning of a recovery key.
 const RECOVERY_PREFIX: &str = "WEAVE-RECOVERY-";
@@ -107,6 +107,8 @@ pub struct Issued {
     pub token: String,
     /// Whether no address in the token can be reached from the internet.
     pub has_only_private_addresses: bool,
+    /// Names in the token that this host cannot resolve. Other hosts may still be able to.
+    pub unresolved: Vec<String>,
 }
 
 /// Issues a token for the cluster of this host.
@@ -125,14 +127,22 @@ pub async fn invite(
     } else {
         invitation.addresses
     };
-    let parsed = ParsedPeers::new(&addresses, router.port);
-    let are_valid = addresses.iter().all(|one| is_address(one)) && parsed.errors.is_empty();
-    if !(1..=MAX_ADDRESSES).contains(&addresses.len()) || !are_valid {
+    for address in &addresses {
+        own_address::check(address).map_err(|why| Failure::error(format!("--address: {why}")))?;
+    }
+    if !(1..=MAX_ADDRESSES).contains(&addresses.len()) {
         bail!("Give 1 to {MAX_ADDRESSES} addresses of this host with --address, each as HOST or HOST:PORT.");
     }
     let Ok(seconds @ 1..) = u32::try_from(invitation.lifetime.as_secs()) else {
         bail!("--expires must be between 1s and a hundred years.");
     };
+    let parsed = ParsedPeers::new(&addresses, router.port);
+    let mut unresolved = Vec::new();
+    for name in &parsed.names {
+        if !own_address::resolves(name).await {
+            unresolved.push(name.clone());
+        }
+    }
     let issuer = cluster.key.parse::<PublicKey>().map_err(Failure::error);
     let token = Token {
         cluster: cluster.fingerprint.parse().map_err(Failure::error)?,
@@ -151,8 +161,9 @@ pub async fn invite(
     Ok(Issued {
         id: token.id().to_string(),
         token: token.encode().to_string(),
-        has_only_private_addresses: parsed.names.is_empty()
+        has_only_private_addresses: parsed.names == unresolved
             && parsed.known.iter().all(|peer| is_private(peer.addr.ip())),
+        unresolved,
     })
 }
 

@@ -31,6 +31,10 @@ impl DropHistory {
         for (reason, total) in drops(&counters) {
             let rises = self.rises.entry((overlay, reason.to_owned())).or_default();
             let more = total.saturating_sub(before.get(reason).copied().unwrap_or(0));
+            // Sending fails whenever an interface is down for a moment. Separate outages are not one lasting fault.
+            if more == 0 && reason == "send_error" {
+                rises.clear();
+            }
             rises.extend((more > 0).then_some((now, more)));
             rises.retain(|(at, _)| now.saturating_sub(*at) < WINDOW);
         }
@@ -72,6 +76,19 @@ mod tests {
         let rising = history.rising(now);
         assert!(rising.iter().all(|drops| drops.reason == "ttl"));
         rising.first().map(|drops| drops.packets)
+    }
+
+    #[test]
+    fn send_errors_are_reported_only_without_a_break() {
+        let mut history = DropHistory::default();
+        let mut now = Now::ZERO;
+        let mut counts = Vec::new();
+        for total in [0, 10, 10, 20, 20, 30, 40, 50, 50] {
+            now += Duration::from_secs(5);
+            history.sample(now, "sleeve", [("drop_send_error".to_owned(), total)].into());
+            counts.push(history.rising(now).len());
+        }
+        assert_eq!(counts, [0, 0, 0, 0, 0, 0, 0, 1, 0]);
     }
 
     #[test]

@@ -111,7 +111,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                 .run("weave connect ADDR, if they have new addresses")
                 .run(REMOVE_IF_GONE)
         } else {
-            lost.run("fix target-unreachable first: hosts behind NAT take no connections, and return with their relay")
+            lost.run("fix target-unreachable first: hosts behind NAT may need that host to find each other, or to relay")
         });
     }
     // Peers without a direct connection are covered by the check of the topology.

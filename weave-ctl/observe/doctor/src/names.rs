@@ -21,11 +21,20 @@ impl Names {
         let owners = report.ipam.iter().flat_map(|ipam| &ipam.entries);
         let owners = owners.map(|entry| (&entry.peer, &entry.nickname));
         // The router's nicknames are more recent than those in the ring.
-        let nick: BTreeMap<String, String> = owners
+        let mut nick: BTreeMap<String, String> = owners
             .chain(peers)
             .filter(|(_, nick)| !nick.is_empty())
             .map(|(name, nick)| (name.clone(), nick.clone()))
             .collect();
+        // After a reboot, only the roster may know an owner. Its other hosts may have been replaced under the same nickname.
+        let entries = report.ipam.iter().flat_map(|ipam| &ipam.entries);
+        let in_ring: BTreeSet<&String> = entries.map(|entry| &entry.peer).collect();
+        for host in report.cluster.iter().flat_map(|cluster| &cluster.hosts) {
+            if in_ring.contains(&host.name) && !host.nick_name.is_empty() {
+                nick.entry(host.name.clone())
+                    .or_insert_with(|| host.nick_name.clone());
+            }
+        }
         let mut shared: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for (name, nick) in &nick {
             shared.entry(nick.clone()).or_default().insert(name.clone());

@@ -151,7 +151,7 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
         return found.push(
             Finding::problem(Code::OwnerUnreachable, what)
                 .about(unreachable.keys())
-                .why("they may be running: the fault can be on this host, and hosts behind NAT reach each other only while one with an open port runs")
+                .why("they may be running: the fault can be on this host, and hosts behind NAT may need one with an open port to find each other, or to relay")
                 .run(CHECK_THIS_HOST)
                 .run(BRING_BACK)
                 .run(REMOVE_IF_GONE),

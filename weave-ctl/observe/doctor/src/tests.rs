@@ -454,6 +454,26 @@ fn without_a_daemon_the_host_is_still_checked() {
 }
 
 #[test]
+fn an_owner_without_a_nickname_gets_that_of_the_roster() {
+    let name = "7a:00:00:00:00:09";
+    let member = json!({"NickName": "cloud", "Name": name, "Key": "", "Role": "admin", "Addresses": []});
+    let cluster = json!({"Fingerprint": "", "Key": "", "Locked": true, "Warnings": [], "Hosts": [member]});
+    let changes = [
+        ("/Cluster", cluster),
+        ("/IPAM/Entries/2/Peer", json!(name)),
+        ("/IPAM/Entries/2/Nickname", json!("")),
+        ("/IPAM/Entries/2/IsKnownPeer", json!(false)),
+    ];
+    let found = with(&changes, &host());
+    only(
+        &found,
+        "owner-unreachable",
+        Severity::Warning,
+        &["cloud has been"],
+    );
+}
+
+#[test]
 fn unreachable_owners_are_reported_together() {
     let entries = json!([{"Token": "10.32.0.0", "Size": 3072, "Peer": "7a:00:00:00:00:09", "Nickname": "gone",
                           "IsKnownPeer": false, "Version": 1, "Free": 3000}]);

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weave_api_types::{Peer, State};
 use weave_types::fallback::Fallback;
+use weave_types::path_table::RelayReason;
 
 use super::{Code, Finding, View, list};
 
@@ -80,32 +81,45 @@ fn limit(view: &View<'_>, found: &mut Vec<Finding>) {
     }
 }
 
+/// Relayed peers, each with its relay, by reason.
+type Relayed = BTreeMap<Option<RelayReason>, Vec<String>>;
+
+/// Returns one note for each reason. `remedy` says how to open a direct path.
+fn relay_notes(relayed: Relayed, remedy: &str) -> Vec<Finding> {
+    let mut found = Vec::new();
+    for (reason, peers) in relayed {
+        let suffix = reason.map(|reason| format!(": {reason}")).unwrap_or_default();
+        let what = format!("traffic is relayed to {}{suffix}", list(&peers));
+        let note = Finding::note(Code::Relayed, what).run("weave status paths");
+        found.push(if reason == Some(RelayReason::DirectIsWorse) {
+            note.why("weave has chosen the better path, and returns to the direct one when that improves")
+        } else {
+            note.why("a relay cannot read the traffic, but slows it down, and must be running")
+                .run(remedy)
+        });
+    }
+    found
+}
+
 /// Reports neighbours whose frames go through another host.
 fn relayed_neighbours(view: &View<'_>, found: &mut Vec<Finding>) {
-    let mut relayed = Vec::new();
+    let mut relayed = Relayed::new();
     for remote in view.remotes() {
         let Some(relay) = &remote.relay else { continue };
-        let mut line = format!(
+        let reason = match &remote.fallback {
+            Some(Fallback::Relayed { reason }) => Some(*reason),
+            _ => None,
+        };
+        let line = format!(
             "{} (through {})",
             view.names.display(&remote.name),
             relay.nick_name
         );
-        if let Some(Fallback::Relayed { reason }) = &remote.fallback {
-            line += &format!(": {reason}");
-        }
-        relayed.push(line);
+        relayed.entry(reason).or_default().push(line);
     }
-    if !relayed.is_empty() {
-        let port = view.report.router.port;
-        found.push(
-            Finding::note(Code::Relayed, format!("traffic is relayed to {}", list(&relayed)))
-                .why("the hosts are connected, but their direct path is blocked, or worse than the relay's")
-                .run("weave status paths")
-                .run(format!(
-                    "if the direct path is blocked, allow UDP {port} between the hosts"
-                )),
-        );
-    }
+    let port = view.report.router.port;
+    let remedy = format!("if the direct path is blocked, allow UDP {port} between the hosts");
+    found.extend(relay_notes(relayed, &remedy));
 }
 
 /// Reports peers to which this host has no direct connection.
@@ -118,7 +132,7 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
         .map(|route| (route.dest.as_str(), route.via.as_str()))
         .collect();
     let mut relayed = Vec::new();
-    let mut sealed = Vec::new();
+    let mut sealed = Relayed::new();
     let mut cut_off = Vec::new();
     for peer in router.peers.iter().filter(|peer| peer.name != router.name) {
         if !via.contains_key(peer.name.as_str()) {
@@ -129,16 +143,11 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
             .find(|one| one.name == peer.name && one.is_end_to_end)
         {
             let Some(relay) = &indirect.relay else { continue };
-            let line = |why| {
-                format!(
-                    "{} (through {}): {why}",
-                    view.names.display(&peer.name),
-                    relay.nick_name
-                )
-            };
+            let Some(reason) = indirect.reason else { continue };
+            let line = format!("{} (through {})", view.names.display(&peer.name), relay.nick_name);
             match indirect.mtu {
-                Some(_) => sealed.extend(indirect.reason.iter().map(line)),
-                None => cut_off.extend(indirect.reason.iter().map(|why| (&peer.name, line(why)))),
+                Some(_) => sealed.entry(Some(reason)).or_default().push(line),
+                None => cut_off.push((&peer.name, format!("{line}: {reason}"))),
             }
         } else if !neighbours.contains(peer.name.as_str()) {
             let next_hop = via
@@ -179,15 +188,12 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
             }),
         );
     }
-    if router.peer_discovery && !sealed.is_empty() {
-        found.push(
-            Finding::note(Code::Relayed, format!("traffic is relayed to {}", list(&sealed)))
-                .why("a relay cannot read the traffic, but slows it down, and must be running")
-                .run(format!(
-                    "for a permanent connection, allow or forward TCP and UDP {} to one of the two hosts",
-                    router.port
-                )),
+    if router.peer_discovery {
+        let remedy = format!(
+            "for a permanent connection, allow or forward TCP and UDP {} to one of the two hosts",
+            router.port
         );
+        found.extend(relay_notes(sealed, &remedy));
     }
     if router.peer_discovery && !relayed.is_empty() {
         found.push(
@@ -221,4 +227,24 @@ fn error_to(view: &View<'_>, name: &str) -> Option<String> {
     let mut attempts = router.connections.iter().filter(|c| c.attempt.is_some());
     let attempt = attempts.find(|c| host(&c.address).is_some_and(|host| known.contains(&host)))?;
     Some(attempt.attempt.as_ref()?.error.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_reason_has_a_note_and_a_better_relay_needs_no_remedy() {
+        let relayed = Relayed::from([
+            (Some(RelayReason::DirectIsWorse), vec!["a".to_owned()]),
+            (Some(RelayReason::Filtered), vec!["b".to_owned(), "c".to_owned()]),
+        ]);
+        let notes = relay_notes(relayed, "open a port");
+        assert_eq!(notes[0].run, ["weave status paths"]);
+        assert_eq!(notes[1].run, ["weave status paths", "open a port"]);
+        assert_eq!(
+            notes[1].what,
+            "traffic is relayed to b, c: no UDP passes between the hosts"
+        );
+    }
 }

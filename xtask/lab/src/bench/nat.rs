@@ -1,5 +1,7 @@
 //! `cargo xtask bench nat`: puts weave and Nebula through the same NAT routers, and reports for each pair of hosts whether it
-//! gets a direct path, how soon, its throughput, and for how long a new public address interrupts it.
+//! gets a direct path, its throughput, and for how long a new public address interrupts it.
+//!
+//! The time to a direct path is not compared: weave looks for one before any traffic, and hosts on one LAN connect over TCP.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -68,7 +70,6 @@ fn weave(lab: &Lab, internet: &Internet<'_>) -> Result<String> {
     let [relay, left, right] = [lab.host(1)?, lab.host(2)?, lab.host(3)?];
     relay.launch(&[])?;
     left.launch(&["198.51.1.2"])?;
-    // A broadcast would start the search, so the containers come before the route between their hosts.
     let from = left.container("c")?;
     left.attach(&from, &["10.32.9.2/24"])?;
     right.launch(&[])?;
@@ -129,7 +130,7 @@ fn nebula(lab: &Lab, internet: &Internet<'_>, has_relay: bool) -> Result<String>
     measure(lab, internet, ends, Ipv4Addr::new(10, 77, 0, 3))
 }
 
-/// Sends the first packets between two network namespaces, and describes their path.
+/// Sends packets between two network namespaces, and describes their path.
 fn measure(lab: &Lab, internet: &Internet<'_>, [from, to]: [&str; 2], address: Ipv4Addr) -> Result<String> {
     let relay = lab.host(1)?;
     let received = || netns::counter(relay.netns(), "eth1", netns::Counter::ReceivedBytes);
@@ -145,21 +146,25 @@ fn measure(lab: &Lab, internet: &Internet<'_>, [from, to]: [&str; 2], address: I
         ]),
         from,
     )?;
-    let (pings, start) = (Background::start(&mut ping)?, Instant::now());
-    let (mut window, mut direct) = ((0, received()?, start), None);
-    while direct.is_none() && start.elapsed() < TIMEOUT {
+    let pings = Background::start(&mut ping)?;
+    let start = Instant::now();
+    let mut answers_before = 0;
+    let mut bytes_before = received()?;
+    let mut is_direct = false;
+    while !is_direct && start.elapsed() < TIMEOUT {
         std::thread::sleep(Duration::from_millis(5));
-        let now = (answered(&pings.printed()?).len(), received()?, Instant::now());
-        if now.0 >= window.0 + PINGS {
-            direct = (now.1 - window.1 < PING_BYTES).then(|| window.2 - start);
-            window = now;
+        let answers = answered(&pings.printed()?).len();
+        let bytes = received()?;
+        if answers >= answers_before + PINGS {
+            is_direct = bytes - bytes_before < PING_BYTES;
+            answers_before = answers;
+            bytes_before = bytes;
         }
     }
-    let path = match direct {
-        Some(time) => format!("direct within {} ms", time.as_millis()),
-        None if window.0 > 0 => "relayed".to_owned(),
-        None => return Ok("no traffic".to_owned()),
-    };
+    if answers_before == 0 {
+        return Ok("no traffic".to_owned());
+    }
+    let path = if is_direct { "direct" } else { "relayed" };
     let (rate, _) = Path::new("nat", from, to, address)?.iperf3(
         1,
         Times {

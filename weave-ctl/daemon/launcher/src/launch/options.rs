@@ -10,18 +10,18 @@ use weave_daemon::saved_password::SavedPassword;
 use weave_ipam::mode::InitMode;
 use weave_ipam::reclaim::MIN_RECLAIM_AFTER;
 use weave_kube::settings::Settings;
-use weave_membership::roster::token::{TOKEN_PREFIX, is_address};
+use weave_membership::roster::token::TOKEN_PREFIX;
 use weave_node_handle::peer_names::ParsedPeers;
 use weave_overlay::backend::Choice;
 use weave_overlay::fastdp::esp::KeyLifetime;
-use weave_types::address::Cidr;
+use weave_types::address::{Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
 
 use super::flags::LaunchArgs;
 use super::layers::Layers;
 use super::proxy::{docker_address, docker_daemons};
 use super::{conflicts, dns, password, plugin, proxy, saved};
-use crate::{Env, Failure};
+use crate::{Env, Failure, own_address};
 
 /// Maximum number of values of `advertise-address`. It leaves room for other addresses in gossip and in tokens.
 const MAX_ADVERTISED: usize = 4;
@@ -116,16 +116,21 @@ pub(crate) fn checked(layers: &Layers, env: &Env) -> Result<LaunchOptions, Failu
     Ok(options)
 }
 
-fn check_advertised(config: &Config) -> Result<(), Invalid> {
-    let given = &config.advertise_address;
-    let is_valid = |text: &String| is_address(text) && !text.contains(TOKEN_PREFIX);
-    let errors = ParsedPeers::new(given, config.port).errors;
-    if given.len() <= MAX_ADVERTISED && given.iter().all(is_valid) && errors.is_empty() {
-        return Ok(());
+fn check_advertised(options: &LaunchOptions) -> Result<(), Invalid> {
+    let refuse = |why: String| invalid(&["advertise-address"], format!("--advertise-address: {why}"));
+    let given = &options.config.advertise_address;
+    if given.len() > MAX_ADVERTISED {
+        return Err(refuse(format!("give at most {MAX_ADVERTISED} addresses")));
     }
-    let reason =
-        format!("Give --advertise-address at most {MAX_ADVERTISED} times, each as HOST or HOST:PORT.");
-    Err(invalid(&["advertise-address"], reason))
+    let mut ranges = Vec::new();
+    if let Some(ipam) = &options.ipam {
+        ranges.push(IpNetwork::from(ipam.range));
+        ranges.extend(ipam.ipv6.as_ref().map(|range| IpNetwork::V6(range.prefix())));
+    }
+    for text in given {
+        own_address::check_advertised(text, &ranges).map_err(refuse)?;
+    }
+    Ok(())
 }
 
 fn derive(config: Config, effective: &Layer, env: &Env) -> Result<LaunchOptions, Invalid> {
@@ -177,7 +182,6 @@ fn derive(config: Config, effective: &Layer, env: &Env) -> Result<LaunchOptions,
     if let Some(error) = ParsedPeers::new(&config.peers, config.port).errors.first() {
         return Err(invalid(&["peers"], error));
     }
-    check_advertised(&config)?;
     check_names(&config)?;
     let datapath = Choice::from_name(&config.datapath);
     let datapath = datapath.ok_or_else(|| invalid(&["datapath"], "datapath must be auto, bpf or ovs"))?;
@@ -220,6 +224,7 @@ fn derive(config: Config, effective: &Layer, env: &Env) -> Result<LaunchOptions,
         file_error: None,
         config: Arc::new(config),
     };
+    check_advertised(&options)?;
     match weave_daemon::unusable_values(&options).first() {
         Some((key, why)) => {
             let flag = match *key {
