@@ -55,7 +55,7 @@ enum Task {
         /// Also run the tests with a Kubernetes cluster, `cargo doc` with its examples, and the audit
         #[arg(long, conflicts_with_all = ["name", "kernel", "kubernetes"])]
         all: bool,
-        /// Run end-to-end tests on Debian's kernels in virtual machines: all, NAME, or the group `smoke`, `datapaths` or `optional-esp`
+        /// Run end-to-end tests on Debian's kernels in virtual machines: all, NAME, or the group `smoke`, `datapaths`, `core-datapaths` or `optional-esp`
         #[arg(long, value_delimiter = ',')]
         kernel: Vec<Kernel>,
         /// Architecture of the virtual machines

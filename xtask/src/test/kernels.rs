@@ -29,6 +29,20 @@ const SMOKE_TESTS: [&str; 3] = [
 ];
 /// Group of all tests that need a datapath which a developer's kernel may lack.
 const DATAPATHS: &str = "datapaths";
+/// The part of [`DATAPATHS`] that fits into `.ci/run` on two emulating processors.
+const CORE_DATAPATHS: &str = "core-datapaths";
+const CORE_DATAPATHS_TESTS: [&str; 10] = [
+    "esp::esp_passes_nat_for_hosts_behind_one_address_and_for_a_punched_pair",
+    "esp::keys_and_the_password_change_without_a_lost_packet",
+    "esp::other_programs_cannot_turn_the_encryption_off",
+    "esp::traffic_is_esp_in_all_lanes",
+    "esp::unencrypted_packets_from_the_address_of_a_neighbour_are_refused",
+    "netkit::containers_on_netkit_skip_the_queue_and_keep_every_check",
+    "ovs::a_host_without_bpf_uses_open_vswitch",
+    "ovs::flows_outlive_the_daemon_and_are_repaired",
+    "ovs::the_kernel_floods_and_relays_between_ipv4_ipv6_and_sleeve",
+    "transports::the_ipsec_of_the_hosts_protects_containers",
+];
 /// Group of tests that run on every kernel, but use ESP if there is any.
 const OPTIONAL_ESP: &str = "optional-esp";
 const OPTIONAL_ESP_TESTS: [&str; 2] = [
@@ -68,6 +82,7 @@ fn select(mut tests: Vec<Test>, name: Option<&str>) -> Result<Vec<Test>> {
         None => return Ok(tests),
         Some(SMOKE) => &SMOKE_TESTS,
         Some(DATAPATHS) => &["ovs"],
+        Some(CORE_DATAPATHS) => &CORE_DATAPATHS_TESTS,
         Some(OPTIONAL_ESP) => &OPTIONAL_ESP_TESTS,
         Some(name) => &[name],
     };
@@ -104,7 +119,7 @@ impl Run {
             ]
             .map(str::to_owned)
             .into(),
-            Some(SMOKE | DATAPATHS | OPTIONAL_ESP | two_machines::NAME) => {
+            Some(SMOKE | DATAPATHS | CORE_DATAPATHS | OPTIONAL_ESP | two_machines::NAME) => {
                 selection::cargo_options(END_TO_END)?
             }
             Some(name) => selection::cargo_options(name)?,
@@ -138,7 +153,7 @@ impl Run {
         }
         let mut tests = select(tests, name)?;
         // The kernel of a group was chosen for it, so none of its tests is skipped.
-        if !matches!(name, Some(SMOKE | DATAPATHS)) {
+        if !matches!(name, Some(SMOKE | DATAPATHS | CORE_DATAPATHS)) {
             // Kubernetes is too slow in an emulated machine.
             tests = results.runnable(tests, |one| {
                 one != Requirement::Kubernetes && machine.output(&one.probe()).is_ok()

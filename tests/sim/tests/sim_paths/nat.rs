@@ -171,3 +171,15 @@ fn a_long_partition_heals_within_ten_seconds() {
         }
     }
 }
+
+#[test]
+fn a_long_partition_heals_without_the_hub() {
+    for seconds in [200, 225, 250, 275] {
+        let mut net = Net::on(5, SLEEVE);
+        net.world.power_off(HUB);
+        net.block(&Protocol::ALL);
+        net.world.run(seconds);
+        net.block(&[]);
+        net.recover(10);
+    }
+}

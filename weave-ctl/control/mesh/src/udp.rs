@@ -36,11 +36,18 @@ const SEARCH_DELAY: Duration = Duration::from_millis(500);
 /// Interval between attempts at a saved address, during [`FAST_SEARCH`].
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 const FAST_SEARCH: Duration = Duration::from_secs(60);
-/// Length of the cycle of later attempts, in seconds. It follows the wall clock, so that both ends pause together.
-const CYCLE: i64 = 100;
-/// Seconds of the cycle with an attempt. The first only opens the NAT. The pause before it frees a port that an early
-/// datagram has occupied in a Linux router, which takes 30 s; the other intervals keep a mapping alive.
-const CYCLE_STEPS: [i64; 5] = [0, 5, 25, 45, 63];
+/// Interval between later attempts, in seconds. They follow the wall clock, so that both ends keep in step.
+const STEP: i64 = 5;
+/// Interval at which the NAT is opened while a coordinator is there, in seconds.
+const OPEN_STEP: i64 = 20;
+/// Time for which one end dials and the other only opens its NAT, in seconds. Then they swap.
+const TURN: i64 = 50;
+/// Part of its turn for which the dialling end may stay silent, in seconds. That frees its port if an early datagram has
+/// occupied it in a Linux router, which takes 30 s.
+const SILENCE: i64 = 40;
+/// A host that has started since the last connection is silent in each turn. Others have kept their port unless the router has
+/// restarted, and are silent only once in this many seconds.
+const RARE_SILENCE: i64 = 3600;
 /// Maximum number of saved addresses.
 const MAX_SAVED: usize = 256;
 /// Maximum number of coordinators of one saved address.
@@ -59,6 +66,9 @@ pub struct SavedAddress {
     coordinators: Vec<PeerName>,
     /// Last day with a connection, since the Unix epoch.
     day: i64,
+    /// Whether this process has had the connection.
+    #[serde(skip)]
+    is_from_this_run: bool,
 }
 
 /// Address at which a peer answers probes.
@@ -246,6 +256,7 @@ impl Mesh {
             address,
             coordinators,
             day: unix_now / DAY,
+            is_from_this_run: true,
         };
         self.udp.has_unsaved |= earlier != Some(&saved);
         self.udp.saved.insert(peer, saved);
@@ -303,6 +314,7 @@ impl Mesh {
             return;
         }
         let target = saved.address;
+        let may_have_lost_port = !saved.is_from_this_run || call.unix_now.rem_euclid(RARE_SILENCE) < 2 * TURN;
         let has_coordinator = saved
             .coordinators
             .iter()
@@ -313,18 +325,17 @@ impl Mesh {
         });
         if search.due <= call.now {
             let is_fast = call.now < search.since + FAST_SEARCH;
-            let second = call.unix_now.rem_euclid(CYCLE);
+            let is_first_turn = call.unix_now.rem_euclid(2 * TURN) < TURN;
+            let is_own_turn = is_first_turn == (self.config.name < peer);
+            let is_silent = may_have_lost_port && call.unix_now.rem_euclid(TURN) < SILENCE;
             // The open NAT also lets in a peer that cannot reach the coordinator.
-            if has_coordinator || !is_fast && second < CYCLE_STEPS[1] {
+            if has_coordinator || !is_fast && !is_own_turn {
                 self.out.push(Output::OpenUdp { target });
-            } else {
+            } else if is_fast || !is_silent {
                 self.dial_udp(target);
             }
-            let next_step = CYCLE_STEPS
-                .into_iter()
-                .find(|step| *step > second)
-                .unwrap_or(CYCLE);
-            let until_step = Duration::from_secs(next_step.abs_diff(second));
+            let step = if has_coordinator { OPEN_STEP } else { STEP };
+            let until_step = Duration::from_secs(step.abs_diff(call.unix_now.rem_euclid(step)));
             search.due = call.now + if is_fast { SEARCH_INTERVAL } else { until_step };
         }
         self.udp.wake_at(search.due);
