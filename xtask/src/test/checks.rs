@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 
 use crate::build;
-use crate::shell::{cargo, compile, display, root, run, target};
+use crate::shell::{cargo, compile, display, root, run, stdout_of, target};
 
 const DENY_WARNINGS: &str = "-Dwarnings";
 
@@ -23,11 +23,12 @@ pub fn lints() -> Result<()> {
     compile(&mut clippy_ebpf())
 }
 
-/// Checks lints, documentation and its examples in the processor time that the tests leave unused.
+/// Checks lints and documentation in the processor time that the tests leave unused.
 pub fn in_idle_time() -> Result<()> {
     let mut failures = Vec::new();
-    // The examples come first, because they use only one processor.
-    for mut command in [examples(), clippy(), clippy_ebpf(), documentation()] {
+    for mut command in [clippy(), documentation()] {
+        // A test runs Cargo, and must not wait for the lock of a job with the lowest priority.
+        command.env("CARGO_TARGET_DIR", target().join("lints"));
         lower_priority(&mut command);
         let output = command.output()?;
         if !output.status.success() {
@@ -61,10 +62,10 @@ fn lower_priority(command: &mut Command) {
     }
 }
 
-fn examples() -> Command {
-    let mut command = cargo();
-    command.args(["test", "--quiet", "--workspace", "--doc", "--locked"]);
-    command
+/// Runs the checks that share directories with the build: the examples in the documentation, and the lints of the BPF programs.
+pub fn before_tests() -> Result<()> {
+    stdout_of(cargo().args(["test", "--quiet", "--workspace", "--doc", "--locked"]))?;
+    compile(&mut clippy_ebpf())
 }
 
 fn clippy() -> Command {

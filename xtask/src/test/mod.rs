@@ -63,6 +63,7 @@ pub fn run(scope: Scope) -> Results {
         return results;
     };
     if scope == Scope::All {
+        results.stage("Examples, and lints of BPF", |_| checks::before_tests());
         match audit::actionlint() {
             Ok(_) => results.stage("Licences and workflow", |_| audit::run()),
             Err(error) => results.stage(
@@ -81,7 +82,7 @@ pub fn run(scope: Scope) -> Results {
             run_tests(results, &build, unprivileged, "unprivileged")
         });
     }
-    // Tests without root leave no time unused, and some of them need Cargo's locks.
+    // Tests without root leave no time unused.
     let mut background = None;
     if scope == Scope::All {
         background = Some(thread::spawn(checks::in_idle_time));
