@@ -22,6 +22,7 @@ const SERVICES: &str = "services";
 )]
 pub(crate) struct StatusArgs {
     /// Page: dns, ipam, paths [HOST], services, or Weave Net's targets, connections and peers; see also 'weave hosts' [default: a summary]
+    #[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are help text")]
     page: Vec<String>,
     #[command(flatten)]
     pub format: Format,
