@@ -25,7 +25,7 @@ const MIN_LEN: u32 = (size_of::<Headers>() + Ipv4Hdr::LEN) as u32;
 /// First word of `skb->cb` if the others hold a [`Decrypted`].
 const MAGIC: u32 = 0x7765_6176;
 
-/// What the removed headers have said about a frame. It reaches the VXLAN device in `skb->cb`.
+/// Metadata from a frame's removed headers. It reaches the VXLAN device in `skb->cb`.
 #[derive(Clone, Copy)]
 pub struct Decrypted {
     /// Short ID of the peer whose key has protected the frame.

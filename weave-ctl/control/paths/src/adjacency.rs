@@ -1,4 +1,4 @@
-//! What the forwarding tables and the report need to know about one peer, whichever program it runs.
+//! Summary of one peer's paths for the forwarding tables and the report, whichever program it runs.
 
 use weave_types::Now;
 use weave_types::fallback::Fallback;

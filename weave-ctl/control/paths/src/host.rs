@@ -1,4 +1,4 @@
-//! What all peers share: the settings, keys and addresses of this host, and the outputs.
+//! State shared by all peers: the settings, keys and addresses of this host, and the outputs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

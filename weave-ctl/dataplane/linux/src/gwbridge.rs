@@ -40,7 +40,7 @@ const LINK_LOCAL_PREFIX: u8 = 0xfe;
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
 
-/// What happens to the filters that a port already has.
+/// Treatment of the filters that a port already has.
 #[derive(Clone, Copy)]
 enum Existing {
     Keep,

@@ -24,7 +24,7 @@ use weave_types::name::PeerName;
 use super::repairs::Repairs;
 use table::{Owner, Selector, Session, Table, Tunnel};
 
-/// How the kernel tells the packets of a tunnel from those of others.
+/// Criterion by which the kernel tells the packets of a tunnel from those of others.
 #[derive(Clone, Copy)]
 pub(crate) enum Mode {
     /// By a slot of its own, and by the label of this short ID at the xfrm device.

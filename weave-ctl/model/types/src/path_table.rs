@@ -43,7 +43,7 @@ impl PathTransport {
     }
 }
 
-/// What probes have shown about a path.
+/// Health of a path, according to its probes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PathHealth {

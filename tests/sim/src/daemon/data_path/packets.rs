@@ -138,7 +138,7 @@ impl fmt::Display for Record {
     }
 }
 
-/// What a host has sent.
+/// Record of the packets that a host has sent.
 #[derive(Default)]
 pub(super) struct Capture {
     /// Its own probes, replies and heartbeats, by peer, destination and protocol.

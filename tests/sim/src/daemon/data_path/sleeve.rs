@@ -41,7 +41,7 @@ impl Seal {
 /// Protection of one of sleeve's packets.
 pub(super) struct Seals {
     outer: Seal,
-    /// That of the packet whose fragments this one carries.
+    /// Seal of the packet whose fragments this one carries.
     inner: Option<Seal>,
 }
 

@@ -1,4 +1,4 @@
-//! What a mesh connection contributes to a peer: an address, a quick route for messages, and the means to open a TCP stream
+//! A peer's mesh connection. It contributes an address, a quick route for messages, and the means to open a TCP stream
 //! for frames (wire.md 14.1).
 
 use std::net::{IpAddr, SocketAddr};

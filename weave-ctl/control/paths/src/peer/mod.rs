@@ -81,7 +81,7 @@ pub(crate) struct Peer {
     handover: Option<Handover>,
     /// The peer's part of the forwarding tables.
     pub(crate) adjacency: Adjacency,
-    /// How the peer sees this host, if it has a TCP connection.
+    /// This host's reflexive addresses, as seen by a peer with a TCP connection.
     pub(crate) reflexive: Vec<ReflexiveAddress>,
     /// Latest [`PathOutput::DirectAddress`].
     direct_address: Option<SocketAddr>,

@@ -44,7 +44,7 @@ pub(super) struct Session {
     pub(super) theirs: Parameters,
     /// `None` without encryption.
     pub(super) tunnels: Option<Tunnels>,
-    /// What sleeve's threads were told last.
+    /// Path state that sleeve's threads got last.
     pub(super) state: PathState,
     pub(super) since: Now,
     /// Time at which the session ends; set once it has to be renewed.
