@@ -284,6 +284,7 @@ impl World<Daemon> {
             advertised: Vec::new(),
             discovery: self.settings.discovery,
             conn_limit: self.settings.conn_limit,
+            full_mesh_limit: self.full_mesh_limit,
             targets: Targets {
                 known: self.underlay.targets(node, to),
                 ..Targets::default()

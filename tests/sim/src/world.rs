@@ -141,6 +141,8 @@ pub struct World<P: Process> {
     pub closed: BTreeMap<String, usize>,
     /// Command that repeats this run, for error messages.
     pub replay: String,
+    /// `--full-mesh-limit` of the daemons that are launched from now on.
+    pub full_mesh_limit: usize,
     pub(super) pipes: BTreeMap<usize, Pipe>,
     pub(super) next_pipe: usize,
     /// Time, sequence number and slot of each scheduled event.
@@ -164,6 +166,7 @@ impl<P: Process> World<P> {
             handled: 0,
             closed: BTreeMap::new(),
             replay: String::new(),
+            full_mesh_limit: 32,
             pipes: BTreeMap::new(),
             next_pipe: 0,
             queue: BinaryHeap::new(),

@@ -31,6 +31,7 @@ pub use super::events::{CompletedHandshake, Config, Counters, Input, Output};
 use super::gossip::PendingGossip;
 use super::heartbeats::Checksum;
 use super::name_collisions::NameConflict;
+use super::neighbours::Neighbours;
 use super::peers::Peers;
 use super::reconcile::exchange::PendingRequests;
 use super::relayed_channels::RelayedChannels;
@@ -130,6 +131,7 @@ pub struct Mesh {
     pub(super) address_settings: AddressSettings,
     pub(super) own_addresses: OwnAddresses,
     pub(super) dialling: Dialling,
+    pub(super) neighbours: Neighbours,
     pub(super) checksum: Checksum,
     pub(super) connections: ConnectionTable,
     pub(super) relayed_channels: RelayedChannels,
@@ -164,6 +166,7 @@ impl Mesh {
             address_settings: AddressSettings::default(),
             own_addresses: OwnAddresses::default(),
             dialling: Dialling::default(),
+            neighbours: Neighbours::default(),
             checksum: Checksum::default(),
             connections: ConnectionTable::default(),
             relayed_channels: RelayedChannels::default(),

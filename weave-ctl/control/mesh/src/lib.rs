@@ -95,6 +95,7 @@ pub mod message;
 pub mod name_claim;
 pub(crate) mod name_collisions;
 pub(crate) mod name_resolution;
+mod neighbours;
 pub mod outgoing;
 pub mod peers;
 pub(crate) mod queue;

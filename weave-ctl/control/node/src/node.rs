@@ -76,6 +76,8 @@ pub struct Config {
     pub advertised: Vec<SocketAddr>,
     /// Maximum number of connections; 0 for no limit.
     pub conn_limit: usize,
+    /// Largest number of hosts that form a full mesh.
+    pub full_mesh_limit: usize,
     /// Peers to dial at the start.
     pub targets: Targets,
     /// Accepted passwords, if any.
@@ -172,6 +174,7 @@ impl Node {
         };
         let mut mesh = Mesh::new(settings, time.now);
         mesh.start_version_at(time.unix_ms);
+        mesh.set_full_mesh_limit(config.full_mesh_limit);
         mesh.restore_known_peers(saved.prefixed(KNOWN_PEERS_KEY)?.remove("").unwrap_or_default());
         if config.paths.is_encrypted {
             mesh.restore_udp_addresses(saved.prefixed(UDP_ADDRESSES_KEY)?.remove("").unwrap_or_default());

@@ -34,6 +34,7 @@ pub fn config() -> Config {
         advertised: Vec::new(),
         discovery: true,
         conn_limit: 0,
+        full_mesh_limit: usize::MAX,
         targets: weave_node::Targets::default(),
         passwords: None,
         host_key: Default::default(),

@@ -88,6 +88,15 @@ pub struct Config {
         help_heading = "Other hosts"
     )]
     pub conn_limit: u32,
+    /// Largest cluster in which all hosts connect to each other, the same on all hosts. In a larger one each host
+    /// gossips with a few, and a pair gets its path at its first packet
+    #[arg(
+        long,
+        value_name = "COUNT",
+        default_value = "32",
+        help_heading = "Other hosts"
+    )]
+    pub full_mesh_limit: u32,
     /// Subnets behind this host (containers, virtual machines, or networks behind its NAT) in which other peers run. No
     /// other address behind this host may use weave's ports
     #[arg(

@@ -58,6 +58,7 @@ pub(super) fn node(
         discovery: !options.config.no_discovery,
         advertised: advertised.iter().map(|peer| peer.addr).collect(),
         conn_limit: options.config.conn_limit as usize,
+        full_mesh_limit: options.config.full_mesh_limit as usize,
         targets: initial.targets.clone(),
         passwords,
         host_key,
